@@ -1,4 +1,10 @@
-"""The life cycle of a mount: assembling its parts, mounting, and serving until it ends."""
+"""The life cycle of a mount: assembling its parts, mounting, and serving until it ends.
+
+With `--survive`, a mount outlives the process that serves it. The next process, the *successor*,
+adopts the open FUSE device through `recovery`, which is None for all other mounts. A mount is
+*fenced* when it stops working because it has lost changes or locks to another client. A new mount
+can replace a fenced one at the same mount point.
+"""
 
 import contextlib
 import itertools
@@ -56,7 +62,7 @@ from dfs.system.vfs.mountinfo import mounts_at
 log = logging.getLogger(__name__)
 
 READ_AHEAD_KB = 1024  # the kernel's default of 128 makes 128 KiB requests
-MAX_BACKGROUND, CONGESTION = 64, 48
+MAX_BACKGROUND, CONGESTION = 64, 48  # numbers of background requests; see `tune`
 DIRTY_PERCENT = 10  # of memory that may wait in the writeback cache; the kernel's default here is 1
 WARM_TIMEOUT = 0.2  # seconds that readiness waits for the warm-up to fetch tree nodes
 PORT_RETRY = 1.0  # seconds between the attempts of a successor to get the metrics port
@@ -229,7 +235,7 @@ async def mounted(
         fs.session.lock_survey.gap = "its kernel keeps the locks: run `lslocks` on its host"
     # COMPAT(0.3): INIT is not repeated for an upgrade, so a mount keeps the features that it has.
     inherited = recovery and recovery.requests.agreement
-    features = inherited.features if inherited else ~InitFeature(0)
+    features = inherited.features if inherited else ~InitFeature(0)  # or else all features
     operations = _handler_factory(options, root)(
         fs,
         cache,
@@ -245,9 +251,10 @@ async def mounted(
     if isinstance(fs, BrowsingFileSystem):
         fs.numbers.held = cache.inodes.__contains__
         fs.mount_root = root
+    # `where` becomes the device number of the mount, as /proc/self/mountinfo shows it.
     adopted = replaces_fenced = False
     try:
-        if recovery is not None and recovery.device >= 0:
+        if recovery is not None and recovery.device >= 0:  # -1 means that nothing is mounted yet.
             where = recovery.adopt(operations, options.mountpoint)
             adopted = True
         else:
@@ -290,6 +297,7 @@ async def mounted(
                     if recovery is not None and not all(
                         isinstance(leaf, DfsError) for leaf in leaves(e)
                     ):
+                        # This call kills the process, because unwinding would unmount.
                         recovery.crashed()
                     raise
                 nursery.cancel_scope.cancel()
@@ -312,8 +320,8 @@ async def mounted(
     finally:
         invalidator.stop()
         # Another mount may be at this path if ours was lazily detached; leave that one alone.
-        there = mounts_at(options.mountpoint)
-        attached = bool(there) and there[-1].device == where
+        mounts_at_path = mounts_at(options.mountpoint)
+        attached = bool(mounts_at_path) and mounts_at_path[-1].device == where
         transport.close(unmount=attached and not replaces_fenced)
         if attached and replaces_fenced:  # The transport may know only a temporary directory.
             unmount(options.mountpoint)
@@ -398,19 +406,19 @@ async def serve(
                 partial(ending.collect_dirty_pages, options.mountpoint, transport, cache),
                 first=True,
             )
-            tuned = (
+            start_governor = (
                 None
                 if governor is None
                 else partial(nursery.start_soon, governor, transport, cache)
             )
-            nursery.start_soon(_report_ready, fs, options, ready, tuned)
+            nursery.start_soon(_report_ready, fs, options, ready, start_governor)
             if options.exclusive:
                 nursery.start_soon(ending.until_lost, fs, transport)
-            fill = partial(measure, fs, transport, cache, disk_cache=disk_cache)
+            fill_metrics = partial(measure, fs, transport, cache, disk_cache=disk_cache)
             # The mount that replaces a fenced one needs its port and its socket.
             metrics = trio.CancelScope()
             if (options.metrics or options.metrics_socket) and not mount.conflicts.is_replaced():
-                metrics = await nursery.start(_serve_metrics, fs, options, mount, fill)
+                metrics = await nursery.start(_serve_metrics, fs, options, mount, fill_metrics)
             nursery.start_soon(mount.conflicts.run, metrics.cancel)
             if recovery is not None:
                 nursery.start_soon(recovery.exit_with_supervisor)
@@ -428,6 +436,7 @@ async def serve(
 
 
 def _health_problem(fs: FileSystem) -> str:
+    """Return the problem for the health endpoint, or "" if the mount is healthy."""
     if fs.session.fence_reason:  # The reason names files, and the endpoint has no authentication.
         return (
             "the mount is fenced, because it has lost changes or locks to another client: see its"

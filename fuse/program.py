@@ -1,4 +1,12 @@
-"""The program `python -m fuse`, which mounts a volume and serves it until it is unmounted."""
+"""The program `python -m fuse`, which mounts a volume and serves it until it is unmounted.
+
+With `--survive`, a supervisor (`dfs.fuse.survive.supervisor`) runs this program and passes it a
+`handoff` of file descriptors, where -1 stands for none. If the handoff has a `device`, the mount
+exists already, and this process is the *successor* of the one that served it. If it has a
+`predecessor`, that is a connection to another supervisor, which must release the mount first.
+
+The `outcome` is a message for the command that unmounts. It is empty if no change was lost.
+"""
 
 import argparse
 import contextlib
@@ -181,14 +189,14 @@ async def mount(
     await current_poller().enable()
     if handoff is None or handoff.device < 0:
         check_mountpoint(options.mountpoint)
-    make = FileSystem if arguments.at or arguments.hide_snapshots else BrowsingFileSystem
+    fs_class = FileSystem if arguments.at or arguments.hide_snapshots else BrowsingFileSystem
     where = os.fsencode(options.mountpoint).decode(errors="replace")  # names are any bytes
     name = f"fuse {os.uname().nodename}:{where}"
-    mode = "ro" if read_only else "rwx" if arguments.exclusive else "rw"
+    mode = "ro" if read_only else "rwx" if arguments.exclusive else "rw"  # "x" means exclusive.
     sessions_dir = arguments.sessions if arguments.at is None else None
-    file = Path(arguments.cluster)
+    cluster_file = Path(arguments.cluster)
     async with (
-        entered_under_load(file, partial(reached, file, name=name)) as cluster,
+        entered_under_load(cluster_file, partial(reached, cluster_file, name=name)) as cluster,
         trio.open_nursery() as nursery,
     ):
         nursery.start_soon(trim_heap_periodically)
@@ -223,11 +231,13 @@ async def mount(
                 durable_close=arguments.durable_close,
                 after_conflict=AfterConflict(arguments.after_conflict),
                 warm=True,
-                make=make if recovery is None else recovery.wrap_factory(make),
+                make=fs_class if recovery is None else recovery.wrap_factory(fs_class),
             )
             # A successor's attempt consumes the state of its predecessor, so only the supervisor
             # can repeat that attempt, with a new process.
-            async with opening() if is_successor else entered_under_load(file, opening) as volume:
+            async with (
+                opening() if is_successor else entered_under_load(cluster_file, opening) as volume
+            ):
                 session = volume.fs.session
                 session.on_fenced(lambda _discard, _inos: note_eviction(eviction_of(session)))
                 keep_client_note(session, read_only=read_only)
@@ -314,6 +324,7 @@ def main(argv: list[str] | None = None, handoff: SupervisorHandoff | None = None
     if arguments.cache_dir:  # without an access to its disk, which may hang
         arguments.cache_dir = str(Path(arguments.cache_dir).absolute())
     ready = ReadyNotifier(arguments.ready_fd)
+    # A spare process waits here until the supervisor needs it.
     if arguments.held and (handoff := wait_until_called(arguments.held, ready.close)) is None:
         return 0
     if arguments.daemon:

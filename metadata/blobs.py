@@ -1,5 +1,8 @@
 """The blobs of a metadata node: immutable bytes in the store, addressed by their BLAKE3 hash.
 
+The blobs are the nodes of the volumes' trees. A blob's hash is also called its *name*, and its key
+in the store is its *row*. A *hint* marks a blob that this node keeps for replicas that are down.
+
 Every read and write verifies the hash. A corrupt copy is reported, removed and treated as absent,
 so the reader tries another replica. A put of an existing blob costs a lookup, and is also
 acknowledged only when the stored copy is durable.
@@ -166,6 +169,7 @@ class BlobService:
         changes = {}
         for row, data in ops:  # a bad copy that is replaced was counted under its name already
             had = self._holds(row)
+            # A blob's digest depends only on its name, so b"" can stand for the old value.
             changes[row] = (BLOBS, partition_of_row(BLOBS, row), row, b"" if had else None, data)
         return self._digests.ops(list(changes.values()))
 
@@ -209,7 +213,10 @@ class BlobService:
         return [row[1:] for row, _ in self._store.scan(PREFIX, start, limit, skip_lost=True)]
 
     async def collect(self, hashes: Sequence[bytes], before: int) -> list[bytes]:
-        """Durably remove garbage; return the blobs that remain, as they were put since `before`."""
+        """Durably remove garbage; return the blobs that remain, as they were put since `before`.
+
+        `before` is the number of a GC cycle.
+        """
         async with self._writing:
             young = [h for h in hashes if not self._arrivals.old(h, before)]
             kept = frozenset(young)
@@ -259,7 +266,7 @@ class BlobService:
             _check_hash(blob_hash)
             blob = self.get(blob_hash)
             if blob is None:
-                lengths.append(-1)
+                lengths.append(-1)  # The blob is absent.
                 continue
             remaining -= len(blob)
             if remaining < 0:  # -1 would say "absent"
@@ -284,6 +291,7 @@ class BlobService:
     def _arrived(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         cursor, upto, limit = args
         after, names = self._arrivals.after(cursor, upto, max(1, min(limit, LIST_LIMIT)))
+        # The collector expects (name, size) pairs, but sizes of blobs are not reported.
         return (after, tuple((name, 0) for name in names)), b""
 
     async def _delete(
@@ -296,21 +304,21 @@ class BlobService:
 async def _verified(wanted: Any, data: memoryview) -> list[tuple[bytes, bytes]]:
     """Split a request's data by its (hash, length) pairs, and return (hash, blob) pairs."""
     blobs = []
-    at = pause = 0
+    offset = yielded_at = 0
     for blob_hash, length in wanted:
         _check_hash(blob_hash)
-        if at - pause >= BATCH:
-            pause = at
+        if offset - yielded_at >= BATCH:
+            yielded_at = offset
             await trio.lowlevel.checkpoint()
-        if type(length) is not int or not 0 <= length <= min(MAX_VALUE, len(data) - at):
-            raise InvalidArgument(f"blob {blob_hash.hex()[:16]} of {length!r} bytes at {at}")
-        blob = bytes(data[at : at + length])
-        at += length
+        if type(length) is not int or not 0 <= length <= min(MAX_VALUE, len(data) - offset):
+            raise InvalidArgument(f"blob {blob_hash.hex()[:16]} of {length!r} bytes at {offset}")
+        blob = bytes(data[offset : offset + length])
+        offset += length
         if digest(blob) != blob_hash:
             raise Corrupt(f"blob {blob_hash.hex()[:16]} does not match its hash; send it again")
         blobs.append((blob_hash, blob))
-    if at != len(data):
-        raise InvalidArgument(f"{len(data) - at} bytes of data belong to no blob")
+    if offset != len(data):
+        raise InvalidArgument(f"{len(data) - offset} bytes of data belong to no blob")
     return blobs
 
 

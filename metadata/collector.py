@@ -2,6 +2,10 @@
 
 Every metadata node has this worker, but only the leader of the system volume runs cycles. A cycle
 runs in a separate process; see `metadata/gc/README.md`.
+
+A report is `GcReport.as_dict` (`gc/report.py`), whose `round` is the number of the cycle. An
+*urgent* cycle ignores the rate limit and the grace period of garbage, and a *dry* one deletes no
+garbage. A cycle is *held up* if its report gives a reason why something was not collected.
 """
 
 import contextlib
@@ -76,13 +80,13 @@ class Collector(Worker):
         self._volumes = volumes
         self._collect = collect
         self._urgent_left = 0  # remaining urgent cycles
-        self._dry = False
+        self._dry = False  # whether the next cycle was requested as a dry one
         self._retry = URGENT_RETRY
-        self._ended = -inf
+        self._ended = -inf  # when the last successful cycle ended, in monotonic seconds
         self._begun = 0  # cycles begun on this node
         self._in_vain = 0  # the last of them if it found nothing to free, otherwise 0
-        self._held_since = inf  # since when every cycle was held up
-        self.report: dict[str, Any] = {}
+        self._held_since = inf  # since when every cycle was held up; `inf` if the last was not
+        self.report: dict[str, Any] = {}  # of the last cycle; empty if another node runs the GC
         self._families: dict[bytes, int] = {}  # of that cycle; see `RefCounts.families`
 
     def run_urgently(self, *, dry: bool = False) -> None:
@@ -134,7 +138,7 @@ class Collector(Worker):
         if dry or not unfinished:
             self._urgent_left = max(0, self._urgent_left - 1)
         self._interval = min(self._usual, NEED[report["level"]])
-        if self._in_vain and self._env.disk.usage()[1] < MIN_FREE:
+        if self._in_vain and self._env.disk.usage()[1] < MIN_FREE:  # free bytes
             self._interval = self._usual  # Each cycle uses up a little of the disk's reserve.
         if self._urgent_left or unfinished:
             self.wake()

@@ -17,6 +17,10 @@ missing row means zero. It changes in the same batch as its rows, so a crash nee
 `PartitionDigests.ops` assumes that its result is applied next. No other `ops` for the same table
 may run until reads see that batch, so use one writer or a lock. If the batch fails or its outcome
 is unknown, call `reload` with its operations.
+
+There are two *tables*: KV entries (`REGISTERS`) and tree nodes (`BLOBS`). A *sum* is the digest of
+a bucket, and a *total* that of a partition. In memory, a bucket is identified by its *slot*, `table
+<< 20 | partition << 8 | bucket`.
 """
 
 from collections.abc import Generator, Iterable, Sequence
@@ -92,6 +96,7 @@ def row_prefix(table: int, partition: int) -> tuple[bytes, bytes, bytes]:
     """(prefix, after, end): a partition's rows have the prefix and lie in (after, end)."""
     if table == REGISTERS:
         prefix = b"r" + partition.to_bytes(2, "big")
+        # At most 1,025 bytes follow the prefix: one for the space, and the key.
         return prefix, b"", prefix + b"\xff" * 1026
     # the top 12 bits of the hash: the upper half of the partition is a byte, the rest half a byte
     first = partition << PARTITION_SHIFT
@@ -162,6 +167,7 @@ class PartitionDigests:
                     for row, value in rows:
                         partition = int.from_bytes(row[2:4], "big")
                         totals[partition] += int.from_bytes(value, "big")
+                        # A partition has 32 bytes of the bitmap, and `row[4]` is the bucket.
                         present[partition << 5 | row[4] >> 3] |= 1 << (row[4] & 7)
                     after = rows[-1][0]
                     yield len(rows)
@@ -237,6 +243,7 @@ class PartitionDigests:
         return self._add(deltas)
 
     def _add(self, deltas: dict[int, int]) -> list[Op]:
+        """Add {slot: difference} to the sums in memory, and return the store operations."""
         result: list[Op] = []
         cache = self._cache
         for slot, delta in deltas.items():
@@ -364,6 +371,7 @@ def recompute(
 
 
 def _sums(rows: Sequence[tuple[bytes, Any]]) -> list[int]:
+    """The sum of every bucket, given the stored bucket rows of one partition."""
     sums = [0] * BUCKETS
     for row, value in rows:
         sums[row[-1]] = int.from_bytes(value, "big")

@@ -26,7 +26,7 @@ from dfs.fuse.cache.invalidator import Invalidator
 from dfs.fuse.callers import Requester, read_proc, status_field, uid_of
 from dfs.volume import items
 
-CAP_FOWNER, CAP_FSETID = 3, 4
+CAP_FOWNER, CAP_FSETID = 3, 4  # bit numbers in a capability set of Linux
 
 
 def has_capability(ctx: Requester, capability: int) -> bool:
@@ -35,11 +35,11 @@ def has_capability(ctx: Requester, capability: int) -> bool:
     A caller in a PID namespace that is not visible from here has it if it is known to be root.
     """
     status = read_proc(ctx.pid, "status")
-    users = read_proc(ctx.pid, "uid_map")
-    if status is None or users is None:
+    uid_map = read_proc(ctx.pid, "uid_map")
+    if status is None or uid_map is None:
         return not ctx.uid
     effective = int(status_field(status, b"CapEff")[0], 16)
-    return bool(effective >> capability & 1) and users == Path("/proc/self/uid_map").read_bytes()
+    return bool(effective >> capability & 1) and uid_map == Path("/proc/self/uid_map").read_bytes()
 
 
 class PrivilegeDropper:
@@ -88,14 +88,14 @@ class PrivilegeDropper:
         if ino >= HISTORY_INO:  # the change itself is refused
             return False
         session = self._fs.session
-        set_id, capable = await session.read(lambda txn: privileges.find(txn, ino))
-        if not (set_id or capable):
+        set_id, has_file_capabilities = await session.read(lambda txn: privileges.find(txn, ino))
+        if not (set_id or has_file_capabilities):
             return False
-        groups = None
+        groups = None  # stays None unless the caller lacks CAP_FSETID
         if set_id and ctx is not None and not self._capable(ctx, CAP_FSETID):
             groups = self._groups_of(ctx)
         set_id = set_id and (forced or groups is not None)
-        if set_id or (capable and capability):
+        if set_id or (has_file_capabilities and capability):
             now = session.cluster.clock.time_ns()
             if await session.transact(
                 lambda txn: privileges.drop(
@@ -113,7 +113,7 @@ class PrivilegeDropper:
             found = self._fs.session.read_nowait(privileges.find, ino)
         except FsError:  # `before_write` decides whether the write fails.
             return False
-        if found is None or any(found):
+        if found is None or any(found):  # None means that the read would have to wait.
             return False
         self.unprivileged.add(ino)
         return True
@@ -123,8 +123,12 @@ class PrivilegeDropper:
 
         Such pages may be older than capabilities that were set on this mount, so those stay. A
         write that the kernel did not flag is accepted even while the cluster is unreachable.
+
+        `forced` is the kernel's flag on the WRITE request, which asks to clear the set-ID bits.
         """
         session = self._fs.session
+        # A view that is not fresh cannot answer without the leader. The write waits for that only
+        # if the leader responds and another session may have uncommitted changes.
         if not (forced or session.rights(ino).fresh):
             awaits_flush = session.rights().pending_elsewhere and session.in_touch
             if not awaits_flush:
@@ -132,14 +136,14 @@ class PrivilegeDropper:
         capability = ctx is not None or not self._xattrs
         # Added before the wait, so that a change during the wait removes the inode again.
         self.unprivileged.add(ino)
-        had = True
+        had_privileges = True
         try:
-            had = await self.drop(ino, ctx, forced=forced, capability=capability)
+            had_privileges = await self.drop(ino, ctx, forced=forced, capability=capability)
         except FsError as e:
             if forced or e.errno != errno.ESTALE:  # the commit reports a file that is gone
                 raise
         finally:
-            if had:
+            if had_privileges:
                 self.unprivileged.discard(ino)
 
     async def empty_setattr(self, ino: int, ctx: Requester, owner: int) -> None:

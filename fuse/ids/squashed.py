@@ -5,6 +5,9 @@ anonymous user. Requests on open handles carry no caller, and were checked at th
 
 For up to a second, the kernel resolves paths from its cache without asking. A request for an inode
 therefore also checks the directories above it. Only cached attributes can leak to root.
+
+`ctx` is the caller of a request, so `not ctx.uid` selects the requests of root. The caller has the
+machine's IDs, whereas an `Attr` has the volume's IDs. `inward` maps the former to the latter.
 """
 
 import errno
@@ -27,7 +30,7 @@ from dfs.fuse.handlers.wrapper import fuse_handler
 from dfs.fuse.ids.mapped import MappedOperations
 from dfs.fuse.processes.visitor import is_visitor
 
-R, W, X = 4, 2, 1
+R, W, X = 4, 2, 1  # the permission bits for read, write, and execute or search
 MAX_REFUSED = 1000  # threads whose next GETATTR is to fail
 NOW = 1_000_000_000  # ns; a time this close to the present counts as "now"
 
@@ -70,7 +73,7 @@ class SquashedOperations(MappedOperations):
     async def _check_path(self, ino: int) -> None:
         """Raise EACCES unless the user may search all directories above an inode."""
         while (place := self.cache.inodes.name_of(ino)) is not None:
-            ino = place[0]
+            ino = place[0]  # A place is (parent, name).
             if not await self._grants(await self.cache.replaced.attributes(ino), X):
                 raise fs_error(errno.EACCES)
 
@@ -92,17 +95,17 @@ class SquashedOperations(MappedOperations):
 
     async def _check_removal(self, parent: int, name: bytes) -> Attr | None:
         """Return a name's attributes; raise EACCES or EPERM unless the user may remove it."""
-        above = await self._check(parent, W | X)
+        directory = await self._check(parent, W | X)
         attr = await self._fs.find(parent, name)
-        sticky = above.mode & stat.S_ISVTX and self._me.uid != above.uid
+        sticky = directory.mode & stat.S_ISVTX and self._me.uid != directory.uid
         if attr is not None and sticky and self._me.uid != attr.uid:
             raise fs_error(errno.EPERM)
         return attr
 
     async def _check_new(self, parent: int, mode: int) -> int:
         """Return the allowed mode of a new inode; raise EACCES unless the user may create it."""
-        above = await self._check(parent, W | X)
-        if above.mode & S_ISGID and above.gid != self._me.gid:
+        directory = await self._check(parent, W | X)
+        if directory.mode & S_ISGID and directory.gid != self._me.gid:
             return mode & ~S_ISGID
         return mode
 
@@ -235,7 +238,10 @@ class SquashedOperations(MappedOperations):
         return await super().setattr(ino, attr, fields, fh, ctx)
 
     async def _check_new_owner(self, now: Attr, attr: EntryAttributes, fields: Any) -> None:
-        """Raise EPERM for a forbidden `chown`; drop set-group-ID if the file has another group."""
+        """Raise EPERM for a forbidden `chown`; drop set-group-ID if the file has another group.
+
+        `now` has the file's current attributes, and `attr` has the requested ones.
+        """
         if fields.update_uid and attr.st_uid != self.anonymous.uid:
             raise fs_error(errno.EPERM)
         if fields.update_gid and self.gids.inward(attr.st_gid) not in (self._me.gid, now.gid):

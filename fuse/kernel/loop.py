@@ -22,6 +22,10 @@ Two kinds of requests occupy no worker:
 - A wait for a lock (`INTERRUPTIBLE`), which has its own task that INTERRUPT cancels. No other
   request is interrupted, because the kernel also reports signals that a program handles, and
   programs do not expect EINTR from `write`.
+
+`unique` is the kernel's ID of a request, which the reply repeats. Before the shared buffer is
+reused, an unanswered request is *parked*: a `--survive` mount copies it to its handoff log, so that
+the next mount process can answer it after a crash. For other mounts, parking does nothing.
 """
 
 import errno
@@ -83,13 +87,16 @@ class RequestLoop:
         after_reply: Callable[[], None] = lambda: None,
         awaits_peer: Callable[[], bool] = lambda: False,
     ) -> None:
-        """Serve the open `device` with `handlers`, indexed by opcode; INIT asks for `wanted`."""
+        """Serve the open `device` with `handlers`, indexed by opcode; INIT asks for `wanted`.
+
+        `awaits_peer` returns True while the limit of `workers` is to be lifted.
+        """
         os.set_blocking(device, False)
         self.device = device
         self.agreement = wire.InitAgreement(0, InitFeature(0))  # set by `serve`
         self._after_reply = after_reply
         self._awaits_peer = awaits_peer
-        self._relieving = False
+        self._relieving = False  # whether a `_relieve` task is pending
         self._handlers = handlers
         self._wanted = wanted
         self._limit = workers
@@ -105,7 +112,7 @@ class RequestLoop:
         self._poller = current_poller()
         self._scope = trio.CancelScope()
         self._nursery: trio.Nursery | None = None
-        self._listener: trio.lowlevel.Task | None = None
+        self._listener: trio.lowlevel.Task | None = None  # None: the next free worker listens
         self._asleep = False  # the listener waits for a request
         self._idle_workers: list[trio.lowlevel.Task] = []
         self._workers = 0
@@ -114,7 +121,7 @@ class RequestLoop:
         self._stopped = False
         self._counts = [0] * (wire.OPCODES + 1)  # by opcode; the last counts unknown ones
         self._latencies = [LatencyHistogram() for _ in range(wire.OPCODES)]
-        self._waited = 0
+        self._waited = 0  # how often the listener has gone to sleep
 
     def statistics(self) -> dict[str, int]:
         """Return counters of requests, sleeps and workers."""
@@ -193,15 +200,15 @@ class RequestLoop:
 
     async def _replay_inherited(self, nursery: trio.Nursery) -> None:
         """Replay the previous process's unanswered requests before any newer one is read."""
-        left = []
+        pending = []
         for request in self._requests.inherited():
             if self._is_pending(request):
-                left.append(request)
+                pending.append(request)
             else:
                 self._requests.answered(wire.HEAD.unpack_from(request)[UNIQUE])
-        if left:
-            log.info("%d requests are pending from the previous mount process", len(left))
-        under_way = set(range(len(left)))
+        if pending:
+            log.info("%d requests are pending from the previous mount process", len(pending))
+        under_way = set(range(len(pending)))
         done = trio.Event()
 
         async def serve(number: int, handler: Handler, head: Head, body: memoryview) -> None:
@@ -215,7 +222,7 @@ class RequestLoop:
                 if not under_way:
                     done.set()
 
-        for number, request in enumerate(left):
+        for number, request in enumerate(pending):
             head: Head = wire.HEAD.unpack_from(request)
             handler = self._handlers[head[OPCODE]] if head[OPCODE] < wire.OPCODES else None
             body = memoryview(request)[wire.HEAD.size :]
@@ -238,12 +245,14 @@ class RequestLoop:
         if opcode == Opcode.INTERRUPT or not unique:
             return False
         try:
+            # An INTERRUPT has the ID of its request with the lowest bit set.
             os.write(self.device, wire.OUT.pack(wire.OUT.size, -errno.EAGAIN, unique | 1))
         except OSError as e:
             return e.errno == errno.EINVAL  # it is pending and was not interrupted
         return True
 
     def _end(self) -> None:
+        """Let the workers and the waits for locks end, because the file system is unmounted."""
         self._stopped = True
         while self._idle_workers:
             trio.lowlevel.reschedule(self._idle_workers.pop())
@@ -348,6 +357,8 @@ class RequestLoop:
         self._asleep = False
 
     async def _wait_for_turn(self, me: trio.lowlevel.Task) -> None:
+        """Sleep until `_hand_over_listener` makes this worker the listener, or the loop ends."""
+
         def abort(_: Any) -> trio.lowlevel.Abort:
             self._idle_workers.remove(me)
             return trio.lowlevel.Abort.SUCCEEDED

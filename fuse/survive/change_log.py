@@ -1,5 +1,11 @@
 """Acknowledged but uncommitted changes in the handoff log, which the next process commits.
 
+The *handoff log* (`handoff_log.py`) is shared memory that outlives a mount process.
+`record_kinds.py` describes its records, and `ChangeRecorder` the events that cause them. This
+module numbers its records from one counter, and a *position* (`upto`) is such a number. `no` is the
+session's request number of a commit, and `index` selects one transaction in that commit. A *guard*
+is the only version of a file's content to which its writes may be applied.
+
 The next process first redoes, in order, the operations that were applied under the write lease.
 It skips those that the leader reports to be in the journal.  No other client can have changed the
 volume in between, because the lease passes directly from the dead session to its successor.
@@ -196,9 +202,12 @@ class LoggedChanges(ChangeRecorder):
         `last_commit` is that of its session, or () if unknown.  Returns whether the recovery is
         complete.  `on_resolved` gets that result as soon as no record refers to the old session.
         `on_lost` is called before the records of lost changes are dropped.
+
+        A known `last_commit` is (request number, journal seq, the result of each transaction).
         """
         handoff = self._handoff
         sent = [(n, _NUMBER.unpack(no)[0]) for n, no in handoff.records(_BATCH_SENT)]
+        # The operations up to this record number are in the journal already.
         journaled = max((n for n, no in sent if last_commit and no <= last_commit[0]), default=0)
         operations = [(number, unpack(data)) for number, data in handoff.records(_OPERATION)]
         committed, unknown = self._committed_writes(last_commit)
@@ -265,12 +274,14 @@ class LoggedChanges(ChangeRecorder):
             for _, data in self._handoff.records(kind):
                 ino, upto, no, index = _COMMIT.unpack(data)
                 if not last_commit and kind == _APPEND_COMMIT:
+                    # The append may be committed, so it is reported as lost and never replayed.
                     unknown.add(ino)
                     committed[ino] = upto
                 elif was_committed(last_commit, no, index):
                     committed[ino] = upto
         operations = set(self._handoff.numbers(_OPERATION))
         for number, data in self._handoff.records(RecordKind.LEASED_APPEND):
+            # If the operation was recorded, it carries the data, which must not be written again.
             if number + 1 in operations:
                 ino, upto, _, _ = _COMMIT.unpack(data)
                 committed[ino] = upto
@@ -287,6 +298,7 @@ def _report_losses(
     known = (item for _, (*_, items) in operations for item in items)
     lost = inodes_of(keys) | written
     errors.report_losses(lost, why, known, LossAudience.NO_HANDLE)
+    # A key has the kind of its item after the 8 bytes of the inode.
     for directory in sorted(inodes_of(key for key in keys if key[8] == ENTRY)):
         errors.record(directory, why, audience=LossAudience.EVERY_CALL)
     return bool(lost)

@@ -70,6 +70,7 @@ async def replay_request(
             return await _answer_created(operations, head, body, ino)
         if opcode == Opcode.WRITE:
             return await _answer_written(operations, body)
+    # The first attempt has changed nothing, so the request runs like a new one.
     if outcome is RequestOutcome.NOT_DONE and (opcode == Opcode.WRITE or opcode in REMOVES):
         return await handler(head, body)  # if the name is gone, another client has removed it
     # Two kinds of request would do harm if they ran twice.
@@ -104,11 +105,12 @@ async def replay_request(
         if opcode in (Opcode.UNLINK, Opcode.RMDIR) and e.errno in _GONE:
             return b""
         if opcode in (Opcode.RENAME, Opcode.RENAME2) and e.errno in _GONE:
+            # The old name is gone. The rename counts as done if the new name exists.
             layout = wire.RENAME_IN if opcode == Opcode.RENAME else wire.RENAME2_IN
             new_name = bytes(body[layout.size :]).split(b"\0")[1]
             new_parent = layout.unpack_from(body)[0]
             found = await _look_up(operations, head, new_parent, new_name)
-            if found.st_ino:
+            if found.st_ino:  # A lookup returns inode 0 for a missing name.
                 return b""
         raise
 

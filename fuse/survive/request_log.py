@@ -3,6 +3,11 @@
 The kernel delivers a request only once, so the next process must answer it.  Requests are read
 directly into the log's inbox, and copied to a record only if their handler waits.  A namespace
 change or an append must not take effect twice, so the log also records its progress.
+
+The *handoff log* (`handoff_log.py`) is shared memory that outlives a mount process. Its *inbox*
+holds only the request that was read last. A request is *parked* once it has been copied to a
+record, and *traced* once it has recorded its inode, so that the commit of its change is recorded
+too. It is *inherited* if a previous process has read it.
 """
 
 import contextlib
@@ -42,7 +47,7 @@ class RequestProgress(IntEnum):
 
     UNDER_LEASE = 0  # applied locally: done if the change log is recovered completely
     COPYING = (1 << 64) - 3  # an append: done if the second word is the number of a WRITE record
-    UNKNOWN = (1 << 64) - 2
+    UNKNOWN = (1 << 64) - 2  # the change may or may not have taken effect
     DONE = (1 << 64) - 1  # the change is in the journal or in the change log
 
 
@@ -61,11 +66,13 @@ class LoggedRequestBuffer(RequestBuffer):
 
     def __init__(self, handoff: HandoffLog, handles: LoggedHandles) -> None:
         self.buffer = inbox = handoff.inbox
+        # Touch every page of the inbox now.
         for at in range(0, len(inbox), 4096):  # a kill during a page fault would abort the read
             inbox[at] = inbox[at]
         self._handoff = handoff
         self._handles = handles
         self._header = inbox[: wire.HEAD.size // 8 * 8].cast("Q")  # word 1 is `unique`
+        # These requests have records that `answered` must drop.
         self._recorded = {*handoff.numbers(_REQUEST), *handoff.numbers(_INODE)}
         self._parked: dict[trio.lowlevel.Task, int] = {}  # requests that have left the inbox
         self._traced: dict[trio.lowlevel.Task, int] = {}  # requests that have named their inode
@@ -74,6 +81,7 @@ class LoggedRequestBuffer(RequestBuffer):
         # The inherited requests: their inodes, their outcomes, and their handles.
         self._inodes = {n: _WORD.unpack(ino)[0] for n, ino in handoff.records(_INODE)}
         self._outcomes: dict[int, RequestOutcome] = {}
+        # A handle's record has the ID of its request in two parts: `request_lap` and `request_tag`.
         self._opened = {(handle.lap, handle.request): handle.number for handle in handles.inherited}
         copied = set(handoff.numbers(RecordKind.WRITE))  # a commit would drop these records
         for unique, record in handoff.records(_PROGRESS):
@@ -167,6 +175,7 @@ class LoggedRequestBuffer(RequestBuffer):
             self._note_commit(unique, progress, write_number)
 
     def _note_commit(self, unique: int, commit: int, index: int) -> None:
+        """Record a commit's number or a `RequestProgress`. The number 0 drops the record."""
         if commit:
             self._sent.add(unique)
             self._handoff.put(_PROGRESS, unique, _PAIR.pack(commit, index))

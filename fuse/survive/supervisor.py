@@ -1,5 +1,10 @@
 """The supervisor: the small process that keeps a `--survive` mount alive.
 
+The *handoff log* is shared memory in which each mount process leaves its state to the next. A
+*spare* is a mount process that has loaded the program and waits to be *called*, that is, told to
+serve. The current process is *starting* until it sends SERVING, and `_uptime()` is negative until
+then. An exit status is negative if a signal has killed the process.
+
 It keeps /dev/fuse and the handoff log open, starts the mount process, and calls a spare
 (`dfs.fuse.survive.spares`) when that process is killed.  After an orderly exit of the mount
 process, it exits with the same status.  Programs must not hang forever, so it ends the mount if
@@ -78,6 +83,7 @@ def is_mounted(device: int, number: str, point: str, table: str) -> bool:
     that another has replaced there does not count, whatever bind mounts it has left.
     """
     lines = [line.split(" ") for line in table.split("\n") if line]
+    # Field 2 is the device number, and field 4 the mount point with octal escapes.
     points = [line[4] for line in lines if line[2] == number]
     escaped = re.sub(r"[ \t\n\\]", lambda found: f"\\{ord(found[0]):03o}", point)
     if is_disconnected(device) or any(line[4] == escaped for line in lines):
@@ -126,7 +132,7 @@ class MountSupervisor:
         if not any(word.partition("=")[0] in ("--read-only", "--at") for word in self._command):
             self._outcome.set(UNFINISHED)
         self._socket, self._child_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self._device = self._session_file = -1
+        self._device = self._session_file = -1  # descriptors; -1 until a mount process sends them
         self._device_number = ""  # as in /proc/self/mountinfo
         self._child = 0  # the process that serves, or is about to
         self._exited: dict[int, int] = {}  # exit status by process ID
@@ -137,7 +143,7 @@ class MountSupervisor:
         self._spare_due = 0.0  # when a dead spare is replaced
         self._stop_requested = self._upgrade_requested = False
         self._stop_sent = False  # whether `_child` has got SIGTERM
-        self._given_up = False
+        self._given_up = False  # after END or START_TIMEOUT; no further process is started
         self._serving_since: float | None = None
         self._down_since: float | None = None  # when the last serving process ended
         self._short_runs = 0  # processes in a row that served for less than STABLE
@@ -235,7 +241,7 @@ class MountSupervisor:
         spare = self._spare
         if spare.is_alive():
             called = spare.pid
-            spare.pid = 0
+            spare.pid = 0  # The called process forks the next spare, which sends LOADED.
             with contextlib.suppress(OSError):
                 socket.send_fds(spare.calls, [b"s"], [self._device, self._session_file])
                 return called
@@ -280,7 +286,7 @@ class MountSupervisor:
             self._upgrade = SpareProcess()
             self._upgrade_pid = self._start(self._upgrade, serves=False)
         if self._upgrade is not None:
-            if self._upgrade.pid:
+            if self._upgrade.pid:  # The new release has loaded, so the old process can go.
                 self._spare.close()
                 self._spare = self._upgrade
                 self._upgrade = None
@@ -311,6 +317,7 @@ class MountSupervisor:
             stat = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
         except OSError:  # its former parent has reaped it
             return -signal.SIGKILL
+        # The first field is the state (Z: zombie, X: dead), and the last one is the wait status.
         return os.waitstatus_to_exitcode(int(stat[-1])) if stat[0] in "ZX" else None
 
     # ------------------------------------------------------------------ messages

@@ -2,6 +2,17 @@
 
 The cycle runs in its own process, as an ordinary client of the cluster. Chunkservers and metadata
 nodes check each deletion themselves.
+
+These terms recur:
+
+- A *family* is a volume and its clones, which share data. Their common `salt` identifies it.
+- To *mark* a volume is to append a MARK entry to its journal, and get the tree at that entry.
+- A *head* is the root of a volume's newest tree. The root b"" is the empty tree.
+- A `kind` is `table.CHUNK` or `table.NODE` (a tree node). It also selects the type of server.
+- A server is *ready* if it has acknowledged this cycle and knew the previous one.
+- A server's *cursor* is the position in its list of new objects. With b"", all are listed again.
+- A *note* is a named integer that `RefCounts` keeps between cycles. A missing note reads as 0.
+- `report.round` is the cycle's number, and `report.need` says that a disk is short of space.
 """
 
 import logging
@@ -145,10 +156,10 @@ class GcCycle:
         report = self.report
         clock = self._clock
         report.began, started = clock.time_ns(), clock.monotonic()
-        own = await force_checkpoint(
+        system_mark = await force_checkpoint(
             self._cluster, SYSTEM_VOLUME, NEXT, deadline=CHECKPOINT_TIMEOUT
         )
-        report.round = number = own.gc_cycle
+        report.round = number = system_mark.gc_cycle
         if self._counts.note("round") != number - 1:
             self._counts.forget_cursors()  # another collector ran in between
             self._hold(
@@ -165,7 +176,7 @@ class GcCycle:
         ) as session:
             registry = Registry(self._cluster, session)
             volumes = await registry.list()
-            listed = await self._listed(session, volumes)
+            snapshot_roots = await self._listed(session, volumes)
             marks = await self._mark_all(volumes, number)
             await self._purge(volumes, marks)
             await self._keep_history(session, volumes, marks)
@@ -177,9 +188,9 @@ class GcCycle:
             volumes = await registry.list()
             late = [info for info in volumes if info.volume_id not in self._asked]
             marks |= await self._mark_all(late, number)
-            roots = await self._roots(session, volumes, marks, own)
+            roots = await self._roots(session, volumes, marks, system_mark)
             # A clone or rollback may have used one of these trees since the marks.
-            roots.named.update(listed)
+            roots.named.update(snapshot_roots)
             if not self._dry:
                 report.forgotten = await deleted_volumes.forget(self._cluster, registry)
         earlier_heads = self._counts.heads()
@@ -199,13 +210,15 @@ class GcCycle:
         self._counts.put_note(BEHIND, behind)
         if not behind:
             self._counts.put_note(SCALE, self._counts.note(SCALE) // 2)
-        stays = {head: roots.named.get(head, b"") for head, _ in roots.heads.values()} | listed
-        held = await reclaimable.reclaimable_by_family(
-            self._cluster, self._counts, stays | self._protected
+        lasting_roots = {
+            head: roots.named.get(head, b"") for head, _ in roots.heads.values()
+        } | snapshot_roots
+        history_bytes = await reclaimable.reclaimable_by_family(
+            self._cluster, self._counts, lasting_roots | self._protected
         )
-        report.reclaimable = sum(held.values())
+        report.reclaimable = sum(history_bytes.values())
         if report.swept and not behind:  # Otherwise older garbage awaits its turn.
-            await self._expire_early(roots, stays, held)
+            await self._expire_early(roots, lasting_roots, history_bytes)
         report.totals = self._counts.totals()
         report.totals["waiting"] -= self._kept_for_watches  # No writer should wait for these.
         report.took = clock.monotonic() - started
@@ -235,7 +248,7 @@ class GcCycle:
         async def announce_to(kind: int, node: ClusterNode) -> None:
             name = f"{_ROLES[kind]} daemon of {node.name}"
             try:
-                (before, level), _ = await self._call(
+                (known_cycle, level), _ = await self._call(
                     kind, node.number, "gc.round", (number,), ANNOUNCE_TIMEOUT
                 )
             except UnknownMethod:
@@ -250,7 +263,7 @@ class GcCycle:
                 if kind == table.NODE and level >= DiskLevel.BACKFILL:
                     self._may_keep_trees = False
                 self.report.level = max(self.report.level, level)
-                if before >= number - self.KNOWN:
+                if known_cycle >= number - self.KNOWN:
                     ready.add(GcServer(kind, node.number))
 
         async with trio.open_nursery() as nursery:
@@ -310,7 +323,7 @@ class GcCycle:
             if is_mirror(info.volume_id, info.params):
                 continue
             note = f"{table.NO_ORPHANS}{info.volume_id.hex()}"
-            tree = int.from_bytes(found.root[:7])
+            tree = int.from_bytes(found.root[:7])  # Seven bytes of the hash fit into a note.
             if self._counts.note(note) == tree:
                 continue
             try:
@@ -612,16 +625,16 @@ class GcCycle:
     async def _sweep(self, ready: set[GcServer], number: int) -> None:
         """Delete the garbage that is due, except what a server reports as recently used."""
         report = self.report
-        rate = 0.0 if self._urgent or report.need else report.rate
-        most = min(PAGE, max(1, int(rate))) if rate else PAGE
+        rate = 0.0 if self._urgent or report.need else report.rate  # 0 means no limit.
+        page_size = min(PAGE, max(1, int(rate))) if rate else PAGE
         until = self._clock.monotonic() + SPREAD
         budget = self._budget()
         kinds = (table.CHUNK, table.NODE)
-        first, name, place = self._counts.sweep_position()
-        for kind in kinds[kinds.index(first) :]:
-            after = (name, place) if kind == first else (b"", AT_REPLICAS)
+        first_kind, name, place = self._counts.sweep_position()
+        for kind in kinds[kinds.index(first_kind) :]:
+            after = (name, place) if kind == first_kind else (b"", AT_REPLICAS)
             watched = kind == table.NODE and await self._is_watched(ready)
-            while page := self._counts.garbage(kind, after, most):
+            while page := self._counts.garbage(kind, after, page_size):
                 if budget.spent and (not rate or self._clock.monotonic() > until):
                     self._counts.put_sweep_position((kind, *after))
                     report.unfinished.append(DELETING)
@@ -645,6 +658,12 @@ class GcCycle:
         self._counts.put_sweep_position(None)
 
     def _due(self, row: Garbage) -> bool:
+        """Whether a piece of garbage may be deleted in this cycle.
+
+        Nothing that may belong to a blocked family is due. An object that a tree once referenced
+        (`released`) is due at once. Any other may still await its commit, and has a day of grace
+        unless the cycle is in a hurry.
+        """
         if self._blocked and (
             row.kind == table.NODE or not row.family or row.family in self._blocked
         ):

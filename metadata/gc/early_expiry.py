@@ -1,5 +1,10 @@
 """Expires history early if that helps a disk.
 
+A volume's *history* is its restore points (`State`), and its *minimum* is the recent part that must
+not expire early. A *family* is a volume and its clones. A disk's *level* is the highest usage
+threshold that it has reached. A *note* is a named integer that `RefCounts` keeps between cycles,
+and is 0 if it is not set.
+
 History expires only if that takes a disk out of its level. The collector then frees what the disk
 needs, or 1 % of the disk if that is more. The newest trees, the snapshots and each volume's minimum
 are no candidates. It spares all restore points that it can: first the families that hold least, and
@@ -64,7 +69,7 @@ class DiskShortage(NamedTuple):
 
     level: DiskLevel
     least: int  # to leave that level, so that freeing less is useless
-    wanted: int
+    wanted: int  # what the collector tries to free: `least`, or 1 % of the disk if that is more
 
     @classmethod
     def of(cls, role: str, space: Mapping[str, Any]) -> "DiskShortage | None":
@@ -117,12 +122,12 @@ class EarlyExpiry:
         counts = self.counts
         report = self.report
         shortages = await self._shortages(disks)
-        waiting = any(shortage.level is DiskLevel.FULL for shortage in shortages.values())
+        writers_wait = any(shortage.level is DiskLevel.FULL for shortage in shortages.values())
         if counts.note(EXPIRED_IN) and report.round - counts.note(EXPIRED_IN) < SETTLE_CYCLES:
             report.expiring = True
             return
-        rest = counts.note(RESTS_UNTIL) - self.now
-        if not shortages or (0 < rest < retention.EXPIRY_SHOWN and not waiting):
+        rest_left_ns = counts.note(RESTS_UNTIL) - self.now
+        if not shortages or (0 < rest_left_ns < retention.EXPIRY_SHOWN and not writers_wait):
             counts.put_note(WARNED, 0)
             return
         async with open_session(
@@ -175,6 +180,7 @@ class EarlyExpiry:
     def _candidates(
         self, histories: Sequence[tuple[VolumeInfo, list[State]]], lasting: Collection[bytes]
     ) -> dict[bytes, _Family]:
+        """Group the roots that may expire by family."""
         stays = set(lasting)
         counted = self.counts.roots()
         for info, history in histories:
@@ -281,12 +287,14 @@ def _choose(
     """Return the disks that can be helped, and the roots that must expire for them."""
     held = sum((total_of(family.space) for family in families), Counter[GcDisk]())
     helped = {disk: need for disk, need in shortages.items() if held[disk] >= need.least}
+    # Each disk can keep this many bytes of history, and still get what it wants.
     slack = {disk: max(0, held[disk] - need.wanted) for disk, need in helped.items()}
     gone: set[bytes] = set()
     # The families that hold least come first, so that they keep all their history.
     for family in sorted(families, key=lambda f: sum(total_of(f.space)[d] for d in helped)):
         roots = family.roots
         dates = [family.dates[root] for root in roots]
+        # `spare` takes and returns indexes into `roots`, and subtracts what it keeps from `slack`.
         kept = spare(family.space, retention.least_useful(dates, now, len(dates))[::-1], slack)
         gone.update(root for bit, root in enumerate(roots) if bit not in kept)
     return helped, gone

@@ -7,6 +7,10 @@ A volume is charged for the bytes in its extents, or for its items beyond `PER_I
 more. Chunks with a higher replication factor than the volume's count proportionally more. A stripe
 counts as (k+m)/k replicas, and the factor of an erasure-coded volume is that of its small chunks.
 File sizes serve only to correct `USAGE`, because holes are free.
+
+Each of a volume's `_LIMITS` has its own *note*, a named integer in `RefCounts`, which is 0 while
+the volume is within that limit. A *closed* volume accepts no new items from users. A *family* is a
+volume and its clones, and is identified by their `salt`.
 """
 
 import logging
@@ -74,10 +78,11 @@ class QuotaEnforcer:
         self._cluster = cluster
         self._counts = counts
         self._volumes = [info for info in volumes if info.volume_id in users]
-        self._states = Counter(roots.values())
-        self._members = Counter(info.params.get("salt", b"") for info in volumes)
-        self._chunks = counts.families()  # bytes
-        self._overstated = set(counts.queued_roots(RELEASE).values())  # families
+        self._states = Counter(roots.values())  # family -> number of retained trees
+        self._members = Counter(info.params.get("salt", b"") for info in volumes)  # by family
+        self._chunks = counts.families()  # family -> bytes of its chunks
+        # The bytes of these families still include removed trees, whose release is unfinished.
+        self._overstated = set(counts.queued_roots(RELEASE).values())
         self.unfinished = False
         self.errors: list[str] = []
 
@@ -105,6 +110,7 @@ class QuotaEnforcer:
     async def _check_volume(self, info: VolumeInfo, root: bytes, budget: PhaseBudget) -> None:
         counts = self._counts
         name = f"{OVER}{info.volume_id.hex()}"
+        # This note has the first bytes of the last root that was found within all limits.
         looked = f"{name} looked"
         tree_now = int.from_bytes(root[:7])
         if counts.note(looked) == tree_now:
@@ -112,13 +118,13 @@ class QuotaEnforcer:
         quota, usage, asked = await self._read(
             root, items.QUOTA_KEY, items.USAGE_KEY, items.COPIES_KEY
         )
-        limits = limits_of(info.params, quota)
+        limits = limits_of(info.params, quota)  # (bytes, inodes); 0 means no limit
         if not any(limits):
             for what in _LIMITS:
                 self._update_note(f"{name} {what}", 0, 0, 0)
         else:
             was_closed = self._is_closed(info)
-            usual = self._cluster.get_map().n
+            usual = self._cluster.get_map().n  # the replication factor, unless `asked` sets one
             size = await self._measure(root, usual, budget)
             # Correct clients may replicate all data of an erasure-coded volume.
             stored = size.stored // ((asked and replicas_in(items.decode_copies(asked))) or usual)
@@ -127,17 +133,17 @@ class QuotaEnforcer:
             self._update_note(f"{name} inodes", size.inodes, limits[1], INODES)
             family = info.params.get("salt", b"")
             if self._members[family] == 1 and family not in self._overstated:
-                most = CHUNKS * limits[0] * self._states[family]
-                self._update_note(f"{name} chunks", self._chunks.get(family, 0), most, BYTES)
+                chunk_limit = CHUNKS * limits[0] * self._states[family]
+                self._update_note(f"{name} chunks", self._chunks.get(family, 0), chunk_limit, BYTES)
             recorded = (0, 0) if usage is None else items.decode_usage(usage)
-            wrong = size.files - recorded[0], size.inodes - recorded[1]
-            if any(wrong) or (self._is_closed(info) and not was_closed):
+            uncounted = size.files - recorded[0], size.inodes - recorded[1]
+            if any(uncounted) or (self._is_closed(info) and not was_closed):
                 log.warning(
                     "volume %s held (bytes, inodes) %s more than its usage record said",
                     info.name,
-                    wrong,
+                    uncounted,
                 )
-                await self._correct(info, *wrong)
+                await self._correct(info, *uncounted)
         if not any(counts.note(f"{name} {what}") for what in _LIMITS):
             counts.put_note(looked, tree_now)
 
@@ -146,6 +152,7 @@ class QuotaEnforcer:
         return any(self._counts.note(f"{name} {what}") < 0 for what in _LIMITS)
 
     def _update_note(self, name: str, taken: int, limit: int, margin: int) -> None:
+        """Note the size at which `limit` was first exceeded, and -1 after `margin` more."""
         counts = self._counts
         before = self._counts.note(name)
         if not limit or taken <= limit:

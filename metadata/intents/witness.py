@@ -1,5 +1,13 @@
 """A node's role as a witness in the intent logs of its volumes; README.md has the rules.
 
+The *holder* of a write lease makes an `fsync` durable by sending its changes, an *intent*, to a
+majority of the journal's members. Each of these *witnesses* stores the intent in its *ring*, a
+circular log file. If the holder dies, the leader *replays* the intents into the journal.
+
+A holder is identified by (volume, epoch). A *generation* is a period in which witnesses accept its
+intents, and is numbered by a journal entry that precedes it. A witness needs the leader's *permit*
+for each generation. Before a replay, the leader *seals* the generation, which revokes the permits.
+
 The handlers that store an intent and seal a generation never await, so they cannot interleave.
 """
 
@@ -42,7 +50,7 @@ class _Asking:
 
     def __init__(self, volume: bytes) -> None:
         self.volume = volume
-        self.sealed = 0
+        self.sealed = 0  # the highest such generation; 0 if there is none
 
 
 class Witness:
@@ -64,7 +72,7 @@ class Witness:
         self._get_map = get_map
         self._journals = journals
         self._volumes = volumes
-        self._ring: IntentRing | None = None
+        self._ring: IntentRing | None = None  # None until the ring is opened or created
         self._making = trio.Lock()
         self._nursery: trio.Nursery
         self._permits: dict[bytes, dict[int, _Permit]] = {}  # by volume and generation
@@ -98,6 +106,11 @@ class Witness:
     # -------------------------------------------------------------------------------- handlers
 
     async def _open(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        """Obtain a permit for a holder, and return (generation, members, GC cycle).
+
+        A seal can overtake the leader's reply. The permit must then be refused, because the replay
+        would miss the intents that are stored under it. `_Asking` records such a seal.
+        """
         volume, epoch = args
         user = user_of(ctx, volume)
         await self._have_ring()
@@ -133,6 +146,7 @@ class Witness:
                 salt = self._env.random.randbytes(frames.SALT)
                 ring = await disk.run(IntentRing.make, disk, self._size, salt)
             except StoreFailed as e:
+                # An error of a handler only reaches its caller, so a task makes `run` fail too.
                 self._nursery.start_soon(_fail, StoreFailed(str(e)))
                 raise
             self._begin(ring)
@@ -144,6 +158,7 @@ class Witness:
                 current = self._get_map()
                 address = current.address(METADATA, member)
                 try:
+                    # Sealing generation 0 revokes nothing. It only shows that the method exists.
                     await self._env.rpc.call(
                         address, "intent.seal", (volume, 0), timeout=REPLY_TIMEOUT
                     )
@@ -156,6 +171,10 @@ class Witness:
     def _log(
         self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
     ) -> Reply | Deferred:
+        """Store the intent with the holder's operations in (`after`, `upto`].
+
+        The journal has the operations up to `journaled`, so their intents are discarded.
+        """
         volume, node, generation, after, upto, journaled, effects = args
         permits = self._permits.get(volume)
         ring = self._ring
@@ -179,6 +198,7 @@ class Witness:
         return ring.append(volume, Intent(epoch, generation, after, upto, effects))
 
     def _seal(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        """Revoke the permits up to a generation, and return the intents up to it."""
         volume, generation = args
         permits = self._permits.pop(volume, {})
         if later := {number: permit for number, permit in permits.items() if number > generation}:
@@ -204,6 +224,7 @@ class Witness:
             # under load commits are late
             await trio.sleep(self._volumes.quorum.stretch(POLL_INTERVAL))
             for holder, last in before.items():
+                # The ring sets `volume` to b"" when it discards an intent.
                 if last.volume and holder not in asking:
                     asking.add(holder)
                     self._nursery.start_soon(self._replay_and_discard, ring, *holder, asking)

@@ -5,6 +5,11 @@ the timers. A message needs no task: the `jrnl` handler feeds the replica and ex
 Votes are sent in groups, once the log has synced the records that they depend on.
 
 Everything runs on one loop, with no await between reading a replica's state and its effects.
+
+An entry is *chosen* when a majority has accepted it. The *genesis* is a journal's first entry, and
+a *blank* replica has no entry yet. The *map journal* holds the cluster maps, and belongs to no
+volume. In a *fork*, two nodes have chosen different entries at one position. Each `rule_*` method
+decides one protocol rule, so that a mutant in the tests can override it.
 """
 
 from collections.abc import Awaitable, Callable, Collection
@@ -65,7 +70,7 @@ class JournalHost:
         self.log: JournalLog
         self.now = env.clock.monotonic
         self.active: set[JournalHandle] = set()  # journals whose timers may be due soon
-        self._timers_parked: trio.Event | None = None
+        self._timers_parked: trio.Event | None = None  # wakes the timer task while it is parked
         self._resting = False  # the timer task is parked, and the log has nothing to mark
         self.errors: dict[str, int] = {}
         self.forks = KnownForks(env.disk, get_map)
@@ -78,7 +83,7 @@ class JournalHost:
         self._addresses: dict[int, str] = {}
         self._states: dict[bytes, RecoveredState] | None = None  # between `open` and `run`
         self._journals: dict[bytes, JournalHandle] = {}
-        self._later: dict[JournalHandle, float] = {}
+        self._later: dict[JournalHandle, float] = {}  # journals that are not active -> next timer
         self._segment_bytes = segment_bytes
         self._running = False
         self._tickets = 0
@@ -274,6 +279,11 @@ class JournalHost:
             self._broken.set()
 
     async def _timers(self) -> None:
+        """Tick the journals that are due, and let an idle log mark its last sync as durable.
+
+        Active journals are checked every `TICK`. A journal whose timer is more than `IDLE_LOOK`
+        away waits in `_later`. Without active journals, the task parks.
+        """
         look = 0.0
         while True:
             now = self.now()
@@ -405,7 +415,7 @@ class JournalHost:
         sides = [fork[1:] for fork in self.forks.open() if fork.volume == volume]
         if any({self.number, sender} == set(pair) for pair in sides):
             return True
-        snapshot = message[0] == FILL and message[1] is not None
+        snapshot = message[0] == FILL and message[1] is not None  # Field 1 is the base.
         return snapshot and any(self.number in pair for pair in sides)
 
     def _expects(self, volume: bytes) -> bool:

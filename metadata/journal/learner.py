@@ -6,6 +6,11 @@ fills other replicas, and announces the last chosen entry to those that may lack
 
 The learner calls no other role. Its methods return whether they learned something, and
 `PaxosReplica` passes that on to the proposer.
+
+`state.chosen` is the sequence number (`seq`) of the last entry that this replica knows to be
+chosen, and `state.head` is its hash. `state.pending` is the accepted entry after it, if any. A
+snapshot is the *base*, which replaces the trimmed entries. `have` is a peer's last chosen seq.
+`messages.py` lists the messages, and the effects that go into `step.out`.
 """
 
 from collections.abc import Collection
@@ -38,8 +43,8 @@ class Learner:
         self.state = state
         self.step = step
         self.behind: tuple[int, int] | None = None  # (node to ask, seq that it has)
-        self.need_at = 0.0
-        self.need_left = 0
+        self.need_at = 0.0  # when NEED may be sent again
+        self.need_left = 0  # how many more times `tick` repeats it
         self.in_doubt = state.pending is not None  # the recovered last entry may be chosen
         self.uninformed: set[int] = set()  # members that may not know the last chosen entry
         self.handed = 0  # the seq that `uninformed` is about in a replica that is no member
@@ -48,7 +53,7 @@ class Learner:
         if self.in_doubt:
             # This replica may have acknowledged the announcement before the restart, so no peer
             # will repeat it.
-            self.behind = (state.promised[1], state.chosen + 1)
+            self.behind = (state.promised[1], state.chosen + 1)  # A ballot is (round, node).
             self.need_left = DOUBTS
 
     # -------------------------------------------------------------------------------- learning
@@ -115,12 +120,16 @@ class Learner:
         payloads: tuple[bytes, ...],
         chosen: int,
     ) -> bool:
-        """Learn the entries that this replica lacks, and return whether there were any."""
+        """Learn the entries that this replica lacks, and return whether there were any.
+
+        `payloads` begin at the seq `first`, and follow the entry with `prev_hash`. `chosen` is the
+        sender's last chosen seq, which may lie beyond them.
+        """
         state = self.state
         before = state.chosen
         if prev_hash and self.forked(sender, first - 1, prev_hash):
             return False
-        if base is not None and base[0] > before:
+        if base is not None and base[0] > before:  # Field 0 is the seq of the base.
             state.install(JournalBase(*base))
         if first > state.chosen + 1:
             self.request_entries(sender, chosen)
@@ -153,9 +162,9 @@ class Learner:
         size = 0
         seq = first
         while seq <= state.chosen and size < FILL_BYTES:
-            before, payload = state.read(seq)
+            hash_before, payload = state.read(seq)
             if seq == first:
-                prev_hash = before
+                prev_hash = hash_before
             payloads.append(payload)
             size += len(payload)
             seq += 1

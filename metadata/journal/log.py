@@ -9,6 +9,12 @@ The active segment ends in preallocated zeros, so a sync need not also persist a
 which would cost a second flush. The `preallocate` task writes them on a thread, in small steps.
 During a step, a batch that would exceed the preallocated space waits. At other times such a batch
 extends the file itself, and so detects a full disk.
+
+A *segment* is one file of the log. Its records stop at `end`, and its zeros at `size`. All segments
+but the last are *sealed*. A *mark* is a record which states how far its segment was durable, so
+that recovery can tell damage from a torn tail. A journal's *base* replaces its trimmed entries.
+Records that are still needed are *live*, and are *carried*, that is, appended again, before their
+segment is removed.
 """
 
 from collections.abc import Callable
@@ -77,11 +83,12 @@ class JournalLog:
         self._disk = disk
         self._prefix = prefix
         self._limit = segment_bytes
+        # One step writes the zeros in `_step`, until `_ahead` bytes of zeros follow the records.
         self._step = bytes(min(PREALLOCATED_BYTES, segment_bytes // 4) // STEPS)
         self._ahead = len(self._step) * STEPS
         self._segments: dict[int, JournalSegment] = {}  # oldest first; the last one is active
         self._index: dict[bytes, JournalIndex] = {}
-        self.deleted: dict[bytes, int] = {}  # volume -> segment of its ENDED record
+        self.deleted: dict[bytes, int] = {}  # volume -> segment of its ENDED record; 0: buffered
         self._active: JournalSegment
         self._sync = GroupSync(disk, lambda: self._active.file)
         self._buffer: list[tuple[bytes, Record, list[bytes]]] = []  # (volume, record, encoded)
@@ -90,17 +97,18 @@ class JournalLog:
         self._extender: trio.lowlevel.Task | None = None  # the parked `preallocate` task
         self._made_room = trio.Event()  # set when the running step ends
         self._hurry = False  # a batch waits for the step, and goes before the next step
+        # These are the callbacks of `when_durable` with their arguments, by batch.
         self._waiting: dict[int, list[tuple[Callable[..., Any], tuple[Any, ...]]]] = {}
-        self._parked: trio.lowlevel.Task | None = None
+        self._parked: trio.lowlevel.Task | None = None  # the writer task, while it is idle
         self._failure: StoreFailed | None = None  # for the task to raise
         self.later = later
-        self._synced = 0  # offset in the active segment
-        self._marked = 0
+        self._synced = 0  # the offset up to which the active segment is durable
+        self._marked = 0  # the value of `_synced` that the last mark has recorded
         self._idle_since = 0.0
         self.batch = 1  # number of the batch in the buffer
         self.durable = 0  # the last batch that is durable
         self.position = 0  # where the durable records end; it never decreases, restarts included
-        self.full: DiskFull | None = None
+        self.full: DiskFull | None = None  # set while the buffer cannot be written
         self.cut: list[str] = []  # messages about the torn tails that recovery found
 
     # -------------------------------------------------------------------------------- recovery
@@ -162,12 +170,13 @@ class JournalLog:
                     self._note_end(volume, segment, stop - start)
                     continue
                 size_of_entries += stop - start
+                # Beyond the limit, the payload is dropped here, and `replay` reads it again.
                 postponed = record[F_KIND] == ENTRY and size_of_entries > RECOVERY_BYTES
                 kept = (*record[:F_PAYLOAD], None, record[F_CHOSEN]) if postponed else record
                 records.setdefault(volume, []).append(kept)
                 self._indexed(volume).enter(record, segment, start, stop, segments, loose=True)
             if end < size:
-                if data.count(0, end) < size - end:
+                if data.count(0, end) < size - end:  # The tail has more than preallocated zeros.
                     self.cut.append(f"{disk.path(path)} was cut from {size} to {end} bytes")
                 file.truncate(end)
             if last:  # those before it were synced before there was another
@@ -177,26 +186,27 @@ class JournalLog:
             self._abandon(volume)
             records.pop(volume, None)
         states = {}
-        for volume, mine in records.items():
+        for volume, volume_records in records.items():
             try:
-                states[volume] = replay(mine, partial(self.read, volume))
+                states[volume] = replay(volume_records, partial(self.read, volume))
             except Corrupt as e:
                 raise self._fail(prefix, f"volume {volume.hex()}: {e}") from e
-        made = f"{prefix}.made"
+        marker_file = f"{prefix}.made"
         if numbers:
             self._active = self._segments[numbers[-1]]
-        elif disk.exists(made):
+        elif disk.exists(marker_file):
             raise self._fail(prefix, "is empty, but it had data before")
         else:
             self._create(1)
         disk.sync_dir(prefix)
-        if not disk.exists(made):
-            disk.write_atomic(made, MAGIC)
+        if not disk.exists(marker_file):
+            disk.write_atomic(marker_file, MAGIC)
         self._synced = self._active.end
         self.position = self._active.number << OFFSET_BITS | self._synced
         return states
 
     def _usable(self, name: str) -> bool:
+        """Whether the creation of a segment got as far as a complete header."""
         file = self._disk.open(f"{self._prefix}/{name}")
         try:
             size = file.size()
@@ -252,9 +262,9 @@ class JournalLog:
 
     def append(self, volume: bytes, record: Record) -> int:
         """Buffer a record, schedule the write, and return the number of its batch."""
-        made = encode(volume, record)
-        self._buffer.append((volume, record, made))
-        self._gathered += sum(map(len, made))
+        encoded = encode(volume, record)
+        self._buffer.append((volume, record, encoded))
+        self._gathered += sum(map(len, encoded))
         if self._parked is not None and (self.later is None or not self.later(self._write_nowait)):
             self._wake()
         return self.batch
@@ -429,8 +439,8 @@ class JournalLog:
         start = segment.end
         buffers = [mark(segment.number, start, self._synced)]
         at = start + MARK_SIZE
-        for _, _, made in self._buffer:
-            buffers += made
+        for _, _, encoded in self._buffer:
+            buffers += encoded
         end = at + self._gathered
         if end > segment.size:
             buffers.append(self._step)
@@ -444,9 +454,9 @@ class JournalLog:
         self._gathered = 0
         segment.end = end
         self._marked = self._synced
-        for volume, record, made in gathered:
+        for volume, record, encoded in gathered:
             begin = at
-            for part in made:
+            for part in encoded:
                 at += len(part)
             if volume not in self.deleted:
                 self._indexed(volume).enter(record, segment, begin, at, self._segments)
@@ -568,6 +578,10 @@ class JournalLog:
     def _carry(
         self, volume: bytes, index: JournalIndex, number: int, fresh: set[tuple[bytes, int]]
     ) -> None:
+        """Append a journal's live records from segment `number` again.
+
+        `fresh` has the (volume, seq) of the entries in the buffer, which are newer and must win.
+        """
         if index.base is not None and index.base_at == number:
             self.append(volume, index.base)
         if index.promise_at == number:

@@ -6,6 +6,10 @@ actions of other proposers through `outbid` and `learned`.
 
 A ticket identifies a call that waits for its outcome. `messages.py` lists messages and effects.
 Each `rule_*` method decides one protocol rule, so that a mutant can override it.
+
+A ballot is (round, node). `is_leader` says whether callers may propose, and differs from the role
+LEADING in two cases. A new proposer is LEADING but not yet the leader while it proposes an entry
+that the promises have reported. A leader is PREPARING again after it has changed the members.
 """
 
 from collections import deque
@@ -80,12 +84,12 @@ class Proposer:
         self.refused: Ballot = NO_BALLOT  # the highest ballot for which an acceptor refused ours
         # member -> (its last chosen seq, the ballot and payload that it has accepted on top)
         self.promises: dict[int, tuple[int, tuple[Ballot, bytes] | None]] = {}
-        # (seq, payload, hash, ticket) of the entry in flight
+        # (seq, payload, hash, ticket) of the entry in flight; the ticket is None if no caller waits
         self.current: tuple[int, bytes, bytes, Ticket | None] | None = None
         self.message: Message = ()  # the ACCEPT of the current entry
         self.acks: list[int] = []  # members that accepted it, in the order of their replies
         self.queue: deque[tuple[Ticket, bytes]] = deque()
-        self.acquiring: list[Ticket] = []
+        self.acquiring: list[Ticket] = []  # the callers that wait for leadership
         self.deadlines: dict[Ticket, float] = {}
         self.send_at = 0.0  # when to send the open request again, or to prepare again
         self.send_pause = RESEND
@@ -241,6 +245,7 @@ class Proposer:
         self.send_at = self.step.now + RESEND
         self.acceptor.on_prepare(me, self.ballot, self.state.chosen)
         message = (PREPARE, self.ballot, self.state.chosen)
+        # Unlike SEND, REPLY holds the message back until this replica's own promise is durable.
         self.step.out.extend((REPLY, m, message) for m in members if m != me)
 
     def on_promise(
@@ -335,8 +340,8 @@ class Proposer:
         self.message = message = (ACCEPT, self.ballot, seq, head, payload)
         for member in self.thrifty.choose(payload, owned=self.is_leader):
             out.append((SEND, member, message))
-        few = bool(self.thrifty.left_out)
-        pause = self.round_time.begin(self.step.now, HEDGE if few else RESEND)
+        asks_only_some = bool(self.thrifty.left_out)
+        pause = self.round_time.begin(self.step.now, HEDGE if asks_only_some else RESEND)
         self.send_pause = max(pause, RESEND / 2)
         self.send_at = self.step.now + pause
         self.acceptor.on_accept(me, self.ballot, seq, head, payload, here=entry_hash)
@@ -425,6 +430,7 @@ class Proposer:
     # --------------------------------------------------------------------------------- outcomes
 
     def _outcome(self, ticket: Ticket, result: int | DfsError | None) -> None:
+        """End a call with an error, the seq of its entry, or None for any other success."""
         self.deadlines.pop(ticket, None)
         self.step.out.append((OUTCOME, ticket, result))
 

@@ -1,5 +1,10 @@
 """The coordinator of gets and puts: a state machine without I/O, clocks or tasks.
 
+README.md defines registers, dots and contexts. A `row` is the store's key for a register. To *mint*
+is to turn a client's write into a new version of the register on the local replica. A *token*
+identifies a caller that waits, and a *ticket* one request to a replica. To *hedge* is to ask a
+further node because one is slow. `quotas` are the requirements of a quorum (`quorum.py`).
+
 Every method that takes `now` (monotonic seconds) returns effects to execute:
 
     (SEND, node, epoch, request, ticket)   send a request to a node's `KvReplica`, which may be the
@@ -52,7 +57,7 @@ MEMORY_BYTES = 32 << 20  # registers of failed puts
 
 def _needs_any_one_node(row: bytes, quotas: tuple[Requirement, ...]) -> bool:
     """The cluster's own keys always need a replica, because "absent" has a meaning there."""
-    is_user_key = row[3] in (USER_SPACE, ledger.SPACE)
+    is_user_key = row[3] in (USER_SPACE, ledger.SPACE)  # Byte 3 of a row is its space.
     return is_user_key and all(total == 1 and not homes for _, total, homes in quotas)
 
 
@@ -63,12 +68,12 @@ class _Memory:
 
     def __init__(self, row: bytes, operation: KvOperation, expires: float) -> None:
         self.row = row
-        self.operation: KvOperation | None = operation
+        self.operation: KvOperation | None = operation  # None while no attempt is running
         self.expires = expires
-        self.register = b""
+        self.register = b""  # as minted; b"" before the mint and after a success
         self.epoch = 0  # the `register_epoch` of the operation
         self.minted: Any = None  # the reply that goes with `register`
-        self.reply: Any = None
+        self.reply: Any = None  # the result, once the put has succeeded
 
 
 class KvCoordinator:
@@ -87,6 +92,7 @@ class KvCoordinator:
         check_zone: Callable[[str | None, int], None] = lambda zone, partition: None,
     ) -> None:
         self._check_zone = check_zone
+        # A partition is waiting while its local copies may be too old to serve (`sync/rejoin.py`).
         self._is_waiting = waiting
         self._silent_until: dict[int, float] = {}
         self.keeps_receipts = keeps_receipts
@@ -147,10 +153,14 @@ class KvCoordinator:
         options: QuorumOptions,
         deadline: float,
     ) -> list[Effect]:
-        """Write a register; DONE has (context, siblings, info). Raises as `start_get` does."""
+        """Write a register; DONE has (context, siblings, info). Raises as `start_get` does.
+
+        A `value` of None deletes. With a `context` of None, the put reads first and supersedes what
+        it finds.
+        """
         partition = partition_of_row(row)
         request = options.request
-        call: tuple[bytes, bool] | tuple[()] = ()
+        call: tuple[bytes, bool] | tuple[()] = ()  # (the receipt's tag or b"", `resent`)
         # A delete needs no receipt. A put without a context could supersede its own first attempt.
         if isinstance(value, KeyspaceWrite):  # Nodes that know keyspaces know receipts.
             has_receipt = value.operation in (PUT, ADD)
@@ -162,17 +172,17 @@ class KvCoordinator:
                 request += b"resent"
         elif options.resent:  # It needs room beside its first attempt, even without a receipt.
             call = b"", True
-        known = self._memory.get(request) if request else None
-        if known is not None:
-            if known.row != row:
+        remembered = self._memory.get(request) if request else None
+        if remembered is not None:
+            if remembered.row != row:
                 raise InvalidArgument("the request id was used for another key")
-            if known.operation is not None:
-                if known.operation.done and known.operation.phase == MINTING:
+            if remembered.operation is not None:
+                if remembered.operation.done and remembered.operation.phase == MINTING:
                     raise Busy("the first attempt of this put is still being written: try again")
-                known.operation.tokens.append(token)
+                remembered.operation.tokens.append(token)
                 return []
-            if known.reply is not None:
-                return [(DONE, token, known.reply)]
+            if remembered.reply is not None:
+                return [(DONE, token, remembered.reply)]
         plan = self.plan(partition, options)
         is_lone = self._is_lone(now, row, partition, plan, plan.writes)
         if not is_lone:
@@ -185,14 +195,14 @@ class KvCoordinator:
         operation.context = context
         operation.call = call
         operation.attempt = request
-        if known is not None:
-            known.operation = operation
-            if known.register:
-                operation.register, operation.reply = known.register, known.minted
-                operation.register_epoch = known.epoch
+        if remembered is not None:
+            remembered.operation = operation
+            if remembered.register:
+                operation.register, operation.reply = remembered.register, remembered.minted
+                operation.register_epoch = remembered.epoch
                 # Only a lone mint checks that this node stays, and makes a removal wait for the
                 # write. After any other mint, a moving partition may have been pushed without it.
-                if known.epoch and (plan.joint or self.number in self.map.leaving):
+                if remembered.epoch and (plan.joint or self.number in self.map.leaving):
                     operation.is_lone = False
                 operation.write(now)
                 if operation.phase == OVER:
@@ -469,11 +479,12 @@ class KvCoordinator:
         self._memory_order.append((now + MEMORY_AGE, request))
 
     def _conclude(self, request: bytes, operation: KvOperation, result: Any) -> None:
+        """Update the record of a put whose callers have just got `result`."""
         known = self._memory.get(request)
         if known is None or known.operation is not operation:
             return
         if operation.phase == MINTING and operation.waiting:
-            return  # it happens yet, or not: until then a resend must not be a second write
+            return  # The mint may still succeed, so a resend must not start a second one.
         known.operation = None
         if isinstance(result, DfsError):
             if not known.register:  # nothing was minted: the next attempt is the first
@@ -484,6 +495,7 @@ class KvCoordinator:
             known.register = b""
 
     def _forget(self, now: float) -> None:
+        """Drop the oldest records of puts while they have expired or exceed a limit."""
         order = self._memory_order
         memory = self._memory
         while order and (

@@ -1,5 +1,9 @@
 """The purge horizon of a partition, which tells which old values may have been deleted.
 
+README.md defines registers, siblings, actors and dots. An `hlc` is the time in a dot, in
+microseconds. To *purge* is to remove a tombstone from the store. Below, `copy` is the register that
+is being judged, and `known` is the register that the replicas have for the same key.
+
 A copy that was out of touch with the replicas may hold a value that they do not know. Either the
 value has never reached them, or it is a *ghost*: they have deleted it and purged the tombstone. The
 *horizon* is the join of the version vectors of all tombstones that were purged in the partition.
@@ -108,7 +112,7 @@ def has_old_value(register: Register, now: int) -> bool:
     siblings = register[F_SIBLINGS]
     if not siblings:
         return False
-    oldest = siblings[-1]
+    oldest = siblings[-1]  # Siblings are sorted with the newest first.
     return oldest[F_HLC] < now - KEEP
 
 
@@ -144,6 +148,7 @@ def doubtful(copy: Register, known: Register, horizon: Register, now: int) -> tu
 
     def may_be_deleted(sibling: Sibling) -> bool:
         actor, hlc, _ = sibling
+        # A ghost is unknown to the replicas, and old enough for its tombstone to be purged.
         if not seen.get(actor, 0) < hlc < min(now - KEEP, kept_since):
             return False
         if _beats_kept_value(sibling, copy, known):
@@ -165,6 +170,7 @@ def doubtful(copy: Register, known: Register, horizon: Register, now: int) -> tu
 
 
 def _covers(purged: dict[bytes, int], sibling: Sibling) -> bool:
+    """Whether the horizon's vector `purged` includes the dot of a sibling."""
     actor, hlc, _ = sibling
     return hlc <= max(purged.get(_ANYONE, 0), purged.get(_entry_of(actor), 0))
 

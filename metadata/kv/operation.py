@@ -12,6 +12,15 @@ A *lone* operation uses only the local store, because its node reaches no replic
 hands its write over later.
 
 An operation continues after its answer, until its remaining copies are stored or hinted.
+
+`phase` is therefore separate from `done`, which only says that the callers have their answer. The
+phase goes from READING through MINTING and WRITING to OVER, and skips what is not needed. Each
+request carries the operation's `generation`, which grows at the end of the read and with each new
+plan. Replies of an earlier generation are ignored.
+
+README.md defines registers, dots and contexts, and `quorum.py` the plan and its requirements
+(`quotas`). To *hedge* is to ask a further node because one is slow. A *ghost* is an old value that
+the replicas have deleted and forgotten (`horizon.py`).
 """
 
 from collections.abc import Callable, Iterable
@@ -47,7 +56,7 @@ _WORDS: dict[type[DfsError], str] = {
 
 Ticket = tuple[
     "KvOperation", int, int, str, int
-]  # operation, generation, node, kind, hint's target
+]  # operation, generation, node, kind, the replica that a hint is for (0 for other requests)
 
 
 class OperationOwner(Protocol):
@@ -90,7 +99,7 @@ class KvOperation:
         options: QuorumOptions, deadline: float,
     ) -> None:  # fmt: skip
         self.core = core
-        self.tokens = [token]
+        self.tokens = [token]  # the callers that wait; a resent put adds one
         self.row = row
         self.partition = partition
         self.plan = plan
@@ -105,14 +114,16 @@ class KvOperation:
         self.call: tuple[bytes, bool] | tuple[()] = ()  # the receipt's tag or b"", and `resent`
         self.attempt = b""  # the key under which the coordinator remembers the put
         self.register = b""
-        self.register_epoch = 0  # of the map under which `register` was read or minted
+        # This is the epoch of the map under which `register` was read or minted. It stays 0 after a
+        # lone mint.
+        self.register_epoch = 0
         self.reply: Any = None  # what DONE will say, once the quotas are met
         self.generation = 0
         self.waiting = 0  # requests of this generation without an answer
         self.phase = READING
         self.slow_at = inf  # when to hedge or send hints
-        self.answers: dict[int, bytes] = {}
-        self.acked: dict[int, None] = {}
+        self.answers: dict[int, bytes] = {}  # node -> its register, or b"" if it has none
+        self.acked: dict[int, None] = {}  # an ordered set of the nodes that have `register`
         self.asked: dict[int, int] = {}  # node -> requests of this step
         self.failures: dict[int, DfsError] = {}
         self.retry_at: dict[int, float] = {}
@@ -191,6 +202,7 @@ class KvOperation:
             self._fail_without_quorum()
 
     def _merge(self, now: float) -> None:
+        """End the read: a put goes on to mint, and a get answers or writes the merge back."""
         answers = self.answers
         different = list(dict.fromkeys(answers.values()))
         data = different[0]
@@ -223,6 +235,8 @@ class KvOperation:
         if found.calls:
             info["calls"] = found.calls
         self.reply = (found.values, found.context, info)
+        # While the replicas change (`joint`), even equal copies are written back, because the next
+        # read may ask the other set.
         if self.is_lone or (same and (not data or not self.plan.joint or self._weak())):
             self._answer(self.reply)
             self.phase = OVER
@@ -259,6 +273,7 @@ class KvOperation:
         self.register, context, siblings = minted
         self.register_epoch = 0 if self.is_lone else self.plan.epoch
         info = {"coordinator": core.number}
+        # Report the siblings if there are more than this write has added: 1, or 0 without a value.
         if siblings > (self.value is not None):
             info["siblings"] = siblings
         self.reply = (context, siblings, info)
@@ -431,7 +446,7 @@ class KvOperation:
             minting = self.phase == MINTING and self.waiting
             if not self.done:
                 self._fail_without_quorum()
-            if minting:  # it happens yet: the operation lives until it knows its register
+            if minting:  # The mint may still succeed, and a resend will need its register.
                 self.phase = MINTING
                 return
             self.phase = OVER

@@ -3,6 +3,11 @@
 A *requirement* is (members, total, homes). At least `total` copies are needed for these members.
 `homes` of them must be on the members themselves, and the rest may be hints on fallbacks. An
 operation has one requirement per replica set, or per zone of each set.
+
+The numbers are those of Dynamo-style stores. A key has `n` replicas. A read needs `r` copies and a
+write `w`, of which `pr` and `pw` must be on the replicas themselves. A *fallback* is another node,
+which keeps a copy as a *hint* for a replica. A `Row` is a replica set, as a tuple of node numbers.
+`quotas` are requirements, and have nothing to do with disk space.
 """
 
 from collections.abc import Mapping
@@ -118,7 +123,7 @@ class QuorumPlan:
         )
         self.readers: Row = read_set
         self.writers: Row = tuple(dict.fromkeys(number for row in write_sets for number in row))
-        self.joint = len(write_sets) > 1
+        self.joint = len(write_sets) > 1  # whether the partition is moving between replica sets
 
 
 def satisfied(
@@ -126,14 +131,14 @@ def satisfied(
 ) -> bool:
     """Whether the copies on `holders` and the hints for `hinted` meet every requirement."""
     for members, total, homes in quotas:
-        held = 0
-        kept = 0
+        on_members = 0
+        as_hints = 0
         for member in members:
             if member in holders:
-                held += 1
+                on_members += 1
             elif member in hinted:
-                kept += 1
-        if held < homes or held + kept < total:
+                as_hints += 1
+        if on_members < homes or on_members + as_hints < total:
             return False
     return True
 
@@ -144,10 +149,12 @@ def majority(count: int) -> int:
 
 
 def _by_numbers(options: QuorumOptions) -> bool:
+    """Whether the caller has given `n`, `r` or `w` explicitly."""
     return not (options.n is None and options.r is None and options.w is None)
 
 
 def _read_numbers(options: QuorumOptions, copies: int, default: int, pw: int) -> tuple[int, int]:
+    """Return (r, pr). `default` and `pw` are the cluster's settings for r and pw."""
     level = options.level
     r = {None: min(default, copies), "one": 1, "all": copies}.get(level, majority(copies))
     pr = r if pw else 0
@@ -164,6 +171,7 @@ def _read_numbers(options: QuorumOptions, copies: int, default: int, pw: int) ->
 
 
 def _write_numbers(options: QuorumOptions, copies: int, w: int, pw: int) -> tuple[int, int]:
+    """Return (w, pw). The arguments of those names are the cluster's settings."""
     level = options.level
     if level is None:
         w = min(w, copies)
@@ -198,6 +206,7 @@ def _check_overlap(copies: int, r: int, w: int) -> None:
 def _quotas(
     row: Row, level: str | None, total: int, homes: int, zones: Mapping[int, str], own: str | None
 ) -> list[Requirement]:
+    """The requirements for one replica set. `own` is the zone that `local-quorum` uses."""
     if level not in ("local-quorum", "each-zone"):
         return [(row, total, homes)]
     groups: dict[str, list[int]] = {}

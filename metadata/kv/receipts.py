@@ -1,5 +1,9 @@
 """Receipts, which make one call of a client one write, however many coordinators mint it.
 
+A *register* is the stored state of a key, and its *siblings* are its concurrent values. A
+coordinator *mints* a write by giving it a *dot*: (actor, hlc), which is the name under which the
+node writes and the time of its hybrid logical clock. A call's tag is a hash of its request ID.
+
 A client that gets no reply sends its put to another coordinator, and each coordinator mints a dot
 of its own. A *receipt* in the register ties a dot to the call's *tag*. There is one rule: **when
 one dot of a call is superseded, all its dots are.** Every attempt carries the same context, so no
@@ -75,6 +79,7 @@ def record(
 
 
 def _trimmed(receipts: bytes, count: int, live: set[int]) -> bytes:
+    """The last `count` receipts, and the older ones whose hlc is in `live`."""
     excess = len(receipts) - count * SIZE
     if excess <= 0:
         return receipts
@@ -134,6 +139,7 @@ def surviving(siblings: tuple[Sibling, ...], logs: Logs) -> tuple[Sibling, ...]:
         for actor, _, first, resent in logs
         for tag, hlc in _RECEIPT.iter_unpack(first + resent)
     ]
+    # A receipt with `_NO_DOT` matches no sibling, so its call always counts as superseded.
     superseded = {tag for tag, dot in tagged if dot not in present}
     gone = {dot for tag, dot in tagged if tag in superseded}
     return tuple([sibling for sibling in siblings if sibling[:2] not in gone])

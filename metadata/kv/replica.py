@@ -172,7 +172,7 @@ class KvReplica:
         self._now_us = now_us
         self._all_keep_horizons = all_keep_horizons
         self._has_noted_horizons = table.get(horizon.SINCE_ROW) is not None
-        self.sealed_epoch = int.from_bytes(table.get(SEALED_ROW) or b"")
+        self.sealed_epoch = int.from_bytes(table.get(SEALED_ROW) or b"")  # 0 if never sealed
         self._table = table
         self._number = number
         self._map = cluster_map
@@ -183,7 +183,7 @@ class KvReplica:
         self.ledger = ledger.KeyspaceLedger()
         self._changes: list[Change] = []  # of the batch under way
         self._clearing: list[int] = []  # partitions whose old rows go in the batch under way
-        self._unstored: dict[bytes, bytes | None] = {}
+        self._unstored: dict[bytes, bytes | None] = {}  # row -> its new value; None: removed
         self._minting_alone: int | None = None  # the time, while a LONE_MINT is applied
         self.freed = 0  # bytes by which rows have shrunk in the last batch
         self.shrinks = False  # whether that batch frees more than it needs, as deletes do
@@ -285,7 +285,11 @@ class KvReplica:
             )
 
     def _answer(self, row: bytes, partition: int, found: bytes | None) -> bytes:
-        """A fallback leaves out the copies that may hold ghosts, which read repair would spread."""
+        """A fallback leaves out the copies that may hold ghosts, which read repair would spread.
+
+        A fallback is a node that answers although it is no replica of the partition. A ghost is an
+        old value that the replicas have deleted and forgotten (`horizon.py`).
+        """
         if self.regained.holds(partition):
             return found or b""
         register = versions.EMPTY
@@ -309,6 +313,7 @@ class KvReplica:
         overlay = self._unstored
         if overlay:
             raise AssertionError("the batch before is not stored")
+        # `_set` notes here what each changed row held before the batch, or None if it was absent.
         before: dict[bytes, bytes | None] = {}
         ops: list[Op] = []
         replies: list[Reply] = []
@@ -532,6 +537,11 @@ class KvReplica:
         tag: bytes = b"",
         resent: bool = False,
     ) -> tuple[bytes, bytes, int]:
+        """Write a plain key, or delete it if `value` is None.
+
+        Returns the encoded register, the context for the client, and the number of siblings. `tag`
+        and `resent` describe the client's call (`receipts.py`).
+        """
         replaces, vector = versions.split_context(context)
         seen = versions.decode_context(vector)
         origin = WriteOrigin(tag, resent, replaces) if tag or resent or replaces else None
@@ -549,8 +559,8 @@ class KvReplica:
         self.mints += 1
         data = versions.encode(register)
         self._set(row, old, data, before)
-        after = versions.context_after(register, context, value, tag, (actor, hlc))
-        return data, after, len(register[F_SIBLINGS])
+        new_context = versions.context_after(register, context, value, tag, (actor, hlc))
+        return data, new_context, len(register[F_SIBLINGS])
 
     def _actor(self, partition: int, seen: versions.Vector, own: versions.Register) -> bytes:
         if self._minting_alone is not None:
@@ -601,8 +611,8 @@ class KvReplica:
         register = datatypes.apply(write, own, seen, origin, actor, tick)
         data = versions.encode(register)
         if not hlcs:  # A repeated increment only has to reach its quorum.
-            after = datatypes.context_after(write, own, context, tag, (actor, 0))
-            return old or b"", after, len(stored[F_SIBLINGS])
+            new_context = datatypes.context_after(write, own, context, tag, (actor, 0))
+            return old or b"", new_context, len(stored[F_SIBLINGS])
         # A tombstone takes no quota, so a value that replaces one counts as a new row.
         counted = bool(stored[F_SIBLINGS]) or (write.removes and bool(old))
         old_size = len(old or b"")
@@ -622,11 +632,14 @@ class KvReplica:
         self.mints += 1
         self.ledger.expect_expiry(register)
         self._set(row, old, data, before)
-        after = datatypes.context_after(write, register, context, tag, (actor, hlcs[-1]))
-        return data, after, len(register[F_SIBLINGS])
+        new_context = datatypes.context_after(write, register, context, tag, (actor, hlcs[-1]))
+        return data, new_context, len(register[F_SIBLINGS])
 
     def rule_unjudged(self, now_us: int, partition: int, own: versions.Register) -> bool:
-        """Refuse a merge into a row that the pull has yet to validate."""
+        """Refuse a merge into a row that the pull has yet to validate.
+
+        The pull is the comparison with the other replicas after downtime (`sync/rejoin.py`).
+        """
         return self._is_waiting(partition) and horizon.has_old_value(own, now_us)
 
     def _replace(
@@ -637,6 +650,7 @@ class KvReplica:
         data: bytes,
         before: dict[bytes, bytes | None],
     ) -> bool:
+        """Replace a row if its value still has the hash `wanted`. Empty `data` removes the row."""
         old = self._current(row)
         if old is None or digest(old) != wanted:
             return False
@@ -656,6 +670,7 @@ class KvReplica:
         wanted: bytes,
         before: dict[bytes, bytes | None],
     ) -> bool:
+        """Remove a row if its value still has the hash `wanted`, and return whether it had."""
         old = self._current(row)
         if old is None or digest(old) != wanted:
             return False

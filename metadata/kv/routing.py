@@ -3,6 +3,10 @@
 A request names the keyspace for which its client has prepared it, in the option `keyspace`. If that
 is not the key's keyspace, the node refuses it with `WrongKeyspace`, which has the right one.
 Clients thus need no catalog, and no write is applied under rules that its client did not expect.
+
+A *row* is the store's key for an entry. `given` is the request's map of options, as the client has
+sent it. A *plain* key belongs to no keyspace. `RECEIPTS` and `ORDERED` are successive versions of
+the store's format (`format_switch.py`).
 """
 
 import math
@@ -32,7 +36,7 @@ from dfs.metadata.kv.quorum import DEFAULTS, REQUEST_SIZE, QuorumOptions, defaul
 from dfs.metadata.kv.replica import MAX_KEY, row_of
 
 MAX_AHEAD = 3600_000_000  # us by which the clock of a last-writer-wins client may be ahead
-LAST_TOMBSTONES = 1 << 20  # bytes up to which they may grow in a keyspace on a nearly full disk
+LAST_TOMBSTONES = 1 << 20  # bytes of tombstones that a keyspace may have on a nearly full disk
 _OWN_OPTIONS = ("keyspace", "write", "request_id")
 
 
@@ -131,6 +135,7 @@ class KeyRouter:
         return self._within_quota(write) if keyspace.quota else write
 
     def _counting(self, write: KeyspaceWrite, request_id: Any) -> KeyspaceWrite:
+        """Add what a counter's write needs: the tag of its request ID, or `may_mark`."""
         in_use = self._format_in_use()
         if request_id is None:
             return write._replace(may_mark=in_use >= ORDERED)
@@ -151,8 +156,10 @@ class KeyRouter:
         keyspace = write.keyspace
         live = self._keeper.usage(keyspace.id)
         dead = self._keeper.usage(ledger.tombstones_of(keyspace.id))
-        if live is None or dead is None:
+        if live is None or dead is None:  # No node has counted its rows yet.
             return write
+        # Only removals may use the spare room for tombstones. If it is negative, the excess counts
+        # against the quota for every write.
         spare = max(keyspace.quota, FREE_TOMBSTONES) - dead.size
         room = keyspace.quota - live.size + (spare if write.removes else min(0, spare))
         return write._replace(room=max(0, room), excess=max(0, -spare))
@@ -160,7 +167,7 @@ class KeyRouter:
 
 def row_in(keyspace: Keyspace, key: bytes) -> bytes:
     """The row of a key of a keyspace. Within a group, rows have the order of their keys."""
-    partition = row_of(USER_SPACE, keyspace.placed_by(key))[:3]
+    partition = row_of(USER_SPACE, keyspace.placed_by(key))[:3]  # `r` and the partition
     return partition + bytes((ledger.SPACE,)) + keyspace.id + key[len(keyspace.prefix) :]
 
 

@@ -9,6 +9,11 @@ Keys whose copies differ, or whose partition is moving, are read again with an o
 is not a snapshot. A key that exists throughout is returned once, and one that is created or deleted
 meanwhile may be missed. `keyspaces/ranges.py` has the scans within one group of an ordered
 keyspace.
+
+A *row* is the store's key for an entry: `r`, the partition (`row[1:3]`), the space (`row[3]`) and
+the key. A cursor omits the `r`. The cursor b"" means the beginning in a request, and the end in a
+reply. A *copy* is one replica's encoded register for a row, or b"" if the replica has none.
+`within` is None for a scan of keys outside all keyspaces.
 """
 
 from collections.abc import Awaitable, Callable
@@ -237,6 +242,7 @@ class Scanner:
     def _assign(
         self, first: int, last: int, options: QuorumOptions, failed: dict[int, DfsError]
     ) -> dict[int, list[int]]:
+        """Return {node: the partitions to ask it for}, without the nodes that have failed."""
         core = self._core
         wanted: dict[int, list[int]] = {}
         chosen: dict[tuple[Requirement, ...], list[int]] = {}  # many partitions share replicas
@@ -297,6 +303,12 @@ class Scanner:
 def _join(
     wanted: dict[int, list[int]], replies: dict[int, tuple[Rows, bytes]], end: bytes
 ) -> tuple[dict[bytes, list[bytes]], bytes]:
+    """Return the copies of each row that all replies cover, and the row to continue after.
+
+    A reply that was cut short names its last row, and a complete one names b"". Rows beyond the
+    earliest cut may lack a quorum, and are left to the next window. `end` is the cursor after the
+    whole window.
+    """
     stop = min((upto for _, upto in replies.values() if upto), default=b"")
     sources: dict[int, list[Rows]] = {}
     for node, partitions in wanted.items():
@@ -318,6 +330,8 @@ async def scan_rows(
     """The replica's part: rows of some partitions, and the last one if more would follow.
 
     Raises `StaleEpoch`, `Corrupt`.
+
+    `wanted` is the partitions as packed u16 numbers, and the row after which to begin.
     """
     packed, after = wanted
     if not 0 < limit <= MAX_LIMIT or packed.__class__ is not bytes:
@@ -325,7 +339,7 @@ async def scan_rows(
     rows: list[tuple[bytes, bytes]] = []
     size = 0
     partitions = sorted(unpack(f">{len(packed) // 2}H", packed))
-    occupied = 0
+    occupied = 0  # The requested partitions below this one need no scan.
     for i, partition in enumerate(partitions):
         if i % _YIELD == _YIELD - 1:
             await trio.lowlevel.checkpoint()

@@ -4,6 +4,10 @@
 operation has a task of its own: handlers return a `Deferred`, and replies arrive as callbacks.
 Three tasks do the writing (`writer.py`), the sending (`outbox.py`) and the timers. A coordinator
 reads its own copy inline.
+
+A node that is no replica of a key forwards the request, and appends the argument True. The handlers
+see that argument in `rest`, and do not forward such a request again. `given` is the request's map
+of options. A *lone* write is one that this node stores because it reaches no replica.
 """
 
 import logging
@@ -62,8 +66,8 @@ log = logging.getLogger(__name__)
 MAX_TIMEOUT = 30.0  # seconds an operation may take, whatever its caller is ready to wait
 MARGIN = (0.25, 0.2)  # seconds, share of the time given: what an answer needs to get back in time
 _ALARM_SLACK = TICK / 2  # seconds; rounding must not let the alarm ring before anything is due
-_REMOTE = frozenset((GET, MERGE, HINT))
-_ELSEWHERE = (Unreachable, DeadlineExceeded, Busy)
+_REMOTE = frozenset((GET, MERGE, HINT))  # the requests that a peer may send
+_ELSEWHERE = (Unreachable, DeadlineExceeded, Busy)  # errors after which the next replica is tried
 
 Answer = Reply | Deferred | Awaitable[Reply]
 
@@ -153,7 +157,7 @@ class KvService:
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled; raises `StoreFailed`."""
-        leave = self._keeper.subscribe(self._follow) if self._keeper is not None else None
+        unsubscribe = self._keeper.subscribe(self._follow) if self._keeper is not None else None
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self.replica.run)
@@ -163,8 +167,8 @@ class KvService:
                 await self.replica.write(())  # the state of a new node, before anything is minted
                 task_status.started()
         finally:
-            if leave is not None:
-                leave()
+            if unsubscribe is not None:
+                unsubscribe()
 
     async def submit(self, requests: Sequence[Request]) -> list[Any]:
         """Carry out requests of this node's background protocols; see `KvWriter.write`."""
@@ -213,7 +217,7 @@ class KvService:
             write = self._router.write(keyspace, value, given)
             if not write.removes:
                 self._admit_value(space, row, len(value))
-            if write.operation == INCREMENT:  # Forwarding tries several nodes.
+            if write.operation == INCREMENT:  # Forwarding could count it on several nodes.
                 rest = [True]
         elif value is not None:
             self._admit_value(space, row, len(value))
@@ -237,7 +241,7 @@ class KvService:
             self._admit(size)
             return
         self._admit_user(size)
-        self._peer_space.check(int.from_bytes(row[1:3]))
+        self._peer_space.check(int.from_bytes(row[1:3]))  # the row's partition
 
     async def _late(
         self,
@@ -290,6 +294,7 @@ class KvService:
             except _ELSEWHERE as e:
                 error = e
                 if method == "kv.put" and core.keeps_receipts():
+                    # The failed attempt may have been applied. Argument 4 has the options.
                     args = (*args[:4], {**args[4], "resent": True})
             except (TooManySiblings, WrongKeyspace, InvalidArgument) as e:
                 if tried and method == "kv.put":  # The client would conclude that none was applied.
@@ -351,20 +356,22 @@ class KvService:
         _from_node, requests = args
         keeper = self._keeper
         epoch = ctx.epoch
-        reads = True
+        only_reads = True
         for request in requests:
             kind = request[0]
             if kind != GET:
                 if kind not in _REMOTE:
                     raise InvalidArgument(f"no request {kind!r} between nodes")
-                reads = False
+                only_reads = False
         if keeper is not None:
             if epoch > keeper.current.epoch:
                 return self._late(self._batch, ctx, args)
-            if keeper.forked and not reads:
+            if keeper.forked and not only_reads:
                 raise Busy(keeper.alarm)
-        mark = (True,) if not (reads and requests) and self._is_nearly_full() else ()
-        if reads:
+        # The reply to a write or to an empty batch says if this disk is nearly full
+        # (`peer_space.py`).
+        mark = (True,) if not (only_reads and requests) and self._is_nearly_full() else ()
+        if only_reads:
             replies = self._read_now(epoch, requests)
             if replies is not None:
                 return (_encoded(replies), *mark), b""

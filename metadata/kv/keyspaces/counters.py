@@ -1,5 +1,10 @@
 """Counters that can be reset, and whose expiry can be brought forward.
 
+`metadata/kv/README.md` defines registers, siblings, actors, dots and contexts. An `hlc` is the time
+in a dot. A *mark* is (actor, kind, hlc, payload), and stays in the register after the actor's
+values are gone (`marks.py`). A register is *settled* once its expired siblings are removed. A
+*lone* node has accepted writes while it reached no replica.
+
 A *run* is a series of increments by one actor, without another write of that actor in between. It
 has the hlcs of its first and last increment, and their total. A sibling holds the runs of the
 siblings that it supersedes. A read takes the newest version of each run. After the expiry, a
@@ -66,8 +71,8 @@ class CounterRun(NamedTuple):
     """Consecutive increments of one actor."""
 
     actor: bytes
-    first: int
-    last: int
+    first: int  # the hlc of the first increment; 0 for a sibling from before format 3
+    last: int  # the hlc of the last increment
     total: int
 
 
@@ -108,6 +113,8 @@ class CounterState:
         runs = _runs(self._siblings)
         self.runs = [run for run in runs if not self.has_ended(run.actor, run.last)]
         self.logs = {actor: log for actor, (_, log) in marks.of_kind(known, REQUESTS).items()}
+        # Several coordinators have counted these increments for one request ID, so `total`
+        # subtracts the extra ones.
         self.surplus = increment_ids.surplus(self.logs, self._counts, self._is_deleted)
 
     def _is_deleted(self, actor: bytes, hlc: int) -> bool:
@@ -353,6 +360,7 @@ def joining(copy: Register, known: Register, now: int) -> Register:
         return copy
     runs = _runs([sibling])
     state = CounterState(settle(versions.merge(copy, known), now))
+    # The copy is private if the replicas have seen none of its runs.
     is_private = not any(versions.covers(known[F_VECTOR], run.actor, run.first) for run in runs)
     began = min(run.first for run in runs)
     is_newer = any(run.first < began for run in state.runs)

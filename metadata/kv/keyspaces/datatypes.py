@@ -16,6 +16,9 @@ that the caller has seen. The vector keeps the greatest timestamp as the pseudo-
 context thus carries it to the next writer, and a tombstone beats older values that arrive later.
 Timestamps count from the year 2000, so `STAMP` is never the greatest time in a vector. Repair and
 purging take that time for the register's age, which must not depend on a client's clock.
+
+`metadata/kv/README.md` defines registers, siblings, dots and contexts. Below, `kind` is the type of
+a keyspace, `own` is the coordinator's register, and `seen` is the vector in the caller's context.
 """
 
 from collections.abc import Callable
@@ -134,8 +137,11 @@ def settle(kind: str, register: Register, now: int) -> Register:
     if not register[F_SIBLINGS]:
         return register
     siblings = register[F_SIBLINGS]
+    # Big-endian times compare as bytes just as they do as numbers.
     time = now.to_bytes(_TIME)
     if kind == LWW:
+        # The greatest timestamp wins, and the user's value breaks a tie. If a delete has a later
+        # timestamp than all values, no sibling equals `winner`.
         winner = _stamp(register[F_VECTOR]).to_bytes(_TIME)
         for _, _, data in siblings:
             winner = max(winner, data[_TIME:])

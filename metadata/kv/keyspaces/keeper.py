@@ -5,6 +5,10 @@ and empty on a new member that has yet to fetch the catalog. Such a node serves 
 because it cannot tell which keyspace the key belongs to.
 
 A cluster without keyspaces exchanges nothing, since a creation reaches every node directly.
+
+The *ledger* (`ledger.py`) counts this node's rows by *account*. A keyspace has one account for its
+values and one for its tombstones. The *foreign* part of an account is outside the node's own
+partitions. It includes the *lone* writes, which the node has accepted while it reached no replica.
 """
 
 import logging
@@ -45,8 +49,8 @@ TIMEOUT = 2.0  # seconds for a peer's reply
 class _Report(NamedTuple):
     """The rows that one node stores."""
 
-    partitions: int
-    usage: dict[bytes, tuple[int, int]]
+    partitions: int  # how many partitions the node has
+    usage: dict[bytes, tuple[int, int]]  # account -> (bytes, rows)
 
     def of(self, account: bytes) -> RowUsage:
         return RowUsage(*self.usage.get(account, (0, 0)))
@@ -88,7 +92,7 @@ class KeyspaceKeeper:
         """Read the file. `is_new` says that the node has never run. Raises `WrongVersion`."""
         disk = self._env.disk
         data = await disk.run(self._read)
-        if data is None and is_new and self._get_map().epoch > 1:
+        if data is None and is_new and self._get_map().epoch > 1:  # It joins an existing cluster.
             await disk.run(disk.write_atomic, FILE, data := b"")
         self.complete = data != b""
         if data:
@@ -165,7 +169,7 @@ class KeyspaceKeeper:
         held = self._partitions()
         foreign = foreign_of(account)
         own = ledger.of(account)
-        then = self._own_then.get(account, own) if self._reports else own
+        then = self._own_then.get(account, own) if self._reports else own  # at the last exchange
         reports = [*self._reports.values()]
         if ledger.counted:
             outside = self._own_then.get(foreign, RowUsage()) if reports else ledger.of(foreign)
@@ -186,7 +190,7 @@ class KeyspaceKeeper:
         scale = PARTITIONS / partitions
         has_all = ledger.counted and held == PARTITIONS
         keyspace = ledger.catalog.by_id.get(account[:ID_SIZE])
-        if keyspace is not None and keyspace.separator and not has_all:
+        if keyspace is not None and keyspace.separator and not has_all:  # an ordered keyspace
             scale = min(scale, 1 / self._get_map().params.n)
         elif self._complete_usage is not None and (share := self._share_in_reach()) < 1:
             last = self._complete_usage.get(account, RowUsage())
@@ -266,6 +270,7 @@ class KeyspaceKeeper:
         peers = self._peers()
         epoch = self._get_map().epoch
         self.time.keep_only({node.number for node in peers})
+        # Each peer sends its catalog and its usage. `on_exchange` explains b"" and None.
         answers: dict[int, tuple[bytes | None, _Report | None]] = {}
 
         async def ask(node: ClusterNode) -> None:
@@ -313,7 +318,12 @@ class KeyspaceKeeper:
     async def on_exchange(
         self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
     ) -> Reply:
-        """Handle `reg.keyspaces`."""
+        """Handle `reg.keyspaces`.
+
+        The argument is the hash of the caller's catalog. The reply is (catalog, wall clock in
+        microseconds, number of partitions, usage). The catalog is b"" if it equals the caller's,
+        and None if it is incomplete. The number of partitions is 0 until the rows are counted.
+        """
         if isinstance(self._get_map, MapKeeper):  # so that `kv.define` reports a new member
             await self._get_map.catch_up(ctx.epoch)
         data = b"" if args[0] == digest(self._encoded) else self._encoded
@@ -330,7 +340,11 @@ class KeyspaceKeeper:
     async def on_define(
         self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
     ) -> Reply:
-        """Handle `kv.define`."""
+        """Handle `kv.define`.
+
+        The arguments are a catalog to merge, and the ID of the keyspace whose prefix the caller
+        reserves, if any.
+        """
         given = KeyspaceCatalog.decode(args[0])
         reserved = args[1]
         async with self._lock:

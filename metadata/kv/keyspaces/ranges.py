@@ -1,5 +1,9 @@
 """Ranges within one group of an ordered keyspace, which are read from one partition.
 
+A *group* is the keys that are equal up to the first separator after the keyspace's prefix. A *row*
+is the store's key for an entry, and is *dead* if the entry has no value left. R is the size of the
+read quorum.
+
 A page is built in *rounds*. Each asks R replicas for their next rows, including tombstones. Every
 replica stops after the same number of rows, but at a different key if the replicas differ. Only the
 rows up to the nearest of these stops are known from all R, so the round ends there. Beyond it, one
@@ -78,10 +82,12 @@ class SpanSource:
 
     async def read(self, epoch: int, span: RowSpan, count: int) -> SpanReply:
         """Raises `StaleEpoch`, `Busy`, `Corrupt` or `InvalidArgument`."""
+        # The first three bytes of a row are `r` and the partition.
         if not 0 < count <= MAX_LIMIT + 1 or not b"" < span.end <= prefix_end(span.start[:3]):
             raise InvalidArgument(f"a range must ask for 1 to {MAX_LIMIT + 1} rows of a partition")
         registers = self._writer.registers
         partition = span.partition
+        # An empty write waits until all earlier writes are durable.
         if registers.is_clearing(partition):
             await self._writer.write(())
         registers.check_readable(epoch, partition)
@@ -151,7 +157,7 @@ class RangeScanner:
             raise InvalidArgument(f"a page must have 1 to {MAX_LIMIT} keys, not {limit!r}")
         span = _span(within, prefix, bounds, cursor)
         limit = min(limit, MAX_LIMIT)
-        mark = _BACKWARDS if span.reverse else _FORWARDS
+        direction = _BACKWARDS if span.reverse else _FORWARDS
         items: list[tuple[Any, ...]] = []
         count = limit + 1  # The extra row tells whether a full page is the last one.
         examined = size = 0
@@ -173,9 +179,9 @@ class RangeScanner:
                     if row == rows[-1] and not has_more:
                         return tuple(items), b""
                     if len(items) == limit or size >= PAGE_BYTES or examined >= PAGE_ROWS:
-                        return tuple(items), mark + within.key_of(row)
+                        return tuple(items), direction + within.key_of(row)
                 if is_late or (row == rows[-1] and trio.current_time() >= until):
-                    return tuple(items), mark + within.key_of(row)
+                    return tuple(items), direction + within.key_of(row)
             if not rows:
                 break
             span = span.beyond(rows[-1])
@@ -198,6 +204,7 @@ class RangeScanner:
                     self._offer(error.details[0])
             if core.map.epoch == plan.epoch:
                 break
+        # The error describes the requirement with the most failed members.
         members, total, _ = max(plan.reads, key=lambda need: len(state.failures.keys() & need[0]))
         late = DeadlineExceeded("no answer in time")
         failed = {n: str(state.failures.get(n, late)) for n in state.asked - state.replies.keys()}
@@ -214,8 +221,8 @@ class RangeScanner:
         """
         core = self._core
         cluster = self._core.map
-        spare = 0
-        hedge_at = 0.0
+        spare = 0  # replicas to ask beyond the quorum
+        hedge_at = 0.0  # when to ask all replicas; 0 until the first requests are sent
         while not satisfied(plan.reads, state.replies, {}):
             wanted: set[int] = set()
             for members, total, _ in plan.reads:
@@ -250,7 +257,10 @@ class RangeScanner:
 
 
 def join(replies: list[SpanReply], reverse: bool) -> tuple[dict[bytes, list[bytes]], bool]:
-    """Each reply's copy of the rows that all of them cover, and whether more rows may follow."""
+    """Each reply's copy of the rows that all of them cover, and whether more rows may follow.
+
+    The copy is b"" if a replica lacks the row.
+    """
     stops = [reply.rows[-1][0] for reply in replies if reply.has_more]
     tables = [dict(reply.rows) for reply in replies]
     rows = set[bytes]().union(*tables)

@@ -1,8 +1,12 @@
 """The worker that counts the rows of keyspaces, and removes expired values and dropped keyspaces.
 
-Each replica sweeps its own rows, also in a partition. Removing an expired value is a valid merge
+Each replica sweeps its own rows, even when cut off. Removing an expired value is a valid merge
 (`datatypes.py`), and leaves an ordinary tombstone. The rows of a dropped keyspace need none,
 because its ID is never used again.
+
+The *ledger* (`ledger.py`) keeps the size of each keyspace in memory. A sweep takes a snapshot of
+the store and a copy of the ledger's numbers at the same moment, between two batches of the writer.
+It then adds only their difference to the ledger, so that writes during the sweep stay counted.
 """
 
 import math
@@ -37,7 +41,7 @@ def _occupied(snapshot: StoreSnapshot) -> Iterator[int]:
     """The partitions that may have rows of keyspaces. One seek skips any number of empty ones."""
     partition = 0
     while rows := snapshot.scan(PREFIX, PREFIX + partition.to_bytes(2), 1, skip_lost=True):
-        yield (partition := int.from_bytes(rows[0][0][1:3]))
+        yield (partition := int.from_bytes(rows[0][0][1:3]))  # from the first row's key
         partition += 1
 
 
@@ -107,6 +111,7 @@ class KeyspaceSweep(Worker):
             taken.append((self._store.snapshot(), dict(ledger.usage)))
             return []
 
+        # `_inspect` and concurrent writes lower this again.
         ledger.next_expiry = datatypes.NEVER
         try:
             await self._submit([(RAW, between_batches)])
@@ -121,11 +126,12 @@ class KeyspaceSweep(Worker):
             self._took = self._ended - began
 
     async def _sweep(self, snapshot: StoreSnapshot, believed: dict[bytes, RowUsage]) -> int:
+        """Sweep a snapshot. `believed` is the ledger's usage at the time of the snapshot."""
         sizes = Counter[bytes]()
         counts = Counter[bytes]()
         changed = 0
         entries = 0
-        since_rest = 0
+        since_rest = 0  # work in units of one small row; large rows and seeks count more
         self._queue = []
         await self._flush()
         for partition in _occupied(snapshot):
@@ -161,7 +167,7 @@ class KeyspaceSweep(Worker):
         """Queue the change that a row needs. It is skipped if a write changes the row first."""
         ledger = self._ledger
         if ledger.discards(row):
-            self._queue.append((SETTLE, row, digest(data), b""))
+            self._queue.append((SETTLE, row, digest(data), b""))  # b"" removes the row.
         elif (keyspace := ledger.catalog.by_id.get(row[ID])) is not None:
             stored = register = versions.decode(data)
             if self._now:
@@ -171,6 +177,7 @@ class KeyspaceSweep(Worker):
             ledger.expect_expiry(register)
 
     async def _flush(self) -> int:
+        """Apply the queued changes, rest, and update `_now`. Return how many rows have changed."""
         queue = self._queue
         self._queue = []
         changed = await self._submit(queue) if queue else 0
