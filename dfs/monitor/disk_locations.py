@@ -31,9 +31,10 @@ class DiskLocations:
         """The cluster file leads to the disks of this machine."""
         self._cluster = cluster
         self._kv = KV(cluster, space=CLUSTER_SPACE, timeout=TIMEOUT)
+        # The directory that has a subdirectory for each local node; None without a cluster file.
         self._base = file and (machine.DATA if file.parent == machine.ETC else file.parent)
         self._paths: _Paths = {}
-        self._saved: _Paths = {}
+        self._saved: _Paths = {}  # `_paths` as of the last successful `save`
 
     async def fill_in(self, seen: ClusterObservation, *, has_quorum: bool) -> None:
         """Add `disk_path` to the status of the daemons that are down, as far as it is known."""
@@ -65,7 +66,10 @@ class DiskLocations:
             self._saved = dict(self._paths)
 
     def _local(self, name: str, role: str) -> str:
-        """Follow only the link to a disk, because the disk itself may hang."""
+        """Return the path of a daemon's disk if the node is on this machine, or else "".
+
+        This reads only the link to the disk, because the disk itself may hang.
+        """
         if self._base is None:
             return ""
         link = self._base.absolute() / name / DIRECTORIES[role]
@@ -79,5 +83,6 @@ class DiskLocations:
 
 
 def _decode(*siblings: bytes) -> _Paths:
+    """Merge the concurrent values of the key, and skip those of another format."""
     tables = (rows for version, rows in map(unpack, siblings) if version == FORMAT)
     return {(node_id, role): path for rows in tables for node_id, role, path in rows}

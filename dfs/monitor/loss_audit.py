@@ -3,6 +3,10 @@
 A result is valid only for its *basis*: the map, the chunkserver processes and the faults with which
 it was made. A restart therefore cannot hide a loss, although nothing is stored. It only makes the
 state of the volumes unknown until they have been audited again.
+
+A *census* (`dfs.monitor.census`) locates the copies of a volume's chunks and tree nodes. An *audit*
+takes a census and judges it. A missing object is *away* if a *silent* daemon, one whose contents
+are unknown, may have it. Otherwise the object is *lost*. A result is *clean* if no copy is missing.
 """
 
 import logging
@@ -34,8 +38,8 @@ FORMAT = 1  # of the results that the `health` worker shares
 PARALLEL = 8  # volumes
 MAX_LOST = 1000  # IDs in the result of one volume
 REST_FACTOR = 10  # audits that found a problem are repeated after this many times their duration
-MAX_AGE = 86400.0  # seconds after which the others are repeated
-OUTAGE_AGE = 60.0  # the same, but at least their rest, while new data may be stored incompletely
+MAX_AGE = 86400.0  # seconds after which clean audits are repeated
+OUTAGE_AGE = 60.0  # The minimum of that interval while a daemon cannot store its share of new data.
 
 
 class LossAudit:
@@ -44,8 +48,10 @@ class LossAudit:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._results: dict[str, AuditResult] = {}  # by volume ID
-        self._rest_until: dict[str, float] = {}  # for volumes that took too long for a poll
-        self._reported: tuple[bytes, set[bytes]] = b"", set()  # basis, lost chunks
+        # By volume ID: until when `update` skips a volume whose audit took too long for a poll.
+        self._rest_until: dict[str, float] = {}
+        # The basis and the lost chunks, as of the last report to the chunkservers.
+        self._reported: tuple[bytes, set[bytes]] = b"", set()
         self._work_left = trio.Event()
 
     def encode(self) -> bytes:
@@ -107,7 +113,7 @@ class LossAudit:
         max_age = MAX_AGE
         if _has_outage(seen):
             max_age = max(OUTAGE_AGE, REST_FACTOR * sum(r.seconds for r in self._results.values()))
-        due = []
+        due = []  # (time of the valid result or 0, inodes or 0, volume ID)
         for volume in seen.volumes:
             known = self._results.get(volume.id)
             if volume.state != CREATED:
@@ -119,6 +125,7 @@ class LossAudit:
         return [key for *_, key in sorted(due)]
 
     async def _adopt_shared(self, seen: ClusterObservation) -> None:
+        """Merge in the results of the `health` worker. A valid result wins, then the newer one."""
         basis = _basis(seen)
         for daemon in seen.serving():
             if not daemon.status.get("has_audits"):
@@ -160,7 +167,7 @@ class LossAudit:
                 empty = AuditResult(basis, time, took)
                 self._results[key] = _judge(empty, found, taker, self._results.get(key, empty))
 
-        keys = iter(due)
+        keys = iter(due)  # The tasks share this iterator, so each volume is audited once.
         async with trio.open_nursery() as nursery:
             for _ in range(PARALLEL):
                 nursery.start_soon(work, keys)
@@ -182,6 +189,7 @@ def _basis(seen: ClusterObservation) -> bytes:
             (d.number, d.role) in working,
             is_full(d.role, d.status),
             "REPLICA_CORRUPT" in dict(d.status.get("problems", ())),
+            # `run` is a random ID that a chunkserver draws at each start.
             *map(d.status.get, ("run", "lost", "quarantined", "fragments_unobtainable")),
         )
         for d in seen.serving()
@@ -194,7 +202,7 @@ def _judge(
 ) -> AuditResult:
     """Tell lost objects from those that a silent daemon may have, and fill in `result`."""
     silent = {role: taker.silent(role) for role in (CHUNK, METADATA)}
-    known = set(previous.lost)
+    known = set(previous.lost)  # These stay lost, even if a daemon has gone silent since.
 
     def is_lost(use: MissingUse) -> bool:
         return use.id in known or not silent[use.role]
@@ -236,5 +244,8 @@ def _judge(
 
 
 def _snapshot_names(points: list[states.State]) -> tuple[str, ...]:
-    """Pins expire by themselves, so they count as history."""
+    """Return the names of the snapshots among restore points.
+
+    Pins are snapshots that expire by themselves, so they count as history and are left out.
+    """
     return tuple(p.name for p in points if p.name and states.until(p.name) is None)

@@ -1,4 +1,8 @@
-"""`ClusterMonitor`, which polls a cluster, evaluates its health checks and logs their changes."""
+"""`ClusterMonitor`, which polls a cluster, evaluates its health checks and logs their changes.
+
+A poll collects what it reads in one `ClusterObservation`, called `seen`, and then evaluates the
+checks on it. `has_quorum` refers to the system volume, which holds the registry of all volumes.
+"""
 
 import logging
 from collections import defaultdict, deque
@@ -56,7 +60,8 @@ class ClusterMonitor:
         self._backups: list[BackupSummary] = []
         self._mutes: Mutes = {}
         self._search: LostFileSearch | None = None
-        self._raised: dict[str, Check] | None = None  # by the previous poll
+        # The checks that the previous poll raised, by code; None before the first poll.
+        self._raised: dict[str, Check] | None = None
 
     async def poll(self) -> ClusterReport:
         """Return the current report. It opens no session and writes nothing.
@@ -140,7 +145,8 @@ class ClusterMonitor:
         self._mutes = await read_mutes(self._cluster, timeout=TIMEOUT)
 
     async def _name_lost_files(self, seen: ClusterObservation) -> None:
-        chunks, number = seen.lost_chunks()
+        """Continue the search for the files that use lost chunks, which can take several polls."""
+        chunks, lost_count = seen.lost_chunks()
         if not chunks:
             self._search = None
             return
@@ -152,9 +158,10 @@ class ClusterMonitor:
             failures = await search.advance(chunks, replicas)
             seen.failures.update((names[key], error) for key, error in failures.items())
         seen.lost_files, searched_all = search.found(chunks, names)
+        # Servers and audits list only a limited number of IDs, so some may be unknown.
         seen.lost_files_complete = (
             searched_all
-            and number == len(chunks)
+            and lost_count == len(chunks)
             and all(
                 d.status.get("lost", 0) == len(d.status.get("lost_ids", ())) for d in seen.daemons()
             )
@@ -170,6 +177,7 @@ class ClusterMonitor:
             else:
                 since = check.since if self._raised is None else now
             after[check.code] = replace(check, since=since)
+        # The first pass finds the subjects that are gone, and the second finds the new ones.
         for began, these, others in ((False, before, after), (True, after, before)):
             for code, check in these.items():
                 same = others[code].details if code in others else {}
@@ -184,6 +192,7 @@ class ClusterMonitor:
 async def _attempt(
     seen: ClusterObservation, what: str, read: Callable[[ClusterObservation], Awaitable[None]]
 ) -> None:
+    """Run one part of a poll, and record its error or timeout in `seen.failures[what]`."""
     try:
         with trio.fail_after(READ_TIMEOUT):
             await read(seen)

@@ -1,4 +1,9 @@
-"""`dfs node ok-to-stop`: what it would cost to stop or erase some daemons now."""
+"""`dfs node ok-to-stop`: what it would cost to stop or erase some daemons now.
+
+`gone` is the set of those daemons, each as (node number, role). `now` is not a time, but the
+`Availability` of the cluster as it is. A *census* (`dfs.monitor.census`) locates the copies of a
+volume's data.
+"""
 
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
@@ -85,14 +90,16 @@ async def objections(
         except DfsError as e:
             failures[volume.name] = e
             continue
-        roles = {use.role for use in census.missing}
-        if census.depends:
+        roles_with_missing = {use.role for use in census.missing}
+        if census.depends:  # Some data can be read only from the daemons in `gone`.
             text = f"some of its data would be {'lost' if erase else 'unreadable'}"
             found.append(StopObjection(DATA if erase else AVAILABILITY, volume.name, text))
-        elif erase and any((n, its) in gone for its in roles for n in taker.silent(its)):
+        elif erase and any(
+            (n, its) in gone for its in roles_with_missing for n in taker.silent(its)
+        ):
             text = "some of its data is on no running daemon, and may be on these disks"
             found.append(StopObjection(DATA, volume.name, text))
-        elif METADATA in roles and (
+        elif METADATA in roles_with_missing and (
             taker.silent(METADATA) or any(x.current and x.role == METADATA for x in census.missing)
         ):
             text = "a part of its metadata cannot be read, so its data cannot be located"
@@ -124,6 +131,7 @@ async def _undelivered_keys(
         # Anti-entropy makes up for dropped hints, but only between replicas of a partition.
         rows = (row for p in m.written_to(METADATA, number) for row in m.write_sets(METADATA, p))
         peers = {peer for row in rows for peer in row}
+        # `count` is the number of undelivered hints. A `dirty` node waits for anti-entropy.
         behind = [x["node"] for x in targets if x["count"] or (x["dirty"] and x["node"] in peers)]
         if behind:
             text = (
@@ -135,6 +143,7 @@ async def _undelivered_keys(
 
 
 def _processes(seen: ClusterObservation, gone: set[DaemonKey]) -> set[tuple[object, ...]]:
+    """Identify the working daemons that stay. `run` changes when a chunkserver restarts."""
     staying = seen.availability().working - gone
     return {
         (d.number, d.role, d.status.get("run"))
@@ -161,6 +170,10 @@ def _lost_majorities(
 
 
 def _lost_writes(seen: ClusterObservation, gone: set[DaemonKey]) -> Iterator[StopObjection]:
+    """Object for each volume that can be written now, but not without the daemons in `gone`.
+
+    A second comparison counts the daemons with full disks as stopped too.
+    """
     now = seen.availability()
     with_room = now.without((d.number, d.role) for d in seen.daemons() if is_full(d.role, d.status))
     pairs = [(model, model.without(gone)) for model in (now, with_room)]

@@ -1,4 +1,8 @@
-"""Decides the state of each volume from its audit and from the daemons that work."""
+"""Decides the state of each volume from its audit and from the daemons that work.
+
+An *audit* (`dfs.monitor.loss_audit`) has located the copies of the volume's data. `model` says what
+the working daemons can write, and `with_room` says the same without those whose disks are full.
+"""
 
 from collections.abc import Iterable, Iterator
 
@@ -29,6 +33,7 @@ def write_obstacle(model: Availability, volume: VolumeSummary) -> str:
     m = model.map
     if not model.can_commit(key):
         return f"its journal has no majority without {names(m, model.absent_journals(key))}"
+    # The redundancy 0 stands for the cluster's default.
     is_default = not volume.erasure and volume.copies == m.copies(CHUNK)
     if model.unwritable_chunks(0 if is_default else volume.redundancy):
         return "too few chunkservers on different hosts can store new data"
@@ -62,12 +67,14 @@ def _health(
     if not obstacle and write_obstacle(with_room, volume):
         obstacle = "full disks refuse new data"
     absent = names(m, model.absent_journals(key)) if model.can_commit(key) else ""
+    # The worst state comes first, and the first state with a non-empty reason applies.
     reasons = {
         VolumeCondition.DAMAGED: [*_damage(found)],
         VolumeCondition.UNAVAILABLE: [obstacle, unreachable_data(m, found)],
         VolumeCondition.UNKNOWN: ["" if audit else "it has not been audited yet"],
         VolumeCondition.DEGRADED: [absent and f"its journal lacks {absent}", *_shortage(found)],
     }
+    # Without an audit this is None, which means unknown.
     readable = audit and not (found.files_away or found.lost_chunks or found.lost_tree)
     return VolumeHealth(
         next((state for state, texts in reasons.items() if any(texts)), VolumeCondition.HEALTHY),

@@ -2,6 +2,9 @@
 
 `node.status` lists the length of each journal. The monitor asks again only about volumes whose
 journal has grown or that have sessions, and it reads only the new entries of the registry.
+
+In this module, `key` is a volume ID, and a *seq* is a position in a journal. The *era* counts the
+forced recoveries of the cluster. A volume's *links* connect it with mirrors and other sites.
 """
 
 from collections import defaultdict
@@ -40,12 +43,12 @@ class VolumeTracker:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._registry: FixedSession | None = None
-        self._listed = (-1, -1)  # the era and the registry's seq, as of `_volumes`
+        self._listed = (-1, -1)  # the era and the registry's seq, as of `_volumes`; -1 = never read
         self._volumes: dict[bytes, VolumeSummary] = {}
         self._links: dict[bytes, tuple[VolumeLinks, ReportReader]] = {}
         self._creators: dict[bytes, set[str]] = {}  # of the snapshots of each volume
         self._idle: dict[bytes, ReplicaPosition] = {}  # where a volume without sessions was read
-        self.directory_quotas: dict[bytes, bytes] = {}  # that item, of the volumes that have it
+        self.directory_quotas: dict[bytes, bytes] = {}  # encoded, for the volumes that have any
         self.expired_early: dict[str, EarlyExpiryRecord] = {}  # by name
         self._copies = 0  # the cluster's default, as of `_idle`
 
@@ -134,9 +137,11 @@ class VolumeTracker:
                 if isinstance(usage, VolumeUsage):
                     volume.bytes, volume.inodes, volume.quota_bytes, volume.quota_inodes, _ = usage
                     self.directory_quotas.pop(key, None)
+                    # The optional sixth value has the encoded directory quotas.
                     if len(values) > 5 and values[5]:
                         self.directory_quotas[key] = values[5]
                     scheme = scheme_in(usage.copies)
+                    # A stripe with m parity fragments survives as many losses as m + 1 replicas.
                     volume.copies = scheme.m + 1 if scheme else usage.copies or self._copies
                     volume.erasure = str(scheme) if scheme else None
                     volume.seq = position.seq
@@ -172,6 +177,10 @@ def _clients(sessions: tuple[tuple[Any, ...], ...]) -> list[ClientActivity]:
 
 
 def _peer(report: GeoReport, name: str, role: str, now: int) -> PeerState:
+    """Describe a link. Its lag is that of the slower direction, or None if that is unknown.
+
+    `role` is that of the peer. A mirror sends nothing, and a source receives nothing.
+    """
     incoming = 0.0 if role == MIRROR else report.lag(name, report.site, now)
     outgoing = 0.0 if role == SOURCE else report.lag(report.site, name, now)
     lag = None if incoming is None or outgoing is None else max(incoming, outgoing)

@@ -139,7 +139,9 @@ class DockerPlugin:
         self._clock = clock
         self._locks = WeakValueDictionary[str, trio.Lock]()  # only those that calls hold or await
         self._started = trio.Event()  # set when an engine activates the plugin
-        self._released: set[str] = set()  # volumes that are mounted, but have no certain ID
+        # The volumes that are still mounted, although they have no ID left, or only IDs from before
+        # the engine's start. `run` unmounts each as soon as no container has it.
+        self._released: set[str] = set()
         there = {mounted.target for mounted in manager.mounts()}
         for name, known in volumes.items():
             if self._target(name) not in there:  # the service died during a mount or unmount
@@ -187,25 +189,27 @@ class DockerPlugin:
                     await self._clean_up(name)
 
     async def _follow_engines(self) -> None:
+        """After each start of an engine, clean up the volumes that have IDs from before it."""
         while True:
             await self._started.wait()
             self._started = trio.Event()
             await trio.sleep(ENGINE_START_DELAY)
             for name, ids in [*self._volumes.earlier.items()]:
+                # If the engine has started again meanwhile, it first gets the full delay again.
                 if ids and not self._started.is_set():
                     await self._clean_up(name)
 
     async def _clean_up(self, name: str) -> None:
         """Unless a container has the volume, drop the earlier IDs, and unmount after the last."""
         async with self._locked(name):
-            known = self._volumes.get(name)
+            record = self._volumes.get(name)
             try:
-                if known is None or await self._backend.seen(self._target(name)):
+                if record is None or await self._backend.seen(self._target(name)):
                     return
                 stale = self._volumes.earlier.pop(name, ())
-                known.ids = [mount_id for mount_id in known.ids if mount_id not in stale]
+                record.ids = [mount_id for mount_id in record.ids if mount_id not in stale]
                 self._volumes.write()
-                if not known.ids:
+                if not record.ids:
                     await self._release(name)
             except DfsError as e:
                 log.warning("volume %s, which no container uses, is not unmounted: %s", name, e)
@@ -220,17 +224,17 @@ class DockerPlugin:
         """Create the volume in the cluster if necessary, and store its options."""
         name = _name(value)
         options = value.get("Opts") or {}
-        wanted = parse(name, options)
+        spec = parse(name, options)
         async with self._locked(name):
-            known = self._volumes.get(name)
-            if known is not None:
-                if known.options != options:
+            record = self._volumes.get(name)
+            if record is not None:
+                if record.options != options:
                     raise AlreadyExists(
-                        f"volume {name} was created with {_format_options(known.options)}"
+                        f"volume {name} was created with {_format_options(record.options)}"
                     )
                 return {}
-            wanted.check()
-            if receipt := await self._backend.create(wanted):
+            spec.check()
+            if receipt := await self._backend.create(spec):
                 self._volumes.receipts[name] = receipt
             created = datetime.fromtimestamp(self._clock.time_ns() // 10**9, UTC).isoformat()
             self._volumes[name] = DockerVolumeRecord(options, created)
@@ -241,27 +245,27 @@ class DockerPlugin:
         """Forget a name; a volume that was created here is deleted with its last name here."""
         name = _name(value)
         async with self._locked(name):
-            known = self._record(name)
+            record = self._record(name)
             if self._is_mounted(name):
                 if await self._backend.seen(self._target(name)):
                     raise InUse(f"volume {name} is in use by a container here")
                 # Containers ended while this service was down for longer than the engine waits.
                 await self._manager.detach(self._target(name), WAIT)
-                known.ids.clear()
+                record.ids.clear()
                 self._released.discard(name)
-            wanted = parse(name, known.options)
+            spec = parse(name, record.options)
             receipts = self._volumes.receipts
             if name not in receipts:
                 log.info(
                     "removed the Docker volume %s; volume %s stays in the cluster",
                     name,
-                    wanted.name,
+                    spec.name,
                 )
-            elif other := self._other_name(name, wanted):
-                log.info("volume %s stays in the cluster until %s is removed", wanted.name, other)
+            elif other := self._other_name(name, spec):
+                log.info("volume %s stays in the cluster until %s is removed", spec.name, other)
                 receipts[other] = receipts[name]
             else:
-                await self._backend.delete(wanted, receipts[name])
+                await self._backend.delete(spec, receipts[name])
             receipts.pop(name, None)
             del self._volumes[name]
             self._volumes.write()
@@ -270,9 +274,9 @@ class DockerPlugin:
 
     def _other_name(self, name: str, wanted: DockerVolumeSpec) -> str | None:
         """Another name on this machine for the same volume, or for a folder of it."""
-        for other, known in self._volumes.items():
+        for other, record in self._volumes.items():
             owns_none = other != name and other not in self._volumes.receipts
-            if owns_none and parse(other, known.options).name == wanted.name:
+            if owns_none and parse(other, record.options).name == wanted.name:
                 return other
         return None
 
@@ -289,17 +293,17 @@ class DockerPlugin:
         return {"Volumes": [self._describe(name) for name in sorted(self._volumes)]}
 
     def _describe(self, name: str) -> dict[str, Any]:
-        known = self._record(name)
-        wanted = parse(name, known.options)
-        status: dict[str, Any] = {"volume": wanted.volume, "mode": wanted.mode}
-        status["containers"] = len(set(known.ids))
+        record = self._record(name)
+        spec = parse(name, record.options)
+        status: dict[str, Any] = {"volume": spec.volume, "mode": spec.mode}
+        status["containers"] = len(set(record.ids))
         for mounted in self._manager.mounts() if self._is_mounted(name) else ():
             problems = [mounted.problem, *map(describe_fence, mounted.fences.values())]
             if mounted.target == self._target(name) and any(problems):
                 status["problem"] = next(filter(None, problems))
         mountpoint = self._mountpoint(name)
         return {
-            "Name": name, "Mountpoint": mountpoint, "CreatedAt": known.created, "Status": status
+            "Name": name, "Mountpoint": mountpoint, "CreatedAt": record.created, "Status": status
         }  # fmt: skip
 
     # ------------------------------------------------------------------------------ mounts
@@ -308,25 +312,25 @@ class DockerPlugin:
         """Mount a volume for a container that is about to start."""
         name = _name(value)
         mount_id = str(value.get("ID", ""))
-        end = trio.current_time() + WAIT  # containers that queue for the lock wait together
+        deadline = trio.current_time() + WAIT  # containers that queue for the lock wait together
         async with self._locked(name):
-            known = self._record(name)
+            record = self._record(name)
             target = self._target(name)
-            await self._attach(parse(name, known.options).mount(target), end)
-            before = known.ids
+            await self._attach(parse(name, record.options).mount(target), deadline)
+            previous_ids = record.ids
             if mount_id in self._volumes.earlier.get(
                 name, ()
             ):  # A killed engine has sent no Unmount.
                 self._volumes.earlier[name].remove(mount_id)
-                known.ids = [other for other in before if other != mount_id]
+                record.ids = [other for other in previous_ids if other != mount_id]
             # The ID is stored last, so that a call which the engine repeats is counted once.
-            known.ids = [*known.ids, mount_id]
+            record.ids = [*record.ids, mount_id]
             self._released.discard(name)
             try:
                 self._volumes.write()
             except DfsError:
-                known.ids = before
-                if not before:
+                record.ids = previous_ids
+                if not previous_ids:
                     self._released.add(name)
                 raise
             return {"Mountpoint": target}
@@ -337,7 +341,7 @@ class DockerPlugin:
         The engine asks only once, and may be starting the cluster's own containers at that moment.
         """
         wait = WAIT
-        cause: DfsError | None = None
+        cause: DfsError | None = None  # the last failure, which says more than a timeout
         while True:
             try:
                 return await self._manager.attach(mount, wait)
@@ -356,16 +360,16 @@ class DockerPlugin:
         name = _name(value)
         mount_id = str(value.get("ID", ""))
         async with self._locked(name):
-            known = self._record(name)
+            record = self._record(name)
             try:
-                if mount_id in known.ids:
-                    known.ids.remove(mount_id)
-                    if self._volumes.earlier.get(name, set()).issuperset(known.ids):
+                if mount_id in record.ids:
+                    record.ids.remove(mount_id)
+                    if self._volumes.earlier.get(name, set()).issuperset(record.ids):
                         self._released.add(name)
                     self._volumes.write()
             finally:
                 if name in self._released and not await self._backend.seen(self._target(name)):
-                    known.ids.clear()
+                    record.ids.clear()
                     await self._release(name)
             return {}
 
@@ -393,10 +397,10 @@ class DockerPlugin:
         return bool(self._record(name).ids) or name in self._released
 
     def _record(self, name: str) -> DockerVolumeRecord:
-        known = self._volumes.get(name)
-        if known is None:
+        record = self._volumes.get(name)
+        if record is None:
             raise NoSuchVolume(f"there is no volume {name}: `docker volume create -d dfs {name}`")
-        return known
+        return record
 
     @asynccontextmanager
     async def _locked(self, name: str) -> AsyncIterator[None]:

@@ -2,6 +2,14 @@
 
 The service accesses a mount only through a child process, because a process that waits for a FUSE
 reply cannot be killed.
+
+A *target* is a mount point. Containers keep their own copies of a mount, so one target can have
+several mounts, which their *device* numbers tell apart. A mount is *dead* if its process has ended.
+It is *fenced* if it fails every call until it is mounted again, as after an eviction of its client.
+A *takeover* moves a running mount from one container of the service to another.
+
+The secrets directory has a set of files for each target (see `_secret`). Besides the credential and
+the key, it holds the *notes* in which a mount process records a fence or an eviction.
 """
 
 import contextlib
@@ -124,6 +132,7 @@ class MountProcess:
 
 
 def _newest(target: str) -> MountProcess | None:
+    """Return the youngest process of a target, ignoring those of replaced fenced mounts."""
     found = []
     current = [mount.device for mount in mounts_at(target)[-1:]]
     fences = fenced_processes(Path(target))
@@ -146,7 +155,7 @@ def _end_fenced(target: str, devices: Container[str]) -> None:
 def _start_time(pid: int) -> float:
     """Return the start time of a process, in seconds since boot."""
     after_name = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2]
-    return int(after_name.split()[19]) / os.sysconf("SC_CLK_TCK")
+    return int(after_name.split()[19]) / os.sysconf("SC_CLK_TCK")  # field 22 in proc(5)
 
 
 class LocalMountBackend:
@@ -365,7 +374,11 @@ class LocalMountBackend:
         return await self._run(run)
 
     def _containers_with(self, device: str, target: str) -> list[int]:
-        """The kernel gives the number of a mount that has ended everywhere to the next one."""
+        """Return a process of each container that has the target's mount with this device number.
+
+        The kernel gives the number of a mount that has ended everywhere to the next one. The result
+        is therefore empty if another target has that number now.
+        """
         others = {*self._secrets.glob(f"*{DEVICE}")} - {self._secret(target, DEVICE)}
         for file in others:
             with contextlib.suppress(FileNotFoundError):  # It has just been detached.
@@ -388,6 +401,7 @@ class LocalMountBackend:
         return devices
 
     def _latest_device(self, target: str) -> str:
+        """Return the device number of the current mount, or else of the last one, or else ""."""
         for mount in mounts_at(target)[-1:]:
             return mount.device
         with contextlib.suppress(FileNotFoundError):
@@ -503,15 +517,15 @@ class LocalMountBackend:
     def _end(self, target: str, *, lazy: bool) -> None:
         self._dead.pop(target, None)
         self._own_supervisors.pop(target, None)
-        serves = _newest(target)
+        process = _newest(target)
         if any(mount.kind == KIND for mount in mounts_at(target)[-1:]):
             dead = self._probe(target) == DEAD
             fenced = bool(self.fence_reason(target))
             # During an outage, the probe itself would keep a hard mount busy for ever.
-            hard = serves is not None and is_hard(serves.pid)
-            stuck = self._probes.pop(target, None) if hard and not lazy else None
+            hard = process is not None and is_hard(process.pid)
+            stuck_probe = self._probes.pop(target, None) if hard and not lazy else None
             try:  # a lazy unmount would not wait for a slow commit
-                unmount(Path(target), lazy=dead, force=stuck is not None)
+                unmount(Path(target), lazy=dead, force=stuck_probe is not None)
             except InUse:
                 if not lazy:
                     raise
@@ -521,12 +535,12 @@ class LocalMountBackend:
                     raise
                 log.warning("%s", e)  # The loss is old, and must not hold up the container.
             finally:
-                if stuck is not None:
+                if stuck_probe is not None:
                     with contextlib.suppress(subprocess.TimeoutExpired):
-                        stuck.communicate(timeout=PROBE_TIMEOUT)
+                        stuck_probe.communicate(timeout=PROBE_TIMEOUT)
         self._containers.forget(target)
-        if serves is not None and not lazy:
-            serves.end()
+        if process is not None and not lazy:
+            process.end()
         if fences := self.fences(target):
             _end_fenced(target, fences)
         forget_dead(self._runtime_dir)
@@ -576,6 +590,7 @@ class LocalMountBackend:
         shutil.rmtree(self._secret(target, fence_note.SUFFIX), ignore_errors=True)
 
     def _secret(self, target: str, kind: str = CREDENTIAL) -> Path:
+        """Return the path of a target's file with the suffix `kind` in the secrets directory."""
         return self._secrets / f"{hashlib.sha256(os.fsencode(target)).hexdigest()[:32]}{kind}"
 
     async def _run(self, function: Callable[..., T], *args: object) -> T:

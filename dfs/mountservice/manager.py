@@ -7,6 +7,11 @@ each target in the list.
 
 That task restores a mount that has died, but never one that is fenced.  Only a request replaces a
 fenced mount, because it stands for a new container.
+
+A *target* is a mount point. A probe returns the target's *problem*: "" if the mount responds,
+`GONE` if no volume is mounted, `DEAD` if the mount process has ended, `FENCED` if the mount fails
+every call until it is replaced, or else a text for the user. Among the arguments, `wait` is in
+seconds, and `end` is a deadline on trio's clock.
 """
 
 import logging
@@ -81,7 +86,7 @@ class MountManager:
         self._clock = clock
         self._locks: dict[str, trio.Lock] = {}
         self._problems: dict[str, str] = {}  # by target
-        self._died: dict[str, float] = {}
+        self._died: dict[str, float] = {}  # see `MountCondition.died`
         self._processes: dict[str, ProcessHandle] = {}
         self._watches: dict[str, trio.CancelScope] = {}
         self._inherited: set[str] = set()  # targets that the previous service may be mounting
@@ -137,6 +142,7 @@ class MountManager:
                 _check_same_request(entry, mount)
                 self._backend.keep_secret(target, mount)
                 if entry.leaving:
+                    # The new request cancels the pending unmount.
                     self._mount_list.put(target, entry._replace(leaving=False))
                 await self._ensure_mounted_with_retries(target, mount, end)
                 return
@@ -258,16 +264,16 @@ class MountManager:
     ) -> None:
         """Like `_ensure_mounted`, but retry while another session still has the volume."""
         backoff = FIRST_BACKOFF
-        why: InUse | None = None
+        refusal: InUse | None = None  # the last refusal, which says more than a timeout
         while True:
             try:
                 await self._ensure_mounted(target, mount, end)
             except DeadlineExceeded as e:
-                if why is None:
+                if refusal is None:
                     raise
-                raise why from e
+                raise refusal from e
             except InUse as e:
-                why = e
+                refusal = e
                 if trio.current_time() + backoff >= end:
                     raise
                 await trio.sleep(backoff)
@@ -397,11 +403,11 @@ def _check_same_request(entry: MountListEntry, mount: MountRequest) -> None:
     """Raise `AlreadyExists` unless the requests are equal, apart from their secrets' content."""
     there = entry.mount
     names = [f.name for f in fields(MountRequest) if f.name not in (*SECRETS, "target")]
-    other = [name for name in names if getattr(there, name) != getattr(mount, name)]
+    differences = [name for name in names if getattr(there, name) != getattr(mount, name)]
     if entry.secret != (mount.credential is not None):
-        other.append("credential")
-    if other:
+        differences.append("credential")
+    if differences:
         raise AlreadyExists(
             f"{mount.target} has another mount, {there!r}, which differs"
-            f" in {', '.join(other)}: detach it first"
+            f" in {', '.join(differences)}: detach it first"
         )

@@ -71,11 +71,13 @@ def inside(outer: MountEntry, table: Sequence[MountEntry]) -> Iterator[MountEntr
         if not covered(child, table):
             yield child
             yield from inside(child, table)
+        # No sibling hides this child. A mount on top of it does, and that one may be visible.
         elif not covered(child, children):
             yield from inside(child, table)
 
 
 def _origin(mount: MountEntry, ours: Sequence[MountEntry]) -> MountEntry | None:
+    """Find a visible mount in the service's namespace that contains the files of `mount`."""
     root = root_of(mount)
     if root.endswith(DELETED):
         return None
@@ -97,11 +99,12 @@ def updated(
             now = {}
             for mount in inside(outer, table):
                 known = before.get(mount.point)
+                # The first five fields are the device, mount point, type, source and mount ID.
                 same = known is not None and known.mount[:5] == mount[:5]
                 origin = known.origin if known and same else None
                 now[mount.point] = NestedMount(mount, _origin(mount, ours) or origin)
             if before.keys() - now.keys() and not alive(outer):
-                now = before | now
+                now = before | now  # The outer mount is dead, so keep what has disappeared.
             if now:
                 new[key(namespace, outer)] = [now[point] for point in sorted(now)]
     return new

@@ -10,6 +10,11 @@ hold the blob until they can hand it over, and W of them are enough.
 
 A read asks the replicas in order, and then the rest of the preference list. If a node is slow, the
 next is asked as well. Replies arrive as callbacks, so neither operation starts a task.
+
+N is the replication factor, and W is the write quorum. A partition's *preference list* orders the
+nodes, beginning with its replicas. A *stand-in* is a node that takes a blob without being one of
+its replicas. To *hold* a blob is to store it with a hint for the later handoff. Nodes are
+identified by their numbers in the cluster map.
 """
 
 from collections import defaultdict
@@ -141,7 +146,7 @@ class _Batch:
         self.timeout = timeout
         self.deadline = client.clock.monotonic() + timeout
         self.failures: dict[int, DfsError] = {}  # the last one of each node
-        self.attempts: dict[int, int] = {}
+        self.attempts: dict[int, int] = {}  # the number of transient failures of each node
         self.retry_at: dict[int, float] = {}  # inf = never again
         self._changed = trio.Event()
 
@@ -277,6 +282,7 @@ class _Put(_Batch):
             return ()
         able = self.candidates(name)
         good = [node for node in able if node in held or not self.troubled(node)]
+        # Prefer N nodes without recent failures. If they are not enough, ask all candidates.
         for nodes in (stand_ins.choose_holders(cluster, partition, good), able):
             if stand_ins.holders_suffice(cluster, partition, nodes):
                 return nodes
@@ -382,7 +388,9 @@ class _Get(_Batch):
         self.todo = dict.fromkeys(names, 0.0)  # name -> when to ask one more node
         self.asked: dict[bytes, set[int]] = {h: set() for h in names}  # answer outstanding
         self.absent: dict[bytes, set[int]] = {h: set() for h in names}  # nodes that lack it
-        self.moved: set[bytes] = set()  # blobs that another node lacked after the replicas did
+        # The blobs that a node other than a replica has lacked. That node may have handed the blob
+        # over after the replicas answered, so `recheck` has the replicas asked again.
+        self.moved: set[bytes] = set()
         self.epoch = client.get_map().epoch
 
     async def run(self) -> dict[bytes, bytes]:
@@ -471,6 +479,7 @@ class _Get(_Batch):
             for name in names:
                 self.asked[name].discard(node)
                 if name in self.todo:
+                    # If the blob is still missing, ask the next node at once.
                     self.todo[name] = 0.0
             if not isinstance(answer, DfsError):
                 self.take(node, names, *answer)
@@ -486,7 +495,7 @@ class _Get(_Batch):
         at = 0
         view = memoryview(data)
         for name, length in zip(names, lengths, strict=True):
-            if length < 0:
+            if length < 0:  # The node does not have this blob.
                 self.absent[name].add(node)
                 if node not in self.replicas(name):
                     self.moved.add(name)

@@ -4,6 +4,10 @@ A link connects on first use and stays connected. Requests wait in a backlog unt
 open and the send queue has space. They are dropped at their deadline, so a peer that stops reading
 does not use up memory. If connecting fails or the connection breaks, all pending requests fail with
 `Unreachable`. During the back-off, new requests fail with the same reason.
+
+A *stream* is the number that matches a reply to its request. A request's `meta` is its encoded
+method and arguments, and `data` is its payload. The circuit breaker (`dfs.rpc.breaker`) is `CLOSED`
+while the peer is healthy. Otherwise it can fail requests without sending them.
 """
 
 import logging
@@ -95,7 +99,7 @@ class PendingRequest:
         self.epoch = epoch
         self.deadline = 0.0
         self.stream = 0  # 0 = not sent
-        self.timer: Timer | None = None  # None = answered
+        self.timer: Timer | None = None  # None = answered or abandoned, or a cast
         self.task = task
         self.on_reply = on_reply
         self.link = link
@@ -172,12 +176,12 @@ class Link:
         self._seconds = 0.0  # from request to answer, summed up
         self._channel: Channel | None = None  # open and greeted
         self._running = False
-        self._streams: dict[int, PendingRequest] = {}
+        self._streams: dict[int, PendingRequest] = {}  # sent and not yet answered, by stream
         self._backlog: deque[PendingRequest] = deque()
         self._backlog_bytes = 0
-        self._stream = 0
+        self._stream = 0  # the last stream number that was used
         self._failures = 0
-        self._retry_at = 0.0
+        self._retry_at = 0.0  # when the back-off after a failed connect ends
         self._last_error: DfsError = Unreachable(f"{address} was not tried")
 
     def statistics(self) -> dict[str, Any]:
@@ -247,6 +251,7 @@ class Link:
         connection = channel.connection
         priority = pending.priority
         milliseconds = int((pending.deadline - now) * 1000)
+        # In a frame, 0 means no deadline, so the smallest value is 1.
         if not 0 < milliseconds < _MAX_DEADLINE:
             milliseconds = _MAX_DEADLINE if milliseconds > 0 else 1
         kind, stream = (CAST, 0) if pending.cast else (REQUEST, self._stream + 1)
@@ -315,14 +320,14 @@ class Link:
         if channel is not self._channel:
             return
         now = self._now()
-        silent = unacknowledged(channel.sock)
-        if silent + _JIFFIES < now - since:
+        silent_seconds = unacknowledged(channel.sock)
+        if silent_seconds + _JIFFIES < now - since:
             return
-        if silent < ACK_TIMEOUT:
-            again = now + ACK_TIMEOUT - silent + _JIFFIES
+        if silent_seconds < ACK_TIMEOUT:
+            again = now + ACK_TIMEOUT - silent_seconds + _JIFFIES
             self._timers.at(again, self._abort_if_stuck, since, channel)
             return
-        log.info("%s acknowledged nothing for %.1f s", self.address, silent)
+        log.info("%s acknowledged nothing for %.1f s", self.address, silent_seconds)
         channel.abort()
 
     def _fail(self, pending: PendingRequest, error: DfsError) -> None:
@@ -342,6 +347,7 @@ class Link:
         self._backlog_bytes -= pending.size
         pending.size = 0
         pending.data = b""
+        # Abandoned requests are removed only at the front. `_drain_backlog` skips the others.
         while backlog and backlog[0].timer is None and not backlog[0].cast:
             backlog.popleft()
 
@@ -364,7 +370,7 @@ class Link:
 
     async def _connect_and_read(self) -> DfsError:
         channel: Channel | None = None
-        opened = silent = False
+        opened = timed_out = False
         why: DfsError = Unreachable(f"the connection to {self.address} ended")
         try:
             with trio.fail_after(CONNECT_TIMEOUT):
@@ -384,7 +390,7 @@ class Link:
                     else:
                         self._handle(await channel.receive())
         except* trio.TooSlowError:
-            silent = True
+            timed_out = True
             why = Unreachable(
                 f"cannot reach {self.address}: no answer within {CONNECT_TIMEOUT:g} s; check the "
                 "host, the network and its firewalls, and whether the node hangs"
@@ -406,7 +412,7 @@ class Link:
             self._failures += 1
             self._retry_at = self._now() + pause
             self._counts["failures"] += 1
-        if opened or silent:  # a refused connection costs no time; the back-off is enough
+        if opened or timed_out:  # a refused connection costs no time; the back-off is enough
             self._breaker.failed(self._now())
         log.debug("%s: %s", self.address, why)
         return why
@@ -438,6 +444,7 @@ class Link:
             self._server = credential.check_server(channel.tls)
         except BaseException as e:
             channel.close()
+            # A lenient credential also permits connections without TLS.
             if credential.lenient and isinstance(e, DoesNotEncrypt | EOFError | OSError):
                 sock = await connect(self.address, bulk=self.bulk)
                 return Channel(sock, self._greet(), self._progress)
@@ -501,6 +508,7 @@ class Link:
         return True
 
     def _reconnect_if_renewed(self) -> None:
+        """End the connection if the credential has changed, so that the next one presents it."""
         credential = self._credential
         channel = self._channel
         if credential is not None and isinstance(channel, TlsChannel):

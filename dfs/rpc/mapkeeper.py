@@ -12,6 +12,8 @@ and refuses writes, even after a restart, until an operator has chosen the right
 fetches that map first. An epoch before the last change of the affected partitions is refused with
 `StaleEpoch`, which carries the map. Requests in progress were admitted under an earlier map, so
 `fenced` reports the oldest epoch under which any work is still running.
+
+The *epoch* is a map's version number, and its *era* counts the forced recoveries before it.
 """
 
 import logging
@@ -99,7 +101,7 @@ class MapKeeper:
         """
         old = self.current
         if not isinstance(new, ClusterMap):
-            if bytes(new[-DIGEST_SIZE:]) == old.digest:
+            if bytes(new[-DIGEST_SIZE:]) == old.digest:  # An encoded map ends with its digest.
                 return False
             new = ClusterMap.decode(new)
         if new.cluster_id != old.cluster_id:
@@ -393,6 +395,8 @@ class MapKeeper:
             if self.forked or ctx.epoch < self.current.epoch:
                 self.check(ctx.epoch, partitions_of(args), role, writes=writes)
             epoch = self._enter()
+            # A tuple is a finished reply. Starting with one ends the admission if the handler
+            # raises. A `Deferred` or a coroutine stays admitted until it has finished.
             result: Any = ()
             try:
                 result = handler(ctx, args, data)

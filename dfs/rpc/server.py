@@ -11,6 +11,10 @@ does not read its replies, and disconnects a peer that stalls for `STALL_TIMEOUT
 The caller's identity decides which methods it may send (`dfs.wire.catalogue`). The kernel
 identifies a local caller, and a certificate identifies a remote one. A server without a credential
 does not authenticate remote callers.
+
+A handler can also return a `Deferred`, which a callback completes later. The *greeting* is the
+exchange of HELLO frames that opens a connection. A *stream* is the number that matches a reply to
+its request. A *charge* is the memory that a large request has reserved until its handler ends.
 """
 
 import errno
@@ -114,17 +118,17 @@ class RpcServer:
         self.counts = counts
         self.methods = methods
         self.latencies = {method: LatencyHistogram() for method in TIMED if method in handlers}
-        self.turn = turn
+        self.turn = turn  # runs callbacks after each batch of requests
         self.trust = trust
         self.credential = credential
-        self.welcome = welcome
+        self.welcome = welcome  # returns why a certificate is revoked, or ""
         self.users = users
         self.audit = audit
         self.traffic = TrafficTable()
         self._certified: dict[_ServerConnection, PeerIdentity] = {}
         self.plain: set[_ServerConnection] = (
             set()
-        )  # from other machines, while that is still allowed
+        )  # without TLS from other machines, while that is still allowed
         self._greeting: dict[object, trio.CancelScope] = {}  # oldest first
 
     @contextmanager
@@ -198,10 +202,10 @@ class _ServerConnection:
         self._revoked = ""  # why the peer's access was revoked
         self._share = ConnectionShare(CONNECTION_LIMIT)
         self._charge = 0  # bytes taken from the budget for the frame that is being received
-        self._tasks = 0
+        self._tasks = 0  # unfinished coroutine handlers and `Deferred` replies
         self._traffic = ClientTraffic()  # replaced once the peer has given its name
         self._closed = False
-        self._drained: trio.Event | None = None
+        self._drained: trio.Event | None = None  # what the reader awaits above `REPLY_LIMIT`
 
     def __str__(self) -> str:
         return self._peer
@@ -343,7 +347,7 @@ class _ServerConnection:
         self._handle(events)
         channel.flush()
         while True:
-            if connection.waiting:
+            if connection.waiting:  # A large request has begun, and needs this many bytes.
                 await self._admit(connection)
             while connection.queue.size > REPLY_LIMIT:
                 self._drained = trio.Event()
@@ -416,7 +420,7 @@ class _ServerConnection:
         for kind, stream, priority, epoch, milliseconds, value, data in events:
             counts["requests"] += 1
             wants_reply = kind == REQUEST
-            if value is None:
+            if value is None:  # `_admit` has discarded the request.
                 counts["refused"] += 1
                 busy = Busy("the server has no memory for more large requests now; try again")
                 self._refuse(wants_reply, stream, priority, "a large request", busy)
@@ -466,7 +470,7 @@ class _ServerConnection:
                 self._refuse(wants_reply, stream, priority, method, busy)
             else:
                 self._tasks += 1
-                taken = charge
+                taken = charge  # `_answered` or `_finish` releases it.
                 charge = 0
                 request = wants_reply, stream, priority, method, taken, now
                 if isinstance(outcome, Deferred):
@@ -510,6 +514,7 @@ class _ServerConnection:
         charge: int,
         received: float,
     ) -> None:
+        """Run a coroutine handler to its end, and send its reply or error."""
         now = self._server.clock.monotonic
         began = now()
         try:

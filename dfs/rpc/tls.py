@@ -20,7 +20,7 @@ from dfs.wire.connection import Connection
 HANDSHAKE = b"\x16"  # the first byte of TLS; frames begin with another one
 _PIECE = 256 << 10  # bytes that are encrypted, or received, at a time
 _RECORD = 16 << 10  # bytes of a record at most
-_NOWHERE = memoryview(b"")
+_NOWHERE = memoryview(b"")  # for a call of `_fill` without scratch space
 _BEGUN = 2 * _RECORD  # an upper bound on the buffered part of an incomplete record
 
 
@@ -48,7 +48,7 @@ class TlsChannel(Channel):
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
         self.tls = context.wrap_bio(self._incoming, self._outgoing, server_side=server)
-        # What `SSLObject` wraps: a call through it costs a message one more microsecond.
+        # Bypass the Python wrapper `SSLObject`, which costs a microsecond for each message.
         wrapped: ssl.SSLObject = getattr(self.tls, "_sslobj", self.tls)
         self._read = wrapped.read
         self._write = wrapped.write
@@ -77,6 +77,7 @@ class TlsChannel(Channel):
                 await self._wait(0)
 
     def _receive_nowait(self) -> int:
+        """Decrypt into the connection's buffer; return the byte count, or -1 if none are ready."""
         connection = self.connection
         read = self._read
         incoming = self._incoming
@@ -113,7 +114,7 @@ class TlsChannel(Channel):
         return n
 
     async def _wait(self, wanted: int) -> None:
-        # A part of what is wanted may have come with a record that was begun.
+        # TLS may already hold some of the wanted bytes in an incomplete record, so wait for fewer.
         await super()._wait(wanted - _BEGUN)
 
     def _fill(self, buffer: memoryview) -> bool:

@@ -26,15 +26,19 @@ from dfs.system.scheduling.poller import current_poller
 from dfs.wire.connection import Connection, Event
 
 _BACKLOG = 1024
-_CONTROL_LOWAT = 128 << 10  # keep little in the kernel, so that priorities decide late
+# The limits of unsent bytes in the kernel (TCP_NOTSENT_LOWAT). An urgent frame can overtake only
+# what is still in our own queue, so control connections keep little in the kernel.
+_CONTROL_LOWAT = 128 << 10
 _BULK_LOWAT = 4 << 20
 _USER_TIMEOUT = 20_000  # ms without an acknowledged byte after which the kernel gives up
 _ABORT = struct.pack("ii", 1, 0)  # linger: on, 0 s
 _TCP_INFO = struct.Struct("=24xI28xI")  # tcpi_unacked, tcpi_last_ack_recv (ms); linux/tcp.h
 REFUSED = "refused"  # a detail of `Unreachable`: connecting failed, instead of timing out
-SMALL_RECEIVE = 16 << 10
-_LARGE = 64 << 10  # bytes still to come of one frame from which the kernel gathers them
-_GATHER = 512 << 10  # bytes it gathers before it wakes us
+SMALL_RECEIVE = 16 << 10  # bytes; after a shorter receive, TLS expects an empty socket
+# If more than `_LARGE` bytes of a frame are still to come, the kernel wakes the receiver only when
+# it has all of them, or `_GATHER` bytes.
+_LARGE = 64 << 10
+_GATHER = 512 << 10
 SENDS = 8  # sends in a row before other tasks get a turn
 
 
@@ -263,7 +267,7 @@ class Channel:
         self.sock = sock
         self.connection = connection
         self.on_progress = on_progress
-        self._sender: Task | None = None  # parked: nothing to send
+        self._sender: Task | None = None  # the sender task, only while it sleeps on an empty queue
         self.send_timeout = send_timeout
         self._drained = False  # the last receive was small, so the socket is probably empty
         # SO_RCVLOWAT: bytes that make the socket readable; 0 = cannot be set.
@@ -317,6 +321,7 @@ class Channel:
         """Receive into the connection's buffer; return the byte count, or -1 if none are ready."""
         connection = self.connection
         try:
+            # `vacant`, if it is set, is what `next_buffer` would return, and saves that call.
             n = self.sock.recv_into(connection.decoder.vacant or connection.next_buffer())
         except BlockingIOError:
             return -1
@@ -377,6 +382,7 @@ class Channel:
                 await trio.lowlevel.checkpoint()
 
     def _unpark(self, _: object) -> Abort:
+        """Let trio cancel the sleeping sender task, which `wake` must then not reschedule."""
         self._sender = None
         return Abort.SUCCEEDED
 

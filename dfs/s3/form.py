@@ -88,7 +88,7 @@ class _FormReader:
     def __init__(self, source: AsyncIterator[bytes]) -> None:
         self._source = source
         self._buffer = b"\r\n"  # the first delimiter need not follow a line break
-        self._allowed = MAX_FIELDS
+        self._allowed = MAX_FIELDS  # bytes that `text_before` may still read
 
     async def block_before(self, delimiter: bytes) -> tuple[bytes, bool]:
         """Return the next bytes before a delimiter, and whether the delimiter followed them."""
@@ -143,6 +143,8 @@ class _FormReader:
             if not name:
                 raise _malformed(_BOUNDARY_IN_DATA)
             await self.text_before(delimiter)
+        # The form has ended. Another delimiter would show that the apparent end was a part of the
+        # data, so that the file may have been cut short.
         while delimiter not in self._buffer:
             if len(self._buffer) > MAX_FIELDS:
                 raise _too_long()
@@ -153,6 +155,8 @@ class _FormReader:
 
 
 class _FileBlocks:
+    """The blocks of a form's file. With `needs_data`, an empty file is an error."""
+
     def __init__(self, reader: _FormReader, delimiter: bytes, *, needs_data: bool) -> None:
         self._needs_data = needs_data
         self._reader = reader

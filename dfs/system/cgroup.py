@@ -30,7 +30,7 @@ def usable_cores(proc: Path = Path("/proc/self")) -> int:
         for names in _QUOTA_FILES:
             with contextlib.suppress(OSError):  # no quota that we see
                 quota, period = b" ".join((directory / n).read_bytes() for n in names).split()
-                if quota.isdigit():
+                if quota.isdigit():  # "max" and "-1" mean no quota.
                     cores = min(cores, math.ceil(int(quota) / int(period)))
     return cores
 
@@ -75,6 +75,7 @@ class MemoryCgroup:
         So are counters that a sandbox hides.
         """
         try:
+            # Each pool is (size, free) in bytes. /proc/meminfo counts in KiB.
             machine = _counters(self._proc.parent / "meminfo")
             pools = [(machine["MemTotal:"] << 10, machine["MemAvailable:"] << 10)]
         except (OSError, KeyError):
@@ -113,6 +114,8 @@ def locate_cgroup(
     controller: str, membership: str, mounts: list[mountinfo.MountEntry]
 ) -> list[Path]:
     """Return the directories of a cgroup and its visible ancestors, innermost first."""
+    # `membership` is the text of /proc/PID/cgroup, with lines of the form ID:CONTROLLERS:PATH. The
+    # line for version 2 names no controller.
     lines = (line.split(":", 2) for line in membership.split("\n") if line)
     paths = {name: path for _, names, path in lines for name in names.split(",")}
     kind, path = (

@@ -46,6 +46,8 @@ class ConfigFile:
             self.content = tomllib.loads(text)
         except tomllib.TOMLDecodeError as e:
             raise ConfigError(f"{path} cannot be parsed: {e}") from None
+        # Line numbers by (table, key). The key "" stands for the table's header, and the table ""
+        # for the part of the file before the first header.
         self._lines: dict[tuple[str, str], int] = {}
         table = ""
         for number, line in enumerate(text.splitlines(), 1):
@@ -92,7 +94,7 @@ class ConfigFile:
     ) -> tuple[dict[str, str], list[str]]:
         """Translate a table into command line flags; returns them by option, and the errors."""
         title = f"{table}.{volume}" if volume else table
-        words: dict[str, str] = {}
+        flags: dict[str, str] = {}
         problems = []
         for key, value in self.table(table, volume).items():
             where = self.location(title, key)
@@ -100,10 +102,10 @@ class ConfigFile:
                 problems.append(f"{where}: there is no such option{suggestion(key, known)}")
                 continue
             try:
-                words[key] = known[key](value)
+                flags[key] = known[key](value)
             except ConfigError as e:
                 problems.append(f"{where}: {e}")
-        return words, problems
+        return flags, problems
 
 
 def read(path: Path) -> ConfigFile:
@@ -204,4 +206,5 @@ def format_value(value: Any) -> str:
 
 
 def _plain(name: str) -> str:
+    """Remove the quotes from the name of a table or key."""
     return re.sub(r"""["']""", "", name)

@@ -1,4 +1,8 @@
-"""The commands that remedy each health check. The alternatives for a subject come safest first."""
+"""The commands that remedy each health check. The alternatives for a subject come safest first.
+
+A *subject* is the thing that a check complains about, such as a node or a volume. `when` states a
+condition that the operator must confirm before running the command.
+"""
 
 from collections.abc import Iterator
 from functools import partial
@@ -50,20 +54,22 @@ def _reweigh(seen: ClusterObservation) -> Iterator[Advice]:
 
 
 def _revive(seen: ClusterObservation, node: ClusterNode, code: str) -> Iterator[Advice]:
+    """Yield the commands that restart a node's broken daemons, then those that replace them."""
     name = node.name
     model = seen.availability()
-    there = partial(Advice, subject=name, host=node.host)
+    advice_on_host = partial(Advice, subject=name, host=node.host)
     roles = [r for r in ROLES if node.address(r) and not is_nowhere(node.address(r))]
     broken = [role for role in roles if (node.number, role) not in model.working]
     if broken and code != "DISK_FAILED":
         action = "start" if code == "NODE_DOWN" else "restart"
         if seen.uses_systemd or not is_local(node.address(broken[0])):
             units = (f"dfs-{PROGRAMS[role]}@{name}" for role in broken)
-            yield there(action, argv=("systemctl", action, *units))
+            yield advice_on_host(action, argv=("systemctl", action, *units))
         else:
             if action == "restart":
-                yield there(action, argv=("dfs", "cluster", "down", name))
-            yield there("start", argv=("dfs", "cluster", "up", name))
+                yield advice_on_host(action, argv=("dfs", "cluster", "down", name))
+            yield advice_on_host("start", argv=("dfs", "cluster", "up", name))
+    # Replacements and removals are advised only while a majority of the voters works.
     if not model.can_change_map():
         return
     if node.metadata_addr and node.number in seen.map.leaving:
@@ -74,10 +80,12 @@ def _revive(seen: ClusterObservation, node: ClusterNode, code: str) -> Iterator[
     elif broken == [CHUNK]:
         path = seen.disk_path(node.number, CHUNK) or "its path"
         when = f"the disk has failed, and a new one is mounted at {path} (keep the old one)"
-        yield there("replace-disk", argv=("dfs", "node", "disk", "replace", name), when=when)
+        yield advice_on_host(
+            "replace-disk", argv=("dfs", "node", "disk", "replace", name), when=when
+        )
         if not node.metadata_addr and _is_dispensable(seen, node):
             argv = "dfs", "node", "disk", "remove", "--lost", name
-            yield there("remove-disk", argv=argv, when="the disk will not be replaced")
+            yield advice_on_host("remove-disk", argv=argv, when="the disk will not be replaced")
     elif broken:
         when = "its metadata disk is lost for good (then run `dfs cluster plan`)"
         replacement = "dfs", "cluster", "node", "replace", name, "NEW"

@@ -1,4 +1,7 @@
-"""The health checks of directory quotas. Volumes without such quotas cost no request."""
+"""The health checks of directory quotas. Volumes without such quotas cost no request.
+
+The *sums* of a directory are the bytes and inodes below it. In this module, `key` is a volume ID.
+"""
 
 from collections.abc import Mapping
 
@@ -16,7 +19,7 @@ from dfs.monitor.report import VolumeSummary
 from dfs.volume.directory_quotas import DirectoryQuota, decode_quotas
 
 MAX_AGE, WAIT = 30.0, 1.0  # seconds; see `SumsReader.read`
-STALE = 300.0  # seconds
+STALE = 300.0  # seconds after which outdated sums raise DIRECTORY_SUMS_STALE
 PATHS_FOR = 60.0  # seconds for which the paths of directories are remembered
 PARALLEL = 16  # volumes
 
@@ -27,6 +30,7 @@ class DirectoryWatch:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._readers: dict[bytes, SumsReader] = {}
+        # By volume ID and inode. None means that no path leads to the quota's directory.
         self._paths: dict[tuple[bytes, int], bytes | None] = {}
         self._paths_until = 0.0
 

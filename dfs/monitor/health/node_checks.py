@@ -1,4 +1,9 @@
-"""The health checks of nodes, disks and the cluster map. `codes.py` explains each threshold."""
+"""The health checks of nodes, disks and the cluster map. `codes.py` explains each threshold.
+
+Each rule yields findings of the form (code, subject, text). The rules for a single daemon omit the
+subject. `seen.status` summarizes the whole cluster, and `daemon.status` is one daemon's reply to
+`node.status`, in which older releases omit many fields.
+"""
 
 from collections import defaultdict
 from collections.abc import Iterator
@@ -52,11 +57,11 @@ def _quorum(seen: ClusterObservation) -> Iterator[Finding]:
     journals = SYSTEM_VOLUME, *(bytes.fromhex(v.id) for v in seen.volumes if v.state == CREATED)
     for role, lost in seen.status["partitions_without_quorum"].items():
         if lost:
-            spared = (
+            volumes_work = (
                 role == METADATA and model.can_change_map() and all(map(model.can_commit, journals))
             )
             text = f"{lost} of {PARTITIONS} partitions have no quorum"
-            yield "QUORUM_PARTIAL" if spared else "NO_QUORUM", PROGRAMS[role], text
+            yield "QUORUM_PARTIAL" if volumes_work else "NO_QUORUM", PROGRAMS[role], text
     if not model.can_change_map():
         code = (
             "NO_QUORUM" if seen.status["partitions_without_quorum"][METADATA] else "QUORUM_PARTIAL"
@@ -69,6 +74,7 @@ def _quorum(seen: ClusterObservation) -> Iterator[Finding]:
 
 
 def _absent(seen: ClusterObservation) -> Iterator[Finding]:
+    """Report each daemon that did not answer, then its disk, then the plan for its data."""
     codes = {}
     for (number, role), error in sorted(seen.answers.items()):
         if isinstance(error, DfsError):
@@ -101,6 +107,7 @@ def _re_replication(status: dict[str, Any], name: str) -> str:
 
 
 def _out(seen: ClusterObservation) -> Iterator[Finding]:
+    """Report the nodes that are marked out, which means that others took over their partitions."""
     returned = (seen.status["redundancy"] or {}).get("back", ())
     for node in seen.status["nodes"]:
         out = [role for role in node["roles"].values() if role["out"]]
@@ -115,6 +122,7 @@ def _out(seen: ClusterObservation) -> Iterator[Finding]:
 
 
 def _partitions(seen: ClusterObservation) -> Iterator[Finding]:
+    """Report network partitions: daemons that answer the monitor, but cannot reach each other."""
     # The others need a moment to notice that a daemon has started, or no longer hangs.
     settled = {
         (d.number, d.role): d
@@ -131,13 +139,18 @@ def _partitions(seen: ClusterObservation) -> Iterator[Finding]:
 
 
 def _clocks(seen: ClusterObservation) -> Iterator[Finding]:
-    """A daemon read its clock between request and reply, so each offset is an interval."""
+    """Report the nodes whose clock differs from the median of all clocks.
+
+    A daemon read its clock between request and reply, so its offset from the monitor's clock is an
+    interval (lowest, highest).
+    """
     offsets = {}
     for daemon in seen.daemons():
         if "time_ns" in daemon.status:
             ahead = daemon.status["time_ns"] / 1e9 - (seen.time - seen.monotonic)
             began, ended = daemon.status["asked"]
             offsets[daemon.node] = ahead - ended, ahead - began
+    # The monitor's own clock votes with the offset 0. Of two medians, the one closer to 0 counts.
     votes = sorted([*offsets.values(), (0.0, 0.0)])
     middle = votes[(len(votes) - 1) // 2 : len(votes) // 2 + 1]
     earliest, latest = min(middle, key=lambda offset: abs(offset[0]))
@@ -189,6 +202,7 @@ def _setup(seen: ClusterObservation) -> Iterator[Finding]:
 def _stuck_change(seen: ClusterObservation) -> Iterator[Finding]:
     statuses = [d.status for d in seen.daemons() if d.status.get("map_epoch") == seen.map.epoch]
     age = max((status.get("map_age", 0) for status in statuses), default=0)
+    # A backlog is (items done, items left, items per second, age in seconds).
     moving = any(rate for s in statuses for _, _, rate, _ in s.get("backlogs", {}).values())
     if seen.status["transition"] and age > STUCK_AFTER and not moving:
         for text in (seen.status["transition"], *seen.status.get("waits_for", ())):
@@ -201,6 +215,7 @@ def _disk_space(daemon: RunningDaemon) -> Iterator[tuple[str, str]]:
         return
     free = f"{human_size(status['disk_free'])} of {human_size(status['disk_total'])}"
     text = f"{status.get('disk_path', 'its disk')} has {free} free"
+    # The forecast comes from `disk_growth`, which is (bytes per second, seconds observed).
     left = seconds_until_full(status)
     forecast = "" if left is None else f", and will be full in about {human_duration(left)}"
     if _is_full(daemon):
@@ -220,6 +235,7 @@ def _own_problems(daemon: RunningDaemon) -> Iterator[tuple[str, str]]:
     older = (
         [("DAEMON_FAILING", status["unhealthy"])] if status.get("unhealthy") else []
     )  # COMPAT(0.2)
+    # `_disk_space` reports a full disk, so the problems that follow from it are left out here.
     consequences = ("DISK_FULL", "DISK_FAILED", "DAEMON_FAILING") if _is_full(daemon) else ()
     for code, text in status.get("problems", older):
         if code not in consequences or status.get("disk_fault"):
@@ -243,6 +259,6 @@ def _work(seen: ClusterObservation, daemon: RunningDaemon) -> Iterator[tuple[str
         yield "GC_HELD_UP", why
     _, left, _, age = status.get("backlogs", {}).get("catch-up", (0, 0, 0, 0))
     # A short backlog of a long-running server is only the last replica of recent writes.
-    started = status.get("uptime", 0) - age < RECOVERING_AFTER
-    if left and (started or age > RECOVERING_AFTER) and seen.map.transition is None:
+    began_at_startup = status.get("uptime", 0) - age < RECOVERING_AFTER
+    if left and (began_at_startup or age > RECOVERING_AFTER) and seen.map.transition is None:
         yield "RECOVERING", f"{count(left, 'chunk')} to fetch"

@@ -1,4 +1,9 @@
-"""The health checks of volumes, their data and their backups."""
+"""The health checks of volumes, their data and their backups.
+
+Each rule yields findings of the form (code, subject, text). The rules for a single volume omit the
+subject. An *audit* (`dfs.monitor.loss_audit`) locates the copies of a volume's data. Data is *lost*
+if no daemon has it, and *unavailable* if a daemon that does not answer may still have it.
+"""
 
 from collections.abc import Iterator
 
@@ -36,6 +41,7 @@ def check_volumes(seen: ClusterObservation) -> Iterator[Finding]:
 
 
 def _mount_conflicts(seen: ClusterObservation) -> Iterator[Finding]:
+    """Report the mounts that announce a conflict through the name of a read-only session."""
     sessions = [*seen.granted_sessions]
     for volume in seen.volumes:
         readers = (client for client in volume.clients if client.mode == "ro")
@@ -48,7 +54,8 @@ def _mount_conflicts(seen: ClusterObservation) -> Iterator[Finding]:
 
 def _old_clients(seen: ClusterObservation) -> Iterator[Finding]:
     names = {bytes.fromhex(volume.id): volume.name for volume in seen.volumes}
-    own = {"collector", *(f"{node.name}/{METADATA}" for node in seen.map.nodes)}  # VERSION_MIXED
+    # These clients are parts of the daemons, whose releases VERSION_MIXED reports.
+    own = {"collector", *(f"{node.name}/{METADATA}" for node in seen.map.nodes)}
     for daemon in seen.daemons():
         for client, host, volumes in daemon.status.get("old_clients", ()):
             if client not in own:
@@ -99,7 +106,9 @@ def _audited(seen: ClusterObservation) -> Iterator[Finding]:
 
 
 def _refilling(seen: ClusterObservation) -> Iterator[Finding]:
+    """Report the running daemons that still have to fetch data."""
     lacking = seen.lacking()
+    # A volume is `exposed` if some of its data lacks a copy and cannot lose another one.
     urgent = {key for audit in seen.audits.values() if audit.exposed for key, _ in audit.lacking}
     for daemon in seen.daemons():
         key = daemon.number, daemon.role

@@ -1,4 +1,9 @@
-"""A request body that is decoded and checked against its length, signatures and checksums."""
+"""A request body that is decoded and checked against its length, signatures and checksums.
+
+The header x-amz-content-sha256, called `payload` here, has the body's SHA-256, or says that the
+body is unsigned or *aws-chunked*. An aws-chunked body consists of chunks that may each be signed.
+It can end with *trailers*, which are headers that carry a checksum after the data.
+"""
 
 import re
 from base64 import b64decode, b64encode
@@ -109,6 +114,7 @@ class VerifiedBody:
         return b"".join(pieces), True
 
     def _absorb(self, encoded: bytes) -> bytes:
+        """Decode a block, add it to the size and the digests, and return its data."""
         block = self._decoder.feed(encoded) if self._decoder else encoded
         self.size += len(block)
         if self.length is not None and self.size > self.length:
@@ -118,6 +124,7 @@ class VerifiedBody:
         return block
 
     def _expect(self, name: str, value: str, code: str) -> None:
+        """Record the base64 checksum for an algorithm. A malformed one raises the error `code`."""
         size = len(self._digests[name].digest())
         malformed = f"The {name.upper()} checksum must be {size} bytes in base64."
         try:

@@ -1,6 +1,9 @@
 """AWS Signature Version 4, in the Authorization header, a presigned URL or a form. Does no IO.
 
 `parse` checks everything that needs no secret, and `verify` then checks the signature itself.
+
+A client signs the *canonical request*: the method, path, query, chosen headers and payload hash in
+a normalized form. Text from the request is encoded with `WIRE`, which restores its original bytes.
 """
 
 import datetime as dt
@@ -23,7 +26,7 @@ _PAYLOAD_HEADER = "x-amz-content-sha256"
 _EMPTY_HASH = hashlib.sha256().hexdigest()
 _STAMP_FORMAT = "%Y%m%dT%H%M%SZ"
 _STAMP = re.compile(r"[0-9]{8}T[0-9]{6}Z")
-_CREDENTIAL = re.compile(r"([^/]*)/([0-9]{8}/[^/]*/s3/aws4_request)")
+_CREDENTIAL = re.compile(r"([^/]*)/([0-9]{8}/[^/]*/s3/aws4_request)")  # key ID, scope
 _BLANKS = re.compile(r"[ \t]+")
 _FIELDS = ("Credential", "SignedHeaders", "Signature")
 _BAD_HEADER = "AuthorizationHeaderMalformed"

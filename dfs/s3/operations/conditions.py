@@ -41,6 +41,7 @@ def is_modified(headers: Mapping[str, str], info: ObjectInfo, prefix: str = "") 
     elif (since := _date(headers.get(f"{prefix}if-unmodified-since"))) and modified > since:
         raise S3Error("PreconditionFailed", f"The object was modified after {since}.")
     if (tags := headers.get(f"{prefix}if-none-match")) is not None:
+        # If-None-Match also accepts weak ETags, which begin with W/.
         return not _matches(tags.replace('W/"', '"'), info)
     since = _date(headers.get(f"{prefix}if-modified-since"))
     return since is None or modified > since
@@ -55,11 +56,12 @@ def check_copy_source(headers: Mapping[str, str], info: ObjectInfo) -> None:
 def read_range(headers: Mapping[str, str], info: ObjectInfo) -> tuple[int, int] | None:
     """The start and the exclusive end that `Range` selects; None means the whole object."""
     text = headers.get("range")
+    # If-Range has an ETag or a date. If the object no longer matches it, `Range` is ignored.
     version = headers.get("if-range", info.etag)
     if text is None or (unquoted(version) != info.etag and _date(version) != moment(info.mtime)):
         return None
     first, last = _bounds(text)
-    if first is None:
+    if first is None:  # In `bytes=-N`, N is the number of bytes at the end.
         start = max(0, info.size - (last or 0))
         end = info.size
     else:
@@ -83,6 +85,7 @@ def copy_range(headers: Mapping[str, str], info: ObjectInfo) -> tuple[int, int]:
 
 
 def _bounds(text: str) -> tuple[int | None, int | None]:
+    """Return the numbers before and after the dash of a range; None for an omitted one."""
     if "," in text:
         raise S3Error("NotImplemented", "Several ranges are not supported: send one per request.")
     if not (found := _RANGE.fullmatch(text)):

@@ -33,6 +33,7 @@ async def head_object(call: S3Call) -> S3Response:
 async def get_object(call: S3Call) -> S3Response:
     """Stream one version of an object, or a range of it."""
     bucket = await call.bucket()
+    # The body is sent after this function returns, so `call.resources` keeps the object open.
     source = await call.resources.enter_async_context(bucket.open(call.request.key))
     status, headers, span = _plan_read(call.request, source.info)
     blocks = await call.resources.enter_async_context(contextlib.aclosing(source.read(*span)))
@@ -69,7 +70,7 @@ def _plan_read(request: S3Request, info: ObjectInfo) -> tuple[int, dict[str, str
 
 def _part_range(request: S3Request, info: ObjectInfo) -> tuple[int, int] | None:
     number = request.number("partNumber", 0)
-    sizes = info.parts or (info.size,)
+    sizes = info.parts or (info.size,)  # An object without recorded parts counts as one part.
     if "range" in request.headers:
         raise S3Error("InvalidRequest", "Send either Range or partNumber.")
     if not 1 <= number <= len(sizes):
@@ -134,6 +135,7 @@ async def copy_object(call: S3Call) -> S3Response:
     algorithm = request.headers.get("x-amz-checksum-algorithm", "").lower()
     if algorithm and algorithm not in source.info.checksums:
         raise S3Error("NotImplemented", "A copy cannot add a checksum that its source lacks.")
+    # None keeps the headers of the source.
     headers = object_headers(request.headers) if directive == "REPLACE" else None
     info = await bucket.copy(source, request.key, headers, condition)
     fields = {"ETag": quoted(info.etag), "LastModified": moment(info.mtime)}

@@ -1,4 +1,11 @@
-"""One page of a listing: a depth-first walk in the order of keys, which skips what it can."""
+"""One page of a listing: a depth-first walk in the order of keys, which skips what it can.
+
+The key of a directory ends with a slash, and that of the root is empty. With a delimiter, all keys
+that are equal up to the first delimiter after the prefix are listed as one *common prefix*.
+
+Two bounds recur. A key followed by NUL is the smallest key after it. `BEYOND` sorts after every
+key, so `prefix + BEYOND` skips all keys with that prefix.
+"""
 
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -58,7 +65,7 @@ class _OpenDirectory:
     key: bytes
     ino: int
     index: NameIndex
-    next_name: bytes = b""  # earlier names are pending or done
+    next_name: bytes = b""  # earlier names are pending or done; `BEYOND` if no name is left
     pending: deque[_Listed] = field(default_factory=deque)
 
 
@@ -83,6 +90,7 @@ class PageWalk:
         stack = self._stack
         if limit > 0 and (top := await self._tree.read(self._find_top)):
             await self._visit(top)
+        # One entry more than `limit` shows whether another page follows.
         while stack and len(found) <= limit:
             directory = stack[-1]
             if not self._is_wanted(directory.key) or (
@@ -159,9 +167,10 @@ class PageWalk:
         if self._lowest.startswith(directory.key):
             name, slash, _ = self._lowest[len(directory.key) :].partition(b"/")
             first = max(first, name + slash)
-        wanted = self._prefix[len(directory.key) :]
+        wanted = self._prefix[len(directory.key) :]  # empty below the top directory
         names = [name for name in directory.index.page(first, count) if name.startswith(wanted)]
 
+        # `STAGING` holds the parts of multipart uploads, and is never listed.
         def look_up(name: bytes) -> _Listed | None:
             key = directory.key + name
             if name[-1:] == b"/":
@@ -178,7 +187,11 @@ class PageWalk:
 
 
 def read_each(read: Callable[[A], T], arguments: Iterable[A]) -> list[T]:
-    """`map` in a transaction. It raises one `Missing` for all calls, which saves round trips."""
+    """`map` in a transaction. It raises one `Missing` for all calls, which saves round trips.
+
+    `Missing` names tree nodes that are not cached. The session fetches them and runs the
+    transaction again.
+    """
     found: list[T] = []
     absent: list[bytes] = []
     for argument in arguments:

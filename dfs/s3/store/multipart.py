@@ -6,6 +6,9 @@ record, and then the directory in as many transactions as that needs.
 The directory belongs to root and has mode 0700. Completion joins the extents of the parts in an
 unnamed file, and the publishing transaction also ends the upload. The object counts twice in the
 volume's usage until the parts are deleted, but completion does not need that quota.
+
+A *record* is an extended attribute (see `records`). `STAGING` is the directory `.dfs-s3`. A *draft*
+is content that no key shows until it is published.
 """
 
 import hashlib
@@ -183,13 +186,17 @@ class MultipartUploads:
             )
         await self.get(key, upload_id)
         async with open_draft(self._tree, _part_path(upload_id, number)) as draft:
-            if kept := await source.restrictions(self._tree.default_permissions):
-                kept = kept._replace(mode=kept.mode | RESTRICTED)
+            if permissions := await source.restrictions(self._tree.default_permissions):
+                permissions = permissions._replace(mode=permissions.mode | RESTRICTED)
             await draft.copy(source, start, end)
-            is_own = self._tree.is_at(source.fs, source.info.key, key)
-            origin = {ORIGIN: _origin(records.version_of(source.attr), start)} if is_own else {}
+            copies_own_key = self._tree.is_at(source.fs, source.info.key, key)
+            origin = (
+                {ORIGIN: _origin(records.version_of(source.attr), start)} if copies_own_key else {}
+            )
+            # `ObjectTree.set_record` replaces the empty ETag with one that is derived from the
+            # inode.
             record = ObjectRecord("", origin, {})
-            info = await draft.publish(record, partial(self._require, key, upload_id), kept)
+            info = await draft.publish(record, partial(self._require, key, upload_id), permissions)
         return _part_info(number, info)
 
     def _find_part(self, directory: int, txn: Txn, number: int) -> tuple[Attr, PartInfo] | None:
@@ -240,6 +247,7 @@ class MultipartUploads:
                     await draft.join(tree.fs, [SourceRange(key, a, 0, a.size) for a in files])
                     info = await draft.publish(record, end, await self._restrictions(key, files))
         except S3Error:
+            # An earlier or concurrent call may have completed this upload, which is a success.
             current = await tree.read(lambda txn: tree.info(txn, key, tree.find(txn, path)))
             if current is None or not upload_id or current.upload_id != upload_id:
                 raise
@@ -308,6 +316,7 @@ class MultipartUploads:
 
     async def clean_up(self) -> None:
         """Delete the uploads that have expired, and the remains of those that have ended."""
+        # Without the root, the list has the inode of the staging directory, or is empty.
         staging = await self._tree.read(lambda txn: self._tree.directories(txn, [STAGING])[1:])
         if not staging:
             return
@@ -318,7 +327,7 @@ class MultipartUploads:
         def page(cookie: int, txn: Txn) -> Sequence[listing.Name]:
             return [*listing.names(txn, staging[0], cookie, BATCH, ())]
 
-        cookie = 0
+        cookie = 0  # the position in the directory; an entry is (name, cookie, inode, kind)
         while entries := await self._session.read(partial(page, cookie)):
             cookie = entries[-1][1]
             ids = [*filter(_UPLOAD_ID.fullmatch, (entry[0].decode("latin-1") for entry in entries))]
@@ -331,6 +340,7 @@ class MultipartUploads:
         return found is not None and self._tree.now() - found[0].mtime < EXPIRY
 
     async def _remove(self, upload_id: str) -> None:
+        """Delete the directory of an upload that has ended or expired, in batches."""
         tree = self._tree
         path = _directory(upload_id)
 
@@ -371,6 +381,7 @@ class MultipartUploads:
         if staging is None or limit <= 0:
             return UploadPage([], [], None)
         index = await self._by_key.get(staging.ino)
+        # "~" sorts after every upload ID, and the appended NUL excludes the name itself.
         first = max(prefix, _index_name(after_key, after_id or "~") + b"\0")
         rows: dict[tuple[bytes, str], UploadInfo | None] = {}  # None marks a common prefix
         while first != BEYOND and len(rows) <= limit:
@@ -431,6 +442,7 @@ def _part_path(upload_id: str, number: int) -> KeyPath:
 
 
 def _origin(version: tuple[int, ...], start: int) -> str:
+    """The value of `ORIGIN`: the version of the source, and the part's offset in it."""
     return " ".join(map(str, (*version, start)))
 
 
@@ -454,6 +466,7 @@ def _check_part(chosen: ChosenPart, stored: tuple[Attr, PartInfo] | None) -> tup
 def _joined_record(
     upload: UploadInfo, parts: Sequence[PartInfo], checksums: dict[str, str]
 ) -> ObjectRecord:
+    """Build the object's record. Its ETag is the MD5 of the parts' digests, and their number."""
     digests = bytes.fromhex("".join(part.etag[:32] for part in parts))
     etag = f"{hashlib.md5(digests, usedforsecurity=False).hexdigest()}-{len(parts)}"
     runs = tuple((size, len([*run])) for size, run in groupby(part.size for part in parts))

@@ -8,6 +8,9 @@
 
 `version` is the file's (inode, dataver, size, mtime) when the record was written. README.md says
 when a record applies. Users of a mount can set any value, so a malformed record counts as absent.
+
+`dataver` is the inode's counter of changes to its data. A *part run* is (size, count), and stands
+for consecutive parts of a multipart upload that have the same size.
 """
 
 import re
@@ -141,8 +144,10 @@ def describe(txn: Txn, key: bytes, attr: Attr) -> ObjectInfo:
     if attr.is_dir:
         return ObjectInfo(key, 0, attr.btime, EMPTY_MD5, record.headers, record.checksums)
     version = version_of(attr)
-    touched = stored[:2] == version[:2]
-    copied = stored[2:] == version[2:]
+    # The whole record applies if the file is unchanged, or if it is a copy whose content mark
+    # proves that it has the same data. If only half of the version matches, only the headers apply.
+    touched = stored[:2] == version[:2]  # the same inode and dataver, as after `touch`
+    copied = stored[2:] == version[2:]  # the same size and mtime, as in a copy
     if stored != version and not (copied and is_marked(txn, attr.ino)):
         record = ObjectRecord(opaque_etag(attr), record.headers if touched or copied else {}, {})
     if record.part_runs and sum(size * count for size, count in record.part_runs) != attr.size:
@@ -163,6 +168,7 @@ def etag_of(txn: Txn, attr: Attr) -> str:
 
 
 def _read_object(txn: Txn, ino: int) -> tuple[tuple[int, ...], ObjectRecord]:
+    """Return the stored version and the record. Both are empty if there is no valid record."""
     match _read(txn, ino, OBJECT_XATTR, OBJECT_MAGIC):
         case (tuple(version), str(etag), dict(headers), dict(checksums), tuple(runs), str(upload)):
             texts = _is_text_map(headers) and _is_text_map(checksums)
@@ -193,6 +199,7 @@ def end_upload(txn: Txn, ino: int) -> None:
 
 
 def _read(txn: Txn, ino: int, name: bytes, magic: bytes) -> Any:
+    """Decode an attribute; None if it is absent, has another magic or is malformed."""
     value = xattr_value(txn, ino, name)
     try:
         return unpack(value[len(magic) :]) if value.startswith(magic) else None

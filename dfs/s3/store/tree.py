@@ -9,6 +9,10 @@ object, and it still has the owner, mode and ACLs in its attribute `user.dfs.s3.
 - Any other directory stays until a client deletes its own key while it is empty.
 - A directory stays even then if the next key would not recreate it as it is, with its quota,
   permissions and attributes. It only stops being an object.
+
+A *record* is the extended attribute with an object's ETag and headers (see `records`). A *checked
+path* has passed `check_writable`. A *cookie* is a name's position in its directory, which is
+derived from the name's hash.
 """
 
 import stat
@@ -41,7 +45,8 @@ T = TypeVar("T")
 IsOpen = Callable[[int], bool]  # see `Namespace.unlink`
 
 UMASK = 0o022  # applies unless the directory has a default ACL
-GATEWAY_XATTRS = OBJECT_XATTR, acl.ACCESS, acl.DEFAULT  # the prefixes of those that it can set
+# The name prefixes of the extended attributes that a gateway can set.
+GATEWAY_XATTRS = OBJECT_XATTR, acl.ACCESS, acl.DEFAULT
 
 
 class _Refusal(DfsError):
@@ -212,15 +217,15 @@ class ObjectTree:
             condition.check(path.key, current)
         names = path.names
         now = self.now()
-        found = self.directories(txn, names)
+        directories = self.directories(txn, names)
         if not path.is_dir:
-            self._namespace.unlink(txn, found[-1], names[-1], now, is_open)
+            self._namespace.unlink(txn, directories[-1], names[-1], now, is_open)
         elif records.has_record(txn, attr.ino):
             txn.delete(items.xattr_key(attr.ino, OBJECT_XATTR))
         cookie = self._namespace.cookie(names[-1])
-        for depth in range(len(found) - 1, 0, -1):  # from the deepest directory upwards
-            ino = found[depth]
-            parent = found[depth - 1]
+        for depth in range(len(directories) - 1, 0, -1):  # from the deepest directory upwards
+            ino = directories[depth]
+            parent = directories[depth - 1]
             if _has_entries(txn, ino, cookie):
                 break
             is_the_object = depth == len(names)
@@ -240,13 +245,15 @@ class ObjectTree:
             return False
         if records.is_as_created(txn, ino):
             return True
-        above = get_inode(txn, parent)
-        passed_on = Inheritance.of(above.mode, above.gid, get_default_acl(txn, parent))
-        special = 0 if passed_on.group is None else stat.S_ISGID
+        parent_inode = get_inode(txn, parent)
+        passed_on = Inheritance.of(
+            parent_inode.mode, parent_inode.gid, get_default_acl(txn, parent)
+        )
+        special_bits = 0 if passed_on.group is None else stat.S_ISGID
         return (
             get_permissions(txn, ino) == created(0o777, self.owner, self.umask, passed_on)
             and get_default_acl(txn, ino) == passed_on.default_acl
-            and get_inode(txn, ino).mode & ~0o777 == special
+            and get_inode(txn, ino).mode & ~0o777 == special_bits
         )
 
 

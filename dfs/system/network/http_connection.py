@@ -40,7 +40,7 @@ class HttpConnection:
         self.first_bytes = b""  # of the connection, even if they are not valid HTTP
         self.scope = trio.CancelScope()  # cancel it to close the connection
         self.keep_alive = True
-        self.status = 0  # of the current response, once it has begun
+        self.status = 0  # of the current response; 0 until that has begun
         self.received = self.sent = 0  # bytes of the current bodies
 
     async def next_request(self) -> h11.Request | None:
@@ -64,6 +64,7 @@ class HttpConnection:
             return None
         self._head_only = event.method == b"HEAD"
         headers = list(event.headers)
+        # Each header has 4 more bytes, for ": " and the line break.
         size = len(event.target) + sum(len(name) + len(text) + 4 for name, text in headers)
         if size > self._max_head:
             raise self._head_too_large()  # h11 limits only a head that is still incomplete
@@ -136,6 +137,7 @@ class HttpConnection:
                     pass
 
     def _refusal(self, status: int, reason: str, *, in_body: bool = False) -> Exception:
+        """Return the error for a bad request. The S3 gateway overrides this, and uses `in_body`."""
         return BadHttpRequest(status, reason)
 
     def _head_too_large(self) -> Exception:

@@ -195,7 +195,12 @@ def partitions(history: Iterable[RecordedCall]) -> list[list[RecordedCall]]:
 
 
 class _Search:
-    """The search in one partition.  A set of operations is an integer with one bit for each."""
+    """The search in one partition.  A set of operations is an integer with one bit for each.
+
+    The search is depth-first over pairs (left, state): the operations that have no position in the
+    order yet, and the namespace after the others. It succeeds when `left` has no *certain*
+    operation, which is one with a known result.
+    """
 
     def __init__(self, part: Sequence[RecordedCall], limit: int) -> None:
         # A change that its client may apply again after a loss gets a second, optional call.
@@ -271,6 +276,7 @@ class _Search:
         return left, state
 
     def _steps(self, left: int, state: State) -> list[tuple[int, State]]:
+        """Return (left, state) after each change that can come next and gives its result."""
         found = []
         for i in self._possible(left):
             op = self.part[i]

@@ -8,8 +8,8 @@ returns. A test keeps the mapping between model inodes and real ones.
 import errno
 import os
 
-DIR, REG, LNK, FIFO = 4, 8, 10, 1
-NOREPLACE, EXCHANGE = 1, 2
+DIR, REG, LNK, FIFO = 4, 8, 10, 1  # the values of `d_type`
+NOREPLACE, EXCHANGE = 1, 2  # the flags of renameat2
 
 
 def _fail(code: int) -> OSError:
@@ -24,7 +24,7 @@ class ModelInode:
         self.mode = mode
         self.uid = uid
         self.gid = gid
-        self.names = 0
+        self.names = 0  # the number of directory entries that refer to it
         self.data = bytearray()
         self.target = b""
         self.entries: dict[bytes, ModelInode] = {}
@@ -79,7 +79,7 @@ class PosixModel:
         self._dir(parent)
         if name in parent.entries:
             raise _fail(errno.EEXIST)
-        if parent.mode & 0o2000:
+        if parent.mode & 0o2000:  # A setgid directory passes on its group.
             gid = parent.gid
             if kind == DIR:
                 mode |= 0o2000
@@ -124,6 +124,7 @@ class PosixModel:
         self._detach(parent, name).removed = True
 
     def _above(self, node: ModelInode) -> list[ModelInode]:
+        """Return a directory and all its ancestors."""
         found = [node]
         while node is not self.root and node.parent is not None:
             node = node.parent
@@ -173,6 +174,10 @@ class PosixModel:
 
     @staticmethod
     def write(node: ModelInode, offset: int, data: bytes) -> int:
+        """Write data, and clear the setuid bit (0o4000), as `truncate` and `chown` do too.
+
+        The setgid bit (0o2000) is cleared only if the group may execute the file (0o010).
+        """
         if data:
             if len(node.data) < offset:
                 node.data += bytes(offset - len(node.data))

@@ -13,6 +13,10 @@ the programs of both clients saw with the final volume, in addition to those of 
     R6  Nothing that was written under a lock appears in place after the rival has had that lock.
     R7  A writer that is fenced has applied nothing since the rival's last change.
     R8  The writer is not fenced if the rival has only read, and the journal is complete.
+
+To *reintegrate* is to apply the changes of a lost session in a new one. After a conflict, the
+writer instead saves copies of its files in `LOST_AND_FOUND` and is *fenced*: its session ends for
+good. The two trees are `top/private`, which the rival leaves alone, and `top/contested`.
 """
 
 import errno
@@ -113,7 +117,7 @@ async def _change(fs: FileSystem, top: int, random: Random) -> None:
         elif attr is None or (choice < 0.5 and attr.is_file):
             await _write(fs, here, random)
         elif choice < 0.7:
-            await fs.rename(*here, *there, random.choice((0, 0, 2)))
+            await fs.rename(*here, *there, random.choice((0, 0, 2)))  # 2 is RENAME_EXCHANGE.
         elif choice < 0.75:
             await fs.setattr(attr.ino, mode=random.choice((0o750, 0o775)))
         elif choice < 0.8 and attr.is_file:
@@ -148,9 +152,9 @@ class _Run:
         self.rival = rival
         self.random = world.random
         self.trace = ReintegrationTrace()
-        self.top = self.private = self.contested = 0
+        self.top = self.private = self.contested = 0  # inode numbers
         self.closed: _Tree = {}  # as the writer left it
-        self.before_lock: _Tree | None = None
+        self.before_lock: _Tree | None = None  # the tree when the writer took the lock, if it did
         self.seen: set[tuple[int, bytes]] = set()  # the versions that the rival has read
         self.rival_wrote: dict[int, bytes] = {}
         self.rival_removed: set[int] = set()
@@ -159,10 +163,11 @@ class _Run:
         self.rival_locked = False
         self.rival_only_reads = self.random.random() < 0.4
         self.may_conflict = False  # The rival has changed something, or trimmed the journal.
-        self.rival_left: _Tree = {}
+        self.rival_left: _Tree = {}  # as the rival left it
 
     def cut_off(self) -> None:
         """Drop the replies of the metadata nodes to the writer, and sometimes its requests too."""
+        # The first of a machine's `names` is its metadata node.
         both = self.random.random() < 0.4
         for machine in self.world.machines:
             self.world.network.block(machine.names()[0], "writer")
@@ -180,6 +185,7 @@ class _Run:
         def submit(committer: Committer, submission: Any) -> None:
             ours = committer._state.cluster is self.writer.session.cluster
             due = self.trace.interruptions < interruptions and not self.interrupted
+            # A commit while the writer's session is `over` belongs to its reintegration.
             if ours and due and self.writer.session.over and self.random.random() < 0.4:
                 self.interrupted = True
                 self.cut_off()
@@ -187,6 +193,7 @@ class _Run:
 
         with mock.patch.object(Committer, "submit", submit), trio.fail_after(600):
             self.world.network.heal()
+            # Wait until the writer has its second session, or is fenced.
             while self.writer.session.generation == 1 and not self.writer.session.has_ended:
                 await trio.sleep(0.5)
                 if self.interrupted:
@@ -202,6 +209,10 @@ class _Run:
         self.trace.violations += self._judge(await _walk(self.rival, self.top), saved)
 
     async def _get_lease(self) -> None:
+        """Work until the writer has a write lease that covers `top`.
+
+        In half of the runs the rival writes elsewhere, so that the lease is on a subtree only.
+        """
         fs = self.writer
         shared = self.random.random() < 0.5
         if not shared:
@@ -244,7 +255,7 @@ class _Run:
             await trio.sleep(0.3)
         self.trace.subtree_lease = not fs.session.commits_locally
         self.cut_off()
-        lock_at = random.randrange(50)
+        lock_at = random.randrange(50)  # If the loop ends before this step, no lock is taken.
         for step in range(random.randint(5, 40)):
             if step == lock_at:
                 self.before_lock = await _walk(fs, self.top)
@@ -293,6 +304,7 @@ class _Run:
             await trio.sleep(1)
 
     def _judge(self, final: _Tree, saved: _Tree) -> Iterator[str]:
+        """Yield the violations, given the trees below `top` and below `LOST_AND_FOUND`."""
         yield from self._judge_files(final, saved)
         if self.trace.fenced:
             if final != self.rival_left:

@@ -14,6 +14,10 @@ and restore points are made. Besides the checks of `lease_audit`:
     S6  Without faults, no operation fails or waits for a timeout.
 
 An operation counts for S1, S2 and S5 if it was synced, or if its session was never lost.
+
+An *area* is an index into `_Run.areas`. Each writer has the area with its own number, and the last
+area consists of `/` and `/top`. A `sid` is a session ID. Version N of a file consists of N in 8
+bytes and then N zero bytes, so its size minus 8 is the version too.
 """
 
 import errno
@@ -76,10 +80,11 @@ class _File:
     ino: int
     attempts: int = 0
     versions: dict[int, _Done] = field(default_factory=dict)
-    owner: int = 0  # the session that has the lock
+    owner: int = 0  # the session that has the lock, or 0
     unlocked: tuple[int, float] = (0, 0.0)  # the writer that had it last, and until when
 
     def missed(self, version: int, before: float) -> list[_Done]:
+        """Return the writes after `version` that were complete before the time `before`."""
         return [done for n, done in self.versions.items() if n > version and done.at < before]
 
 
@@ -103,7 +108,7 @@ class _Run:
         self.areas: list[list[int]] = []  # the directories of each writer; the first is the top
         self.places: dict[int, tuple[int, bytes]] = {}  # movable directory -> (parent, name)
         self.files: list[_File] = []  # one for each writer
-        self.locked: list[_File] = []
+        self.locked: list[_File] = []  # one in each writer's area, which all write under its lock
         self.names: list[tuple[int, bytes, _Done]] = []  # (directory, name); never removed
         self.seen: list[_Seen] = []
         self.overlaps: list[tuple[int, int]] = []  # sessions that both believed to have a lock
@@ -179,6 +184,7 @@ class _Client:
                         act_as_older_release(fs.session)
                     await self._work()
             recovery = SessionRecovery()
+            # In most restarts, the new process knows the session of the killed one.
             if hasattr(self, "fs") and self._random.random() < 0.7:
                 recovery.predecessors = (self.fs.session._state.nonce,)
             await trio.sleep(self._random.uniform(0, 1))
@@ -347,6 +353,11 @@ class _Client:
     # ------------------------------------------------------------------ reads
 
     def _saw(self, text: str, missed: list[_Done], sid: int) -> None:
+        """Record a stale read, for `judge` to decide whether the missed operations count.
+
+        `sid` matters only for S5, which does not apply once the lock's session is lost. Other
+        callers pass 0.
+        """
         if missed and (sid == self.fs.session.sid or not text.startswith("S5")):
             self.run.seen.append(_Seen(text, missed))
 
@@ -434,6 +445,7 @@ async def _main(seed: int, found: SubtreesTrace, journals: dict[bytes, Any]) -> 
             await run.build(fs)
             volume = fs.session.volume
             salt = fs.session.params["salt"]
+        # The number of the client that acts as release 0.2, or -1 for none.
         older = random.randrange(WRITERS + 1) if random.random() < 0.15 else -1
         run.clients = [_Client(run, n, older=n == older) for n in range(WRITERS + 1)]
         run.until = trio.current_time() + SECONDS
@@ -455,6 +467,7 @@ async def _main(seed: int, found: SubtreesTrace, journals: dict[bytes, Any]) -> 
 
 
 async def _mark(run: _Run) -> None:
+    """Request restore points at random times, and record their journal positions for S4."""
     cluster = run.world.connect("operator")
     info = await open_volume_by_name(cluster, "v")
     router = Session(cluster, info.volume_id)._state.router
@@ -490,6 +503,7 @@ async def _faults(run: _Run) -> None:
 
 
 async def _strand(run: _Run, client: _Client) -> None:
+    """Cut the client's leader off from the other metadata nodes and clients for a while."""
     world = run.world
     leader = f"m{client.fs.session._state.router.leader}" if hasattr(client, "fs") else ""
     for other in (*(m.names()[0] for m in world.machines), *(c.name for c in run.clients)):

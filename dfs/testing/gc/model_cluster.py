@@ -3,6 +3,10 @@
 The servers are the product's `ChunkNode` and `BlobService` on in-memory disks.  The network is
 slow, loses messages, and delivers some an hour late.  There is no gossip: every process knows the
 newest map at once.
+
+A *round* is a cycle of the garbage collector (GC), which announces it with `gc.round`. A *name* is
+the ID of a chunk or blob. The key of a blob's row is the one-byte `PREFIX` and its name. An object
+is *foreign* on a server that is not among its replicas.
 """
 
 from collections.abc import Callable, Collection, Iterable
@@ -44,6 +48,7 @@ def maps() -> tuple[ClusterMap, ...]:
     """Return a chain of maps in which each change leaves a different node empty."""
     found = [ClusterMap.create(bytes(16), _members(4))]
     for empty in (3, 1, 4):
+        # A change takes four maps: its start, two steps for metadata, and the end for chunks.
         found.append(found[-1].begin(_members(empty)))
         found.append(found[-1].advance())
         found.append(found[-1].advance())
@@ -171,11 +176,13 @@ class SweepNetwork:
         at = cluster.loop.at
         draw = cluster.random.random
         serve = partial(cluster.serve, to, method, args, data, epoch)
+        # One number decides the request's fate. Below `loss`, the caller gets a timeout, which -1
+        # forces. From 0.7 on, the reply is delayed too.
         luck = draw()
-        way = WAY
-        if method == "gc.round" and args[0]:
+        max_delay = WAY
+        if method == "gc.round" and args[0]:  # The number 0 announces no cycle.
             luck = -1.0 if cluster.deaf == to else luck
-            way = cluster.hearing
+            max_delay = cluster.hearing
         if luck < cluster.loss:
             at(timeout, lambda: on_reply(DeadlineExceeded(f"{method}: no answer")))
             if luck < 0.7 * cluster.loss:  # the request still runs, possibly much later
@@ -189,7 +196,7 @@ class SweepNetwork:
             else:
                 at(draw() * WAY, lambda: on_reply(answer))
 
-        at(draw() * way, lambda: serve(answered))
+        at(draw() * max_delay, lambda: serve(answered))
 
     async def call(
         self,
@@ -249,7 +256,7 @@ class SweepCluster:
         self.bell = Event()  # set when the next GC cycle begins
         self.deaf = ""  # address of a server that misses announcements of GC cycles
         self.hearing = WAY  # maximum seconds until the other servers receive them
-        self.latest = MAX_LATE_DELAY
+        self.latest = MAX_LATE_DELAY  # maximum seconds until a late request arrives
         self._replicas: dict[tuple[int, str, bytes], frozenset[int]] = {}
         self.made: dict[bytes, bytes] = {}  # every blob ever stored, by its hash
         self.others: dict[str, Handler] = {}  # further methods of metadata nodes
@@ -411,6 +418,7 @@ class SweepCluster:
         if server.holds(name):
             return False
         entry = source.chunks.store.index.get(name) if server.role == CHUNK else None
+        # A chunk is `condemned` if the server knows that the collector has deleted it.
         return entry is None or not server.chunks.store.condemned(name, entry.stamp)
 
     async def _pull(self, server: SweepServer) -> None:

@@ -18,6 +18,12 @@ several sites resolve the same conflict at once.
     not applied                Without local changes, one turn makes the volume show the state.
     endless merging            Healing in lockstep, in a mesh or a one-way ring, comes to an end.
     divergence, leftovers      All volumes are then equal, and deleted files have left no item.
+
+The *shared state* is the tree that sites exchange. A site's *worker* repeats three steps: it
+*captures* the changes of its volume into that state, *merges* the state of a peer, and *applies*
+the result to the volume. An *offer* is a peer's state at some moment. A `Hearsay` is the oracle's
+record of the user calls that a state reflects, and `x | Hearsay()` copies one. An *image* is a
+backup of a whole site.
 """
 
 from collections import Counter
@@ -107,7 +113,7 @@ class _Site:
         self._policy = policy
         self._random = random
         self._worker: Coroutine[None, None, None] | None = None
-        self._late: Txn | None = None
+        self._late: Txn | None = None  # the commit that a killed worker had in flight
         self.restart()
         self.take_image()
 
@@ -116,6 +122,7 @@ class _Site:
         return _Offer(self.store.root(SHARED), self.heard)
 
     def restart(self) -> None:
+        """Kill the worker, and continue from the stored state as a new actor."""
         if self._worker is not None:
             self._worker.close()
         self._worker, self._late, self.volume.in_flight = None, self.volume.in_flight, None
@@ -148,6 +155,7 @@ class _Site:
         self.programs.step(operation, self.now, self.heard, settled=settled)
 
     def step(self, peer: "_Site") -> None:
+        """Run the worker until its next `pause`, and start a new cycle if none is running."""
         if self._late is not None and self._random.random() < 0.3:
             self.programs.changes += self.volume.commit(self._late)
             self._late = None
@@ -216,6 +224,7 @@ class _Site:
         return {key async for key, _ in self.store.open(root).scan(ENTRY_KEYS)}
 
     async def _judge(self, step: Coroutine[None, None, None], news: Hearsay) -> None:
+        """Run a capture or merge that brings in the calls `news`, and check the shared state."""
         before = self.offer
         await step
         self.heard = heard = self.heard | news
@@ -226,6 +235,7 @@ class _Site:
         self._oracle.check_removals(heard, held)
         if gone := (alive | self._oracle.kept(heard)) - held.keys():
             saved = self._discarded()
+            # `COMMON` is the only content that several writes share.
             has_equal = any(content == COMMON for content, _ in (*held, *saved))
             lost = {w for w in gone - saved if not (w[0] == COMMON and has_equal)}
             require(not lost, "lost write" if lost & alive else "lost choice")
@@ -249,6 +259,7 @@ class _Site:
                     if family.kind == REG:
                         data = await state.content(file_id).read(version.size, self._objects)
                     found[write_of(data, version.mtime)] += 1
+        # The key of an extent has the file's ID between the prefix and the last 8 bytes.
         owners = {key[len(EXTENT_KEYS) : -8] async for key, _ in state.tree.scan(EXTENT_KEYS)}
         require(owners <= files, "leftovers: extents without a file")
         return found
@@ -309,37 +320,39 @@ def _diverge(sites: list[_Site], random: Random) -> list[_Site]:
     """Run programs, workers and faults, and return the sites that take part in the healing."""
     mixes = DIRECTORY_OPERATIONS, FILE_OPERATIONS, ALL_OPERATIONS
     (operations,) = random.choices(mixes, (0.15, 0.3, 0.55))
+    # `busy` is the share of steps in which a user acts. The site `away`, if there is one, sits out
+    # the second half.
     busy, away = random.choice([0.1, 0.25, 0.4]), random.choice([*sites, None])
-    side = dict.fromkeys(sites, 0)
+    side = dict.fromkeys(sites, 0)  # each site's side of the network partition
     for tick in range(1, STEPS):
         site = random.choice(sites)
         peer = random.choice(sites)
-        x = random.random()
+        draw = random.random()
         for n, each in enumerate(sites):
-            each.now = (tick + each.skew) * 10 + n
+            each.now = (tick + each.skew) * 10 + n  # Adding `n` keeps the sites' times distinct.
         if away in (site, peer) and tick > STEPS // 2:
             continue
-        if x < 0.01:
+        if draw < 0.01:
             side = {each: random.randrange(random.choice([1, 2, 3])) for each in sites}
-        elif x < 0.04:
-            if x < 0.02:  # The site is upgraded, and continues from its stored state.
+        elif draw < 0.04:
+            if draw < 0.02:  # The site is upgraded, and continues from its stored state.
                 site.release = SiteReplica
             site.restart()
-        elif x < 0.05:
+        elif draw < 0.05:
             site.take_image()
-        elif x < 0.055:
+        elif draw < 0.055:
             site.restore_image()
-        elif x < 0.065:
+        elif draw < 0.065:
             site.paused_until = tick + random.randrange(40)
-        elif x < 0.095 and site is not peer:
+        elif draw < 0.095 and site is not peer:
             _call_at_both(site, peer, random.choice(["contend", "resolve"]))
-        elif x < 0.095 + busy or tick < site.paused_until:
+        elif draw < 0.095 + busy or tick < site.paused_until:
             site.call(random.choice(operations))
         else:
             for _ in range(random.choice([1, 2, 8, 20])):
                 site.step(peer)
-                if site.volume.in_flight and (x := random.random()) < busy / 2:
-                    if x < busy / 8:
+                if site.volume.in_flight and (draw := random.random()) < busy / 2:
+                    if draw < busy / 8:
                         site.restart()
                     else:
                         site.call(random.choice(["write", random.choice(operations)]))
@@ -360,6 +373,7 @@ def _call_at_both(one: _Site, other: _Site, operation: str) -> None:
 
 
 def _heal(sites: list[_Site], random: Random) -> None:
+    """Exchange offers without faults until all states are equal, and compare the volumes."""
     ring = random.random() < 0.5
     for site in sites:
         site.restart()

@@ -4,6 +4,10 @@ Each seed plays two schedules.  One runs bare replicas under a random scheduler 
 other, in this module, runs whole `JournalHost`s on a simulated network, with disks that lose power
 or fail a sync.  Clients send numbered operations and linearizable reads to any node, and retry
 until they get a reply.
+
+A *seq* is a position in a journal, and an operation's *place* is the seq of its first entry. An
+entry is *chosen* once consensus has fixed it. `journal.chosen` is the last such seq, and the
+entries up to `journal.base` have been trimmed.
 """
 
 from collections.abc import Callable
@@ -109,12 +113,12 @@ class JournalMachine:
         self.number = number
         random = Random(world.random.random())
         self.disk = SimDisk(random, sync_delay=world.random.choice((0.002, 0.03, 0.1)))
-        self.scope: trio.CancelScope | None = None
+        self.scope: trio.CancelScope | None = None  # None while the node is down
         self.endpoint: SimEndpoint | None = None
         self.host: JournalHost | None = None
         self.serves = False
-        self.places: dict[bytes, dict[int, int]] = {}
-        self.seen: dict[bytes, int] = {}
+        self.places: dict[bytes, dict[int, int]] = {}  # volume -> operation -> place
+        self.seen: dict[bytes, int] = {}  # volume -> the last seq that `collect` has checked
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Recover and serve until the crash, or until the disk fails."""
@@ -215,11 +219,11 @@ class JournalWorld:
         self.machines = [JournalMachine(self, i) for i in range(NODES)]
         self.history: dict[bytes, dict[int, bytes]] = {v: {} for v in VOLUMES}
         self.results: list[tuple[bytes, int, float, float, int]] = []  # volume op began ended place
-        self.acked: dict[bytes, int] = dict.fromkeys(VOLUMES, 0)
-        self.calm = False
+        self.acked: dict[bytes, int] = dict.fromkeys(VOLUMES, 0)  # the highest acknowledged place
+        self.calm = False  # whether the faults have ended
         self.operations = 0
         self.reads = self.crashes = self.failures = self.changes = 0
-        self.left = CLIENTS
+        self.left = CLIENTS  # clients that have not finished
         self.done = trio.Event()  # every client has its answers
         self.violations: list[str] = []
         self.knobs: dict[str, Any] = {
@@ -252,6 +256,7 @@ class JournalWorld:
 
     @staticmethod
     def _note(places: dict[int, int], seq: int, payload: bytes) -> None:
+        """Record the place of an operation. Empty entries and changes of members have none."""
         if payload and config_of(payload) is None:
             places.setdefault(unpack(payload)[0], seq)
 
@@ -275,8 +280,8 @@ class JournalWorld:
 
     async def _ask(self, rpc: SimEndpoint, random: Random, method: str, *args: Any) -> Any:
         replicas = self.map.replica_nodes[args[0]]
-        owners = {j.leader for m in self.machines for j in m.journals() if j.volume == args[0]}
-        known = sorted(o for o in owners if o is not None)
+        leaders = {j.leader for m in self.machines for j in m.journals() if j.volume == args[0]}
+        known = sorted(o for o in leaders if o is not None)
         to = random.choice(known) if known and random.random() < 0.8 else random.choice(replicas)
         answer, _ = await rpc.call(f"tcp://n{to}:1", method, args, timeout=2.5)
         return answer[0]
@@ -307,7 +312,7 @@ class JournalWorld:
         """Inject crashes, partitions, trims and membership changes, then end the faults."""
         random = self.random
         end = trio.current_time() + SECONDS
-        down: dict[int, float] = {}
+        down: dict[int, float] = {}  # node -> when to start it again
         while trio.current_time() < end:
             await trio.sleep(random.random() * 0.3)
             for number in [n for n, t in down.items() if t <= trio.current_time()]:
@@ -318,21 +323,21 @@ class JournalWorld:
                     down.setdefault(machine.number, trio.current_time() + random.random())
             if random.random() < 0.1:
                 random.choice(self.machines).disk.fail_next("sync")
-            x = random.random()
-            if x < 0.15:
+            draw = random.random()
+            if draw < 0.15:
                 victims = [random.randrange(NODES)] if random.random() < 0.8 else range(NODES)
                 for number in victims:
                     if number not in down:
                         self.crashes += 1
                         self.machines[number].crash()
                         down[number] = trio.current_time() + random.random()
-            elif x < 0.3:
+            elif draw < 0.3:
                 self._part()
-            elif x < 0.5:
+            elif draw < 0.5:
                 self.network.heal()
-            elif x < 0.6:
+            elif draw < 0.6:
                 await self._trim(random.choice(self.machines))
-            elif x < 0.7:
+            elif draw < 0.7:
                 await self._change(random.choice(VOLUMES))
         for machine in self.machines:
             machine.disk.heal()
@@ -348,6 +353,7 @@ class JournalWorld:
             await trio.sleep(1.0)
 
     def _part(self) -> None:
+        """Split the network in two, or block three random links in one direction."""
         random = self.random
         names = [f"n{i}" for i in range(NODES)]
         if random.random() < 0.5:
@@ -429,6 +435,7 @@ class JournalWorld:
             self.nursery.cancel_scope.cancel()
 
     async def _persist(self, fn: Callable[[], Any]) -> None:
+        """Repeat a call until it succeeds."""
         while True:
             try:
                 await fn()
@@ -447,7 +454,7 @@ class JournalWorld:
                         last = max(last, journal.chosen)
                 if machine.host is not None:
                     for text in machine.host.errors:
-                        if "cut from" not in text:
+                        if "cut from" not in text:  # A crash may leave a torn end of the log.
                             self.fail(text)
             if not self.left:
                 self._check_informed(volume, last)
@@ -467,10 +474,10 @@ class JournalWorld:
     def _check_informed(self, volume: bytes, last: int) -> None:
         """Check that idle members know the last entry and have the same hash chain."""
         found = [j for m in self.machines for j in m.journals() if j.volume == volume]
-        owners = [j for j in found if j.is_leader and j.chosen == last]
+        leaders = [j for j in found if j.is_leader and j.chosen == last]
         for journal in found:
-            at_end = owners and journal.volume == volume
-            if at_end and journal._host.number in owners[0].members and journal.chosen < last:
+            at_end = leaders and journal.volume == volume
+            if at_end and journal._host.number in leaders[0].members and journal.chosen < last:
                 self.fail(f"a member stayed at {journal.chosen} while {last} is chosen")
         if len({j.replica.state.head for j in found if j.chosen == last}) > 1:
             self.fail("replicas at one seq have different chains")

@@ -10,6 +10,11 @@ finish.
     order        An operation keeps one position, after all that was answered before it began.
     confirm      A confirmed leader knows everything that was answered before it asked.
     liveness     Without faults, every operation and every membership change finishes.
+
+A *seq* is a position in a journal, and an operation's *place* is the seq of its entry. An entry is
+*chosen* once consensus has fixed it. A *config* is an entry that lists the members, and has a
+version. `j` is the number of a journal, and `i` and `me` are numbers of nodes. Operation N belongs
+to the journal N modulo the number of journals.
 """
 
 from random import Random
@@ -60,11 +65,14 @@ class JournalSimulation:
         self.storm = -1.0  # when to cut off the young nodes; negative: never
         self.operations: dict[int, list[Any]] = {}  # number -> [began, where to, map it follows]
         self.results: dict[int, tuple[float, int]] = {}  # number -> (time of the answer, seq)
+        # For each journal: the places that clients have been given, the chosen entries by seq, and
+        # the hash of the chain at each seq.
         self.answered: list[list[int]] = [[0] for _ in self.journals]
         self.history: list[dict[int, bytes]] = [{} for _ in self.journals]
         self.heads: list[dict[int, bytes]] = [{0: NO_HASH} for _ in self.journals]
         self.config_at: dict[tuple[int, int], int] = {}  # (journal, version) -> seq
         first = genesis(self.new)
+        # Every log begins with the first config, which is already chosen at seq 1.
         record = (ENTRY, 1, NO_BALLOT, NO_HASH, first, True)
         self.nodes = {
             (j, i): JournalSimNode(self, j, i, [record]) for j in self.journals for i in self.new
@@ -148,6 +156,8 @@ class JournalSimulation:
         for j in self.journals:
             to = random.choice(random.choice((self.old, self.new)))
             self.net.append((j, _OPERATOR, to, ("config", self.version, self.new)))
+        # The change is finished when, in every journal, a majority of the new members durably knows
+        # that the config is chosen. The mutants "early" and "onejournal" wait for less.
         at = [self.config_at.get((j, self.version)) for j in self.journals]
         done = []
         for j in self.journals:
@@ -171,6 +181,7 @@ class JournalSimulation:
             raise JournalViolation(f"the log of node {node.me}: {e}") from e
 
     def _plan(self) -> None:
+        """Begin a random change of members, if it leaves two to five. Lost members always leave."""
         random = self.random
         stay = [i for i in self.new if i not in self.lost]
         gone = len(self.new) - len(stay)
@@ -222,7 +233,7 @@ class JournalSimulation:
         self.lost.add(me)
         self.amnesias += 1
         self.wipe(me)
-        if self.mutant == "vote":
+        if self.mutant == "vote":  # The node returns with an empty log under its old number.
             for j in self.journals:
                 self.nodes[j, me] = JournalSimNode(self, j, me, [])
 
@@ -250,6 +261,7 @@ class JournalSimulation:
         for step in range(steps):
             self.now = now = step * STEP
             if step % 200 == 0:
+                # The 9 extra numbers cover nodes that join while these faults last.
                 parted = random.random() < 0.4
                 self.side = {i: parted and random.random() < 0.5 for i in range(self.fresh + 9)}
                 share = random.choice((0.0, 0.0, 0.3)) if not parted else 0.0
@@ -281,7 +293,7 @@ class JournalSimulation:
         self.verify()
 
     def _exchange(self, now: float, p_drop: float, p_late: float) -> None:
-        """Deliver a few messages."""
+        """Deliver up to three messages, with six tries each to pick one that can arrive now."""
         random = self.random
         net = self.net
         for _ in range(3):
@@ -308,6 +320,7 @@ class JournalSimulation:
         return self.side.get(sender) == self.side.get(to) and (sender, to) not in self.cut
 
     def _housekeeping(self) -> None:
+        """Randomly sync logs, run timers, cut the power, confirm a leader and trim a log."""
         random = self.random
         nodes = list(self.nodes.values())
         for node in random.sample(nodes, min(3, len(nodes))):
@@ -328,6 +341,7 @@ class JournalSimulation:
             node.run(node.replica.trim(seq, self.now))
 
     def _calm(self, steps: int) -> None:
+        """Run without faults until all operations and changes of members have finished."""
         random = self.random
         self.calm = True
         self.crash_at_write = 0.0
@@ -357,6 +371,7 @@ class JournalSimulation:
         )
 
     def _drain(self, limit: int) -> None:
+        """Deliver up to `limit` messages in random order, and sync all logs in between."""
         random = self.random
         net = self.net
         while limit:

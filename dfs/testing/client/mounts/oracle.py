@@ -11,6 +11,11 @@ M2 covers losses, holes in a prefix, and late effects of failed calls; `promises
 Two exceptions are part of the contract, and concern only published changes that are not durable.
 A mount that has lost its lease applies them late, so a read may miss them, but a change may not. A
 snapshot waits only briefly for a silent holder of a write lease.
+
+A *place* holds one value: it is a name in a directory, a cell of a file or a record of a log (see
+`history`). The value None means absence. A *sighting* is (call, place, the value that it saw). A
+*hold* is the time for which a program has a lock. `promises` defines when a change is promised,
+published, settled, durable and kept.
 """
 
 from collections import Counter, defaultdict
@@ -59,6 +64,7 @@ class MountOracle:
         self._order_holds(history.holds)
 
     def _find_sightings(self) -> Iterator[tuple[MountCall, Place, Value]]:
+        """Yield what each call saw. A complete listing also sees None in the places it lacks."""
         places = defaultdict(list)
         for place in self._by_place:
             places[place.ino].append(place)
@@ -138,6 +144,7 @@ class MountOracle:
         ]
 
     def _must_see(self, call: MountCall, change: PromisedChange) -> bool:
+        """Whether M2 requires the call to see this change or a later one."""
         if change.durable < call.current_at:
             return True
         if change.call.mount == call.mount:
@@ -149,6 +156,8 @@ class MountOracle:
             return True
         if change.publisher is None or change.published > call.current_at:
             return False
+        # The change is published, but may not have been durable yet. The rest applies the two
+        # exceptions in the module's docstring.
         if call in self._changes and self._changes[call].is_kept:
             return True
         if call.in_snapshot and call.end >= call.start + SNAPSHOT_PATIENCE:
@@ -199,13 +208,14 @@ class MountOracle:
             kept = (each.call for each in changes if each.is_kept and place in each.call.saw)
             for value, count in Counter(call.saw[place] for call in kept).items():
                 stored = sum(self._matches(each.call.changes[place], value) for each in changes)
-                if count > stored + (value is None):
+                if count > stored + (value is None):  # Every place is also empty once at the start.
                     yield f"M3: {count} calls have replaced {value!r} at {place}"
 
     def _check_logs(self) -> Iterator[str]:
         logs: dict[int, dict[int, bytes]] = defaultdict(dict)
         positions: dict[bytes, int] = {}
         for call in self._calls:
+            # A later successful sync proves that the reader's mount had not crashed.
             continued = call.end < self._mounts[call.mount].last_sync
             for position, token in call.records.items():
                 appends = self._by_place.get(Place(call.ino, token))

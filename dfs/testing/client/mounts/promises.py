@@ -2,6 +2,12 @@
 
 No call says that a mount has crashed. A crashed mount is one whose syncs no longer succeed, so its
 last changes never become `durable`, and they alone may be missing.
+
+A change is *promised* if its call succeeded and its loss is not excused (see `_is_excused`). It is
+*published* once other mounts can see it. Most calls publish their own change, but a buffered write
+needs a later *commit*, such as `close` or `fsync`. A change is *settled* once no new change can
+overtake it, *durable* once no crash may lose it, and *kept* if it ever becomes durable. A *mishap*
+is a call during which the mount may have dropped buffered writes.
 """
 
 from bisect import bisect_left
@@ -14,7 +20,8 @@ from dfs.testing.client.mounts.history import CallKind, CallResult, MountCall
 
 BUFFERED = (CallKind.WRITE, CallKind.APPEND)
 SYNCS = (CallKind.FSYNC, CallKind.FSYNCDIR, CallKind.SYNCFS)
-_COMMIT_ALL = (CallKind.UNLOCK, CallKind.SYNCFS)
+_COMMIT_ALL = (CallKind.UNLOCK, CallKind.SYNCFS)  # These commit the writes to all files.
+# These commit the writes to their own file.
 _COMMIT_ONE = (CallKind.CLOSE, CallKind.FSYNC, CallKind.RENAME, CallKind.LINK)
 _REPORT_LOSSES = (*BUFFERED, CallKind.TRUNCATE, CallKind.FSYNC, CallKind.CLOSE, CallKind.UNLOCK)
 
@@ -66,6 +73,11 @@ class MountPromises:
                 change.publisher = call
 
     def _judge_write(self, write: PromisedChange, commits: Iterable[MountCall]) -> None:
+        """Fill in a buffered write from the commits that began after it.
+
+        The successful commit that ends first is the publisher. A rename or link that began by then
+        *carries* the write: if it becomes durable, the write does too.
+        """
         publisher = None
         carriers = []
         for call in commits:
@@ -108,6 +120,7 @@ class MountPromises:
 
     def extend_prefix(self) -> None:
         """Make each published change durable that precedes a sync or another durable change."""
+        # A proof (start, end) says that all that was published before `start` is durable by `end`.
         proofs = [(call.start, call.end) for call in self._syncs]
         for change in self.changes.values():
             if not change.is_kept:

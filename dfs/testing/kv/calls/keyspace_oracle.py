@@ -7,6 +7,10 @@ A *strong* call is one at the level `quorum` or `all`. Weak calls bind only the 
 the replicas have converged.
 
 `scenario_keyspaces` lists the rules. Times are true seconds since 1970.
+
+A *context* is the token that a call returns, and with which a later write names the values that it
+supersedes. `SeenWrites` is the oracle's idea of what a context covers. A write is *stored* once a
+strong call has acknowledged or returned it. It is *refused* if all its calls failed without effect.
 """
 
 import math
@@ -43,7 +47,7 @@ class TypedWrite:
     strong: bool
     began: float
     seen: SeenWrites | None
-    stored_before: frozenset["TypedWrite"]
+    stored_before: frozenset["TypedWrite"]  # stored when it began; empty for a weak call
     ended: float = math.inf
     refused: bool = False
     names_ttl: bool = False  # whether an increment has a time to live of its own
@@ -72,9 +76,9 @@ class TypedKeyOracle:
         self.kind = kind
         self.writes: list[TypedWrite] = []
         self._stored: set[TypedWrite] = set()  # acknowledged or returned by a strong call
-        self._removed: set[TypedWrite] = set()
+        self._removed: set[TypedWrite] = set()  # what no later strong read may return
         self._acknowledged: set[TypedWrite] = set()  # at any level
-        self._superseded: set[TypedWrite] = set()  # likewise
+        self._superseded: set[TypedWrite] = set()  # by a write that was acknowledged at any level
 
     def begin_write(
         self,
@@ -136,6 +140,7 @@ class TypedKeyOracle:
             raise self._violation("T5", "has a value after its expiry", entry.values)
         if self.kind == SIBLINGS:
             self._check_equal_values(entry, start.stored if strong else frozenset(), now)
+        # Several writes can have one value. A write is surely visible only if no other explains it.
         visible = frozenset[TypedWrite]().union(*sources)
         surely = frozenset[TypedWrite]().union(*(found for found in sources if len(found) == 1))
         if not strong:
@@ -186,6 +191,7 @@ class TypedKeyOracle:
         if self.kind != COUNTER:
             return entry.values
         total = int(entry.value or 0)
+        # Digit n of the total in base 4 says how often the increment 4**n was counted.
         counts = {b"%d" % 4**n: total >> 2 * n & 3 for n in range(MAX_INCREMENTS + 1)}
         if twice := [amount for amount, count in counts.items() if count > 1]:
             raise self._violation("T1", "counts an increment twice", twice)
@@ -232,6 +238,7 @@ class TypedKeyOracle:
         return found
 
     def _past(self, write: TypedWrite) -> set[TypedWrite]:
+        """The writes that a write has surely seen, directly or through other writes."""
         past: set[TypedWrite] = set()
         todo = [write]
         while todo:

@@ -25,6 +25,9 @@ and on either side. A run has four to nine nodes, and three parts:
     T7  No node, not even one that is joining, treats a key of a keyspace as a plain key.
     T8  A new keyspace hides no plain key, and has no key of a dropped one.
     T9  A quota limits a keyspace. Expiry and dropping give the space back.
+
+A *keyspace* gives a type to all keys with its prefix. A *plain* key is in no keyspace, and has the
+type "". `keyspace_oracle` defines contexts, and strong and weak calls.
 """
 
 import contextlib
@@ -131,6 +134,7 @@ class _Program:
         run = self.run
         key = oracle.key
         kind = oracle.kind
+        # The first operation of a type is its normal write: a put, an increment or an addition.
         operation = DELETE if random.random() < run.deletes else OPERATIONS[kind][0]
         value = b"%d" % next(run.numbers)
         ttl = random.choice(run.ttls)
@@ -146,9 +150,9 @@ class _Program:
             done = sum(write.operation == INCREMENT for write in oracle.writes)
             if done == MAX_INCREMENTS:
                 return
-            if done == MAX_INCREMENTS - 1:
+            if done == MAX_INCREMENTS - 1:  # This counter is used up, so add another key.
                 run.oracles.append(TypedKeyOracle(key + b"+", kind))
-            value = b"%d" % 4**done
+            value = b"%d" % 4**done  # The total then shows which increments it contains.
             ttl = ttl if random.random() < run.named_ttls else None
         context: bytes | None = None
         seen: SeenWrites | None = None
@@ -278,20 +282,24 @@ class _Run:
             TypedKeyOracle(self.keyspaces[kind].prefix + b"%d" % random.randrange(100), kind)
             for kind in random.sample(KINDS, random.choice((1, 2, 4)))
         ]
+        # A time to live of None selects the keyspace's default.
         self.ttls = random.choice(([None], [None, None, 4.0, 40.0, math.inf]))
+        # The next four are probabilities for each write to which they apply.
         self.deletes = random.choice((0.0, 0.1, 0.3))
         self.equal_values = random.choice((0.0, 0.0, 0.6))
         self.request_ids = random.choice((0.0, 0.5, 1.0))
         self.named_ttls = random.choice((0.0, 0.1, 0.5))
+        # By key: the increments that have a request ID, each with its time to live.
         self.repeatable: dict[bytes, list[tuple[TypedWrite, float | None]]] = {}
         self.levels = random.choice((["quorum"], ["quorum"] * 6 + ["one", "one", "all"]))
         self.fault_rate = random.choice((0.1, 0.4))
         self.wrong_clock = random.choice(cluster.hosts).clock  # the only one that is far off
         self.offsets = random.choice(([0.0], [0.0, DAYS], [0.0, -DAYS], [DAYS, -DAYS, 100.0]))
+        # Which of the optional parts of `play` this run has.
         self.restarts, self.changes, self.races, self.fills = (
             random.random() < share for share in (0.3, 0.35, 0.25, 0.25)
         )
-        self.faulty: set[int] = set()
+        self.faulty: set[int] = set()  # the nodes for which a `fault` is in progress
 
     def now(self) -> float:
         return self.cluster.clock.time_ns() / 1e9
@@ -455,6 +463,7 @@ class _Run:
             return True
 
         async def check(present: Callable[[str], bool]) -> None:
+            """Check that exactly those written keys exist whose type satisfies `present`."""
             for key, kind in written.items():
                 read = partial(writer.get, key, level="all")
                 if bool((await _until("T6", "a read succeeds", read)).values) != present(kind):
