@@ -5,6 +5,10 @@ logical clock. A dot (actor, hlc) identifies one write forever. A version vector
 writes that were seen: each write of the actor up to that hlc is present or superseded. A sibling
 (actor, hlc, value) is a write that is still present. A context tells which writes a client saw.
 
+A call is one put or delete of a client, and its tag identifies it. A resent call can get several
+dots, one for each attempt. Receipts tie those dots to the tag, and are kept in one log per actor.
+Marks are what a counter remembers about an actor after that actor's values are gone.
+
 A register is `(vv, siblings)`, as plain tuples in canonical order, so equal registers have equal
 bytes. See Almeida et al., "Scalable and accurate causality tracking for eventually consistent
 stores", DAIS 2014, and Kulkarni et al. 2014 for hybrid logical clocks.
@@ -49,8 +53,8 @@ ACTOR_SIZE = 8
 MAX_HLC = (1 << 63) - 1  # microseconds since 1970; lasts 292,000 years
 MAX_SIBLINGS = 32
 MAX_VALUE = 1 << 20  # bytes of all siblings together
-# A resend has more room. Its earlier attempt may be one of the siblings, and its client cannot
-# change to a newer context.
+# Limits are (siblings, bytes). A resend has more room. Its earlier attempt may be one of the
+# siblings, and its client cannot change to a newer context.
 RESENT_LIMITS = (8 * MAX_SIBLINGS, 3 * MAX_VALUE)
 UNLIMITED = (1 << 30, 1 << 30)
 # COMPAT(0.3): without receipts, a context names a single dot through an alias of its actor, which
@@ -171,8 +175,8 @@ def _follows(seen_a: Vector, seen_b: Vector, in_b: tuple[Sibling, ...]) -> bool:
     if len(in_b) != 1 or len(seen_a) != len(seen_b):
         return False
     writer, newest, _ = in_b[0]
-    for (actor, hlc), (other, later) in zip(seen_a, seen_b, strict=True):
-        if actor != other or hlc > later or (actor == writer and hlc >= newest):
+    for (actor_a, hlc_a), (actor_b, hlc_b) in zip(seen_a, seen_b, strict=True):
+        if actor_a != actor_b or hlc_a > hlc_b or (actor_a == writer and hlc_a >= newest):
             return False
     return True
 
@@ -180,6 +184,7 @@ def _follows(seen_a: Vector, seen_b: Vector, in_b: tuple[Sibling, ...]) -> bool:
 def _merged(
     seen_a: Vector, in_a: tuple[Sibling, ...], seen_b: Vector, in_b: tuple[Sibling, ...]
 ) -> Register:
+    """The general merge, without receipts. Each side is its vector and its siblings."""
     by_a = dict(seen_a)
     by_b = dict(seen_b)
     dots_a = {(actor, hlc) for actor, hlc, _ in in_a}
@@ -301,9 +306,9 @@ def decode(data: bytes) -> Register:
             by_vector = dict(vector)
             receipts.check(logs, by_vector)
         else:
-            vector, siblings, logs, known = fields
+            vector, siblings, logs, stored_marks = fields
             by_vector = dict(vector)
-            marks.check(known, by_vector)
+            marks.check(stored_marks, by_vector)
             if logs != ():
                 receipts.check(logs, by_vector)
         _check_vector(vector)

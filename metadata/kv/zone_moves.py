@@ -81,10 +81,13 @@ def local_replicas(cluster: ClusterMap, zone: str, partition: int) -> frozenset[
 
 
 class UnsettledZones:
-    """One node's knowledge."""
+    """One node's knowledge of the unsettled partitions. `moves` has the set of each move."""
 
     def __init__(self, stored: bytes | None, cluster: ClusterMap) -> None:
-        """`stored` is the value of `ROW`. Raises `Corrupt`."""
+        """`stored` is the value of `ROW`. Raises `Corrupt`.
+
+        None means that the row does not exist. Any earlier map may then have moved any partition.
+        """
         self.map = cluster
         self._zones = zones_of(cluster)
         self.moves: dict[ZoneMove, int] = {}
@@ -95,9 +98,9 @@ class UnsettledZones:
             raise Corrupt(f"the row {ROW!r} has format {stored[0]}: upgrade dfs")
         epoch, labels, moves = codec.unpack(stored[1:])
         self.moves = moves_from(moves)
-        before = dict(labels)
+        old_zones = dict(labels)
         moved = (p for p in range(PARTITIONS) if cluster.last_change(METADATA, p) > epoch)
-        self._add_unknown(_ALL if self._is_relabelled(before) else mask_of(moved), before)
+        self._add_unknown(_ALL if self._is_relabelled(old_zones) else mask_of(moved), old_zones)
 
     def encode(self) -> bytes:
         """The value of `ROW`."""
@@ -116,15 +119,16 @@ class UnsettledZones:
         old = self.map
         if new.epoch <= old.epoch:
             return
-        before = self._zones
-        after = zones_of(new)
+        old_zones = self._zones
+        new_zones = zones_of(new)
         self.map = new
-        self._zones = after
-        is_relabelled = self._is_relabelled(before)
+        self._zones = new_zones
+        is_relabelled = self._is_relabelled(old_zones)
         has_gap = new.epoch > old.epoch + 1
-        zones = sorted({*before.values(), *after.values()})
+        zones = sorted({*old_zones.values(), *new_zones.values()})
+        # Partitions with the same (old replicas, new replicas) have the same moves.
         by_rows: dict[tuple[tuple[int, ...], ...], list[int]] = {}
-        missed = []
+        missed = []  # partitions that may have had other replicas in a map that this node skipped
         for p in range(PARTITIONS):
             is_changed = new.last_change(METADATA, p) > old.epoch
             if is_changed and has_gap and (is_relabelled or replica_since(new, p) > old.epoch + 1):
@@ -137,9 +141,10 @@ class UnsettledZones:
                 former = local_replicas(old, zone, partitions[0])
                 if former != local_replicas(new, zone, partitions[0]):
                     self._add(ZoneMove(zone, former), mask_of(partitions))
-        self._add_unknown(mask_of(missed), before)
+        self._add_unknown(mask_of(missed), old_zones)
 
     def _is_relabelled(self, before: Mapping[int, str]) -> bool:
+        """Whether a node is now in another zone than in `before`."""
         return any(before.get(node, zone) != zone for node, zone in self._zones.items())
 
     def _add(self, move: ZoneMove, mask: int) -> None:
@@ -147,6 +152,10 @@ class UnsettledZones:
             self.moves[move] = self.moves.get(move, 0) | mask
 
     def _add_unknown(self, mask: int, before: Mapping[int, str]) -> None:
+        """Unsettle partitions for all zones, with unknown former replicas.
+
+        A cluster with one zone needs no move, because that zone's quorum is an ordinary majority.
+        """
         zones = sorted({*before.values(), *self._zones.values()})
         for zone in zones if len(zones) > 1 else ():
             self._add(ZoneMove(zone, None), mask)
@@ -189,6 +198,8 @@ class UnsettledZones:
         node, although that node stays in the map until its chunks are copied.
         """
         unheard = (self.holders(move) if move.former is None else move.former).difference(answered)
+        # An acknowledged write is on a quorum of the former replicas. If fewer than that are
+        # unheard, a node that has answered has the write. An unknown quorum may be a single node.
         quorum = 1 if move.former is None else majority(len(move.former))
         if len(unheard) < quorum:
             return frozenset()

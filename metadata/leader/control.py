@@ -3,6 +3,11 @@
 Each control request gets an entry of its own, or none if it changes nothing. The plan depends only
 on chosen entries, so every leader makes the same one. These functions do no I/O, read no clock and
 do not modify the core.
+
+An answer is a value, an error, or () for a success without a value. `core.seq + 1` is the sequence
+number that the planned entry will get. `dfs.volume.entries` lists the bodies of entries. Evictions,
+host fences, surveys and watches are encoded as CLOSE entries that close no session, so that older
+releases can read them.
 """
 
 from typing import Any, NamedTuple
@@ -70,13 +75,15 @@ def plan(core: CoreView, request: Request) -> ControlPlan | None:
         sids = _closing(core, request)
         return ControlPlan((), entries.CLOSE, (sids,)) if sids else None
     if isinstance(request, Succeed):
-        found = _succession(core, request)
-        return None if found is None else ControlPlan(*found)
+        succession = _succession(core, request)
+        return None if succession is None else ControlPlan(*succession)
     if isinstance(request, LeaseChange):
         body = lease_entry(request, core)
         if body is not None:
+            # The answer is the new epoch of the lease table.
             return ControlPlan(body[0], entries.DELEGATION, body)
-        # A refused subtree lease says nothing about the current state.
+        # Epoch 0 refuses a subtree lease. That says nothing about the current state, so it needs
+        # no confirmation.
         return ControlPlan(0) if isinstance(request, GrantSubtree) else None
     if isinstance(request, Checkpoint):
         if request.covered <= core.covered:
@@ -112,13 +119,15 @@ def plan(core: CoreView, request: Request) -> ControlPlan | None:
     if isinstance(request, Rollback):
         return _plan_rollback(core, request)
     if isinstance(request, Mark):
-        number = core.gc_cycle + 1 if request.round == entries.NEXT else request.round
-        number = core.gc_cycle if number in (entries.SAME, entries.BARRIER) else number
+        # A positive `round` is the GC cycle to begin, and SAME (0) begins none. The negative values
+        # NEXT and BARRIER always get an entry.
+        cycle = core.gc_cycle + 1 if request.round == entries.NEXT else request.round
+        cycle = core.gc_cycle if cycle in (entries.SAME, entries.BARRIER) else cycle
         if 0 < request.round <= core.gc_cycle:
             return ControlPlan(core.gc_cycle)
         if request.round >= 0 and not core.needs_mark(request):
             return None
-        return ControlPlan(number, entries.MARK, ((), number))
+        return ControlPlan(cycle, entries.MARK, ((), cycle))
     if isinstance(request, Configure):
         if core.leases.partitioned and not request.keeps_leases:  # COMPAT(0.2)
             return ControlPlan(lease_busy(next(iter(core.leases.by_session))))
@@ -136,14 +145,14 @@ def _plan_open(core: CoreView, request: Open) -> ControlPlan | None:
     if refused := eviction.refusal_of_return(core, request):
         return ControlPlan(refused)
     sid = core.nonces.get(request.nonce)
-    short = entries.knows_oplocks(request.nonce)  # Such a nonce has only 40 random bits.
-    if short and sid is not None and not core.sessions[sid].has_label(request.name):
+    is_short_nonce = entries.knows_oplocks(request.nonce)  # Such a nonce has only 40 random bits.
+    if is_short_nonce and sid is not None and not core.sessions[sid].has_label(request.name):
         return ControlPlan(Fenced("another client has chosen the same session nonce: try again"))
     if sid is None and (rivals := core.conflicting_sessions(request)):
         return ControlPlan(Excluded(rivals))  # checked first, so a rejected open recalls no lease
     if _held_by_others(core, request, sid):
         return ControlPlan(lease_busy(core.leases.holder))
-    if sid is not None:
+    if sid is not None:  # The open was resent, and its session exists.
         return None
     if core.leases.shared and not entries.knows_oplocks(request.nonce):
         return ControlPlan(lease_busy(min(core.leases.sharers)))
@@ -154,11 +163,13 @@ def _plan_open(core: CoreView, request: Open) -> ControlPlan | None:
 
 
 def _held_by_others(core: CoreView, request: Open, sid: SessionId | None) -> bool:
+    """Whether a session other than `sid` and its predecessors holds the write lease on `/`."""
     holder = core.leases.holder
     return holder not in (0, sid) and not replaces(request, holder, core.sessions)
 
 
 def _succession(core: CoreView, request: Succeed) -> tuple[Answer, int, tuple[Any, ...]] | None:
+    """The fields of the plan that replaces a dead session, or None if no entry is needed."""
     old = core.nonces.get(request.nonce)
     if old is None or core.deletion is not None:  # a deletion closes all sessions
         return None

@@ -9,7 +9,13 @@ A commit result depends only on *chosen* entries. The conflict window reaches ba
 last checkpoint's `covered`, and each entry records the outcome of its requests. Every leader
 therefore gives the same answer, and a client may resend a request to any replica.
 
-Three rules follow. Each has a mutant in the simulator that breaks it.
+An entry is chosen once a majority has stored it, and `covered` is the last entry that a
+checkpoint's tree contains. The *conflict window* has the last entry that wrote each key and group.
+The *control state* consists of the volume's parameters, sessions and leases, and a *control
+request* is any request but a commit. In a commit, `no` numbers the request within its session,
+`base` is the entry at which it read, and `epoch` is that of its write lease, or 0 without one.
+
+The design has three rules. Each has a mutant in the simulator that breaks it.
 
 - An outcome is returned only when a chosen entry proves it. A transaction that conflicts with an
   unchosen batch waits and is validated again, because that batch may be lost.
@@ -87,10 +93,10 @@ class LeaderCore:
     def __init__(self, seq: int = 0) -> None:
         """The first entry to apply is `seq + 1`."""
         self.seq = seq
-        self.stamp = 0
+        self.stamp = 0  # the newest timestamp of an entry, in ns
         self.complete = seq == 0
         self.covered = 0
-        self.root = b""
+        self.root = b""  # the hash of the tree that contains the entries up to `covered`
         self.params: dict[str, Any] = {}
         self.gc_cycle = 0  # as of the last MARK
         self.marked = 0  # seq of that MARK, if this core has seen it
@@ -129,7 +135,7 @@ class LeaderCore:
         if flight is not None and (entry is flight.payload or entry == flight.payload):
             self._flight = None
             self.batches_chosen = self.batches_proposed
-            if flight.parts is not None:
+            if flight.parts is not None:  # This leader's own DATA entry needs no decoding.
                 self.seq = seq
                 self._apply_data(flight.parts)
                 return self._answers_of(flight)
@@ -163,7 +169,7 @@ class LeaderCore:
         elif kind == entries.MARK and entries.marked(entries.JournalEntry(kind, stamp, body)) >= 0:
             self._apply_mark(seq, body[1])
         elif kind == entries.SESSION:
-            self._window.opened(seq)  # as with a mark
+            self._window.opened(seq)  # even before `complete`; see `_apply_mark`
             if self.complete:
                 self._apply_open(SessionRecord(*body))
         elif kind not in _KINDS:
@@ -175,7 +181,7 @@ class LeaderCore:
             if kind == entries.CONFIG:
                 self.intents.note_configured(seq)
             if leases.grants_subtree(kind, body):
-                self._window.leased(seq)  # as with a mark
+                self._window.leased(seq)  # even before `complete`; see `_apply_mark`
             if self.complete:  # otherwise the next checkpoint repeats the result
                 self._apply_control(seq, kind, body)
 
@@ -186,6 +192,7 @@ class LeaderCore:
             self.params = evictions.with_writer(self.params, session.name, exclusive=exclusive)
 
     def _apply_control(self, seq: int, kind: int, body: tuple[Any, ...]) -> None:
+        """Apply an entry to the control state. `dfs.volume.entries` lists the bodies."""
         self.leases.apply(seq, kind, body)
         if kind == entries.CLOSE and body[1:2] == (entries.EVICTED,):
             self.params = evictions.with_eviction(self.params, *body[2])
@@ -196,8 +203,11 @@ class LeaderCore:
         elif kind == entries.CLOSE and body == entries.WATCH_BODY:
             self.params = {**self.params, WATCHED: True}
         elif kind == entries.CLOSE:
+            # The body is (sids,), or (sids, SUCCEEDED, successor).
             self._close_sessions(body[0], *body[2:])
         elif kind == entries.DELEGATION:
+            # The body is (epoch, holder of `/`[, closed session[, (sid, step, roots)]]). The
+            # session that gets the leases, if any, is the successor of the closed one.
             self._close_sessions(body[2:3], body[3][0] if len(body) > 3 else body[1])
         elif kind == entries.GENESIS:
             self._set_gc_cycle(body[0].get("round", 0), body[0])
@@ -282,6 +292,7 @@ class LeaderCore:
             self.deletion = session
 
     def _close_sessions(self, sids: Iterable[SessionId], successor_id: SessionId = 0) -> None:
+        """Remove sessions. `successor_id` is the session that replaces them, or 0."""
         for sid in sids:
             session = self.sessions.pop(sid, None)
             if session is not None:
@@ -424,11 +435,11 @@ class LeaderCore:
     def _form_data(self, now: int, formed: FormedBatch) -> None:
         parts: list[tuple[Any, ...]] = []
         answers: Answers = []
-        waiting: deque[Commit] = deque()
-        seen: set[SessionId] = set()
-        batch = ConflictWindow(
-            0, brief=True
-        )  # what this batch writes, all of it at sequence number 1
+        deferred: deque[Commit] = deque()
+        batched_sids: set[SessionId] = set()  # An entry has at most one request of each session.
+        # This window records the batch's writes at sequence number 1, so `changed_since(0, ...)`
+        # finds all of them.
+        batch = ConflictWindow(0, brief=True)
         size = 0
         queue = self._data
         while queue:
@@ -436,10 +447,11 @@ class LeaderCore:
             if size + request.size > BATCH_BYTES and parts:
                 queue.appendleft(request)
                 break
-            if request.sid in seen:
-                waiting.append(request)
+            if request.sid in batched_sids:
+                deferred.append(request)
                 continue
             session = self.sessions.get(request.sid)
+            # A newer leader may have opened that session or granted that lease.
             if session is None or request.epoch > self.epoch:
                 formed.confirm.append(request)
                 continue
@@ -449,10 +461,12 @@ class LeaderCore:
                 continue
             results = self._validate(request, batch)
             if results is None:
-                waiting.append(request)
+                deferred.append(request)
                 continue
             effects = accepted_effects(request, results)
             if effects:
+                # A holder's commits and intents overlap. Both calls reduce its sums, such as the
+                # usage, to the operations that the journal does not have yet.
                 if request.sid in self.leases.sharers:
                     effects = self.sums.settle(effects, session.no)
                 if request.epoch:
@@ -460,13 +474,13 @@ class LeaderCore:
                 batch.record(1, effects)
                 parts.append((request.sid, request.no, results, effects))
                 answers.append((request, results))
-                seen.add(request.sid)
+                batched_sids.add(request.sid)
                 size += request.size
-            elif True in results:
+            elif True in results:  # A valid read is a statement about the current state.
                 formed.confirm.append(request)
             else:
                 formed.answers.append((request, (self.seq, results)))
-        queue.extendleft(reversed(waiting))
+        queue.extendleft(reversed(deferred))
         if parts:
             self._start_batch(formed, entries.DATA, now, (tuple(parts),), answers)
 
@@ -486,6 +500,8 @@ class LeaderCore:
     def _rejection(self, session: SessionRecord, request: Commit, now: int) -> DfsError | None:
         if request.writing and not session.writes and not _sets_limits(request):
             return InvalidArgument(f"session {request.sid} is read-only")
+        # `oldest` dates the oldest chunk that the commit relies on, which the GC may have deleted
+        # since. It is 0 without chunks, the negated age in ns if negative, and else a GC epoch.
         oldest = request.oldest
         # Before the first GC cycle, servers use the time of day as GC epoch. That counts as cycle
         # 0.
@@ -515,7 +531,7 @@ class LeaderCore:
         base = request.base
         changed = self.changed_since
         clashes = batch.changed_since
-        own: ConflictWindow | None = None
+        request_writes: ConflictWindow | None = None
         results = []
         for keys, groups, effects in request.txns:
             if changed(base, keys, groups):
@@ -523,10 +539,10 @@ class LeaderCore:
                 continue
             if clashes(0, keys, groups):
                 return None
-            ok = own is None or not own.changed_since(0, keys, groups)
+            ok = request_writes is None or not request_writes.changed_since(0, keys, groups)
             if ok and effects and len(request.txns) > 1:
-                own = own or ConflictWindow(0, brief=True)
-                own.record(1, effects)
+                request_writes = request_writes or ConflictWindow(0, brief=True)
+                request_writes.record(1, effects)
             results.append(ok)
         return tuple(results)
 
@@ -591,4 +607,5 @@ class LeaderCore:
 
 
 def _sets_limits(request: Commit) -> bool:
+    """Whether the commit only sets limits, which even a read-only session may do."""
     return all(sets_limits(effects) for _, _, effects in request.txns)

@@ -2,6 +2,10 @@
 
 The journal calls `_on_chosen` for every chosen entry, in order. The core applies the entry and
 answers its requests within that call, so no other task ever sees the core behind the journal.
+
+A *term* is the period in which this node leads the volume. A *take-over* begins one: the node wins
+the journal's ballot, and rebuilds the *core*, the leader's state machine, from the local entries.
+The *tail* keeps the term's recent entries in memory. A follower has no core and an empty tail.
 """
 
 import logging
@@ -106,11 +110,11 @@ class VolumeReplica:
     def _on_chosen(self, seq: int, entry: bytes) -> None:
         """Apply a chosen entry, and wake the sessions that watch the volume."""
         term = self.term
-        own = 0
+        committing_holder = 0  # the lease holder whose commit this entry is, if any
         try:
             if term is not None:
                 self.tail.append(seq, entry)
-                own = term.apply_entry(seq, entry)
+                committing_holder = term.apply_entry(seq, entry)
             kind = kind_of(entry)
             if kind == entries.CHECKPOINT:
                 self._checkpointed(entries.decode(entry))
@@ -122,7 +126,7 @@ class VolumeReplica:
             if term is not None:
                 term.end(str(e))
         if self._watchers:
-            self._wake_watchers(own)
+            self._wake_watchers(committing_holder)
 
     def _reset(self, base: int) -> None:
         """Handle a journal snapshot, which replaced the entries up to `base`."""
@@ -179,6 +183,7 @@ class VolumeReplica:
         if found is not None:
             return found
         try:
+            # The limit is in bytes. A limit of 1 reads exactly one entry.
             held = self.journal.entries(after, 1 if upto == after + 1 else ANSWER_BYTES)
         except Trimmed:
             return None
@@ -204,6 +209,7 @@ class VolumeReplica:
         return 0 if self._feed is None else self._feed.recent_parts
 
     def _entry(self, seq: int) -> bytes:
+        """One chosen entry, or b"" if it is trimmed."""
         try:
             return (self.tail.between(seq - 1, seq) or self.journal.entries(seq - 1, 1))[0][1]
         except Trimmed:
@@ -375,6 +381,7 @@ class VolumeReplica:
         self._configuring = True
         try:
             added = tuple(member for member in members if member not in journal.members)
+            # Subtree leases and shared leases may stay only if all added members know them.
             keeps = term.core.leases.partitioned and await self.support.know_subtree_leases(added)
             shares = keeps and await self.support.know(SHARED_LEASES, added)
             if term.ended:

@@ -11,6 +11,11 @@ Another replica forwards a request to the leader, at most once (`hops`). A repli
 A volume thus keeps its leader while nothing fails, without an election or synchronised clocks.
 Competing replicas cost round trips but never cause a wrong answer. The timeouts grow while the
 leader answers pings slowly (`dfs.rpc.latency`), because a failover would only add to the load.
+
+The handlers share some names. `own` holds a method's arguments between the volume and `hops`, which
+is 0 from a client and 1 from a forwarding replica. `local` serves the request if this node leads.
+`ctx.grants` is None unless the caller is a restricted user. docs/reference/rpc.md describes the
+arguments and replies.
 """
 
 import contextlib
@@ -116,7 +121,7 @@ class _Route:
 
     def __init__(self) -> None:
         self.leader: NodeNumber | None = None  # the node to which the other fields refer
-        self.failing_since: float | None = None
+        self.failing_since: float | None = None  # the start of the first failed call since `reset`
         self.failed_at = 0.0  # time of the last failure
         self.timeout = FAILOVER_TIMEOUT
         self.unreachable: set[NodeNumber] = set()
@@ -153,7 +158,7 @@ class VolumeDispatcher:
         self._get_map = get_map
         self._journals = journals
         self._builder = builder or inline_builder(blobs)
-        self._turns = trio.Semaphore(TURNS)
+        self._turns = trio.Semaphore(TURNS)  # The checkpoint builds of all volumes share it.
         self._is_up = is_up
         self._is_short_of_space = is_short_of_space
         self._seal = rpc_sealer(env.rpc, get_map)
@@ -199,6 +204,7 @@ class VolumeDispatcher:
                     self._ticks.visit_at(volume, service.next_tick())
             asleep_at = self._env.clock.monotonic()
             await trio.sleep(round_to_beat(TICK))
+            # After such a long sleep, the silence of the sessions may be this process's own fault.
             if self._env.clock.monotonic() - asleep_at > OUTAGE / 2:
                 for service in self._services.values():
                     self._excuse_sessions(service, frozen=True)
@@ -338,6 +344,7 @@ class VolumeDispatcher:
         """Handle `vol.commit`: through a callback in the common case, otherwise in a task."""
         if len(args) == 7:  # the epoch is optional, except in a forwarded request
             args = (*args, 0)
+        # `own` is (sid, no, base, have, txns, oldest, epoch).
         volume, own, hops = _parse(args, 7)
         if ctx.grants is not None:
             self.check_user(volume, own[4])
@@ -467,6 +474,7 @@ class VolumeDispatcher:
         volume, own, hops = _parse(args, 1)
         # A lease holder sends whole items instead of patches, which a delete-only volume rejects.
         if ctx.grants is not None and volume in self._closed:
+            # The reply is (epoch, seq, wait, leader). Epoch 0 refuses, and -1 names no leader.
             return (0, 0, CLOSED, -1), b""
         return await self._serve(
             ctx, "vol.delegate", volume, own, hops, lambda s: s.leases.grant_volume(own[0])
@@ -480,9 +488,9 @@ class VolumeDispatcher:
         )
 
     async def _lease(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
-        volume, own, hops = _parse(args, 5)
+        volume, own, hops = _parse(args, 5)  # `own` is (sid, have, step, roots, proof).
         if ctx.grants is not None and volume in self._closed and own[2] >= LeaseStep.WRITE:
-            return (CLOSED, 0, (), -1), b""  # as in `_delegate`
+            return (CLOSED, 0, (), -1), b""  # (wait, seq, entries, leader); see `_delegate`
         return await self._serve(
             ctx, "vol.lease", volume, own, hops, lambda s: s.leases.change_subtrees(*own)
         )
@@ -580,6 +588,7 @@ class VolumeDispatcher:
         seconds = min(LEAVE * (ctx.deadline - now), MAX_HANDLING)
         each = replace(ctx, deadline=now + LEAVE * seconds)
         late = NoQuorum(f"no leader with a majority answered within {seconds:.1f} s")
+        # Each volume gets (answer, None) or (None, error).
         found: dict[bytes, tuple[Any, Any]] = dict.fromkeys(volumes, (None, to_wire(late)))
 
         async def ask(volume: bytes) -> None:
@@ -695,6 +704,7 @@ class VolumeDispatcher:
         return await self._serve(ctx, "vol.rollback", volume, own, hops, local)
 
     async def _ended(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        """Handle `vol.ended`: return those of the volumes that this node knows to be deleted."""
         (volumes,) = args
         found = []
         for volume in volumes:
@@ -715,6 +725,7 @@ class VolumeDispatcher:
     def _close_to_users(
         self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
     ) -> Reply:
+        """Handle `vol.closed`: replace the delete-only volumes by these (volume, reason) pairs."""
         closed = dict(args[0])
         for volume in closed.keys() - self._closed.keys():
             log.warning("users can now only delete from this volume: %s", closed[volume])
@@ -773,6 +784,7 @@ class VolumeDispatcher:
             service.replica.leave()
 
     def _find(self, volume: bytes) -> VolumeService | None:
+        """The volume's service, which the first call creates. None without a local journal."""
         service = self._services.get(volume)
         if service is None:
             journal = self._journals.get(volume)
@@ -819,7 +831,7 @@ class VolumeDispatcher:
         clock = self._env.clock
         random = self._env.random
         deadline = min(ctx.deadline, clock.monotonic() + MAX_HANDLING)
-        hint: NodeNumber | None = None
+        hint: NodeNumber | None = None  # the leader that the last `NotHome` error has named
         user = user_of(ctx, volume) if method in session_owners.SESSION_ARGUMENTS else None
         while True:
             service = self._find(volume)
@@ -835,11 +847,11 @@ class VolumeDispatcher:
             leader = replica.journal.leader
             try:
                 if replica.is_leader():
-                    runs = user is None or await session_owners.admit(
+                    is_admitted = user is None or await session_owners.admit(
                         user, replica.current_term(), method, own
                     )
                     session_owners.refuse_evicted(replica.current_term().core, method, own)
-                    return await local(service) if runs else (), b""
+                    return await local(service) if is_admitted else (), b""
                 target = self._target(replica, hops, hint, started)
                 if target is None:
                     await replica.take_over()
@@ -909,15 +921,17 @@ class VolumeDispatcher:
         if leader != route.leader or now > route.failed_at + FORGET:
             route.leader = leader
             route.reset()
-        failing = 0.0 if route.failing_since is None else now - route.failing_since
+        failed_for = 0.0 if route.failing_since is None else now - route.failing_since
         target = self._likely_leader(replica, leader, hops, hint)
-        if target is None or not failing:
+        if target is None or not failed_for:
             return target
         usual = MARGIN * self._usual_latency(target, members)
-        if failing >= route.timeout + max(0.0, usual - FAILOVER_TIMEOUT):
+        if failed_for >= route.timeout + max(0.0, usual - FAILOVER_TIMEOUT):
             return None
         return (
-            None if failing >= max(SUSPECT_TIMEOUT, usual) and self._is_suspect(target) else target
+            None
+            if failed_for >= max(SUSPECT_TIMEOUT, usual) and self._is_suspect(target)
+            else target
         )
 
     def _usual_latency(self, leader: NodeNumber, members: tuple[NodeNumber, ...]) -> float:
@@ -990,7 +1004,7 @@ class VolumeDispatcher:
                 user,
                 address,
                 method,
-                (volume, *own, 1),
+                (volume, *own, 1),  # With `hops` set, the target does not forward it again.
                 timeout=max(0.0, min(left, latency.stretch(FORWARD_TIMEOUT) + waits)),
             )
         except (Unreachable, DeadlineExceeded) as e:
@@ -1046,7 +1060,7 @@ class VolumeDispatcher:
         if hops:
             raise absent
         others = [number for number in replicas if number != self._number]
-        missing = {self._number}
+        missing = {self._number}  # the replicas that have no journal of the volume
         error = None
         asked = set()
         while others:

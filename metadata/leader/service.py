@@ -3,6 +3,10 @@
 Each method builds its reply at its end, with no await after these checks: this node has led since
 the request arrived, no lease of another session blocks the request (`recall.Access`), and the
 caller is not being fenced.
+
+docs/reference/rpc.md describes the arguments and replies. `have` is the last journal entry that the
+session has, and `replica.number` in a reply tells the client which node leads. Session ID 0 stands
+for a caller without a session. `recall.touch` records that a session is alive.
 """
 
 import logging
@@ -94,6 +98,7 @@ class VolumeService:
         Raises `InUse` if a responsive session blocks the open, unless `force` closes that session.
         Raises `VolumeDeleted`.
         """
+        # The last field has the outcomes of the predecessors, which `vol.open` does not return.
         return (await self.recover_session(request, force=force))[:-1]
 
     async def recover_session(self, request: Open, *, force: bool = False) -> tuple[Any, ...]:
@@ -109,6 +114,7 @@ class VolumeService:
                 break
             except Excluded:
                 await self._close_conflicting(term, request, force=force)
+        # The client may have closed or withdrawn the session while this open was waiting.
         if request.nonce in self._closed_nonces:
             await self._close_by_nonce(term, request.nonce)
             raise Fenced("the client has closed this session already: open another one")
@@ -150,16 +156,17 @@ class VolumeService:
         There is no await between the liveness check and queueing the close, after which those
         sessions get no replies.
         """
-        found = term.core.conflicting_sessions(request)
+        rivals = term.core.conflicting_sessions(request)
         mode = request.mode
-        if found and request.name.startswith(YIELDING_SESSION):
-            raise in_use(self._name(term.core), mode, found[0], None)
-        for rival, heard_ago in () if force else self._responsive(term, found):
+        if rivals and request.name.startswith(YIELDING_SESSION):
+            raise in_use(self._name(term.core), mode, rivals[0], None)
+        # The first responsive rival fails the open.
+        for rival, heard_ago in () if force else self._responsive(term, rivals):
             await term.confirm_leadership()
             raise in_use(self._name(term.core), mode, rival, heard_ago)
-        for rival in found:
+        for rival in rivals:
             term.recall.expect_return(rival.sid)
-        await self._close_for(term, found, f"an open of mode {mode}")
+        await self._close_for(term, rivals, f"an open of mode {mode}")
 
     def _name(self, core: LeaderCore) -> str:
         return core.params.get("name") or self.replica.volume.hex()
@@ -288,6 +295,7 @@ class VolumeService:
         recall = term.recall
         if check_commit(args) > EFFECTS_PER_YIELD or not self._checkpoints.unthrottled(core):
             return False
+        # `args` is (sid, no, base, have, txns, oldest, epoch).
         for _, _, effects in args[4]:
             validate(effects, system=replica.volume == SYSTEM_VOLUME, leased=args[6] > 0)
         request, have = parse_commit(args)
@@ -309,8 +317,8 @@ class VolumeService:
             else:
                 seq, results = outcome
                 # The holder of `/` does not need its own entry back.
-                own = request.epoch and have == seq - 1 and core.holder == sid
-                missed = () if own else replica.entries_for(sid, have, seq, cached=True)
+                lacks_only_own = request.epoch and have == seq - 1 and core.holder == sid
+                missed = () if lacks_only_own else replica.entries_for(sid, have, seq, cached=True)
                 proven = not term.ended and _proven(core, mark, sid, results)
                 if proven and missed is not None and recall.may_answer(sid, _reply_access(request)):
                     recall.touch(sid)
@@ -373,7 +381,11 @@ class VolumeService:
         return ()
 
     async def mark(self, number: int) -> tuple[Any, ...]:
-        """Serve `vol.mark`: get a tree of the current state, and possibly begin a GC cycle."""
+        """Serve `vol.mark`: get a tree of the current state, and possibly begin a GC cycle.
+
+        A positive `number` is the cycle to begin, and `dfs.volume.entries` has the other values.
+        The caller repeats the request until the reply's `covered` has reached `wanted`.
+        """
         term = self.replica.current_term()
         core = term.core
         until = self._clock.monotonic() + MAX_WATCH
@@ -391,9 +403,9 @@ class VolumeService:
                 raise OwnershipLost(f"volume {self.replica.volume.hex()} has another leader")
         writers = [s for s in deletion.client_sessions(core.sessions.values()) if s.writes]
         if number:  # sessions that report no GC cycle block the GC, so dead ones are closed
-            older = tuple(s for s in writers if not s.reports_gc_cycle)
-            living = {s.sid for s, _ in self._responsive(term, older)}
-            dead = tuple(s for s in older if s.sid not in living)
+            unreporting = tuple(s for s in writers if not s.reports_gc_cycle)
+            living = {s.sid for s, _ in self._responsive(term, unreporting)}
+            dead = tuple(s for s in unreporting if s.sid not in living)
             await self._close_for(term, dead, "the collector")
             writers = [s for s in writers if s not in dead]
         described = tuple((s.name, s.reports_gc_cycle) for s in writers)
@@ -409,22 +421,26 @@ class VolumeService:
         return *both, self.replica.number
 
     async def flush(self, call: int) -> tuple[Any, ...]:
-        """Serve `vol.flush`: ask all sessions to commit their buffered writes, or wait for them."""
+        """Serve `vol.flush`: ask all sessions to commit their buffered writes, or wait for them.
+
+        `call` is 0 to begin a flush, or else the sequence number of the FLUSH entry that began it.
+        The reply lists the writers that have not completed that flush.
+        """
         term = self.replica.current_term()
         until = self._clock.monotonic() + MAX_WATCH
         call = call or await term.execute(Flush())
         while True:
             self._flushed = {s: at for s, at in self._flushed.items() if s in term.core.sessions}
             idle_time, now = term.recall.timers.idle_time, self._clock.monotonic()
-            left = tuple(
+            unflushed = tuple(
                 (s.sid, s.name)
                 for s in deletion.client_sessions(term.core.sessions.values())
                 if s.writes and self._flushed.get(s.sid, 0) < call
                 if idle_time(s.sid, now) <= FLUSH_SILENCE
             )
-            if not left or self._clock.monotonic() >= until:
+            if not unflushed or self._clock.monotonic() >= until:
                 await term.confirm_leadership()
-                return call, left, self.replica.number
+                return call, unflushed, self.replica.number
             with trio.move_on_after(until - self._clock.monotonic()):
                 await self._reported.wait()
 
@@ -511,7 +527,7 @@ class VolumeService:
 
 async def _flush_for_snapshot(term: LeaderTerm) -> None:
     """Have holders commit their batches. Raises `Busy` while the owner of an oplock has not."""
-    await term.oplocks.serve(0, 0, (EVERYTHING,))
+    await term.oplocks.serve(0, 0, (EVERYTHING,))  # Without a session and serial, it only flushes.
     with trio.move_on_after(MAX_WATCH):  # A silent holder of a write lease keeps its session.
         await term.recall.flush_all(0, inf)
     if term.ended:

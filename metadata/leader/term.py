@@ -13,6 +13,10 @@ When a majority has synced the entry, the journal calls `VolumeReplica._on_chose
 - One replay of intents runs at a time. Commits, including the holder's, continue meanwhile.
 - The term can `end` at any await, and never resumes. `confirm_leadership` and `wait_may_answer`
   then raise. After any other await, the caller must check `ended`.
+
+*Intents* are the changes that a lease holder has synced directly to the journal's members, the
+*witnesses*. A *replay* first *seals* the witnesses, so that they accept no more intents of that
+generation, and then commits those that the journal lacks (`commit/generations.py`).
 """
 
 from collections.abc import Callable
@@ -118,7 +122,7 @@ class LeaderTerm:
 
     async def execute(self, request: Request, sid: SessionId = 0) -> Answer:
         """Submit a request of `sid` and return its answer, recalling the lease if necessary."""
-        deadline = 0.0
+        deadline = 0.0  # It is set when a lease blocks the request for the first time.
         while True:
             waiter = request.token = ResultWaiter()
             if type(request) is Commit and not request.writing:
@@ -176,16 +180,16 @@ class LeaderTerm:
         core = self.core
         table = self.core.leases
         epoch = table.epoch
-        own = 0
+        committing_holder = 0
         answers = core.apply_entry(seq, entry)
         if len(answers) == 1 and type(only := answers[0][0]) is Commit:
-            own = only.sid if only.sid in table.writers else 0
+            committing_holder = only.sid if only.sid in table.writers else 0
         for request, answer in answers:
             request.token.set(answer)
         if table.epoch != epoch:
             self.oplocks.table.retain(table.sharers)
             self.recall.leases_changed()
-        return own
+        return committing_holder
 
     def _propose_next(self) -> None:
         """Form the next batch and propose it, unless one is in flight or nothing waits."""
@@ -202,9 +206,9 @@ class LeaderTerm:
             if core.intents.waiting and not core.intents.replaying:
                 self._nursery.start_soon(self._replay, core.intents.seal(core))
             if formed.payload is not None:
-                ended = partial(self._on_proposal_done, core.batches_proposed)
+                on_done = partial(self._on_proposal_done, core.batches_proposed)
                 self._journal.propose_with_callback(
-                    formed.payload, self._quorum.stretch(PROPOSE_TIMEOUT), ended
+                    formed.payload, self._quorum.stretch(PROPOSE_TIMEOUT), on_done
                 )
                 return  # `_on_proposal_done` continues, and may already have run
 
@@ -292,6 +296,8 @@ class LeaderTerm:
         )
         for no, effects in group_into_commits(wanted):
             waiter = ResultWaiter()
+            # The commit has one transaction without reads. With `oldest` 0, the age of its chunks
+            # is not checked.
             request = Commit(sid, no, core.seq, (((), (), effects),), 0, epoch)
             request.token = waiter
             self._raise_if_ended()
@@ -299,4 +305,4 @@ class LeaderTerm:
             try:
                 await waiter.wait()
             except Fenced:
-                return  # likewise
+                return  # The lease has ended meanwhile; see the check above.

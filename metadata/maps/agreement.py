@@ -48,11 +48,11 @@ log = logging.getLogger(__name__)
 
 KEPT = 8  # maps that stay in the journal
 POLL_INTERVAL = 1.0  # seconds between checks that the members are the voters
-LEADER_TIMEOUT = (
-    3.0  # seconds, times its rank, that a voter waits for the leader to change the members
-)
+# seconds, times its rank, that a voter waits for the leader to change the members
+LEADER_TIMEOUT = 3.0
 ATTEMPT_TIMEOUT = 2.0
 MAX_HANDLING = 30.0
+# After these errors, a proposal is forwarded to the next voter.
 _ELSEWHERE = (Unreachable, DeadlineExceeded, NotHome, NoQuorum, DiskFull, StoreFailed, NotFound)
 _KIND = "map"
 
@@ -103,7 +103,7 @@ class MapService:
         self._journal: JournalHandle | None = None
         self._counted: list[tuple[int, int, str, ClusterMap]] = []  # seq, stamp, note, map
         self._lock = trio.Lock()
-        self._waiting_since: float | None = None
+        self._waiting_since: float | None = None  # since when the members differ from the voters
         self._changed = trio.Event()  # the journal or the map, since the last `_look` began
         keeper.subscribe(lambda _old, _new: self._changed.set())
 
@@ -169,6 +169,7 @@ class MapService:
         self._counted = []
 
     def _count(self, seq: int, payload: bytes) -> None:
+        """Append the map of a chosen entry to `_counted`, if the entry counts."""
         try:
             found = decode_entry(payload)
         except (DfsError, ValueError, TypeError, KeyError) as e:
@@ -187,6 +188,7 @@ class MapService:
         return new.epoch == newest.epoch + 1 and new.prev_hash == newest.digest
 
     def _offer(self) -> None:
+        """Give the newest map to the keeper, which holds the map that this node works with."""
         newest = self.newest
         if newest is None:
             return
@@ -227,6 +229,7 @@ class MapService:
         )
 
     async def _look(self) -> None:
+        """Catch up with the voters, trim old maps, and change the members if that is due."""
         journal = self._find()
         newest = self.newest
         if journal is None or newest is None:
@@ -245,8 +248,8 @@ class MapService:
             return
         # A change can be cancelled only while the map before it is kept.
         stable = [at for at, (*_, m) in enumerate(self._counted) if m.transition is None]
-        if (first := min([len(self._counted) - KEPT, *stable[-1:]])) > 0:
-            self._counted = self._counted[first:]
+        if (first_kept := min([len(self._counted) - KEPT, *stable[-1:]])) > 0:
+            self._counted = self._counted[first_kept:]
             # the entry that the journal then begins with is one that counts
             await journal.trim(self._counted[0][0])
         if set(journal.members) == set(newest.voters):
@@ -304,10 +307,10 @@ class MapService:
                     f"node {self._number} holds no journal of the map", *self.keeper().voters
                 )
             if not forwarded:
-                found = await self._forward(new, note, deadline)
-                if isinstance(found, int):
-                    return found
-                error = found or error
+                epoch_or_error = await self._forward(new, note, deadline)
+                if isinstance(epoch_or_error, int):
+                    return epoch_or_error
+                error = epoch_or_error or error
             pause = self._env.random.uniform(0.02, 0.2)
             if clock.monotonic() + pause >= deadline:
                 raise error
@@ -327,6 +330,7 @@ class MapService:
                 if newest is None:
                     raise NotHome("the map journal here is not filled yet", *journal.members)
                 if newest.epoch >= new.epoch:
+                    # Success is detected here, in the pass after the proposal or on a resend.
                     if any(m == new for _, _, _, m in self._counted):
                         await self._journals.sync()
                         return new.epoch
@@ -358,7 +362,7 @@ class MapService:
                 (epoch,), _ = await self._env.rpc.call(
                     current.address(METADATA, target),
                     "map.propose",
-                    (new.epoch - 1, new.encode(), note, 1),
+                    (new.epoch - 1, new.encode(), note, 1),  # The 1 marks it as forwarded.
                     timeout=min(left, 2 * ATTEMPT_TIMEOUT),
                     priority=Priority.HIGH,
                 )
@@ -382,7 +386,7 @@ class MapService:
         }
 
     def _on_get(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
-        epoch = args[0] if args else 0
+        epoch = args[0] if args else 0  # 0 asks for the current map.
         current = self.keeper()
         if not epoch or epoch == current.epoch:
             return (current.encode(),), b""
@@ -397,6 +401,7 @@ class MapService:
         self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
     ) -> Reply:
         expected, data, *more = args
+        # Both arguments are optional, with the defaults "" and 0.
         note, forwarded = (*more, "", 0)[:2] if len(more) != 1 else (more[0], 0)
         new = ClusterMap.decode(data)
         if new.epoch != expected + 1:

@@ -17,6 +17,9 @@ consequences (`dfs.chunkserver.boot`).
 
 On disk, the file `life` is the codec tuple (format, number, nonce). Peers store the same tuple in
 the row `n` `boot/` node ID, with the suffix `/chunk` for a chunkserver.
+
+In the code, `boot` is a boot number, where 0 means that no start is known, and `number` is a node's
+number in the cluster map. The `rule_*` methods are separate so that a test can break one rule.
 """
 
 import contextlib
@@ -70,10 +73,10 @@ class BootGuard:
         self._node = node
         self._keeper = keeper
         self._store = store
-        self._noting = trio.Lock()
+        self._noting = trio.Lock()  # held while a peer's boot number is compared and stored
         self._superseded = trio.Event()
-        self._why = ""
-        self._real: dict[str, Handler] = {}
+        self._why = ""  # the message with which a superseded node stops
+        self._real: dict[str, Handler] = {}  # the handlers behind `gate`
         self._last: Seen = (0, b"")  # what the directory knew of itself at the start
         self._heard: set[int] = set()  # peers that know no later start than that
         self._taken = False  # whether the current number is durable, and may be reported
@@ -107,6 +110,7 @@ class BootGuard:
         self.lineage.check()
 
     def _take(self, boot: int) -> None:
+        """Make a boot number durable. No peer has recorded it yet."""
         self._env.disk.write_atomic(FILE, pack((FORMAT, boot, self.nonce)))
         self.boot = boot
         self.noted = set()
@@ -129,7 +133,10 @@ class BootGuard:
         return seen[0] >= told[0] and seen[1] not in (told[1], self.nonce)
 
     def rule_outdated(self, theirs: int, here: int) -> bool:
-        """Whether a node counts its majority by an outdated map."""
+        """Whether a node counts its majority by an outdated map.
+
+        The arguments are the map epochs of that node and of this one. 0 means that it sent none.
+        """
         return 0 < theirs < here
 
     async def check(self) -> None:
@@ -270,13 +277,13 @@ class BootGuard:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._watch)
             nursery.start_soon(self.lineage.run)
-            taken = self._env.clock.monotonic()
+            taken_at = self._env.clock.monotonic()
             while True:
                 # New members get a report at once.
                 with trio.move_on_after(round_to_beat(LOG_INTERVAL)):
                     await self._keeper.wait_for(self._keeper().epoch + 1)
-                if self._env.clock.monotonic() > taken + BUMP:
-                    taken = self._env.clock.monotonic()
+                if self._env.clock.monotonic() > taken_at + BUMP:
+                    taken_at = self._env.clock.monotonic()
                     self._take(self.boot + 1)
                 current = self._keeper()
                 others = self._others(current)
@@ -297,7 +304,8 @@ class BootGuard:
     async def _on_boot(
         self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
     ) -> Reply:
-        number, node_id, boot, nonce, role = (*args, METADATA)[:5]
+        """Record a daemon's boot number, and return the highest known one with its nonce."""
+        number, node_id, boot, nonce, role = (*args, METADATA)[:5]  # The role is optional.
         current = self._keeper()
         if banned(current, node_id):
             raise _removed(number, node_id)

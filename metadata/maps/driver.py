@@ -7,6 +7,10 @@ safe. Its thresholds allow for nodes that do not answer.
 
 Metadata moves in two phases, in both of which writes go to the old and the new replicas. Reads go
 to the old replicas in phase 1, and to the new ones in phase 2. Chunks need only one phase.
+
+A *leaving* node is one that the operator is removing. It may hold the only copy of some KV writes,
+so phase 1 waits until it has handed them over. The node says that it has such writes with a
+pseudo-journal in its report, whose name begins with `KEYS_VETO`.
 """
 
 import contextlib
@@ -150,29 +154,29 @@ class MapDriver:
         """Propose the next step of the transition, if it is safe."""
         reasons: list[str] = []
         for role in (METADATA, CHUNK):
-            if not current.phase(role):
+            if not current.phase(role):  # In phase 0, the role's replicas do not move.
                 continue
             reports = await self._ask_all(current, role)
             gone = frozenset(node.number for node in current.nodes if self.is_gone(node.number))
             lost = self._silence.lost(current, CHUNK, self._env.clock.monotonic())
-            missing = blockers_of(current, role, reports, self.rules, gone, lost)
-            leaving: list[str] = []
+            blockers = blockers_of(current, role, reports, self.rules, gone, lost)
+            delays: list[str] = []
             if role == METADATA:
                 self._note_keys(reports)
-                leaving = self._restarting(current, reports) + self._unaware(current, reports)
-            if missing or leaving:
-                reasons += (*missing.reasons, *leaving)
+                delays = self._restarting(current, reports) + self._unaware(current, reports)
+            if blockers or delays:
+                reasons += (*blockers.reasons, *delays)
                 continue
             new = current.step(role)
             # The proposal checks this too, but the drivers would take the lead from each other.
             if obstacles := await self._maps.departures.obstacles(current, new):
                 reasons += obstacles
                 continue
-            done = _describe_step(current, new, role)
-            await self._maps.propose(new, done)
+            description = _describe_step(current, new, role)
+            await self._maps.propose(new, description)
             self.steps += 1
             self.waiting = ()
-            log.info("the transition advanced to epoch %d: %s", new.epoch, done)
+            log.info("the transition advanced to epoch %d: %s", new.epoch, description)
             return
         self.waiting = tuple(reasons)
         self._log_waiting()
@@ -269,6 +273,7 @@ class MapDriver:
         return found
 
     async def _ask(self, node: ClusterNode, role: str, epoch: int, found: dict[int, Any]) -> None:
+        """Add the node's progress to `found` if it answers. Only a timeout is retried."""
         method = "map.progress" if role == METADATA else "chunk.progress"
         decode = MetadataProgress.from_fields if role == METADATA else ChunkProgress.from_fields
         for timeout in REPLY_TIMEOUT:

@@ -5,6 +5,9 @@ from the map. If it does not, the other members take over after staggered delays
 proposed only when a majority of the new members responds and has the map, because the volume would
 otherwise be unavailable until they arrive.
 
+An *amendment* redirects a running transition to other replicas. The map's `marks.epoch` is the
+epoch of the amendment, or 0 if there is none or its journals are confirmed.
+
 After an amendment, a config entry for the abandoned replicas may still be undecided, or a node with
 the old map may be about to propose one. Each affected journal is therefore *confirmed* by a new
 entry, even if its members are right. That entry takes the version that earlier proposals need. A
@@ -41,7 +44,7 @@ HAND_OVER = 2.0  # seconds between announcements to the new members
 LEADER_TIMEOUT = 3.0  # seconds a member waits for those before it to move a volume
 RETRY_DELAY = (0.3, 2.0)  # seconds after a failed attempt: first, longest
 PARALLEL_MOVES = 8  # volumes moved at the same time
-PING = 1.0
+PING = 1.0  # seconds that a node may take to tell its map epoch
 
 
 class JournalMoves:
@@ -61,22 +64,22 @@ class JournalMoves:
         self._journals = journals
         self._volumes = volumes
         self._since: dict[bytes, float] = {}  # volume -> when it was seen at the wrong members
-        self._due: dict[bytes, float] = {}
-        self._pause: dict[bytes, float] = {}
+        self._due: dict[bytes, float] = {}  # volume -> the earliest time of its next attempt
+        self._pause: dict[bytes, float] = {}  # volume -> seconds to wait after its next failure
         self._moving: set[bytes] = set()
         self._confirmed: dict[bytes, int] = {}  # volume -> epoch of the amendment
-        self._handed = 0.0
+        self._handed = 0.0  # when the announcements to new members were last due
         self.moved = 0
         self.waiting: dict[bytes, str] = {}
 
     async def run(self) -> None:
         """Move volumes until cancelled."""
         schedule = VolumeSchedule(self._journals)
-        seen = self._keeper().epoch
+        seen_epoch = self._keeper().epoch
         async with trio.open_nursery() as nursery:
             while True:
-                if self._keeper().epoch != seen:
-                    seen = self._keeper().epoch
+                if self._keeper().epoch != seen_epoch:
+                    seen_epoch = self._keeper().epoch
                     schedule.visit_all()
                     if not self._keeper().marks.epoch:
                         self._confirmed.clear()
@@ -94,18 +97,19 @@ class JournalMoves:
                 unsubscribe()
 
     def _look(self, nursery: trio.Nursery, schedule: VolumeSchedule) -> None:
+        """Check the due volumes, and start the moves for which it is this node's turn."""
         now = self._env.clock.monotonic()
         current = self._keeper()
-        telling = now >= self._handed + HAND_OVER
-        if telling:
+        should_announce = now >= self._handed + HAND_OVER
+        if should_announce:
             self._handed = now
-        wrong: dict[bytes, float] = {}
+        wrong: dict[bytes, float] = {}  # the next `_since`: the volumes that need a config entry
         for volume in schedule.take_due(now):
             journal = self._journals.get(volume)
             if journal is None:
                 continue
             if self._number not in journal.members:
-                if telling:
+                if should_announce:
                     journal.hand_over()
                 if not journal.handed_over:
                     schedule.visit_soon(volume)
@@ -116,9 +120,9 @@ class JournalMoves:
             schedule.visit_soon(volume)
             since = wrong[volume] = self._since.get(volume, now)
             rank = journal.members.index(self._number)
-            mine = journal.is_leader or now - since > LEADER_TIMEOUT * (1 + rank)
+            is_my_turn = journal.is_leader or now - since > LEADER_TIMEOUT * (1 + rank)
             if (
-                mine
+                is_my_turn
                 and volume not in self._moving
                 and len(self._moving) < PARALLEL_MOVES
                 and self._due.get(volume, 0.0) <= now

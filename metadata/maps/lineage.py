@@ -14,6 +14,10 @@ knows that it is a copy, which may be old, even while every peer that could tell
 On disk, the state file `lineage` holds (((run number, nonce, start position), ...), refusal) and
 `origin` holds ((file name, identity), ...).  Peers store the row `n` `position/` u16 number, the
 `dfs.base.codec` tuple (run number, nonce, position).
+
+A *run* lasts from one start of the daemon to its end. Its number and nonce, `point[:2]`, identify
+it. A reverted directory that has not voted since stores a *refusal*, the message with which it
+fails every start. One that has voted reports a *fork* instead (`dfs.cluster.forks`).
 """
 
 import contextlib
@@ -54,7 +58,7 @@ class Point(NamedTuple):
     position: int
 
 
-NOTHING = Point(0, b"", 0)
+NOTHING = Point(0, b"", 0)  # No position is known. Real runs are numbered from 1.
 
 
 class DirectoryLineage:
@@ -115,12 +119,14 @@ class DirectoryLineage:
     def rule_reverted_at(self, seen: Point) -> int | None:
         """The position that this directory was set back to, if `seen` proves that it was."""
         runs = self._runs
-        now = self._journals.log.position
+        log_end = self._journals.log.position
         if seen == NOTHING or (runs and seen.run < runs[0].run):
             return None
+        # A run ended where the next one began, or is still at the end of the log. If this directory
+        # does not know the run, its history diverged where that run would have begun.
         known = any(run[:2] == seen[:2] for run in runs)
         first_after = seen.run + 1 if known else seen.run
-        end = next((run.position for run in runs if run.run >= first_after), now)
+        end = next((run.position for run in runs if run.run >= first_after), log_end)
         return None if known and seen.position <= end else end
 
     def _check_point(self, peer: int, seen: Point) -> bool:
@@ -151,6 +157,8 @@ class DirectoryLineage:
         Returns False if the peer proves that this directory was reverted.  Raises `ConfigError`
         if this node must stop, and the errors of the call.
         """
+        # The peer keeps a position of an earlier run until this node has checked it and sent it
+        # back as `checked`. The first report of a run therefore takes two calls.
         checked = NOTHING
         while True:
             mine = NOTHING
@@ -240,8 +248,8 @@ class DirectoryLineage:
         async with self._storing:
             stored = self._stored(peer)
             # The position of another run is evidence: it stays until the peer has checked it.
-            newer = theirs > stored if theirs[:2] == stored[:2] else stored == checked
-            if newer and theirs != NOTHING:
+            may_replace = theirs > stored if theirs[:2] == stored[:2] else stored == checked
+            if may_replace and theirs != NOTHING:
                 await self._store.batch([(self._row(peer), pack(tuple(theirs)))], essential=True)
                 stored = theirs
         return (tuple(stored), self._open_forks()), b""

@@ -67,10 +67,10 @@ class Rebalance:
         self._store = store
         self.push = push
         self.is_up = is_up
-        self._epoch = 0  # in which the present transition began
+        self._epoch = 0  # the result of `_beginning` to which `_done` belongs; 0: nothing to push
         self._done: dict[int, set[int]] = {}  # new replica -> partitions
         self._carried: dict[int, dict[int, set[int]]] = {}  # first epoch of phase 2 -> `_done`
-        self._dirty = False
+        self._dirty = False  # whether `_done` has changed since it was stored
         self._saved_at = 0.0
         self.sent = 0  # bytes, since the start
         self.left = 0  # remaining (partition, new replica) pairs
@@ -90,7 +90,7 @@ class Rebalance:
         if self._epoch != self._beginning(current):  # `_done` is of another transition
             return set(current.changed(METADATA))
         lacking = Counter(chain.from_iterable(self.todo(current).values()))
-        spare = (current.copies(METADATA) - 1) // 2
+        spare = (current.copies(METADATA) - 1) // 2  # replicas that a majority can do without
         return {partition for partition, replicas in lacking.items() if replicas > spare}
 
     def _beginning(self, current: ClusterMap) -> int:
@@ -161,6 +161,7 @@ class Rebalance:
         await self._save(now=True)
 
     async def _stop_with(self, scope: trio.CancelScope, began: int) -> None:
+        """Cancel `scope` when a new map ends or replaces the push that began in epoch `began`."""
         while self._beginning(self._keeper()) == began:
             await self._keeper.wait_for(self._keeper().epoch + 1)
         scope.cancel()
@@ -180,7 +181,7 @@ class Rebalance:
                 continue
             batch = [target.queue.popleft() for _ in range(min(target.batch, len(target.queue)))]
             target.under_way += 1
-            began = clock.monotonic()
+            started_at = clock.monotonic()
             failed: Sequence[int] = batch
             try:
                 outcome = await self.push(batch, node, rest)
@@ -191,7 +192,7 @@ class Rebalance:
                 why = outcome.errors[0] if failed else ""
             missing = set(failed)
             self._pushed(node, [p for p in batch if p not in missing])
-            target.took(clock.monotonic() - began, len(batch), bool(failed))
+            target.took(clock.monotonic() - started_at, len(batch), bool(failed))
             if failed:
                 self.errors[node] = why
                 log.info("pushing %d partitions to node %d: %s", len(failed), node, why)
@@ -212,6 +213,7 @@ class Rebalance:
     # ------------------------------------------------------------------------------------ memory
 
     def _load(self, began: int) -> dict[int, set[int]]:
+        """The stored `_done` of the push that began in epoch `began`, or {} if there is none."""
         stored = self._store.get(KEY) if began else None
         if stored is None:
             return {}
@@ -248,9 +250,9 @@ class _PushTarget:
         self.node = node
         self.queue = queue
         self.under_way = 0  # batches
-        self.batch = BATCH[1]
+        self.batch = BATCH[1]  # partitions in the next batch
         self.pause = RETRY_DELAY[0]
-        self.news = trio.Event()
+        self.news = trio.Event()  # set when a batch ends
 
     def took(self, seconds: float, size: int, failed: bool) -> None:
         """Adapt the batch size and the pause to the result of a batch of `size` partitions."""

@@ -7,6 +7,10 @@ an older release, the next one acts too, and only one map is chosen.
 A voter sends no requests until its own gossip shows a long outage. It then asks the other voters
 for their view, and the receiving nodes for their free space. It keeps no durable state, so a
 restart begins the waiting time again.
+
+A *member* is one daemon, as (node number, role). It is *away* while gossip finds it down, *out*
+once the map has given its partitions to others, and *back* if it is up again but still out. The
+setting `out_after` is the seconds from away to out, and 0 turns the marking out off.
 """
 
 import logging
@@ -50,6 +54,7 @@ DOWN_POLL_FRACTION = 0.1  # the interval while a node is down, as a fraction of 
 MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.5, 30.0  # bounds of that
 LEADER_TIMEOUT = 30.0  # seconds that a voter leaves to each of those before it in line
 REPLY_TIMEOUT = 2.0  # seconds a node may take to answer
+# This function builds the next map in a job process. It returns b"" if nothing would change.
 MAKE = "dfs.cluster.changes.mark_out:with_out"
 
 
@@ -110,10 +115,12 @@ class Redundancy(Worker):
             if after
             else MAX_POLL_INTERVAL
         )
+        # `due` has the seconds by which members are overdue to go out, and `back` their uptimes.
+        # The longest of these times tells how long the voters before this one have failed to act.
         due = [s - after for m, s in away.items() if m not in out and self.rules.due(s, after)]
         back = {m: view[m].seconds for m in sorted(out & view.keys()) if m not in away}
-        waits = max((0.0, *(due if after else ()), *back.values()))
-        if waits < LEADER_TIMEOUT * line.index(self._number):
+        pending_for = max((0.0, *(due if after else ()), *back.values()))
+        if pending_for < LEADER_TIMEOUT * line.index(self._number):
             self._report, self.progress = {}, f"handled by {current.node(line[0]).name}"
             return 0
         if not (due and after) and not back:
@@ -127,6 +134,7 @@ class Redundancy(Worker):
             for m, seconds in back.items()
         )
         if not can_redirect_metadata(current):
+            # `out` is (metadata nodes, chunkservers). Only the chunkservers may change now.
             decision = replace(decision, out=(frozenset(current.out(METADATA)), decision.out[1]))
         if decision.out == tuple(frozenset(current.out(role)) for role in ROLES):
             return 0
@@ -195,29 +203,32 @@ class Redundancy(Worker):
             self._report["waits"] += (str(e),)
             self.progress = str(e)
             return 0
-        made = await self._env.processes.run(
+        encoded_map = await self._env.processes.run(
             MAKE, current.encode(), *(tuple(sorted(out)) for out in decision.out)
         )
-        if not made:
+        if not encoded_map:
             self._idle = (current.epoch, decision)
             return 0
-        new = ClusterMap.decode(made)
-        words = _describe(current, decision)
+        new = ClusterMap.decode(encoded_map)
+        description = _describe(current, decision)
         problem = await self._space_problem(current, new)
+        # A lack of space does not block a map that only brings nodes back in.
         if problem and any(out.difference(current.out(r)) for r, out in _by_role(decision)):
             self._report["waits"] += (problem,)
             self.progress = problem
             return 0
-        await self._maps.propose(new, words)
+        await self._maps.propose(new, description)
         self.steps += 1
-        self.progress = words
-        log.warning("epoch %d: %s", new.epoch, words)
+        self.progress = description
+        log.warning("epoch %d: %s", new.epoch, description)
         return 1
 
     async def _space_problem(self, current: ClusterMap, new: ClusterMap) -> str:
         """A message that names the nodes which would become too full, or ""."""
         full: list[str] = []
         for role, before, after in zip(ROLES, current.tables, new.tables, strict=True):
+            # These count the partitions that each node has and gains. `size` is a partition's
+            # average size in bytes.
             held = Counter(number for row in before for number in row)
             gains = Counter(x for a, b in zip(before, after, strict=True) for x in b if x not in a)
             if not gains:

@@ -4,6 +4,11 @@ Placement is not recomputed: the tables are already validated, machines may roun
 differently, and partitions may be pinned. The checks cover what safety needs: the hash chain, one
 transition with its steps and amendments in order, the epoch of each row's last change, one voter
 change at a time, and a permanent ban of removed IDs.
+
+A *row* of a placement table lists the replicas of one partition. A *transition* moves replicas over
+several epochs, and an *amendment* redirects a transition that is in progress. A *scheme* is a form
+of erasure coding, whose *stripe table* places the fragments. An *era* is the range of epochs
+between two forced recoveries.
 """
 
 from dfs.cluster.changes.growth import raised
@@ -76,6 +81,7 @@ def _is_raised(old: ClusterMap, new: ClusterMap) -> bool:
 
 
 def _onward(old: ClusterMap, new: ClusterMap) -> bool:
+    """Whether `new` is a regular next step of the transition in `old`."""
     for step in (old.advance, old.finish_chunks, old.shift_voters):
         try:
             if step() == new:
@@ -107,11 +113,12 @@ def _check_members(old: ClusterMap, new: ClusterMap) -> None:
     there = {node.number: node for node in new.nodes}
     gone = tuple((x.number, x.node_id) for x in old.nodes if x.number not in there)
     _require(new.transition is None or not gone, "nodes are dropped when the transition ends")
+    # The marks of an amendment are stored among the banned nodes. Only a transition changes them.
     marks = new.marks if old.transition else old.marks
     _require(
         new.banned == marks.written_to(old.banned + gone), "the banned nodes are not those removed"
     )
-    used = {number for number, _ in old.banned}
+    banned_numbers = {number for number, _ in old.banned}
     for before in old.nodes:
         node = there.get(before.number)
         if node is None:
@@ -122,35 +129,36 @@ def _check_members(old: ClusterMap, new: ClusterMap) -> None:
                 not before.address(role) or bool(node.address(role)),
                 f"node {before.name} lost its {role} role",
             )
-    _require(not used.intersection(there), "the number of a removed node is used again")
+    _require(not banned_numbers.intersection(there), "the number of a removed node is used again")
 
 
 def _check_rows(old: ClusterMap, new: ClusterMap) -> None:
     transition = new.transition
     moving = []
-    for at, role in enumerate(ROLES):
-        before = old.tables[at]
-        after = new.tables[at]
+    for role_index, role in enumerate(ROLES):
+        before = old.tables[role_index]
+        after = new.tables[role_index]
         differ = [not same_replicas(a, b) for a, b in zip(before, after, strict=True)]
         if role == CHUNK:
             for p in _moving_stripes(old, new):
                 differ[p] = True
         moves = any(differ)
         moving.append(moves)
-        kept = None if transition is None else transition.old(role)
+        recorded_old_table = None if transition is None else transition.old(role)
         _require(
-            kept == (before if moves else None),
+            recorded_old_table == (before if moves else None),
             f"the {role} replicas move without a transition from their current nodes",
         )
-        for p, (changed, was, now) in enumerate(
-            zip(differ, old.changes[at], new.changes[at], strict=True)
+        for p, (changed, old_epoch, new_epoch) in enumerate(
+            zip(differ, old.changes[role_index], new.changes[role_index], strict=True)
         ):
             _require(
-                now == (new.epoch if changed else was),
+                new_epoch == (new.epoch if changed else old_epoch),
                 f"the {role} partition {p} does not say when it changed",
             )
     if transition is not None:
         _require(any(moving), "a transition in which nothing moves")
+        # `moving[0]` is for the metadata. A transition that moves only chunks has no phase 1.
         _require(transition.phase == (1 if moving[0] else 2), "a transition begins with phase 1")
 
 

@@ -6,6 +6,10 @@ and returned. Memory use is one block per run, however long the range is.
 
 A damaged block becomes a lost range of its run. The merge raises `Corrupt` when it reaches the
 range, or skips it on request. Skipping also omits older values in the range, which may be outdated.
+
+A *run* is a sequence of tables with ascending, disjoint keys. A cursor's buffer is `keys` and
+`values`, and `at` is the index of the next item in it. `fill` reloads an exhausted buffer, and
+returns False at the end of the source.
 """
 
 from bisect import bisect_left, bisect_right
@@ -21,8 +25,9 @@ from dfs.metadata.store.tables.table import Block, SSTable
 CHUNK = 256  # keys of a memtable at hand
 
 Item = tuple[bytes, bytes]
+# A `Report` records damage as a lost range of the run, and returns the error to raise.
 Report = Callable[[SortedRun, SSTable, Corrupt], Corrupt]
-Fetch = Callable[[SSTable, int], Block]
+Fetch = Callable[[SSTable, int], Block]  # reads the table's block with that index
 
 
 class _MemtableCursor:
@@ -39,7 +44,7 @@ class _MemtableCursor:
         self.keys: Sequence[bytes] = ()
         self.values: Sequence[Value] = ()
         self.at = 0
-        self.newer: list[SortedRun] = []
+        self.newer: list[SortedRun] = []  # No run is newer than a memtable.
 
     def fill(self) -> bool:
         if self.at < len(self.keys):
@@ -100,10 +105,10 @@ def _blocks(
                 continue
             keys, values = block
             if keys[0] < begin or (end and keys[-1] >= end):
-                a = bisect_left(keys, begin)
-                b = bisect_left(keys, end) if end else len(keys)
-                keys = keys[a:b]
-                values = values[a:b]
+                low = bisect_left(keys, begin)
+                high = bisect_left(keys, end) if end else len(keys)
+                keys = keys[low:high]
+                values = values[low:high]
             if keys:
                 yield keys, values
 
@@ -157,6 +162,7 @@ def stretches(
     while True:
         cursors = [c for c in cursors if c.fill()]
         bound = min([c.keys[-1] for c in cursors]) if cursors else None
+        # The end is exclusive, and a zero byte makes the smallest key after `bound`.
         stretch_end = end if bound is None else bound + b"\0"
         damaged = any(run.lost and run.is_lost(at, stretch_end) for run in runs)
         merged: dict[bytes, Value] = {}
@@ -171,6 +177,7 @@ def stretches(
                     merged.update(part)
                 c.at = to
         if damaged and not skip_lost:
+            # A lost range is (start, end, table). The items before the first one are still valid.
             first = min([a for run in runs for a, b, _ in run.lost if b > at])
             if merged and first > at:
                 yield _alive({k: v for k, v in merged.items() if k < first}, now)
@@ -187,6 +194,10 @@ def stretches(
 
 
 def _alive(merged: dict[bytes, Value], now: int) -> list[Item]:
+    """The sorted items that are neither deleted nor expired.
+
+    A value is bytes, None for a deletion, or (bytes, expiry time).
+    """
     items = [(k, v) for k in sorted(merged) if (v := merged[k]).__class__ is bytes]
     if len(items) < len(merged) and any(v.__class__ is tuple for v in merged.values()):
         for key, value in merged.items():

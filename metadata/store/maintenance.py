@@ -7,6 +7,11 @@ changes nothing, leaves no file and is retried after a pause. `StoreFailed` stop
 A merge commits after each output table, and the inputs then keep only the remaining keys. It thus
 needs disk space for only a few tables, and an interruption loses little work. Between two tables,
 it merges the runs that were flushed meanwhile, so that writers never wait for a large merge to end.
+
+A *run* is a sequence of tables with disjoint keys. The runs and the *frozen* memtables, which await
+their flush, are listed newest first. `drop` means that no older run exists, so a job may leave out
+the deletions. The *reserve* is a file whose removal lets a merge work on a full disk. *Own rows*
+have no replica, and stay in the log (`local_rows.py`).
 """
 
 import contextlib
@@ -35,7 +40,7 @@ MAX_PAUSE = 60.0  # seconds between attempts of a job that fails
 POLL_INTERVAL = 600.0  # seconds after which to look whether time alone has made work
 STALL = 0.02  # seconds between the checks of a writer that waits for merges
 MIN_TABLE = 1 << 20  # bytes: smaller tables save no disk space worth having
-LIMITS = DiskLimits()  # from the first level on less may be dead
+LIMITS = DiskLimits()  # Above `DiskLevel.OK`, a smaller share of dead data causes a merge.
 FILTER_SHARE = 4  # filters may have one part in so many of `index_bytes`, twice that in memory
 
 
@@ -72,16 +77,17 @@ class Maintenance:
             self._working.clear()
 
     async def _loop(self, name: str, step: Callable[[], Awaitable[bool]]) -> None:
+        """Repeat `step`, which returns whether it found work, and back off after failures."""
         pause = 0.0
         while True:
             # Keep only the error's text. Its frames may hold removed tables open, and with them the
             # space that a full disk needs.
             failure = ""
             full = False
-            busy = False
+            did_work = False
             self._working.add(name)
             try:
-                busy = await step()
+                did_work = await step()
             except StoreFailed as e:
                 self._s.log.fail(e)
                 raise
@@ -97,11 +103,12 @@ class Maintenance:
                 await trio.sleep(pause)
                 continue
             pause = 0.0
-            if not busy:
+            if not did_work:
                 with trio.move_on_after(POLL_INTERVAL if self._time_matters() else math.inf):
                     await self._s.wait_work()
 
     def _time_matters(self) -> bool:
+        """Whether work can arise without a write: values expire, or the reserve fits again."""
         s = self._s
         return s.reserve.missing or any(t.meta.expiring for r in s.runs for t in r.tables)
 
@@ -115,10 +122,10 @@ class Maintenance:
         """Return the spec for a table of `entries` that replaces some runs (none for a flush)."""
         s = self._s
         others = [sum(t.meta.entries for t in r.tables) for r in s.runs if r not in merged]
-        memory = s.options.index_bytes * 8 / FILTER_SHARE
-        bits = filters.allocate([entries, *others], memory)[0]
+        budget_bits = s.options.index_bytes * 8 / FILTER_SHARE
+        bits_per_key = filters.allocate([entries, *others], budget_bits)[0]
         o = s.options
-        return TableSpec(s.table_name(), o.block_bytes, o.compression, bits, expired, drop)
+        return TableSpec(s.table_name(), o.block_bytes, o.compression, bits_per_key, expired, drop)
 
     # -- flush
 
@@ -196,6 +203,7 @@ class Maintenance:
             raise
 
     def _count(self, result: tuple[Any, ...] | None) -> TableMeta | None:
+        """Decode and account for the table that a job wrote. None means that it wrote none."""
         if result is None:
             return None
         meta = TableMeta(*result)
@@ -287,7 +295,7 @@ class Maintenance:
         inputs = s.runs[plan.start : plan.end]
         drop = plan.end == len(s.runs)
         done: SortedRun | None = None  # what is merged so far: the keys below `start`
-        start: bytes | None = b""
+        start: bytes | None = b""  # the key at which the next step begins; None after the last step
         while start is not None:
             merged = [*inputs, done] if done else inputs
             meta, rest = await self._merge_step(inputs, merged, start, drop=drop)
@@ -321,6 +329,7 @@ class Maintenance:
         expired = self._expired() if any(m.expiring for m in metas) else 0
         entries = sum(t.meta.entries for r in merged for t in r.tables)
         target = self._target(merged, entries, drop=drop, expired=expired)
+        # Tables get smaller when little disk space is free.
         affordable = s.env.disk.usage()[1] // (2 * len(inputs) + 2)
         try:
             result, rest = await s.env.processes.run(
@@ -362,7 +371,7 @@ class Maintenance:
             return
         run, table = found[0]
         output = s.table_name()
-        bits = self._target([run], sum(t.meta.entries for t in run.tables), drop=False, expired=0)
+        spec = self._target([run], sum(t.meta.entries for t in run.tables), drop=False, expired=0)
         try:
             result, lost = await s.env.processes.run(
                 f"{JOBS}salvage_table",
@@ -372,7 +381,7 @@ class Maintenance:
                 output,
                 s.options.block_bytes,
                 s.options.compression,
-                bits.bits_per_key,
+                spec.bits_per_key,
             )
         except DfsError:
             self._remove_output(output)
@@ -381,7 +390,7 @@ class Maintenance:
         copy = [] if meta is None else [self._open(meta)]
         i = run.tables.index(table)
         tables = [*run.tables[:i], *copy, *run.tables[i + 1 :]]
-        news = [x for x in lost if x not in run.lost]
+        new_losses = [x for x in lost if x not in run.lost]
 
         def change(runs: list[SortedRun]) -> list[SortedRun]:
             # Ranges that the salvage could read had a transient error, and are not lost.
@@ -393,7 +402,7 @@ class Maintenance:
             await s.commit(change)
         s.damaged.pop(name, None)
         s.indexes.forget(table)
-        s.notify_losses(news)
+        s.notify_losses(new_losses)
         path = f"{s.prefix}/{name}"
         disk = s.env.disk
         if disk.exists(path):
@@ -447,7 +456,10 @@ class Maintenance:
         return []
 
     def _mark(self, run: SortedRun, table: SSTable, block: int, why: str) -> bool:
-        """Mark the keys of a bad block as lost, and return whether this run uses any of them."""
+        """Mark the keys of a bad block as lost, and return whether this run uses any of them.
+
+        Block -1 stands for the whole table.
+        """
         try:
             if block >= 0 and table.range_of(block)[1] <= table.meta.first:
                 return False
@@ -462,6 +474,7 @@ def _bytes(runs: Sequence[SortedRun]) -> int:
 
 
 def _from(run: SortedRun, start: bytes) -> SortedRun:
+    """The part of a run with the keys from `start` on."""
     tables = [
         t if t.meta.first >= start else t.cut(start) for t in run.tables if t.meta.last >= start
     ]

@@ -7,6 +7,9 @@ keeps its tables open, so compaction may remove their files at any time.
 A block with a wrong checksum makes its key range *lost* in that run. Newer sources still answer. A
 read that would depend on the lost block raises `Corrupt`, because an older value or "absent" could
 be wrong. A later write of a key ends the loss for that key.
+
+A stored value is bytes, None for a deletion, or (bytes, expiry time). A *stretch* is a list of
+consecutive items of a scan (`iterate.py`).
 """
 
 from bisect import bisect_right
@@ -28,9 +31,8 @@ from dfs.metadata.store.tables.table import MISSING, Part, SSTable
 if TYPE_CHECKING:
     from dfs.metadata.store.tables.bloom import KeyHash
 
-OnDamage = Callable[
-    [SortedRun, SSTable, int | None, Corrupt], None
-]  # block index, None: the whole table
+# The third argument is the index of the damaged block, or None for the whole table.
+OnDamage = Callable[[SortedRun, SSTable, int | None, Corrupt], None]
 
 
 class IndexBudget:
@@ -58,6 +60,7 @@ class IndexBudget:
         self._loaded[part][ref(table, partial(self._drop, part))] = size
         self.bytes += size
         for kind, sizes in self._loaded.items():
+            # The dict is in the order of loading. At most one of its two oldest tables is in use.
             while self.bytes > self._budget and (
                 others := [other for other in list(islice(sizes, 2)) if other() is not table]
             ):
@@ -110,7 +113,7 @@ class StoreReader:
                 return self._alive(value) if isinstance(value, tuple) else value
         if self._own and key[:1] in self._own:
             return None
-        hashed: list[KeyHash] = []
+        hashed: list[KeyHash] = []  # `find` keeps the key's hash here for the next tables' filters.
         for run in self.runs:
             i = bisect_right(run.first_keys, key) - 1
             if i >= 0:
@@ -127,8 +130,8 @@ class StoreReader:
         return None
 
     def _report(self, run: SortedRun, table: SSTable, error: Corrupt) -> Corrupt:
-        number = error.details[0] if error.details else None
-        self._damaged(run, table, number, error)
+        block_index = error.details[0] if error.details else None
+        self._damaged(run, table, block_index, error)
         return Corrupt(f"{error}; the table is quarantined")
 
     def _alive(self, value: Any) -> bytes | None:
@@ -173,6 +176,7 @@ class StoreReader:
     def _descending(
         self, start: bytes, end: bytes, want: int, *, skip_lost: bool
     ) -> Iterator[list[Item]]:
+        """Yield stretches from the end of the range. Each window is read forwards and reversed."""
         runs = () if is_own(self._own, start, end) else self.runs
         fetch = iterate.caching(self._cache)
         want = min(want, CHUNK)

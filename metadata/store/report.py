@@ -1,4 +1,9 @@
-"""The statistics of a store, as shown to operators."""
+"""The statistics of a store, as shown to operators.
+
+*Plain* bytes are those of keys and values before compression. A *frozen* memtable awaits its flush.
+A *retired* table has been removed, but takes disk space while a reader holds it. A *negative* is a
+lookup that a table's Bloom filter has answered with "absent".
+"""
 
 from typing import Any
 
@@ -71,7 +76,7 @@ def lsm(s: StoreState, maintenance: Maintenance, counts: StoreCounters) -> dict[
         levels.setdefault(run.level, []).append(run)
     plain = [sum(t.meta.plain for t in r.tables) for r in s.runs]
     cache = s.cache.statistics()
-    looked = cache["hits"] + cache["misses"]
+    cache_lookups = cache["hits"] + cache["misses"]
     pending = maintenance.pending()
     memory = {
         "memtables": s.memtable.bytes + sum(m.bytes for m in s.frozen),
@@ -83,7 +88,7 @@ def lsm(s: StoreState, maintenance: Maintenance, counts: StoreCounters) -> dict[
         "levels": [_level(n, runs, s.reads[n]) for n, runs in sorted(levels.items())],
         "write_amplification": round(_write_amplification(s, counts), 2),
         "space_amplification": round(sum(plain) / max(1, *plain, 1), 2) if plain else 1.0,
-        "cache_hit_rate": round(cache["hits"] / looked, 4) if looked else 0.0,
+        "cache_hit_rate": round(cache["hits"] / cache_lookups, 4) if cache_lookups else 0.0,
         "memory": {**memory, "total": sum(memory.values()), "budget": s.options.memory_bytes},
         "frozen_memtables": len(s.frozen),
         "pending_merge": 0 if pending is None else pending.end - pending.start,
@@ -109,7 +114,7 @@ def _level(number: int, runs: list[SortedRun], reads: FilterReads) -> dict[str, 
     metas = [t.meta for r in runs for t in r.tables]
     loaded = [t for r in runs for t in r.tables if t.filter is not None]
     bits = BLOCK_BITS * sum(len(t.filter or ()) for t in loaded)
-    asked = reads.negatives + reads.false_positives
+    asked = reads.negatives + reads.false_positives  # the lookups of keys that a table lacked
     return {
         "level": number,
         "runs": len(runs),

@@ -11,6 +11,9 @@ earlier records, so nothing after it was acknowledged. But if a later intact rec
 bad position was durable, acknowledged data is lost and recovery raises `Corrupt`. `cut` rewrites
 the records that are not proven durable. The crc covers the header and the payload, and is seeded
 with the segment's number.
+
+A *log position* counts the bytes of all records, without the headers of segments. An *offset* is a
+place in one file. A *proof* is the highest `durable` among some intact records, or 0 without any.
 """
 
 import struct
@@ -51,6 +54,7 @@ def segment_name(prefix: str, number: int) -> str:
 
 
 def _stored(number: int) -> int:
+    """The low bits of a segment's number, which its header and its checksums use."""
     return number & (1 << NUMBER_BITS) - 1
 
 
@@ -148,7 +152,10 @@ class WriteAheadLog:
         self.written = segment.end
 
     async def sync(self, *, turn: bool = True) -> None:
-        """Return when every record appended before is durable; raises `StoreFailed`."""
+        """Return when every record appended before is durable; raises `StoreFailed`.
+
+        With `turn`, other tasks run before an inline sync; see `dfs.env.Disk.sync`.
+        """
         if self.durable < self.written:
             try:
                 await self._group.sync(turn=turn)
@@ -215,6 +222,7 @@ class UnprovenTail(NamedTuple):
 
     def missing(self, proof: int) -> bool:
         """Whether this tail is still unproven, given that the log was durable up to `proof`."""
+        # The second test is for a segment without records, whose header must be proven too.
         return proof < self.end or proof <= self.start
 
 
@@ -239,10 +247,10 @@ def read_segment(data: bytes, number: int, expected: int | None) -> Recovered:
     base = expected or 0
     if len(data) < SEGMENT_HEADER:
         return Recovered(number, base, base, [], f"a header of {len(data)} bytes", 0)
-    magic, version, stored, found = _SEGMENT.unpack_from(data)
+    magic, version, stored_number, stored_base = _SEGMENT.unpack_from(data)
     (crc,) = _CRC.unpack_from(data, _SEGMENT.size)
-    if magic != MAGIC or crc != crc32(data[: _SEGMENT.size]) or stored != _stored(number):
-        proof = max(_proof(data, 0, number), _proof(data, 0, stored))
+    if magic != MAGIC or crc != crc32(data[: _SEGMENT.size]) or stored_number != _stored(number):
+        proof = max(_proof(data, 0, number), _proof(data, 0, stored_number))
         return Recovered(number, base, base, [], "a damaged header", proof)
     if version not in (1, VERSION):
         raise Corrupt(f"log segment {number} has format version {version}, this is {VERSION}")
@@ -251,9 +259,9 @@ def read_segment(data: bytes, number: int, expected: int | None) -> Recovered:
     batches = []
     bad = ""
     if expected is None:
-        base = found
-    elif found != expected:
-        bad = f"position {found} where {expected} was expected"
+        base = stored_base
+    elif stored_base != expected:
+        bad = f"position {stored_base} where {expected} was expected"
     while not bad and at < len(data):
         record = _record(data, at, number)
         if record is None:
@@ -272,6 +280,7 @@ def read_segment(data: bytes, number: int, expected: int | None) -> Recovered:
 
 
 def _record(data: bytes, at: int, number: int) -> tuple[int, memoryview, int] | None:
+    """(durable, payload, next offset) of the record at offset `at`; None unless it is intact."""
     start = at + HEADER
     if start > len(data):
         return None
@@ -324,7 +333,7 @@ def replay(disk: Disk, prefix: str, first: int, base: int) -> Iterator[Recovered
             proven = max(proven, found.proof)
             tails = [t for t in (*tails, _tail(found, data, proven)) if t.missing(proven)]
             found = replace(found, tails=tuple(tails))
-        else:
+        else:  # A gap in the numbers counts as a segment that is bad from its start.
             number = first + i
             later = present[i:]
             missing = "the segment is missing"

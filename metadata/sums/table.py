@@ -4,6 +4,16 @@ An update first summarizes the nodes of the new tree that the table lacks. This 
 goes, and can continue with any later tree. One transaction then compares the old and the new tree
 by their summaries, level by level, and applies the leaves that differ. It visits each changed
 directory and each old or new ancestor once, so a moved directory costs the same whatever it holds.
+
+The *sums* of a directory are (file sizes, files, directories, held bytes) of everything below it.
+`dfs.volume.held` defines held and extra bytes. The database has these tables, and those of
+`chunk_use.py`:
+
+- `node` has the *summary* of each tree node, by its hash (`name`). That is a `LeafSummary` at level
+  0, and the hashes of the children above. `counted` is 1 if the sums include the node.
+- `directory` has the parent and the sums of each directory. Parent 0 means none.
+- `border` has the total `InodePart` of each inode whose items may span several leaves.
+- `head` has one row, which names the tree that the sums describe.
 """
 
 import contextlib
@@ -119,7 +129,10 @@ class SumsTable:
     async def _load(
         self, names: Sequence[bytes], fetch: FetchNodes, go_on: Callable[[], bool]
     ) -> bool:
-        """Store the summaries of these subtrees. A node is stored after all nodes below it."""
+        """Store the summaries of these subtrees. A node is stored after all nodes below it.
+
+        Returns False if `go_on` has stopped the work before its end.
+        """
         known = "SELECT 1 FROM node WHERE id = ?"
         absent = [name for name in names if not self._db.execute(known, (name,)).fetchone()]
         for start in range(0, len(absent), BATCH_NODES):
@@ -152,7 +165,10 @@ class SumsTable:
         return level, unpack(summary)
 
     def _changed_leaves(self, old: bytes, new: bytes) -> Iterator[tuple[int, LeafSummary]]:
-        """Yield (-1 or 1, summary) for the leaves of only one tree, and forget the old nodes."""
+        """Yield (-1 or 1, summary) for the leaves of only one tree, and forget the old nodes.
+
+        -1 marks a leaf of the old tree, and 1 a leaf of the new one. A root of b"" has no nodes.
+        """
         levels: dict[int, Counter[bytes]] = defaultdict(Counter)
         for sign, root in ((-1, old), (1, new)):
             if root:
@@ -175,6 +191,7 @@ class SumsTable:
     # ------------------------------------------------------------------ sums of directories
 
     def _switch(self, to: SummedTree) -> None:
+        """Change the sums to those of `to`, whose summaries are all stored."""
         head = self._head()
         added: dict[int, Sums] = defaultdict(lambda: NOTHING)  # directly in a directory
         parents: dict[int, int] = {}  # of the directories in changed leaves; 0: removed
@@ -184,6 +201,7 @@ class SumsTable:
             for parent, *sums in leaf.contents:
                 added[parent] = plus(added[parent], sums, sign)
             for ino, parent in leaf.directories:
+                # Leaves come in any order, so an old leaf must not undo what a new one has set.
                 parents[ino] = parent if sign > 0 else parents.get(ino, 0)
             for ino, *part in leaf.borders:
                 borders[ino] = [a + sign * b for a, b in zip(borders[ino], part, strict=True)]
@@ -211,7 +229,7 @@ class SumsTable:
 
     def _propagate(self, added: dict[int, Sums], parents: dict[int, int]) -> None:
         """Update the changed directories and their old and new ancestors, each of them once."""
-        old: dict[int, tuple[int, Sums]] = {}
+        old: dict[int, tuple[int, Sums]] = {}  # directory -> its stored parent and sums
         wanted = [*added, *parents]
         while wanted:
             ino = wanted.pop()

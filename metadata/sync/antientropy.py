@@ -6,6 +6,11 @@ that differ, then the keys of differing buckets, and finally exchange rows in ba
 says when this runs, and README.md why it cannot resurrect deleted data.
 
 The methods yield the effects of `steps.py` and do no I/O. `now` is wall time in microseconds.
+
+A *table* is `REGISTERS` (KV entries) or `BLOBS`, and a `row` is a key in the local store. The rows
+of a partition are hashed into 256 *buckets*. Each bucket has a digest, its *sum*, and these add up
+to the partition's *total* (`../digests.py`). A partition is *waiting* while this node must pull it
+before serving it (`rejoin.py`). `yield from ()` makes a generator of a method without effects.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -74,6 +79,7 @@ class AntiEntropy:
         self.digests = digests
         self.pull_first = pull_first
         self.newest = newest
+        # The cache of `shared` is (digest of the map, node -> partitions).
         self._shared: tuple[bytes, dict[int, list[int]]] = (b"", {})
 
     # --------------------------------------------------------------------------------------- peers
@@ -149,6 +155,11 @@ class AntiEntropy:
     def _totals(
         self, cluster: ClusterMap, sender: int, epoch: int, table: int, packed: bytes, some: Any
     ) -> Steps[tuple[Any, ...]]:
+        """Answer `sync.totals` with the partitions whose totals differ from the sender's.
+
+        `packed` has 2 bytes of partition and 32 bytes of total for each total that is not 0. `some`
+        lists the partitions to compare, or is None for all shared ones.
+        """
         if not self.digests.built(table):
             raise Busy(f"the digests of {cluster.name_of(self.me)} are not complete yet")
         theirs = {
@@ -269,6 +280,7 @@ class AntiEntropy:
         return value_digest(table, row, value)
 
     def _fresh(self, register: bytes, now: int) -> bool:
+        """Whether the newest write is so recent that it may still be on its way to a replica."""
         return now - IN_FLIGHT_AGE < self.newest(register) < now + MAX_CLOCK_SKEW
 
     def holds_back(self, table: int, row: bytes, value: bytes, now: int) -> bool:
@@ -364,8 +376,8 @@ class AntiEntropy:
         if any(not self.digests.built(table) for table in tables):
             text = "the digests of this node are not complete yet"
             return ExchangeResult(errors=[text], failed=list(partitions))
-        began = self.pull_first.begins
-        late: list[int] = []
+        waits_before = self.pull_first.begins  # It grows whenever partitions begin to wait.
+        late: list[int] = []  # the partitions that fail because this node's copy may be incomplete
         if REGISTERS in tables:
             late = [p for p in partitions if not self.rule_vouches(p)]
         left_out = set(late)
@@ -378,7 +390,7 @@ class AntiEntropy:
             cluster = self.get_map()
             for table in tables:  # what digests call equal may be on its way to the disk there
                 yield Call(to, "sync.push", (table, (), now), cluster.epoch)
-        if REGISTERS in tables and self.pull_first.begins != began:
+        if REGISTERS in tables and self.pull_first.begins != waits_before:
             late = list(partitions)  # some rows may have been missing for a part of the time
         if late:
             name = self.get_map().name_of(self.me)

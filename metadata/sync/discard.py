@@ -14,6 +14,9 @@ and when every current replica has it durably. It is sent to those that lack it.
 - A waiting partition stops waiting once it is empty.
 - A node that is marked out keeps its blobs, because it will probably return soon.
 - `maps/journalmoves.py` handles journals.
+
+A partition is *foreign* if this node is not one of its replicas. *Registers* are KV entries. A
+*stand-in* stores blobs for a replica that is down.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -60,7 +63,7 @@ class Discard(Worker):
         super().__init__(env, interval, first=first)
         self.sync = sync
         self._catalog = catalog
-        self._usual = interval
+        self._usual = interval  # `_interval` is shorter while KV entries wait for their handover.
         self._hurried: set[int] = set()
         self.bandwidth = BandwidthLimit(RATE)
         self.registers = 0  # removed since the start
@@ -144,26 +147,26 @@ class Discard(Worker):
                 break  # the next run uses the new map, and starts at once if the map is stable
             try:
                 while self._hurried:
-                    if self.foreign_now(cluster, first := self._hurried.pop()):
-                        removed += await self._registers(cluster, first, handover)
+                    if self.foreign_now(cluster, hurried := self._hurried.pop()):
+                        removed += await self._registers(cluster, hurried, handover)
                 if table == REGISTERS:
                     removed += await self._registers(cluster, partition, handover)
                 else:
                     removed += await self._blobs(cluster, partition)
-            except Corrupt as e:  # storage-repair's first
+            except Corrupt as e:  # The worker `storage-repair` must repair the rows first.
                 problems.append(f"partition {partition}: {e}")
             except DfsError as e:
                 problems.append(f"partition {partition} keeps its rows for now: {e}")
         self.fraction = None
-        left = [table for table, _ in self.foreign(sync.get_map())]
-        self._interval = min(RETRY_INTERVAL, self._usual) if REGISTERS in left else self._usual
+        remaining = [table for table, _ in self.foreign(sync.get_map())]
+        self._interval = min(RETRY_INTERVAL, self._usual) if REGISTERS in remaining else self._usual
         self.progress = (
             f"{self.registers} KV entries and {self.blobs} blobs discarded, {self.pushed} blobs"
-            f" handed over, {len(left)} partitions remaining"
+            f" handed over, {len(remaining)} partitions remaining"
         )
         if not is_complete:
             self.progress += "; replicas are moving, and keep their rows until they have moved"
-        if REGISTERS in left and handover.obstacle:
+        if REGISTERS in remaining and handover.obstacle:
             self.progress += f"; {handover.obstacle}"
         if problems:
             self.last_error = "; ".join(problems[:3])
@@ -202,6 +205,8 @@ class Discard(Worker):
             if not rows:
                 break
             after = rows[-1][0]
+            # A row's key is one byte for the table, and then the blob's hash. A blob with a hint is
+            # left to `handoff.py`.
             names = [row[1:] for row, _ in rows if row[1:] not in sync.blobs.hints]
             held = await self._ensure(cluster, partition, names) if names else []
             safe = [name for name, has in zip(names, held, strict=True) if has]
@@ -232,6 +237,7 @@ class Discard(Worker):
     async def _ask(
         self, cluster: ClusterMap, replica: int, names: Sequence[bytes]
     ) -> Sequence[bool]:
+        """Return for each blob whether the replica has it."""
         (held,) = await self._call(cluster, replica, "blob.has", (tuple(names),), ())
         return [bool(has) for has in held]
 

@@ -2,6 +2,10 @@
 
 `antientropy.py` starts and answers exchanges, and `pull.py` has a subclass. The methods yield the
 effects of `steps.py` and do no I/O. `now` is wall time in microseconds.
+
+A `row` is a key in the local store. The rows of a partition are hashed into *buckets*, each with a
+digest (`../digests.py`), and only the buckets that differ are listed. A *fresh* row was written so
+recently that the write may still be on its way. It is skipped unless the exchange is `forced`.
 """
 
 from collections.abc import Sequence
@@ -108,8 +112,8 @@ class Exchange:
         node = self.node
         table = self.table
         packed, _ = yield self._call("sync.buckets", tuple(partitions))
-        pushed: list[Want] = []
-        pulled: list[Want] = []
+        both_ways: list[Want] = []
+        pull_only: list[Want] = []
         for partition, sums in zip(partitions, packed, strict=True):
             mine, theirs = node.digests.buckets(table, partition), unpack_sums(sums)
             mask = sum(1 << b for b in range(BUCKETS) if mine[b] != theirs[b])
@@ -118,15 +122,21 @@ class Exchange:
             self.outcome.partitions += 1
             want = partition, mask.to_bytes(BUCKETS // 8, "big")
             if node.may_send(self.cluster, table, partition, node.me):
-                pushed.append(want)
+                both_ways.append(want)
             else:
-                pulled.append(want)
-        if pushed:
-            yield from self._walk(tuple(pushed), self.pull, self.push)
-        if pulled and self.pull:
-            yield from self._walk(tuple(pulled), self.pull, False)
+                pull_only.append(want)
+        if both_ways:
+            yield from self._walk(tuple(both_ways), self.pull, self.push)
+        if pull_only and self.pull:
+            yield from self._walk(tuple(pull_only), self.pull, False)
 
     def _walk(self, wants: tuple[Want, ...], pull: bool, push: bool) -> Steps[None]:
+        """Page through the listings of both nodes, and reconcile them range by range.
+
+        A local page covers the rows in (after, until]. The peer may need several replies for that
+        range, each of which ends at its `cursor`. An empty `until` marks the last local page, and
+        an empty `cursor` the peer's last reply for a page.
+        """
         node = self.node
         table = self.table
         now = None if self.forced else self.now
@@ -158,7 +168,7 @@ class Exchange:
         wanted: list[bytes] = []
         offered: dict[bytes, bytes] = {}  # row -> digest of the peer's value; b"" = it has none
         for row, digest in others.items():
-            own = ours.get(row)
+            own = ours.get(row)  # None if the row is absent here, and b"" if it is fresh
             if own == digest and digest:
                 continue
             if not digest or own == b"":
@@ -180,6 +190,7 @@ class Exchange:
 
     def _fetch(self, rows: list[bytes]) -> Steps[None]:
         while rows:
+            # `taken` counts the rows that the reply covers, including absent and withheld ones.
             items, taken = yield self._call(self.fetch_method, tuple(rows[:BATCH_ITEMS]))
             yield from self._take(items)
             yield Pause(_size(items))

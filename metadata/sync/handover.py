@@ -8,7 +8,12 @@ such copy is removed on an assumption. The handover of a batch has three steps:
    may know them. Any other value is either known to the replicas, or provably no ghost.
 3. It sends the merge of the copy and the answers to each replica that differs.
 
-A counter that this node took for new first gets the expiry of the replicas' (`counters.joining`).
+A *ghost* is a value that the replicas have deleted, and whose tombstone they have purged. The
+*purge horizon* covers all purged writes of a partition (`kv/horizon.py`). An old value is doubtful
+if the replicas do not know it and the horizon cannot rule out that it is a ghost.
+
+A node that reached no replica may have taken an existing counter for a new one. Such a *lone*
+counter first gets the expiry of the replicas' counter (`counters.joining`).
 
 A copy is *settled* once a majority of each write set has it durably. The judgement stays valid
 while the message travels. A tombstone that the read quorum lacked is not purged for four hours,
@@ -146,11 +151,12 @@ class Handover:
     def _batch(self, partition: int, copies: Sequence[Item]) -> Steps[list[bool]]:
         cluster = self._get_map()
         answers = yield from self._read(cluster, partition, [row for row, _ in copies])
-        merged, kept, joined = self._judge(cluster, partition, copies, answers)
-        if joined:
-            yield ReplaceRows(joined)
-        if kept:
-            yield WriteLocal(kept)
+        merged, doubtful_ops, counter_updates = self._judge(cluster, partition, copies, answers)
+        if counter_updates:
+            yield ReplaceRows(counter_updates)
+        if doubtful_ops:
+            yield WriteLocal(doubtful_ops)
+        # For each copy, by its index, these are the replicas that have the merged register.
         holders: dict[int, set[int]] = {index: set() for index in merged}
         for node in members(cluster, partition):
             theirs = answers.get(node)
@@ -188,18 +194,20 @@ class Handover:
 
         Also return the lone counters that get another expiry, and then wait for the next round.
         """
-        replicas = len(cluster.read_replicas(METADATA, partition))
+        replica_count = len(cluster.read_replicas(METADATA, partition))
         silent = set(cluster.read_replicas(METADATA, partition)).difference(answers)
+        # `recorded` is the replicas' horizon. `purged` adds what nodes of release 0.4 may have
+        # purged without a record.
         recorded = merge_all([answer[-1] for answer in answers.values()])
         purged = horizon.with_unrecorded(recorded, self._view, self._now)
         merged: dict[int, bytes] = {}
-        kept: list[Op] = []
-        joined: list[tuple[bytes, bytes, bytes]] = []
+        doubtful_ops: list[Op] = []
+        counter_updates: list[tuple[bytes, bytes, bytes]] = []
         for index, (row, data) in enumerate(copies):
             copy = versions.decode(data)
             is_counter = self._is_counter(row)
             needs_quorum = is_counter or horizon.has_old_value(copy, self._now)
-            if needs_quorum and len(answers) < majority(replicas):
+            if needs_quorum and len(answers) < majority(replica_count):
                 continue
             known = merge_all([answer[index] for answer in answers.values()])
             doubts = horizon.doubtful(copy, known, purged, self._now)
@@ -209,11 +217,11 @@ class Handover:
                     continue
             may_join = is_counter and not doubts
             if may_join and (changed := counters.joining(copy, known, self._now)) != copy:
-                joined.append((row, digest(data), versions.encode(changed)))
+                counter_updates.append((row, digest(data), versions.encode(changed)))
                 continue
-            kept += doubtful.keep_ops(row, doubts, self._now)
+            doubtful_ops += doubtful.keep_ops(row, doubts, self._now)
             merged[index] = versions.encode(horizon.without(versions.merge(copy, known), doubts))
-        return merged, kept, joined
+        return merged, doubtful_ops, counter_updates
 
     def _awaits(
         self, cluster: ClusterMap, partition: int, silent: set[int], *, is_recorded: bool

@@ -16,6 +16,9 @@ written number finds it by its row.  The row `nhints` target:u16 -> (format, fir
 dirty since) goes with every change, so that nothing is scanned at the start.
 
 The methods yield the effects of `steps.py`. Blobs have hints of another kind (`handoff.py`).
+
+A hint's *target* is the replica for which it is stored. A `row` is the store key of a KV entry, and
+a `register` is its encoded value. A *ghost* is a deleted value whose tombstone has been purged.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -58,7 +61,7 @@ class HintTarget:
     first: int = 0  # us: when the oldest undelivered one was written; 0 = there is none
     bytes: int = 0
     count: int = 0
-    dirty: int = 0  # us: since when anti-entropy has to do it; 0 = hints may
+    dirty: int = 0  # us: when the target was marked dirty; 0 = it is not dirty
     stored: int = 0  # since the start of this process, as the next two
     delivered: int = 0
     dropped: int = 0
@@ -123,7 +126,7 @@ class HintStore:
         self._view = view
         self._budget = budget
         self._alive = alive
-        self._number = 0
+        self._number = 0  # It keeps apart the keys of hints with the same target and time.
         self.obstacle = ""  # why the last handover has left hints here
         self.refused = 0  # hints for us that were too old
         self.targets: dict[int, HintTarget] = {}
@@ -185,7 +188,10 @@ class HintStore:
         return [decode(key, value).register for key, value in found if value is not None]
 
     def _reason(self, state: HintTarget, size: int, written: int, now: int) -> str:
-        """Return why another hint must be refused, or "" if it is accepted."""
+        """Return why another hint must be refused, or "" if it is accepted.
+
+        A hint that exceeds a size limit also marks the target dirty.
+        """
         if state.dirty:
             return "the hints were too many or too old; anti-entropy will repair the node"
         if now - written > self.ttl:
@@ -200,6 +206,7 @@ class HintStore:
         return over
 
     def _state(self, target: int) -> Op:
+        """The operation that stores a target's counters, or deletes them if nothing is pending."""
         t = self.targets[target]
         key = STATE + target.to_bytes(2, "big")
         if not t.count:
@@ -256,12 +263,13 @@ class HintStore:
         return self._drain(target, now, is_reachable=False)
 
     def _drain(self, target: int, now: int, *, is_reachable: bool) -> Steps[int]:
+        """Implement `deliver` if the target `is_reachable`, and otherwise `drop`."""
         handover = Handover(self.me, self.get_map, self._view, now, self._alive)
-        done = 0
-        left = 0
+        removed = 0
+        kept = 0
         after = b""
         # The cursor avoids passing the deleted hints again. Late arrivals may lie before it.
-        while batch := self._batch(target, after) or ([] if left else self._batch(target, b"")):
+        while batch := self._batch(target, after) or ([] if kept else self._batch(target, b"")):
             after = batch[-1].key
             state = self.targets[target]
             direct = (yield from self._send(target, batch, now)) if is_reachable else []
@@ -277,13 +285,13 @@ class HintStore:
                 state.delivered += len(gone)
             else:
                 state.dropped += len(gone)
-            done += len(gone)
-            left += len(batch) - len(gone)
+            removed += len(gone)
+            kept += len(batch) - len(gone)
             yield Pause(sum(len(h.row) + len(h.register) for h in batch), state.bytes)
-        self.obstacle = handover.obstacle if left else ""
-        if not left:
+        self.obstacle = handover.obstacle if kept else ""
+        if not kept:
             yield from self._recount(target)
-        return done
+        return removed
 
     def rule_direct(self, hint: Hint, now: int) -> bool:
         """Whether a hint cannot hold a ghost, even if it takes hours to arrive."""

@@ -32,6 +32,7 @@ from dfs.metadata.sync.exchange import Exchange, Key
 from dfs.metadata.sync.handover import merge_all
 from dfs.metadata.sync.steps import Call, Merge, ReadRows, ReplaceRows, Steps, WriteLocal
 
+# After these errors, a replica counts as not having answered.
 _ABSENT = (Unreachable, DeadlineExceeded, Busy, StaleEpoch, NotHome)
 BATCH = 256  # rows settled at once
 
@@ -40,7 +41,7 @@ BATCH = 256  # rows settled at once
 class PullAnswers:
     """The other replicas' copies of a partition's old rows."""
 
-    answered: list[int] = field(default_factory=list)
+    answered: list[int] = field(default_factory=list)  # the peers that were pulled without errors
     aside: dict[bytes, list[bytes]] = field(default_factory=dict)  # row -> what others have of it
     # row -> number of witnesses with a different copy
     unknown: dict[bytes, int] = field(default_factory=dict)
@@ -54,7 +55,7 @@ class Pull(Exchange):
         super().__init__(*args)
         self.asked = asked
         if not asked.witnesses:
-            self.fetch_method = "sync.salvage"
+            self.fetch_method = "sync.salvage"  # It also returns the rows that the peer withholds.
 
     def _reconcile(
         self, mine: Sequence[Key], theirs: Sequence[Key], pull: bool, push: bool
@@ -116,8 +117,8 @@ def pull_partition(
         told += outcome.errors
         if not outcome.errors:
             asked.answered.append(peer)
-    last = cluster.last_change(METADATA, partition)
-    if node.get_map().last_change(METADATA, partition) != last:
+    changed_in_epoch = cluster.last_change(METADATA, partition)
+    if node.get_map().last_change(METADATA, partition) != changed_in_epoch:
         return False
     if not enough(cluster, partition, node.me, [*asked.answered, *gone]):
         return False
@@ -139,7 +140,7 @@ def pull_partition(
             )
             return False
     # Check this last, with no yield after it: a newer map may have marked the partition again.
-    return node.get_map().last_change(METADATA, partition) == last
+    return node.get_map().last_change(METADATA, partition) == changed_in_epoch
 
 
 def _survey(
@@ -207,6 +208,8 @@ def _validate_old_rows(
         if value is None:
             continue
         own, known = versions.decode(value), merge_all(asked.aside.get(row, ()))
+        # A register begins with (version vector, siblings). A row is suspect if no fetched copy has
+        # seen one of its siblings, and every witness lacks the row or has a different one.
         is_unknown = any(not versions.covers(known[0], actor, hlc) for actor, hlc, _ in own[1])
         if is_unknown and 0 < len(asked.witnesses) == asked.unknown.get(row):
             suspects.add(row)
@@ -245,5 +248,6 @@ def _horizon(
 
 
 def _waits(peer: int, partition: int, epoch: int) -> Steps[bool]:
+    """Whether the partition is waiting on the peer too."""
     _, (waits,) = yield Call(peer, "sync.buckets", (REGISTERS, (partition,)), epoch)
     return bool(waits)

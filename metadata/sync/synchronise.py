@@ -1,6 +1,10 @@
 """Executes the effects of the background protocols (`steps.py`) with real calls and the real store.
 
 It also serves `sync.*`, `tomb.*` and `hints.*`. The periodic workers are in `workers.py`.
+
+A *register* is the encoded value of a KV entry, and an item is (row key, value). A partition is
+*marked*, or *waiting*, while this node must pull it before serving it (`rejoin.py`). A *regained*
+partition has returned to this node, which first clears its old rows (`kv/regained.py`).
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -40,7 +44,7 @@ from dfs.metadata.sync.tombstones import Tombstones
 from dfs.rpc.mapkeeper import MapKeeper
 
 T = TypeVar("T")
-TIMEOUT = 60.0  # seconds for one call; what is late counts as never
+TIMEOUT = 60.0  # seconds for one call; a later reply counts as none
 # Timeouts of the attempts of one push call, in seconds. A whole transition waits for it, so a lost
 # message must cost little, while a slow replica gets more time.
 ATTEMPTS = (2.0, 4.0, 8.0, 16.0, TIMEOUT)
@@ -187,6 +191,7 @@ class Synchroniser:
         return set(filter(self._is_clearing, self.pull_first.partitions()))
 
     def _holds(self, partition: int) -> bool:
+        """Whether this node may have KV entries of the partition."""
         digests = self.digests
         return (REGISTERS, partition) in digests.damaged or digests.total(REGISTERS, partition) != 0
 
@@ -224,22 +229,22 @@ class Synchroniser:
         `attempts` are the timeouts, in seconds, of the successive tries of each call. All calls of
         these protocols are idempotent.
         """
-        send: Any = None
+        effect_result: Any = None
         error: DfsError | None = None
         try:
             while True:
                 try:
-                    effect = steps.throw(error) if error is not None else steps.send(send)
+                    effect = steps.throw(error) if error is not None else steps.send(effect_result)
                 except StopIteration as e:
                     result: T = e.value
                     return result
-                send = error = None
+                effect_result = error = None
                 try:
                     if isinstance(effect, Pause):
                         if rest is not None:
                             await rest(effect.size, effect.backlog)
                     else:
-                        send = await self._execute(effect, attempts)
+                        effect_result = await self._execute(effect, attempts)
                 except DfsError as e:
                     error = e
         finally:
@@ -272,9 +277,10 @@ class Synchroniser:
             return await self._merge(effect)
         if isinstance(effect, Purge):
             kind = DISCARD if effect.ghosts else PURGE
-            there = [self.store.get(row) is not None for row, _ in effect.items]
+            was_present = [self.store.get(row) is not None for row, _ in effect.items]
             replies = await self._submit([(kind, row, wanted) for row, wanted in effect.items])
-            return [not was or bool(reply) for was, reply in zip(there, replies, strict=True)]
+            # The result says for each row whether it is absent now.
+            return [not was or bool(reply) for was, reply in zip(was_present, replies, strict=True)]
         if isinstance(effect, ReplaceRows):
             return await self._submit([(SETTLE, *item) for item in effect.items])
         if isinstance(effect, WriteLocal):
@@ -301,7 +307,7 @@ class Synchroniser:
         return replies
 
     async def _merge(self, effect: Merge) -> int:
-        if not effect.items:
+        if not effect.items:  # An empty merge makes everything durable that reads can see.
             await self.store.sync()
             return 0
         if effect.table == BLOBS:
@@ -322,6 +328,7 @@ class Synchroniser:
             await self.blobs.change_digests(make)
 
     async def _submit(self, requests: Sequence[Request]) -> list[Any]:
+        """Run requests through the KV writer, and raise the first error among the replies."""
         replies = await self._write(requests)
         for reply in replies:
             if isinstance(reply, DfsError):
@@ -366,7 +373,7 @@ class Synchroniser:
         if method == "sync.push":
             return self._take_push(epoch, sender, *args)
         if method == "sync.totals" and args[0] == REGISTERS and (old := self.uncleared()):
-            asked = args[2]
+            asked = args[2]  # the partitions to compare, or None for all shared ones
             if asked is None or old.intersection(asked):
                 name = self.get_map().name_of(self.me)
                 raise Busy(f"{name} is still clearing {len(old)} partitions of their old rows")
@@ -397,6 +404,7 @@ class Synchroniser:
         return self.tombstones.handle(method, sender, epoch, args)
 
     def _take_hints(self, epoch: int, sender: int, items: Any) -> Steps[tuple[Any, ...]]:
+        """Handle (row, register, time) hints. A nearly full disk accepts only deletes."""
         deletes = [item for item in items if is_tombstone(item[1])]
         size = sum(len(item[1]) for item in items) - sum(len(item[1]) for item in deletes)
         try:

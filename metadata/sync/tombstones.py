@@ -45,6 +45,9 @@ class PurgeBatch:
 
     Keys that expire can leave millions of tombstones a day. While a batch waits, it therefore keeps
     only the `marks` of its rows, and the `span` in which the local store has them.
+
+    A mark is the first `MARK` bytes of a tombstone's digest. `rows` is filled only while the batch
+    is being prepared or purged.
     """
 
     partition: int
@@ -146,6 +149,7 @@ class Tombstones:
     def _confirm(
         self, cluster: ClusterMap, partition: int, items: Sequence[Item], now: int
     ) -> Steps[PurgeBatch]:
+        """Send tombstones to all replicas, and return those that all then store identically."""
         doomed = [(row, value_digest(REGISTERS, row, value)) for row, value in items]
         for node in cluster.replicas(METADATA, partition):
             if node == self.me:
@@ -180,6 +184,7 @@ class Tombstones:
         known, (after, last), more, found = batch.known(), batch.span, True, []
         while more and after < last:
             rows, more = rows_of(self._view, REGISTERS, batch.partition, after, BATCH_ITEMS)
+            # The loop variable `after` is the row's key, and also the cursor for the next page.
             for after, value in rows:
                 if (digest := value_digest(REGISTERS, after, value))[:MARK] in known:
                     found.append((after, digest))

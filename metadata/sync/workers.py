@@ -5,6 +5,11 @@ hints            every 10 s, for targets that are up; 0 to 10 s after a target r
 tombstones       every hour
 digests          builds missing digests at the start, and recomputes all once a week
 storage-repair   at once after damage or a new map; every 3 s while partitions wait
+
+A peer is *dirty* if this node has refused or dropped hints for it (`hints.py`). A partition *waits*
+while this node must pull it before serving it (`rejoin.py`). A *table* is `REGISTERS` (KV entries)
+or `BLOBS`, and `where` is (table, partition). A worker with unfinished work shortens its
+`_interval`, and returns to `_usual` afterwards.
 """
 
 import logging
@@ -37,7 +42,7 @@ MIB = 1 << 20
 SLICE = 256  # partitions exchanged under one time stamp
 EXPIRY_INTERVAL = 600.0  # seconds between attempts to hand old hints to the other replicas
 JITTER = 10.0  # seconds within which a node that came back gets its hints
-_FIRST_BYTE = {REGISTERS: b"r", BLOBS: b"b"}
+_FIRST_BYTE = {REGISTERS: b"r", BLOBS: b"b"}  # of the keys of each table's rows
 CHECK = b"ndigestcheck"  # row: (format, when the last check ended, table, partition to go on with)
 RECHECK_DELAY = 45.0  # seconds until rows that were too young to compare are compared
 COMPARE_GRACE = 60.0  # seconds for the first exchange with a peer, before health warns
@@ -66,12 +71,12 @@ class SyncWorker(Worker):
         """Rebuild the digests of a partition (see `rebuild`); returns how many sums were wrong."""
         damaged = self.sync.digests.damaged
         where = table, partition
-        was = where in damaged
+        was_damaged = where in damaged
         try:
-            steps = rebuild(snapshots, *where, damaged=was, prepared=prepared)
+            steps = rebuild(snapshots, *where, damaged=was_damaged, prepared=prepared)
             return await self.sync.run(steps, self._rest)
         except DfsError:
-            if was:  # a correction that the store refused does not count
+            if was_damaged:  # a correction that the store refused does not count
                 damaged[where] = None
             raise
 
@@ -87,7 +92,7 @@ class AntiEntropyWorker(SyncWorker):
         """Every pair is driven from both sides, each at half the rate."""
         super().__init__(env, sync, interval, first=first)
         self._usual = interval
-        self._urgent: dict[int, None] = {}
+        self._urgent: dict[int, None] = {}  # an ordered set of the peers to visit first
         self.total = ExchangeResult()
         self._uncompared: dict[int, float] = {}  # peer -> since when a complete exchange is due
 
@@ -137,7 +142,7 @@ class AntiEntropyWorker(SyncWorker):
         order = [p for p in dict.fromkeys((*first, *peers)) if p in peers and sync.alive(p)]
         problems: list[str] = []
         moved = 0
-        young = False
+        young = False  # whether an exchange has skipped rows that were too recent
         for i, peer in enumerate(order):
             name = cluster.name_of(peer)
             self.progress = f"{name} ({i + 1} of {len(order)})"
@@ -259,8 +264,8 @@ class TombstonePurge(SyncWorker):
         purged = await sync.run(tombstones.purge(sync.now()), self._rest)
         for partition in range(PARTITIONS):
             self.fraction = partition / PARTITIONS
-            if not sync.digests.total(0, partition):
-                continue  # no registers
+            if not sync.digests.total(0, partition):  # Table 0 is `REGISTERS`.
+                continue
             try:
                 await sync.run(tombstones.prepare(partition, sync.now()), self._rest)
             except DfsError as e:
@@ -299,7 +304,8 @@ class DigestCheck(SyncWorker):
         """A check is due after `every` seconds. Its position survives a restart."""
         super().__init__(env, sync, interval, first=0.0)
         self._every = int(every * 1e6)
-        self._finished = 0
+        self._finished = 0  # wall time in us at which the last check ended; 0 before the first run
+        # An interrupted check resumes at this table and partition.
         self._table = 0
         self._next = 0
         if (raw := sync.store.get(CHECK)) is not None:
@@ -450,7 +456,7 @@ class StorageRepair(SyncWorker):
                 steps = self._recompute(snapshots, *where, prepared=True)
                 await self._rebuilt(where[1], steps)
         ops = remember(sync.digests)
-        if sync.store.get(REBUILD) != ops[0][1]:
+        if sync.store.get(REBUILD) != ops[0][1]:  # The stored list of damage is out of date.
             await sync.run(_write(ops))
         return not sync.digests.damaged
 
@@ -473,10 +479,12 @@ class StorageRepair(SyncWorker):
         """Compare the waiting partitions with their peers, and release those that are complete."""
         sync = self.sync
         cluster = sync.get_map()
+        # `away` are the nodes that are down, and `gone` those that were removed while unresponsive.
         away = {n.number for n in cluster.nodes if n.number != sync.me and not sync.alive(n.number)}
         now = self._env.clock.monotonic()
         self._silence.note(away, now)
         gone = self._silence.lost(cluster, METADATA, now)
+        # A partition that only had to clear its old rows must not wait for a replica that is down.
         stalled = (p for p in self._ready() if away.intersection(members(cluster, p)))
         if cleared := [p for p in stalled if not sync.pull_first.needs_pull(p)]:
             await sync.run(_write(sync.pull_first.finish(cleared)))
@@ -518,9 +526,9 @@ class StorageRepair(SyncWorker):
             return 0
         cluster = sync.get_map()
         replicas = {p: members(cluster, p) for p in waiting}
-        equal: dict[int, list[int]] = {p: [] for p in waiting}
+        equal: dict[int, list[int]] = {p: [] for p in waiting}  # the peers with the same digest
         # Only replicas are asked for a partition, and a node that regains one starts empty.
-        strange = [p for p in waiting if sync.me not in replicas[p]]
+        foreign = [p for p in waiting if sync.me not in replicas[p]]
         for peer in sorted({x for row in replicas.values() for x in row} - {sync.me} - away):
             shared = [p for p in waiting if peer in replicas[p] and sync.me in replicas[p]]
             try:
@@ -535,7 +543,7 @@ class StorageRepair(SyncWorker):
                 if p not in differing:
                     equal[p].append(peer)
         changed = sync.get_map()
-        done = strange + [
+        done = foreign + [
             p
             for p in waiting
             if sync.me in replicas[p]
@@ -551,6 +559,7 @@ class StorageRepair(SyncWorker):
 
 
 def _prepare(table: int, partition: int) -> Steps[None]:
+    """Make the lost sums of a partition readable, so that a rebuild can correct them."""
     yield CorrectDigests(table, partition, None)
 
 

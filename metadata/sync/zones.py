@@ -1,6 +1,8 @@
 """The worker `zones`, which settles the partitions of `kv/zone_moves.py`.
 
-A partition is settled for a zone after these steps, all under one map:
+When a zone's replicas of a partition change, the new ones may lack the zone's `local-quorum`
+writes. The partition is then *unsettled*, and refuses that level. It is settled for the zone after
+these steps, all under one map:
 
 1. The zone's former replicas have that map, so they take no more writes under an older one. Those
    that are no replicas now have handed their rows to a majority (`discard.py`).
@@ -9,6 +11,10 @@ A partition is settled for a zone after these steps, all under one map:
 
 All nodes ask each other with `sync.zones`, and take over what any of them has found settled. A node
 that has missed maps also learns the former replicas that way.
+
+Sets of partitions are integers with one bit for each. `asked` are those that a round asks about,
+and `wanted` those for which a request was refused. A node reports as `unready` those in which it
+may have writes that the pull of step 2 would miss.
 """
 
 import logging
@@ -92,20 +98,20 @@ class ZoneSettlement(Worker):
 
         None stands for every zone.
         """
-        closed = self._zones.unsettled_in(partition)
+        unsettled_zones = self._zones.unsettled_in(partition)
         if zone is not None:
-            closed &= {zone}
-        if not closed:
+            unsettled_zones &= {zone}
+        if not unsettled_zones:
             return
         self._wanted |= 1 << partition
         self.wake()
-        named = min(closed.intersection(self._silent) or closed)
+        named_zone = min(unsettled_zones.intersection(self._silent) or unsettled_zones)
         advice = "try again"
-        if names := self._silent.get(named):
-            self._refused.add(named)
+        if names := self._silent.get(named_zone):
+            self._refused.add(named_zone)
             advice = f"bring back or remove {names}, or use the level quorum"
         raise Busy(
-            f"the replicas of partition {partition} in zone {named} have changed, and"
+            f"the replicas of partition {partition} in zone {named_zone} have changed, and"
             f" {EACH_ZONE if zone is None else LOCAL_QUORUM} waits until the former ones have"
             f" handed over their writes: {advice}"
         )
@@ -152,6 +158,8 @@ class ZoneSettlement(Worker):
         wanted = self._wanted
         self._wanted = 0
         alive = [node for node in zones_of(cluster) if node == me or self._sync.alive(node)]
+        # Ask about the moves that wait for no node that is down. If requests want some of those
+        # partitions, ask only about them.
         asked = 0
         for move, mask in zones.moves.items():
             asked |= 0 if zones.missing(move, alive, alive) else mask
@@ -307,4 +315,5 @@ class ZoneSettlement(Worker):
 
 
 def _storing(data: bytes | None) -> Steps[None]:
+    """Store the value of `ROW`. With None, only wait for the writes that are already queued."""
     yield WriteLocal([] if data is None else [(ROW, data)])

@@ -45,7 +45,11 @@ def sessions_on(core: CoreView, host: str) -> list[SessionRecord]:
 
 
 def fence_to_record(core: CoreView, request: FenceHost) -> HostFence | None:
-    """The fence for the next entry, or None if the request changes nothing."""
+    """The fence for the next entry, or None if the request changes nothing.
+
+    A fence is identified by the journal entry that set it. `request.lifts` names the fence to lift,
+    or is 0 to set one.
+    """
     fence = host_fences(core.params).get(request.host)
     active = fence if fence is not None and fence.active else None
     if request.lifts:  # A delayed request must not lift a later fence.
@@ -63,6 +67,7 @@ def refusal_of_return(core: CoreView, request: Open) -> Forbidden | None:
 
     Its programs still have their old state, and would overwrite what that writer has synced.
     """
+    # `since` is 0 for a client that has had no session before.
     if not request.since or request.mode != EXCLUSIVE:
         return None
     name = request.name.partition(OWNER_SEPARATOR)[0]

@@ -4,6 +4,9 @@ Session IDs, nonces and lease epochs are in the journal, which every reader of a
 knowing one proves nothing. The node that authenticates a client adds the owner to the session's
 label (`../sessions.py`), and names the user when it forwards a request. The leader then compares
 the two before it runs the request. Operators and nodes may act on every session.
+
+`own` holds a request's arguments after the volume. `hops` is 0 for a request that comes straight
+from a client, and 1 for a forwarded one.
 """
 
 from dataclasses import dataclass
@@ -93,7 +96,7 @@ async def admit(user: RestrictedUser, term: LeaderTerm, method: str, own: tuple[
                 " another user; open a session of your own"
             )
         return True
-    if kind == "nonce":
+    if kind == "nonce":  # The nonce of a session that is not open yet is unknown too.
         return True
     if kind == "epoch":
         raise Busy(f"the volume has no write lease in epoch {value}")
@@ -121,6 +124,7 @@ def own_predecessors(
 
 
 def _find(core: LeaderCore, kind: str, value: Any) -> SessionRecord | None:
+    """The open session that an argument names. `kind` is "sid", "nonce" or "epoch"."""
     if kind == "nonce":
         value = core.nonces.get(value)
     elif kind == "epoch":

@@ -1,4 +1,8 @@
-"""The leader's implementation of the requests that grant and return leases."""
+"""The leader's implementation of the requests that grant and return leases.
+
+`have` is the last journal entry that the session has. Each reply ends with the leader's node
+number.
+"""
 
 from typing import Any
 
@@ -30,13 +34,18 @@ class LeaseService:
         self._clock = clock
 
     async def grant_volume(self, sid: SessionId) -> tuple[Any, ...]:
-        """Serve `vol.delegate`: grant the write lease on `/` if no other session is active."""
+        """Serve `vol.delegate`: grant the write lease on `/` if no other session is active.
+
+        Returns (epoch, seq, wait, leader). Epoch 0 is a refusal, and the client may ask again after
+        `wait` seconds.
+        """
         replica = self._replica
         term = self._replica.current_term()
         core = term.core
         recall = term.recall
         recall.touch(sid)
         _require_writer(term, sid)
+        # An unknown session and a repeated request need no entry. The checks below answer them.
         if sid not in core.sessions or core.lessee == sid:
             await term.confirm_leadership()
         else:
@@ -69,6 +78,9 @@ class LeaseService:
         """Serve `vol.lease`: grant one subtree lease, or return several.
 
         The reply only carries entries. The client learns the outcome from them.
+
+        `step` is a `LeaseStep`. For a return, `proof` has the epoch of each lease in `roots`. For a
+        grant, it has the keys from which the client concluded that no other lease conflicts.
         """
         replica = self._replica
         term = self._replica.current_term()
@@ -84,8 +96,8 @@ class LeaseService:
             wait = await self._grant(term, GrantSubtree(sid, roots[0], write, have, proof, shared))
         seq = term.core.seq
         # COMPAT(0.3): a return of no leases replaces a `vol.parts` that a node cannot forward.
-        found = replica.entries_for(sid, have, seq) if roots else replica.entries_after(have, seq)
-        return wait, seq, found or (), replica.number
+        missed = replica.entries_for(sid, have, seq) if roots else replica.entries_after(have, seq)
+        return wait, seq, missed or (), replica.number
 
     async def _grant(self, term: LeaderTerm, request: GrantSubtree) -> float:
         """Try to grant the lease; returns the seconds for which the client should not ask again."""

@@ -1,4 +1,13 @@
-"""Waiting for the owners of oplocks, during one term; see ../OPLOCKS.md."""
+"""Waiting for the owners of oplocks, during one term; see ../OPLOCKS.md.
+
+An *oplock* is the exclusive right to one name or file in a directory with shared leases. A session
+gives each request for oplocks a `serial` number, by which it later releases them. Serial 0 asks for
+no oplock, but only for a *flush*: the owners commit the operations that they have acknowledged. The
+leader asks a holder to flush with a *ticket* (`notices.py`).
+
+The sessions in `table.unknown` may own any oplock, from an earlier leader or from a predecessor. No
+other session gets an oplock until they have released those.
+"""
 
 from collections.abc import Collection, Sequence
 
@@ -12,6 +21,7 @@ from dfs.metadata.leader.leases.write_lease import lease_busy
 from dfs.volume.grants.sharing import EVERYTHING, MAX_KEYS
 from dfs.volume.items import GROUP_SIZE
 
+# A key is empty, which stands for all oplocks, or is that of an inode or of a directory entry.
 _KEY_SIZES = frozenset((len(EVERYTHING), GROUP_SIZE, GROUP_SIZE + 8))
 
 
@@ -55,10 +65,14 @@ class OplockService:
             self.table.unknown[successor] = None
 
     def note_release(self, sid: SessionId, have: int, serial: int, upto: int, *kept: int) -> None:
-        """Apply the release in a `vol.tail`, after its answer to a ticket."""
+        """Apply the release in a `vol.tail`, after its answer to a ticket.
+
+        The session releases its requests up to the serial number `upto`, except those in `kept`.
+        `serial` is its newest request, and `have` is the last journal entry that it has.
+        """
         if have > self._core.seq:  # A newer leader has the changes that this one would not send.
             return
-        if self._recall.notices.answer(sid, 1):
+        if self._recall.notices.answer(sid, 1):  # It has answered some ticket of this term.
             self.table.note_answer(sid, serial)
         self.table.release(sid, upto, set(kept))
         if self._queue:
@@ -88,6 +102,8 @@ class OplockService:
     async def _acquire_oplocks(
         self, sid: SessionId, serial: int, keys: Sequence[bytes], deadline: float
     ) -> bool:
+        """Wait in line for the keys. Return False if `sid` may not get oplocks now."""
+        # Only the sessions that own one of the keys during the whole wait are recalled.
         stuck = self.table.owners(keys) - {sid}
         flushes = _Flushes(self._core, self._recall)
         self._queue[flushes] = frozenset(keys)
@@ -121,6 +137,7 @@ class OplockService:
         found = self.table.owners(keys)
         leases = self._leases
         for key in keys:
+            # This selects the empty key and the keys of inodes, which begin with the inode number.
             if len(key) <= GROUP_SIZE:
                 holders = leases.shared.get(int.from_bytes(key[:8]), ()) if key else leases.sharers
                 found.update(filter(self.table.has_oplocks, holders))

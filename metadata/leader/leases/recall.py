@@ -3,6 +3,14 @@
 `write_lease.py` has the rules and timeouts; this module has the tasks and the waiting. There is no
 await between a check and its consequence, whether the check is that a session may be answered or
 that a session has timed out.
+
+In a *flush*, a holder commits the operations that it has acknowledged, and keeps its lease. In a
+*recall*, it must also return the lease. A *revocation* closes the session of a holder that does not
+obey a recall. The leader's demands travel as *notices* in the replies to a session's long polls
+(*watches*), and a *ticket* numbers each demand (`notices.py`).
+
+A *row* is one lease in the lease table. That table is `partitioned` while subtree leases exist, and
+its `holder` has the write lease on `/`. Session ID 0 stands for no session.
 """
 
 import logging
@@ -109,10 +117,10 @@ class LeaseRecall:
         """
         core = self._core
         if sid != core.holder:
-            wanted = sid in self._report_notified
-            if wanted:
+            must_report = sid in self._report_notified
+            if must_report:
                 self._report_notified[sid] = True
-            return core.epoch, core.holder, wanted
+            return core.epoch, core.holder, must_report
         recall = self.timers.recalls.get(sid)
         if recall is not None:
             recall.sent = True
@@ -239,6 +247,7 @@ class LeaseRecall:
                 for row in [r for r in table.at(root).values() if r.sid != sid]:
                     holder = row.sid
                     if need != LeaseNeed.RECALL:
+                        # The leases on one root are of one kind, so none needs a flush.
                         if not row.write or (row.shared and not shared):
                             break
                         if holder in tickets and holder not in due:
@@ -325,10 +334,12 @@ class LeaseRecall:
     # ------------------------------------------------------------------ recall and revocation
 
     def _progress(self, holder: SessionId) -> int:
+        """The number of the holder's last request in the journal, or 0 if its session is closed."""
         session = self._core.sessions.get(holder)
         return 0 if session is None else session.no
 
     def _recall(self, rows: Iterable[Lease], by: SessionId = 0, want: Ino = 0) -> None:
+        """Recall leases for session `by`, which needs the inode `want`. Each is 0 if unknown."""
         now = self._wanted_at = self._clock.monotonic()
         for row in rows:
             holder = row.sid
@@ -358,14 +369,14 @@ class LeaseRecall:
         try:
             while not self._ended and (recall := timers.recalls.get(holder)) is not None:
                 now = self._clock.monotonic()
-                due = timers.revoke_delay(holder, self._progress(holder), now)
+                delay = timers.revoke_delay(holder, self._progress(holder), now)
                 if now - max(self._contact_at, self._wanted_at) > OUTAGE:
-                    due = POLL_INTERVAL  # The client that wanted the lease is cut off too.
-                if due > 0:
+                    delay = POLL_INTERVAL  # The client that wanted the lease is cut off too.
+                if delay > 0:
                     # The minimum ensures that the clock advances, or this loop would spin.
-                    await trio.sleep(min(max(due, 0.001), POLL_INTERVAL))
+                    await trio.sleep(min(max(delay, 0.001), POLL_INTERVAL))
                     continue
-                whole = holder == core.holder and ROOT_INO in recall.roots
+                is_volume_lease = holder == core.holder and ROOT_INO in recall.roots
                 log.warning(
                     "session %x did not return its %s in %.1f s and was last seen %.1f s ago:"
                     " closing the session",
@@ -376,7 +387,9 @@ class LeaseRecall:
                 )
                 self.expect_return(holder)
                 try:
-                    await self._submit(RevokeLease(core.epoch) if whole else Close((holder,)))
+                    await self._submit(
+                        RevokeLease(core.epoch) if is_volume_lease else Close((holder,))
+                    )
                 except DfsError as e:
                     log.info("cannot revoke a lease now: %s", e)
                     # The journal accepts nothing, so the holder could not commit either.

@@ -49,7 +49,11 @@ class Delegated(Busy):
 
 
 def lease_entry(request: LeaseChange, core: CoreView) -> tuple[object, ...] | None:
-    """The body of the request's DELEGATION entry, or None if the request changes nothing."""
+    """The body of the request's DELEGATION entry, or None if the request changes nothing.
+
+    The body is (new epoch, holder of `/` or 0[, session to close or 0[, (sid, step, roots)]]). Only
+    a change of subtree leases has the last field.
+    """
     table = core.leases
     epoch = table.epoch
     holder = table.holder
@@ -82,6 +86,7 @@ def is_still_free(request: GrantSubtree, core: CoreView) -> bool:
     sid = request.sid
     rivals = table.by_root.get(request.root, {})
     sharers = table.shared.get(request.root, {})
+    # A shared lease may join those of other sessions on its root. No other kind of lease may.
     if (sid in sharers or not all_know_oplocks(core)) if request.shared else sharers:
         return False
     knew_all = request.base >= (table.granted_at if request.write else table.write_granted_at)
@@ -113,6 +118,7 @@ def lease_rejection(request: Commit, table: LeaseTable) -> DfsError | None:
             f"the write lease of epoch {request.epoch} no longer belongs to session {sid}: the"
             f" epoch is {table.epoch}; uncommitted changes made under that lease are lost"
         )
+    # Only subtree leases exist, and the client vouches that the commit stays out of them.
     if table.partitioned and request.checked:
         return None
     holders = table.by_session if request.writing else table.writers
@@ -160,7 +166,7 @@ class LeaseTimers:
     def __init__(self, now: float) -> None:
         """Start a term. Any session may have contacted the previous leader a moment ago."""
         self.since = now
-        self._excused_at = float("-inf")
+        self._excused_at = float("-inf")  # the time of the last `restart`
         self.recalls: dict[SessionId, Recall] = {}  # by holder
         self._last_seen: dict[SessionId, float] = {}
         # The passive sessions, with the time of their last request other than `vol.tail`.
@@ -168,9 +174,10 @@ class LeaseTimers:
         self._reader: SessionId = 0  # the passive session that began the last recall of `/`
         self._recalled_at: dict[Ino, float] = {}  # roots whose recall has just ended
         self._was_shared: set[Ino] = set()  # those of them whose leases were shared
+        # These are the earliest times for a grant of `/` and for a grant of a subtree.
         self._not_before = self._subtrees_from = now
         self._backoff = BACKOFF_MIN
-        self._calm_at = now
+        self._calm_at = now  # A recall that ends before this time doubles the backoff.
 
     def restart(self, now: float) -> None:
         """Give all sessions their full time again, as a new term does. That is always safe."""
@@ -236,6 +243,7 @@ class LeaseTimers:
         self, root: Ino, others: Iterable[SessionId], now: float, *, shared: bool = False
     ) -> bool:
         """Whether no request waits for this root, and no watch of `others` would recall it."""
+        # `-BACKOFF_MIN` stands for no recent recall: its backoff has ended at time 0.
         recalled_at = self._recalled_at.get(root, -BACKOFF_MIN)
         if shared and root not in self._was_shared:  # The session that recalled it can share too.
             recalled_at = -BACKOFF_MIN
@@ -313,6 +321,6 @@ class LeaseTimers:
         if progress != recall.progress:
             recall.progress = progress
             recall.moved_at = now
-        silent = SESSION_TIMEOUT - self.idle_time(holder, now)
-        stuck = min(recall.moved_at + NO_PROGRESS, recall.began_at + RECALL_MAX) - now
-        return min(silent, stuck)
+        until_timeout = SESSION_TIMEOUT - self.idle_time(holder, now)
+        until_stalled = min(recall.moved_at + NO_PROGRESS, recall.began_at + RECALL_MAX) - now
+        return min(until_timeout, until_stalled)

@@ -10,6 +10,10 @@
 
 The reply carries the entries that the session lacks, so it sees the previous owner's writes. Only
 the closing of a session reaches the disk; the locks themselves stay in memory.
+
+Each term therefore starts with an empty table, which has a number of its own. A session *reports*
+by sending all its locks to that table. A *passive* session is one that knows the subtree leases and
+respects them (`../leases/write_lease.py`).
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -49,6 +53,9 @@ class LockService:
         `no` numbers the request, and `have` is the last entry that the session has. If `whole` is a
         table's number instead of 0, `asks` is a report of all the session's locks. The outcomes in
         the reply are None if the session must first report to the current table.
+
+        Returns (outcomes, loan, seq, missed entries, leader); see `_lend` for the loan. With
+        outcomes of None, the table's number takes the place of the loan.
         """
         check(asks, whole=whole > 0)
         replica = self._replica
@@ -61,10 +68,11 @@ class LockService:
         granting = any(asked[0] in GRANTING for asked in asks)
         while True:
             await self._wait_may_answer(term, sid, deadline)
+            # A report must name this table, and any other request must follow a report.
             if whole != table.number if whole else not table.has_reported(sid):
                 return None, table.number, core.seq, (), replica.number
-            mark = core.batches_proposed
-            outcomes = table.known_outcomes(sid, no)
+            mark = core.batches_proposed  # See `_confirm_decision`.
+            outcomes = table.known_outcomes(sid, no)  # None unless the request was resent
             if outcomes is None:
                 if granting:
                     _require_current_leases(term, sid, have)
@@ -84,7 +92,11 @@ class LockService:
     async def granted(
         self, sid: SessionId, have: int, tickets: Sequence[int], wait: float
     ) -> tuple[Any, ...]:
-        """Serve `vol.granted`: wait until one of the session's queued requests is decided."""
+        """Serve `vol.granted`: wait until one of the session's queued requests is decided.
+
+        `tickets` identify those requests. The reply begins with the decisions, which are () after
+        `wait` seconds without one, and None if the session must first report its locks.
+        """
         replica = self._replica
         term = self._replica.current_term()
         core = term.core
@@ -95,9 +107,9 @@ class LockService:
             await self._wait_may_answer(term, sid, self._clock.monotonic() + RECALL_WAIT)
             if not table.has_reported(sid):
                 return None, core.seq, (), replica.number
-            found = table.decided(sid, tickets)
+            decisions = table.decided(sid, tickets)
             left = until - self._clock.monotonic()
-            if found:
+            if decisions:
                 break
             if left <= 0:
                 return (), core.seq, (), replica.number
@@ -111,7 +123,7 @@ class LockService:
             )
             await self._wait_for_change(left)
         await self._confirm_decision(term, sid, core.batches_proposed)
-        return found, core.seq, replica.entries_for(sid, have, core.seq) or (), replica.number
+        return decisions, core.seq, replica.entries_for(sid, have, core.seq) or (), replica.number
 
     async def reclaim(
         self, sid: SessionId, lost: SessionId, asks: Sequence[LockRequestTuple]
@@ -140,6 +152,7 @@ class LockService:
 
     async def _confirm_decision(self, term: LeaderTerm, sid: SessionId, mark: int) -> None:
         """Prove leadership for a decision that was made when `mark` batches were proposed."""
+        # A batch that was proposed after the decision, and was chosen, is proof enough.
         if term.core.batches_chosen <= mark:
             await term.confirm_leadership()
         await self._wait_may_answer(term, sid, self._clock.monotonic() + RECALL_WAIT)
@@ -204,6 +217,9 @@ def _lend(term: LeaderTerm, sid: SessionId) -> int | tuple[int, ...]:
 
     The holder of `/` borrows the whole table. A holder of subtrees borrows the locks of the files
     in them, except those that other sessions use, and reports before it returns a lease.
+
+    The result is 0 for no loan, the lease epoch for the whole table, or else the inodes that the
+    loan excludes. The leader does not see the borrower's grants, so its lock history gets a gap.
     """
     leases = term.core.leases
     table = term.locks

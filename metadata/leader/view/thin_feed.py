@@ -2,6 +2,11 @@
 
 All state is a hint and lasts for one term. A full entry is always correct, and so is a thin one
 for any session that has asked for thin entries.
+
+A DATA entry has one *part* for each session that committed in it, which is the part's *author*. A
+part is (author, request number, results, effects). Its thin form names the changed items, but omits
+most of their values. A session that fetches an omitted part *follows* its author from then on, and
+gets that author's parts in full.
 """
 
 from collections import OrderedDict
@@ -26,7 +31,7 @@ class _ThinEntry(NamedTuple):
     encoded: bytes
     authors: frozenset[SessionId]  # of the parts that omit something
     unleased: frozenset[SessionId]  # those authors that need their own part back
-    parts: int = 0
+    parts: int = 0  # the number of all parts, thin or not
 
 
 class ThinFeed:
@@ -80,8 +85,8 @@ class ThinFeed:
         The session then gets the later parts of their authors in full.
         """
         found = []
-        decoded = 0
-        size = 0
+        decoded = 0  # bytes of the entries that were read
+        size = 0  # bytes of the reply
         for seq, author in wanted:
             full = self._read_one(seq) if 0 < seq <= self._core.seq else b""
             if kind_of(full) != entries.DATA or decoded > ANSWER_BYTES or size > PARTS_BYTES:

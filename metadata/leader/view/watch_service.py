@@ -1,4 +1,9 @@
-"""The leader's implementation of the requests with which sessions follow the journal."""
+"""The leader's implementation of the requests with which sessions follow the journal.
+
+A *watch* is a long poll for the entries after `have`, which is the last entry that the session has.
+`held` lists the orphans (files without a name) that the session has open. A *notice* in a reply
+asks the session to flush, to return a lease or to report its locks (`../leases/recall.py`).
+"""
 
 from collections.abc import Sequence
 from typing import Any
@@ -73,7 +78,11 @@ class WatchService:
         echo: tuple[int, ...],
         needs: Sequence[Need],
     ) -> tuple[Any, ...]:
-        """Serve `vol.tail`: a watch that waits only for the lease holders that `needs` names."""
+        """Serve `vol.tail`: a watch that waits only for the lease holders that `needs` names.
+
+        `echo` is empty, or answers a notice with (ticket, last acknowledged operation). The holder
+        of a shared lease appends its release of oplocks; see `OplockService.note_release`.
+        """
         term = self._replica.current_term()
         core = term.core
         recall = term.recall
@@ -92,6 +101,7 @@ class WatchService:
         await self._await_entries(term, sid, self._known(sid, have), wait, mark, Access.JOURNAL)
         recall.heartbeat(sid)
         reply = self._watch_reply(term, sid, have)
+        # `reply[1]` has the (seq, entry) pairs. If they end early, the rest must follow at once.
         cut_short = reply[1] and reply[1][-1][0] < core.seq
         if wait and have < core.seq and not cut_short:
             self._start_pause(sid, core)
@@ -137,6 +147,7 @@ class WatchService:
     async def _confirmed_look(
         self, sid: SessionId, have: int, held: tuple[int, ...]
     ) -> tuple[Any, ...]:
+        """A `look` that the leader confirms. None in place of (ballot, members) says so."""
         return *await self.tail(sid, have, 0.0, held, (), ((ROOT_INO, 0, LeaseNeed.FLUSH),)), None
 
     async def acquire_oplocks(
@@ -167,6 +178,7 @@ class WatchService:
         if confirm or not self._replica.current_term().oplocks.acquire_nowait(sid, serial, keys):
             return None
         reply = self.look_nowait(sid, have, held)
+        # This inserts `granted` before the last field, as `acquire_oplocks` does.
         return reply and (*reply[:-1], True, reply[-1])
 
     async def _await_entries(
@@ -186,6 +198,11 @@ class WatchService:
             raise deletion.session_ended(sid, core.params, core.deletion)
 
     def _watch_reply(self, term: LeaderTerm, sid: SessionId, have: int) -> tuple[Any, ...]:
+        """Return (seq, entries, reset, leader, lease state).
+
+        `reset` is None unless the entries after `have` are trimmed. It then names the newest
+        checkpoint as (covered, root), and the entries follow that checkpoint.
+        """
         replica = self._replica
         core = term.core
         state = term.recall.lease_state(sid)
