@@ -1,5 +1,8 @@
 """Holes, fallocate, copies and birth times, which the kernel transport supports and pyfuse3 does
 not.
+
+The kernel transport is dfs's own implementation of the FUSE protocol. `sides.mount(volume)` returns
+a mount point on the cluster that the mount tests share.
 """
 
 import contextlib
@@ -21,7 +24,7 @@ from tests.mount.differential import AT_FDCWD, call
 
 pytestmark = [pytest.mark.mount, pytest.mark.kernel_transport("pyfuse3 delivers none of it")]
 MIB = 1 << 20
-KEEP, PUNCH, ZERO = 1, 2, 16
+KEEP, PUNCH, ZERO = 1, 2, 16  # FALLOC_FL_KEEP_SIZE, FALLOC_FL_PUNCH_HOLE, FALLOC_FL_ZERO_RANGE
 
 
 @pytest.fixture(params=[(), ("--exclusive",)], ids=["shared", "exclusive"])
@@ -177,7 +180,7 @@ def test_fallocate_on_a_read_only_descriptor_gives_ebadf(file):
 
 def give_name(fd, path):
     """Link an unnamed file as open(2) describes. Python's `link` does not follow symlinks."""
-    call("linkat", AT_FDCWD, f"/proc/self/fd/{fd}", AT_FDCWD, str(path), 0x400)
+    call("linkat", AT_FDCWD, f"/proc/self/fd/{fd}", AT_FDCWD, str(path), 0x400)  # AT_SYMLINK_FOLLOW
 
 
 def test_o_tmpfile_creates_a_file_that_can_be_linked(place):

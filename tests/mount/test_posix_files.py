@@ -1,4 +1,10 @@
-"""Content of files: open flags, sizes, holes, unlinked files, mappings, sync; compared with tmpfs."""
+"""Content of files: open flags, sizes, holes, unlinked files, mappings, sync; compared with tmpfs.
+
+`same(script)` runs the script in an empty directory on a mount, and again on tmpfs. The final trees
+and everything that the script records must be equal: `s.do` makes a call and records its result or
+errno, and `s.note` records values. `mnt` is a fresh directory on the mount, and `sides` manages the
+cluster and its mounts. `errno_of` returns 0 for a call that succeeds.
+"""
 
 import errno
 import fcntl

@@ -1,4 +1,9 @@
-"""Ways to read and write: vectors, splices, direct I/O, ends of mappings, largest sizes, locks."""
+"""Ways to read and write: vectors, splices, direct I/O, ends of mappings, largest sizes, locks.
+
+`same(script)` runs the script in an empty directory on a mount, and again on tmpfs. The final trees
+and everything that the script records must be equal: `s.do` makes a call and records its result or
+errno, and `s.note` records values. Many of the calls are meant to fail.
+"""
 
 import ctypes
 import fcntl
@@ -39,7 +44,7 @@ def test_vectored_io_and_its_flags_match_tmpfs(same):
         s.do(os.pwritev, fd, [b"zz"], 0, RWF_NOAPPEND)
         s.do(os.pread, fd, 10, 0)
         s.do(os.pwritev, fd, [b"y" * 3000] * 1024, 0)
-        s.do(os.pwritev, fd, [b"x"] * 1025, 0)
+        s.do(os.pwritev, fd, [b"x"] * 1025, 0)  # one more than IOV_MAX
         s.do(os.fstat, fd)
         s.do(os.preadv, fd, [bytearray(5000) for _ in range(1000)], 1)
         s.do(os.posix_fadvise, fd, 0, 0, os.POSIX_FADV_DONTNEED)
@@ -185,7 +190,7 @@ def test_mappings_end_where_the_file_does(same):
         at = mapping(fd, 1 << 20)
         ctypes.memset(at + 500_000, ord("H"), 4)
         s.note(os.pread(fd, 10, 499_998))
-        call("msync", ctypes.c_void_p(at), ctypes.c_size_t(1 << 20), 4)
+        call("msync", ctypes.c_void_p(at), ctypes.c_size_t(1 << 20), 4)  # MS_SYNC
         os.ftruncate(fd, 500_002)
         os.ftruncate(fd, 1 << 20)
         s.note(ctypes.string_at(at + 499_998, 8))
@@ -199,6 +204,7 @@ def test_mappings_end_where_the_file_does(same):
 def test_a_mapping_needs_the_rights_of_its_descriptor(same):
     def script(s):
         create("f", bytes(8192))
+        # The protection 1 is PROT_READ, and 3 is PROT_READ | PROT_WRITE.
         kinds = ((mmap.MAP_SHARED, 1), (mmap.MAP_SHARED, 3), (mmap.MAP_PRIVATE, 3))
         for flags in (os.O_RDONLY, os.O_WRONLY, os.O_RDWR, os.O_PATH):
             fd = os.open("f", flags)
@@ -249,6 +255,7 @@ def test_rlimit_fsize_is_enforced(same):
 
 def lock(fd, command, kind, start, length):
     """A lock of a range, owned by the process or by the open file."""
+    # This is `struct flock`: type, whence, start, length and PID. The result omits the PID.
     reply = fcntl.fcntl(fd, command, struct.pack("hhqqi4x", kind, 0, start, length, 0))
     return struct.unpack("hhqqi4x", reply)[:4]
 

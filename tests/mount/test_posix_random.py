@@ -1,4 +1,8 @@
-"""Random operations on a mount and on tmpfs. Any difference is a bug or an undocumented limit."""
+"""Random operations on a mount and on tmpfs. Any difference is a bug or an undocumented limit.
+
+`same(script)` runs the script on both file systems, and compares what it records in `s`: the result
+or errno of a call (`do`), a value (`note`), or the attributes of a path (`look`).
+"""
 
 import os
 import random

@@ -1,4 +1,9 @@
-"""Times: which operation changes which time of which file, and setting them; compared with tmpfs."""
+"""Times: which operation changes which time of which file, and setting them; compared with tmpfs.
+
+`same(script)` runs the script on a mount and on tmpfs, and compares what it records in `s`. `s.do`
+records the result or errno of a call, and `s.note` records values. `s.changes` also records which
+of atime, mtime and ctime the call changed for each path or descriptor in `watch`.
+"""
 
 import ctypes
 import mmap
@@ -27,7 +32,7 @@ UTIME_NOW, UTIME_OMIT = (1 << 30) - 1, (1 << 30) - 2
 def utimensat(path, atime, mtime, flags=0):
     """Seconds and nanoseconds as they are, UTIME_NOW and UTIME_OMIT included."""
     pair = (ctypes.c_long * 4)(*atime, *mtime)
-    call("utimensat", -100, path, pair, flags)
+    call("utimensat", -100, path, pair, flags)  # -100 is AT_FDCWD.
 
 
 def now_ish(ns):
@@ -69,6 +74,7 @@ def test_utimensat_supports_nanoseconds_now_and_omit(same):
 def test_times_out_of_range_become_the_nearest_valid_time(mnt):
     """ext4 does the same with its range of 1901 to 2446. The range of dfs is 1677 to 2554."""
     create(mnt / "f")
+    # Each pair has the seconds that are set and the nanoseconds that are stored.
     for at, kept in (
         (-(1 << 62), -(1 << 63)),
         (-9223372037, -(1 << 63)),

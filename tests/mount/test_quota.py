@@ -1,4 +1,8 @@
-"""Quotas through the mount: EDQUOT from the call that adds too much, the quota in `df`."""
+"""Quotas through the mount: EDQUOT from the call that adds too much, the quota in `df`.
+
+`sides.cluster` is the cluster that the mount tests share. `errno_of` makes a call and returns its
+errno, or 0 if it succeeds.
+"""
 
 import errno
 import json
@@ -147,6 +151,7 @@ def test_mapped_pages_are_kept_beyond_the_quota_until_the_writer_gets_sigbus(sid
     done = subprocess.run(command, capture_output=True, text=True, timeout=200, check=False)
     assert done.returncode == -signal.SIGBUS, done.stderr
     reports = [tuple(map(int, line.split())) for line in done.stdout.splitlines()]
+    # The writer prints the index of each MiB whose flush fails. The first two fit into the quota.
     assert reports == [(n, errno.EDQUOT) for n in range(2, len(reports) + 2)]
     assert 30 < len(reports) < 64
     with open(m / "f", "rb") as file:
@@ -178,7 +183,7 @@ def test_writes_into_a_sparse_file_stop_near_the_quota_and_are_kept(limited, mou
 
 @pytest.mark.full
 def test_files_are_counted(sides, limited):
-    m = limited("q4", "--quota-files", "11")
+    m = limited("q4", "--quota-files", "11")  # The root directory counts too.
     for i in range(5):
         os.mkdir(m / f"d{i}")
         create(m / f"d{i}" / "f", b"x")

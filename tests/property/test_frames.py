@@ -1,4 +1,8 @@
-"""For any input, a connection returns events or raises one of its three errors."""
+"""For any input, a connection returns events or raises one of its three errors.
+
+`dfs.wire.frame` describes the header. The literals here begin with the magic "dF", the version 1
+and the kind of the frame. The header's last 8 bytes are the lengths of meta and data.
+"""
 
 import itertools
 import tracemalloc
@@ -39,6 +43,7 @@ def _value(value):
 
 
 cuts = st.lists(st.floats(0, 1), max_size=8)
+# A frame is (kind, stream, priority, epoch, deadline, meta, data).
 frames = st.lists(
     st.tuples(
         st.sampled_from([HELLO, REQUEST, REPLY, ERROR, CAST]),
@@ -88,6 +93,7 @@ def connections():
 
 
 def opened(role):
+    """A connection in this role that has completed its handshake."""
     other = ConnectionRole.SERVER if role is ConnectionRole.CLIENT else ConnectionRole.CLIENT
     a, b = Connection(role, b"c", "a"), Connection(other, b"c", "b")
     for source, target in [(a, b), (b, a), (a, b)]:

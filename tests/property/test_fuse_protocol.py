@@ -211,6 +211,7 @@ def drive(coroutine):
 
 
 def node(ino=5):
+    """Attributes in which every `st_` field has the value `ino`."""
     entry = replies.ReplyAttributes()
     entry.entry_timeout = entry.attr_timeout = 1.5
     for name in replies.ReplyAttributes.__slots__:
@@ -259,6 +260,7 @@ class Operations:
 
 
 def call(operations, opcode, body=b""):
+    """Pass one request through the decoder to `operations`, and return the body of the reply."""
     head = wire.RequestHeader(
         40 + len(body), opcode, 99, INO, CALLER.uid, CALLER.gid, CALLER.pid, 0
     )
@@ -552,6 +554,7 @@ def test_notifications_match_the_kernel_layout(tmp_path):
     def numbers(*fields):
         return b"".join(bytes(kind(value)) for kind, value in fields)
 
+    # The FUSE_NOTIFY codes are INVAL_INODE 2, INVAL_ENTRY 3, STORE 4, DELETE 6 and PRUNE 9.
     assert encoded(notifications.invalidate_inode, 5) == (2, numbers((u64, 5), (s64, 0), (s64, 0)))
     assert encoded(notifications.invalidate_inode, 5, attr_only=True) == (
         2,

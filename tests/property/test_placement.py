@@ -1,4 +1,9 @@
-"""Laws of placement: pure, distinct, spread, in proportion, and moving only what must move."""
+"""Laws of placement: pure, distinct, spread, in proportion, and moving only what must move.
+
+A table has one row per partition, and a row lists the partition's replicas as indexes into the list
+of nodes. A node's *achievable* share follows its weight as far as the limits per node and zone
+allow. *Calibration* adjusts the weights until the table comes close to these shares.
+"""
 
 from collections import Counter
 
@@ -157,6 +162,7 @@ def uneven():
 
 
 def worst(nodes, table):
+    """The largest relative deviation of any node from its achievable share."""
     counts = Counter(i for row in table for i in row)
     shares = achievable(nodes, len(table[0]))
     return max(abs(counts[i] / (share * PARTITIONS) - 1) for i, share in enumerate(shares))
@@ -221,5 +227,5 @@ def test_a_node_added_to_calibrated_ones_moves_little():
     more = [*nodes, node(99, "z99")]
     after, _ = calibrate(more, 2, [*weights, 1.0])
     moved = sum(len(set(b) - set(a)) for a, b in zip(table, after, strict=True))
-    assert moved / (PARTITIONS * 2) <= 1.3 / 15
+    assert moved / (PARTITIONS * 2) <= 1.3 / 15  # The new node has 1/15 of the total weight.
     assert worst(more, after) <= TOLERANCE

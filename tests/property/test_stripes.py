@@ -1,4 +1,10 @@
-"""Stripe tables under random layouts and changes, and mutants of the placement's steps."""
+"""Stripe tables under random layouts and changes, and mutants of the placement's steps.
+
+`Scheme(k, m)` splits a chunk into a stripe of k data and m parity fragments. A stripe table has one
+row per partition, and position i of a row is the server of fragment i. Its *spread* is the largest
+number of fragments of one stripe in one zone, rack, host and server. *Earmarks* remember the
+positions of a server that is marked out, so that it gets them back when it returns.
+"""
 
 from collections import Counter
 from dataclasses import astuple, replace
@@ -136,7 +142,7 @@ def test_reads_and_rebuilds_are_spread_over_all_servers():
     data = Counter(x for row in rows for x in row[:4]).values()
     assert max(data) < 1.25 * min(data)
     partners = Counter(x for row in rows if 0 in row for x in row if x).values()
-    assert len(partners) == 36
+    assert len(partners) == 36  # all disks of the nine other hosts
     assert max(partners) < 2 * min(partners)
 
 

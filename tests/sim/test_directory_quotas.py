@@ -1,4 +1,13 @@
-"""The sums of directories and the quotas that clients enforce with them, on simulated clusters."""
+"""The sums of directories and the quotas that clients enforce with them, on simulated clusters.
+
+The *sums* of a directory are the (bytes, files, directories) below it. The metadata nodes compute
+them, and a client adds its own growth since it read them. After changes by another client, it
+relies on them for `usage_estimate.USE_FOR` (15 s), so tests sleep for 16 s to make it see those.
+
+`cluster.limit(client, path, size, files)` creates a directory, sets its quota and returns its inode
+number. `cluster.listed()` has the (path, byte limit) of each quota, with the path None for a
+deleted directory. `statfs` returns (total, free, used, inodes, free inodes).
+"""
 
 import contextlib
 import errno

@@ -1,7 +1,8 @@
 """The checkers of each scenario detect each of its mutants.
 
-`dfs sim --list` says what each mutant breaks.  A stale seed only costs time, because
-`expect_violation` then searches.
+A scenario is a seeded simulation, and a mutant is a deliberate bug in it. `dfs sim --list` says
+what each mutant breaks. A "good" seed is one that exposes the mutant. A stale seed only costs time,
+because `expect_violation` then searches.
 """
 
 from functools import partial

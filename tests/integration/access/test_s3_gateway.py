@@ -1,4 +1,9 @@
-"""`dfs s3 serve` on real processes: the protocol, grants, the life of volumes, and crashes."""
+"""`dfs s3 serve` on real processes: the protocol, grants, the life of volumes, and crashes.
+
+A bucket is a volume. The fixtures `seoul` and `busan` are separate clusters, and the gateways run
+on `seoul`. `s3` is a boto3 client with an administrator's key. `with refused(status, code, text)`
+expects an S3 error.
+"""
 
 import base64
 import contextlib
@@ -224,6 +229,8 @@ def test_a_checksum_in_a_url_is_verified_unless_it_is_the_placeholder(s3, gatewa
         return send("PUT", request.url, content=b"hello").status_code
 
     right = base64.b64encode(zlib.crc32(b"hello").to_bytes(4)).decode()
+    # The placeholder "AAAAAA==" is the CRC32 of no data. The JavaScript SDK puts it into every URL
+    # for an upload.
     assert [*map(status, (right, "AAAAAA==", "AAAAAQ=="))] == [200, 200, 400]
 
 
@@ -375,6 +382,7 @@ def test_every_operation_needs_its_grant(s3, gateway, seoul, bucket, at):
     names = {s3.meta.method_to_api_mapping[method] for _, method, _ in cases}
     assert names | {"ListBuckets", "PostObject"} == {operation.name for operation in OPERATIONS}
     assert [found["Name"] for found in stranger.list_buckets()["Buckets"]] == ["own"]
+    # The clients are in ascending order of privilege.
     clients = [gateway.client(("unknown", "key")), stranger, reader, writer, s3]
     for allowed, method, arguments in cases:
         for client in clients[: clients.index(allowed)]:
@@ -516,7 +524,7 @@ def test_two_gateways_agree_on_conditional_writes(s3, seoul, admin, bucket, at):
     with GatewayProcess(seoul) as second, ThreadPoolExecutor(4) as pool:
         created = list(pool.map(compete, [s3, second.client(admin)] * 2))
     assert sorted(itertools.chain(*created)) == list(range(15))
-    assert read(s3, **at) == b"32"
+    assert read(s3, **at) == b"32"  # Four threads have each added 8.
 
 
 @full

@@ -34,7 +34,10 @@ def cluster(tmp_path_factory):
 
 @pytest.fixture
 def dfs(cluster, tmp_path, monkeypatch, capsys):
-    """Runs a command in this process, which sees only this test's mounts and journal."""
+    """Runs a command in this process, which sees only this test's mounts and systemd journal.
+
+    A call returns the exit status and the parsed JSON output, or stderr if there is no output.
+    """
     monkeypatch.setenv("DFS_CLUSTER", str(cluster.dir))
     monkeypatch.setattr(
         local_checks, "mounts", lambda: [m for m in mounts() if m.point.startswith(f"{tmp_path}/")]
@@ -173,6 +176,7 @@ def test_a_restricted_user_can_run_doctor_but_not_bench(dfs, tmp_path):
 
 
 def test_the_bundle_has_no_secret(cluster, dfs, tmp_path, monkeypatch):
+    # The word PLANTED marks text that must not reach the bundle.
     dfs("user", "add", "bob", "-o", cluster.dir / "bob.dfs")
     invitation = dfs("cluster", "invite", "node2")[1]["invitation"]
     pems = [p.read_text() for p in (*cluster.dir.rglob("*.pem"), cluster.dir / "bob.dfs")]

@@ -1,4 +1,9 @@
-"""The real endpoint against broken peers, dead peers, slow peers and full memory."""
+"""The real endpoint against broken peers, dead peers, slow peers and full memory.
+
+`raw` opens a plain TCP connection, on which a test plays the peer by hand, starting with the
+handshake frame `hello()`. The byte literals in its requests are msgpack for (method, arguments). A
+handler and `call` both return (result, data).
+"""
 
 import gc
 import logging
@@ -380,6 +385,7 @@ async def test_memory_is_not_held_for_a_stalled_peer(monkeypatch, caplog):
         await taker.send_all(hello() + 3 * frame.encode(frame.REQUEST, 1, b"\x92\xa3get\x90"))
         await until(lambda: server.statistics()["closed"] == 2)
         assert server._budget.used == 0
+        # The method and its arguments take 7 bytes.
         assert f"a request of {MIB + 7} bytes made no progress" in caplog.text
         assert "bytes are queued for the peer, which has accepted none" in caplog.text
         await idle.send_all(frame.encode(frame.REQUEST, 1, b"\x92\xa4echo\x90"))

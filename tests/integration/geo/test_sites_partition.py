@@ -1,4 +1,8 @@
-"""Three sites in network namespaces keep writing through a partition, and converge afterwards."""
+"""Three sites in network namespaces keep writing through a partition, and converge afterwards.
+
+A site is a cluster with its own writable copy of the volume. `tops` has the mount point of each
+site, and `wanted` maps each path to the (mode, mtime, SHA-256) that all sites must end up with.
+"""
 
 import hashlib
 import os
@@ -85,6 +89,7 @@ def test_three_sites_converge_after_a_partition(tmp_path, count):
         authors = {}
         for i, name in enumerate(CONTESTED):
             ashore = (seoul, busan)[i % 2]
+            # The winner writes last and keeps the name. The loser's file becomes a conflict copy.
             loser, winner = (ashore, ship) if i % 4 < 2 else (ship, ashore)
             for site, result in ((loser, f"{name}.conflict-{loser.name}"), (winner, name)):
                 (tops[site] / name).write_text(f"{name} from {site.name}")

@@ -1,4 +1,11 @@
-"""Disk limits: levels, hysteresis, floors, refusals."""
+"""Disk limits: levels, hysteresis, floors, refusals.
+
+By default, a disk is `near` from 85 % usage, `backfill` from 90 % and `full` from 95 %. It leaves a
+level one per cent lower. At `backfill` it refuses data that moves from other nodes, and at `full`
+also the writes of clients. The space above `full` is the *reserve*. The *floor* is a number of
+bytes that stays free even on a small disk. With `credit`, a watch does not query the disk for every
+small write while the level is OK.
+"""
 
 import pytest
 

@@ -100,6 +100,7 @@ def test_a_decompression_bomb_is_refused_before_it_is_inflated():
     bomb = zstandard.ZstdCompressor(level=3).compress(bytes(16 << 20))
     chunk_id, buffers = chunks.encode(b"a" * 60_000, SALT)
     header = bytearray(buffers[0])
+    # These bytes of the header hold the stored length of the first block.
     header[28:32] = (len(bomb) | chunks.COMPRESSED).to_bytes(4, "big")
     with pytest.raises(Corrupt, match="declares a wrong size"):
         chunks.verify(bytes(header) + bomb, chunk_id)

@@ -1,4 +1,10 @@
-"""The IDs and the format of fragments, and the recovery from every pattern of losses."""
+"""The IDs and the format of fragments, and the recovery from every pattern of losses.
+
+The scheme k+m turns a chunk into a *stripe* of k data and m parity *fragments*, of which any k
+restore it. An ID ends in the four bytes (rows, k, m, index), and the stripe's own index is `WHOLE`.
+The *redundancy class* of an ID is its last three bytes, a number of copies, or 0 for the cluster's
+default. "Sealed" means encrypted.
+"""
 
 import subprocess
 import sys
@@ -43,6 +49,7 @@ def test_ids_carry_the_redundancy_class():
     for chunk_id in stored_ids(stripe_id):
         assert (ids.scheme_of(chunk_id), ids.whole_id(chunk_id)) == (scheme, stripe_id)
         assert partition_of(chunk_id) == partition_of(stripe_id)
+    # An ID with an impossible index, number of rows or scheme counts as an ordinary chunk ID.
     for tail in ((2, 4, 2, 6), (0, 4, 2, 0), (17, 4, 2, 0), (2, 1, 2, 0), (2, 0, 0, 3)):
         assert ids.redundancy_of(stripe_id[:-4] + bytes(tail)) == 0
     copied = ids.with_copies(bytes(32), 5)

@@ -1,4 +1,11 @@
-"""Chunkservers store, rebuild and move the fragments of erasure-coded chunks."""
+"""Chunkservers store, rebuild and move the fragments of erasure-coded chunks.
+
+With `Scheme(k, m)`, a chunk is a *stripe* of k data and m parity fragments. Any k *siblings*, the
+other fragments of the stripe, can rebuild one. `cluster.plant(indexes)` stores these fragments of a
+new stripe, by default all, and returns the stripe's ID. `cluster.home(id)` is the server on which a
+fragment belongs; for a stripe's ID, it is that of fragment 0. `cluster.blockers()` lists the
+reasons why the current map transition cannot end.
+"""
 
 import pytest
 import trio

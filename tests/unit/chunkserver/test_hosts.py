@@ -1,4 +1,8 @@
-"""Machines with several chunkservers: acknowledged data survives the loss of any one machine."""
+"""Machines with several chunkservers: acknowledged data survives the loss of any one machine.
+
+The machine h1 has the servers 1 to 3, h2 has 4 to 6, and h3 has 7 to 9. A *stand-in* is a server
+that takes a chunk in place of a replica that is down.
+"""
 
 import random
 from contextlib import asynccontextmanager

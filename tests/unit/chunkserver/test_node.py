@@ -1,4 +1,11 @@
-"""A chunkserver's answers, its workers, and the client against a few of them."""
+"""A chunkserver's answers, its workers, and the client against a few of them.
+
+A call returns (result, data), and `dfs.wire.catalogue` defines the arguments and results. The most
+frequent here are `chunk.put` (ID, durable, stamp), which returns (is new, run ID, GC cycle), and
+`chunk.get` (ID, first block, blocks), where -1 reads to the end. A copy's *stamp* says when it was
+last put or touched. A *round* is a GC cycle, and a chunk that the collector has deleted is
+*condemned*.
+"""
 
 import random
 from contextlib import asynccontextmanager
@@ -220,6 +227,7 @@ async def test_scrub_finds_unread_damage_and_resumes_after_a_restart():
         await trio.sleep(5)
         assert await node.scrub.run_once() == 10
         assert node.scrub.found == 1
+        # Store the position of a scrub that has checked the first seven chunks.
         cluster.disks[1].write_atomic("scrub", pack((1, ids[6])))
         await cluster.stop(1)
         node = await cluster.start(1)

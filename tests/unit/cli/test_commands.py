@@ -189,7 +189,7 @@ def test_init_and_format_from_a_spec(tmp_path):
     result = run("cluster", "init", "--dir", tmp_path / "c", "--spec", spec)
     assert "dfs node format" in result.output
     assert not (tmp_path / "c" / "a").exists()
-    # --The node is new, so the cluster is not asked whether it has served before.
+    # The node is new, so the cluster is not asked whether it has served before.
     format_ = ["node", "format", "--new", "--cluster-map", tmp_path / "c" / "map", "--data"]
     made = [*format_, tmp_path / "d"]
     assert "made" in run(*made, "--name", "a").output
@@ -232,6 +232,7 @@ def test_a_plan_has_the_even_shares_that_a_map_has():
 
 
 def answers(down=()):
+    """The status reply or error of each daemon, by (node number, role)."""
     up = {"role": "x", "map_epoch": 1, "used": 5, "disk_free": 7, "uptime": 1.0}
     return {
         (n, role): Unreachable("refused") if (n, role) in down else dict(up)
@@ -242,6 +243,7 @@ def answers(down=()):
 
 def test_status_of_a_healthy_cluster():
     reported = answers()
+    # Each tuple is (volume ID, last journal entry, leader or None).
     reported[1, METADATA]["volumes"] = ((SYSTEM_VOLUME, 4, None), (b"v" * 16, 9, 2))
     reported[2, METADATA]["volumes"] = ((SYSTEM_VOLUME, 5, 3),)
     reported[3, CHUNK].update(errors=(("corrupt copy", 2),), quarantined=1)
@@ -363,6 +365,7 @@ def test_status_follows_a_rolling_upgrade():
     for answer in up:
         answer["version"] = "0.1.0"
     reported[1, METADATA].update(version="0.3.0", commit=commit, lenient=False)
+    # Release 0.2 also reports the version 0.1.0, and is recognized by the field `lenient`.
     reported[2, METADATA].update(lenient=False)
     assert shown() == (
         [("0.3", commit), ("0.2", None), ("0.1", None)],

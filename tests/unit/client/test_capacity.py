@@ -1,4 +1,12 @@
-"""Following the cluster's map and free space."""
+"""Following the cluster's map and free space.
+
+`Nodes` fakes three nodes, whose metadata daemons are "m1" to "m3" and whose chunkservers are "c1"
+to "c3". Node 2 knows the map of epoch 2, and node 3 is dead. Each disk has 3000 MiB, of which 400
+are free and clients may use 300. `capacity()` returns (total, free).
+
+The callback of `tell` gets the reason why metadata does not fit, the reason why chunks do not (""
+if they do), and `coming`: whether the garbage collector may still free space.
+"""
 
 import trio
 
@@ -32,7 +40,7 @@ async def test_space_used_only_by_history_counts_as_free():
     nodes = Nodes()
     for status in nodes.status.values():
         status["used"] = 1200 * MIB
-    nodes.status["m1"]["reclaimable"] = 3, 4
+    nodes.status["m1"]["reclaimable"] = 3, 4  # Three quarters of the used bytes can be freed.
     watch = ClusterWatch(cluster_of(nodes, [Map(1)]))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(watch.run)
@@ -85,6 +93,10 @@ async def test_only_a_gc_cycle_started_after_the_shortage_can_declare_it_permane
     watch.tell(b"v" * 16, lambda *why, coming: reported.append((any(why), coming)))
 
     async def look(node, begun, in_vain):
+        """Let the collector report, and return (whether space is short, `coming`).
+
+        `begun` counts its cycles. `in_vain` is the last cycle if it found nothing to free, else 0.
+        """
         nodes.status[node] |= {"gives_back": not in_vain, "searched": (begun, in_vain)}
         watch.look()
         await trio.sleep(0.1)

@@ -1,4 +1,8 @@
-"""Names: listing while changing, attributes, xattrs, two clients on one volume."""
+"""Names: listing while changing, attributes, xattrs, two clients on one volume.
+
+`new_leader` is a fake cluster in memory, and inode 1 is the root directory. A *cookie* is the hash
+of a name, and serves as the position in a listing. With `hash_bits=4`, many names share a cookie.
+"""
 
 import errno
 
@@ -135,8 +139,8 @@ async def test_extended_attributes():
         await fs.setxattr(ino, b"user.b", b"2" * 60_000)
         assert await fs.listxattr(ino) == [b"user.a", b"user.b"]
         assert await fs.getxattr(ino, b"user.b") == b"2" * 60_000
-        await fails(errno.EEXIST, fs.setxattr(ino, b"user.a", b"", 1))
-        await fails(errno.ENODATA, fs.setxattr(ino, b"user.c", b"", 2))
+        await fails(errno.EEXIST, fs.setxattr(ino, b"user.a", b"", 1))  # XATTR_CREATE
+        await fails(errno.ENODATA, fs.setxattr(ino, b"user.c", b"", 2))  # XATTR_REPLACE
         await fails(errno.E2BIG, fs.setxattr(ino, b"user.a", bytes(70_000)))
         await fails(errno.ERANGE, fs.setxattr(ino, b"u" * 256, b""))
         await fs.removexattr(ino, b"user.a")
@@ -315,6 +319,7 @@ def test_the_cache_of_name_hashes_is_bounded():
         name = b"%d" % n
         assert namespace.cookie(name) == items.name_hash(b"s" * 16, name)
         assert len(namespace._cookies) <= COOKIES
+    # The cache was emptied when it was full, and 10 + 20 names came after that.
     assert len(namespace._cookies) == 30
 
 

@@ -1,4 +1,8 @@
-"""Placement of chunks whose replication factor differs from the cluster's."""
+"""Placement of chunks whose replication factor differs from the cluster's.
+
+Such a chunk carries its number of copies in its ID. `copies_of` returns 0 for an ID without one,
+which gets the cluster's default of three.
+"""
 
 from collections import Counter
 from dataclasses import replace

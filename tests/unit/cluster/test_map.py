@@ -1,3 +1,10 @@
+"""The cluster map: lookups, successors, validation and the encoding.
+
+An encoded map is "dfsmap", the format in two bytes, the body, and a digest of 32 bytes. The body's
+fields are 0 epoch, 1 previous digest, 2 cluster ID, 3 (n, w, r, pw), 4 nodes, 5 voters, 6 banned
+nodes and 7 tables. `dfs.cluster.mapformat` has the details.
+"""
+
 from dataclasses import replace
 from pathlib import Path
 from struct import pack
@@ -41,6 +48,7 @@ MAP = ClusterMap.create(CLUSTER, NODES)
 
 
 def resealed(body):
+    """Encode any body as a map with a valid checksum."""
     head = b"dfsmap" + pack(">H", 1) + codec.pack(body)
     return head + digest(head)
 

@@ -1,3 +1,14 @@
+"""Transitions: the chain of maps through which replicas move to other nodes.
+
+In `CHAIN`, node 6 replaces node 1 over the epochs 1 to 5. In `ONE` and `TWO`, metadata is written
+to the old replicas (`a`) and the new ones (`b`). It is read from the old ones in `ONE`, and from
+the new ones in `TWO`. In `DONE` only chunks still move, and `END` is stable, which is phase 0.
+`MOVED` is a metadata partition whose replicas change, and `SAME` one whose replicas do not.
+
+Byte 7 of an encoded map is its format. Field 8 of the body is the transition, as (phase, old
+metadata rows, old chunk rows, leaving nodes), and field 9 has the calibrated weights.
+"""
+
 from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path

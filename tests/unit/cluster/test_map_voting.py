@@ -1,3 +1,9 @@
+"""The choice of voters, the metadata nodes that agree on the next cluster map.
+
+`wanted_voters(nodes, current voters)` is the target set. `next_voters(nodes, current voters,
+leaving nodes)` is one step towards it, which adds or removes at most one voter.
+"""
+
 from dataclasses import replace
 from itertools import combinations
 

@@ -1,4 +1,9 @@
-"""The membership shell: over real sockets, and in the simulator's network."""
+"""The membership shell: over real sockets, and in the simulator's network.
+
+`GossipDriver` does the I/O for its `core`, the SWIM state machine. A daemon's *boot* number grows
+with each start. A daemon is *usurped* when another process runs as the same node with a higher one.
+A member's *vitals* are the map epoch, disk space and load that it announces.
+"""
 
 import contextlib
 import math

@@ -1,4 +1,8 @@
-"""Forecasts, latencies and progress from a daemon's samples."""
+"""Forecasts, latencies and progress from a daemon's samples.
+
+`sample_disk` takes (seconds, free bytes, syncs so far, their total seconds), and `sample_work`
+takes (seconds, map epoch, items left by kind of work).
+"""
 
 import pytest
 
@@ -28,6 +32,7 @@ def test_slow_syncs_are_forgotten():
     for n in range(7):
         trends.sample_disk(3 * n, 0, n, 9 * (n > 0))
         seen.append(trends.fields()["recent_syncs"])
+    # The pairs are (syncs, their seconds) of the last five intervals. Only the first sync took 9 s.
     assert seen[-2:] == [(5, 9), (5, 0)]
 
 
@@ -36,6 +41,7 @@ def test_progress_survives_new_work_and_ends_with_the_backlog():
     trends.sample_disk(0, 0, 0, 0)
     for now, left in ((0, 100), (3, 70), (6, 200), (9, 140)):
         trends.sample_work(now, 1 + (now > 0), {"repair": left})
+    # The fields are items done (30 + 60), items left, items per second, and the age in seconds.
     assert trends.fields()["backlogs"] == {"repair": (90, 140, 10, 9)}
     assert trends.fields()["map_age"] == 6
     trends.sample_work(12, 2, {"repair": 0})

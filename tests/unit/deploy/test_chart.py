@@ -1,4 +1,9 @@
-"""The Helm chart, rendered by Helm: new installations, every value, and upgrades."""
+"""The Helm chart, rendered by Helm: new installations, every value, and upgrades.
+
+`render` returns the objects by "Kind/name". The keys of `PORTS` are the two daemon roles. The
+commits 7bc1a43, c120a5b and 289427f are the releases 0.2, 0.3 and 0.4. Copying an old `values.yaml`
+into the new chart imitates `helm upgrade --reuse-values`.
+"""
 
 import json
 import os
@@ -327,6 +332,8 @@ def test_an_installation_of_the_released_chart_upgrades_in_place(tmp_path, gener
     [(0, 0, 0, "x y"), (0, 1, 1, "x y"), (0, 1, 0, None), (1, 1, 0, "")],
 )
 def test_an_empty_pod_of_a_used_cluster_needs_its_answer(tmp_path, has_data, in_use, answers, zone):
+    # The fake `dfs node ...` prints its zone option. Other commands succeed only if the cluster
+    # `answers`. A `zone` of None means that the script must fail.
     (tmp_path / "dfs").write_text(f'#!/bin/sh\n[ $1 = node ] || exit {1 - answers}\necho "$5"')
     (tmp_path / "dfs").chmod(0o755)
     (tmp_path / (MARKER if has_data else "node-a")).write_text("x y")

@@ -1,4 +1,10 @@
-"""The operations of the HTTP API, its errors and its limits."""
+"""The operations of the HTTP API, its errors and its limits.
+
+`running("counter", "lww")` starts a gateway with the keyspaces `counter/` and `lww/` (last writer
+wins). `site.key(method, key, body, headers)` sends a request for one key, and `reply.error` is
+(status, code). *Siblings* are the values of concurrent writes. A read returns a *context*, and a
+write with that context replaces the values that the read saw. A blind write replaces none.
+"""
 
 import re
 from pathlib import Path

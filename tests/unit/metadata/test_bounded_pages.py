@@ -1,4 +1,9 @@
-"""The background work of a node reads each row about once, in pages of bounded size."""
+"""The background work of a node reads each row about once, in pages of bounded size.
+
+The row of a blob (a tree node) is "b" and its hash. The row of a key-value entry is "r", the
+partition in two bytes, the space in one byte, and the key. A *hint* is a write that a node keeps
+for a replica that it could not reach.
+"""
 
 from random import Random
 
@@ -90,6 +95,8 @@ async def test_scan_skips_empty_partitions_and_misses_no_row(occupied, monkeypat
 def test_regained_partition_is_cleared_in_batches_and_closed_until_the_last(limit, monkeypatch):
     monkeypatch.setattr(replica, *limit)
     store = large_partition()
+    # This row has a format byte and a bitmap of the partitions whose rows are current. Partition 0
+    # is not among them, so the node must delete its ten old rows before it serves it again.
     store.apply([(b"nheld", b"\x01\xfe" + b"\xff" * 511)])
     for left in (7, 4, 1, 0):
         node = started(store)  # as after a crash

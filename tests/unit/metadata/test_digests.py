@@ -1,4 +1,10 @@
-"""Digests: incremental equals recomputed, in every order, over crashes, losses and refused batches."""
+"""Digests: incremental equals recomputed, in every order, over crashes, losses and refused batches.
+
+Replicas compare digests to find differences in their two tables: `REGISTERS` (key-value entries,
+rows "r...") and `BLOBS` (tree nodes, rows "b..."). The rows of a partition fall into 256 *buckets*.
+A bucket's digest is the sum of the hashes of its rows, and is stored in a row "m...". *Drift* is a
+difference between that stored sum and the sum that is recomputed from the rows.
+"""
 
 from random import Random
 
@@ -299,6 +305,7 @@ def attack():
         if bucket_of(row := register(0, b"%d" % i)) == 0:
             rows.append(row)
         i += 1
+    # Gaussian elimination finds rows whose changes from b"a" to b"b" cancel each other out.
     basis = {}  # leading bit -> (vector, which rows make it)
     for n, row in enumerate(rows):
         vector = module.element(row, digest(b"a")) ^ module.element(row, digest(b"b"))

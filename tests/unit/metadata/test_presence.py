@@ -1,4 +1,9 @@
-"""A metadata node's part in the gossip: real `GossipDriver` in the simulator's network."""
+"""A metadata node's part in the gossip: real `GossipDriver` in the simulator's network.
+
+A node's `keeper` holds its cluster map, and calling it returns that map. The *boot* number grows
+with each start of a node. `Member.returned` collects the nodes that came back, and `Member.usurped`
+the messages that another process runs as this node. The map's chunkservers never run in `running`.
+"""
 
 import contextlib
 import random

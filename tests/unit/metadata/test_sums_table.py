@@ -1,4 +1,10 @@
-"""The table of sums follows any sequence of trees, and reads only what has changed."""
+"""The table of sums follows any sequence of trees, and reads only what has changed.
+
+The *sums* of a directory are the (file sizes, files, directories, held bytes) below it. Held bytes
+are what quotas count, and include large extended attributes. `table.read(inos)` returns the summed
+tree, or None before the first one, and the sums of these directories. `advance` returns whether the
+table has reached the new tree; without `patient`, it stops early.
+"""
 
 from contextlib import closing
 from random import Random
@@ -150,6 +156,7 @@ async def test_attributes_count_with_their_inode_wherever_the_leaves_end(table, 
         expected = dict.fromkeys((5, 6, held.WHOLE_VOLUME), 0)
         for ino, own in attributes.items():
             size = sum(len(name) + len(value) for name, value in own.items())
+            # `WHOLE_VOLUME` is 0, so a file without links counts only there.
             for above in {held.WHOLE_VOLUME, trees.inodes[ino].parent * trees.inodes[ino].nlink}:
                 expected[above] += size if size > held.FREE_ATTRIBUTES else 0
         assert [sums[3] for sums in table.read(expected)[1]] == [*expected.values()]

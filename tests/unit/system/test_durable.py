@@ -1,4 +1,7 @@
-"""Replacing a local file never opens it to more users."""
+"""Replacing a local file never opens it to more users.
+
+`replacing(path, "staged")` writes the temporary file "staged" beside `path`, and then renames it.
+"""
 
 import os
 import struct
@@ -18,6 +21,8 @@ def path(tmp_path):
 
 
 def test_replacement_keeps_the_mode_and_inherits_no_acl(path):
+    # The entries (tag, permissions, ID) are for the owner, user 1234, the group, the mask and
+    # others.
     entries = (1, 7, -1), (2, 7, 1234), (4, 5, -1), (16, 7, -1), (32, 5, -1)
     acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
     os.setxattr(path.parent, "system.posix_acl_default", acl)

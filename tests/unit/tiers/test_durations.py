@@ -1,4 +1,8 @@
-"""Stored durations decide the budgets and the lanes."""
+"""Stored durations decide the budgets and the lanes.
+
+A *tier* is a set of tests with a budget of CPU seconds. Its *parts*, mostly test files, are divided
+among *lanes* that run side by side. A `Duration` is (CPU seconds, elapsed seconds).
+"""
 
 import pytest
 from hypothesis import given

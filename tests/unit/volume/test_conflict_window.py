@@ -1,4 +1,10 @@
-"""The conflict window and the cache of nodes: bounds, and what they forget."""
+"""The conflict window and the cache of nodes: bounds, and what they forget.
+
+The window remembers which journal entry last wrote each key and each *group*: all items of one type
+of one inode, such as a directory's entries. `writes` returns (keys, groups), and
+`changed_since(seq, keys, groups)` says whether a later entry wrote any of them. The window knows
+nothing up to its `floor`, the constructor's first argument, so older reads count as changed.
+"""
 
 import pytest
 

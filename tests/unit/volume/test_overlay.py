@@ -1,4 +1,8 @@
-"""Removed ranges of an overlay: disjoint, newest first to count, forgotten in order."""
+"""Removed ranges of an overlay: disjoint, newest first to count, forgotten in order.
+
+An overlay holds changes on top of a *base*, which is a lookup function. Each change gets the
+current `overlay.seq`. `drop(seq)` forgets the changes up to that number, once the base has them.
+"""
 
 from itertools import pairwise
 

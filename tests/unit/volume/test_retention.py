@@ -1,4 +1,9 @@
-"""Which restore points a policy keeps, and which expire first."""
+"""Which restore points a policy keeps, and which expire first.
+
+A policy is a list of tiers (step, span): "1m:1h" keeps one restore point per minute for an hour.
+`surplus` and `least_useful` take the times of the restore points in nanoseconds, and return the
+indexes of those to expire.
+"""
 
 from itertools import pairwise
 

@@ -1,4 +1,13 @@
-"""Damage costs only the damaged files: in the volume, in the target and in the catalog."""
+"""Damage costs only the damaged files: in the volume, in the target and in the catalog.
+
+The `site` is a simulated cluster with the volume "v" and the backup policy "p". The *target*
+(`site.store`) holds the backups, and its *catalog* lists them. A backup consists of *parts*
+(`.dfs`). Each part has a *spare* (`.spare`), which repeats its metadata but not its file data.
+
+`salvage` restores the newest backup into the volume "copy". It returns the contents of the restored
+files and the kind of each loss, both by path. A restore takes missing chunks from the cluster,
+unless `empty_the_cluster` has removed them.
+"""
 
 import errno
 import os
@@ -87,7 +96,7 @@ def damaged(objects, random, names):
 
 
 def has_own_bytes(objects, data, intact):
-    """Whether a part has the data with the 1000 bytes before them, which name a chunk."""
+    """Whether a part has the data intact, together with the header bytes before them."""
     for name in (name for name in intact if name.endswith(".dfs")):
         if (at := intact[name].find(data)) >= 0:
             before = 200 if len(data) == LARGE else 20
@@ -107,7 +116,7 @@ async def test_random_damage_of_a_chain_costs_only_the_damaged_files(seed):
         files, versions = await make_chain(site, random)
         intact, newest = dict(site.store.objects), (await site.stored())[-1].folder
         for attempt in range(12):
-            of_0_4 = attempt % 3 == 2
+            of_0_4 = attempt % 3 == 2  # Release 0.4 wrote no spares.
             stored = {k: v for k, v in intact.items() if not (of_0_4 and k.endswith(".spare"))}
             objects = damaged(stored, random, sorted(name for name in stored if stored[name]))
             has_catalog = any(objects.get(k) == stored[k] for k in stored if k.endswith(".json"))
@@ -158,6 +167,7 @@ def test_a_damaged_age_file_is_decrypted_around_its_damage(size):
     plain = Random(size).randbytes(size)
     stored = {"": pyrage.encrypt(plain, [other.to_public(), key.to_public()])}
     whole = stored[""]
+    # Damage byte 5 of the plaintext. Each encrypted block is followed by a tag of 16 bytes.
     flip(stored, "", len(whole) - 16 * -(-size // BLOCK) - size + 5)
     found, *_ = decrypt_damaged(stored[""], [str(key)])
     assert (found[:5], found[6:]) == (plain[:5], plain[6:])

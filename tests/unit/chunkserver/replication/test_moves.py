@@ -1,4 +1,14 @@
-"""Chunks follow the map: new replicas pull them and report completion, and old ones drop them."""
+"""Chunks follow the map: new replicas pull them and report completion, and old ones drop them.
+
+`kept_cluster()` runs the servers 1 to 5. The last one has weight 0, so it starts empty.
+`cluster.weights(...)` makes a map that begins a transition, `finish_chunks()` makes the map that
+ends it, and `publish` gives a map to the servers. `lacking()` lists the reasons why the transition
+cannot end yet, and `misplaced(ids)` the chunks that are not on exactly their replicas.
+
+A server's `catch_up` worker pulls the chunks that it lacks. Its `hand_over` worker pushes and drops
+*foreign* chunks, which belong on other servers. An old replica is *fenced* once no write with the
+old map can succeed there. A copy's *stamp* says when it was last put or touched.
+"""
 
 from dataclasses import replace
 

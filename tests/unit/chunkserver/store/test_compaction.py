@@ -1,4 +1,9 @@
-"""Compaction frees the space of deleted chunks, and a restart at any point is safe."""
+"""Compaction frees the space of deleted chunks, and a restart at any point is safe.
+
+A segment is an append-only file of records. With `SMALL`, it holds three chunks of the default size
+of `Kit.put`. `worker.empty(n)` copies the needed records out of segment n and removes it. The last
+argument of `delete` and `touch` is a *stamp*, the time of the operation; puts have 10 by default.
+"""
 
 import itertools
 import random
@@ -224,6 +229,7 @@ async def test_a_chunk_stays_available_during_compaction():
 
 
 def test_the_emptiest_segment_is_compacted_first():
+    # The fields are the segment's number, its allocated bytes and its live bytes.
     full, half, new = SegmentSpace(1, 100, 95), SegmentSpace(2, 100, 50), SegmentSpace(3, 9, 0)
     assert emptiest([full, half, new], MAX_DEAD_SHARE, 1) == half
     assert emptiest([full, half, new], MAX_DEAD_SHARE, 100) is None  # not worth it

@@ -1,4 +1,9 @@
-"""The bounds on a chunkserver's memory, descriptors and messages, with tiny limits."""
+"""The bounds on a chunkserver's memory, descriptors and messages, with tiny limits.
+
+`FIRST` is the file of segment 1. `cluster.call(server, method, ...)` sends a request: `chunk.put`
+takes (ID, durable, stamp), and `chunk.get` with (ID, 0, -1) reads a whole chunk. A server whose
+process has exited is no longer in `cluster.nodes`.
+"""
 
 import os
 import tracemalloc
@@ -44,6 +49,7 @@ def two_open_segments(monkeypatch):
 
 
 async def many_segments(disk=None, seed=1):
+    """A store with eight segments of one chunk each, and the IDs of these chunks."""
     kit = Kit(environment(disk, seed), replace(SMALL, records=1))
     await kit.open()
     return kit, [await kit.put(10_000) for _ in range(8)]
@@ -258,6 +264,7 @@ async def test_workers_go_through_a_partition_in_pages(monkeypatch, unknown):
             await cluster.call(stand_in, "chunk.put", chunk_id, True, 0, data=encoded)
         assert await cluster.nodes[replicas[0]].catch_up.run_once() == 5
         order = "".join(m[6] for m in calls if m in ("chunk.list", "chunk.get"))
+        # Each listed page (l) of two chunks is fetched (g) before the next one is listed.
         assert order == "lgglgglg"
         assert await cluster.nodes[stand_in].hand_over.run_once() == 5
         assert Counter(calls)["chunk.touch"] == 3 * len(replicas)

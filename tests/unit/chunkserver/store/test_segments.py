@@ -1,4 +1,14 @@
-"""The segment store: puts, deletion and space, and recovery from every kind of damage."""
+"""The segment store: puts, deletion and space, and recovery from every kind of damage.
+
+A *segment* is an append-only file of records, and `FIRST` is the file of segment 1. Its *hint* file
+repeats the record headers, so that a start need not scan it. A *suspect* is a chunk that recovery
+has indexed but found corrupt.
+
+Puts, touches and deletions carry a *stamp*, which is their time. `delete` writes a tombstone: the
+garbage collector's *verdict* that the chunk is garbage (`condemned`) up to that stamp. `drop` only
+removes this copy. The `kit` fixture runs a test twice: with ordinary records ("bytes"), and with
+records that are padded to whole pages for O_DIRECT ("pages").
+"""
 
 import random
 from contextlib import suppress
@@ -238,7 +248,7 @@ async def test_a_tombstone_outlives_the_record_that_it_deletes():
     middle.append(await kit.put(30_000))
     rest = [await kit.put(30_000) for _ in range(3)]  # segment 3
     await store.drop(middle)
-    assert sorted(store._segments) == [1, 2, 3]  # 2 is empty, but it kills in 1
+    assert sorted(store._segments) == [1, 2, 3]  # Segment 2 still records the drop of `old[0]`.
     store = await kit.crash()
     assert not store.has(old[0])
     await store.drop(old[1:])

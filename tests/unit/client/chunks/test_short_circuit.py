@@ -1,4 +1,9 @@
-"""Reads from the disks of our own host: real files, real sockets, and everything that can go wrong."""
+"""Reads from the disks of our own host: real files, real sockets, and everything that can go wrong.
+
+A chunkserver passes descriptors of its segment files to a local client, which then reads chunks
+directly. The client gets two descriptors per segment, one of them with O_DIRECT if that works. A
+chunk's *place* is its cached location in a segment.
+"""
 
 import os
 import random
@@ -31,7 +36,7 @@ SIZE = 1_000_003
 
 
 class World:
-    """Three chunkservers of one process on real disks, and a client."""
+    """`count` chunkservers of one process on real disks, and a client."""
 
     def __init__(self, path, nursery, count):
         self.path = path
@@ -97,7 +102,7 @@ class World:
         return chunk_id
 
     async def opened(self, chunk_id):
-        """Read until it is read directly."""
+        """Read the chunk until a read is direct, and return the number of direct reads."""
         with trio.fail_after(5):
             while not self.client.statistics()["local_reads"]:
                 await self.client.read(chunk_id, 0, 70_000)
@@ -105,7 +110,7 @@ class World:
         return self.client.statistics()["local_reads"]
 
     def held(self):
-        """Segments that are open for reading only, which is what a client does."""
+        """Count the client's descriptors of segments, which are the read-only ones."""
         found = 0
         for fd in Path("/proc/self/fd").iterdir():
             try:
@@ -118,7 +123,7 @@ class World:
         return found
 
     def segment_of(self, number, chunk_id):
-        """Path of the segment, and the chunk's offset in it."""
+        """Path of the segment, and the chunk's index entry."""
         entry = self.nodes[number].store.index.get(chunk_id)
         return self.path / f"n{number}" / "segments" / f"{entry.segment:08}.seg", entry
 

@@ -1,4 +1,9 @@
-"""Chunks that are prepared and not sent yet."""
+"""Chunks that are prepared and not sent yet.
+
+`prepare` encodes a chunk, and `put_prepared` sends it. Until then, the client serves reads of the
+chunk from memory, as long as the caller keeps a reference. A *barrier* is a `sync`, which makes all
+earlier puts durable.
+"""
 
 import gc
 import random

@@ -2,6 +2,9 @@
 
 The limits of a commit are lowered, for the client and for the fake leader, so that small files
 reach them.
+
+`delegated` says whether the client has the write lease. Many tests only update `expected`, because
+`volume` compares the files with it at the end of the block.
 """
 
 import contextlib
@@ -101,6 +104,7 @@ async def test_a_hole_over_many_extents_is_complete(delegated):
         ino, handle = await fragmented(fs, expected, b"file")
         await fs.clear(handle, 100, 700_100)
         put(expected[ino], 100, bytes(700_000))
+        # A piece begins every 8000 bytes. The last 12 of the 100 pieces lie behind the hole.
         assert await fs.find_data(handle, 100) == 704_000
         assert (await fs.getattr(ino)).holes == len(expected[ino]) - 100 - 12 * PIECE
 

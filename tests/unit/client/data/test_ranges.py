@@ -1,4 +1,8 @@
-"""Holes, preallocation and copies by reference, compared with byte arrays."""
+"""Holes, preallocation and copies by reference, compared with byte arrays.
+
+`fs.clear(handle, start, end)` punches a hole, and `fs.copy` takes (source handle, offset, target
+handle, offset, length). Inode 1 is the root directory.
+"""
 
 import contextlib
 import errno
@@ -168,7 +172,7 @@ async def test_the_block_count_excludes_holes(monkeypatch, counted):
         _, fh = await fs.create(1, b"f", 0o644)
         attr, to = await fs.create(1, b"g", 0o644)
         ino = attr.ino
-        exact = 0  # steps after which it was
+        exact = 0  # the number of steps after which `attr.holes` was exact
         for step in range(100):
             start, length = (rnd.randrange(1, 40 * KIB) for _ in range(2))
             match rnd.choice(("write", "write", "clear", "extend", "copy", "cut", "grow", "fill")):

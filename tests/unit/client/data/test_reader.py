@@ -12,6 +12,7 @@ MIB = 1 << 20
 
 
 async def make(fs, spots, size):
+    """Create a sparse file with 5 KiB at each offset in `spots`; return its handle and content."""
     _, handle = await fs.create(1, b"f", 0o644)
     content = bytearray(size)
     for at in (*spots, size - 1):
@@ -69,7 +70,7 @@ async def test_only_some_extents_of_a_fragmented_file_are_cached(monkeypatch):
             assert bytes(await fs.read(handle, at, 5000)) == content[at : at + 5000]
         assert len(counted) > 20
         (file,) = fs.files.table.files.values()
-        assert len(file.cached_extents[2]) < 40
+        assert len(file.cached_extents[2]) < 40  # The tuple is (start, end, extents).
 
 
 async def test_reading_in_order_finds_everything(monkeypatch):

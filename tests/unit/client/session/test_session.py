@@ -1,4 +1,10 @@
-"""Sessions: group commit, conflicts, resends, loss, freshness, resets."""
+"""Sessions: group commit, conflicts, resends, loss, freshness, resets.
+
+`new_leader` is a fake cluster in memory with the nodes 1 to 3, and `rpc.down` makes nodes
+unreachable for one client. `increment(ino)` is a transaction that adds 1 to the size of an inode
+and returns the new size, so any two on one inode conflict. `size_of(ino)` reads the size, or None.
+A session is *fenced* when the leader has ended it, or the client has given it up.
+"""
 
 import contextlib
 import errno
@@ -303,6 +309,7 @@ async def test_a_slow_refresh_leaves_a_readable_view():
 
         async def stalled(method, args):
             if method == "vol.watch":  # as during a failover, when watches get no answer
+                # `args[3]` is the time for which the watch may wait. It is 0 for a refresh.
                 await trio.sleep_until(slow if args[3] == 0 else slow + 10)
             return await handle(method, args)
 

@@ -1,3 +1,10 @@
+"""Edits of a cluster's membership, and the plan that predicts their effect.
+
+`MAP` has the nodes 1 to 6, and node i is in the zone i % 3. Edits that move data begin a
+transition, in which metadata starts in phase 1 and chunks in phase 2; phase 0 means stable. `plan`
+takes the used bytes and optionally the (total, free) bytes of the disks, both by (role, node).
+"""
+
 from collections import Counter
 from dataclasses import astuple, replace
 

@@ -1,3 +1,14 @@
+"""The conditions under which a transition to new replicas may leave each phase.
+
+`MAP` (epoch 1) has all partitions on the nodes 1 to 3, and they move to the nodes 4 to 6. Metadata
+is written to both sets. In phase 1 (`ONE`, epoch 2) it is read from the old set, and in phase 2
+(`TWO`, epoch 3) from the new one.
+
+The functions under test take the reports by node number, and return the reasons to wait. A report's
+first field is the epoch at which its node is *fenced*, which means that it refuses older requests.
+`ALL` and `NONE` are bitmaps of partitions, and `away` names the nodes that are down.
+"""
+
 from dataclasses import replace
 
 import pytest
@@ -28,6 +39,7 @@ NONE = bytes(BITMAP_SIZE)
 
 
 def pushed(*to, bits=ALL):
+    """The report of a node in phase 1 that has copied the partitions `bits` to the nodes `to`."""
     return MetadataProgress(2, dict.fromkeys(to, bits))
 
 

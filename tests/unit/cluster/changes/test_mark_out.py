@@ -1,4 +1,10 @@
-"""Marking nodes out: the resulting map, and the rules for when it happens."""
+"""Marking nodes out: the resulting map, and the rules for when it happens.
+
+A node that has been down for `OUT_AFTER` (900 s) is marked *out*: it stays a member, but its
+replicas move to other nodes. A *view* is one voter's knowledge of each daemon's status and of the
+seconds since it changed. A decision's `out` is the pair (metadata nodes, chunkservers), and its
+`waits` are the reasons why further nodes are not marked out.
+"""
 
 from dataclasses import replace
 
@@ -206,6 +212,7 @@ def test_an_already_shared_zone_does_not_prevent_marking_out():
 
 def test_when_a_larger_failure_ends_the_last_ones_are_waited_for():
     past = OutageHistory()
+    # `judged` decides at the time 1000. That is less than `OUT_AFTER` after 200, but not after 100.
     past.see(FIVE, seen(FIVE, {2: 1e4, 3: 1e4})[0], 200.0)
     found = judged(FIVE, seen(FIVE, {2: 1e4}), past=past)
     assert found.out == NOBODY

@@ -1,4 +1,10 @@
-"""The map of a forced recovery, and how it grows back."""
+"""The map of a forced recovery, and how it grows back.
+
+In a forced recovery, a cluster that has lost its quorum continues with the surviving nodes.
+`recovered(map, leader, others)` keeps these nodes, and only the chunkservers of `chunks_of`. The
+new epoch is the next multiple of `ERA`. Byte 7 of an encoded map is its format, which is 3 while
+partitions have fewer replicas than configured.
+"""
 
 from dataclasses import replace
 from functools import cache

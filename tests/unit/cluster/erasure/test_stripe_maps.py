@@ -1,4 +1,10 @@
-"""Maps with stripe tables: their format, changes, transitions, mark-out and recovery."""
+"""Maps with stripe tables: their format, changes, transitions, mark-out and recovery.
+
+A stripe table belongs to one erasure coding scheme. It has a row per partition, and position i is
+the *home* server of fragment i. `old` has the previous rows while fragments move. An *earmark*
+(partition, position, server) keeps a position for a server that is marked out. The name "h1d2"
+means disk 2 of host 1, both counted from 0. Byte 7 of an encoded map is its format.
+"""
 
 from dataclasses import replace
 from pathlib import Path
@@ -86,6 +92,7 @@ def test_a_scheme_that_the_hosts_cannot_support_is_refused(coded):
 def test_a_transition_fences_and_locates_moving_fragments(coded, moving):
     check_step(coded, moving)
     p = min(set(moving.changed_stripes(SCHEME)).difference(moving.changed(CHUNK)))
+    # The first 12 bits of an ID are its partition.
     stripe = with_scheme((p << 4).to_bytes(2) + bytes(30), SCHEME, 16)
     assert old_replicas_of(moving, stripe) == replicas_of(coded, stripe)
     for fragment in stored_ids(stripe):
@@ -160,7 +167,7 @@ def test_a_recovered_cluster_keeps_its_fragments_and_can_grow_again(coded):
         apply_edits(m, [Drain("h1d1")])
     for disk in (1, 2):
         m = after_transition(apply_edits(m, [Add(new_disk(5, disk))]))
-    assert spread_of(m.stripes[0].rows, m.nodes) == (2, 2, 2, 1)
+    assert spread_of(m.stripes[0].rows, m.nodes) == (2, 2, 2, 1)  # per zone, rack, host, server
 
 
 @pytest.mark.full

@@ -1,4 +1,9 @@
-"""The table of inodes: names follow renames, counts are the kernel's, old ones are offered for pruning."""
+"""The table of inodes: names follow renames, counts are the kernel's, old ones are offered for pruning.
+
+`entry_key(parent, hash)` identifies a name by its directory and its hash. `find` returns 0 for an
+unknown name. `forget(ino, count)` returns whether the kernel's last reference is gone. *Pruning*
+asks the kernel to evict unused inodes.
+"""
 
 import random
 import tracemalloc
@@ -61,7 +66,7 @@ def test_lookups_are_counted():
     assert table.names(B) == []
     assert table.forget(6, 1)
     assert len(table) == table.used == 0
-    assert 1 in table
+    assert 1 in table  # The kernel always knows the root.
 
 
 class Plain:
@@ -122,6 +127,7 @@ def fill(table, numbers):
 
 def test_over_budget_the_oldest_inodes_are_offered_once_per_pass():
     offered = []
+    # This is the cost of one inode from `fill`, whose names have 6 bytes.
     one = PER_INODE + len(A) + 6
     table = InodeTable(100 * one, offered.append)
     fill(table, range(100))

@@ -12,7 +12,11 @@ from dfs.fuse.cache.invalidator import NAMES_VALID, PRUNE_AT_ONCE, PRUNE_LATER, 
 
 
 class Kernel:
-    """Records notifications; `hold` blocks them."""
+    """Records notifications as an inode, (parent, name), or (device, inodes to prune).
+
+    The invalidation of an inode sets `entered`, and then blocks until `free` is set. Tests mark
+    their last notification with the name "last" or by pruning inode 0, which sets `done`.
+    """
 
     def __init__(self, prune_error=None):
         self.notified = []

@@ -1,4 +1,7 @@
-"""Attributes of removed inodes that the kernel still requests."""
+"""Attributes of removed inodes that the kernel still requests.
+
+`add` takes the attributes from before the removal of a name, and the time of that removal.
+"""
 
 import errno
 
@@ -24,7 +27,7 @@ def test_only_inodes_that_lost_their_last_name_are_remembered():
     stale = fs_error(errno.ESTALE)
     got = removed.attributes_or_raise(stale, 10)
     assert (got.nlink, got.ctime) == (0, 7)
-    assert removed.attributes_or_raise(stale, 11).ctime == 5  # never back
+    assert removed.attributes_or_raise(stale, 11).ctime == 5  # The ctime never decreases.
     removed.forget(10)
     with pytest.raises(FsError):
         removed.attributes_or_raise(stale, 10)

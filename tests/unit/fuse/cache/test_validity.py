@@ -1,4 +1,12 @@
-"""How long the kernel may cache names, and their expiry before other clients can change them."""
+"""How long the kernel may cache names, and their expiry before other clients can change them.
+
+`for_entry(parent, name, ino)` returns the seconds for which the kernel may cache a name. Inode 0
+means that the name is absent, and an empty name stands for the attributes of `parent`. The `expire`
+callback gets the (parent, name) pairs to invalidate. A change by a second client recalls the lease.
+
+`listing_cache` says which listing the kernel may use: none (`NOTHING`), only the one that follows
+(`NEXT`), or also one that it has already cached (`OLD`).
+"""
 
 import contextlib
 import threading

@@ -1,4 +1,9 @@
-"""The loop of a mount, with a socket for /dev/fuse: a datagram is a request, and so is an answer."""
+"""The loop of a mount, with a socket for /dev/fuse: a datagram is a request, and so is an answer.
+
+The `kernel` fixture has already sent INIT as request 1, so tests first read that answer.
+`k.ask(number, payload)` sends a request, with the number 0 if it expects no answer. The handler of
+a payload that has an event in `k.gates` waits for that event.
+"""
 
 import errno
 import os

@@ -1,4 +1,9 @@
-"""The log that a mount process leaves to its successor."""
+"""The log that a mount process leaves to its successor.
+
+The log lives in shared memory, so that a mount survives the death of its process. A record is
+identified by (kind, number), the first two arguments of `put` and `drop`. A second `HandoffLog` on
+the same file plays the successor.
+"""
 
 import os
 from random import Random
@@ -78,7 +83,7 @@ def test_records_keep_their_order(file, monkeypatch):
 
 
 def test_another_version_is_refused(file):
-    HandoffLog(file, 1 << 21)._words[1] = 7
+    HandoffLog(file, 1 << 21)._words[1] = 7  # the version in the header
     with pytest.raises(ConfigError, match="another dfs version"):
         HandoffLog(file, 1 << 21)
     assert SPACES % 4096 == 0

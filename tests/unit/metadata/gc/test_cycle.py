@@ -1,4 +1,11 @@
-"""Garbage collection cycles in a whole simulated cluster."""
+"""Garbage collection cycles in a whole simulated cluster.
+
+`gc_cluster` has three machines and the volume "v", by default without history. `gc.write` makes a
+file of one chunk. `gc.chunks()` and `gc.blobs()` count the chunks and the tree nodes on each
+running server. `gc.round(n)` runs n cycles and returns the last report. An `urgent` cycle deletes
+garbage without a grace period, and a `dry` one only counts it. In a report, `states` is the number
+of restore points, and `held_up` has the reasons why something is not collected.
+"""
 
 from functools import partial
 from itertools import combinations
@@ -249,6 +256,8 @@ async def test_a_volume_without_a_majority_keeps_no_other_waiting():
             info = await open_volume_by_name(gc.cluster, name)
             replicas[name] = set(world.map.volume_replicas(info.volume_id))
         system = set(world.map.volume_replicas(SYSTEM_VOLUME))
+        # Find two nodes (`gone`) without which the volume `cut` has no majority, while the system
+        # volume and some other volume keep theirs.
         gone, cut = next(
             (pair, name)
             for name in names
@@ -271,7 +280,7 @@ async def test_a_volume_without_a_majority_keeps_no_other_waiting():
 @pytest.mark.full
 async def test_clients_that_report_no_gc_cycle_block_collection(monkeypatch):
     async with gc_cluster() as gc:
-        monkeypatch.setattr(entries, "REPORTS_LOCKS", b"")  # with which programs of today begin
+        monkeypatch.setattr(entries, "REPORTS_LOCKS", b"")  # The client now looks like an old one.
         async with gc.world.filesystem(gc.world.connect("c"), "v") as fs:
             await gc.write(fs, b"a")
             await gc.remove(fs, b"a")

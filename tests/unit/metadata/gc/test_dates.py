@@ -1,4 +1,8 @@
-"""No single clock dates a restore point, and no jump of all clocks makes `--at` select a later one."""
+"""No single clock dates a restore point, and no jump of all clocks makes `--at` select a later one.
+
+The cluster's time is the median of the voters' clocks. A restore point's date is an upper bound for
+the times of its changes. `SimClock()` shows the true time.
+"""
 
 import contextlib
 
@@ -48,6 +52,7 @@ class Diary:
         return [other.seq for other in await self.history()].index(state.seq)
 
     async def selections(self):
+        """The index of the restore point that `--at` selects for each time; ideally 0, 1, 2..."""
         return [await self.selected(f"@{time // SECOND}") for time in self.times]
 
 
@@ -129,6 +134,7 @@ def test_wrong_dates_of_release_0_4_are_refused_unless_they_are_named_exactly():
     ],
 )
 def test_dates_in_the_future_become_upper_bounds_in_order(dates, expected):
+    # All states exist at the time 100, and dates after 105 count as wrong.
     assert lowered(dates, 100, 105) == expected
 
 

@@ -1,4 +1,10 @@
-"""History expires early only if that helps a disk, and only as far as needed."""
+"""History expires early only if that helps a disk, and only as far as needed.
+
+A disk's levels are `near` (85 %), `backfill` (90 %) and `full` (95 %). Restore points expire only
+if that takes the disk out of its level. At `near`, they are first reported as `at_risk` for 15
+minutes. In a report, `need` means that a disk has reached a level, and `dropped` counts the expired
+restore points. A volume's *minimum* is the recent history that never expires early.
+"""
 
 import contextlib
 from collections import Counter
@@ -58,6 +64,7 @@ class Scene:
         return EarlyExpiryRecord.of((await self.volumes.find(volume)).params)
 
     async def after(self, minutes, rounds=2):
+        """Run GC cycles with all clocks this far ahead of the true time; return the last report."""
         set_all_clocks(self.gc.world, minutes * MINUTE)
         return await self.gc.round(rounds)
 
@@ -155,12 +162,15 @@ def test_room_for_a_chunk_helps_a_writer_who_waits_just_before_the_last_level():
 
 
 def test_data_that_several_restore_points_hold_is_freed_only_with_all_of_them():
+    # Each key has a bit for every restore point that holds these bytes of the disk "d". `spare`
+    # tries the points in the given order, and returns those that can stay within the given bytes.
     space = {0b0001: Counter(d=1), 0b0110: Counter(d=10), 0b1000: Counter(d=1)}
     assert spare(space, [3, 2, 1, 0], {"d": 2}) == {0, 3}
     assert spare(space, [2, 3, 1, 0], {"d": 10}) == {1, 2}
 
 
 def test_the_minimum_includes_the_state_at_its_beginning():
+    # The arguments are the times of the restore points, the present time and the minimum.
     assert first_protected([10, 20, 95], 100, 10) == 1
     assert first_protected([10, 20], 100, 10) == 1
     assert first_protected([10, 20, 95], 100, 0) == 3

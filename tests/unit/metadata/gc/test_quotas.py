@@ -1,4 +1,9 @@
-"""Users who write past the quota of a volume, with a client that counts nothing or lies."""
+"""Users who write past the quota of a volume, with a client that counts nothing or lies.
+
+Clients normally count their own usage, which `read_usage` returns as (bytes, inodes with the root).
+A GC cycle (`gc.round`) measures the volume's tree and corrects that count. Its report lists under
+`closed` the volumes to which users may add nothing more.
+"""
 
 import contextlib
 import errno
@@ -179,6 +184,7 @@ async def test_tree_usage_is_computed_from_new_nodes_only():
             return await gc.cluster.blobs.get_many(names, timeout=9)
 
         size = await measure(gc.counts, fetch, first, 3)
+        # The fields are the file sizes, the inodes, and the stored bytes with three copies.
         assert size[:3] == (3000 + 1000 * KIB, 311, 9000 + 3000 * KIB)
         everything = len(read)
         assert await measure(gc.counts, fetch, first, 3) == size

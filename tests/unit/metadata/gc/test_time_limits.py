@@ -1,4 +1,9 @@
-"""Work that exceeds the time limit of a GC cycle continues in the next one."""
+"""Work that exceeds the time limit of a GC cycle continues in the next one.
+
+A cycle *counts* the references of new tree roots, and *releases* those of obsolete roots. Here the
+time limit is 0, so a phase takes only its guaranteed steps, and `steps(n)` allows exactly n. A
+*family* is a group of volumes that can share data, and is identified by its salt.
+"""
 
 from collections import Counter
 from random import Random
@@ -32,7 +37,11 @@ def steps(number):
 
 
 class Forest:
-    """Trees that share most of their nodes."""
+    """Trees that share most of their nodes.
+
+    `reach` has the nodes and chunks below each root. Each tree has 200 chunks of 9 bytes. Fetching
+    a node in `hidden` raises `error`.
+    """
 
     error = NotFound
 

@@ -1,4 +1,9 @@
-"""The journals of deleted volumes: their log records, and the messages between replicas."""
+"""The journals of deleted volumes: their log records, and the messages between replicas.
+
+`log.end(volume)` writes an `ENDED` record, which the log keeps forever in place of the journal. `V`
+and `W` are volume IDs, and `FIRST` is a genesis, the first entry of a journal. `cluster()` runs the
+nodes 0 to 2 with the journal of `V`, and `c.ends` are their RPC endpoints.
+"""
 
 import random
 

@@ -1,4 +1,13 @@
-"""`JournalHost` and `Journal`: creation, ownership, waiting, catching up, disks that fail."""
+"""`JournalHost` and `Journal`: creation, ownership, waiting, catching up, disks that fail.
+
+`cluster()` runs the nodes 0 to 2 with the journal of the volume `V`. `c.journal(i)` is the replica
+on node i, and `c.ends[i]` is that node's RPC endpoint. Entry 1 is the genesis `FIRST`, so the first
+proposal becomes entry 2. `entries(n)` returns the entries after n, and `base` is the last trimmed
+entry.
+
+`acquire` makes a replica the leader, also called the owner. `confirm` checks with a majority that
+it still leads. The last argument of these two and of `propose` is a timeout in seconds.
+"""
 
 import contextlib
 import random

@@ -1,4 +1,14 @@
-"""The journals' log: format, recovery after power loss, damage, collection."""
+"""The journals' log: format, recovery after power loss, damage, collection.
+
+`history(n)` returns the accepted entries 1 to n of a journal, where entry i has the ballot (i, 1).
+Each entry proves that its predecessor was chosen, so recovery finds n - 1 `chosen` entries and one
+`pending`. `running(disk)` opens the log, and returns it with the recovered state of each volume
+(`V`, `W`).
+
+A *mark* (segment, own offset, synced offset) precedes each batch and says how far the segment was
+durable. A bad record that a later mark covers is damage. Otherwise it is a torn tail, if it is in
+the last segment. A *turn* is the handling of one `MessageBatch`, and *room* is preallocated space.
+"""
 
 import contextlib
 import random

@@ -1,4 +1,9 @@
-"""The outbox: batches, and copies that a slow peer keeps waiting."""
+"""The outbox: batches, and copies that a slow peer keeps waiting.
+
+The outbox of node 1 sends key-value requests to the peers 2 and 3. A *ticket* is any value that
+comes back with the reply to a request. `world.merge(peer, ticket)` is a write of 1 KiB, so two
+unanswered ones saturate a peer with `per_peer=2048`. `rpc.answer(i)` answers the batch `sent[i]`.
+"""
 
 from functools import partial
 from math import inf

@@ -1,4 +1,13 @@
-"""Registers served by nodes on a simulated network and simulated disks."""
+"""Registers served by nodes on a simulated network and simulated disks.
+
+A register is the stored state of one key. `w.call(node, method, ...)` sends a request. `kv.get`
+takes (space, key, options) and returns (values, context, info). `kv.put` takes (space, key, value,
+context, options) and returns (context, number of values, info). The value None deletes the key.
+
+A put replaces the values that its *context* has seen. The context b"" has seen none, and None makes
+the node read the key first. A *pass* is one group commit of a node's writes. After a pass of
+`SIBLINGS` or more requests, the next one waits up to `GATHER` seconds for more.
+"""
 
 import pytest
 import trio
@@ -99,6 +108,7 @@ async def test_a_request_is_forwarded_at_most_once():
     async with running(5) as w:
         stranger = next(n for n in range(5) if n not in w.replicas(b"k"))
         with pytest.raises(NotHome):
+            # The last argument says that the request has already been forwarded.
             await w.call(stranger, "kv.get", 0, b"k", {}, True)
         for replica in w.replicas(b"k"):
             w.crash(replica)

@@ -1,6 +1,14 @@
 """`LeaderCore`: commit validation, batches and control state.
 
 A `Journal` begins with its genesis and one entry for each session, so by default with 3 entries.
+
+`txn(put(5), keys=...)` is a transaction that has read these keys and writes inode 5. A commit has
+its session (`sid`), its number in that session (`no`), and the entry as of which it read (`base`).
+Its outcome has a verdict for each transaction, which is False for a conflict.
+
+`j.turn()` forms one batch and applies its entry, and `j.run` does that for one request. `j.learn`
+applies a chosen entry. `j.again(n)` is the core of another replica that has read the entries after
+n. A *confirm* is a check with a majority that this node still leads.
 """
 
 import pytest

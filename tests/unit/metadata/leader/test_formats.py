@@ -1,4 +1,9 @@
-"""Encoded journal entries and control state, against golden bytes."""
+"""Encoded journal entries and control state, against golden bytes.
+
+`dfs.volume.entries` names the fields of each kind of entry. The *control state* is the part of a
+checkpoint entry that holds the volume's parameters, sessions and write lease. `(3 << 26) + 1` is
+the session ID with the node number 3 and the counter 1.
+"""
 
 from pathlib import Path
 
@@ -20,9 +25,9 @@ CONTROL = ControlState(
         SessionRecord((3 << 26) + 1, "rw", b"n" * 16, "host:1", 12, 345, (True, False)),
         SessionRecord((3 << 26) + 2, "ro", b"m" * 16, ""),
     ],
-    2,
-    (3 << 26) + 1,
-    1 << 30,
+    2,  # the epoch of the write lease
+    (3 << 26) + 1,  # its holder
+    1 << 30,  # the bytes of the tree
 )
 EFFECTS = (
     (PUT, b"k" * 9, b"\x91\x01"),

@@ -1,4 +1,10 @@
-"""GC cycles in a volume: the effect of a MARK entry, and the commits that it admits."""
+"""GC cycles in a volume: the effect of a MARK entry, and the commits that it admits.
+
+`Mark(n)` begins the GC cycle n, also called a round, and marks a state that gets a tree of its own.
+`entries.NEXT` stands for the next cycle, and `entries.SAME` for the current one. A commit's
+`oldest` says when its oldest chunk was put or touched. Only the current and the previous cycle are
+admitted, because the collector may have deleted older chunks.
+"""
 
 import pytest
 
@@ -24,7 +30,7 @@ def test_commits_of_finished_cycles_are_refused_permanently():
     refusal = j.run(old)
     assert isinstance(refusal, Outdated)
     assert refusal.details == (4,)
-    # touched: the same request
+    # The client touches its chunks and sends the same request again.
     again = commit(txn(put(5)), sid=1, no=1, base=j.core.seq, oldest=gc_epoch_of(4))
     assert j.run(again).verdicts == (True,)
     assert j.again().gc_cycle == 5
@@ -40,7 +46,7 @@ def test_chunks_put_before_the_first_cycle_belong_to_cycle_0(stamp):
     j.run(Mark(2))
     reply = j.run(commit(txn(put(6)), sid=7, no=2, base=j.core.seq, oldest=stamp))
     assert isinstance(reply, Outdated)
-    # nothing is deleted beside it
+    # Session 1 reports no GC cycles, so the collector deletes nothing while it is open.
     older = commit(txn(put(7)), sid=1, no=1, base=j.core.seq, oldest=stamp)
     assert j.run(older).verdicts == (True,)
 
@@ -176,6 +182,7 @@ async def test_the_state_at_a_mark_is_checkpointed_at_once():
         assert (again.cycle, again.marked, again.covered) == (1, first.marked, first.marked)
         key, value = inode_item(5)
         assert again.root == tree.build([(key, value)], b"salt of volumes.")[0]
+        # Each writer is listed with its name and with whether it reports GC cycles.
         assert again.writers == (("c", False),)
         c.nodes[replicas_of(c)[0]].crash()
         second = await late.send(vol.mark(cycle=2))

@@ -1,4 +1,14 @@
-"""The `vol.*` service on three real metadata nodes over a simulated network."""
+"""The `vol.*` service on three real metadata nodes over a simulated network.
+
+`opened(c)` opens a session. `replicas_of(c)` lists the volume's replicas, of which the first leads
+at the start. `client.send` finds a node that answers, whereas `send_to` and `commit(at=...)` ask
+only one. `vol.sync()` returns (last journal entry, leader), and `c.owners` lists the nodes that
+consider themselves the leader.
+
+`txn(put(5), keys=...)` is a transaction that has read these keys as of the entry `base`, and writes
+inode 5. Its verdict is False if it conflicts. A *watch* is a long poll for the entries after
+`have`, and a *look* is a watch that does not wait.
+"""
 
 import contextlib
 from random import Random

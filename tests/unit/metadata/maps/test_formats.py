@@ -1,4 +1,9 @@
-"""The stored and wire formats of membership, which must stay readable."""
+"""The stored and wire formats of membership, which must stay readable.
+
+The file `life` holds (format, boot number, nonce) of a node's last start, and its peers keep the
+same tuple in a "boot row". The "rebalance" row holds (format, map epoch, ((node, bitmap of the
+partitions pushed to it), ...)). The progress reports say how far a node is in a map transition.
+"""
 
 import random
 from pathlib import Path

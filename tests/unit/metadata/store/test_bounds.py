@@ -1,4 +1,9 @@
-"""The resources of a store: its memory budget, filter sizes per level, and `lsm` statistics."""
+"""The resources of a store: its memory budget, filter sizes per level, and `lsm` statistics.
+
+The store is an LSM tree. A *run* is a sorted series of tables, and `fanout` runs of one level are
+merged into one run of the next. The "Monkey" allocation gives the Bloom filters of small runs more
+bits per key than those of large runs. In a batch, the value None deletes a key.
+"""
 
 import tracemalloc
 from itertools import pairwise

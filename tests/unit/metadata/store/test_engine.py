@@ -1,4 +1,8 @@
-"""The store's reads and writes, its maintenance, and its errors."""
+"""The store's reads and writes, its maintenance, and its errors.
+
+The store is an LSM tree, and `store.run` flushes and merges in the background. A *run* is a sorted
+series of tables. In a batch and in the `model` dict, the value None is a deletion.
+"""
 
 from random import Random
 
@@ -350,6 +354,8 @@ def test_prefix_end():
 
 
 class Size:
+    """A run as `pick` sees it. A share is (first byte of the keys, values, bytes, deletions)."""
+
     def __init__(self, level, *shares):
         self.level, self.shares = level, [KeyShare(*s) for s in shares]
 
@@ -366,6 +372,8 @@ class Size:
     ],
 )
 def test_policy(levels, plan):
+    # The runs are listed newest first, and the fanout is 4. `MergePlan(start, end, level)` merges
+    # the runs [start, end) into one of that level.
     assert pick([Size(level) for level in levels], 4) == plan
 
 
@@ -377,6 +385,8 @@ def test_the_merge_policy_weighs_deletions():
     def with_deletions(kind, count):
         return [Size(0, (kind, 0, 0, count)), old]
 
+    # All runs are merged when a quarter of the 75 MB is dead, or a tenth with `need`. A deleted
+    # blob counts as 7000 bytes.
     merge = MergePlan(0, 2, 3)
     assert pick(with_deletions(blobs, 2600), 4) is None
     assert pick(with_deletions(blobs, 2800), 4) == merge

@@ -1,4 +1,10 @@
-"""The files of the store: golden bytes, round trips, and what damage does to each."""
+"""The files of the store: golden bytes, round trips, and what damage does to each.
+
+A value of None is a deletion, and a pair (bytes, seconds since 1970) is a value that expires. The
+fields of `TableMeta` are name, file size, entries, deletions, bytes of keys and values, first key,
+last key, expiring entries and their last expiry. A *segment* is a file of the write-ahead log; the
+one here has the number 7 and begins at the log position 1000.
+"""
 
 import shutil
 from pathlib import Path
@@ -83,6 +89,7 @@ def test_golden_table_of_several_kinds():
     assert content(disk) == golden("store-table-1-shares.sst", content(disk))
     values = [v for _, v in ITEMS if v is not None]
     size = 6 * len(values) + sum(map(len, values))
+    # A share is (first byte of the keys, values, bytes, deletions), here for "a", "b" and "k".
     assert meta.shares == ((97, 9, 54, 0), (98, 0, 0, 5), (107, 34, size, 6))
     assert read_all(disk, meta) == [*items, *ITEMS]
     table = SSTable(disk, "d", meta._replace(shares=()), 1)

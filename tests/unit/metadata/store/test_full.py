@@ -1,4 +1,9 @@
-"""A full disk: puts are refused, deletes and merges go on and give space back."""
+"""A full disk: puts are refused, deletes and merges go on and give space back.
+
+The *reserve* is a file that only occupies space. The store releases it when a delete or a merge
+finds the disk full. While it is `missing`, puts are refused. It is restored once twice its size is
+free. `disk.usage()` returns (total, free) bytes.
+"""
 
 import contextlib
 import subprocess
@@ -173,7 +178,7 @@ async def test_a_failed_job_holds_no_table_while_it_waits():
 
 @pytest.mark.full
 async def test_without_a_reserve_deletes_on_a_full_disk_fail():
-    """The previous test with the reserve disabled, which shows why the reserve is needed."""
+    """The first test of this file without a reserve, which shows why the reserve is needed."""
     env = make_env(capacity=1_000_000)
     store = await Store.open(env, options=LsmOptions(memtable_bytes=20_000, compression=0))
     keys = await fill_up(store)

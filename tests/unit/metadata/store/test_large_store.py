@@ -125,4 +125,5 @@ async def test_writers_do_not_wait_for_the_end_of_a_large_merge(seed, interrupte
 
 
 def test_runs_that_newer_ones_have_outgrown_are_merged_with_them():
+    # The levels are listed newest first. With a fanout of 3, the runs [1, 4) become one of level 3.
     assert full_level([0, 2, 0, 1, 5], 3) == (1, 4, 3)

@@ -86,8 +86,17 @@ def audited(**fields):
 
 LOST = {"c1": {"lost": 1, "lost_ids": (b"x",)}}
 STUCK = {"status": {"transition": "moving chunks"}, "m1": {"map_age": 601}}
+# A daemon reports these codes about itself.
 OWN = ("DISK_FAILED", "DISK_MISPLACED", "DAEMON_STARTING", "MAP_BEHIND", "WORKER_FAILED", "FORKED")
 OWN += ("KEYS_DOUBTFUL",)
+# A case has the expected checks as "CODE subject ...; CODE ...", or "" for a healthy cluster, and
+# the arguments of `observe`. A daemon's argument is an error, or fields that override `HEALTHY`.
+# The tuples in these fields are:
+#   asked          (start, end) of the status request, in the observer's seconds
+#   backlogs       (items done, items left, items per second, age in seconds)
+#   disk_growth    (bytes per second, seconds observed)
+#   recent_syncs   (number of syncs, their total seconds)
+#   unreachable    (node, role, gossip status, seconds)
 CASES = [
     ("", {}),
     ("NODE_DOWN node4", {"m4": DOWN, "c4": DOWN, "m1": {"unreachable": ((4, CHUNK, "dead", 9),)}}),
@@ -316,6 +325,7 @@ def test_the_slowest_daemon_determines_the_eta():
     ],
 )
 def test_a_mute_must_cover_all_subjects(muted, verdict):
+    # `muted` has the seconds that remain of each subject's mute. The subject "" stands for all.
     until = {("NODE_DOWN", subject): NOW + left for subject, left in muted.items()}
     checks = evaluate(observe(m1=DOWN, c2=DOWN, mutes=until))
     assert ClusterReport(NOW, {}, checks, [], []).verdict == verdict

@@ -1,4 +1,10 @@
-"""Multipart uploads."""
+"""Multipart uploads.
+
+Parts are staged as files in the hidden directory `/.dfs-s3/UPLOAD_ID`. `upload(bucket, key,
+*parts)` begins an upload with the header color=red, stores the parts, and returns the arguments of
+`complete`: (key, upload ID, chosen parts). `usage` returns the volume's (bytes, inodes) without its
+root directory.
+"""
 
 import hashlib
 from random import Random
@@ -197,4 +203,4 @@ async def test_an_upload_expires_a_week_after_its_last_part():
         await bucket.uploads.put_part(b"k", ids[1], 5, BytesBody(b""))
         await bucket.clean_up()
         assert [each.id for each in (await bucket.uploads.list()).uploads] == ids[1:]
-        assert await usage(bucket) == (len(WHOLE), 7)
+        assert await usage(bucket) == (len(WHOLE), 7)  # five parts and two directories

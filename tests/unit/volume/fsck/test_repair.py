@@ -1,4 +1,14 @@
-"""Repairs: each damage of the checker's tests is repaired, and nothing else is touched."""
+"""Repairs: each damage of the checker's tests is repaired, and nothing else is touched.
+
+A *state* is a dict of a volume's items. A key is the inode number in 8 bytes, the item's type
+(`key[8]`), and a suffix. `sound()` is an undamaged volume with the inodes 1 (the root), 10 (the
+file /a, also named /d/again), 11 (the directory /d), 12 (the file /d/b), 13 (the symlink /l) and 14
+(an orphan: deleted, but perhaps still open).
+
+`DAMAGES` maps a name to the violated invariant, such as "V1", and a function that damages a state.
+A name in `lost+found` is the inode number in hexadecimal, so 12 becomes "#c". An *excerpt* has only
+the items of the inodes that the checker has singled out.
+"""
 
 import itertools
 import random

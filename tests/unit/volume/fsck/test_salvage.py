@@ -1,4 +1,10 @@
-"""What can be read of a tree that lacks nodes; `tests/unit/client/history/test_salvage.py` has the rest."""
+"""What can be read of a tree that lacks nodes; `tests/unit/client/history/test_salvage.py` has the rest.
+
+A `Span(low, high)` is the keys above `low` and up to `high`, where None means no bound. A `Gap` is
+a lost tree node with its span. A `Fill(seq, time, spans, content)` is what an older restore point
+has for those spans. To save memory, the salvage *picks* only some surviving items, and *reconciles*
+the older content with these.
+"""
 
 import itertools
 from random import Random

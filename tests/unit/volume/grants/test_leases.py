@@ -1,4 +1,10 @@
-"""The table of leases, and the sums that holders of subtrees send instead of USAGE."""
+"""The table of leases, and the sums that holders of subtrees send instead of USAGE.
+
+A lease gives a session (`sid`) the subtree below the inode `root`. A session's *commit epoch* is
+the epoch since which it has held some write lease. USAGE is the item that counts a volume's bytes
+and inodes. A holder sends *charges* for it, which list the growth by operation number. `settle`
+turns them into one patch for the operations after `counted`.
+"""
 
 from functools import partial
 

@@ -1,4 +1,10 @@
-"""Checkpointing in slices gives the same tree as in one step, and stores no unneeded node."""
+"""Checkpointing in slices gives the same tree as in one step, and stores no unneeded node.
+
+`slices(effects, size, part)` loads about `part` effects at a time, and yields them in key order in
+slices of about `size`. Each slice comes with `beyond`, a lower bound of all later keys, which is
+b"" for the last. `split_final` *settles* the new nodes: it separates the final ones, which are
+stored, from those that a later slice may change, which are held in memory.
+"""
 
 from random import Random
 
@@ -43,7 +49,7 @@ def effect(r):
 
 
 def apart(cache, root, wanted, size, settle=split_final, share=50_000):
-    """The root of a checkpoint in slices, and the nodes that it would store."""
+    """The root of a checkpoint in slices, the nodes to store, and the most nodes held at once."""
     held, stored, most = {}, {}, 0
     for part, beyond in slices(wanted, size, share):
         root, nodes = build_checkpoint(cache.get, root, SALT, part, TARGET)
@@ -85,7 +91,7 @@ def test_parts_that_are_read_one_after_the_other_make_the_same_tree(part, monkey
 
 
 class Counted:
-    """Effects that can be read several times, and how many were held at a time."""
+    """Effects that can be read several times, and that vanish after `times` readings."""
 
     def __init__(self, wanted, times=1 << 30):
         self.wanted, self.times, self.read = wanted, times, 0

@@ -1,4 +1,13 @@
-"""Quotas refuse writes and creations, but never the commit of accepted data."""
+"""Quotas refuse writes and creations, but never the commit of accepted data.
+
+`new_leader` is a fake cluster in memory, and inode 1 is the root directory. `delegates` and
+`delegate` enable write leases at the leader and at the client. A limit of 0 means no limit.
+`quota.reserved` counts the bytes that are accepted but not yet committed.
+
+`fs.refuse(a, b)` reports full disks to the client: `a` is the reason why metadata does not fit, `b`
+the reason why chunks do not, and "" means that there is space. With `coming`, the garbage collector
+is about to free some.
+"""
 
 import contextlib
 import errno
@@ -176,6 +185,7 @@ async def test_allocated_space_can_be_written_in_a_full_volume(keep_size):
 async def test_attributes_count_unless_they_are_few():
     async with filesystem(new_leader(quota_bytes=1000)) as fs:
         ino = (await fs.mkdir(1, b"d", 0o755)).ino
+        # Names and values are free up to 256 bytes per inode. Beyond that, all of them count.
         await fs.setxattr(ino, b"user.a", bytes(250))
         assert (await fs.statfs()).used == 0
         await fs.setxattr(ino, b"user.b", bytes(738))

@@ -1,4 +1,10 @@
-"""How much compaction writes, and how many extents a small write reads."""
+"""How much compaction writes, and how many extents a small write reads.
+
+Compaction joins the small extents of a fragmented file, one *window* of 4 MiB (`items.MAX_EXTENT`)
+at a time. A window with many extents is *crowded*. The compactor waits for a pause in the writes to
+the file (`FILE_IDLE`) and in the session's changes (`SESSION_IDLE`), but no longer than the
+matching `_TIMEOUT`. Inode 1 is the root directory.
+"""
 
 import random
 

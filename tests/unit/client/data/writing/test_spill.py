@@ -1,4 +1,10 @@
-"""Small synced writes reach the journal as one extent of a chunk, and the file stays what it is."""
+"""Small synced writes reach the journal as one extent of a chunk, and the file stays what it is.
+
+A small synced write first becomes an *inline* extent, whose bytes are part of the transaction. The
+intent logs of the metadata nodes (the *witnesses*) make it durable, so the commit can wait. Before
+the commit, a *spill* moves these bytes into a chunk. Tests that end with a power loss need no
+assertion, because `writing` reads all files back.
+"""
 
 import contextlib
 from random import Random
@@ -37,6 +43,7 @@ class Log:
         self.data[at : at + len(data)] = data
 
     async def inline(self):
+        """The number of bytes of the file that are in inline extents."""
         found = await self.fs.session.read(lambda txn: scan_extents(txn, self.ino, 0, 1 << 30))
         return sum(e.length for e in found if e.data is not None)
 

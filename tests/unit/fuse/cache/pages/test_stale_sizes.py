@@ -1,4 +1,9 @@
-"""An open of a file that another client changed gets ESTALE once, and never twice."""
+"""An open of a file that another client changed gets ESTALE once, and never twice.
+
+ESTALE makes the kernel look the name up again, which refreshes its cached size, and retry the open.
+A second ESTALE would reach the program. `opens` and `looked_up` take a thread ID (mostly 5 or 6)
+and an inode number, where inode 0 means that the name is absent. `changed` takes inode numbers.
+"""
 
 import pytest
 import trio

@@ -1,4 +1,8 @@
-"""The time by which values expire."""
+"""The time by which values expire.
+
+It is the median of the node's own clock and those of its peers, or the lower of two middle values.
+The table has seconds, and `ClusterTime` uses microseconds.
+"""
 
 from types import SimpleNamespace
 
@@ -18,7 +22,7 @@ SECOND = 1_000_000
         (900, [100, 110], 110),
         (5, [100, 110], 100),
         (105, [5, 900], 105),
-        (101, [100, 100], 101),
+        (101, [100, 100], 101),  # The node uses its own clock within a second of the median.
         (900, [100, 110, 800, 5], 110),
     ],
 )

@@ -1,4 +1,15 @@
-"""Resets, expiry and request IDs of counters, on registers that meet in any order."""
+"""Resets, expiry and request IDs of counters, on registers that meet in any order.
+
+A *register* is one replica's immutable state of a key. It has a version vector and *siblings*, the
+concurrent writes (actor, hlc, value). An *actor* is a replica that writes, an hlc is a time of its
+hybrid logical clock, and the two form the write's *dot*. "Beside" means concurrent with.
+
+`c.add(register, actor, amount)` returns the register after an increment, so two calls on the same
+register are concurrent. `ttl` is a time to live that the caller names, and `default` is that of the
+keyspace. `c.delete(register, actor, read)` removes the increments that the register `read`
+contains. `c.total` is None for an absent counter. The time starts at 1, and `may_mark = False`
+selects the format of release 0.4.
+"""
 
 from functools import reduce
 from itertools import count, permutations
@@ -26,7 +37,7 @@ from dfs.metadata.kv.versions import EMPTY, decode, encode, merge
 A, B, C = b"actor-a!", b"actor-b!", b"actor-c!"
 KEYSPACE = Keyspace(bytes(8), ACTIVE, b"k/", COUNTER)
 GOLDEN = Path(__file__).parents[4] / "data" / "register-v3.txt"
-OLD = 1_000_000
+OLD = 1_000_000  # an earlier total, which is large so that it stands out in a sum
 
 
 class Counting:

@@ -1,4 +1,9 @@
-"""Checkpoint scheduling and commit throttling on three real metadata nodes."""
+"""Checkpoint scheduling and commit throttling on three real metadata nodes.
+
+A checkpoint records the root of a tree that holds all journal entries up to `covered`. A `folder`
+replaces the function that builds this tree. `txn(put(5), keys=...)` is a transaction that has read
+these keys as of the entry `base`, and writes inode 5. Its verdict is False if it conflicts.
+"""
 
 from collections import namedtuple
 from itertools import pairwise

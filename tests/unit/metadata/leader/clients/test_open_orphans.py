@@ -1,4 +1,10 @@
-"""The leader tracks open orphans, and whether a session is the only one."""
+"""The leader tracks open orphans, and whether a session is the only one.
+
+An *orphan* is a file without a name that may still be open. Each session reports the last journal
+entry that it has seen (`have`) and its open orphans. `judge` asks about a removal in the entry
+`seq`. In the answer, `read` says that all sessions have seen the removal, and `told` that all
+writing sessions can report their orphans.
+"""
 
 import pytest
 
@@ -14,6 +20,7 @@ from dfs.volume import entries, items
 from tests.support.protocol.changes import put, txn
 from tests.unit.metadata.leader.core_journal import Journal, commit
 
+# A client declares its abilities in the first bytes of its session's nonce.
 NEW, OLD = entries.REPORTS_ORPHANS, entries.REPORTS_GC_CYCLE
 
 
@@ -58,6 +65,7 @@ def test_reports_of_closed_sessions_are_dropped():
 def test_a_commit_that_assumes_a_lone_session_conflicts_with_an_open():
     j = Journal(sessions=1)
     base = j.core.seq
+    # `COMPANY_KEY` is never stored. Reading it makes a transaction depend on the open sessions.
     alone = txn(put(5), groups=(items.COMPANY_KEY,))
     assert j.run(commit(alone, sid=1, no=1, base=base)).verdicts == (True,)
     j.run(Open(sid=2, mode="ro", nonce=b"2", name=""))

@@ -1,4 +1,11 @@
-"""Sessions that take the place of others: in `LeaderCore`, and on three real metadata nodes."""
+"""Sessions that take the place of others: in `LeaderCore`, and on three real metadata nodes.
+
+After a client process dies, its *successor* opens a session and names its predecessors by their
+nonces. `Succeed` then ends a predecessor, passes on its write lease, and returns the outcome of its
+last commit, or () if that session is unknown. In the core tests, session n has the nonce b"n", and
+`j.again()` is another replica's core after it has read the journal. `holds` says whether the
+predecessor has the write lease. The mode "rwx" is exclusive.
+"""
 
 import pytest
 import trio

@@ -1,4 +1,10 @@
-"""The leader's table of oplocks."""
+"""The leader's table of oplocks.
+
+An *oplock* reserves a key, such as a name in a shared directory, for one session (`sid`). A session
+numbers its requests (`serial`), and `release` ends those up to `upto` except for `kept`. An
+*inherited* session may have oplocks from an earlier leader. It stays `unknown` until it has
+released all requests up to the serial number in its first answer to this leader.
+"""
 
 from dfs.metadata.leader.leases.oplock_table import MAX_OPLOCKS, OplockTable
 

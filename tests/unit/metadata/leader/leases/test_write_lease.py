@@ -1,4 +1,14 @@
-"""The write lease in `LeaderCore`, and the timing of grants and revocations."""
+"""The write lease in `LeaderCore`, and the timing of grants and revocations.
+
+The lease *epoch* grows with each grant, return and revocation, and these requests are answered with
+it. A commit under the lease carries its epoch, and an ordinary commit carries 0. The holder 0 means
+that no session has the lease. `Delegated` tells another session to wait for the lease. A *recall*
+asks the holder to return the lease, whereas a *revocation* also ends its session.
+
+`Journal()` begins with the sessions 1 and 2, and `j.again()` is another replica's core after it has
+read the journal. The timers use 15 s without a request (`SESSION_TIMEOUT`), 30 s of a recall
+without a commit (`NO_PROGRESS`), and 120 s for a whole recall (`RECALL_MAX`).
+"""
 
 import pytest
 

@@ -1,4 +1,8 @@
-"""Entries kept in memory and what a checkpoint would cover."""
+"""Entries kept in memory and what a checkpoint would cover.
+
+`between(a, b)` returns the (number, entry) pairs after a and up to b, or None if the tail lacks
+some of them. `cover(n)` records that a checkpoint holds all entries up to n.
+"""
 
 from dfs.metadata.leader.view import tail as module
 from dfs.metadata.leader.view.tail import JournalTail
