@@ -63,7 +63,9 @@ class KernelWalks:
             checks = thread is not None and is_permission_check(thread)
             if checks is None:  # A flush for each check would be slower than validated commits.
                 self._stop_sharing(thread)
-            if not checks:
+            # The kernel may still have names from a lease that ended when the sharing began. No
+            # LOOKUP follows for those, so only this flush reveals that a holder has changed one.
+            if not checks or validity.has_unprotected_names(ino):
                 await session.confirm((ino,), set())
         elif validity.expiring:
             await session.oplocks.flush((ino,), set())

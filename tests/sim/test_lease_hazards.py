@@ -22,6 +22,7 @@ from dfs.metadata.leader.leases.write_lease import SESSION_TIMEOUT
 from dfs.testing.client.subtree_mutants import MUTANTS, broken
 from dfs.testing.simulator.seeded import run_seeded
 from tests.sim.lease_stories import STORIES, leader_of, lease, mkdir, subtrees, two_directories
+from tests.sim.oplock_stories import share
 from tests.support.plugins.pinned import expect_violation
 from tests.unit.client.support import read_file, write_file
 
@@ -197,3 +198,37 @@ def test_cancellation_reports_no_loss_before_the_file_system_is_closed():
         assert "/a/log" in fs.files.errors.report.summary()
 
     run_seeded(story, seed=1)
+
+
+@pytest.mark.parametrize("reader_shares", [False, True])
+def test_a_cached_name_expires_if_it_changes_in_a_directory_that_has_become_shared(
+    reader_shares, monkeypatch
+):
+    expired = []
+
+    async def send(_expiry, names):
+        expired.extend(names)
+
+    async def time_out(expiry, *, notify):
+        await trio.sleep_until(expiry.valid_until)
+
+    async def story():
+        async with two_directories() as (_, a, _, reader, writer), trio.open_nursery() as nursery:
+            file = await write_file(reader, a, b"file", b"data")
+            await lease(reader, a)
+            validity = CacheValidity(reader.session, None)
+            nursery.start_soon(validity.run)
+            assert validity.for_entry(a, b"file", file)
+            await write_file(writer, a, b"ends the lease", b"")
+            await share(writer, a)
+            if reader_shares:
+                await share(reader, a)
+            await writer.unlink(a, b"file")
+            await KernelWalks(reader.session, validity).before_attributes(a, thread=1)
+            nursery.cancel_scope.cancel()
+
+    monkeypatch.setattr(NameExpiry, "_send", send)
+    monkeypatch.setattr(NameExpiry, "expire_names", time_out)
+    monkeypatch.setattr("dfs.fuse.cache.walks.is_permission_check", lambda _thread: True)
+    run_seeded(story, seed=1)
+    assert b"file" in [name for _, name in expired]
