@@ -251,7 +251,7 @@ class KvReplica:
     ) -> list[tuple[bytes, bytes]]:
         """Up to `limit` rows of a partition with the prefix after `after`, deleted ones too.
 
-        Raises `StaleEpoch`, `Corrupt`.  Ask `unstored` first.
+        Raises `StaleEpoch`, `Corrupt`.  The rows may not be durable while `unstored` is true.
         """
         self.check_readable(epoch, partition)
         return self._table.scan(prefix, after, limit, max_bytes=max_bytes)

@@ -407,6 +407,10 @@ class KvService:
         rows = await scan_rows(self.registers, ctx.epoch, space, prefix, wanted, limit)
         if space == ledger.SPACE:
             self.registers.ledger.require_kept(prefix[:ID_SIZE])
+        # The writer may have begun another batch since the wait above, and the store shows a batch
+        # before it is durable.
+        if self.registers.unstored:
+            await self.replica.write(())
         return rows, b""
 
     async def _range_rows(

@@ -13,6 +13,7 @@ import pytest
 import trio
 
 from dfs.base import codec
+from dfs.base.hashing import PARTITIONS
 from dfs.cluster.map import METADATA
 from dfs.errors import Busy, DiskFull, InvalidArgument, NoQuorum, NotHome, Unreachable
 from dfs.metadata.kv import versions
@@ -280,3 +281,24 @@ async def test_many_reads_of_large_values_stay_below_the_size_limit_of_a_message
         async with trio.open_nursery() as nursery:
             for _ in range(200):
                 nursery.start_soon(read)
+
+
+async def test_a_scan_returns_only_durable_rows_while_passes_follow_each_other():
+    async with running(3) as w:
+        w.disks[0].sync_delay = 1.0
+        await w.call(0, "kv.put", 0, b"source", b"v", None, {"w": 3})
+        register = w.stores[0].get(row_of(0, b"source"))
+        durable = set()
+
+        async def write(row, delay):
+            await trio.sleep(delay)
+            await w.kvs[0].submit([(MERGE, row, register)])
+            durable.add(row)
+
+        for n in range(30):
+            w.nursery.start_soon(write, row_of(0, b"k%d" % n), n / 5)
+        await trio.sleep(0.5)
+        partitions = b"".join(n.to_bytes(2) for n in range(PARTITIONS))
+        found, _ = await w.call(0, "reg.scan", 1, 0, b"k", (partitions, b""), 100)
+        assert found
+        assert {row for row, _ in found} <= durable
