@@ -12,7 +12,7 @@ When a majority has synced the entry, the journal calls `VolumeReplica._on_chose
   may not be answered waits for the recall, and fails with `Busy` if that takes too long.
 - One replay of intents runs at a time. Commits, including the holder's, continue meanwhile.
 - The term can `end` at any await, and never resumes. `confirm_leadership` and `wait_may_answer`
-  then raise. After any other await, the caller must check `ended`.
+  then raise, and new requests fail. After any other await, the caller must check `ended`.
 
 *Intents* are the changes that a lease holder has synced directly to the journal's members, the
 *witnesses*. A *replay* first *seals* the witnesses, so that they accept no more intents of that
@@ -138,6 +138,9 @@ class LeaderTerm:
 
     def submit(self, request: Request) -> None:
         """Queue a request whose token is set, and propose it at once if no batch is in flight."""
+        if self.ended:
+            request.token.set(OwnershipLost(f"volume {self._volume.hex()} has another leader"))
+            return
         if type(request) is Commit and not request.epoch:
             self.recall.timers.note_write(request.sid, self._clock.monotonic())
         self.core.submit(request)

@@ -105,3 +105,13 @@ async def test_an_undecided_batch_blocks_the_next_and_an_unproposed_one_does_not
             await trio.sleep(1)
         choose(made, journal)
     assert got[2] == 2
+
+
+async def test_a_request_after_the_end_of_the_term_fails():
+    got = {}
+    async with term() as (made, journal, _):
+        made.end("node 2 has it")
+        with trio.fail_after(1):
+            await outcome(made, 1, got)
+        assert isinstance(got[1], OwnershipLost)
+        assert journal.launched == []
