@@ -313,10 +313,14 @@ class HintStore:
         return direct
 
     def _remove(self, target: int, hints: Sequence[Hint]) -> Steps[None]:
+        state = self.targets[target]
+        first = state.first
         try:
             yield WriteLocal(partial(self._forget, target, hints))
         except DfsError:  # A count that is too low would hide these hints for ever.
-            self.targets[target].count += len(hints)
+            state.count += len(hints)
+            state.bytes += sum(len(hint.row) + len(hint.register) + OVERHEAD for hint in hints)
+            state.first = min(state.first or first, first)
             raise
 
     def _recount(self, target: int) -> Steps[None]:

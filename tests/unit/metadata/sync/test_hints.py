@@ -9,7 +9,7 @@ Times are in microseconds. `current_map[0]` is the cluster map of all nodes.
 import pytest
 
 from dfs.base.hashing import PARTITIONS
-from dfs.errors import Busy, Corrupt, NotHome, StaleEpoch, Unreachable
+from dfs.errors import Busy, Corrupt, DiskFull, NotHome, StaleEpoch, Unreachable
 from dfs.metadata.digests import REGISTERS
 from dfs.metadata.sync import hints as hints_module
 from dfs.metadata.sync.hints import OVERHEAD, TTL, decode, encode
@@ -258,3 +258,18 @@ def test_without_any_hint_nodes_converge_all_the_same():
     totals = [[n.digests.total(REGISTERS, p) for p in range(PARTITIONS)] for n in nodes.values()]
     assert totals[0] == totals[1] == totals[2]
     assert any(totals[0])
+
+
+def test_a_failed_removal_leaves_the_counters_unchanged():
+    nodes, _ = make()
+    node = nodes[1]
+    for age in (1, 2):
+        keep(node, *register(node, b"%d" % age), target=3, written=NOW - age * MINUTE)
+    before = node.hints.status(NOW)
+    steps = node.hints.deliver(3, NOW)
+    assert isinstance(next(steps), Call)
+    removal = steps.send(delivery_reply(taken=2, refused=0))
+    removal.ops()
+    with pytest.raises(DiskFull):
+        steps.throw(DiskFull("full"))
+    assert node.hints.status(NOW) == before
