@@ -132,7 +132,9 @@ class QuotaEnforcer:
             self._update_note(f"{name} bytes", taken, limits[0], BYTES)
             self._update_note(f"{name} inodes", size.inodes, limits[1], INODES)
             family = info.params.get("salt", b"")
-            if self._members[family] == 1 and family not in self._overstated:
+            if self._members[family] > 1:  # Clones share their chunks, so no limit applies.
+                self._update_note(f"{name} chunks", 0, 0, 0)
+            elif family not in self._overstated:
                 chunk_limit = CHUNKS * limits[0] * self._states[family]
                 self._update_note(f"{name} chunks", self._chunks.get(family, 0), chunk_limit, BYTES)
             recorded = (0, 0) if usage is None else items.decode_usage(usage)

@@ -17,7 +17,8 @@ from dfs.client.data.quotas.quota import Quota, read_usage, set_limits
 from dfs.client.fsck import fsck
 from dfs.client.kv import KV
 from dfs.client.lifetime import open_filesystem
-from dfs.client.registry import open_volume_by_name
+from dfs.client.registry import open_registry, open_volume_by_name
+from dfs.client.snapshots import clone_volume
 from dfs.errors import FsError
 from dfs.metadata.gc import quotas
 from dfs.metadata.gc.refcounts import RefCounts
@@ -202,3 +203,17 @@ async def test_tree_usage_is_computed_from_new_nodes_only():
 
 async def test_an_empty_tree_holds_nothing():
     assert await measure(RefCounts(":memory:"), None, b"", 3) == Size()
+
+
+@pytest.mark.full
+async def test_a_volume_that_is_closed_for_its_chunks_reopens_once_it_has_a_clone(monkeypatch):
+    monkeypatch.setattr(quotas, "CHUNKS", 0.01)
+    async with limited(monkeypatch) as gc, mounted(gc, "alice") as alice:
+        for n in range(2):
+            await add(gc, alice, (n,), 400 * KIB)
+            report = await gc.round()
+        assert report.closed
+        async with open_registry(gc.world.connect("cloner")) as volumes:
+            await clone_volume(volumes, "v", "clone")
+        assert (await gc.round()).closed == []
+        await add(gc, alice, (2,))
