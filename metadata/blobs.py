@@ -240,8 +240,8 @@ class BlobService:
     def _report(self, text: str) -> None:
         self.corrupt += 1
         if text not in self.errors:
-            del self.errors[: len(self.errors) - MAX_ERRORS + 1]
             self.errors.append(text)
+            del self.errors[:-MAX_ERRORS]
 
     # -- handlers
 

@@ -207,8 +207,8 @@ class StoreState:
     def note(self, text: str) -> None:
         """Keep an error for the operator."""
         if text not in self.errors:
-            del self.errors[: len(self.errors) - MAX_ERRORS + 1]
             self.errors.append(text)
+            del self.errors[:-MAX_ERRORS]
 
     def quarantine(self, name: str, why: str) -> None:
         """List a table as damaged."""

@@ -344,3 +344,13 @@ async def test_hints_are_durable_and_limited(monkeypatch):
     blobs.hints.load()
     with pytest.raises(Busy, match="bring those nodes back"):
         await blobs.hold([(digest(b"b"), b"b")])
+
+
+async def test_the_newest_errors_are_kept_up_to_the_limit():
+    store = await Store.open(make_env())
+    blobs = BlobService(store)
+    hashes = tuple(digest(b"%d" % n) for n in range(module.MAX_ERRORS + 5))
+    await store.batch([(PREFIX + name, b"wrong") for name in hashes])
+    await call(blobs, "blob.get", (hashes,))
+    assert len(blobs.errors) == module.MAX_ERRORS
+    assert hashes[-1].hex()[:16] in blobs.errors[-1]

@@ -19,6 +19,7 @@ from dfs.metadata.store.engine import Store
 from dfs.metadata.store.options import MAX_KEY, MAX_VALUE, LsmOptions
 from dfs.metadata.store.policy import KeyShare, MergePlan, pick
 from dfs.metadata.store.snapshot import prefix_end
+from dfs.metadata.store.state import MAX_ERRORS
 from dfs.testing.simulator.disk import SimDisk
 from dfs.testing.simulator.processes import SimProcesses
 
@@ -394,3 +395,11 @@ def test_the_merge_policy_weighs_deletions():
     assert pick(with_deletions(rows, 99_000), 4) is None
     assert pick(with_deletions(rows, 120_000), 4) == merge
     assert pick([Size(0, (blobs, 0, 0, 900)), Size(3, (blobs, 900, 900, 0))], 4) is None  # few
+
+
+async def test_the_newest_errors_are_kept_up_to_the_limit():
+    store = await Store.open(make_env())
+    texts = [f"error {n}" for n in range(MAX_ERRORS + 5)]
+    for text in texts:
+        store._state.note(text)
+    assert store.errors == texts[5:]
