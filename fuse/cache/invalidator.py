@@ -3,7 +3,7 @@
 Notifications block: a name cannot be invalidated while a request in its directory is unanswered.
 Handlers therefore queue them. The queue coalesces by inode and name, and is bounded. On overflow it
 drops the oldest names, which expire in the kernel within a second anyway. It only defers inodes,
-because their pages never expire.
+because their pages never expire. During a `drain`, an overflow takes the newest entries instead.
 
 A kernel without FUSE_EXPIRE_ONLY gets no queued names; `dfs.fuse.cache.nested_mounts` says why.
 
@@ -259,16 +259,23 @@ class Invalidator:
             if done is not None:
                 waiting.append(done)
             if len(self._pending) > self._limit and key[0] >= 0:
-                # An invalidation that a task waits for must stay in the queue.
-                oldest = next((k for k, waiters in self._pending.items() if not waiters), None)
-                if oldest is not None:
-                    del self._pending[oldest]
-                    if oldest[1]:  # a name
-                        self._expired_at = time.monotonic() + NAMES_VALID
-                    else:
-                        self._deferred.add(oldest[0])
-                    self._dropped += 1
+                self._drop_one()
             self._condition.notify()
+
+    def _drop_one(self) -> None:
+        """Drop a name or defer an inode that no task waits for. The caller holds the condition."""
+        candidates: Iterable[Key] = self._pending
+        if (-self._markers, b"") in self._pending:  # `drain` waits for all keys before its marker
+            candidates = [next(reversed(self._pending))]
+        key = next((k for k in candidates if not self._pending[k]), None)
+        if key is None:
+            return
+        del self._pending[key]
+        if key[1]:  # a name
+            self._expired_at = time.monotonic() + NAMES_VALID
+        else:
+            self._deferred.add(key[0])
+        self._dropped += 1
 
     def _run(self) -> None:
         while True:

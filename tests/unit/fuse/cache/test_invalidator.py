@@ -7,6 +7,7 @@ import time
 import pytest
 import trio
 import trio.lowlevel
+import trio.testing
 
 from dfs.fuse.cache.invalidator import NAMES_VALID, PRUNE_AT_ONCE, PRUNE_LATER, Invalidator
 
@@ -222,4 +223,37 @@ async def test_a_kernel_that_cannot_expire_names_gets_none_and_drain_waits_for_t
         assert time.monotonic() - began >= NAMES_VALID
         assert not names
     finally:
+        invalidator.stop()
+
+
+@pytest.mark.realtime
+async def test_an_overflow_defers_no_inode_that_a_drain_waits_for():
+    kernel = Kernel()
+    drained = threading.Event()
+
+    def inode(ino):
+        if ino >= 10:  # queued after the drain began, so they must not delay it
+            assert drained.wait(5)
+        kernel.inode(ino)
+
+    invalidator = Invalidator(limit=4, invalidate_inode=inode, invalidate_entry=kernel.entry)
+    try:
+        kernel.free.clear()
+        invalidator.queue_inode(1)
+        assert kernel.entered.wait(5)
+        invalidator.queue_inode(2)
+        invalidator.queue_inode(3)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(invalidator.drain, 2)
+            await trio.testing.wait_all_tasks_blocked()
+            for ino in range(10, 20):
+                invalidator.queue_inode(ino)
+            assert invalidator.statistics()["pending"] == 4
+            kernel.free.set()
+        assert kernel.notified == [1, 2, 3]
+        drained.set()
+        await invalidator.drain(2)
+        assert sorted(kernel.notified) == [1, 2, 3, *range(10, 20)]
+    finally:
+        drained.set()
         invalidator.stop()
