@@ -78,6 +78,7 @@ class PendingRequest:
         "method",
         "on_reply",
         "priority",
+        "queued_bytes",
         "size",
         "stream",
         "task",
@@ -94,6 +95,7 @@ class PendingRequest:
         self.meta = meta
         self.data = data
         self.size = size
+        self.queued_bytes = 0  # `size` while it counts toward `BACKLOG_LIMIT`
         self.timeout = timeout
         self.priority = priority
         self.epoch = epoch
@@ -242,6 +244,7 @@ class Link:
             pending.timer = self._timers.at(deadline, self._expire, pending)
         self._backlog.append(pending)
         self._backlog_bytes += pending.size
+        pending.queued_bytes = pending.size
         if not self._running:
             self._running = True
             self._nursery.start_soon(self._run)
@@ -282,8 +285,8 @@ class Link:
         now = self._now()
         while backlog and queue.size < QUEUE_LIMIT:
             pending = backlog.popleft()
-            self._backlog_bytes -= pending.size
-            pending.size = 0
+            self._backlog_bytes -= pending.queued_bytes
+            pending.queued_bytes = 0
             if pending.deadline > now and (pending.cast or pending.timer is not None):
                 try:
                     self._send(channel, pending, now, at_once=False)
@@ -344,8 +347,8 @@ class Link:
             self._streams.pop(pending.stream, None)
             return
         backlog = self._backlog
-        self._backlog_bytes -= pending.size
-        pending.size = 0
+        self._backlog_bytes -= pending.queued_bytes
+        pending.queued_bytes = 0
         pending.data = b""
         # Abandoned requests are removed only at the front. `_drain_backlog` skips the others.
         while backlog and backlog[0].timer is None and not backlog[0].cast:
@@ -522,6 +525,8 @@ class Link:
         self._streams = {}
         self._backlog = deque()
         self._backlog_bytes = 0
+        for pending in backlog:  # first, because a callback may cancel another request
+            pending.queued_bytes = 0
         for pending in streams.values():
             text = f"{pending.method}: {self._last_error} (the outcome of the request is unknown)"
             self._fail(pending, Unreachable(text, INTERRUPTED))

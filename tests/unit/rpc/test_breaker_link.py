@@ -127,3 +127,18 @@ async def test_urgent_requests_overtake_bulk_in_the_same_connection():
         await done.wait()
     assert order.index("urgent") <= 3, order
     assert len(order) == 12
+
+
+@pytest.mark.parametrize(("size", "error"), [(600, Unreachable), (1100, Busy)])
+async def test_failed_requests_leave_the_limit_of_the_backlog_unchanged(
+    tmp_path, monkeypatch, size, error
+):
+    monkeypatch.setattr("dfs.rpc.client.BACKLOG_LIMIT", 1000)
+    monkeypatch.setattr("dfs.rpc.client.backoff", lambda *_: 0.0)
+    address = f"unix://{tmp_path}/absent"
+    async with pair({}) as (client, _):
+        for _ in range(2):
+            with pytest.raises(error):
+                await client.call(address, "work", (), bytes(size), timeout=5)
+        with pytest.raises(Busy, match=": 0 bytes are already queued"):
+            await client.call(address, "work", (), bytes(1100), timeout=5)
