@@ -20,6 +20,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import fields, replace
 from typing import NamedTuple, Protocol
+from weakref import WeakValueDictionary
 
 import trio
 
@@ -84,7 +85,7 @@ class MountManager:
         self._backend = backend
         self._mount_list = mount_list
         self._clock = clock
-        self._locks: dict[str, trio.Lock] = {}
+        self._locks = WeakValueDictionary[str, trio.Lock]()  # only those that calls hold or await
         self._problems: dict[str, str] = {}  # by target
         self._died: dict[str, float] = {}  # see `MountCondition.died`
         self._processes: dict[str, ProcessHandle] = {}
@@ -231,8 +232,6 @@ class MountManager:
             yield
         finally:
             lock.release()
-            if not lock.statistics().tasks_waiting and target not in self._mount_list.entries:
-                self._locks.pop(target, None)
 
     async def _unmount(self, target: str) -> None:
         """Unmount a target and remove it from the list.  The caller holds its lock."""

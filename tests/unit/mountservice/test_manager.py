@@ -220,3 +220,17 @@ async def test_a_copy_has_the_options_and_the_credential_of_its_source(book, mac
         await keeper.detach("/a", 30)
         assert keeper.mounts()[0].options == ("ro", "gid=0")
         assert machine.secrets == {"/b": b"pem"}
+
+
+async def test_a_call_waits_for_an_attach_that_has_waited_for_a_detach(book, machine):
+    async with keeping(book, machine) as keeper:
+        await keeper.attach(MOUNT, 30)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(keeper.detach, MOUNT.target, 30)
+            await trio.sleep(0.05)  # the unmount takes 0.1 s
+            nursery.start_soon(keeper.attach, MOUNT, 30)
+            await trio.sleep(0.5)  # the mount takes 1 s
+            await keeper.detach(MOUNT.target, 30)
+        assert not machine.there
+        assert not keeper.mounts()
+        assert not keeper._locks
