@@ -12,6 +12,7 @@ import pytest
 
 from dfs.client.data import contents
 from dfs.errors import FsError
+from tests.unit.client.session.lease_holders import delegating, holder
 from tests.unit.client.support import filesystem, new_leader, read_file, write_file
 
 KIB, MIB = 1 << 10, 1 << 20
@@ -116,7 +117,7 @@ def put(content, at, data):
 @pytest.mark.parametrize("delegate", [False, True])
 async def test_any_sequence_of_operations_matches_a_byte_array_model(seed, delegate):
     rng = random.Random(seed)
-    async with filesystem(new_leader(), delegate=delegate) as fs:
+    async with holder(delegating()) if delegate else filesystem(new_leader()) as fs:
         inos = [await write_file(fs, 1, b"%d" % n, b"") for n in range(2)]
         handles = [await fs.open(ino, writable=True) for ino in inos]
         contents = [bytearray(), bytearray()]
@@ -160,6 +161,7 @@ async def test_any_sequence_of_operations_matches_a_byte_array_model(seed, deleg
                     assert not any(expected[at:low])
                     at = high
                 assert not any(expected[at:])
+            assert fs.session.commits_locally == delegate
         for fh in handles:
             await fs.release(fh)
 

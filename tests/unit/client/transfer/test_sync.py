@@ -24,6 +24,7 @@ from dfs.client.transfer.remote import VolumeTree
 from dfs.client.transfer.sync import TreeSync
 from dfs.errors import FsError, InvalidArgument
 from tests.support.workloads.randomtrees import differences, mutate, paths
+from tests.unit.client.session.lease_holders import delegating, holder
 from tests.unit.client.support import filesystem, names, new_leader
 from tests.unit.client.tiny_pages import use_tiny_pages
 
@@ -98,7 +99,7 @@ async def test_random_trees_in_every_direction(tmp_path, seed):
     random = Random(seed)
     source, fetched, last = tmp_path / "source", tmp_path / "fetched", tmp_path / "last"
     hops = [(source, b"/one"), (b"/one", b"/two"), (b"/two", fetched), (fetched, last)]
-    async with filesystem(new_leader(), delegate=bool(seed % 2)) as fs:
+    async with holder(delegating()) if seed % 2 else filesystem(new_leader()) as fs:
 
         async def state():
             await fs.session.sync()
@@ -377,9 +378,9 @@ def test_no_xattrs_neither_copies_nor_removes_attributes(tmp_path):
     source, target = make(tmp_path / "source", "f"), make(tmp_path / "target", "old")
     for path in source / "f", target:
         os.setxattr(path, "user.a", b"1")
-    for flags, holder in (["--no-xattrs"], target), ([], target / "f"):
+    for flags, marked in (["--no-xattrs"], target), ([], target / "f"):
         assert run(["sync", *flags, str(source), str(target)]) == 0
-        assert [p for p in (target, target / "f") if "user.a" in os.listxattr(p)] == [holder]
+        assert [p for p in (target, target / "f") if "user.a" in os.listxattr(p)] == [marked]
 
 
 def test_an_error_names_a_target_that_is_a_prefix_of_the_source(tmp_path, capsys):
