@@ -229,13 +229,19 @@ async def test_failed_sync_ends_the_store(name):
     async def fill_and_run():
         async with trio.open_nursery() as nursery:
             nursery.start_soon(store.run)
-            await fill(store, {}, Random(2), 500)
+            for n in range(500):
+                key = b"new%d" % n  # the write that fails may survive, so it overwrites nothing
+                await store.batch([(key, key * 10)])
+                acked[key] = key * 10
 
     with pytest.raises(ExceptionGroup) as caught:
         await fill_and_run()
     assert caught.value.split(StoreFailed)[1] is None
     with pytest.raises(StoreFailed):
         await store.batch([(b"a", b"")])
+    env.disk.crash()
+    reopened = await Store.open(env, options=SMALL)
+    assert {key: reopened.get(key) for key in acked} == acked
 
 
 async def test_jobs_that_die_are_repeated():
