@@ -15,7 +15,6 @@ import trio
 
 from dfs.base.buffers import PAGE, allocate, allocate_aligned
 from dfs.base.clock import SystemClock
-from dfs.base.hashing import partition_of
 from dfs.base.ids import Scheme, fragment_id
 from dfs.chunks import format as chunks
 from dfs.chunkserver.service import ChunkNode
@@ -316,18 +315,29 @@ async def test_a_bad_copy_is_reported_and_repaired_and_never_returned(tmp_path):
             assert bytes(await w.client.read(chunk_id, 400_000, 300_000)) == data[400_000:700_000]
 
 
-async def test_a_bad_header_is_reported_too(tmp_path):
+async def test_a_bad_header_is_reported_too(tmp_path, monkeypatch):
     async with world(tmp_path, 2) as w:
         data = random.Random(2).randbytes(SIZE)
-        await w.opened(await w.put(b"warm" + data[4:]))
         chunk_id = await w.put(data)
-        for number in (1, 2):  # whichever is asked
-            if number not in w.map.replicas(CHUNK, partition_of(chunk_id))[:1]:
-                continue
-            path, entry = w.segment_of(number, chunk_id)
-            fd = os.open(path, os.O_WRONLY)
-            os.pwrite(fd, b"x", entry.offset + 300)
-            os.close(fd)
+        await w.opened(chunk_id)
+        reader = w.client._reader.short_circuit
+        number = reader._locations.pop(chunk_id).node  # the next read verifies the header again
+        verify, verdicts = w.nodes[number].repair.verify, []
+
+        async def record(reported):
+            verdict = await verify(reported)
+            verdicts.append((reported, verdict))
+            return verdict
+
+        monkeypatch.setattr(w.nodes[number].repair, "verify", record)
+        path, entry = w.segment_of(number, chunk_id)
+        fd = os.open(path, os.O_WRONLY)
+        os.pwrite(fd, b"x", entry.offset + 300)
+        os.close(fd)
+        assert await reader.read(chunk_id, 0, SIZE, lambda: [number]) is None
+        assert w.client.statistics()["local_corrupt"] == 1
+        await settle(lambda: verdicts)
+        assert verdicts == [(chunk_id, "quarantined")]
         for _ in range(20):
             assert bytes(await w.client.read(chunk_id, 0, SIZE)) == data
             await trio.sleep(0.02)
