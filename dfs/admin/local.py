@@ -55,6 +55,7 @@ from dfs.system.configfile import VARIABLE
 from dfs.system.logs import LOG_VARIABLE
 from dfs.system.progress import Pids, ProgressDeadline, SoftTimeout, lock_holders, with_descendants
 from dfs.system.systemd import VARIABLES as NOT_PASSED  # they address our own supervisor
+from dfs.system.usertext import split_pem
 from dfs.system.vfs.mountinfo import KIND, canonical, mounts
 
 log = logging.getLogger(__name__)
@@ -248,15 +249,37 @@ class ClusterDir:
             if self.load_map().epoch > cluster.epoch:
                 return
         try:
+            credential = self.embedded_credential(cluster)
             replace_file(self.path / "map", cluster.encode())
-            self._write_file(cluster)
+            self._write_file(cluster, credential)
         except OSError as e:
             raise ConfigError(f"cannot write {e.filename}: {e.strerror}") from e
 
-    def _write_file(self, cluster: ClusterMap) -> None:
+    def embedded_credential(self, cluster: ClusterMap) -> bytes:
+        """Return the credential in the cluster file, or b"" unless that is a credential file.
+
+        Raises `OSError`, or `ConfigError` if the credential file is damaged or another cluster's.
+        """
+        content = self.file.read_bytes() if self.file.exists() else b""
+        # Other files are not decoded, so that a damaged one can be replaced. UTF-16 has zero bytes.
+        if b"-----BEGIN" not in content.replace(b"\0", b""):
+            return b""
+        header, credential = split_pem(content, self.file)
+        cluster_id = cluster.cluster_id.hex()
+        if header and cluster_id.encode() not in header.lower():
+            raise ConfigError(
+                f"{self.file} is a credential file, but not for cluster {cluster_id[:8]}: move it "
+                "to another directory"
+            )
+        return credential
+
+    def _write_file(self, cluster: ClusterMap, credential: bytes = b"") -> None:
         seeds = [node.metadata_addr for node in cluster.nodes if node.metadata_addr]
+        if credential:  # the file may be used on any machine
+            seeds = [seed for seed in seeds if not is_local(seed)] or seeds
         value = {"format": 1, "cluster_id": cluster.cluster_id.hex(), "seeds": seeds}
-        replace_file(self.file, json.dumps(value, indent=1).encode() + b"\n")
+        header = json.dumps(value, indent=None if credential else 1).encode()
+        replace_file(self.file, header + b"\n" + credential, secret=bool(credential))
 
     @contextlib.contextmanager
     def locked(self, timeout: float) -> Iterator[None]:

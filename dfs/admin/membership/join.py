@@ -147,7 +147,16 @@ async def serve_here(newest: ClusterMap, node: ClusterNode, papers: NodeCredenti
     """
     local = ClusterDir(machine.ETC)
     data = machine.DATA / node.name
-    for file in (local.path / "map", local.file):
+    public = [local.path / "map"]
+    if local.embedded_credential(newest):
+        log.warning(
+            f"{local.file} contains a credential, so it keeps its mode, and commands here keep "
+            "using that credential. To use the node's, replace the file with another node's "
+            "cluster.json, with mode 0644"
+        )
+    else:
+        public.append(local.file)
+    for file in public:
         file.chmod(file.stat().st_mode | 0o444)  # whatever the umask: the daemons read it
     machine.chown_node_directory(node.name)
     files = ["--cluster-map", str(local.path / "map"), "--data", str(data)]

@@ -7,10 +7,12 @@ import subprocess
 import sys
 import threading
 import time
+from dataclasses import replace
 
 import pytest
 
 from dfs.admin import local
+from dfs.admin.access.users import portable_credential_file
 from dfs.admin.local import (
     ClusterDir,
     ManagedProcess,
@@ -28,6 +30,8 @@ from dfs.errors import ConfigError
 from dfs.system import linux
 from dfs.system.vfs import mountinfo
 from dfs.system.vfs.mountinfo import MountEntry
+
+PEM = b"-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----\n"
 
 
 @pytest.fixture
@@ -335,3 +339,33 @@ def test_stopping_the_whole_cluster_includes_removed_members(tmp_path, cluster):
         assert removed.poll() is None
         stop_nodes(directory.path, ())
         assert removed.wait(60) == -signal.SIGTERM
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+def test_a_new_map_keeps_the_credential_in_the_cluster_file(tmp_path, cluster, encoding):
+    directory = ClusterDir(tmp_path)
+    directory.file.write_text(portable_credential_file(cluster, PEM).decode(), encoding)
+    directory.file.chmod(0o640)
+    if os.geteuid() == 0:
+        os.chown(directory.file, 1234, 5678)
+    old = directory.file.stat()
+    first, *others = cluster.nodes
+    moved = cluster.successor([replace(first, metadata_addr="tcp://10.0.0.9:7401"), *others])
+    directory.adopt(moved)
+    assert directory.file.read_bytes() == portable_credential_file(moved, PEM)
+    new = directory.file.stat()
+    assert (new.st_mode, new.st_uid, new.st_gid) == (old.st_mode, old.st_uid, old.st_gid)
+
+
+def test_a_foreign_or_undecodable_credential_file_is_not_rewritten(tmp_path, cluster):
+    directory = ClusterDir(tmp_path)
+    foreign = portable_credential_file(ClusterMap.create(b"x" * 16, cluster.nodes), PEM)
+    for content in (foreign, b"\xff\n" + PEM):
+        directory.file.write_bytes(content)
+        with pytest.raises(ConfigError, match=r"cluster\.json"):
+            directory.adopt(cluster)
+        assert directory.file.read_bytes() == content
+        assert not directory.has_map()
+    directory.file.write_bytes(b"\xff\n")  # without a credential, damage is repaired
+    directory.adopt(cluster)
+    assert cluster.cluster_id.hex() in directory.file.read_text()

@@ -12,6 +12,7 @@ from click.testing import CliRunner
 from dfs.admin import machine as here
 from dfs.admin.access.invitations import Invitation
 from dfs.admin.access.node_credentials import NodeCredentials, issue, operator, subject_of
+from dfs.admin.access.users import portable_credential_file
 from dfs.admin.membership import join
 from dfs.admin.membership.founding import members
 from dfs.auth.authority import CertificateAuthority
@@ -340,3 +341,18 @@ def test_format_reads_the_boot_records_as_a_node(cluster, tmp_path, monkeypatch)
     ]
     assert "the cluster is in use" in str(CliRunner().invoke(cli, words).exception)
     assert CliRunner().invoke(cli, [*words, f"--authority={tmp_path}/ca"]).exception is None
+
+
+def test_a_join_keeps_a_credential_in_the_cluster_file_private(cluster, machine, invited):
+    authority = CertificateAuthority.create(cluster.map.cluster_id)
+    credential = authority.credential(operator(cluster.map).uri())
+    machine.etc.mkdir()
+    file = machine.etc / "cluster.json"
+    file.write_bytes(portable_credential_file(cluster.map, credential))
+    file.chmod(0o600)
+    text, _ = invited
+    result = invoke("far", text)
+    assert result.exit_code == 0, result.exception
+    assert file.stat().st_mode & 0o777 == 0o600
+    assert file.read_bytes().endswith(credential)
+    assert "contains a credential" in result.stderr
