@@ -9,6 +9,7 @@ and `allow` is the option --insecure-listen-any.
 """
 
 import logging
+import re
 import sys
 import tempfile
 from functools import partial
@@ -42,6 +43,8 @@ log = logging.getLogger(__name__)
 OPTIONS = "dfs.env"
 START_TIMEOUT = SoftTimeout(30.0)  # seconds
 ALLOW = "--insecure-listen-any"
+# NAME=VALUE in an environment file of systemd. Quotes or a backslash continue it on the next line.
+_ASSIGNMENT = re.compile(r"""^[ \t]*(\w+)[ \t]*=((?:"[^"]*"|'[^']*')?(?:\\\n|.)*)""", re.MULTILINE)
 
 
 def reference(cluster_id: str, seeds: tuple[str, ...], directory: Path | None) -> ClusterRef:
@@ -294,10 +297,11 @@ def _allow_address(node: ClusterNode, *, allow: bool) -> None:
     text = file.read_text() if file.exists() else ""
     options = find(ClusterDir(machine.ETC).file)
     allowed = options is not None and options.table(DAEMON).get(ALLOW.strip("-")) is True
-    if allowed or ALLOW in text or all(map(is_local, _addresses(node))):
+    variables = dict(_ASSIGNMENT.findall(text))
+    if allowed or all(_may_listen(node, role, variables) for role in ROLES if node.address(role)):
         return
     line = f"DFS_DAEMON_OPTIONS={ALLOW}"
-    if not allow or "DFS_DAEMON_OPTIONS" in text:
+    if not allow or "DFS_DAEMON_OPTIONS" in variables:
         raise ConfigError(
             (
                 "this cluster has no authentication, so any client that reaches "
@@ -307,7 +311,15 @@ def _allow_address(node: ClusterNode, *, allow: bool) -> None:
             + (f"add {ALLOW} to DFS_DAEMON_OPTIONS in {file}" if allow else f"pass {ALLOW}")
         )
     machine.make_directory(machine.ETC)
+    if text and not text.endswith("\n"):
+        text += "\n"
     replace_file(file, f"{text}{line}\n".encode())
+
+
+def _may_listen(node: ClusterNode, role: str, variables: dict[str, str]) -> bool:
+    """Whether a daemon without a credential may use its address, given its unit's variables."""
+    names = ("DFS_DAEMON_OPTIONS", f"DFS_{PROGRAMS[role].upper()}_OPTIONS")
+    return is_local(node.address(role)) or any(ALLOW in variables.get(name, "") for name in names)
 
 
 def _addresses(node: ClusterNode) -> list[str]:

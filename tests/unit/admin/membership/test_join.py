@@ -356,3 +356,40 @@ def test_a_join_keeps_a_credential_in_the_cluster_file_private(cluster, machine,
     assert file.stat().st_mode & 0o777 == 0o600
     assert file.read_bytes().endswith(credential)
     assert "contains a credential" in result.stderr
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "DFS_S3_OPTIONS=--workers=2",
+        "DFS_S3_OPTIONS=--insecure-listen-any\n",
+        "DFS_METADATA_OPTIONS=--insecure-listen-any\n",
+        "# DFS_DAEMON_OPTIONS=--insecure-listen-any\n",
+        "  ;DFS_DAEMON_OPTIONS=--insecure-listen-any\n",
+    ],
+)
+def test_the_permission_to_listen_is_added_on_a_line_of_its_own(cluster, machine, text):
+    *others, far = cluster.map.nodes
+    far = replace(far, chunk_addr="tcp://10.0.0.9:7402")
+    cluster.map = cluster.map.successor([*others, far], voters=[1, 2, 3])
+    machine.etc.mkdir()
+    file = machine.etc / "dfs.env"
+    file.write_text(text)
+    assert "pass --insecure-listen-any" in str(run(cluster).exception)
+    assert run(cluster, "--insecure-listen-any").exit_code == 0
+    assert file.read_text() == f"{text.rstrip()}\nDFS_DAEMON_OPTIONS=--insecure-listen-any\n"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        'DFS_DAEMON_OPTIONS="--log-level debug\n  --insecure-listen-any"',
+        "DFS_DAEMON_OPTIONS=--log-level debug \\\n  --insecure-listen-any\n",
+        "DFS_METADATA_OPTIONS=--insecure-listen-any\nDFS_CHUNKSERVER_OPTIONS=--insecure-listen-any",
+    ],
+)
+def test_an_existing_permission_to_listen_is_recognized(cluster, machine, text):
+    machine.etc.mkdir()
+    (machine.etc / "dfs.env").write_text(text)
+    assert run(cluster).exit_code == 0
+    assert (machine.etc / "dfs.env").read_text() == text
