@@ -4,6 +4,7 @@ A *hint* is a write that a metadata node keeps for an unreachable replica, its *
 delivers later. A *worker* is a background task of a daemon. `file` is the cluster file.
 """
 
+import logging
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -17,6 +18,8 @@ from dfs.daemon.datadir import PROGRAMS
 from dfs.env import Rpc
 from dfs.errors import ConfigError, DfsError, Forbidden, InvalidArgument, NotFound, Unreachable
 from dfs.rpc.hedging import all_answers, first_answer
+
+log = logging.getLogger(__name__)
 
 TIMEOUT = 5.0  # seconds for a node to respond
 DROP_TIMEOUT = 3600.0  # seconds for a node to hand its hints to the other replicas
@@ -164,11 +167,15 @@ async def _ask_workers(rpc: Rpc, node: ClusterNode, role: str, found: WorkerList
 async def control_worker(
     file: Path, name: str, worker: str, action: str
 ) -> list[tuple[str, dict[str, Any]]]:
-    """Run, pause or resume a worker; return each role that has it, with its new status."""
+    """Run, pause or resume a worker; return each role that has it, with its new status.
+
+    The error of one daemon is only logged if the other daemon has the worker.
+    """
     async with reach(file) as cluster:
         (node,) = named_nodes(cluster.get_map(), name)
         done: list[tuple[str, dict[str, Any]]] = []
         absent: list[str] = []
+        failures: dict[str, DfsError] = {}
         for role in ROLES:
             if not node.address(role):
                 continue
@@ -178,8 +185,14 @@ async def control_worker(
                 )
             except NotFound as e:
                 absent.append(f"{PROGRAMS[role]}: {e}")
+            except DfsError as e:
+                failures[role] = e
             else:
                 done.append((role, status))
+        for role, error in failures.items():
+            if not done:
+                raise error
+            log.warning(f"{name} {PROGRAMS[role]} was skipped: {error}")
         if not done:
             raise NotFound(f"{name} has no such worker; {'; '.join(absent)}")
         return done

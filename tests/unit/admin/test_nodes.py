@@ -1,15 +1,17 @@
-"""Waiting for daemons that are slow, or that answer pings before they serve."""
+"""Requests to daemons that are slow or down, or that answer pings before they serve."""
 
 from random import Random
 
 import pytest
 import trio
 
+from dfs.admin.node_queries import control_worker
 from dfs.admin.nodes import majority_runs, statuses, wait_for_ping, wait_until_serving
-from dfs.cluster.map import METADATA
-from dfs.errors import Busy, DeadlineExceeded
+from dfs.cluster.map import CHUNK, METADATA
+from dfs.errors import Busy, DeadlineExceeded, NotFound, Unreachable
 from dfs.testing.clusters.chunk_cluster import SimClock, cluster_map
 from dfs.testing.simulator.network import SimNetwork
+from tests.support.clusters.fakecluster import FakeCluster
 
 MAP = cluster_map(3)
 NODE = MAP.nodes[0]
@@ -82,3 +84,20 @@ async def test_a_late_daemon_counts_as_up_if_the_others_are_slow_too(others, up)
         found = await statuses(network.endpoint("operator"), MAP)
         assert isinstance(found[NODE.number, METADATA], dict) == up
         nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize(("down", "up"), [(METADATA, CHUNK), (CHUNK, METADATA)])
+async def test_a_worker_is_controlled_while_the_other_daemon_is_down(
+    tmp_path, monkeypatch, caplog, down, up
+):
+    cluster = FakeCluster()
+    cluster.patch(monkeypatch, "dfs.admin.nodes")
+    file = tmp_path / "cluster.json"
+    node = cluster.map.nodes[0]
+    cluster.down.add(node.address(down))
+    cluster.answers["node.steer"] = ({"state": "paused"},)
+    assert await control_worker(file, node.name, "scrub", "pause") == [(up, {"state": "paused"})]
+    assert node.address(down) in caplog.text
+    cluster.answers["node.steer"] = NotFound("no worker scrub")
+    with pytest.raises(Unreachable):  # the daemon that is down may have the worker
+        await control_worker(file, node.name, "scrub", "pause")
