@@ -422,11 +422,13 @@ def load_map(disk: RealDisk, seed: Path | None, marker: DirectoryMarker) -> Clus
                 f" {marker.cluster_id}: use the map of the data directory's cluster"
             )
     newest = max(found, key=lambda m: m.epoch)
-    if any(m.epoch == newest.epoch and m != newest for m in found):
-        raise ConfigError(
-            f"{own} and {seed} are different maps of epoch {newest.epoch}: "
-            "find out which one the other nodes have and remove the other"
-        )
+    newest_path = paths[found.index(newest)]
+    for path, m in zip(paths, found, strict=True):
+        if m.epoch == newest.epoch and m != newest:
+            raise ConfigError(
+                f"{newest_path} and {path} are different maps of epoch {newest.epoch}: "
+                "find out which one the other nodes have and remove the other"
+            )
     check_not_removed(newest, bytes.fromhex(marker.node_id))
     node = newest.node(marker.number)
     if node.node_id.hex() != marker.node_id:
