@@ -12,6 +12,7 @@ from click.testing import CliRunner
 from dfs.admin import machine as here
 from dfs.admin.access.invitations import Invitation
 from dfs.admin.access.node_credentials import NodeCredentials, issue, operator, subject_of
+from dfs.admin.access.users import portable_credential_file
 from dfs.admin.membership import join
 from dfs.admin.membership.founding import members
 from dfs.auth.authority import CertificateAuthority
@@ -340,3 +341,55 @@ def test_format_reads_the_boot_records_as_a_node(cluster, tmp_path, monkeypatch)
     ]
     assert "the cluster is in use" in str(CliRunner().invoke(cli, words).exception)
     assert CliRunner().invoke(cli, [*words, f"--authority={tmp_path}/ca"]).exception is None
+
+
+def test_a_join_keeps_a_credential_in_the_cluster_file_private(cluster, machine, invited):
+    authority = CertificateAuthority.create(cluster.map.cluster_id)
+    credential = authority.credential(operator(cluster.map).uri())
+    machine.etc.mkdir()
+    file = machine.etc / "cluster.json"
+    file.write_bytes(portable_credential_file(cluster.map, credential))
+    file.chmod(0o600)
+    text, _ = invited
+    result = invoke("far", text)
+    assert result.exit_code == 0, result.exception
+    assert file.stat().st_mode & 0o777 == 0o600
+    assert file.read_bytes().endswith(credential)
+    assert "contains a credential" in result.stderr
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "DFS_S3_OPTIONS=--workers=2",
+        "DFS_S3_OPTIONS=--insecure-listen-any\n",
+        "DFS_METADATA_OPTIONS=--insecure-listen-any\n",
+        "# DFS_DAEMON_OPTIONS=--insecure-listen-any\n",
+        "  ;DFS_DAEMON_OPTIONS=--insecure-listen-any\n",
+    ],
+)
+def test_the_permission_to_listen_is_added_on_a_line_of_its_own(cluster, machine, text):
+    *others, far = cluster.map.nodes
+    far = replace(far, chunk_addr="tcp://10.0.0.9:7402")
+    cluster.map = cluster.map.successor([*others, far], voters=[1, 2, 3])
+    machine.etc.mkdir()
+    file = machine.etc / "dfs.env"
+    file.write_text(text)
+    assert "pass --insecure-listen-any" in str(run(cluster).exception)
+    assert run(cluster, "--insecure-listen-any").exit_code == 0
+    assert file.read_text() == f"{text.rstrip()}\nDFS_DAEMON_OPTIONS=--insecure-listen-any\n"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        'DFS_DAEMON_OPTIONS="--log-level debug\n  --insecure-listen-any"',
+        "DFS_DAEMON_OPTIONS=--log-level debug \\\n  --insecure-listen-any\n",
+        "DFS_METADATA_OPTIONS=--insecure-listen-any\nDFS_CHUNKSERVER_OPTIONS=--insecure-listen-any",
+    ],
+)
+def test_an_existing_permission_to_listen_is_recognized(cluster, machine, text):
+    machine.etc.mkdir()
+    (machine.etc / "dfs.env").write_text(text)
+    assert run(cluster).exit_code == 0
+    assert (machine.etc / "dfs.env").read_text() == text
