@@ -769,6 +769,8 @@ class FileSystem:
         if end > attributes.MAX_SIZE:
             raise fs_error(errno.EFBIG)
         attr = await self.getattr(self._file_to_change(handle)[0].ino)
+        # The range needs at least its part beyond the end of the file, and at least its length
+        # minus all the data that the file has, which is `size - holes`.
         needed = max(0, end - max(start, attr.size), end - start - attr.size + attr.holes)
 
         def admit(txn: Txn) -> None:

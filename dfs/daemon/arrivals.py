@@ -52,6 +52,9 @@ class ArrivalLog:
 
         By passing a cursor, the collector confirms that it has checked everything before it.
         """
+        # A cursor from another run starts a listing of all stored objects. `last` is the last name
+        # of that listing so far, or None once it has ended. The arrivals then follow from index
+        # `at` of the cycle `number`.
         run, last, number, at = _parse(cursor) if cursor else (None, b"", 0, 0)
         if run != self._run:
             last = b""

@@ -52,8 +52,10 @@ def load(disk: Disk, prefix: str, options: LsmOptions) -> Loaded:
         for meta in run.tables:
             try:
                 table = open_table(disk, prefix, meta, table_number(meta.name))
+                # The first byte of a key is its kind. A table with several kinds stores statistics
+                # for each, which `learn` loads.
                 if meta.first[:1] != meta.last[:1]:
-                    with suppress(Corrupt):  # then they are estimated; a read meets the damage
+                    with suppress(Corrupt):  # The table is usable without the statistics.
                         table.learn()
                 tables.append(table)
             except Corrupt as e:
@@ -105,7 +107,8 @@ def _clean(disk: Disk, prefix: str, manifest: Manifest) -> None:
                 disk.unlink(path)
             else:
                 replaced.append(path)
-    if replaced:  # by this manifest; is it on the medium, or still the one that needs them?
+    if replaced:
+        # This manifest may not be durable yet, and the previous one still needs these files.
         manifests.write(disk, prefix, manifest)
     for path in replaced:
         disk.unlink(path)

@@ -127,6 +127,7 @@ class AntiEntropy:
             return self._keys(cluster, sender, epoch, *args, now=now)
         if method == "sync.items":
             return self._items(cluster, sender, epoch, *args, now=now)
+        # A salvage also returns the old rows that `holds_back` would withhold.
         if method == "sync.salvage":
             return self._items(cluster, sender, epoch, *args, now=0)  # No value is old at time 0.
         return self._push(cluster, sender, epoch, *args, now=now)

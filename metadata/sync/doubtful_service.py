@@ -2,6 +2,14 @@
 
 The cluster's own records are only named, and cannot be restored. They hold secrets, and deleting
 one is how access is revoked.
+
+A KV value is *doubtful* if no replica knows it, and it is so old that the replicas may have purged
+its tombstone. It is either deleted data or the last copy of a write, so the operator decides.
+
+A `row` is a key in the local store. `row[3]` is its *space*: `USER_SPACE` for plain keys,
+`ledger.SPACE` for the keys of keyspaces, and any other for the cluster's own records. A *register*
+is the stored form of an entry, and begins with (version vector, siblings). `hlc` is the time of a
+write on the hybrid logical clock.
 """
 
 from collections.abc import Callable, Sequence
@@ -104,6 +112,8 @@ class DoubtfulService:
                         continue
                     register = kept.rewritten(now)
                     if (known := stored_counters.get(kept.row)) is not None:
+                        # The register has one sibling. Its increments must count despite earlier
+                        # resets, but not twice if the replicas still count them.
                         register = counters.as_new_write(register[1][0], known)
                     ops += sync.hints.retain(kept.row, versions.encode(register), now)
                 found += 1

@@ -1,4 +1,8 @@
-"""Amended and cancelled membership changes lose nothing."""
+"""Amended and cancelled membership changes lose nothing.
+
+`JournalMoves._look` starts the moves of journals in the background. Two tests disable it, so that
+it cannot move a wrongly placed journal back before they check its members.
+"""
 
 from contextlib import asynccontextmanager, suppress
 from copy import copy
@@ -22,6 +26,7 @@ from dfs.testing.simulator.network import SimNetwork
 from tests.support.plugins.pinned import expect_violation
 
 VOLUME = b"an idle volume.."
+# For each mutant: the seed to try first, and a part of the violation's text.
 PINS = {
     "no_hand_over": (1, "a synced chunk is lost"),
     "journals_left": (0, "are not at most of"),

@@ -39,6 +39,10 @@ that counted hints (PW < W) may be invisible until its hints are delivered.
 
 N is the replication factor, W the write quorum and R the read quorum. PW of the W copies must be on
 replicas. In the code, `p` is a partition, and `a` and `b` are the numbers of nodes in A and B.
+
+An *amendment* gives a running transition another target. A partition is then *redirected* if its
+journals may be on abandoned replicas, and an *interim* chunkserver has data that no new replica
+pulls. `m.marks.epoch` is the epoch of the redirection, or 0 if no journals await confirmation.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence

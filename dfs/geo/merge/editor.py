@@ -6,6 +6,11 @@ undone. The next capture then records the local change, and the merge rules deci
 A *binding* is the state in which the worker last saw or left an inode, and an *aspect* is one name
 or attribute in it (`bindings.py`). `wanted` always has the aspects of the shared file. An *orphan*
 is an inode without a name. The inode number 0 means that there is no inode.
+
+A *shared file* is a file in the state that the sites exchange (`records.py`). A *capture* adds the
+changes of local programs to that state (`capture.py`). An aspect is a pair of a value and the
+records, or *facts*, that it comes from. The value of MODE packs (permission bits, access ACL), and
+a `LocalName` is (inode of the directory, name).
 """
 
 import errno
@@ -63,8 +68,11 @@ class NewContent(NamedTuple):
     extents: Mapping[bytes, bytes]
     data_bytes: int
     orphan: int = 0  # the inode that already has the extents, or 0
+    # With `replaced`, `extents` is only the difference from the captured file, and `replaced` has
+    # the old values of the extents that change or disappear.
     replaced: Mapping[bytes, bytes] | None = None  # if given, the other extents stay
     needs_new_inode: bool = False  # whether it replaces the file as a rename would
+    # A site *converts* arriving chunks to its own redundancy, which changes their extents.
     originals: Mapping[bytes, bytes] | None = None  # the shared values of converted extents
 
 
@@ -138,6 +146,8 @@ class VolumeEditor:
         if not (is_current and update.sets_mtime) or self._would_backdate_write(ino, wanted):
             wanted.pop(MTIME, None)
         self._update_attributes(ino, wanted)
+        # The record of an S3 object is tied to its extents by a hash, the *mark*, so converted
+        # extents need a further mark.
         if is_current and update.content.originals:  # The next capture shares the new mark.
             mark_converted(self._txn, ino, update.content.originals)
 
@@ -256,6 +266,8 @@ class VolumeEditor:
                 self._bind_aspect(ino, name_aspect(name), wanted[name_aspect(name)])
             for name in surplus[:MAX_NAMES]:
                 self._unlink(ino, name)
+        # KEPT facts protect a renamed or linked file from a deletion that has not seen them. They
+        # count as seen here once the inode has all its wanted names.
         if len(shown) == len(names):
             self._bind_aspect(ino, KEPT, wanted.get(KEPT))
 

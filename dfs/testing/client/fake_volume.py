@@ -38,11 +38,11 @@ class FakeVolume:
         self.params = params
         self.system = system
         self.log: list[bytes] = [genesis]  # entry of seq n at index n - 1
-        self.covered = 0
-        self.root = b""
+        self.covered = 0  # the seq of the last entry that the checkpoint includes
+        self.root = b""  # the root hash of the checkpoint's tree
         self.sessions: dict[int, list[Any]] = {}  # sid -> [no, answer, mode, nonce]
         self.epoch = 0  # of the write lease
-        self.holder = 0
+        self.holder = 0  # the ID of the session that has the write lease, or 0
         self.wanted_at: float | None = None  # when the write lease was recalled
         # lease state in the holder's last watch
         self.reported_lease: tuple[int, int, bool] | None = None

@@ -34,6 +34,7 @@ class _Unread(LeaderCore):
 
 class _TakenOver(_Unread):
     def _apply_mark(self, seq: int, number: int) -> None:
+        # A new leader is `complete` once a checkpoint has given it the control state.
         if self.complete:
             LeaderCore._apply_mark(self, seq, number)
         else:
@@ -56,7 +57,7 @@ class GcCycleWorld(LeaderWorld):
     def turn(self, replica: ModelReplica) -> None:
         """Sometimes begin a GC cycle, then let the replica work."""
         if replica.core is not None and self.random.random() < 0.05:
-            replica.core.submit(Mark(-1))
+            replica.core.submit(Mark(-1))  # -1 begins the next cycle.
         super().turn(replica)
 
     def choose(self, payload: bytes) -> None:
@@ -73,6 +74,7 @@ class GcCycleWorld(LeaderWorld):
         if op[0] != "create" or self.random.random() < 0.2:
             return op
         known = self.ledger.states[min(client.seq, len(self.ledger.states) - 1)].get(ROUND_KEY)
+        # A "pin" is a create that requires the GC cycle to be still the `known` one.
         return ("pin", *op[1:], known)
 
 

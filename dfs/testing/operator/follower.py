@@ -1,4 +1,7 @@
-"""An operator who knows nothing about the troubles, and runs the commands that health prints."""
+"""An operator who knows nothing about the troubles, and runs the commands that health prints.
+
+O3 is the invariant of `scenario_operator.py` that following the advice makes the cluster healthy.
+"""
 
 import logging
 from collections import Counter

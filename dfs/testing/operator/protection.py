@@ -69,12 +69,12 @@ class Archive:
                 POLICY,
                 VOLUME,
                 info.volume_id.hex(),
-                now,
-                now,
-                DAY,
-                1,
-                "memory",
-                1,
+                now,  # created
+                now,  # start
+                DAY,  # every
+                1,  # keep
+                "memory",  # target
+                1,  # full_every
                 check_every=CHECK_EVERY,
             )
             await runner.add(policy)
@@ -166,6 +166,7 @@ class SlowTroubles:
         """Set the clock of the collector's machine. A second wrong one would be a majority."""
         room = self._room
         nodes = [room.daemons[x.name] for x in room.map.nodes if x.metadata_addr]
+        # `can_free_space` is None on the nodes that do not run the garbage collector.
         collects = [x for x in nodes if x.service.collector.can_free_space is not None]
         host = next(iter(room.skews), (collects or nodes)[0].member.host)
         room.skews[host] = self._random.choice(SKEWS) * 10**9

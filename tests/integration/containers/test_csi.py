@@ -586,4 +586,6 @@ def test_the_setup_controller_finds_a_volume_with_one_copy(driver):
     driver.create("replicated")
     files = (driver.cluster.dir / name for name in ("cluster.json", "credential.pem"))
     found = read_exposure({f.name: f.read_bytes() for f in files if f.exists()}, flush=True)
+    # `narrow` means that the cluster itself tolerates no failure. `volumes` are those that are not
+    # known to tolerate one.
     assert (found.narrow, found.volumes & {"scratch", "replicated"}) == (False, {"scratch"})

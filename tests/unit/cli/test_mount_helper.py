@@ -127,6 +127,8 @@ def test_a_boot_does_not_protect_what_users_may_mount(called, at_boot):
 def test_a_slow_daemon_delays_only_a_mount_that_needs_it(
     at_boot, monkeypatch, tmp_path, elsewhere, attempts
 ):
+    # `elsewhere` is the exit status of a mount before the local daemons have started: 0 if other
+    # nodes serve the volume. `attempts` says for each attempt whether the daemons had started.
     started, seen = tmp_path / "started", []
     (tmp_path / "systemctl").write_text(
         f"#!/bin/sh\ntest $2 = --no-block && exit\n/bin/sleep 1 >&-\n: >'{started}'\n"

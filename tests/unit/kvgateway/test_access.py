@@ -65,6 +65,7 @@ async def test_a_user_reaches_only_the_granted_keys_and_keyspaces():
         assert {*await site.scan("prefix=lww/a/&limit=1", alice)} == {"lww/a/1", "lww/a/2"}
 
         async def resume(part):
+            # This forged cursor points to the beginning of the keyspace with the prefix `part`.
             query = f"prefix=lww/a/&cursor={cursor_text(pack((part, b'')))}"
             return await site.call("GET", f"/v1/keys?{query}", key=alice)
 

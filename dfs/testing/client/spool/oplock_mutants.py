@@ -1,4 +1,9 @@
-"""Mutants that each break one rule of `metadata/leader/OPLOCKS.md`, for `scenario_spool`."""
+"""Mutants that each break one rule of `metadata/leader/OPLOCKS.md`, for `scenario_spool`.
+
+An *oplock*, or *claim*, is the exclusive right to one name or file under a shared lease. The *sums*
+are the changes to a shared directory's size and times. A *successor* continues the work of a
+`--survive` mount process that has died.
+"""
 
 import contextlib
 import math
@@ -66,6 +71,8 @@ def _never_expired(real: Any, self: SubtreeLeases, directory: int) -> Any:
 
 
 def _holds_and_waits(real: Any, self: OwnOplocks, grant: Any, ballot: object) -> None:
+    # Such a grant withstands the requests of other sessions for a few round trips. The mutant
+    # removes that time limit.
     collects = grant.keep_until > grant.used_at
     real(self, replace(grant, keep_until=math.inf) if collects else grant, ballot)
 

@@ -124,6 +124,7 @@ async def change_at_random(volume, random, new_name):
 
 @pytest.mark.parametrize("seed", tiered(range(100), default=1, full=4))
 async def test_each_restored_path_has_its_true_permissions_or_is_private_to_root(seed):
+    # `closed` counts the paths that a restore left private to root and reported as losses.
     random, closed = Random(seed), 0
     async with make_site() as site:
         for day in range(3):
@@ -132,6 +133,7 @@ async def test_each_restored_path_has_its_true_permissions_or_is_private_to_root
                     await change_at_random(volume, random, f"{day}-{step}")
                 true = await access_in(volume)
             await run(site)
+        # A spare is a second copy of a part's metadata, which would make up for the damage.
         intact = {k: v for k, v in site.store.objects.items() if not k.endswith(".spare")}
         for backup in (0, 1, 1, 1, 2, 2):
             site.store.objects = dict(intact)

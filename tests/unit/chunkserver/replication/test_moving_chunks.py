@@ -29,6 +29,8 @@ def stand_in(cluster, chunk_id):
 
 
 async def put(cluster, number, chunk_id, data):
+    # The arguments after the ID are `durable` and `stamp`. A client's put gets the server's own
+    # time instead of the stamp.
     await cluster.call(number, "chunk.put", chunk_id, True, 0, data=data)
 
 

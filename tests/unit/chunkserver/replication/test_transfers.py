@@ -157,6 +157,8 @@ async def test_the_mutant_that_is_complete_with_a_pull_in_flight_is_found(monkey
     async with kept_cluster() as (cluster, client):
 
         async def hasty(items, handle, *listings):
+            # Only the loop over partitions passes a limit, `LISTINGS`. The other loops, including
+            # the one that pulls chunks, now return before their work is done.
             if listings:
                 await for_each(items, handle, *listings)
             else:

@@ -135,6 +135,8 @@ async def test_an_index_survives_cancellations_and_a_full_disk_and_holds_few_nam
         for _ in range(15):
             with trio.CancelScope() as scope:
                 index = await bucket._indexes.get(ROOT_INO)
+        # No scan is repeated: one finds that the directory is large, ten read four names each, and
+        # one finds the end.
         assert (await listed(bucket), len(scans)) == (keys, 12)
         assert sum(map(len, index._names._resident.values())) < 4
 

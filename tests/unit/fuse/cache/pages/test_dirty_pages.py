@@ -1,4 +1,7 @@
-"""A file gets a new name while the kernel holds its data as dirty pages."""
+"""A file gets a new name while the kernel holds its data as dirty pages.
+
+The mode "rwx" opens the volume exclusively, and inode 1 is the root directory.
+"""
 
 import contextlib
 import errno
@@ -51,7 +54,7 @@ async def test_dirty_pages_are_committed_before_their_file_gets_a_new_name(how, 
             await operations.rename(inner, b"f", 1, b"g", 0, CALLER)
         elif how == "exchange":
             await fs.symlink(1, b"g", b"target")
-            await operations.rename(1, b"g", inner, b"f", 2, CALLER)
+            await operations.rename(1, b"g", inner, b"f", 2, CALLER)  # RENAME_EXCHANGE
         elif how == "link":
             await operations.link(ino, 1, b"g", CALLER)
         else:
