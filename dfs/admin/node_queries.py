@@ -169,13 +169,13 @@ async def control_worker(
 ) -> list[tuple[str, dict[str, Any]]]:
     """Run, pause or resume a worker; return each role that has it, with its new status.
 
-    The error of one daemon is only logged if the other daemon has the worker.
+    If one daemon fails, the other still gets the request before the error is raised.
     """
     async with reach(file) as cluster:
         (node,) = named_nodes(cluster.get_map(), name)
         done: list[tuple[str, dict[str, Any]]] = []
         absent: list[str] = []
-        failures: dict[str, DfsError] = {}
+        failures: list[DfsError] = []
         for role in ROLES:
             if not node.address(role):
                 continue
@@ -186,13 +186,13 @@ async def control_worker(
             except NotFound as e:
                 absent.append(f"{PROGRAMS[role]}: {e}")
             except DfsError as e:
-                failures[role] = e
+                failures.append(e)
             else:
                 done.append((role, status))
-        for role, error in failures.items():
-            if not done:
-                raise error
-            log.warning(f"{name} {PROGRAMS[role]} was skipped: {error}")
+        if failures:
+            for role, _ in done:
+                log.warning(f"only {name} {PROGRAMS[role]} has applied `{action}` to {worker}")
+            raise failures[0]
         if not done:
             raise NotFound(f"{name} has no such worker; {'; '.join(absent)}")
         return done

@@ -302,8 +302,7 @@ def workers(
 
     For NODE, or for every node, the command shows the state, progress, rate and last error of
     each worker. A paused worker stays paused until it is resumed or run, or until its daemon
-    restarts. The exit status is 1 if a daemon does not answer, unless the other daemon of NODE
-    has the given WORKER.
+    restarts. The exit status is 1 if a daemon does not answer.
 
     \b
     Examples:

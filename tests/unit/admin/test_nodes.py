@@ -8,7 +8,7 @@ import trio
 from dfs.admin.node_queries import control_worker
 from dfs.admin.nodes import majority_runs, statuses, wait_for_ping, wait_until_serving
 from dfs.cluster.map import CHUNK, METADATA
-from dfs.errors import Busy, DeadlineExceeded, NotFound, Unreachable
+from dfs.errors import Busy, DeadlineExceeded, Unreachable
 from dfs.testing.clusters.chunk_cluster import SimClock, cluster_map
 from dfs.testing.simulator.network import SimNetwork
 from tests.support.clusters.fakecluster import FakeCluster
@@ -96,8 +96,7 @@ async def test_a_worker_is_controlled_while_the_other_daemon_is_down(
     node = cluster.map.nodes[0]
     cluster.down.add(node.address(down))
     cluster.answers["node.steer"] = ({"state": "paused"},)
-    assert await control_worker(file, node.name, "scrub", "pause") == [(up, {"state": "paused"})]
-    assert node.address(down) in caplog.text
-    cluster.answers["node.steer"] = NotFound("no worker scrub")
-    with pytest.raises(Unreachable):  # the daemon that is down may have the worker
+    with pytest.raises(Unreachable):  # the daemon that is down may have the worker too
         await control_worker(file, node.name, "scrub", "pause")
+    program = "chunkserver" if up == CHUNK else "metadata"
+    assert f"{program} has applied `pause` to scrub" in caplog.text
