@@ -19,6 +19,11 @@ def test_replicas_converge_if_a_purge_begins_in_the_last_round_of_repairs():
     assert run(741410) == []
 
 
+@pytest.mark.full
+def test_invariants_hold_if_a_node_renews_its_actor_within_a_batch():
+    assert run(751317) == []
+
+
 @pytest.mark.slow
 def test_registers_keep_their_promises_under_faults():
     worlds = [run_cores(seed) for seed in range(60)]

@@ -218,17 +218,29 @@ class KvSimulation:
 
     # -------------------------------------------------------------------------------- operations
 
-    def minted(self, process: KvProcess, write: bytes, request: Any, reply: Any) -> None:
-        """Check and record the dot that a replica minted for the request ID `write`."""
+    def minted(
+        self,
+        process: KvProcess,
+        write: bytes,
+        request: Any,
+        reply: Any,
+        dots: list[tuple[bytes, int]],
+    ) -> None:
+        """Check and record the dot that a replica minted for the request ID `write`.
+
+        `dots` are those of the whole batch. The node's present actor may not be that of the write,
+        because a later request of the batch can renew it.
+        """
         found = self.writes[write]
         partition = int.from_bytes(found.row[_PARTITION], "big")
-        actor = process.registers.actors.actor(partition)
+        register, _, _ = reply
+        vector = self.oracle.decode(register)[versions.F_VECTOR]
+        actor, hlc = next(dot for dot in reversed(dots) if dot in vector)
         replicas = process.map.read_replicas(METADATA, partition)
         kind, _, context, *_ = request
         if kind == LONE_MINT:
-            actor = process.registers.actors.guest(partition, 0)
             self.guests.add(actor)
-        elif actor is None or process.number not in replicas:
+        elif process.number not in replicas:
             raise KvViolation(f"actors: node {process.number} minted and is none of {replicas}")
         self.names.setdefault(partition, set()).add(actor)
         if write in process.wrote and self.scheduler.now - process.asked[write] < MEMORY_AGE - 1.0:
@@ -236,9 +248,6 @@ class KvSimulation:
         process.wrote[write] = None
         if found.sees:
             self.oracle.seen(found, versions.decode_context(context))
-        register, _, _ = reply
-        vector = self.oracle.decode(register)[versions.F_VECTOR]
-        hlc = dict(vector)[actor]
         self.oracle.minted(found, actor, hlc, (process.number, process.node.batches))
 
     def done(self, process: KvProcess, token: Any, result: Any, deadline: float) -> None:

@@ -4,8 +4,10 @@ A batch is applied, then written, and durable a while later.  The node may crash
 steps.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
+from unittest import mock
 
 from dfs.errors import DfsError
 from dfs.metadata.kv import horizon
@@ -58,7 +60,8 @@ class KvSimWriter:
         }
         epoch = process.map.epoch
         requests = [(made_in, request) for made_in, request, _, _ in work]
-        ops, replies = process.registers.apply(node.wall_us(), requests)
+        with _recorded_dots(process.registers.actors) as dots:
+            ops, replies = process.registers.apply(node.wall_us(), requests)
         try:
             store.batch(ops)
         except DfsError as e:
@@ -70,7 +73,7 @@ class KvSimWriter:
         for (_, request, _, write), reply in zip(work, replies, strict=True):
             kind = request[0]
             if kind in MINTS and not isinstance(reply, DfsError):
-                world.minted(process, write, request, reply)
+                world.minted(process, write, request, reply, dots)
             elif kind == registers.PURGE and reply is True:
                 _, row, digest = request
                 world.oracle.purge(row, before[row], digest)
@@ -131,3 +134,18 @@ class KvSimWriter:
         self.writing = bool(self.queue)
         if self.writing:
             self.world.scheduler.after(0.0, self._write)
+
+
+@contextmanager
+def _recorded_dots(actors: Any) -> Iterator[list[tuple[bytes, int]]]:
+    """Collect the (actor, timestamp) of each dot that a node makes during the block."""
+    dots = []
+    tick = actors.tick
+
+    def record(now_us: int, actor: bytes, seen: Any) -> int:
+        hlc: int = tick(now_us, actor, seen)
+        dots.append((actor, hlc))
+        return hlc
+
+    with mock.patch.object(actors, "tick", record):
+        yield dots
