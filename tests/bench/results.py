@@ -71,7 +71,13 @@ def ratios(workload, rounds):
 
 def cpu_ms(row):
     """Milliseconds for one operation; for the whole workload if it does not count operations."""
-    return 1000 * row["daemon_cpu_s"] / (row["rate"] * row["secs"] if "secs" in row else 1)
+    if "secs" not in row:
+        operations = 1
+    elif row["secs"]:
+        operations = row["rate"] * row["secs"]
+    else:  # The duration of a very short sample is rounded to 0.
+        operations = row["n"]
+    return 1000 * row["daemon_cpu_s"] / operations
 
 
 def cell(rounds, name, value):
