@@ -34,10 +34,11 @@ LABELS = {
     "create_shared_4m": "4 mounts: new files in one directory",
     "read_once_4m": "4 mounts: first reads",
     "maildir_4m": "4 mounts: one maildir",
+    "create_shared_16m": "16 mounts: new files in one directory",
 }
 FASTER = "#4c8fc7"
 SLOWER = "#e8973a"
-TICKS = (0.25, 0.5, 1, 2, 4)
+TICKS = (0.25, 0.5, 1, 2, 4, 8)
 
 
 def draw(ratios_by_label):
