@@ -128,6 +128,6 @@ def test_the_cpu_time_is_compared_with_another_version_within_each_round(bench):
     assert "| 1.75 (1.50 to 2.00) |" in bench.results.report(rows, [["w"]])
 
 
-def test_a_sample_whose_duration_is_rounded_to_zero_has_a_cost():
+def test_a_sample_whose_duration_is_rounded_to_zero_has_a_cost(bench):
     sample = {"rate": 500_000.0, "secs": 0.0, "n": 200, "daemon_cpu_s": 0.01}
-    assert results.cpu_ms(sample) == pytest.approx(0.05)
+    assert bench.results.cpu_ms(sample) == pytest.approx(0.05)
