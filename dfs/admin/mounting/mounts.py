@@ -181,8 +181,8 @@ def upgrade_mount(where: Path) -> None:
         current_servers = servers_of(supervisor)
         if current_servers and current_servers[-1] not in servers:
             # Use a subprocess, because an access to an unserved mount cannot be interrupted.
-            # The value -3 is `subprocess.DEVNULL`.
-            probe = subprocess.Popen(["stat", "--file-system", "--", path], stdout=-3)  # noqa: S603, S607 - the system's
+            command = ["stat", "--file-system", "--", str(path)]
+            probe = subprocess.Popen(command, stdout=subprocess.DEVNULL)  # noqa: S603 - no shell
             ended = partial(_has_ended, probe)
             if (deadline.wait(ended) or ended(1.0)) and probe.returncode == 0:
                 return
