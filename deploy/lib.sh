@@ -121,15 +121,24 @@ setup() {
     exec 9>&-
 }
 
-NO_FUSE="there is no /dev/fuse: load the module (modprobe fuse), or give the container --device /dev/fuse --cap-add SYS_ADMIN"
-
-# Mounting needs the kernel's FUSE device.
-has_fuse() {
+# Succeeds if the kernel's FUSE device exists. For root, it loads the module if necessary.
+has_fuse_device() {
     [ -e /dev/fuse ] || { [ "$(id -u)" -eq 0 ] && modprobe fuse 2>/dev/null && [ -e /dev/fuse ]; }
 }
 
+PROBE_FUSE='from dfs.system.vfs.fuse_support import mount_obstacle
+print(mount_obstacle() or "")'
+
+# Succeeds if this process can mount. Otherwise it sets NO_FUSE to the cause and the remedy, which are
+# those of `dfs doctor`. Call it after `setup`.
+has_fuse() {
+    has_fuse_device || true # the probe reports a missing device
+    NO_FUSE=$("$VENV/bin/python" -P -c "$PROBE_FUSE") || die "could not test for the right to mount, see above"
+    [ -z "$NO_FUSE" ]
+}
+
 require_fuse() {
-    has_fuse || die "$NO_FUSE"
+    has_fuse || die "cannot mount, because $NO_FUSE"
 }
 
 # same_trees ORIGINAL COPY [DIFF_OPTION...]: compares symbolic links by their target text, because a link

@@ -23,7 +23,7 @@ export DFS_CLUSTER="$DEMO/cluster.json"
 
 install_dfs() {
     local tools=()
-    ! has_fuse || tools=(fusermount3:fuse3)
+    ! has_fuse_device || ! can_install || tools=(fusermount3:fuse3)
     setup s3,dashboard "${tools[@]}"
 }
 
@@ -194,8 +194,8 @@ wait_for() {
 
 sites() {
     local site run copies number=1
-    require_fuse
     install_dfs
+    require_fuse
     start_sites
     while [ -e "$SITES_DIR/seoul/mnt/run$number" ]; do number=$((number + 1)); done
     run=run$number

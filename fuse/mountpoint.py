@@ -24,6 +24,7 @@ from dfs.errors import ConfigError
 from dfs.fuse.kernel.mounting import unmount
 from dfs.mounts.serving import fence_at, fenced_processes
 from dfs.mountservice import mountcalls
+from dfs.system.vfs.fuse_support import mount_obstacle
 from dfs.system.vfs.mountinfo import mounts_at
 
 log = logging.getLogger(__name__)
@@ -88,8 +89,18 @@ async def mount_at(mountpoint: str, mount: Callable[[str], None]) -> NewMount:
                 return NewMount(mounts_at(mountpoint)[-1].device, replaces_fenced=True)
             unmount(mountpoint)
         async with lock_mountpoint(mountpoint):
-            mount(mountpoint)
+            _mount_or_explain(mountpoint, mount)
             return NewMount(mounts_at(mountpoint)[-1].device, replaces_fenced=fence is not None)
+
+
+def _mount_or_explain(mountpoint: str, mount: Callable[[str], None]) -> None:
+    """Mount. If this process cannot mount anywhere, the error has the advice of `dfs doctor`."""
+    try:
+        mount(mountpoint)
+    except ConfigError as e:
+        if obstacle := mount_obstacle():
+            raise ConfigError(f"{e}; {obstacle}") from e
+        raise
 
 
 def _exchange(mountpoint: str, mount: Callable[[str], None]) -> bool:

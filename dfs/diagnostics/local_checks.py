@@ -17,7 +17,7 @@ from dfs.errors import ConfigError
 from dfs.monitor.report import Severity
 from dfs.mounts.mount_users import is_stopped, pids
 from dfs.mounts.serving import mount_point
-from dfs.system.vfs.fuse_support import check_system
+from dfs.system.vfs.fuse_support import mount_obstacle
 from dfs.system.vfs.mountinfo import KIND, mounts
 
 OLDEST_KERNEL = (5, 14)  # the first with FUSE 7.34, `dfs.fuse.protocol.OLDEST`
@@ -54,13 +54,11 @@ def check_kernel(release: str) -> LocalCheck:
 
 
 def check_fuse() -> LocalCheck:
-    """Check what a mount checks when it starts."""
-    try:
-        check_system()
-    except ConfigError as e:
-        remedy = "Mounts need fusermount3 and write access to /dev/fuse. Nothing else needs them."
-        return LocalCheck("fuse", str(e), Severity.WARNING, remedy)
-    return LocalCheck("fuse", "/dev/fuse and fusermount3 are available")
+    """Check that this process can mount, with a trial mount."""
+    if obstacle := mount_obstacle():
+        remedy = f"To mount volumes, {obstacle.remedy}. Everything else works without that."
+        return LocalCheck("fuse", obstacle.cause, Severity.WARNING, remedy)
+    return LocalCheck("fuse", "a trial mount succeeded")
 
 
 def check_file_limit() -> LocalCheck:
