@@ -87,7 +87,7 @@ spec:
                   matchLabels: {app.kubernetes.io/name: csi-controller}
       containers:
         - name: driver
-          image: dfs:0.5
+          image: dfs:0.6
           args: [dfs, --cluster, /etc/dfs/cluster.json, csi, --endpoint, unix:///csi/csi.sock]
           env:
             - name: NODE_NAME
