@@ -105,7 +105,7 @@ class LocalCluster:
         kw.setdefault("text", True)
         words = list(map(str, args))
         env = self.env | (variables or {})
-        tree = self._source_tree(kw.get("cwd"))
+        tree = self._source_tree(kw.get("cwd"), env)
         network = re.fullmatch(r"nsenter --net=(\S+)", " ".join(map(str, prefix)))
         if tree and (network or not prefix) and kw.keys() <= {"text", "cwd"}:
             done = forkserver.run(
@@ -126,9 +126,9 @@ class LocalCluster:
             )
         return done
 
-    def _source_tree(self, directory):
+    def _source_tree(self, directory, env):
         """The tree from which a command in `directory` imports dfs; None if it is no plain tree."""
-        path = self.env.get("PYTHONPATH")
+        path = env.get("PYTHONPATH")
         if path in (None, os.environ.get("PYTHONPATH")):
             path = ROOT
         tree = Path(path)
@@ -137,7 +137,7 @@ class LocalCluster:
         # `python -m` imports from its directory first, unless PYTHONSAFEPATH is set.
         directory = Path(directory or ROOT)
         shadows = directory != tree and any((directory / name).exists() for name in PACKAGES)
-        return None if shadows and not self.env.get("PYTHONSAFEPATH") else tree
+        return None if shadows and not env.get("PYTHONSAFEPATH") else tree
 
     def init(self):
         base = free_ports((1 + max(self.disks, 1)) * len(self.nodes))
