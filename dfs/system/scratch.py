@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 from blake3 import blake3
 
 from dfs.errors import DiskFull, StoreFailed
+from dfs.system.sqlite import open_database
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -62,7 +63,7 @@ class Scratch:
 
     @cached_property
     def _db(self) -> sqlite3.Connection:
-        db = sqlite3.connect("", isolation_level=None, check_same_thread=False)
+        db = open_database("", isolation_level=None)
         db.executescript(
             "PRAGMA journal_mode = OFF; PRAGMA secure_delete = OFF;"
             f" PRAGMA cache_size = -{CACHE_KIB}; {self._schema}; BEGIN"

@@ -16,6 +16,7 @@ from blake3 import blake3
 
 from dfs.base.codec import pack, unpack
 from dfs.errors import Corrupt, DiskFull, StoreFailed, leaves
+from dfs.system.sqlite import open_database
 
 FORMAT = 2  # Releases with format 1 would take an unfinished count for a complete one.
 SHORT = 16  # bytes of a name
@@ -479,7 +480,7 @@ def _remove(path: str) -> None:
 
 
 def _connect(path: str) -> sqlite3.Connection:
-    db = sqlite3.connect(path, isolation_level=None)
+    db = open_database(path, isolation_level=None)
     db.execute("PRAGMA journal_mode = WAL")
     db.execute("PRAGMA synchronous = NORMAL")
     db.execute(f"PRAGMA cache_size = -{CACHE}")

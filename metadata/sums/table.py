@@ -38,6 +38,7 @@ from dfs.metadata.sums.summary import (
     plus,
     summarize,
 )
+from dfs.system.sqlite import open_database
 from dfs.volume.dead_space import DataSpace
 from dfs.volume.held import WHOLE_VOLUME
 from dfs.volume.trees.node import TreeNode, decode
@@ -71,7 +72,7 @@ class SumsTable:
 
     def __init__(self, path: str) -> None:
         """Open or create the database. Raises `sqlite3.Error`."""
-        self._db = sqlite3.connect(path)
+        self._db = open_database(path)
         try:
             self._db.executescript(_SCHEMA + chunk_use.SCHEMA)
         except sqlite3.Error:
