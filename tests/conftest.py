@@ -22,9 +22,12 @@ from dfs.system.interrupt import is_interrupt
 from tests.support.clusters.localcluster import LocalCluster
 from tests.support.plugins import fasttrio, preloaded
 from tests.support.plugins.cputime import CpuTimes
+from tests.support.plugins.needs import Needs
 from tests.support.plugins.randomness import Randomness
+from tests.support.plugins.skips import StrictSkips, is_ci
 from tests.support.plugins.tiers import TierSelection
 from tests.support.plugins.watchdog import LIMIT, SOAK_LIMIT, Watchdog
+from tests.tiers.programs import CONDA_LINKS
 
 # Thousands of processes are started.  If Python may not keep its bytecode, each would
 # compile all of its modules once more, which is a third of what a start costs.
@@ -39,6 +42,9 @@ os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 
 # A test that selects no cluster must not reach the developer's current context.
 os.environ["DFS_CONTEXT_DIR"] = os.devnull
+
+# The programs from conda-forge take precedence over the machine's older ones.
+os.environ["PATH"] = f"{CONDA_LINKS}:{os.environ['PATH']}"
 
 
 def pytest_addoption(parser):
@@ -57,7 +63,11 @@ def pytest_configure(config):
     if not config.getoption("--slow"):
         os.environ.setdefault(preloaded.SWITCH, "1")
     config.addinivalue_line("markers", "realtime: a coroutine test that needs the real clock")
-    config.pluginmanager.register(TierSelection(config), "tier-selection")
+    selection = TierSelection(config)
+    config.pluginmanager.register(selection, "tier-selection")
+    config.pluginmanager.register(Needs(), "needs")
+    if is_ci():
+        config.pluginmanager.register(StrictSkips(selection.tier), "strict-skips")
     config.pluginmanager.register(Randomness(config), "repeatable-randomness")
     if report := config.getoption("--cpu-times"):
         config.pluginmanager.register(CpuTimes(report), "cputime-recorder")

@@ -1,4 +1,4 @@
-# Builds the files of a release, attaches them to the workflow run, and publishes the image and the chart.
+# Tests a release, builds its files, attaches them to the workflow run, and publishes the image and the chart.
 name: Release
 
 on:
@@ -89,8 +89,21 @@ jobs:
           path: dist
           if-no-files-found: error
 
+  slow:
+    needs: build
+    uses: ./.github/workflows/tier.yaml
+    with:
+      option: --slow
+
+  newest-python:
+    needs: build
+    uses: ./.github/workflows/tier.yaml
+    with:
+      option: --gate
+      newest-python: true
+
   publish:
-    needs: image
+    needs: [image, slow, newest-python]
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     permissions:

@@ -1,4 +1,4 @@
-# Runs the gate for each change, and the full tier every night or on request.
+# Runs the gate for each change, and the other jobs every night or on request.
 name: Tests
 
 on:
@@ -17,28 +17,27 @@ concurrency:
   cancel-in-progress: true
 
 jobs:
-  tests:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 150
-    env:
-      TIER: ${{ (github.event_name == 'schedule' || github.event_name == 'workflow_dispatch') && 'full' || 'gate' }}
-    container:
-      image: debian:12
-      # The tests mount file systems and create namespaces. An init process reaps their daemons.
-      options: --privileged --init
-    steps:
-      - name: Install Git and Python
-        run: |
-          apt-get update -qq
-          apt-get install -y -qq --no-install-recommends bzip2 ca-certificates git procps python3
-          git config --system --add safe.directory "$GITHUB_WORKSPACE"
-      - uses: actions/checkout@v5
-        with:
-          fetch-depth: 0  # the upgrade tests unpack earlier releases
-          persist-credentials: false
-      # tests/run.sh installs Helm, MinIO and the S3 clients from conda-forge.
-      - uses: mamba-org/setup-micromamba@v2
-        with:
-          micromamba-binary-path: /usr/local/bin/micromamba
-          init-shell: none
-      - run: tests/run.sh "--$TIER"
+  gate:
+    if: github.event_name == 'push' || github.event_name == 'pull_request'
+    uses: ./.github/workflows/tier.yaml
+    with:
+      option: --gate
+
+  full:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    uses: ./.github/workflows/tier.yaml
+    with:
+      option: --full
+
+  newest-python:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    uses: ./.github/workflows/tier.yaml
+    with:
+      option: --gate
+      newest-python: true
+
+  coverage:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    uses: ./.github/workflows/tier.yaml
+    with:
+      option: --coverage

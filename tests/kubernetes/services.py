@@ -6,7 +6,7 @@ import secrets
 
 from kubernetes.daemons import CONTROL
 
-from tests.support.services.objectstores import require_minio
+from tests.support.plugins.needs import program_path
 
 CACHE = "/var/lib/dfs-cache"
 VALUES_OF_0_3 = f"s3.enabled=true,dashboard.enabled=true,mounts.cacheDir={CACHE}"
@@ -21,7 +21,7 @@ def provide_backup_target(session):
     if not (bucket := control.path("/srv/minio/backups")).exists():
         bucket.mkdir(parents=True)
         control.start(
-            require_minio(),
+            program_path("minio"),
             *("server", f"--address={address}", "/srv/minio"),
             HOME="/srv",
             MINIO_ROOT_USER="dummy-key",

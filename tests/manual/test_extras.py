@@ -44,7 +44,7 @@ def test_the_check_distinguishes_a_name_from_a_path(text, by_name):
 def test_the_manual_lists_every_extra_for_users():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     extras = project["optional-dependencies"]
-    for_users = {name for name in extras if not name.startswith(("test", "full", "bench"))}
+    for_users = {name for name in extras if not re.search("test|bench", name)}
     section = (ROOT / "docs/install.md").read_text().partition("### Extras")[2].partition("\n#")[0]
     assert set(re.findall(r"^\| `(\w+)`", section, re.MULTILINE)) == for_users
 

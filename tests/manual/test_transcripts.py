@@ -9,8 +9,8 @@ import pytest
 from manual.pages import ROOT, Step, all_pages, steps_of
 from manual.shell import Shell
 
+from tests.support.plugins.needs import require
 from tests.support.plugins.tiers import tiered
-from tests.support.services.objectstores import require_minio
 
 REPEAT_SECONDS = 120
 MANUAL = [page for page in all_pages() if page == "README.md" or page.startswith("docs/")]
@@ -19,7 +19,7 @@ PAGES = [page for page in MANUAL if steps_of((ROOT / page).read_text())]
 
 def replay(steps):
     if any("minio server" in step.command for step in steps):
-        require_minio()
+        require("minio")
     with Shell() as shell:
         for step in steps:
             deadline = time.monotonic() + (REPEAT_SECONDS if step.repeats else 0)

@@ -24,7 +24,7 @@ def pytest_collection_modifyitems(items):
             if not mark.args:
                 raise pytest.UsageError(f"{item.nodeid}: give the mark `kernel_transport` a reason")
             if on_pyfuse3:
-                item.add_marker(pytest.mark.skip(reason=mark.args[0]))
+                item.add_marker(pytest.mark.skip(reason="runs only on the kernel transport"))
 
 
 def pytest_generate_tests(metafunc):

@@ -9,7 +9,6 @@ from pathlib import Path
 
 from tests.support.waiting import wait_until
 
-KERNEL = tuple(map(int, os.uname().release.split(".")[:2]))
 OPEN_TREE, MOVE_MOUNT, MOUNT_SETATTR = 428, 429, 442
 AT_FDCWD, AT_EMPTY_PATH, MOUNT_ATTR_IDMAP, MOVE_MOUNT_F_EMPTY_PATH = -100, 0x1000, 0x100000, 4
 SHIFT = 100_000

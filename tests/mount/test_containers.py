@@ -10,7 +10,8 @@ from collections import Counter
 import pytest
 
 from dfs.system.vfs.mountinfo import mounts_at
-from tests.mount.idmapping import KERNEL, SHIFT, shifted_tree
+from tests.mount.idmapping import SHIFT, shifted_tree
+from tests.support.plugins.needs import require
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.mount
@@ -40,8 +41,8 @@ def replace(path):
 @pytest.mark.parametrize("remove", [replace, os.unlink])
 @pytest.mark.parametrize("elsewhere", [False, True])
 def test_a_bound_file_outlives_its_name(sides, tmp_path, remove, elsewhere):
-    if elsewhere and KERNEL < (6, 18):
-        pytest.skip("needs FUSE_NOTIFY_PRUNE")
+    if elsewhere:
+        require("Linux 6.18")  # for FUSE_NOTIFY_PRUNE
     where = sides.mount("bound")
     remover = sides.mount("bound", which=1) if elsewhere else where
     (where / "conf").unlink(missing_ok=True)
@@ -77,7 +78,7 @@ def test_the_space_of_a_removed_file_is_free_at_once(sides):
 
 
 @pytest.mark.kernel_transport("libfuse 3.14 does not know FUSE_ALLOW_IDMAP")
-@pytest.mark.skipif(KERNEL < (6, 12), reason="FUSE has idmapped mounts from Linux 6.12 on")
+@pytest.mark.needs("Linux 6.12")  # for idmapped FUSE mounts
 def test_an_idmapped_mount_shifts_owners(mnt):
     (mnt / "roots").touch()
     with shifted_tree(mnt) as tree:

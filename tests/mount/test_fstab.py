@@ -12,6 +12,7 @@ import pytest
 
 from tests.support.clusters.localcluster import wait_gone
 from tests.support.hosts.namespaces import forgets
+from tests.support.plugins.needs import require
 
 pytestmark = pytest.mark.mount
 LAUNCHERS = Path(__file__).resolve().parents[2] / "dfs/launchers"
@@ -63,8 +64,7 @@ class Machine:
 
 @pytest.fixture
 def machine(cluster, tmp_path):
-    if os.geteuid():
-        pytest.skip("mount(8) needs root")
+    require("fuse")
     made = Machine(tmp_path, cluster.env)
     try:
         yield made

@@ -15,7 +15,7 @@ from dfs.client.history.pool import LIST_TTL
 from dfs.client.posix.acl import ACCESS, GROUP, USER
 from dfs.system.vfs.mountinfo import mounts_at
 from tests.mount.acls import listed
-from tests.mount.idmapping import KERNEL, SHIFT, shifted_mount
+from tests.mount.idmapping import SHIFT, shifted_mount
 from tests.support.waiting import wait_until
 from tests.unit.client.history.support import ONLY_OURS, keep
 
@@ -132,7 +132,7 @@ def test_the_group_of_a_mount_with_gid_restores_the_files_of_other_groups(sides)
 
 
 @pytest.mark.kernel_transport("libfuse 3.14 does not know FUSE_ALLOW_IDMAP")
-@pytest.mark.skipif(KERNEL < (6, 15), reason="statmount has the mappings from Linux 6.15 on")
+@pytest.mark.needs("Linux 6.15")  # for the mappings in statmount
 def test_the_owner_restores_through_an_idmapped_mount(sides, tmp_path):
     where, then = home(sides, "idmapped")
     (where / "a/d/f").unlink()

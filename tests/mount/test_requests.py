@@ -14,8 +14,7 @@ from tests.support.clusters.localcluster import free_ports
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.mount, pytest.mark.kernel_transport("is about our own transport")]
-KERNEL = tuple(map(int, os.uname().release.split(".")[:2]))
-LONG_VALIDITY = pytest.mark.skipif(KERNEL < (6, 2), reason="names are valid for only a second")
+LONG_VALIDITY = pytest.mark.needs("Linux 6.2")  # before, names are valid for only a second
 REQUEST = re.compile(r'^dfs_fuse_requests_total\{kind="(\w+)"\} (\S+)', re.MULTILINE)
 
 

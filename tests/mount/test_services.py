@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-import shutil
 import signal
 import subprocess
 import tempfile
@@ -22,9 +21,8 @@ SAMBA_DIRECTORIES = (
 )
 
 
+@pytest.mark.needs("dockerd", "docker")
 def test_docker_runs_containers_with_its_data_directory_on_a_mount(sides):
-    if missing := Engine.missing():
-        pytest.skip(f"needs {', '.join(missing)}")
     with tempfile.TemporaryDirectory() as base:  # The paths of its sockets must be short.
         engine = Engine(base)
         data = sides.mount("docker")
@@ -82,10 +80,8 @@ def samba(base, share):
             os.killpg(server.pid, signal.SIGTERM)
 
 
+@pytest.mark.needs("smbd", "smbclient", "streams_xattr.so")
 def test_smbclient_works_through_samba(mnt):
-    modules = any(Path("/usr/lib").glob("*/samba/vfs/streams_xattr.so"))
-    if not (modules and shutil.which("smbd") and shutil.which("smbclient")):
-        pytest.skip("needs the packages samba, samba-vfs-modules and smbclient")
     data = os.urandom(5 << 20)
     with tempfile.TemporaryDirectory() as name, samba(base := Path(name), mnt) as client:
         (base / "local").write_bytes(data)

@@ -19,6 +19,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.hosts.kernelcaches import sync_mount
+from tests.support.plugins.needs import require
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]
 
@@ -74,9 +75,7 @@ def place(request, sides):
 
 
 def run(*command, cwd, timeout=300, **env):
-    """Run a program, which must be installed and succeed. Returns its output."""
-    if shutil.which(command[0]) is None:
-        pytest.skip(f"{command[0]} is not installed")
+    """Run a program, which must succeed. Returns its output."""
     done = subprocess.run(
         [str(c) for c in command],
         cwd=cwd,
@@ -97,6 +96,7 @@ def run(*command, cwd, timeout=300, **env):
 def fio(place, tmp_path, *options):
     """Run fio jobs that read back their data and verify its checksums."""
     verify = ("--verify=crc32c", "--do_verify=1", "--verify_fatal=1")
+    require("fio")
     output = run(
         "fio", "--name=v", f"--directory={place.path}", *verify, "--group_reporting", *options,
         cwd=tmp_path,
@@ -138,6 +138,7 @@ def test_fio_verifies_its_data(place, tmp_path, options):
 
 
 def stress(place, tmp_path, seconds, *stressors):
+    require("stress-ng")
     output = run(
         "stress-ng", *stressors, "--timeout", f"{seconds}s", "--verify", "--oomable",
         "--temp-path", place.path, cwd=tmp_path,
@@ -204,6 +205,7 @@ def test_stressors_pass_with_xattrs_acls_and_access_times(sides, tmp_path, name)
 
 
 @pytest.mark.slow
+@pytest.mark.needs("dbench")
 def test_dbench_completes(place, tmp_path):
     load = "/usr/share/dbench/client.txt"
     output = run("dbench", "-D", place.path, "-t", "10", "-c", load, "4", cwd=tmp_path)
@@ -211,6 +213,7 @@ def test_dbench_completes(place, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.needs("bonnie++")
 def test_bonnie_completes(place, tmp_path):
     sizes = ("-s", "64M", "-r", "32M", "-n", "2")
     output = run("bonnie++", "-d", place.path, "-u", "root", *sizes, "-q", "-f", cwd=tmp_path)
@@ -219,6 +222,7 @@ def test_bonnie_completes(place, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("sync", [1, 4, 5, 6])
+@pytest.mark.needs("fs_mark")
 def test_fs_mark_completes(place, sync):
     load = ("-n", "300", "-s", "10240", "-t", "2", "-D", "8", "-k", "-S", sync)
     run("fs_mark", "-d", ".", *load, cwd=place.path)  # it takes no path of more than 40 bytes
@@ -228,6 +232,7 @@ def test_fs_mark_completes(place, sync):
 
 
 @pytest.mark.slow
+@pytest.mark.needs("postmark")
 def test_postmark_completes(place, tmp_path):
     script = tmp_path / "postmark"
     script.write_text(

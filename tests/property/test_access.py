@@ -28,7 +28,7 @@ from tests.unit.client.support import filesystem, new_leader
 
 pytestmark = [
     pytest.mark.realtime,  # a virtual clock would race while threads wait for the disk
-    pytest.mark.skipif(os.geteuid() != 0, reason="changes owners"),
+    pytest.mark.needs("root"),
 ]
 
 SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(2, 6))]

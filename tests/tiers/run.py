@@ -24,6 +24,7 @@ from tests.tiers import durations, lanes
 from tests.tiers.durations import Duration
 from tests.tiers.membership import ROOT, Tier
 from tests.tiers.steps import Outcome, Planner, Step
+from tests.tiers.totals import Total
 
 # These files drop the caches of the whole machine, so they run after all lanes have ended.
 ALONE = ("tests/integration/cluster/test_benchmarks.py",)
@@ -125,22 +126,29 @@ def store_durations(tier: Tier, outcomes: list[Outcome]) -> None:
     say(f"commit {path.relative_to(ROOT)}")
 
 
-def summarize(outcomes: list[Outcome]) -> list[str]:
-    """Print the end of the output, and return the names of the failed checks."""
+def summarize(outcomes: list[Outcome]) -> tuple[list[str], Total]:
+    """Print the end of the output.  Returns the names of the failed checks, and the total."""
     failed = [outcome for outcome in outcomes if not outcome.passed]
     # A CI service may keep only the end of the output, so the errors are repeated there.
     for outcome in failed:
         for line in ERROR_LINE.findall(outcome.output)[-REPEATED_LINES:]:
             print(line[:300])
     names = [outcome.step.name for outcome in failed]
+    total = Total()
     print()
     for outcome in outcomes:
+        total.add(outcome)
         print(f"{outcome.duration.elapsed:5.0f} s  {outcome.step.name}")
     for tier in durations.BUDGETS:
         if problem := durations.over_budget(tier, durations.expected(tier)):
             print(problem)
             names.append(f"the budget of the {tier} tier")
-    return names
+            total.failed += 1
+    if total.skips:
+        say("the run left out these numbers of tests:")
+    for message, count in total.skips.most_common():
+        print(f"{count:5}  {message}")
+    return names, total
 
 
 def select(table: dict[str, Duration], paths: list[str]) -> dict[str, Duration]:
@@ -177,17 +185,20 @@ def main() -> int:
         trio.run(run.run, table, lanes.lane_count())
         if arguments.record:
             store_durations(tier, run.outcomes)
-        failed = summarize(run.outcomes)
+        failed, total = summarize(run.outcomes)
     finally:
         shutil.rmtree(scratch)
     if run.signal:
         say(f"stopped by {signal.Signals(run.signal).name}")
-        return 128 + run.signal
-    if failed:
+        status = 128 + run.signal
+    elif failed:
         say(f"FAILED: {', '.join(failed)}")
-        return 1
-    say(f"all checks of the {tier} tier passed in {time.monotonic() - start:.0f} s")
-    return 0
+        status = 1
+    else:
+        say(f"the {tier} tier passed in {time.monotonic() - start:.0f} s")
+        status = 0
+    print(total)
+    return status
 
 
 if __name__ == "__main__":

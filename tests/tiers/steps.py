@@ -1,6 +1,7 @@
 """The commands that run the parts of a tier, and what their results mean."""
 
-import os
+import functools
+import subprocess
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -45,9 +46,13 @@ class Outcome:
     duration: Duration
 
     @property
+    def has_results(self) -> bool:
+        return self.step.results is not None and self.step.results.exists()
+
+    @property
     def is_complete(self) -> bool:
         """Whether all parts have run.  The status does not tell, as a test may call `os._exit`."""
-        if self.step.results and not self.step.results.exists():
+        if self.step.results and not self.has_results:
             return False
         return self.status in (*self.step.good_statuses, pytest.ExitCode.TESTS_FAILED)
 
@@ -104,10 +109,16 @@ class Planner:
         return Step(PYFUSE3, command, [PYFUSE3], {"DFS_FUSE_TRANSPORT": "pyfuse3"}, results=results)
 
 
+@functools.cache
+def _can_isolate() -> bool:
+    trial = subprocess.run(["unshare", "--mount", "true"], capture_output=True, check=False)
+    return trial.returncode == 0
+
+
 def _pytest_command(results: Path, arguments: Sequence[str]) -> list[str]:
     # A test that creates a mount namespace copies all mounts and keeps them alive.  Each step
     # therefore gets a namespace of its own, so that its mounts end when it unmounts them.
-    isolated = ["unshare", "--mount"] if os.geteuid() == 0 else []
+    isolated = ["unshare", "--mount"] if _can_isolate() else []
     cache = f"cache_dir=.pytest_cache/{results.stem}"
     options = ["-q", "--durations=10", "-o", cache, f"--junit-xml={results}"]
     return [*isolated, sys.executable, "-m", "pytest", *options, *arguments]

@@ -10,18 +10,17 @@ import os
 import ssl
 import subprocess
 import sys
-from pathlib import Path
 from random import Random
 
 import httpx
 import pytest
 
 from tests.support.clusters.localcluster import LocalCluster
+from tests.support.plugins.needs import program_path
 from tests.support.services.s3gateway import REGION, TIMEOUT, GatewayProcess, add_user
 
 pytestmark = [pytest.mark.realtime, pytest.mark.full]
 
-CLIENTS = Path(sys.prefix)  # tests/run.sh installs them into directories s3-* here
 LARGE = Random(1).randbytes((8 << 20) + 12345)  # above every client's threshold for multipart
 TREE = {
     "empty": b"",
@@ -74,7 +73,7 @@ class Workbench:
 
     def program(self, name):
         """A function that runs a client with the words of a line as its arguments."""
-        path = installed(f"bin/{name}")
+        path = program_path(name)
         return lambda line: self.run(path, *line.replace("BUCKET", self.bucket).split())
 
     def files(self, name):
@@ -90,14 +89,6 @@ class Workbench:
             method, url, verify=trusted, trust_env=False, timeout=TIMEOUT, **options
         )
         return answer.raise_for_status().content
-
-
-def installed(pattern):
-    found = next(CLIENTS.glob(f"s3-*/{pattern}"), None)
-    if found is None:
-        assert not os.environ.get("CI"), f"tests/run.sh did not install {pattern}"
-        pytest.skip(f"needs {pattern}, which tests/run.sh installs with micromamba")
-    return found
 
 
 @pytest.fixture(scope="module")
@@ -239,6 +230,6 @@ def test_duckdb_works_with_the_gateway(bench):
         SELECT count(*) AS same FROM t NATURAL JOIN '{root}/t/*/*.parquet' p NATURAL JOIN '{root}/t.csv' c;
     """
     # conda-forge builds httpfs itself, so it lacks DuckDB's signature. Nothing is downloaded.
-    output = bench.run(installed("bin/duckdb"), "-unsigned", "-json", "-bail", "-c", script)
+    output = bench.run(program_path("duckdb"), "-unsigned", "-json", "-bail", "-c", script)
     assert json.loads(output.splitlines()[-1]) == [{"same": 200000}]
     assert bench.names_in_volume("/t") == {"part=0", "part=1", "part=2"}

@@ -62,7 +62,7 @@ def test_a_killed_sync_is_finished_by_the_next(shared_cluster, dfs, tmp_path):
     dfs("fsck", "sync-killed")
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="changes owners")
+@pytest.mark.needs("root")
 def test_cp_moves_no_data_within_a_family_of_volumes(dfs, tmp_path, monkeypatch):
     source = tmp_path / "source"
     mutate(source, Random(2), 40)

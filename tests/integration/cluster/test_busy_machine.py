@@ -98,7 +98,9 @@ def cpu_controller():
     is_root = not (CGROUP_V2 / "cgroup.type").exists()
     if is_root and os.access(enabled, os.W_OK) and "cpu" in enabled.read_text().split():
         return CGROUP_V2
-    return pytest.skip("needs a writable CPU controller of cgroup v1 or v2")
+    return pytest.skip(
+        "needs a writable CPU controller of cgroup v1 or v2: run as root on the host"
+    )
 
 
 @pytest.fixture

@@ -14,6 +14,7 @@ import pytest
 
 from tests.integration.cluster.corruption import flip_a_byte
 from tests.support.clusters.localcluster import LocalCluster, free_ports
+from tests.support.plugins.needs import program_path
 from tests.support.waiting import GC_TIMEOUT, wait_until
 
 pytestmark = [pytest.mark.mount, pytest.mark.slow]
@@ -400,14 +401,12 @@ class Calendar:
     """Shifts the wall clock of a cluster's daemons, mounts and commands while they run."""
 
     def __init__(self, path):
-        libraries = sorted(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"))
-        if not libraries:
-            pytest.skip("libfaketime is not installed")
+        library = program_path("libfaketimeMT.so.1")
         self._path = path
         self._days = 0
         path.write_text("+0d\n")
         self.variables = {
-            "LD_PRELOAD": str(libraries[0]),
+            "LD_PRELOAD": library,
             "FAKETIME_TIMESTAMP_FILE": str(path),
             "FAKETIME_CACHE_DURATION": "1",
             "FAKETIME_DONT_FAKE_MONOTONIC": "1",

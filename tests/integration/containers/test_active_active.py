@@ -15,7 +15,7 @@ import pytest
 import yaml
 
 from tests.support.clusters.localcluster import free_ports, wait_gone
-from tests.support.services.postgresserver import BIN, Postgres, directory
+from tests.support.services.postgresserver import Postgres, directory
 from tests.support.waiting import wait_until
 
 EXAMPLE = Path(__file__).resolve().parents[3] / "deploy/k8s/example/active-active"
@@ -30,10 +30,7 @@ RESOLVED = ["1|0|1", "3|0|1"]
 
 pytestmark = [
     pytest.mark.mount,
-    pytest.mark.skipif(
-        not (BIN / "pglogical_create_subscriber").exists(),
-        reason="pglogical is not installed: apt-get install postgresql-15-pglogical",
-    ),
+    pytest.mark.needs("pglogical_create_subscriber"),
     pytest.mark.full,
 ]
 

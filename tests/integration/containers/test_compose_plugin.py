@@ -20,11 +20,11 @@ from dfs.admin.local import ClusterDir
 from dfs.admin.mounting.mount_points import release
 from tests.support.hosts.containers import REPO, Machine, image_environment
 from tests.support.hosts.dockerengine import PLUGINS, Engine
+from tests.support.plugins.needs import program_path, require
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.realtime, pytest.mark.mount, pytest.mark.slow]
 
-COMPOSE = shutil.which("docker-compose", path=f"{sys.prefix}/compose/bin:{os.environ['PATH']}")
 IMAGE = re.search(r"image: (\S+)", (REPO / "deploy/docker/compose.yaml").read_text())[1]
 
 
@@ -51,7 +51,7 @@ class DockerHost:
             mount -t overlay -o lowerdir=/etc,upperdir=upper,workdir=work etc /etc
             mount -t tmpfs run /run
             mkdir -p ~/.docker/cli-plugins
-            ln -s {COMPOSE} ~/.docker/cli-plugins/
+            ln -s {program_path("docker-compose")} ~/.docker/cli-plugins/
         """)
         stack.callback(self.engine.close)
         self.engine.start().make_image()
@@ -100,8 +100,7 @@ class DockerHost:
 
 @pytest.fixture(scope="module")
 def image(tmp_path_factory):
-    if Engine.missing() or COMPOSE is None or not shutil.which("mmdebstrap"):
-        pytest.skip("needs Docker, Compose and mmdebstrap, which tests/run.sh --slow installs")
+    require("dockerd", "docker", "docker-compose", "mmdebstrap")
     file = tmp_path_factory.mktemp("image") / "image.tar"
     images.save_dfs(IMAGE, file)
     yield file

@@ -19,6 +19,7 @@ import yaml
 from dfs.cluster.map import ROLES
 from dfs.daemon.datadir import read_map
 from tests.support.hosts.containers import REPO, UID, Container, Machine, Volume
+from tests.support.plugins.needs import require
 
 pytestmark = [pytest.mark.realtime, pytest.mark.mount, pytest.mark.full]
 
@@ -319,8 +320,7 @@ class Kubernetes:
 
 def generate(tmp_path, *options):
     """The folder deploy/k8s after the first steps of docs/kubernetes-kustomize.md."""
-    if not shutil.which("kubectl"):
-        pytest.skip("kubectl is not installed")
+    require("kubectl")
     copy = tmp_path / "k8s"
     shutil.copytree(DEPLOY / "k8s", copy, ignore=shutil.ignore_patterns("generated"))
     with Machine(tmp_path / "admin", []) as admin:

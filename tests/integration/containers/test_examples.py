@@ -17,7 +17,7 @@ import yaml
 from dfs.csi.identity import NAME
 from tests.support.hosts.containers import REPO
 from tests.support.services.csidriver import GIB, Pod, mode, running
-from tests.support.services.postgresserver import AS_POSTGRES, BIN, Postgres, directory
+from tests.support.services.postgresserver import AS_POSTGRES, Postgres, directory
 from tests.support.waiting import wait_until
 
 K8S = REPO / "deploy/k8s"
@@ -108,7 +108,7 @@ def test_pods_on_all_machines_write_to_one_file(driver):
             pod.end()
 
 
-@pytest.mark.skipif(not BIN.exists(), reason="PostgreSQL 15 is not installed")
+@pytest.mark.needs("postgres")
 def test_postgres_recovers_when_its_machine_is_lost(driver, machine):
     spec = find("example/postgres.yaml", "StatefulSet")["spec"]
     (container,) = spec["template"]["spec"]["containers"]

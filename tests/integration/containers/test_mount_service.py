@@ -26,6 +26,7 @@ from dfs.system.vfs.mountinfo import mounts, mounts_at
 from tests.support.clusters.localcluster import wait_gone
 from tests.support.hosts.dockerengine import Engine
 from tests.support.hosts.namespaces import forgets
+from tests.support.plugins.needs import require
 from tests.support.services.mountservice import Service
 from tests.support.waiting import wait_until
 
@@ -324,9 +325,7 @@ def test_the_socket_is_for_its_owner_only(service):
 @pytest.fixture
 def engine(service, tmp_path):
     """A Docker engine, which knows the service's plugin by the name `service.name`."""
-    missing = Engine.missing()
-    if missing:
-        pytest.skip(f"not installed: {', '.join(missing)}")
+    require("dockerd", "docker")
     e = Engine(tmp_path)
     try:
         e.start().make_image()

@@ -13,7 +13,7 @@ import pytest
 
 from dfs.geo.mirror import MAX_COMMIT
 from tests.support.clusters.geoclusters import GEO_TIMEOUT, contents, linked, scrape, wait_for_equal
-from tests.support.services.postgresserver import BIN, Postgres, directory
+from tests.support.services.postgresserver import Postgres, directory
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]
@@ -137,10 +137,7 @@ def rows(pg):
     return {tuple(map(int, row.split("|"))) for row in pg.sql("TABLE acked").split()}
 
 
-@pytest.mark.skipif(
-    not (BIN / "pg_amcheck").exists(),
-    reason="PostgreSQL 15 is not installed: apt-get install postgresql",
-)
+@pytest.mark.needs("postgres")
 def test_a_database_fails_over_and_back(seoul, busan):
     acknowledged, stopping = set(), threading.Event()
 

@@ -7,7 +7,6 @@ Python with the newest dependencies, and on the newest Python of conda-forge, wh
 
 import os
 import re
-import shutil
 import signal
 import subprocess
 import sys
@@ -20,10 +19,11 @@ import pytest
 
 from dfs.mounts.serving import servers_of
 from tests.support.clusters.localcluster import LocalCluster
+from tests.support.plugins.needs import require
 
 ROOT = Path(__file__).resolve().parents[3]
 PACKAGES = ("dfs", "metadata", "chunkserver", "fuse")
-DEVELOPMENT_EXTRAS = ("test-quick", "test", "bench")
+DEVELOPMENT_EXTRAS = ("unprivileged-test", "test-quick", "test", "bench")
 # Tests for the libraries that `main_job` does not use, or hardly.
 USERS_OF_LIBRARIES = (
     # awscrt and h11
@@ -233,10 +233,9 @@ def test_the_installed_wheel_runs(wheel, tmp_path, kind):
     prefix = tmp_path / "python"
     if kind != "conda-forge":
         run(sys.executable, "-m", "venv", prefix)
-    elif shutil.which("micromamba"):
-        run("micromamba", "create", "-y", "-p", prefix, "-c", "conda-forge", "python", "pip")
     else:
-        pytest.skip("micromamba is not installed")
+        require("micromamba")
+        run("micromamba", "create", "-y", "-p", prefix, "-c", "conda-forge", "python", "pip")
     python = prefix / "bin/python"
     run(python, "-m", "pip", "install", f"{wheel}[csi]")
     run(python, "-P", "-c", "import dfs.blocking, dfs.csi.driver, dfs.mountservice.service")

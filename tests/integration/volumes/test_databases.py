@@ -7,7 +7,6 @@ redis-server, etcd-server and etcd-client, which `tests/run.sh --full` installs.
 import contextlib
 import itertools
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -17,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.clusters.localcluster import LocalCluster, free_ports
+from tests.support.plugins.needs import require
 from tests.support.waiting import wait_until
 from tests.support.workloads.databases.programs import PROGRAMS
 
@@ -138,8 +138,7 @@ class Claims:
         return self.open[-1]
 
     def new(self, name):
-        if missing := [c for c in PROGRAMS[name].commands if not shutil.which(c)]:
-            pytest.skip(f"{missing[0]} is not installed: run tests/run.sh --full")
+        require(*PROGRAMS[name].commands)
         if name not in self.templates:
             self.cluster.dfs("volume", "create", "--quota-bytes", str(QUOTA), name)
             self.open.append(template := Claim(self.cluster, self.base, name, name, self._port()))

@@ -20,7 +20,7 @@ import pytest
 
 from dfs.mounts.serving import servers_of
 from tests.support.clusters.localcluster import wait_gone
-from tests.support.services.postgresserver import BIN, Postgres, directory
+from tests.support.services.postgresserver import Postgres, directory
 from tests.support.waiting import wait_until
 
 SCALE = int(os.environ.get("DFS_PG_SCALE", "1"))
@@ -32,10 +32,7 @@ HISTORY = "SELECT count(*) FROM pgbench_history"
 
 pytestmark = [
     pytest.mark.mount,
-    pytest.mark.skipif(
-        not (BIN / "pg_amcheck").exists(),
-        reason="PostgreSQL 15 is not installed: apt-get install postgresql",
-    ),
+    pytest.mark.needs("postgres"),
 ]
 
 

@@ -26,7 +26,7 @@ class TierSelection:
         chosen = [tier for tier, option in OPTIONS.items() if config.getoption(option)]
         if len(chosen) > 1:
             raise pytest.UsageError(f"give only one of {', '.join(OPTIONS.values())}")
-        self._tier = chosen[0] if chosen else Tier.FULL
+        self.tier = chosen[0] if chosen else Tier.FULL
         self._listed = None  # the files of --files, and the directories above them
         if listing := config.getoption("--files"):
             files = [ROOT / name for name in Path(listing).read_text().splitlines()]
@@ -37,7 +37,7 @@ class TierSelection:
         if self._listed is not None:
             return path not in self._listed or None
         if path.match("test_*.py") and path.is_relative_to(ROOT):
-            return tier_of_file(str(path.relative_to(ROOT))) > self._tier or None
+            return tier_of_file(str(path.relative_to(ROOT))) > self.tier or None
         return None
 
     def pytest_collection_modifyitems(self, config, items):
@@ -49,7 +49,7 @@ class TierSelection:
                 marks.add(LATER_SEED)
             if any(name.startswith("released") for name in item.fixturenames):
                 marks.add(OLD_RELEASE)
-            (kept if tier_of_test(item.nodeid, marks) <= self._tier else dropped).append(item)
+            (kept if tier_of_test(item.nodeid, marks) <= self.tier else dropped).append(item)
         config.hook.pytest_deselected(items=dropped)
         items[:] = kept
 

@@ -1,9 +1,10 @@
 """Headless Chromium for the tests of the dashboard."""
 
 import contextlib
-import shutil
 
 from playwright.sync_api import expect, sync_playwright
+
+from tests.support.plugins.needs import program_path
 
 TIMEOUT = 120_000  # ms
 FLAGS = [
@@ -18,8 +19,7 @@ FLAGS = [
 
 @contextlib.contextmanager
 def chromium():
-    program = shutil.which("chromium")
-    assert program, "the tests of the dashboard need Chromium: apt-get install chromium"
+    program = program_path("chromium")
     expect.set_options(timeout=TIMEOUT)
     with (
         sync_playwright() as playwright,

@@ -1,16 +1,14 @@
 """The contract of the object stores that hold backups, and a MinIO server on loopback."""
 
 import contextlib
-import os
-import shutil
 import subprocess
-import sys
 from unittest import mock
 
 import pytest
 
 from dfs.errors import NotFound
 from tests.support.clusters.localcluster import free_ports
+from tests.support.plugins.needs import program_path
 from tests.support.waiting import wait_until
 
 BUCKET = "backups"
@@ -48,19 +46,10 @@ async def check_store_contract(store):
         await store.get("a/b/1")
 
 
-def require_minio():
-    """Return the path of the server program, or skip the test."""
-    program = shutil.which("minio", path=f"{sys.prefix}/minio/bin:{os.environ['PATH']}")
-    if program is None:
-        assert not os.environ.get("CI"), "tests/run.sh did not install MinIO"
-        pytest.skip("needs the program minio, which tests/run.sh installs with micromamba")
-    return program
-
-
 @contextlib.contextmanager
 def minio(directory):
     """Run a server with the bucket `BUCKET`, and yield the variables that its clients need."""
-    program = require_minio()
+    program = program_path("minio")
     address, user, password = f"127.0.0.1:{free_ports(1)}", "dummy-key", "dummy-secret"
     (directory / "data" / BUCKET).mkdir(parents=True)
     env = {"HOME": str(directory), "MINIO_ROOT_USER": user, "MINIO_ROOT_PASSWORD": password}

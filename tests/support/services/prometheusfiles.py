@@ -2,7 +2,6 @@
 
 import json
 import re
-import shutil
 from pathlib import Path
 
 import pytest
@@ -12,10 +11,7 @@ MONITORING = Path(__file__).resolve().parents[3] / "deploy" / "monitoring"
 GROUPS = yaml.safe_load((MONITORING / "alerts.yaml").read_text())["groups"]
 RULES = [rule for group in GROUPS for rule in group["rules"]]
 
-needs_prometheus = pytest.mark.skipif(
-    not (shutil.which("promtool") and shutil.which("prometheus")),
-    reason="Debian's package prometheus is not installed",
-)
+needs_prometheus = pytest.mark.needs("prometheus", "promtool")
 
 
 def panel_queries():

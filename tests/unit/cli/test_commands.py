@@ -198,7 +198,7 @@ def test_init_and_format_from_a_spec(tmp_path):
     assert isinstance(run(*made, "--name", "z").exception, ConfigError)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root gives files away")
+@pytest.mark.needs("root")
 def test_root_is_warned_if_another_user_cannot_read_the_new_files(tmp_path):
     known = tmp_path / "map"
     known.write_bytes(CLUSTER.encode())

@@ -130,7 +130,7 @@ async def test_deleted_file_that_is_still_open_keeps_its_mode():
         assert (await resolve(fs, b"/f")).mode == 0o600
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can change its user")
+@pytest.mark.needs("root")
 async def test_relative_paths_work_below_a_directory_of_another_user(tmp_path, monkeypatch):
     async with filesystem(new_leader()) as fs:
         Path("own").mkdir()
@@ -216,7 +216,7 @@ async def test_default_acl_adds_no_readers_to_a_deleted_file_that_is_still_open(
         assert (copy.mode, await fs.listxattr(copy.ino)) == (0o640, [])
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can change its user")
+@pytest.mark.needs("root")
 @pytest.mark.parametrize("mode", [0o700, 0o500])
 async def test_ordinary_user_gets_files_through_a_link(monkeypatch, mode):
     async with filesystem(new_leader()) as fs:

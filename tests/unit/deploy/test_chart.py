@@ -1,8 +1,8 @@
 """The Helm chart, rendered by Helm: new installations, every value, and upgrades.
 
 `render` returns the objects by "Kind/name". The keys of `PORTS` are the two daemon roles. The
-commits 7bc1a43, c120a5b and 289427f are the releases 0.2, 0.3 and 0.4. Copying an old `values.yaml`
-into the new chart imitates `helm upgrade --reuse-values`.
+commits 7bc1a43, c120a5b, 289427f and 7cfa7bd are the releases 0.2 to 0.5. Copying an old
+`values.yaml` into the new chart imitates `helm upgrade --reuse-values`.
 """
 
 import json
@@ -24,6 +24,7 @@ from dfs.daemon.datadir import MARKER
 from dfs.kubernetes.budgets import SERVICES
 from dfs.kubernetes.controller import FAILOVER, IN_USE, PORTS, SetupOptions
 from dfs.kubernetes.daemons import GROW_AFTER, WANTED
+from tests.support.plugins.needs import require
 from tests.support.services.kubernetes_api import TOKEN, MemoryApi, serving
 
 K8S = Path(__file__).resolve().parents[3] / "deploy/k8s"
@@ -62,9 +63,7 @@ def by_name(text):
 
 
 def render(values=None, *options, chart=CHART, **environment):
-    if not shutil.which("helm"):
-        assert not os.environ.get("CI"), "tests/run.sh did not install Helm"
-        pytest.skip("needs the program helm, which tests/run.sh installs with micromamba")
+    require("helm")
     done = subprocess.run(
         ["helm", "template", "dfs", chart, "--namespace=default", "--values=-", *options],
         input=json.dumps(values or {}),
@@ -406,7 +405,13 @@ def test_mount_metrics_reach_only_prometheus(metrics):
 
 @pytest.mark.parametrize(
     "reused",
-    ["", *(pytest.param(c, marks=pytest.mark.full) for c in ("7bc1a43", "c120a5b", "289427f"))],
+    [
+        "",
+        *(
+            pytest.param(c, marks=pytest.mark.full)
+            for c in ("7bc1a43", "c120a5b", "289427f", "7cfa7bd")
+        ),
+    ],
 )
 @pytest.mark.old_release
 def test_essential_pods_survive_disk_pressure_and_their_upgrade_preempts_nothing(tmp_path, reused):
@@ -430,7 +435,7 @@ def test_essential_pods_survive_disk_pressure_and_their_upgrade_preempts_nothing
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("release", ["c120a5b", "289427f"], ids=["0.3", "0.4"])
+@pytest.mark.parametrize("release", ["c120a5b", "289427f", "7cfa7bd"], ids=["0.3", "0.4", "0.5"])
 @pytest.mark.old_release
 def test_an_upgrade_keeps_immutable_fields_and_chosen_values(tmp_path, release):
     old, new = released_chart(release, tmp_path), shutil.copytree(CHART, tmp_path / "new")

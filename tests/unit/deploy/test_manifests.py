@@ -206,7 +206,7 @@ def test_the_mount_reaches_pods():
 
 
 @pytest.mark.full
-@pytest.mark.skipif(not shutil.which("kubectl"), reason="kubectl is not installed")
+@pytest.mark.needs("kubectl")
 @pytest.mark.parametrize(
     "secrets", [set(), {"authority.pem", "credential.pem"}], ids=["base", "all"]
 )

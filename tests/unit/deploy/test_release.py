@@ -2,7 +2,6 @@
 
 import os
 import re
-import shutil
 import subprocess
 import tarfile
 from pathlib import Path
@@ -78,9 +77,16 @@ def test_the_published_chart_names_the_image_of_both_architectures(tmp_path):
     assert calls.endswith(f"helm push dfs-{VERSION}.tgz oci://ghcr.io/owner/charts\n")
 
 
-@pytest.mark.skipif(not shutil.which("actionlint"), reason="actionlint is not installed")
+@pytest.mark.needs("actionlint")
 def test_actionlint_accepts_the_workflow():
     done = subprocess.run(
         ["actionlint", *WORKFLOW.parent.iterdir()], capture_output=True, text=True, check=False
     )
     assert done.returncode == 0, done.stdout
+
+
+def test_nothing_is_published_before_the_slow_tier_and_the_newest_python_pass():
+    jobs = yaml.safe_load(WORKFLOW.read_text())["jobs"]
+    awaited = [jobs[name].get("with") for name in jobs["publish"]["needs"]]
+    assert {"option": "--slow"} in awaited
+    assert {"option": "--gate", "newest-python": True} in awaited

@@ -132,7 +132,7 @@ def verify(directory, edit=lambda text: text):
     )
 
 
-@pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="systemd is not installed")
+@pytest.mark.needs("systemd-analyze")
 def test_systemd_accepts_the_units(tmp_path):
     done = verify(tmp_path)
     # it also loads the machine's own units and talks about those
@@ -140,14 +140,14 @@ def test_systemd_accepts_the_units(tmp_path):
     assert (done.returncode, ours) == (0, []), done.stderr
 
 
-@pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="systemd is not installed")
+@pytest.mark.needs("systemd-analyze")
 def test_systemd_can_refuse_a_unit(tmp_path):
     done = verify(tmp_path, lambda text: text.replace("TimeoutStopSec=", "TimeoutStopSek="))
     assert "TimeoutStopSek" in done.stderr
 
 
 @pytest.mark.full
-@pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="systemd is not installed")
+@pytest.mark.needs("systemd-analyze")
 @pytest.mark.parametrize("daemon", ["metadata node", "chunkserver"])
 @pytest.mark.parametrize(
     "mount", ["dfs-mount@x.service", "dfs-mounts.service", "mnt-photos.mount", "mnt-summer.mount"]

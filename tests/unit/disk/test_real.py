@@ -91,15 +91,11 @@ def test_pages_go_through_the_cache_where_they_must(tmp_path, monkeypatch, when)
     disk.close()
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="mounting a small tmpfs needs root")
+@pytest.mark.needs("CAP_SYS_ADMIN")
 class TestFullRealDisk(FullDiskContract):
     @pytest.fixture
     def small_disk(self, tmp_path):
-        mount = subprocess.run(
-            ["mount", "-t", "tmpfs", "-o", "size=1m", "none", tmp_path], capture_output=True
-        )
-        if mount.returncode:
-            pytest.skip(f"cannot mount a tmpfs: {mount.stderr.decode().strip()}")
+        subprocess.run(["mount", "-t", "tmpfs", "-o", "size=1m", "none", tmp_path], check=True)
         yield RealDisk(tmp_path)
         subprocess.run(["umount", "-l", tmp_path], check=True)
 

@@ -16,6 +16,8 @@ pytestmark = pytest.mark.full
 
 CONFTEST = """
 from tests.support.plugins.cputime import CpuTimes
+from tests.support.plugins.needs import Needs
+from tests.support.plugins.skips import StrictSkips, is_ci
 from tests.support.plugins.tiers import TierSelection
 
 def pytest_addoption(parser):
@@ -25,7 +27,10 @@ def pytest_addoption(parser):
     parser.addoption("--cpu-times")
 
 def pytest_configure(config):
-    config.pluginmanager.register(TierSelection(config))
+    config.pluginmanager.register(selection := TierSelection(config))
+    config.pluginmanager.register(Needs())
+    if is_ci():
+        config.pluginmanager.register(StrictSkips(selection.tier))
     if report := config.getoption("--cpu-times"):
         config.pluginmanager.register(CpuTimes(report))
 """
@@ -98,6 +103,7 @@ def test_the_gate_runs_each_of_its_parts_once_and_repeats_no_failure(project):
     assert project.ran() == ["kernel", "linters", "old", "pyfuse3", "red", "seed3", "seed4"]
     assert status == 1
     assert output.count("FAILED tests/unit/test_red.py::test_shared") == 2  # again at the end
+    assert output.endswith("\n5 passed, 1 failed, 0 skipped\n")
 
 
 def test_a_tier_over_its_budget_fails_although_its_tests_pass(project):
@@ -133,6 +139,7 @@ def test_a_lane_that_ends_early_fails_and_is_not_recorded(project, end):
     project.add("integration/test_ends.py", end)
     status, output = project.run("default", "--record", "tests/integration")
     assert (status, "was cut short" in output) == (1, True)
+    assert output.endswith("\n0 passed, 1 failed, 0 skipped\n")
     assert (project.root / "tests/tiers/durations/default.tsv").read_text() == ""
 
 
@@ -148,3 +155,31 @@ def test_a_signal_lets_the_running_test_clean_up_and_shows_earlier_failures(proj
     assert process.returncode == 128 + signal.SIGTERM
     assert "FAILED tests/integration/test_red.py" in output
     assert project.ran() == ["cleaned", "started"]
+    assert output.endswith("\n0 passed, 1 failed, 0 skipped\n")
+
+
+@pytest.mark.parametrize(
+    ("ci", "expected_status", "total"),
+    [("", 0, "1 passed, 0 failed, 2 skipped"), ("true", 1, "1 passed, 1 failed, 1 skipped")],
+)
+def test_a_missing_program_is_named_and_fails_only_in_ci(
+    project, monkeypatch, ci, expected_status, total
+):
+    monkeypatch.setenv("CI", ci)
+    project.write("tests/tiers/programs.txt", "default absent debian its-package\n")
+    project.add("integration/test_green.py", "note('green')")
+    project.add("integration/test_kernel.py", "note('kernel')", ["needs('Linux 100.0')"])
+    project.add("integration/test_program.py", "note('program')", ["needs('absent')"])
+    status, output = project.run("default", "tests/integration")
+    assert (status, output.splitlines()[-1]) == (expected_status, total)
+    assert project.ran() == ["green"]
+    assert "1  needs Linux 100.0 or newer" in output
+    assert "apt-get install its-package" in output
+
+
+def test_a_skip_during_collection_fails_in_ci(project, monkeypatch):
+    monkeypatch.setenv("CI", "true")
+    project.write("tests/integration/test_a.py", "import pytest\npytest.importorskip('absent')")
+    status, output = project.run("default", "tests/integration")
+    assert (status, output.splitlines()[-1]) == (1, "0 passed, 1 failed, 0 skipped")
+    assert "allowed_skips.toml" in output

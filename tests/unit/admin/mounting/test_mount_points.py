@@ -9,7 +9,7 @@ from dfs.admin.mounting.mount_points import protect, release, try_to_protect
 from dfs.errors import ConfigError
 from dfs.system.vfs.mountinfo import MountEntry
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="the immutable flag needs root")
+pytestmark = pytest.mark.needs("CAP_LINUX_IMMUTABLE")
 
 
 def test_protecting_and_releasing_can_be_repeated(tmp_path):

@@ -1,7 +1,6 @@
 """Disks in the node list, their directories and their units."""
 
 import json
-import shutil
 import subprocess
 from pathlib import Path
 
@@ -85,7 +84,7 @@ def test_a_machine_is_named_by_its_node_a_disk_or_its_host():
     assert "201 chunkservers" in size_warning(local_nodes(3, 3, 7400, disks=67))
 
 
-@pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="needs systemd-analyze")
+@pytest.mark.needs("systemd-analyze")
 def test_systemd_reads_the_path_in_a_drop_in(tmp_path):
     unit, path = tmp_path / "dfs-chunkserver@a-disk2.service", Path("/srv/100% a's disk")
     unit.write_text(machine.template("dfs-chunkserver@.service") + drop_in("a-disk2", path))

@@ -217,7 +217,6 @@ def test_refused_deletion_leaves_the_permissions_of_the_target():
 
 
 @pytest.mark.mount
-@pytest.mark.skipif(os.geteuid() != 0, reason="mounts")
 def test_source_in_a_layer_of_the_target_is_refused(tmp_path):
     create("lower/a", "upper/export/report", "work/.keep", "merged/.keep")
     layers = ",".join(f"{name}dir={tmp_path}/{name}" for name in ("lower", "upper", "work"))

@@ -216,7 +216,7 @@ def test_mark_of_an_unfinished_copy_names_the_volume_of_its_source():
     )
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can change its user")
+@pytest.mark.needs("root")
 async def test_read_only_source_leaves_the_acl_of_a_directory_with_a_similar_mode():
     with tempfile.TemporaryDirectory(dir="/tmp") as name, contextlib.ExitStack() as stack:
         os.chown(home := Path(name), 7, 0)

@@ -23,12 +23,12 @@ from dfs.client.transfer.local import LocalTree
 from dfs.client.transfer.remote import VolumeTree
 from dfs.client.transfer.sync import TreeSync
 from dfs.errors import FsError, InvalidArgument
+from tests.support.plugins.needs import require
 from tests.support.workloads.randomtrees import differences, mutate, paths
 from tests.unit.client.session.lease_holders import delegating, holder
 from tests.unit.client.support import filesystem, names, new_leader
 from tests.unit.client.tiny_pages import use_tiny_pages
 
-as_root = pytest.mark.skipif(os.geteuid() != 0, reason="changes owners")
 SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(2, 6))]
 SEEDS += [pytest.param(seed, marks=pytest.mark.slow) for seed in range(6, 60)]
 
@@ -92,7 +92,7 @@ def as_nobody():
             os.seteuid(0)
 
 
-@as_root
+@pytest.mark.needs("root")
 @pytest.mark.realtime  # a virtual clock would race through the timers while threads wait for the disk
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_random_trees_in_every_direction(tmp_path, seed):
@@ -123,7 +123,7 @@ async def test_random_trees_in_every_direction(tmp_path, seed):
             assert differences(source, last) == []
 
 
-@as_root
+@pytest.mark.needs("root")
 async def test_an_unreadable_source_deletes_nothing():
     async with filesystem(new_leader()) as fs:
         with as_nobody() as leader:
@@ -157,7 +157,7 @@ async def test_a_read_error_in_a_volume_keeps_the_old_copy(tmp_path, monkeypatch
     assert (tmp_path / "f").read_text() == "f"
 
 
-@as_root
+@pytest.mark.needs("root")
 async def test_a_user_updates_read_only_directories_of_another_owner():
     async with filesystem(new_leader()) as fs:
         d = await make_directories(fs, b"/d", 0o555)
@@ -352,10 +352,9 @@ async def test_a_file_that_changes_in_a_volume_is_not_copied(tmp_path, monkeypat
 @pytest.mark.parametrize("kind", [stat.S_IFCHR, stat.S_IFBLK, stat.S_IFSOCK, stat.S_IFIFO])
 async def test_special_files_are_copied_but_are_no_target(tmp_path, kind):
     source, back = make(tmp_path / "source", "f"), tmp_path / "back"
-    try:
-        os.mknod(source / "node", kind | 0o640, os.makedev(240, 300))
-    except PermissionError:
-        pytest.skip("creating devices needs CAP_MKNOD")
+    if kind in (stat.S_IFCHR, stat.S_IFBLK):
+        require("CAP_MKNOD")
+    os.mknod(source / "node", kind | 0o640, os.makedev(240, 300))
     async with filesystem(new_leader()) as fs:
         for hop in (source, b"/a"), (b"/a", b"/b"), (b"/b", back):
             await sync(fs, *hop)

@@ -7,6 +7,7 @@ import pytest
 
 from dfs.fuse.cache import permission_checks
 from dfs.fuse.cache.permission_checks import is_permission_check
+from tests.support.plugins.needs import require
 
 
 @pytest.fixture
@@ -15,8 +16,8 @@ def stack_files(monkeypatch):
     monkeypatch.setattr(permission_checks, "_stack_files", files)
     monkeypatch.setattr(permission_checks, "MAX_OPEN", 2)
     monkeypatch.setattr(permission_checks, "LOOKS", 1)
-    if is_permission_check(os.getpid()) is None:
-        pytest.skip("kernel stacks are not readable")
+    require("CAP_SYS_ADMIN")  # to read kernel stacks
+    assert is_permission_check(os.getpid()) is not None
     yield files
     for fd in files.values():
         os.close(fd)

@@ -592,8 +592,7 @@ def test_a_coordinator_whose_own_replica_is_ahead_mints_once():
     joined(b, new)
     for replica in b.replicas.values():
         replica.registers.follow(new)
-    if b.me not in new.read_replicas(METADATA, b.partition):
-        pytest.skip("the coordinator is no home any more")
+    assert b.me in new.read_replicas(METADATA, b.partition)
     b.result(b.put(b"v"))
     assert b.held(b.me) == (b"v",)
 

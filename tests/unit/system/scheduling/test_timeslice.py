@@ -1,6 +1,5 @@
 """Serving processes request short CPU time slices, and their worker processes do not."""
 
-import os
 import subprocess
 import sys
 
@@ -9,11 +8,7 @@ import pytest
 from dfs.daemon.job_pool import WorkerProcesses
 from dfs.system.scheduling import timeslice
 
-pytestmark = pytest.mark.skipif(
-    tuple(map(int, os.uname().release.split(".")[:2])) < (6, 12)
-    or timeslice.get_timeslice() is None,
-    reason="Linux 6.12 takes such wishes, and we know how to tell it on some machines",
-)
+pytestmark = pytest.mark.needs("Linux 6.12")
 
 
 def of(program):
