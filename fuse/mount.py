@@ -283,6 +283,7 @@ async def mounted(
                 nursery.start_soon(cache.lingering.run)
                 nursery.start_soon(cache.validity.run)
                 nursery.start_soon(cache.grown.run)
+                nursery.start_soon(cache.kept.run, StatProber(options.mountpoint), where)
                 nursery.start_soon(operations.idle_commits.run)
                 nursery.start_soon(
                     evict_by_remounting, cache.inodes, invalidator, options.mountpoint, where

@@ -22,7 +22,7 @@ from dfs.base.ids import HISTORY_INO, ROOT_INO
 from dfs.client.data.openfile import OpenFile
 from dfs.client.filesystem import Attr, FileSystem
 from dfs.client.posix import acl
-from dfs.errors import FsError
+from dfs.errors import DfsError, FsError
 from dfs.fuse.binding import FUSEError
 from dfs.fuse.cache.failed_lookups import FailedLookups
 from dfs.fuse.cache.inodes import InodeTable
@@ -35,6 +35,7 @@ from dfs.fuse.cache.pages.direct_reads import DirectReads
 from dfs.fuse.cache.pages.direct_writes import DirectWrites
 from dfs.fuse.cache.pages.dirty_pages import DirtyPages
 from dfs.fuse.cache.pages.grown_files import GrownFiles
+from dfs.fuse.cache.pages.kept_pages import KeptPages
 from dfs.fuse.cache.pages.prefill import PagePrefill, Store
 from dfs.fuse.cache.pages.stale_sizes import StaleSizes
 from dfs.fuse.cache.pins import OpenRetryPins
@@ -112,7 +113,8 @@ class KernelCache:
         self.removed = RemovedInodes(hooks.on_removed)
         self.replaced = ReplacedDirectories(fs, self.inodes, self.removed)
         self.shown_acls = ShownAcls(hooks.on_shown_acl)
-        self.sizes = StaleSizes(hooks.on_retry)
+        self.kept = KeptPages(fs, invalidator, self.outdated)
+        self.sizes = StaleSizes(hooks.on_retry, on_changed=self.kept.doubt)
         self.appends = AppendTracker(fs, self.open_inodes, self.sizes, invalidator)
         self.grown = GrownFiles(fs, invalidator, self.sizes, self.appends)
         self.direct_reads = DirectReads(fs.session, self.open_inodes, invalidator)
@@ -135,6 +137,7 @@ class KernelCache:
 
     def writes_discarded(self, ino: int) -> None:
         """See `DataListener`."""
+        self.kept.doubt(ino)
         if not self._exclusive:
             self.invalidator.queue_inode(ino)
 
@@ -211,6 +214,7 @@ class KernelCache:
         self.removed.forget(ino)
         self.outdated.forget(ino)
         self.dirty_pages.forget(ino)
+        self.kept.forget(ino)
         self.lingering.release(ino)
         self.sizes.evicted(ino)
         self.prefill.forget(ino)
@@ -233,6 +237,13 @@ class KernelCache:
         if flags & os.O_APPEND:
             self.appends.opened(handle, ino)
 
+    async def keep_pages_for(self, handle: int, ino: int) -> None:
+        """Let the writes through a new handle leave the file's other pages in the cache."""
+        with suppress(DfsError):  # The handle is open, even if the file is out of reach by now.
+            size = (await self._fs.getattr(ino)).size
+            is_current = ino not in self.sizes and self.invalidator.is_current(ino)
+            self.kept.opened(handle, ino, size if is_current else None)
+
     def is_mappable(self, handle: int) -> bool:
         """Return whether a handle allows a writable mapping."""
         return handle in self._mappable
@@ -245,6 +256,7 @@ class KernelCache:
             self.direct_reads.released(handle)
         self.direct_writes.released(handle)
         self._mappable.pop(handle, None)
+        self.kept.released(handle, self.open_inodes.inode(handle))
         self.open_inodes.released(handle)
 
     def reject_open(self, thread: int, ino: int) -> FUSEError:
@@ -348,6 +360,8 @@ class KernelCache:
     def inherit_handle(self, handle: int, ino: int, flags: int) -> None:
         """Register a handle that the previous process gave to the kernel."""
         self.opened(handle, ino, flags)
+        if flags & os.O_ACCMODE != os.O_RDONLY:
+            self.kept.opened(handle, ino, None)
         if not flags & os.O_DIRECTORY:
             self._assume_changed(ino)
 

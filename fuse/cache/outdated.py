@@ -79,6 +79,10 @@ class OutdatedInodes:
         elif self._reported.get(attr.ino) != permissions:
             self._reported.pop(attr.ino, None)
 
+    def known_permissions(self, ino: int) -> Permissions | None:
+        """Return the permissions that the kernel was given, or None if they are uncertain."""
+        return self._reported.get(ino)
+
     def changed(self, *inos: int) -> None:
         """Note that another client has changed these cached inodes."""
         self._changed.update(inos)
@@ -154,8 +158,11 @@ class OutdatedInodes:
         if self._prober is not None and thread != self._prober.pid:
             with trio.move_on_after(TIMEOUT):
                 async with self._turn:
-                    path = await self._fs.session.peek(partial(self._path, ino))
-                    await self._prober.stat(ino, path, thread)
+                    await self._prober.stat(ino, await self.path_of(ino), thread)
+
+    async def path_of(self, ino: int) -> bytes:
+        """Return the current path of an inode inside the mount; it is empty if there is none."""
+        return await self._fs.session.peek(partial(self._path, ino))
 
     def _is_inherited(self, ino: int) -> bool:
         """Whether only a previous process of this mount knew the kernel's name of an inode."""

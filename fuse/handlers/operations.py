@@ -38,6 +38,7 @@ from dfs.fuse.binding import EntryAttributes, FileInfo, FUSEError, StatvfsData
 from dfs.fuse.cache.coherence import KernelCache
 from dfs.fuse.cache.failed_lookups import LOOKUP_FAILURES
 from dfs.fuse.cache.inodes import Name
+from dfs.fuse.cache.pages.kept_pages import is_delivery
 from dfs.fuse.cache.validity import SHORT, ListingCache
 from dfs.fuse.callers import Requester, groups_of
 from dfs.fuse.credentials import CallerCredentials, credentials_of
@@ -124,6 +125,7 @@ class Operations(binding.Operations):
         self._inside = cache.replaced.inside  # turns ENOENT in a replaced directory into ESTALE
         self._sizes = cache.sizes  # true while a retry is expected; `in` tests for a stale size
         self._appends = cache.appends  # true while it tracks a handle
+        self._kept = cache.kept
         self._races = cache.rename_races
         self._failed_lookups = cache.failed_lookups
         self._direct_reads = cache.direct_reads
@@ -201,6 +203,8 @@ class Operations(binding.Operations):
         if self._atimes is not None:
             self._atimes.overlay(attr)
         self.cache.outdated.reported(attr)
+        if attr.ino in self._kept.files:
+            self._kept.before_reply(attr)
         entry.st_ino = attr.ino
         entry.st_mode = attr.kind << 12 | attr.mode
         entry.st_nlink = attr.nlink if attr.nlink < 1 << 32 else 1  # as ext4 says "too many"
@@ -524,6 +528,8 @@ class Operations(binding.Operations):
         finally:
             if ctx is not None and not self._exclusive:
                 self._races.begin_walk(ctx.pid)
+        if ino in self._kept.files:
+            self._kept.asked(ino, ctx.pid if ctx else 0)
         return self._attributes(attr)
 
     @fuse_handler
@@ -565,6 +571,8 @@ class Operations(binding.Operations):
         """SETATTR: chmod, chown, truncate, utimens."""
         if self._failed_lookups.deferred and ctx and fh is None:
             self._failed_lookups.raise_deferred(ctx.pid, ino)
+        if is_delivery(attr, fields):
+            return await self._delivered_attributes(ino)
         if self._atimes is not None and fields.update_atime:
             self._atimes.discard(ino)
         if fields.update_mtime and not fields.update_size:
@@ -603,7 +611,16 @@ class Operations(binding.Operations):
             self.cache.removed.change(changed, changes, self._time_ns())
         if fields.update_mode:
             self._privileges.unprivileged.discard(ino)
+        self._kept.applied(changed)
         return self._attributes(changed)
+
+    async def _delivered_attributes(self, ino: int) -> EntryAttributes:
+        """Answer the helper of `KeptPages`. The reply has no validity, in case it is late."""
+        attr = await self._fs.getattr(ino)
+        self._kept.admit_delivery(attr)
+        entry = self._blank()
+        entry.entry_timeout = entry.attr_timeout = 0.0
+        return self._fill(entry, attr)
 
     @fuse_handler
     async def statfs(self, _ctx: Any, ino: int = ROOT_INO) -> StatvfsData:
@@ -710,6 +727,7 @@ class Operations(binding.Operations):
             )
             if flags & os.O_TRUNC:
                 self.cache.dirty_pages.forget(ino)
+                self._kept.emptied(ino)
                 await self.cache.grown.truncated(ino)
         except FsError as e:
             if e.errno == errno.ESTALE:
@@ -723,6 +741,8 @@ class Operations(binding.Operations):
         if ino in self._sizes:
             keep_pages = await self.cache.revalidate(handle, ino, flags, ctx.pid, is_retry=is_retry)
         self.cache.opened(handle, ino, flags)
+        if mode != os.O_RDONLY:
+            await self.cache.keep_pages_for(handle, ino)
         if self._atimes is not None and mode == os.O_RDONLY and not flags & os.O_NOATIME:
             # Reads of cached pages do not reach the mount, so the open counts as an access.
             with suppress(FsError):  # the handle is open, even if the file is gone meanwhile
@@ -766,8 +786,7 @@ class Operations(binding.Operations):
                 if e.errno != errno.EEXIST or flags & os.O_EXCL:
                     raise
             else:
-                self.cache.opened(handle, attr.ino, flags)
-                return FileInfo(fh=handle, keep_cache=True), self._entry(parent, name, attr)
+                return self._created(parent, name, attr, handle, flags)
             self.cache.pins.open_failed()
             await self._fs.session.refresh(parent)
             found = await self.cache.pins.look_up(parent, name) if is_retry else None
@@ -788,9 +807,17 @@ class Operations(binding.Operations):
             parent, stat.S_IMODE(mode), Caller(ctx.uid, ctx.gid), umask=self._umask(ctx)
         )
         attr, handle = await self._inside(work, parent)
-        self.cache.opened(handle, attr.ino, flags)
         self.cache.lingering.pin(attr.ino)
-        return FileInfo(fh=handle, keep_cache=True), self._entry(parent, b"", attr)
+        return self._created(parent, b"", attr, handle, flags)
+
+    def _created(
+        self, parent: int, name: bytes, attr: Attr, handle: int, flags: int
+    ) -> tuple[FileInfo, EntryAttributes]:
+        """Register a new, open file, and return the reply for it."""
+        self.cache.opened(handle, attr.ino, flags)
+        entry = self._entry(parent, name, attr)
+        self._kept.opened(handle, attr.ino, attr.size)
+        return FileInfo(fh=handle, keep_cache=True), entry
 
     async def _may_open(self, attr: Attr, flags: int, ctx: Any) -> bool:
         """Return True only if the mode bits certainly allow the open, and no ACL could forbid it.
@@ -842,9 +869,11 @@ class Operations(binding.Operations):
         # pyfuse3 does not tell pages from a write(2).
         cached = ctx is None and (flags is not None or self.enable_writeback_cache)
         write = self._appends.write if self._appends else self._fs.write
+        self._kept.before_write(ino, offset + len(data), direct=bool((flags or 0) & os.O_DIRECT))
         try:
             written = await write(fh, offset, data, cached=cached)
         except FsError as e:
+            self._kept.doubt(ino)
             if cached:
                 self.cache.dirty_pages.write_failed(ino, e)
                 raise
@@ -857,7 +886,8 @@ class Operations(binding.Operations):
         if cached:
             self._overdraft.after_cached_write(ino)
         if self._direct_writes.must_sync(fh, flags, written):
-            await self._direct_writes.sync(fh)
+            with self._kept.doubt_on_failure(ino):
+                await self._direct_writes.sync(fh)
         return written
 
     @fuse_handler
@@ -866,13 +896,16 @@ class Operations(binding.Operations):
         end = start + length
         if not mode & PUNCH_HOLE:
             await self._fs.require_room(fh, start, end)
-        await self._privileges.drop(self.cache.open_inodes.inode(fh), ctx)
-        if mode & PUNCH_HOLE:
-            await self._fs.clear(fh, start, end)
-            return
+        ino = self.cache.open_inodes.inode(fh)
+        await self._privileges.drop(ino, ctx)
         keep_size = bool(mode & KEEP_SIZE)
-        zero = bool(mode & ZERO_RANGE)
-        await self._fs.allocate(fh, end, start=start, keep_size=keep_size, zero=zero)
+        self._kept.before_write(ino, 0 if keep_size else end)
+        with self._kept.doubt_on_failure(ino):
+            if mode & PUNCH_HOLE:
+                await self._fs.clear(fh, start, end)
+            else:
+                zero = bool(mode & ZERO_RANGE)
+                await self._fs.allocate(fh, end, start=start, keep_size=keep_size, zero=zero)
 
     @fuse_handler
     async def lseek(self, fh: int, start: int, whence: int) -> int:
@@ -898,8 +931,13 @@ class Operations(binding.Operations):
         self, source: int, start: int, fh: int, at: int, length: int, ctx: Any
     ) -> int:
         """COPY_FILE_RANGE; the two files share the chunks afterwards."""
-        await self._privileges.drop(self.cache.open_inodes.inode(fh), ctx)
-        return await self._fs.copy(source, start, fh, at, length)
+        ino = self.cache.open_inodes.inode(fh)
+        await self._privileges.drop(ino, ctx)
+        with self._kept.doubt_on_failure(ino):
+            copied = await self._fs.copy(source, start, fh, at, length)
+        if copied:  # The kernel drops the pages of the range when it gets the reply.
+            self._kept.before_write(ino, at + copied)
+        return copied
 
     @fuse_handler
     async def flush(self, fh: int) -> None:

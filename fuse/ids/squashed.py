@@ -22,6 +22,7 @@ from dfs.client.posix.namespace import RENAME_EXCHANGE
 from dfs.errors import FsError
 from dfs.fuse.binding import EntryAttributes, FileInfo
 from dfs.fuse.cache.failed_lookups import LOOKUP_FAILURES, errno_of
+from dfs.fuse.cache.pages.kept_pages import is_delivery
 from dfs.fuse.callers import Requester
 from dfs.fuse.credentials import CallerCredentials
 from dfs.fuse.handlers.file_handles import DOTS
@@ -228,7 +229,7 @@ class SquashedOperations(MappedOperations):
         self, ino: int, attr: EntryAttributes, fields: Any, fh: Any, ctx: Any
     ) -> EntryAttributes:
         """SETATTR."""
-        if not ctx.uid:
+        if not ctx.uid and not is_delivery(attr, fields):
             if fields.update_mode or fields.update_uid or fields.update_gid:
                 await self._check_new_owner(await self._check_owner(ino), attr, fields)
             if fields.update_size and fh is None:

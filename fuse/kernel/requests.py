@@ -113,9 +113,8 @@ class RequestDecoder:
     def wanted(self) -> InitFeature:
         """Return the features to ask for: those of libfuse, plus parallel requests per directory.
 
-        AUTO_INVAL_DATA has a cost: the kernel drops a file's pages whenever its times change, even
-        by this mount's writes. But it also makes each read check the attributes. Without it, an
-        open file would return stale pages while this process is stopped or partitioned.
+        Without AUTO_INVAL_DATA, an open file would return stale pages while this process is stopped
+        or partitioned. `dfs.fuse.cache.pages.kept_pages` limits what that feature costs.
         """
         features = (
             InitFeature.ASYNC_READ

@@ -50,6 +50,7 @@ class StaleSizes:
     __slots__ = (
         "_changes",
         "_last",
+        "_on_changed",
         "_on_retry",
         "_pidless",
         "_refreshed",
@@ -58,8 +59,16 @@ class StaleSizes:
         "behind",
     )
 
-    def __init__(self, on_retry: Callable[[int, bool], None] | None = None) -> None:
-        """`on_retry` receives a thread with True when it gets ESTALE, and False when it retries."""
+    def __init__(
+        self,
+        on_retry: Callable[[int, bool], None] | None = None,
+        on_changed: Callable[[int], None] = lambda _ino: None,
+    ) -> None:
+        """`on_retry` receives a thread with True when it gets ESTALE, and False when it retries.
+
+        `on_changed` receives each inode that is passed to `changed`.
+        """
+        self._on_changed = on_changed
         self._last = 0
         self._changes: dict[int, int] = {}  # inode -> number of its last change by others
         self.behind: set[int] = set()  # changed since a lock last passed `dfs.fuse.locking.barrier`
@@ -114,6 +123,8 @@ class StaleSizes:
         self._last += 1
         self._changes.update(dict.fromkeys(inos, self._last))
         self.behind.update(inos)
+        for ino in inos:
+            self._on_changed(ino)
 
     def evicted(self, ino: int) -> None:
         """The kernel holds the inode no more."""
