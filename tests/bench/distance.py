@@ -23,7 +23,6 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from tests.support.clusters.localcluster import end_in_order
 from tests.support.clusters.netcluster import NetCluster
-from tests.support.hosts.wire import Distant
 
 SLICE, MOURNING = 1, 4
 
@@ -31,10 +30,8 @@ SLICE, MOURNING = 1, 4
 class Cluster(NetCluster):
     """A cluster of one version on distant machines."""
 
-    def __init__(self, base, tree, delay):
+    def __init__(self, base, tree):
         super().__init__(base, 3)
-        self.network = Distant(self.nodes, delay)
-        self.netns = self.network.netns
         self.tree = tree
 
     def volume(self):
@@ -55,7 +52,8 @@ class Side:
     def __init__(self, stack, tree, delay):
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dfs-bench-")))
         self.name = tree.name
-        self.cluster = stack.enter_context(Cluster(folder, tree, delay))
+        self.cluster = stack.enter_context(Cluster(folder, tree))
+        self.cluster.network.delay(delay)
         self.cluster.dfs("cluster", "bootstrap")
         volume = self.cluster.volume()
         self.cluster.beside = "node3"

@@ -11,7 +11,6 @@ the idle load until both workers are at rest.  A pair of figures is "sender, rec
 
 import argparse
 import contextlib
-import ctypes
 import os
 import random
 import re
@@ -31,29 +30,16 @@ from dfs.client.posix.namespace import Caller
 from dfs.geo.site import LINGER
 from tests.support.clusters.geoclusters import scrape, sites_on
 from tests.support.clusters.localcluster import end_in_order, wait_gone
-from tests.support.clusters.netcluster import run
-from tests.support.hosts.wire import Distant
+from tests.support.rig.machines import Rig
 
 MIB, SIZE, PER_DIRECTORY = 1 << 20, 100, 100
 LIMIT = 3600  # seconds for any one step
 SETTLE = 3  # seconds after which the cycles that follow a change have ended
 
 
-@contextlib.contextmanager
 def inside(site):
     """Move this thread, and the threads that it starts, into the network namespace of a site."""
-
-    def enter(namespace):
-        if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), 0):
-            raise OSError(ctypes.get_errno(), f"cannot enter {namespace.name}")
-
-    path = f"/run/netns/{site.netns(site.name)}"
-    with open("/proc/thread-self/ns/net") as before, open(path) as namespace:
-        enter(namespace)
-        try:
-            yield
-        finally:
-            enter(before)
+    return site.rig[site.name].entered()
 
 
 @contextlib.contextmanager
@@ -216,14 +202,15 @@ def main():
     parser.add_argument("--mbit", type=float, default=0, help="limits the line in each direction")
     args = parser.parse_args()
     end_in_order()
-    network, filled = Distant(["seoul", "virginia"], args.round_trip / 2000), 0
+    filled = 0
     with (
         tempfile.TemporaryDirectory(prefix="dfs-bench-") as base,
-        sites_on(network, Path(base)) as sites,
+        Rig(base, ["seoul", "virginia"]) as rig,
+        sites_on(rig) as sites,
     ):
-        for site in sites if args.mbit else ():
-            limit = f"qdisc add dev eth0 root tbf rate {args.mbit}mbit burst 32k latency 5s"
-            run("tc", "-n", site.netns(site.name), *limit.split())
+        rig.network.delay(args.round_trip / 2000)
+        if args.mbit:
+            rig.network.limit(args.mbit, "seoul")
         sites[0].dfs("volume", "create", "v")
         print("| Link | Files | Measurement | Result |\n|---|---|---|---|")
         for files in sorted(map(int, args.files.split(","))):

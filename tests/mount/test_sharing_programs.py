@@ -85,9 +85,9 @@ class Machine:
         os.kill(self.pid, signal.SIGCONT)
 
     def cut(self):
-        self.cluster.cut(self.cluster.nodes, [self.name])
+        self.cluster.network.cut(self.cluster.nodes, [self.name])
         time.sleep(ABSENCE)
-        self.cluster.heal()
+        self.cluster.network.heal()
 
     def kill(self):
         os.kill(self.pid, signal.SIGKILL)

@@ -6,7 +6,7 @@ import re
 import pytest
 from manual.pages import blocks
 
-from tests.support.hosts.machines import REPO, Machines
+from tests.support.rig.debian import REPO, debian_machines
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.realtime, pytest.mark.mount]
@@ -59,7 +59,7 @@ def install(one, two, three):
 
 @pytest.mark.full
 def test_three_machines_become_a_cluster_move_and_are_replaced(tmp_path):
-    with Machines(tmp_path, ["node1", "node2", "node3", "node4"]) as machines:
+    with debian_machines(tmp_path, ["node1", "node2", "node3", "node4"]) as machines:
         one, two, three, four = machines.values()
         mount = install(one, two, three)
         for machine in (one, three):
@@ -92,7 +92,7 @@ def test_three_machines_become_a_cluster_move_and_are_replaced(tmp_path):
 
 @pytest.mark.full
 def test_a_shutdown_commits_dirty_data_before_the_daemons_stop(tmp_path):
-    with Machines(tmp_path, ["node1"]) as machines:
+    with debian_machines(tmp_path, ["node1"]) as machines:
         one = machines["node1"]
         one.sh(f"dfs cluster init --machines {one.address}")
         one.sh("dfs volume create photos")
@@ -112,7 +112,7 @@ def test_a_shutdown_commits_dirty_data_before_the_daemons_stop(tmp_path):
 
 @pytest.mark.slow
 def test_failed_disks_are_replaced(tmp_path):
-    with Machines(tmp_path, ["node1", "node2", "node3"]) as machines:
+    with debian_machines(tmp_path, ["node1", "node2", "node3"]) as machines:
         one, two, three = machines.values()
         install(one, two, three)
         one.sh("seq 99999 > a && dfs put a photos:/a")
@@ -136,7 +136,7 @@ def test_failed_disks_are_replaced(tmp_path):
 
 @pytest.mark.slow
 def test_the_cluster_is_recovered_from_one_machine(tmp_path):
-    with Machines(tmp_path, ["node1", "node2", "node3", "node4"]) as machines:
+    with debian_machines(tmp_path, ["node1", "node2", "node3", "node4"]) as machines:
         one, two, three, four = machines.values()
         mount = install(one, two, three)
         one.sh("seq 99999 > a && dfs put a photos:/a")
@@ -180,7 +180,7 @@ def test_disks_are_added_to_a_secure_cluster(tmp_path):
         assert done.returncode == 1, done
         return done.stderr
 
-    with Machines(tmp_path, ["node1", "node2"]) as machines:
+    with debian_machines(tmp_path, ["node1", "node2"]) as machines:
         one, two = machines.values()
         one.sh(f"dfs cluster init --machines {one.address}; dfs cluster bootstrap")
         one.sh("""printf '[chunkserver]\nmetrics = "9102"\n' > /etc/dfs/dfs.toml""")
@@ -216,7 +216,7 @@ def test_disks_are_added_to_a_secure_cluster(tmp_path):
 @pytest.mark.slow
 def test_disks_are_set_up_from_the_node_list(tmp_path):
     (nodes,) = blocks((REPO / "docs/disks.md").read_text(), "yaml")
-    with Machines(tmp_path, ["node1"]) as machines:
+    with debian_machines(tmp_path, ["node1"]) as machines:
         one = machines["node1"]
         one.sh(f"cat > /nodes.yaml <<'END'\n{nodes.replace('10.0.0.1', one.address)}END")
         output = one.sh(
@@ -235,7 +235,7 @@ def test_disks_are_set_up_from_the_node_list(tmp_path):
 
 @pytest.mark.slow
 def test_a_cluster_of_two_machines_can_create_volumes(tmp_path):
-    with Machines(tmp_path, ["node1", "node2"]) as machines:
+    with debian_machines(tmp_path, ["node1", "node2"]) as machines:
         one, two = machines.values()
         lines = pasted(one.sh(f"dfs cluster init --machines {one.address},{two.address}"))
         assert "the cluster is complete" in two.sh(lines["node2"])

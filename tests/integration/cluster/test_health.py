@@ -20,7 +20,8 @@ import pytest
 
 from tests.integration.cluster.corruption import flip_a_byte
 from tests.support.clusters.localcluster import ROLES
-from tests.support.clusters.netcluster import NetCluster, entered, run
+from tests.support.clusters.netcluster import NetCluster
+from tests.support.rig.commands import entered, run
 from tests.support.services.dashboardserver import DashboardServer
 from tests.support.waiting import wait_until
 
@@ -202,11 +203,11 @@ def test_a_quota_raises_its_health_codes(net):
 
 
 def test_a_partition_raises_its_health_codes(net):
-    net.cut(["node1", "node2"], ["node3"])
+    net.network.cut(["node1", "node2"], ["node3"])
     try:
         net.expect(1, NETWORK_PARTITION="node1 node2 node3")
     finally:
-        net.heal()
+        net.network.heal()
 
 
 def test_a_wrong_clock_raises_its_health_codes(net):

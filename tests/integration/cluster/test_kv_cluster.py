@@ -26,7 +26,7 @@ def net(tmp_path_factory):
 def whole(net):
     """Heal the network after every test."""
     yield
-    net.heal()
+    net.network.heal()
 
 
 def got(net, key, *options, beside=None):
@@ -61,7 +61,7 @@ def test_a_minority_refuses_strict_operations_and_a_majority_serves_them(net):
         other.wait_for_acks(30)
         load.enter("cut")
         other.enter("cut off")
-        net.cut(major, minor)
+        net.network.cut(major, minor)
         began = time.monotonic()
         message = net.refused("--timeout", "4", "kv", "put", lost, "during", beside="node5")
         print(f"  refused after {time.monotonic() - began:.1f} s: {message}")
@@ -71,7 +71,7 @@ def test_a_minority_refuses_strict_operations_and_a_majority_serves_them(net):
         net.dfs("kv", "put", lost, "by the majority", beside="node2")
         assert got(net, lost, beside="node3")["values"] == ["by the majority"]
         time.sleep(4)
-        net.heal()
+        net.network.heal()
         load.enter("healed")
         other.enter("healed")
         print(f"  the minority is answered again after {other.wait_for_acks(20):.1f} s")
@@ -87,10 +87,10 @@ def test_a_write_refused_during_a_partition_is_not_applied_afterwards(net):
     key = key_with(net, lambda replicas: not {"node4", "node5"} & set(replicas))
     for node in ("node4", "node5"):  # open their connections to the replicas
         net.dfs("kv", "put", key, "before", beside=node)
-    net.cut(["node1", "node2", "node3"], ["node4", "node5"])
+    net.network.cut(["node1", "node2", "node3"], ["node4", "node5"])
     net.refused("--timeout", "4", "kv", "put", key, "during", beside="node5")
     net.dfs("kv", "put", key, "by the majority", beside="node2")
-    net.heal()
+    net.network.heal()
     until = time.monotonic() + 6  # TCP's retransmission delay is at most the partition's duration
     while time.monotonic() < until:
         assert got(net, key)["values"] == ["by the majority"]
@@ -111,7 +111,7 @@ def test_weak_writes_on_both_sides_of_a_partition_can_be_resolved(net):
     ):  # fmt: skip
         load.wait_for_acks(20)
         other.wait_for_acks(20)
-        net.cut(major, minor)
+        net.network.cut(major, minor)
         load.enter("cut")
         other.enter("cut off")
         net.dfs("kv", "put", *weak, key, "left", beside="node1")
@@ -120,7 +120,7 @@ def test_weak_writes_on_both_sides_of_a_partition_can_be_resolved(net):
         # Keys without a replica on this side time out after 2 s each, until the partition is
         # detected.
         other.wait_for_acks(20, timeout=60)
-        net.heal()
+        net.network.heal()
         load.enter("healed")
         other.enter("healed")
         load.wait_for_acks(50)
@@ -149,16 +149,16 @@ def test_a_one_way_partition_loses_no_acknowledged_write(net):
         load.wait_for_acks(30)
         load.enter("node4 receives nothing")
         for peer in ("node1", "node2", "node3", "node5"):
-            net.deafen("node4", peer)
+            net.network.cut([peer], ["node4"], one_way=True)
         load.wait_for_acks(100)
         time.sleep(4)
-        net.heal()
+        net.network.heal()
         load.enter("healed")
         load.enter("node1 receives nothing from node2")
-        net.deafen("node1", "node2")
+        net.network.cut(["node2"], ["node1"], one_way=True)
         load.wait_for_acks(100)
         time.sleep(2)
-        net.heal()
+        net.network.heal()
         load.enter("healed again")
         load.wait_for_acks(30)
     load.check()
@@ -169,10 +169,10 @@ def test_heavy_packet_loss_loses_no_acknowledged_write(net):
     with Load(net, prefix="lossy-", netns=net.netns("node1"), timeout=20) as load:
         load.wait_for_acks(30)
         load.enter("30 % lost at node2 and node3")
-        net.lose("node2", 0.3)
-        net.lose("node3", 0.3)
+        net.network.lose(0.3, "node2")
+        net.network.lose(0.3, "node3")
         time.sleep(6)
-        net.heal()
+        net.network.heal()
         load.enter("healed")
         load.wait_for_acks(50)
     load.check()

@@ -10,7 +10,8 @@ import pytest
 
 from dfs.client.kv import partition_of_key
 from dfs.cluster.map import METADATA, ClusterMap
-from tests.support.clusters.netcluster import NetCluster, entered
+from tests.support.clusters.netcluster import NetCluster
+from tests.support.rig.commands import entered
 from tests.support.services.s3gateway import add_user
 from tests.support.services.servingcommand import TIMEOUT, ServingCommand
 from tests.support.waiting import wait_until
@@ -82,7 +83,7 @@ def test_both_sides_of_a_firewall_take_writes_through_gateways_and_lose_none(tmp
             for key in notes:
                 large.write("PUT", f"{key}?level=all", "before")
 
-            net.cut(SMALL, LARGE)
+            net.network.cut(SMALL, LARGE)
             for gateway in (small, large):  # A repeated addition is harmless.
                 for key in carts:
                     wait_until(
@@ -99,7 +100,7 @@ def test_both_sides_of_a_firewall_take_writes_through_gateways_and_lose_none(tmp
                 small.write("DELETE", key)
             assert small.read(carts[0]) == 503
 
-            net.heal()
+            net.network.heal()
             expected = {key: ["before", "node1", "node5"] for key in carts}
             expected |= dict.fromkeys(votes, 22) | dict.fromkeys(notes[::2], "during")
             expected |= dict.fromkeys(notes[1::2], 404)

@@ -3,6 +3,7 @@
 Machines are network namespaces with their own directories. Their traffic is recorded.
 """
 
+import contextlib
 import errno
 import json
 import os
@@ -15,7 +16,8 @@ import sys
 import pytest
 
 from tests.support.clusters.localcluster import LocalCluster
-from tests.support.clusters.netcluster import Network, within
+from tests.support.rig.commands import within
+from tests.support.rig.machines import Rig
 from tests.support.waiting import GC_TIMEOUT, wait_until
 from tests.support.workloads.syncedwriter import Writer
 
@@ -35,10 +37,10 @@ with open(sys.argv[1], "wb") as out:
 class Machine(LocalCluster):
     """One machine's part of the cluster."""
 
-    def __init__(self, base, network, name):
-        super().__init__(base / name, 0)
+    def __init__(self, base, machine):
+        super().__init__(base / machine.name, 0)
         self.dir.parent.mkdir()
-        self.address, self.prefix = network.addresses[name], within(network.netns(name))
+        self.address, self.prefix = machine.address, machine.prefix
 
     def dfs(self, *args, **kw):
         return super().dfs(*args, prefix=self.prefix, **kw)
@@ -47,24 +49,16 @@ class Machine(LocalCluster):
 @pytest.fixture(scope="module")
 def machines(tmp_path_factory):
     base = tmp_path_factory.mktemp("machines")
-    network = Network(["node1", "node2", "node3", "node4", "laptop"])
-    made, ear = {}, None
-    try:
-        network.make()
-        made |= {name: Machine(base, network, name) for name in network.addresses}
-        ear = subprocess.Popen(
-            [*within(network.hub), sys.executable, "-c", LISTEN, base / "heard"],
-            stdout=subprocess.PIPE,
-        )
+    with contextlib.ExitStack() as stack:
+        rig = stack.enter_context(Rig(base, ["node1", "node2", "node3", "node4", "laptop"]))
+        made = {name: Machine(base, machine) for name, machine in rig.machines.items()}
+        for machine in made.values():
+            stack.callback(machine.destroy)
+        listen = [*within(rig.network.hub), sys.executable, "-c", LISTEN, base / "heard"]
+        ear = stack.enter_context(subprocess.Popen(listen, stdout=subprocess.PIPE))
+        stack.callback(ear.kill)
         assert ear.stdout.readline() == b"listening\n"
         yield made, base / "heard"
-    finally:
-        for machine in made.values():
-            machine.destroy()
-        if ear is not None:
-            ear.kill()
-            ear.communicate()
-        network.remove()
 
 
 def volume_names(machine, *options):

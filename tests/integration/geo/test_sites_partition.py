@@ -20,7 +20,7 @@ from tests.support.clusters.geoclusters import (
     untagged,
     wait_for_equal,
 )
-from tests.support.clusters.netcluster import Network
+from tests.support.rig.machines import Rig
 
 pytestmark = pytest.mark.mount
 
@@ -63,7 +63,7 @@ def files_of(tree):
 def test_three_sites_converge_after_a_partition(tmp_path, count):
     """The ship is cut off from Seoul and Busan. Each side writes `count` files and 100 conflicts."""
     timeout = GEO_TIMEOUT + count // 10
-    with sites_on(Network(["seoul", "busan", "ship"]), tmp_path) as sites:
+    with Rig(tmp_path, ["seoul", "busan", "ship"]) as rig, sites_on(rig) as sites:
         seoul, busan, ship = sites
         seoul.dfs("volume", "create", "v")
         seoul.add("site", "v", busan)
@@ -75,7 +75,7 @@ def test_three_sites_converge_after_a_partition(tmp_path, count):
         seoul.wait("site", "v")
         wait_for_equal(lambda: files_of(described(tops[ship])), wanted)
 
-        ship.isolate()
+        rig.network.cut(["ship"])
         first, second = range(count // 2), range(count // 2, count)
         wanted |= write_own(tops[seoul], "seoul", first) | write_own(tops[ship], "ship", first)
         ship.umount(tops[ship])
@@ -108,7 +108,7 @@ def test_three_sites_converge_after_a_partition(tmp_path, count):
         assert not (tops[seoul] / "d0/ship-0").exists()
         assert not (tops[ship] / "d0/seoul-0").exists()
 
-        ship.heal()
+        rig.heal()
         began = time.monotonic()
         ship.sync("v", timeout)
         print(

@@ -17,7 +17,7 @@ import dfs.blocking
 from dfs.client.opening import find_volume
 from dfs.geo.reports import ReportReader
 from tests.support.clusters.localcluster import LocalCluster
-from tests.support.clusters.netcluster import NetCluster
+from tests.support.rig.cluster import RigCluster
 from tests.support.waiting import wait_until
 
 GEO_TIMEOUT = 240  # seconds; generous, for overloaded machines
@@ -170,37 +170,27 @@ def linked(kind, here, there, files=None):
             site.remove(kind, volume)
 
 
-class NamespaceSite(GeoCommands, NetCluster):
-    """A cluster of one node, on the machine `name` of a network that it shares with other sites."""
+class NamespaceSite(GeoCommands, RigCluster):
+    """A cluster of one node, on the machine `name` of a rig that it shares with other sites."""
 
     daemon_options = ("--metrics", "0")
+    has_disks = False
 
-    def __init__(self, base, name, network):
-        super().__init__(base / name, 1, secure=True)
+    def __init__(self, rig, name):
+        super().__init__(rig, [name], base=rig.base / name)
         self.dir.parent.mkdir()
-        self.name = self.beside = name
-        self.nodes, self.addresses = [name], {name: network.addresses[name]}
-        self.network, self.netns = network, network.netns
+        self.name = name
+        self.roles = ("metadata",)
         self.env["DFS_TIMEOUT"] = "90"
-
-    def begin(self):
-        super().begin().dfs("cluster", "bootstrap")
-        return self
-
-    def isolate(self):
-        """Drop all packets to and from other machines, until `heal`."""
-        self.rule(self.name, "INPUT", "-i", "eth0")
-        self.rule(self.name, "OUTPUT", "-o", "eth0")
 
 
 @contextlib.contextmanager
-def sites_on(network, base):
-    """A list with a running `NamespaceSite` for each machine of a new network."""
-    sites = [NamespaceSite(base, name, network) for name in network.addresses]
+def sites_on(rig):
+    """A list with a running `NamespaceSite` for each machine of a rig."""
+    sites = [NamespaceSite(rig, name) for name in rig.machines]
     with contextlib.ExitStack() as stack:
         for site in sites:
             stack.callback(site.destroy)
-        network.make()
         with ThreadPoolExecutor() as pool:
             begun = list(pool.map(NamespaceSite.begin, sites))
         yield begun

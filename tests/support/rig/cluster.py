@@ -24,6 +24,7 @@ class RigCluster(LocalCluster):
     """
 
     daemon_options = ()
+    has_disks = True  # otherwise the data is in plain directories, which a power cut leaves alone
 
     def __init__(self, rig, nodes, *, tree=None, secure=True, base=None):
         super().__init__(base or rig.base)
@@ -64,15 +65,12 @@ class RigCluster(LocalCluster):
         return self
 
     def _format(self, node):
-        self.place(node)
+        if self.has_disks:
+            (self.dir / node).symlink_to(self.rig[node].disk.path / "dfs")
         options = ["--cluster-map", self.dir / "map", "--data", (self.dir / node).resolve()]
         if self.secure:
             options += ["--authority", self.dir / "authority.pem"]
         self.dfs("node", "format", "--new", "--name", node, *options, beside=node)
-
-    def place(self, node):
-        """Put the directory `self.dir / node` on the node's disk."""
-        (self.dir / node).symlink_to(self.rig[node].disk.path / "dfs")
 
     def up(self, *names):
         """Start the daemons of these nodes, or of all, and wait until they serve.

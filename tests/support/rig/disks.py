@@ -7,6 +7,9 @@ import re
 import struct
 from pathlib import Path
 
+import pytest
+
+from tests.support.plugins.needs import require
 from tests.support.rig.commands import run
 from tests.support.rig.faults import Faults
 
@@ -27,6 +30,7 @@ class Disk:
         self._limits = Faults(self._set_limits)
 
     def format(self):
+        require("loop", "losetup", "mkfs.ext4")
         self.path.mkdir(parents=True)
         with self._image.open("xb") as image:
             image.truncate(self._size)
@@ -68,7 +72,8 @@ class Disk:
 
     def limit(self, iops=0, bytes_per_second=0):
         """Limit reads and writes, each by itself. Where limits overlap, the lowest one applies."""
-        assert BLKIO.is_dir(), f"a disk's limits need the blkio controller of cgroup v1 at {BLKIO}"
+        if not os.access(BLKIO, os.W_OK):
+            pytest.skip(f"needs the blkio controller of cgroup v1, writable at {BLKIO}")
         assert self._device, f"{self.path} has no power: call `power_on` first"
         return self._limits.add({"iops": iops, "bps": bytes_per_second})
 

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+from tests.support.plugins.needs import require
 from tests.support.rig.commands import NAMESPACES, batch, entered, run, within
 from tests.support.rig.faults import Faults
 from tests.support.rig.shaping import shape
@@ -60,6 +61,7 @@ class Network:
         self._cleanup = contextlib.ExitStack()
 
     def __enter__(self):
+        require("CAP_SYS_ADMIN", "CAP_NET_ADMIN", "ip", "iptables", "tc")
         with self._cleanup:
             self._host = self._cleanup.enter_context(open("/proc/thread-self/ns/net"))
             for netns in (self.hub, *map(self.netns, self.addresses)):
@@ -209,6 +211,7 @@ class Network:
             f"address add {address}/24 dev eth0",
             "link set eth0 up",
             "link set lo up",
+            "route replace 10.99.0.0/24 dev eth0 congctl cubic",  # as in Debian, on any host
         )
         batch(self.hub, "ip", f"route replace {address} dev {self._ports[name]}")
 

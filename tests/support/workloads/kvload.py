@@ -16,8 +16,6 @@ other.  (The cart is the shopping cart of DeCandia et al., "Dynamo", SOSP 2007.)
 """
 
 import contextlib
-import ctypes
-import os
 import random
 import threading
 import time
@@ -29,8 +27,8 @@ import trio
 from dfs.client.connect import ClusterRef, connect
 from dfs.client.kv import BLIND, KV
 from dfs.errors import DfsError
+from tests.support.rig.commands import entered
 
-CLONE_NEWNET = 0x40000000
 CART_SIZE = 120  # elements, then its client begins another cart
 PAD = b"." * 80
 
@@ -193,9 +191,8 @@ class Load:
 
     def _run(self, work):
         try:
-            if self.netns:
-                enter_network(self.netns)
-            trio.run(work)
+            with entered(self.netns) if self.netns else contextlib.nullcontext():
+                trio.run(work)
         except BaseException as e:
             self._failure = e
 
@@ -423,14 +420,3 @@ async def many(work, calls, limit=16):
     async with trio.open_nursery() as nursery:
         for _ in range(limit):
             nursery.start_soon(worker)
-
-
-def enter_network(name):
-    """Move this thread, and no other, into a network namespace."""
-    libc = ctypes.CDLL(None, use_errno=True)
-    fd = os.open(f"/run/netns/{name}", os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        if libc.setns(fd, CLONE_NEWNET):
-            raise OSError(ctypes.get_errno(), f"setns {name}")
-    finally:
-        os.close(fd)

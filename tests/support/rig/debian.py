@@ -1,19 +1,19 @@
-"""Machines for tests: each has a network address, files, users and processes of its own.
+"""A fresh Debian system on a machine of the rig, for tests of the installation.
 
-A machine is a set of namespaces around a root in memory: /etc and /var are its own, /usr is that of the
-real machine and cannot be written, /opt/dfs/.venv is the environment of the tests.  Its first process
-is a shell; when that is killed, everything in the machine is, as if its plug were pulled.  In place of
-systemd `systemctl` runs what units say: user, environment, `Type=notify`.  It restarts nothing, and
-there is no sandbox.  Needs root.
+A system has its own files, users and process IDs, around a root in memory. /etc and /var are its own,
+/usr is that of the host and cannot be written, and /opt/dfs/.venv is the environment of the tests.
+In place of systemd, `systemctl` runs what units say: user, environment, `Type=notify`. It restarts
+nothing, and there is no sandbox.
 """
 
+import contextlib
 import os
 import signal
 import subprocess
 import sys
 from pathlib import Path
 
-from tests.support.clusters.netcluster import Network, run, within
+from tests.support.rig.machines import Rig
 
 REPO = Path(__file__).resolve().parents[3]
 _ROOT = """
@@ -51,24 +51,29 @@ exec cat > /dev/null
 """
 
 
-class Machine:
-    """One machine. `sh` runs shell commands on it as root."""
+class Debian:
+    """The system of one machine. `sh` runs shell commands on it as root."""
 
-    def __init__(self, base, network, name):
-        self.name, self.netns, self.address = name, network.netns(name), network.addresses[name]
-        root = base / name
+    def __init__(self, base, machine):
+        self._machine = machine
+        self.name = machine.name
+        root = base / self.name
         root.mkdir()
         places = sorted({str(REPO), sys.prefix, sys.base_prefix})
         script = _ROOT.format(prefix=sys.prefix, repo=REPO)
         self._init = subprocess.Popen(
-            [*within(self.netns), "unshare", "--mount", "--pid", "--uts", "--fork", "--kill-child",
-             "--propagation", "private", "sh", "-c", script, "sh", root, name,
+            [*machine.prefix, "unshare", "--mount", "--pid", "--uts", "--fork", "--kill-child",
+             "--propagation", "private", "sh", "-c", script, "sh", root, self.name,
              *(place for place in places if not place.startswith("/usr"))],
             stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL,
         )  # fmt: skip
         assert self._init.stdout.readline() == b"ready\n", "these tests need root"
         children = Path(f"/proc/{self._init.pid}/task/{self._init.pid}/children").read_text()
         self._pid = int(children.split()[0])
+
+    @property
+    def address(self):
+        return self._machine.address
 
     def sh(self, script, *, check=True, timeout=120):
         """Run a shell script, and return its output."""
@@ -111,12 +116,10 @@ class Machine:
 
     def change_address(self, address):
         """Change the machine's address, as a new DHCP lease would."""
-        run("ip", "-n", self.netns, "address", "del", f"{self.address}/24", "dev", "eth0")
-        run("ip", "-n", self.netns, "address", "add", f"{address}/24", "dev", "eth0")
-        self.address = address
+        self._machine.network.change_address(self.name, address)
 
     def destroy(self):
-        """Kill all of the machine's processes, as a power failure would."""
+        """Kill the system's first process, and with it all others."""
         if self._init.poll() is None:
             os.kill(self._pid, signal.SIGKILL)
         self._init.stdin.close()
@@ -124,23 +127,12 @@ class Machine:
         self._init.wait(20)
 
 
-class Machines:
-    """Several machines on one network. The context manager removes them all."""
-
-    def __init__(self, base, names):
-        self._base, self.network, self.all = base, Network(names), {}
-
-    def __enter__(self):
-        try:
-            self.network.make()
-            for name in self.network.addresses:
-                self.all[name] = Machine(self._base, self.network, name)
-        except BaseException:
-            self.__exit__()
-            raise
-        return self.all
-
-    def __exit__(self, *exc):
-        for machine in self.all.values():
-            machine.destroy()
-        self.network.remove()
+@contextlib.contextmanager
+def debian_machines(base, names):
+    """Name -> `Debian`, for the machines of a new rig."""
+    with Rig(base, names) as rig, contextlib.ExitStack() as stack:
+        systems = {}
+        for name in names:
+            systems[name] = Debian(base, rig[name])
+            stack.callback(systems[name].destroy)
+        yield systems
