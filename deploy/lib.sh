@@ -3,6 +3,8 @@
 # Source it after setting ROOT to the checkout. Everything goes to ROOT/.venv, except Debian packages.
 
 VENV="$ROOT/.venv"
+INSTALLING="$VENV/.installing" # exists during an installation, and after an interrupted one
+PRINT_VERSION='import sys; print(sys.version)'
 
 say() { printf '== %s\n' "$*"; }
 die() {
@@ -61,6 +63,10 @@ install_packages() {
         as_root=(sudo)
     fi
     command -v apt-get >/dev/null || die "apt-get is not available; install these packages manually: $*"
+    if [ -n "$(ls -A /var/lib/dpkg/updates)" ]; then # apt-get refuses to run after dpkg was interrupted
+        "${as_root[@]}" env DEBIAN_FRONTEND=noninteractive dpkg --configure -a </dev/null >/dev/null ||
+            say "dpkg could not finish an earlier installation, trying anyway"
+    fi
     "${as_root[@]}" apt-get update -qq </dev/null || say "apt-get update failed, trying anyway"
     "${as_root[@]}" env DEBIAN_FRONTEND=noninteractive \
         apt-get install -y -qq --no-install-recommends "$@" </dev/null >/dev/null ||
@@ -83,10 +89,26 @@ sys.exit(not os.path.exists(sysconfig.get_path("include") + "/Python.h"))' || ec
     pkg-config --exists fuse3 2>/dev/null || echo libfuse3-dev
 }
 
+# install_environment PYTHON EXTRAS: create or update ROOT/.venv. It starts afresh if another Python created
+# the environment, or after an interruption, because pip can take a half-written package for a complete one.
+install_environment() (
+    local python=$1 extras=$2 status=0
+    trap 'exit 130' INT # pip reports Ctrl-C like any other failure
+    if [ -e "$INSTALLING" ] || [ "$("$VENV/bin/python" -c "$PRINT_VERSION" 2>&1)" != "$("$python" -c "$PRINT_VERSION")" ]; then
+        rm -rf "${VENV:?}"/{.installed-*,bin,lib,lib64,include,share,pyvenv.cfg}
+    fi
+    touch "$INSTALLING"
+    "$python" -m venv "$VENV" || die "could not create $VENV"
+    "$VENV/bin/python" -m pip install --quiet --disable-pip-version-check \
+        --constraint "$ROOT/requirements.lock" --editable "${ROOT}[$extras]" </dev/null || status=$?
+    [ "$status" -gt 128 ] || rm "$INSTALLING" # a failed download leaves the environment usable
+    [ "$status" -eq 0 ] || die "pip could not install dfs, see above"
+)
+
 # setup EXTRAS [COMMAND[:PACKAGE]...]: create ROOT/.venv with dfs and these extras, and install each
 # missing command from its Debian package (by default of the same name). Fast if nothing is missing.
 setup() {
-    local extras=$1 python packages command stamp want version='import sys; print(sys.version)'
+    local extras=$1 python packages command stamp want
     shift
     python=$(find_python) || exit 1
     packages=$(missing_for_python "$python")
@@ -105,17 +127,11 @@ setup() {
     fi
     stamp="$VENV/.installed-$extras"
     want=$(cat "$ROOT/pyproject.toml" "$ROOT/requirements.lock" | sha256sum)
-    want="$want $ROOT $("$python" -c "$version")"
-    if [ ! -x "$VENV/bin/dfs" ] || [ "$(cat "$stamp" 2>/dev/null)" != "$want" ]; then
+    want="$want $ROOT $("$python" -c "$PRINT_VERSION")"
+    if [ -e "$INSTALLING" ] || [ ! -x "$VENV/bin/dfs" ] || [ "$(cat "$stamp" 2>/dev/null)" != "$want" ]; then
         say "installing dfs with the extras $extras into $VENV"
         rm -f "$stamp"
-        if [ "$("$VENV/bin/python" -c "$version" 2>&1)" != "$("$python" -c "$version")" ]; then
-            rm -rf "${VENV:?}"/{bin,lib,lib64,include,share,pyvenv.cfg,.installed-*} # created by another Python
-        fi
-        "$python" -m venv "$VENV" || die "could not create $VENV"
-        "$VENV/bin/python" -m pip install --quiet --disable-pip-version-check \
-            --constraint "$ROOT/requirements.lock" --editable "${ROOT}[$extras]" </dev/null ||
-            die "pip could not install dfs, see above"
+        install_environment "$python" "$extras" || exit
         printf '%s\n' "$want" >"$stamp"
     fi
     exec 9>&-

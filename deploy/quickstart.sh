@@ -7,7 +7,14 @@
 #
 # DFS_DEMO_DIR     directory for all data and logs (default: .demo in the checkout)
 # DFS_DEMO_SMALL   set to 1 to copy only a few MB
+#
+# A run may be interrupted anywhere. These files in a cluster's directory tell the next run what to do:
+#
+#   incomplete     The cluster is half created or half removed, so the next run removes it.
+#   run/mounting   A mount process may still be starting, so the next run stops it.
+#   copied         The demo has finished, so the next run copies nothing.
 set -euo pipefail
+trap 'exit 130' INT # also if the interrupted command is one that may fail
 ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 # shellcheck source=deploy/lib.sh
 . "$ROOT/deploy/lib.sh"
@@ -18,6 +25,7 @@ MNT="$DEMO/mnt"
 VOLUME=demo
 SITES=(seoul virginia ship)
 SITES_DIR="$DEMO/sites"
+CLUSTER_FILES=(cluster.json map credential.pem authority.pem node1 node2 node3 run tmp copied)
 SMALL=${DFS_DEMO_SMALL:-}
 export DFS_CLUSTER="$DEMO/cluster.json"
 
@@ -49,15 +57,33 @@ for base in [*map(int, sys.argv[1:]), *random.sample(range(10000, 32000, 10), 20
 PY
 }
 
+remove_incomplete_cluster() {
+    [ -e "$DEMO/incomplete" ] || return 0
+    say "removing the cluster that an interrupted run left in $DEMO"
+    remove_cluster >/dev/null
+}
+
+# create_cluster NODES [PREFERRED_PORT]
+create_cluster() {
+    local name port
+    for name in "${CLUSTER_FILES[@]}"; do # the demo must never remove a file that it did not create
+        [ ! -e "$DEMO/$name" ] || die "$DEMO/$name exists already: remove it, or set DFS_DEMO_DIR to another directory"
+    done
+    port=$(free_base_port "${@:2}")
+    [ -n "$port" ] || die "cannot find 6 consecutive free ports"
+    mkdir -p "$DEMO"
+    touch "$DEMO/incomplete"
+    echo "$port" >"$DEMO/port"
+    "$DFS" cluster init --dir "$DEMO" --nodes "$1" --base-port "$port" | sed -n 1p
+    rm "$DEMO/incomplete"
+}
+
 # start_cluster NODES [PREFERRED_PORT]
 start_cluster() {
-    if [ ! -e "$DFS_CLUSTER" ]; then
-        mkdir -p "$DEMO"
-        local port
-        port=$(free_base_port "${@:2}")
-        [ -n "$port" ] || die "cannot find 6 consecutive free ports"
-        echo "$port" >"$DEMO/port"
-        "$DFS" cluster init --dir "$DEMO" --nodes "$1" --base-port "$port" | sed -n 1p
+    [ -e "$DFS_CLUSTER" ] || create_cluster "$@"
+    if [ -e "$DEMO/run/mounting" ]; then
+        "$DFS" cluster down --dir "$DEMO" || say "the interrupted mount did not end cleanly, trying anyway"
+        rm "$DEMO/run/mounting"
     fi
     "$DFS" cluster up --dir "$DEMO"
 }
@@ -77,7 +103,9 @@ mount_volume() {
     if ! mounted || ! kill -0 "$(cat "$DEMO/run/mount.pid")" 2>/dev/null; then
         ! mounted || umount -c -l "$MNT" # clears a dead mount whose process was killed
         mkdir -p "$MNT"
+        touch "$DEMO/run/mounting"
         "$DFS" mount "$VOLUME" "$MNT" --pid-file "$DEMO/run/mount.pid"
+        rm "$DEMO/run/mounting"
     fi
 }
 
@@ -91,6 +119,7 @@ copy_library() {
     fi
     if [ ! -e "$DEMO/copied" ] || [ ! -d "$MNT/python" ]; then
         say "copying $library to $MNT/python"
+        rm -f "$DEMO/copied" # left by a run without a mount
         mkdir -p "$MNT/python"
         tar -C "$library" "${excluded[@]}" -cf - "${parts[@]}" | tar -C "$MNT/python" -xf -
         parts_to_compare=("${parts[@]}")
@@ -109,12 +138,16 @@ put_and_get() {
     [ ! -e "$DEMO/copied" ] || return 0
     local size=1024 name=one-gib
     [ -z "$SMALL" ] || size=4 name=four-mib
-    mkdir -p "$DEMO/tmp"
-    head -c "${size}M" /dev/urandom >"$DEMO/tmp/$name"
+    rm -rf "$DEMO/tmp/scratch"
+    mkdir -p "$DEMO/tmp/scratch"
+    if [ ! -e "$DEMO/tmp/$name" ]; then # uploading the same content again takes no more space
+        head -c "${size}M" /dev/urandom >"$DEMO/tmp/scratch/random"
+        mv "$DEMO/tmp/scratch/random" "$DEMO/tmp/$name"
+    fi
     say "dfs put and dfs get of $size MiB"
-    "$DFS" put "$DEMO/tmp/$name" "$VOLUME:/$name"
-    "$DFS" get "$VOLUME:/$name" "$DEMO/tmp/$name.back"
-    cmp "$DEMO/tmp/$name" "$DEMO/tmp/$name.back" || die "the downloaded $name differs from the original"
+    "$DFS" put --force "$DEMO/tmp/$name" "$VOLUME:/$name"
+    "$DFS" get "$VOLUME:/$name" "$DEMO/tmp/scratch/$name"
+    cmp "$DEMO/tmp/$name" "$DEMO/tmp/scratch/$name" || die "the downloaded $name differs from the original"
     say "the downloaded $name matches the original"
     rm -r "$DEMO/tmp"
 }
@@ -122,7 +155,8 @@ put_and_get() {
 up() {
     local state="is mounted on $MNT" list="ls -l $MNT"
     install_dfs
-    if [ -z "$SMALL" ] && [ ! -e "$DEMO/copied" ]; then
+    remove_incomplete_cluster
+    if [ -z "$SMALL" ] && [ ! -e "$DFS_CLUSTER" ]; then
         mkdir -p "$DEMO"
         [ "$(df --output=avail -k "$DEMO" | tail -n 1)" -gt $((6 << 20)) ] ||
             die "$DEMO needs 6 GiB of free space; set DFS_DEMO_SMALL=1 to copy only a few MB"
@@ -133,7 +167,7 @@ up() {
         copy_library
     else
         create_volume
-        say "skipping the mount, because $NO_FUSE"
+        say "skipping the mount, see below"
         state="is ready, but not mounted" list="dfs ls -l $VOLUME:/"
     fi
     put_and_get
@@ -154,6 +188,11 @@ To watch the cluster in a browser, run this in a second terminal and open the li
 
 To stop the cluster and remove its data: ${DFS_DEMO_DIR:+DFS_DEMO_DIR=$(printf %q "$DEMO") }deploy/quickstart.sh down
 TEXT
+    [ -z "$NO_FUSE" ] || cat <<TEXT
+
+The demo left out the mount and the copy of files through it, because $NO_FUSE.
+Then run deploy/quickstart.sh again.
+TEXT
 }
 
 # at SITE COMMAND...: runs a command or function on that site's cluster instead of the three-node one.
@@ -169,6 +208,7 @@ start_sites() {
     local site
     for site in "${SITES[@]}"; do
         say "starting the site $site, a cluster of one node"
+        at "$site" remove_incomplete_cluster
         rm -f "$SITES_DIR/$site/copied"
         at "$site" start_cluster 1 >/dev/null
         if [ "$site" != seoul ] && [ ! -d "$SITES_DIR/$site/mnt" ]; then
@@ -266,12 +306,15 @@ remove_cluster() {
         return
     fi
     ! went_wrong || logs=keep
+    rm -f "$DFS_CLUSTER" # first, because `cluster down` fails on a half-removed cluster
     # Remove only what the demo created: the caller chose the directory, which may hold other files.
     for marker in "$DEMO"/*/{metadata,chunks}/MARKER; do # includes nodes that were added later
         [ ! -e "$marker" ] || rm -rf --one-file-system "${marker%/*/*}"
     done
-    rm -rf --one-file-system "$DEMO"/{node1,node2,node3,run,tmp,map,cluster.json,credential.pem,copied,port}
+    rm -rf --one-file-system "${CLUSTER_FILES[@]/#/"$DEMO"/}" "$DEMO/port"
+    rm -f "$DEMO"/.{cluster.json,map,credential.pem,authority.pem}.* # from an interrupted `cluster init`
     rmdir "$MNT" 2>/dev/null || true
+    rm -f "$DEMO/incomplete"
     if [ -n "$logs" ]; then
         say "stopped and removed; something went wrong, so the logs stay in $DEMO/log"
         return
@@ -282,7 +325,10 @@ remove_cluster() {
 }
 
 down() {
-    local site
+    local site directory
+    for directory in "$DEMO" "${SITES[@]/#/"$SITES_DIR"/}"; do # all at once, because the sites belong together
+        [ ! -e "$directory/cluster.json" ] || : >"$directory/incomplete" || say "cannot mark $directory, removing it anyway"
+    done
     for site in "${SITES[@]}"; do
         [ -d "$SITES_DIR/$site" ] || continue
         say "stopping the site $site"

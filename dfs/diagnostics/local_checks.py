@@ -13,7 +13,6 @@ import trio
 
 from dfs.admin.mounting.mounts import is_dead
 from dfs.base.formatting import count
-from dfs.errors import ConfigError
 from dfs.monitor.report import Severity
 from dfs.mounts.mount_users import is_stopped, pids
 from dfs.mounts.serving import mount_point
