@@ -39,15 +39,19 @@ esac
 if [ "$mounts" = required ] && [ "$(id -u)" -ne 0 ]; then
     die "this run needs root for its mounts: run it as root, or run tests/run.sh without arguments"
 fi
-extra="test"
-[ "$tier" != default ] || extra=test-quick
-packages=()
-if can_install; then
-    mapfile -t packages < <(missing_debian_packages "$tier")
-elif [ "$tier" = default ] && [ -n "$(missing_for_pyfuse3 "$(find_python)")" ]; then
+python=$(find_python) || exit 1
+mapfile -t packages < <(missing_debian_packages "$tier"; missing_for_pyfuse3 "$python")
+if ! (install_packages "${packages[@]}"); then
+    [ "$tier" = default ] || exit 1
+    say "leaving out the tests that need these packages"
+fi
+if [ "$tier" != default ]; then
+    extra="test"
+elif [ -z "$(missing_for_pyfuse3 "$python")" ]; then
+    extra=test-quick
+else
     extra=unprivileged-test
 fi
-install_packages "${packages[@]}"
 (setup "$extra") || exit 1
 if ! has_fuse; then
     [ "$mounts" = optional ] || require_fuse

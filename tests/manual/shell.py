@@ -15,19 +15,21 @@ from pathlib import Path
 from manual.pages import ROOT
 
 from tests.support.hosts.namespaces import forgets
+from tests.support.plugins.needs import require
 
 UNSHARE = ["unshare", "--mount", "--pid", "--net", "--fork", "--mount-proc", "--kill-child"]
 
 
 class Shell:
     def __enter__(self):
+        require("CAP_SYS_ADMIN", "CAP_NET_ADMIN")
         self._directory = tempfile.TemporaryDirectory(prefix="dfs-manual-")
         self._base = Path(self._directory.name)
         self._base.chmod(0o755)  # some pages act as another user
         home = self._base / "home"
         home.mkdir()
         env = {name: value for name, value in os.environ.items() if name != "DFS_CLUSTER"}
-        programs = f"{Path(sys.executable).parent}:{sys.prefix}/minio/bin"
+        programs = Path(sys.executable).parent
         env |= {"PATH": f"{programs}:{env['PATH']}", "HOME": str(home)}
         self._bash = subprocess.Popen(
             [*UNSHARE, "bash"],

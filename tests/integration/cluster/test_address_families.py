@@ -22,6 +22,7 @@ NETWORKS = {
 
 
 @pytest.mark.full
+@pytest.mark.needs("CAP_SYS_ADMIN", "CAP_NET_ADMIN")
 @pytest.mark.parametrize("network", NETWORKS)
 def test_every_listener_accepts_every_family_of_its_network(network):
     script = f'ip link set lo up; {NETWORKS[network][0]}; exec "$@"'

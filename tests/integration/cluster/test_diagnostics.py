@@ -153,6 +153,7 @@ def test_bench_refuses_to_fill_the_cluster(dfs, monkeypatch):
     assert dfs("bench", "--size", "0")[0] == 2
 
 
+@pytest.mark.needs("fuse")  # `dfs doctor` makes a trial mount
 def test_doctor_finds_nothing_until_the_clock_is_wrong(dfs, monkeypatch):
     wait_until(lambda: dfs("doctor")[0] == 0, 120, lambda: dfs("doctor"))
     monkeypatch.setattr(SystemClock, "time_ns", lambda _: time.time_ns() + 600 * 10**9)

@@ -71,6 +71,7 @@ def tree(where):
     return found
 
 
+@pytest.mark.mount
 def test_damage_of_names_and_counts_is_repaired_and_the_rest_untouched(cluster, tmp_path):
     cluster.dfs("volume", "create", "v")
     m = cluster.mount("v", tmp_path / "m")

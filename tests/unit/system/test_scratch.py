@@ -20,7 +20,9 @@ def scratch(monkeypatch):
 
 
 def files():
-    return {p for p in Path("/proc/self/fd").iterdir() if p.exists() and "etilqs" in os.readlink(p)}
+    """The open files without a name. SQLite unlinks its file, or creates it with O_TMPFILE."""
+    descriptors = [path for path in Path("/proc/self/fd").iterdir() if path.exists()]
+    return {path for path in descriptors if os.readlink(path).endswith(" (deleted)")}
 
 
 @pytest.mark.parametrize("count", [0, 6, 7, 28, 300])
