@@ -2,10 +2,10 @@
 
     .venv/bin/python tests/bench/fast_paths.py [--seconds N] [--round-trips MS,MS] [--only a,b]
 
-Needs root.  One mount on three nodes runs each workload in short turns, with all paths and with one
+Needs root.  One default mount runs each workload in short turns, with all paths and with one
 switched off (`switches/`).  The tables divide the result with a path by that without it in the same
 round, so a rate above 1 and a CPU time below 1 are gains.  From five rounds on, they include the 95 %
-confidence interval.  The delay applies to all requests, but not to short-circuit reads.
+confidence interval.  The machines are those of `rivals.py`.
 """
 
 import argparse
@@ -29,9 +29,10 @@ HERE = Path(__file__).resolve().parent
 sys.path[:0] = [str(HERE.parents[1]), str(HERE.parent), str(HERE)]
 
 import workload
-from latency import delayed_network, measure_round_trip
+from deployed import claims
+from deployed.client import Client
+from deployed.dfs_cluster import Dfs
 from sharing import cpu_seconds
-from systems import Dfs, isolate
 from turns import mean_ratio
 
 from tests.support.clusters.localcluster import end_in_order
@@ -105,9 +106,10 @@ WORKLOADS = {
 class SwitchedDfs(Dfs):
     """A cluster with one mount, whose fast paths can be switched off."""
 
-    def mount_command(self, where, *, read_only):
-        variables = f"PYTHONPATH={HERE}/switches DFS_SWITCH={self.base}/switch"
-        return f"{variables} {super().mount_command(where, read_only=read_only)}"
+    def mount_command(self, machine, where, volume, claim):
+        """Omit the claim's flags, because a supervisor would receive the signal of `switch_off`."""
+        variables = {"PYTHONPATH": HERE / "switches", "DFS_SWITCH": self.base / "switch"}
+        return self.command(machine, "mount", volume, where, **variables)
 
     def switch_off(self, path):
         request = self.base / "switch"
@@ -162,20 +164,19 @@ def main():
     args = parser.parse_args()
     if unknown := set(args.only) - WORKLOADS.keys():
         parser.error(f"{min(unknown)} is not one of {', '.join(WORKLOADS)}")
-    isolate()
     with contextlib.ExitStack() as stack:
         base = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dfs-bench-")))
         base.chmod(0o755)  # PostgreSQL runs as a user of its own.
         system = stack.enter_context(SwitchedDfs(base / "dfs"))
-        where = system.mount()
+        (where,) = Client("dfs", system).mounts(claims.SHARED)
         system.switch_off("nothing")
         kinds = WORKLOADS | {"pgbench": partial(pgbench, scale=args.scale)}
         workloads = {name: stack.enter_context(kinds[name](where)) for name in args.only}
         for run in 2 * [*workloads.values()]:
             run()
         for round_trip in args.round_trips:
-            with delayed_network(round_trip) if round_trip else contextlib.nullcontext():
-                print(f"\nMeasured round trip: {measure_round_trip():.2f} ms\n", flush=True)
+            with system.delay(round_trip):
+                print(f"\nMeasured round trip: {system.round_trip_ms():.2f} ms\n", flush=True)
                 show(take_turns(system, workloads, args.seconds / len(args.round_trips)), workloads)
 
 

@@ -71,10 +71,10 @@ def cpu_seconds(pids):
     return sum(int(stat[11]) + int(stat[12]) for stat in stats) / os.sysconf("SC_CLK_TCK")
 
 
-def counters(cluster):
+def counters(cluster, node="node*"):
     """Requests by method, and leader changes, summed over the daemons."""
     found = Counter()
-    for log in (cluster.dir / "log").glob("node*.log"):
+    for log in (cluster.dir / "log").glob(f"{node}-*.log"):
         link = http.client.HTTPConnection(
             re.findall(r"metrics at http://(\S+)/", log.read_text())[-1]
         )

@@ -3,9 +3,9 @@
     .venv/bin/python tests/bench/pgbench_tails.py [--runs N] [--seconds N] [--systems a,b]
 
 Each system keeps one server with pgbench's tables at scale factor 4, and the systems take turns.
-`dfs` is a default mount, and `dfs-db` has the options that a claim of that class gets.  Half-way
-through each turn, the script requests a checkpoint.  The latencies are those of all transactions
-of all turns, and the CPU time is that of the file system's daemons and mount.
+The machines are those of `rivals.py`.  `dfs` has a shared claim, and `dfs-db` one of that class.
+Half-way through each turn, the script requests a checkpoint.  The latencies are those of all
+transactions of all turns, and the CPU time is that of the file system's daemons and mount.
 """
 
 import argparse
@@ -22,23 +22,19 @@ from typing import NamedTuple
 HERE = Path(__file__).resolve().parent
 sys.path[:0] = [str(HERE.parents[1]), str(HERE)]
 
-from rivals import settle
+from deployed import claims
+from deployed.client import Client
+from deployed.dfs_cluster import Dfs
+from deployed.gluster import GlusterFs
+from deployed.moose import MooseFs
 from sharing import cpu_seconds
-from systems import Dfs, GlusterFs, MooseFs, isolate
 from turns import in_turn
 from workload import postgres
 
 from tests.support.clusters.localcluster import end_in_order
 
 SCALE_FACTOR = 4
-
-
-class DfsForDatabases(Dfs):
-    def mount_command(self, where, *, read_only):
-        return f"{super().mount_command(where, read_only=read_only)} --exclusive --survive --hard"
-
-
-SYSTEMS = {"GlusterFS": GlusterFs, "MooseFS": MooseFs, "dfs": Dfs, "dfs-db": DfsForDatabases}
+SYSTEMS = {"GlusterFS": GlusterFs, "MooseFS": MooseFs, "dfs": Dfs, "dfs-db": Dfs}
 
 
 class Turn(NamedTuple):
@@ -68,7 +64,7 @@ def run_turn(system, pgbench, seconds):
         if process.returncode:
             raise subprocess.CalledProcessError(process.returncode, command)
         lines = [line for log in Path(logs).iterdir() for line in log.read_text().splitlines()]
-    settle(system)
+    system.settle()
     turn = Turn([], [], checkpoint_end - checkpoint_start, cpu_seconds(pids) - cpu_before)
     for line in lines:
         _client, _number, took_us, _script, end_s, end_us = map(int, line.split())
@@ -116,7 +112,6 @@ def main():
     if unknown := set(names) - SYSTEMS.keys():
         parser.error(f"{min(unknown)} is not one of {', '.join(SYSTEMS)}")
     end_in_order()
-    isolate()
     with contextlib.ExitStack() as stack:
         base = Path(tempfile.mkdtemp(prefix="dfs-bench-"))
         stack.callback(shutil.rmtree, base)
@@ -124,7 +119,9 @@ def main():
         servers = {}
         for name in names:
             system = stack.enter_context(SYSTEMS[name](base / name))
-            pgbench, _, _ = stack.enter_context(postgres(f"{system.mount()}/pg", SCALE_FACTOR))
+            claim = claims.DATABASE if name == "dfs-db" else claims.SHARED
+            (mount,) = Client(name, system).mounts(claim)
+            pgbench, _, _ = stack.enter_context(postgres(f"{mount}/pg", SCALE_FACTOR))
             checkpoint(pgbench)
             servers[name] = system, pgbench
         turns = {name: [] for name in names}

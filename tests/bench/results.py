@@ -5,6 +5,8 @@ A file has one JSON object per line: a row of `workload.py` or `sharing.py`, wit
     series         the time at which the command began; `--resume` continues a series
     conditions     the machine and the sizes, as text
     systems        the names of all systems that take part in this workload
+    setup          what `deployed/probes.py` has observed of the system
+    claim          the claim that dfs has for this workload, as text
     round_trip     the requested round trip in milliseconds, or 0
     measured_ms    the round trip that was measured just after the turn
     elapsed_s      the seconds from the start of the command to the end of the turn
@@ -17,8 +19,9 @@ from statistics import median
 from compare import SLOW_IS_BIG
 from turns import advantage
 
-RIVALS = ("GlusterFS", "MooseFS")
+RIVALS = ("CephFS", "GlusterFS", "MooseFS")
 OTHER = "dfs-other"  # another version of dfs
+ON_NODE = "-on-node"  # ends the name of a system whose client runs on a server machine
 
 
 def load(path):
@@ -57,6 +60,10 @@ def with_range(values, text=figure):
     return text(median(values)) + spread
 
 
+def only_median(values):
+    return figure(median(values))
+
+
 def ratios(workload, rounds):
     """The ratio of each round between dfs and the rival against which its median ratio is lowest."""
     rivals = [name for name in RIVALS if {name, "dfs"} <= rounds[0].keys()]
@@ -71,7 +78,9 @@ def ratios(workload, rounds):
 
 def cpu_ms(row):
     """Milliseconds for one operation; for the whole workload if it does not count operations."""
-    if "secs" not in row:
+    if "operations" in row:
+        operations = row["operations"]
+    elif "secs" not in row:
         operations = 1
     elif row["secs"]:
         operations = row["rate"] * row["secs"]
@@ -80,11 +89,15 @@ def cpu_ms(row):
     return 1000 * row["daemon_cpu_s"] / operations
 
 
-def cell(rounds, name, value):
+def link_kib(row):
+    return (row["sent_bytes"] + row["received_bytes"]) / 1024 / row["operations"]
+
+
+def cell(rounds, name, value, summarize):
     if name not in rounds[0]:
         return ""
     rows = [each[name] for each in rounds]
-    return "failed" if any(map(failed, rows)) else with_range([value(row) for row in rows])
+    return "failed" if any(map(failed, rows)) else summarize([value(row) for row in rows])
 
 
 def samples(rounds):
@@ -102,20 +115,71 @@ def systems_of(found):
     )
 
 
-def rate_table(found):
+def rate_table(found, summarize):
     names, lines = systems_of(found), []
     for workload, rounds in found.items():
         unit = next((row["unit"] for row in samples(rounds) if "unit" in row), "")
         unit += " (lower is better)" * (workload in SLOW_IS_BIG)
-        rates = [cell(rounds, name, lambda row: row["rate"]) for name in names]
+        rates = [cell(rounds, name, lambda row: row["rate"], summarize) for name in names]
         ratio = with_range(each, "{:.2f}".format) if (each := ratios(workload, rounds)) else ""
         lines.append([f"`{workload}`", unit, *rates, ratio])
     return markdown(["Workload", "Unit", *names, "Ratio"], lines)
 
 
-def cpu_table(found):
+def link_table(found, summarize):
+    """The traffic of the client machines.  A node's link also carries that of its servers."""
+    names = [name for name in systems_of(found) if name != "local" and not name.endswith(ON_NODE)]
+    lines = [
+        [f"`{workload}`", *(cell(rounds, name, link_kib, summarize) for name in names)]
+        for workload, rounds in found.items()
+        if any("sent_bytes" in row for row in samples(rounds))
+    ]
+    head = ["KiB on the client's link per operation", *names]
+    return markdown(head, lines) if names and lines else ""
+
+
+def setup_table(rows):
+    lines = []
+    for name, setup in {row["peer"]: row["setup"] for row in rows if "setup" in row}.items():
+        place = "on a node" if setup["on_node"] else "on its own machine"
+        flushes = setup["flushes_per_fsync"]
+        syncs = f"{'yes' if flushes >= 1 else 'no'} ({flushes:.1f})"
+        encrypts = {True: "yes", False: "no", None: "no traffic"}[setup["encrypts"]]
+        lines.append([name, setup["description"], place, str(setup["copies"]), syncs, encrypts])
+    observed = "Copies", "Syncs (disk flushes per fsync)", "Encrypts the link"
+    return markdown(["System", "Set-up", "Client", *observed], sorted(lines)) if lines else ""
+
+
+def claim_list(found):
+    workloads = defaultdict(list)
+    for workload, rounds in found.items():
+        if claim := rounds[0].get("dfs", {}).get("claim"):
+            workloads[claim].append(f"`{workload}`")
+    return "\n".join(
+        f"- For {', '.join(names)}, dfs has the {claim}." for claim, names in workloads.items()
+    )
+
+
+def summary(found):
+    medians = [median(each) for name in found if (each := ratios(name, found[name]))]
+    if not medians:
+        return ""
+    return (
+        "The ratio compares the column `dfs` with the best rival, and above 1 dfs is faster."
+        f" dfs leads in {sum(ratio > 1 for ratio in medians)} of {len(medians)} workloads."
+    )
+
+
+def failure(row):
+    reason = row.get("error") or row.get("skip") or row
+    return f"Failed: `{row['w']}` on {row['peer']} in round {row['run'] + 1}: {reason}"
+
+
+def cpu_table(found, summarize):
     names = [name for name in systems_of(found) if name != "local"]
-    lines = [[f"`{w}`", *(cell(found[w], name, cpu_ms) for name in names)] for w in found]
+    lines = [
+        [f"`{w}`", *(cell(found[w], name, cpu_ms, summarize) for name in names)] for w in found
+    ]
     if {"dfs", OTHER} <= set(names):
         names.append("Ratio")
         for line, rounds in zip(lines, found.values(), strict=True):
@@ -140,7 +204,7 @@ def captions(found):
     return [usual, *(f"For {', '.join(kinds[kind])}: {kind}" for kind in others)]
 
 
-def report(rows, tables):
+def report(rows, tables, summarize=with_range):
     """The text for all rows, with a section for each round trip.  `tables` are lists of workloads."""
     parts = []
     for round_trip in sorted({row["round_trip"] for row in rows}):
@@ -154,8 +218,12 @@ def report(rows, tables):
             f"## Round trip of {round_trip:g} ms" if round_trip else "## No network delay",
             *captions(found),
             f"Measured round trip: {with_range([row['measured_ms'] for row in used])} ms.",
-            *(rate_table(table) for table in selected if table),
-            cpu_table(found),
-            *(f"Failed: {row}" for row in used if failed(row)),
+            setup_table(used),
+            claim_list(found),
+            *(rate_table(table, summarize) for table in selected if table),
+            summary(found),
+            link_table(found, summarize),
+            cpu_table(found, summarize),
+            *(failure(row) for row in used if failed(row)),
         ]
-    return "\n\n".join(parts)
+    return "\n\n".join(filter(None, parts))

@@ -1,21 +1,24 @@
-"""dfs, MooseFS, GlusterFS and the local disk in one run, with shared volumes.
+"""dfs as it is deployed, beside CephFS, GlusterFS, MooseFS and the local disk.
 
-    .venv/bin/python tests/bench/rivals.py [--brief | --scale X] [--runs N] [--round-trip MS]
+    .venv/bin/python tests/bench/rivals.py [--scale X] [--runs N] [--round-trip MS]
                                            [--only a,b] [--systems a,b] [--json FILE [--resume]]
                                            [--beside CHECKOUT]
-    .venv/bin/python tests/bench/rivals.py --report FILE... [--only a,b]
+    .venv/bin/python tests/bench/rivals.py --report FILE... [--only a,b] [--medians]
 
-Needs root.  All systems run side by side (`systems.py`) and take turns after every workload, or after
-every group of workloads that need each other's files.  The order rotates.  There are two tables:
+Needs root.  Each system has three server machines with their own disks, and a client machine without
+a replica (`deployed/`).  dfs uses TLS, and the volumes and mount options of the chart's classes.  The
+systems take turns after every workload, or after every group of workloads that need each other's
+files.  The order rotates.  The tables show:
 
-1. The workloads of `workload.py`.  Each volume has a second mount, which is idle and read-only.  Only
-   the system `dfs-alone` has none.
-2. The workloads of `sharing.py`, on 2, 4 or 16 mounts of one volume.
+1. Whether each system was seen to replicate, sync and encrypt.
+2. The rates of the workloads of `workload.py`, on one mount.
+3. The rates of those of `sharing.py`, on 2, 4 or 16 mounts of one volume.
+4. The bytes on the client's link, and the CPU time of all daemons and mounts, for one operation.
 
-The tables show the median and the range of the rounds.  The ratio compares dfs with the better of
-MooseFS and GlusterFS within each round, and above 1 is in favour of dfs.  A third table has the CPU
-time of all daemons and mounts.  `--beside` adds another version of dfs as the system `dfs-other`, and
-the ratio of this version's CPU time to that one's.
+A cell has the median and the range of the rounds.  The ratio compares dfs with the best rival within
+each round.  `SYSTEM-on-node` has its client on a server machine, and `dfs-shared` has a ReadWriteMany
+claim for the workloads of one mount.  `--beside` adds another version of dfs as the system
+`dfs-other`, and the ratio of this version's CPU time to that one's.
 """
 
 import argparse
@@ -24,52 +27,117 @@ import fnmatch
 import json
 import os
 import shutil
-import subprocess
 import sys
 import tempfile
 import time
+import traceback
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 HERE = Path(__file__).resolve().parent
-sys.path[:0] = [str(HERE.parent), str(HERE)]
+sys.path[:0] = [str(HERE.parents[1]), str(HERE.parent), str(HERE)]
 
 import results
 import sharing
 from compare import run_workload
-from latency import delayed_network, measure_round_trip
-from systems import Dfs, GlusterFs, LocalDisk, MooseFs, isolate
+from deployed import claims, probes
+from deployed.ceph import CephFs
+from deployed.client import Client
+from deployed.dfs_cluster import Dfs
+from deployed.gluster import GlusterFs
+from deployed.local import LocalDisk
+from deployed.moose import MooseFs
+from deployed.system import CLIENT, SERVERS
 from turns import in_turn
-from workload import ORDER
+from workload import ORDER, PG_BIN
 
 from dfs.base.clock import SystemClock
 from tests.support.clusters.localcluster import end_in_order
 
-ALONE = "dfs-alone"
-SYSTEMS = {"local": LocalDisk, "GlusterFS": GlusterFs, "MooseFS": MooseFs, ALONE: Dfs, "dfs": Dfs}
-# The workloads that need each other's files, with their scale and their cap in seconds for `--brief`.
+
+class Column(NamedTuple):
+    """What a name of `--systems` stands for."""
+
+    system: str
+    machine: str = CLIENT
+    only_claim: claims.Claim | None = None
+
+
+class Group(NamedTuple):
+    """The claim of some workloads, and their scale and their cap in seconds without `--scale`."""
+
+    claim: claims.Claim = claims.FILES
+    scale: float = 1
+    cap: float = 2
+
+
+SYSTEMS = {
+    "local": LocalDisk,
+    "CephFS": CephFs,
+    "GlusterFS": GlusterFs,
+    "MooseFS": MooseFs,
+    "dfs": Dfs,
+}
+COLUMNS = {
+    **{name: Column(name) for name in SYSTEMS},
+    "dfs-shared": Column("dfs", only_claim=claims.SHARED),
+    **{name + results.ON_NODE: Column(name, SERVERS[0]) for name in (*results.RIVALS, "dfs")},
+}
+ALIASES = {"dfs-alone": "dfs"}
+DEFAULT_COLUMNS = [*SYSTEMS, "dfs-on-node"]
+# The workloads of a group need each other's files.
 GROUPS = {
-    "seq_write,seq_read_cold,seq_read_warm,seq_read_remount,rand_read_4k,rand_write_4k": (0.25, 1),
-    "fsync_append": (1, 2),
-    "small_create,small_read_cold,small_read_remount,stat_cold,stat_remount,stat_warm,rename,unlink": (0.5, 2),
-    "small_create_4p": (1, 1.5),
-    "small_create_fsync": (1, 2),
-    "readdir_1k": (1, 2),
-    "mdtest": (1, 2),
-    "git": (0.05, 2),
-    "untar,cp_r,rm_rf": (0.1, 2),
-    "sqlite_delete": (1, 2),
-    "sqlite_wal": (1, 2),
-    "pgbench": (0.4, 5),
+    "seq_write,seq_read_remount,rand_read_4k,seq_read_cold,seq_read_warm,rand_write_4k": Group(scale=0.25),
+    "fsync_append": Group(),
+    "log_100b": Group(cap=1),
+    "read_after_write": Group(),
+    "copy_16k": Group(),
+    "copy_17k": Group(),
+    "small_create,small_read_cold,small_read_remount,stat_cold,stat_remount,stat_warm,rename,unlink": Group(scale=0.5),
+    "small_create_4p": Group(cap=1.5),
+    "small_create_fsync": Group(),
+    "readdir_1k": Group(),
+    "mdtest": Group(),
+    "git": Group(scale=0.05),
+    "untar,cp_r,rm_rf,reread,reread_later": Group(scale=1 / 6),
+    "sqlite_delete": Group(claims.DATABASE),
+    "sqlite_wal": Group(claims.DATABASE),
+    "sqlite_normal": Group(claims.DATABASE),
+    "sqlite_large": Group(claims.DATABASE),
+    "pg_reads": Group(claims.DATABASE, cap=4),
+    "pg_large": Group(claims.DATABASE, cap=4),
+    "pgbench": Group(claims.DATABASE, cap=4),
 }  # fmt: skip
 BRIEF_SHARED_SCALE = 0.2
+# With their labels in the chart.
+DEFAULT_WORKLOADS = {
+    "seq_write": "Sequential write",
+    "seq_read_remount": "Sequential cold read",
+    "rand_read_4k": "Random cold reads",
+    "fsync_append": "Synced appends",
+    "log_100b": "Unsynced appends of 100 bytes",
+    "copy_17k": "Copying files of 17 KiB",
+    "git": "Git",
+    "untar": "Unpacking with tar",
+    "sqlite_wal": "SQLite with WAL, synced",
+    "sqlite_normal": "SQLite with WAL, unsynced",
+    "sqlite_large": "SQLite, 100 MB",
+    "pg_reads": "PostgreSQL, mostly reads",
+    "pg_large": "PostgreSQL, updates",
+    "create_own_4m": "4 mounts: new files in own directories",
+    "create_shared_4m": "4 mounts: new files in one directory",
+    "maildir_4m": "4 mounts: one maildir",
+}
 SINGLE = [function.__name__ for function in ORDER]
-SHARED = [workload.name for workload in sharing.WORKLOADS]
+SHARED = {workload.name: workload for workload in sharing.WORKLOADS}
 
 
-def sharers(names):
-    """The systems of the second table."""
-    return [name for name in names if name not in (ALONE, "local")]
+def participants(step, names):
+    """The systems among `names` that take a turn at a step."""
+    if step in SHARED:
+        return [name for name in names if name in (*results.RIVALS, "dfs", results.OTHER)]
+    return list(names)
 
 
 def needed(group, wanted):
@@ -85,105 +153,106 @@ def schedule(steps, names, runs, done):
 
     `steps` maps each step to its workloads.  `done` has the (workload, round) that are complete.
     """
-    compared = [name for name in names if name != "local"]
     for run in range(runs):
         for number, (step, workloads) in enumerate(steps.items()):
             if any((workload, run) not in done for workload in workloads):
-                # The local disk is in no ratio. Without it, three rounds are a whole rotation.
+                taking_part = participants(step, names)
+                # The local disk is in no ratio, so it needs no place in the rotation.
+                compared = [name for name in taking_part if name != "local"]
                 order = compared and in_turn(compared, run, number)
-                for name in ["local"] * ("local" in names) + order:
+                for name in ["local"] * ("local" in taking_part) + order:
                     yield run, step, name
 
 
-def settle(system):
-    """Wait up to a second for background work, which would slow the next system down."""
-    pids = system.pids()
-    for _ in range(10):
-        before = sharing.cpu_seconds(pids)
-        time.sleep(0.1)
-        if sharing.cpu_seconds(pids) - before < 0.035:
-            return
+def on_one_mount(client, step, run, args, scratch):
+    """Return the rows of a turn at a group of workloads."""
+    group = GROUPS[step]
+    wanted = needed(step, args.only)
+    (where,) = client.mounts(group.claim)
+    sizes = ["--scale", args.scale] if args.scale else ["--scale", group.scale, "--cap", group.cap]
+    options = [
+        *sizes,
+        f"--only={','.join(wanted)}",
+        f"--suffix=-{client.name}-{wanted[0]}-{run}",
+        f"--scratch={scratch}",
+        f"--pids={client.system.pids_command()}",
+        f"--link={client.link_command}",
+        f"--remount={client.remount_command(group.claim, where)}",
+        "--keep",  # Deleting would take time, and cause background work during the next turn.
+        "--reuse-initdb",
+        "--warm",  # A workload that needs cold caches drops them itself.
+    ]
+    rows = run_workload(where, client.name, run, options)
+    rows += [{"w": name, "error": "workload.py ended early"} for name in wanted[len(rows) :]]
+    return [row | {"claim": group.claim.describe()} for row in rows]
 
 
-def beside_idle_mount(systems, args, done):
-    """Yield the rows of the first table, as a list for each turn."""
-    steps = {group: needed(group, args.only) for group in GROUPS}
-    if not (turns := list(schedule(steps, systems, args.runs, done))):
-        return
-    mounts = {name: system.mount() for name, system in systems.items()}
-    idle = {name: system.mount(read_only=True) for name, system in systems.items() if name != ALONE}
-    for number, (run, group, name) in enumerate(turns):
-        system, where, (scale, cap) = systems[name], mounts[name], GROUPS[group]
-        options = ["--scale", scale, "--cap", cap] if args.brief else ["--scale", args.scale]
-        # Deleting the files would take time, and cause background work during the next turn.
-        options += [
-            "--only",
-            ",".join(steps[group]),
-            "--keep",
-            "--suffix",
-            number,
-            "--reuse-initdb",
-        ]
-        hooks = "--pids", system.pids_command(), "--remount", system.remount_command(where)
-        rows = run_workload(where, name, run, options, hooks)
-        rows += [{"w": w, "error": "workload.py ended early"} for w in steps[group][len(rows) :]]
-        yield [row | {"peer": name, "run": run, "systems": list(systems)} for row in rows]
-    for name, where in (*mounts.items(), *idle.items()):
-        systems[name].umount(where)
+def on_several_mounts(client, step, run, args):
+    """Return the rows of a turn at a workload of `sharing.py`."""
+    mounts = client.mounts(claims.SHARED, SHARED[step].mounts)
+    row = sharing.measure(SHARED[step], client, mounts, run, args.scale or BRIEF_SHARED_SCALE)
+    print(f"  {client.name:6} {step:20} {row['rate']} {row['unit']}", file=sys.stderr)
+    return [row | {"claim": claims.SHARED.describe()}]
 
 
-def with_several_mounts(systems, args, done):
-    """Yield the rows of the second table, as a list for each turn."""
-    wanted = [workload for workload in sharing.WORKLOADS if workload.name in args.only]
-    mounts = {name: [] for name in sharers(systems)}
-    scale = BRIEF_SHARED_SCALE if args.brief else args.scale
-    for many in (False, True):  # so many idle mounts would disturb the smaller workloads
-        steps = {w: [w.name] for w in wanted if (w.mounts == sharing.MANY) == many}
-        if not (turns := list(schedule(steps, mounts, args.runs, done))):
-            continue
-        for name, mounted in mounts.items():
-            mounted.extend(systems[name].mount_many(max(w.mounts for w in steps) - len(mounted)))
-        for run, workload, name in turns:
+def measure(clients, args, done, scratch):
+    """Yield all rows.  Those of a turn that fails have its error."""
+    first = {group: needed(group, args.only) for group in GROUPS}
+    last = {}  # So many idle mounts would disturb the other workloads.
+    for name, workload in SHARED.items():
+        if name in args.only:
+            (last if workload.mounts == sharing.MANY else first)[name] = [name]
+    for steps in (first, last):
+        for run, step, name in schedule(steps, clients, args.runs, done):
+            client = clients[name]
             try:
-                row = sharing.measure(workload, systems[name], mounts[name], run, scale)
-            except (OSError, AssertionError, subprocess.CalledProcessError) as e:
-                row = {"w": workload.name, "error": repr(e)}
-            shown = row.get("error") or f"{row['rate']} {row['unit']}"
-            print(f"  {name:6} {row['w']:20} {shown}", file=sys.stderr)
-            yield [row | {"peer": name, "run": run, "systems": list(mounts)}]
+                if step in SHARED:
+                    rows = on_several_mounts(client, step, run, args)
+                else:
+                    rows = on_one_mount(client, step, run, args, scratch)
+                client.system.settle()
+            except Exception as e:
+                traceback.print_exc()
+                rows = [{"w": workload, "error": repr(e)} for workload in steps[step]]
+            turn = {
+                "peer": name,
+                "run": run,
+                "systems": participants(step, clients),
+                "measured_ms": client.system.round_trip_ms(),
+            }
+            yield from (row | turn for row in rows)
 
 
-def measure(systems, args, done):
-    """Yield all rows."""
-    for part in (beside_idle_mount, with_several_mounts):
-        for rows in part(systems, args, done):
-            system = systems[rows[0]["peer"]]
-            if args.round_trip and isinstance(system, Dfs) and (found := system.unix_connections()):
-                raise RuntimeError(f"dfs bypasses the network delay through Unix sockets: {found}")
-            settle(system)
-            measured = round(measure_round_trip(20), 3)
-            yield from (row | {"measured_ms": measured} for row in rows)
-
-
-def start_systems(stack, args):
-    isolate()
-    if args.round_trip:
-        stack.enter_context(delayed_network(args.round_trip))
-    print(f"Measured round trip: {measure_round_trip():.3f} ms", file=sys.stderr)
+def make_base(stack, keep):
     base = Path(tempfile.mkdtemp(prefix="dfs-bench-"))
     print(f"The systems store their data in {base}", file=sys.stderr)
-    if not args.keep:
+    if not keep:
         stack.callback(shutil.rmtree, base)
     base.chmod(0o755)  # PostgreSQL runs as a user of its own
+    return base
+
+
+def start_clients(stack, base, args):
+    """Return the clients and their observed set-ups, both by name."""
     kinds = SYSTEMS | {results.OTHER: partial(Dfs, checkout=args.beside)}
-    # One at a time, or two clusters of dfs would find the same ports free.
-    return {name: stack.enter_context(kinds[name](base / name)) for name in args.systems}
+    systems, clients, setups = {}, {}, {}
+    for name in args.systems:
+        print(f"Starting {name}", file=sys.stderr)
+        kind, machine, only_claim = COLUMNS.get(name, Column(name))
+        if kind not in systems:
+            systems[kind] = stack.enter_context(kinds[kind](base / kind))
+        clients[name] = Client(name, systems[kind], machine, only_claim)
+        (mount,) = clients[name].mounts(claims.FILES)
+        setups[name] = probes.observe(clients[name], mount)
+    for system in systems.values():
+        stack.enter_context(system.delay(args.round_trip))
+    return clients, setups
 
 
 def open_series(args):
     """The keys that all rows of this series share, and the rows that it already has."""
-    sizes = "brief" if args.brief else f"scale {args.scale:g}"
-    conditions = f"{os.cpu_count()} CPUs; Linux {os.uname().release}; {sizes}"
+    sizes = f"scale {args.scale:g}" if args.scale else "short samples"
+    conditions = f"{os.cpu_count()} CPUs; Linux {os.uname().release}; as deployed; {sizes}"
     common = {"conditions": conditions, "round_trip": args.round_trip}
     if not args.resume:
         return common | {"series": SystemClock().time_ns()}, []
@@ -191,9 +260,17 @@ def open_series(args):
     if not rows:
         sys.exit(f"{args.json} has no results with these options, so omit --resume")
     rows = [row for row in rows if row["series"] == rows[-1]["series"]]
-    if rows[0]["systems"] != (args.systems if rows[0]["w"] in SINGLE else sharers(args.systems)):
+    if rows[0]["systems"] != participants(rows[0]["w"], args.systems):
         sys.exit(f"resume with the same systems: --systems {','.join(rows[0]['systems'])}")
     return common | {"series": rows[0]["series"]}, rows
+
+
+def missing_packages(args):
+    kinds = [SYSTEMS[COLUMNS[name].system] for name in args.systems]
+    packages = {kind.packages for kind in kinds if not all(map(shutil.which, kind.programs))}
+    if fnmatch.filter(args.only, "pg*") and not shutil.which(f"{PG_BIN}/pgbench"):
+        packages.add("postgresql-15")
+    return sorted(packages)
 
 
 def parse_arguments():
@@ -202,33 +279,37 @@ def parse_arguments():
     )
     names = lambda text: text.split(",")
     add, sizes = parser.add_argument, parser.add_mutually_exclusive_group()
-    sizes.add_argument("--scale", type=float, default=1.0, help="factor for sizes and durations")
-    sizes.add_argument("--brief", action="store_true", help="samples of about two seconds")
+    sizes.add_argument("--scale", type=float, help="factor for the full sizes and durations")
+    sizes.add_argument("--brief", action="store_true", help="samples of about 2 s (default)")
     add("--runs", type=int, default=1, help="rounds; use at least 3 for published figures")
-    add("--only", type=names, default=["*"], help="workloads, patterns, `single` or `shared`")
-    add("--systems", type=names, default=list(SYSTEMS))
+    add("--only", type=names, help="workloads, patterns such as `*`, `single` or `shared`")
+    add("--systems", type=names, default=DEFAULT_COLUMNS, help=", ".join(COLUMNS))
     add("--beside", type=lambda text: Path(text).resolve(), metavar="CHECKOUT", help="of dfs")
-    add("--round-trip", type=float, default=0, metavar="MS", help="between any two processes")
+    add("--round-trip", type=float, default=0, metavar="MS", help="between any two machines")
     add("--json", type=Path, help="append each result to this file (default: a new temporary file)")
     add("--resume", action="store_true", help="add the rounds that the last series in --json lacks")
-    add("--keep", action="store_true", help="leave the data and logs, whose deletion takes minutes")
+    add("--keep", action="store_true", help="leave the logs")
     add("--report", type=Path, nargs="+", metavar="FILE", help="only print saved results")
+    add("--medians", action="store_true", help="print ranges only for the ratios")
     args = parser.parse_args()
+    args.only = args.only or (["*"] if args.report else DEFAULT_WORKLOADS)
+    args.systems = [ALIASES.get(name, name) for name in args.systems]
     tables = {"single": SINGLE, "shared": SHARED}
     matches = {
-        name: tables.get(name) or fnmatch.filter(SINGLE + SHARED, name) for name in args.only
+        name: tables.get(name) or fnmatch.filter([*SINGLE, *SHARED], name) for name in args.only
     }
     args.only = set().union(*matches.values())
-    if unknown := {n for n in matches if not matches[n]} | (set(args.systems) - set(SYSTEMS)):
+    if unknown := {n for n in matches if not matches[n]} | (set(args.systems) - set(COLUMNS)):
         parser.error(f"unknown names: {', '.join(sorted(unknown))}")
-    args.systems = [name for name in SYSTEMS if name in args.systems]
-    if args.runs < 1 or args.scale <= 0 or args.round_trip < 0:
+    args.systems = [name for name in COLUMNS if name in args.systems]
+    if args.runs < 1 or (args.scale is not None and args.scale <= 0) or args.round_trip < 0:
         parser.error("--runs, --scale and --round-trip must be positive")
     if args.resume and not (args.json and args.json.exists()):
         parser.error("--resume needs --json with an existing file")
-    for name in [] if args.report else args.systems:
-        if not all(map(shutil.which, SYSTEMS[name].programs)):
-            parser.error(f"{name} is not installed: apt-get install {SYSTEMS[name].packages}")
+    if not args.report and os.geteuid():
+        parser.error("the machines need network namespaces and loop devices: run this as root")
+    if not args.report and (packages := missing_packages(args)):
+        parser.error(f"programs are missing: apt-get install {' '.join(packages)}")
     if args.beside:
         if not (args.beside / "dfs" / "__init__.py").exists():
             parser.error(f"{args.beside} is not a checkout of dfs")
@@ -239,8 +320,10 @@ def parse_arguments():
 def main():
     args, start = parse_arguments(), time.monotonic()
     tables = [[name for name in table if name in args.only] for table in (SINGLE, SHARED)]
+    summarize = results.only_median if args.medians else results.with_range
     if args.report:
-        print(results.report([row for path in args.report for row in results.load(path)], tables))
+        rows = [row for path in args.report for row in results.load(path)]
+        print(results.report(rows, tables, summarize))
         return 0
     common, rows = open_series(args)
     complete = [
@@ -254,13 +337,15 @@ def main():
             else tempfile.NamedTemporaryFile("w", prefix="rivals-", suffix=".jsonl", delete=False)
         )
         print(f"Saving the results in {log.name}", file=sys.stderr)
-        systems = start_systems(stack, args)
+        base = make_base(stack, args.keep)
+        clients, setups = start_clients(stack, base, args)
         try:
-            for row in measure(systems, args, done):
-                rows.append(row | common | {"elapsed_s": round(time.monotonic() - start, 1)})
+            for row in measure(clients, args, done, base):
+                elapsed = round(time.monotonic() - start, 1)
+                rows.append(row | common | {"setup": setups[row["peer"]], "elapsed_s": elapsed})
                 print(json.dumps(rows[-1]), file=log, flush=True)
         finally:
-            print(results.report(rows, tables), flush=True)
+            print(results.report(rows, tables, summarize), flush=True)
     return int(any(map(results.failed, rows)))
 
 

@@ -12,18 +12,18 @@ import subprocess
 import tarfile
 import time
 from collections.abc import Callable
-from concurrent.futures import ProcessPoolExecutor
 from functools import cache
 from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
-from workload import TICK, drop_caches, put
+from workload import TICK, drop_caches, link_bytes, put, source_files
 
 from tests.support.waiting import wait_until
 
 SECONDS = 8  # for which a workload runs, at scale 1
 MANY = 16  # mounts; they run twice as long, because each gets only a small share of the time
+GRACE = 120  # seconds after its deadline at which a workload counts as hung
 BLOCK = 4096
 ARCHIVE_FILES = 200
 
@@ -31,12 +31,11 @@ ARCHIVE_FILES = 200
 @cache
 def archive():
     """The members of a tar archive of 200 files in 10 directories, with the sizes of `untar`."""
-    random, members = Random(4), []
-    for i in range(ARCHIVE_FILES):
-        data = random.randbytes(tarfile.BLOCKSIZE << random.randrange(6))
+    members = []
+    for i, data in enumerate(source_files(ARCHIVE_FILES)):
         member = tarfile.TarInfo(f"d{i // 20}/f{i}")
         member.size, member.mode, member.mtime = len(data), 0o644, 1_700_000_000
-        members.append(member.tobuf() + data)
+        members.append(member.tobuf() + data + bytes(-len(data) % tarfile.BLOCKSIZE))
     return members
 
 
@@ -159,7 +158,7 @@ def read_once(root, _, end):
         for name in names:
             assert not os.path.exists(f"{directory}/{name}.so")
             with open(f"{directory}/{name}", "rb", buffering=0) as file:
-                assert len(file.read(1 << 16)) >= 512
+                assert file.read(1 << 20)
             done += 1
             if time.monotonic() >= end:
                 return done
@@ -219,9 +218,12 @@ WORKLOADS = [
 
 def cpu_seconds(pids):
     """The CPU time of the processes and all their descendants."""
-    ticks, left = 0, list(pids)
+    ticks, left, seen = 0, list(pids), set()
     while left:
         process = Path(f"/proc/{left.pop()}")
+        if process in seen:
+            continue
+        seen.add(process)
         try:
             ticks += sum(map(int, (process / "stat").read_text().rpartition(")")[2].split()[11:15]))
             for children in process.glob("task/*/children"):
@@ -236,26 +238,29 @@ def work_from(start, work, *args):
     return work(*args), time.monotonic()
 
 
-def measure(workload, system, mounts, run, scale):
+def measure(workload, client, mounts, run, scale):
     """Run a workload on the first of `mounts`, and return a row like those of `workload.py`."""
-    roots = [mount / f"{workload.name}-{run}" for mount in mounts[: workload.mounts]]
+    roots = [mount / f"{workload.name}-{client.name}-{run}" for mount in mounts[: workload.mounts]]
     roots[0].mkdir()
     if workload.prepare:
         workload.prepare(roots[0], scale)
     for root in roots:
         wait_until(root.exists, what=f"{root} appears")
     archive()  # built once, before the processes fork
-    drop_caches()
+    if not workload.count:  # it reads
+        drop_caches()
+    system = client.system
     pids, requests = system.pids(), system.requests()
-    with ProcessPoolExecutor(len(roots), multiprocessing.get_context("fork")) as pool:
-        pool.submit(int).result()  # the first job forks all processes
+    with multiprocessing.get_context("fork").Pool(len(roots)) as pool:
+        before = link_bytes(client.link_command)
         cpu, start = cpu_seconds(pids), time.monotonic() + 0.02 * len(roots)
         end = start + SECONDS * scale * (2 if workload.mounts == MANY else 1)
         jobs = [
-            pool.submit(work_from, start, workload.work, root, number, end)
+            pool.apply_async(work_from, (start, workload.work, root, number, end))
             for number, root in enumerate(roots)
         ]
-        counts, ends = zip(*(job.result() for job in jobs), strict=True)
+        counts, ends = zip(*(job.get(end - start + GRACE) for job in jobs), strict=True)
+        after = link_bytes(client.link_command)
     cpu, requests = cpu_seconds(pids) - cpu, system.requests() - requests
     done, seconds = sum(counts), max(ends) - start
     if workload.count:
@@ -267,6 +272,8 @@ def measure(workload, system, mounts, run, scale):
         "rate": round(done / seconds, 2),
         "unit": workload.unit,
         "secs": round(seconds, 3),
+        "operations": done,
+        **{key: after[key] - before[key] for key in after},
         "by_mount": counts,
         "daemon_cpu_s": round(cpu, 2),
         "requests": dict(requests.most_common(8)),

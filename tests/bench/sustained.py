@@ -2,7 +2,7 @@
 
     .venv/bin/python tests/bench/sustained.py [--periods 15] [--seconds 60] [--rate TPS]
 
-Needs root.  The set-up is that of `pgbench` in `rivals.py`, with the idle second mount.  Each period
+Needs root.  pgbench runs on a local cluster, and its volume has an idle second mount.  Each period
 prints a row with the costs of one transaction:
 
 - The CPU milliseconds of each kind of process, with its children.  `dfs` is their sum without PostgreSQL.

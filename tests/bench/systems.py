@@ -1,20 +1,17 @@
-"""The file systems that `rivals.py` compares, each with three replicas on this machine.
+"""Systems whose servers and clients share one loopback device.  `deployed/` has separate machines.
 
-MooseFS and GlusterFS come from Debian's packages and use their default options.  Both refuse to
-run on 127.0.0.0/8, so `isolate` gives the loopback device of a private network another address.
+GlusterFS comes from Debian's packages and uses its default options.  It refuses to run on
+127.0.0.0/8, so `isolate` gives the loopback device of a private network another address.
 """
 
 import contextlib
 import ctypes
 import os
-import re
 import shlex
-import shutil
 import signal
 import subprocess
 import sys
 from collections import Counter
-from concurrent.futures import ThreadPoolExecutor
 
 from overload import counters
 
@@ -46,10 +43,7 @@ def isolate():
 
 
 class ComparedSystem:
-    """A file system in the directory `base`, which runs for the duration of a `with` block.
-
-    Mounting and unmounting are shell commands, because `workload.py` also runs them.
-    """
+    """A file system in the directory `base`, which runs for the duration of a `with` block."""
 
     programs = ()  # that must be installed
     packages = ""  # that provide them
@@ -90,28 +84,17 @@ class ComparedSystem:
         return Counter()
 
     def mount(self, *, read_only=False):
-        return self.mount_many(1, read_only=read_only)[0]
-
-    def mount_many(self, count, *, read_only=False):
-        new = [self.base / f"mount{len(self.mounts) + i}" for i in range(count)]
-        for where in new:
-            where.mkdir()
-        self.mounts += new
-        with ThreadPoolExecutor(4) as pool:
-            list(pool.map(shell, (self.mount_command(where, read_only=read_only) for where in new)))
-        return new
+        where = self.base / f"mount{len(self.mounts)}"
+        where.mkdir()
+        self.mounts.append(where)
+        shell(self.mount_command(where, read_only=read_only))
+        return where
 
     def umount(self, where):
         shell(self.umount_command(where))
 
-    def remount_command(self, where):
-        return f"{self.umount_command(where)} && {self.mount_command(where, read_only=False)}"
-
-    def pids_command(self):
-        return f"grep -hs . {self.pid_files}; true"
-
     def pids(self):
-        return [int(pid) for pid in shell(self.pids_command()).split()]
+        return [int(pid) for pid in shell(f"grep -hs . {self.pid_files}; true").split()]
 
     def in_background(self, name, command):
         """A shell command that starts `command` with a log and a pid file."""
@@ -123,30 +106,16 @@ class ComparedSystem:
         return f"timeout 30 sh -c {shlex.quote(wait)}"
 
 
-class LocalDisk(ComparedSystem):
-    """One copy on the disk that holds the other systems. Its mounts are bind mounts."""
-
-    def start(self):
-        (self.base / "data").mkdir()
-
-    def mount_command(self, where, *, read_only):
-        return f"mount --bind {'-o ro' * read_only} {self.base}/data {where}"
-
-
 class Dfs(ComparedSystem):
-    """A cluster of three nodes, which runs this version or that in another checkout."""
+    """A cluster of three nodes."""
 
     disks, volume_options = 0, ()
 
-    def __init__(self, base, checkout=None):
+    def __init__(self, base):
         super().__init__(base)
         self.cluster = LocalCluster(base, disks=self.disks)
         self.pid_files = f"{self.cluster.dir}/run/*.pid"
         self.cli = f"DFS_CLUSTER={self.cluster.dir}/cluster.json {sys.executable} -m dfs.cli.main"
-        if checkout is not None:
-            # Without PYTHONSAFEPATH, the working directory would choose the version.
-            self.cluster.env |= {"PYTHONPATH": str(checkout), "PYTHONSAFEPATH": "1"}
-            self.cli = f"PYTHONPATH={shlex.quote(str(checkout))} PYTHONSAFEPATH=1 {self.cli}"
 
     def start(self):
         self.cluster.init().up()
@@ -160,55 +129,6 @@ class Dfs(ComparedSystem):
 
     def requests(self):
         return counters(self.cluster)
-
-    def unix_connections(self):
-        """The pairs of daemons and mounts that a Unix socket connects, as process IDs."""
-        ends = re.findall(r"(\d+) +\S+ +(\d+) +users:.*?pid=(\d+)", shell("ss -Hxpn"))
-        pids = self.pids()
-        owner = {inode: int(pid) for inode, _, pid in ends if int(pid) in pids}
-        pairs = {(owner[a], owner[b]) for a, b, _ in ends if a in owner and b in owner}
-        return {(a, b) for a, b in pairs if a < b}
-
-
-class MooseFs(ComparedSystem):
-    """One master and three chunkservers, with goal 3. By default they do not sync to disk."""
-
-    programs = ("mfsmaster", "mfschunkserver", "mfsmount")
-    packages = "moosefs-master moosefs-chunkserver moosefs-client"
-
-    def daemon(self, program, name, **settings):
-        settings |= {"WORKING_USER": "root", "WORKING_GROUP": "root", "DATA_PATH": self.base / name}
-        config = self.base / f"{name}.cfg"
-        config.write_text("".join(f"{key} = {value}\n" for key, value in settings.items()))
-        shell(self.in_background(name, f"{program} -c {config} -f start"))
-
-    def start(self):
-        base = self.base
-        (base / "master").mkdir()
-        shutil.copy("/var/lib/mfs/metadata.mfs.empty", base / "master/metadata.mfs")
-        (base / "exports").write_text(f"{ADDRESS} / rw,alldirs,admin,maproot=0:0\n")
-        self.daemon("mfsmaster", "master", EXPORTS_FILENAME=base / "exports")
-        wait_until(lambda: shell("ss -Hltn sport = 9421"), what="the MooseFS master listens")
-        for i in REPLICAS:
-            (base / f"server{i}").mkdir()
-            (base / f"disk{i}").mkdir()
-            (base / f"disks{i}").write_text(f"{base}/disk{i}\n")
-            self.daemon(
-                "mfschunkserver",
-                f"server{i}",
-                HDD_CONF_FILENAME=base / f"disks{i}",
-                MASTER_HOST=ADDRESS,
-                CSSERV_LISTEN_PORT=9430 + i,
-            )
-        where = self.mount()
-        shell(f"mfssetgoal -r 3 {where}")
-        probe = f"echo x >{where}/probe && mfscheckfile {where}/probe; rm {where}/probe"
-        wait_until(lambda: "3 copies" in shell(probe), 90, "MooseFS writes three copies")
-        self.umount(where)
-
-    def mount_command(self, where, *, read_only):
-        command = f"mfsmount -f -H {ADDRESS} {'-o ro' * read_only} {where}"
-        return f"{self.in_background(where.name, command)} && {self.until_mounted(where)}"
 
 
 class GlusterFs(ComparedSystem):

@@ -2,10 +2,9 @@
 """Fixed file-system workloads: one JSON line per workload on stdout.
 
     workload.py MOUNT_DIR [--only a,b] [--skip a,b] [--peer NAME] [--run N]
-                [--remount CMD] [--pids CMD] [--scratch DIR] [--scale X] [--cap S]
+                [--remount CMD] [--pids CMD] [--link CMD] [--scratch DIR] [--scale X] [--cap S]
 
-Pure standard library (Python 3.11).  Names and definitions are STABLE: change
-a definition only together with its name, or old numbers stop comparing.
+Pure standard library (Python 3.11).  Compare only results of the same version of this file.
 --scale multiplies the sizes, file counts and durations in the definitions, except
 for those of readdir_1k and mdtest.  Compare only results of the same scale.
 --cap ends the random I/O, append, small-file and database workloads after that
@@ -21,10 +20,15 @@ Each line also carries the cost: "daemon_cpu_s" (user+sys of the pids printed
 by --pids, with their descendants), "wl_cpu_s" (the workload itself),
 "kernel_cpu_s" (kernel threads), "foreign_cpu_s" (all other processes of the
 machine), "steal_s" (time the host took from this VM) and "rss_mib" (peak sum of RSS).
+"sent_bytes" and "received_bytes" are the traffic on the link of --link.  They and
+"daemon_cpu_s" leave out a workload's preparation, and belong to its "operations".
 """
 
 import argparse
 import contextlib
+import ctypes
+import glob
+import io
 import json
 import os
 import random
@@ -42,6 +46,7 @@ MIB = 1 << 20
 TICK = os.sysconf("SC_CLK_TCK")
 PAGE = os.sysconf("SC_PAGE_SIZE")
 A = None  # parsed arguments
+METER = None  # of the workload that this process runs
 pc = time.perf_counter
 
 # ------------------------------------------------------------------ helpers
@@ -70,6 +75,18 @@ def remount():
         stderr=subprocess.DEVNULL,
     )
     drop_caches()
+    METER.restart()
+
+
+def sync_mount():
+    """End a workload's unsynced changes.  FUSE ignores syncfs, but passes a directory's fsync on."""
+    fd = os.open(A.dir, os.O_RDONLY)
+    try:
+        if ctypes.CDLL(None, use_errno=True).syncfs(fd):
+            raise OSError(ctypes.get_errno(), f"syncfs of {A.dir} failed")
+        os.fsync(fd)
+    finally:
+        os.close(fd)
 
 
 class Skip(Exception):
@@ -91,8 +108,21 @@ def lat(xs, **more):
 
 def res(n, dt, unit, xs=None, **more):
     d = {"rate": round(n / dt, 2) if dt > 0 else None, "unit": unit, "secs": round(dt, 3)}
-    d.update(more)
+    d.update(more, operations=n, **METER.read())
     return lat(xs, **d) if xs is not None else d
+
+
+def repeat(step, unit, *, each=1, most=sys.maxsize, finish=sync_mount):
+    """Measure `step(i)`, which does `each` operations, for 5 s or `most` times, and then `finish`."""
+    METER.restart()
+    start = pc()
+    end = start + duration(5)
+    for i in range(most):
+        step(i)
+        if pc() > end:
+            break
+    finish()
+    return res((i + 1) * each, pc() - start, unit)
 
 
 def scaled(n):
@@ -195,22 +225,25 @@ def seq_read_warm():
 
 
 def seq_read_remount():
-    """The same after unmount + mount + drop_caches."""
+    """1 MiB reads after unmount + mount + drop_caches."""
     remount()
     return _seq_read()
 
 
 def rand_read_4k():
-    """5 s of random 4 KiB preads on that file, kernel cache cold at the start."""
-    drop_caches()
-    rnd = random.Random(1)
-    nblk = os.stat(p("seq")).st_size // 4096
+    """Up to 5 s of random 4 KiB preads on that file, as if it were far larger than all caches:
+    after drop_caches and a remount (if there is a command), and no 64 KiB twice."""
+    if A.remount:
+        remount()
+    else:
+        drop_caches()
+    offsets = list(range(0, os.stat(p("seq")).st_size, 64 << 10))
+    random.Random(1).shuffle(offsets)
     fd = os.open(p("seq"), os.O_RDONLY)
     xs = []
     t0 = pc()
     end = t0 + duration(5)
-    while True:
-        off = rnd.randrange(nblk) * 4096
+    for off in offsets:
         t = pc()
         os.pread(fd, 4096, off)
         e = pc()
@@ -260,6 +293,36 @@ def fsync_append():
             break
     os.close(fd)
     return res(len(xs), e - t0, "ops/s", xs)
+
+
+def log_100b():
+    """5 s of unsynced appends of 100 bytes, at most a million, then fsync (inside the span)."""
+
+    def append_lines(i):
+        log.writelines(b"%099d\n" % (100 * i + j) for j in range(100))
+
+    with open(p("log"), "ab", buffering=0) as log:
+        return repeat(append_lines, "writes/s", each=100, most=10_000, finish=lambda: os.fsync(log))
+
+
+def _read_through(path):
+    buffer = bytearray(MIB)
+    with open(path, "rb", buffering=0) as file:
+        while file.readinto(buffer):
+            pass
+
+
+def read_after_write():
+    """5 s of changing one byte of a cached file of 16 MiB and reading the whole file."""
+
+    def change_and_read(_):
+        file.write(b"x")
+        _read_through(file.name)
+
+    put(p("cached"), os.urandom(scaled(16) * MIB), sync=True)
+    _read_through(p("cached"))
+    with open(p("cached"), "r+b", buffering=0) as file:
+        return repeat(change_and_read, "passes/s", finish=lambda: os.fsync(file))
 
 
 # ------------------------------------------------------------------ small files
@@ -322,6 +385,27 @@ def small_create_fsync():
     """Create + write 4 KiB + fsync + close, 2000 files, 1 process."""
     xs, dt = _create(p("smallf"), scaled(NSMALL), True)
     return res(len(xs), dt, "files/s", xs)
+
+
+def _copy(kib):
+    def write_with_time(i):
+        with open(f"{directory}/{i}", "wb", buffering=0) as file:
+            file.write(os.urandom(kib << 10))
+            os.utime(file.fileno(), (1, 1))
+
+    directory = p(f"copy{kib}")
+    os.mkdir(directory)
+    return repeat(write_with_time, "files/s", most=scaled(NSMALL))
+
+
+def copy_16k():
+    """Write up to 2000 files of 16 KiB and set their times, as tar, rsync and cp -p do."""
+    return _copy(16)
+
+
+def copy_17k():
+    """The same with 17 KiB, which dfs cannot store inline."""
+    return _copy(17)
 
 
 def _names():
@@ -388,6 +472,7 @@ def stat_warm():
     """The same twice; the second pass counts."""
     names = _names()
     _stat(names)
+    METER.restart()
     return _stat(names)
 
 
@@ -409,9 +494,10 @@ def readdir_1k():
         return n, pc() - t
 
     drop_caches()
-    n, dt = scan()
+    METER.restart()
+    cold = res(*scan(), "entries/s")
     m, wt = scan()
-    return res(n, dt, "entries/s", warm_rate=round(m / wt, 1))
+    return cold | {"warm_rate": round(m / wt, 1)}
 
 
 def rename():
@@ -488,10 +574,17 @@ def run(cmd, **kw):
     return dt
 
 
+def source_files(count):
+    """Yield texts with the sizes of a source tree: half under 4 KiB, a seventh over 16 KiB."""
+    rnd = random.Random(1)
+    for _ in range(count):
+        half = min(1 + int(rnd.lognormvariate(7.6, 1.3)), 200_000)
+        yield rnd.randbytes(half).hex("\n", 30).encode()
+
+
 def git():
-    """git init; write 2000 text files (40 dirs, 0.2-4 KiB); add; commit;
-    status after drop_caches; clone (local, default options).  "rate" is the
-    sum of add + commit + status + clone in seconds (lower is better)."""
+    """git init; write 2000 source files (40 dirs); add; commit; status; clone (local,
+    default options); sync.  "rate" is the seconds from add to sync (lower is better)."""
     repo = p("repo")
     env = dict(
         os.environ,
@@ -509,62 +602,76 @@ def git():
     )
     o = {}
     o["init"] = run(["git", "init", "-q", repo], env=env)
-    rnd = random.Random(3)
     t = pc()
-    for i in range(scaled(2000)):
+    for i, text in enumerate(source_files(scaled(2000))):
         d = f"{repo}/m{i % 40:02d}"
         if i < 40:
             os.mkdir(d)
-        txt = "".join(
-            "line %d %x\n" % (j, rnd.getrandbits(64)) for j in range(rnd.randrange(8, 150))
-        )
-        put(f"{d}/s{i:04d}.txt", txt.encode())
+        put(f"{d}/s{i:04d}.txt", text)
+    sync_mount()
     o["write"] = pc() - t
+    METER.restart()
+    t = pc()
     g = ["git", "-C", repo]
     o["add"] = run(g + ["add", "-A"], env=env, timeout=90)
     o["commit"] = run(g + ["commit", "-q", "-m", "x"], env=env, timeout=90)
-    drop_caches()
     o["status"] = run(g + ["status", "--porcelain"], env=env, timeout=90)
     o["clone"] = run(["git", "clone", "-q", repo, p("clone")], env=env, timeout=90)
-    tot = o["add"] + o["commit"] + o["status"] + o["clone"]
-    n = sum(len(f) for d, s, f in os.walk(p("clone")) if ".git" not in d)
-    r = {"rate": round(tot, 2), "unit": "s", "phases": {k: round(v, 2) for k, v in o.items()}}
+    sync_mount()
+    r = {"rate": round(pc() - t, 3), "unit": "s", "operations": scaled(2000), **METER.read()}
+    r["phases"] = {k: round(v, 2) for k, v in o.items()}
+    n = len(glob.glob("m*/s*.txt", root_dir=p("clone")))
     if n != scaled(2000):
         r["corrupt"] = n
     return r
 
 
 def _tar():
-    """3000 files, 60 dirs, 0.5-16 KiB, the same bytes at every run."""
-    path = os.path.join(A.scratch, f"wl-{scaled(3000)}.tar")
+    path = os.path.join(A.scratch, f"sources-{scaled(3000)}.tar")
     if not os.path.exists(path):
-        rnd = random.Random(4)
         with tarfile.open(path + ".t", "w") as tf:
-            import io
-
-            for i in range(scaled(3000)):
-                b = rnd.randbytes(rnd.choice([512, 1024, 2048, 4096, 8192, 16384]))
-                ti = tarfile.TarInfo(f"src/d{i % 60:02d}/f{i:04d}")
-                ti.size, ti.mode, ti.mtime = len(b), 0o644, 1700000000
-                tf.addfile(ti, io.BytesIO(b))
+            for i, text in enumerate(source_files(scaled(3000))):
+                ti = tarfile.TarInfo(f"src/d{i // 12:03d}/f{i:04d}")
+                ti.size, ti.mode, ti.mtime = len(text), 0o644, 1700000000
+                tf.addfile(ti, io.BytesIO(text))
         os.rename(path + ".t", path)
     return path
 
 
 def untar():
-    """tar -xf of that archive."""
-    a = _tar()
+    """tar -xf of 3000 source files, 12 in a directory, then a sync."""
+    archive = _tar()
+    _read_through(archive)
     os.mkdir(p("tree"))
-    dt = run(["tar", "-xf", a, "-C", p("tree")], timeout=110)
-    return res(scaled(3000), dt, "files/s")
+    command = ["tar", "-xf", archive, "-C", p("tree")]
+    return repeat(lambda _: run(command, timeout=110), "files/s", each=scaled(3000), most=1)
+
+
+def _grep():
+    """Search for a word that no file has."""
+    return run(["sh", "-c", "grep -r needle .; test $? = 1"], cwd=p("tree"), timeout=110)
+
+
+def reread():
+    """5 s of grep -r in the extracted tree, which was just read."""
+    _grep()
+    return repeat(lambda _: _grep(), "files/s", each=scaled(3000))
+
+
+def reread_later():
+    """The same once, after a pause of 15 s (at any scale) in which caches can expire."""
+    _grep()
+    time.sleep(15)
+    METER.restart()
+    return res(scaled(3000), _grep(), "files/s")
 
 
 def cp_r():
     """cp -r of the extracted tree, kernel cache cold at the start."""
     drop_caches()
     dt = run(["cp", "-r", p("tree"), p("tree2")], timeout=110)
-    n = sum(len(f) for _, _, f in os.walk(p("tree2")))
     r = res(scaled(3000), dt, "files/s")
+    n = sum(len(f) for _, _, f in os.walk(p("tree2")))
     if n != scaled(3000):
         r["corrupt"] = n
     return r
@@ -584,6 +691,7 @@ def _sqlite(mode):
     c.execute("CREATE TABLE t(id INTEGER PRIMARY KEY, v TEXT)")
     xs = []
     v = "x" * 100
+    METER.restart()
     t0 = pc()
     for i in range(scaled(2000)):
         t = pc()
@@ -592,10 +700,9 @@ def _sqlite(mode):
         xs.append(e - t)
         if e - t0 > duration(10):
             break
-    dt = pc() - t0
+    r = res(len(xs), pc() - t0, "tx/s", xs)
     n = c.execute("SELECT count(*) FROM t").fetchone()[0]
     c.close()
-    r = res(len(xs), dt, "tx/s", xs)
     if got.upper() != mode:
         r["journal_mode"] = got
     if n != len(xs):
@@ -614,80 +721,177 @@ def sqlite_wal():
     return _sqlite("WAL")
 
 
-def _initdb(b, as_pg, d, reuse):
+def _database(path):
+    return contextlib.closing(sqlite3.connect(path, isolation_level=None))
+
+
+def sqlite_normal():
+    """5 s of single-row INSERT transactions with journal_mode=WAL and synchronous=NORMAL, which
+    does not sync a commit, then a checkpoint (inside the span)."""
+    with _database(p("normal.sqlite")) as db:
+        db.execute("PRAGMA journal_mode=WAL")
+        db.execute("PRAGMA synchronous=NORMAL")
+        db.execute("CREATE TABLE t(id INTEGER PRIMARY KEY, v)")
+        return repeat(
+            lambda _: db.execute("INSERT INTO t(v) VALUES(randomblob(200))"),
+            "tx/s",
+            finish=lambda: db.execute("PRAGMA wal_checkpoint"),
+        )
+
+
+def _install(name, build):
+    """Return a synced copy on the mount of the directory that `build(directory)` fills locally."""
+    local = os.path.join(A.scratch, name)
+    if not os.path.exists(local):
+        unfinished = tempfile.mkdtemp(dir=A.scratch)
+        build(unfinished)
+        os.rename(unfinished, local)
+    copy = os.path.join(os.path.abspath(A.mount), f"wl-{name}") if A.reuse_initdb else p(name)
+    if not os.path.exists(f"{copy}.complete"):
+        run(["cp", "-rT", "--preserve=mode,ownership", "--sparse=never", local, copy])
+        run(["find", copy, "-size", "+1M", "-exec", "sync", "{}", "+"])
+        put(f"{copy}.complete", b"")
+        sync_mount()
+    return copy
+
+
+def sqlite_large():
+    """5 s of twenty reads and one update in a database of 100 MB that was just read.  SQLite has
+    its default settings, with 2 MB of buffers."""
+
+    def build(directory):
+        with _database(f"{directory}/db") as new:
+            new.execute("BEGIN")
+            new.execute("CREATE TABLE t(id INTEGER PRIMARY KEY, v)")
+            new.executemany("INSERT INTO t VALUES(?, hex(randomblob(480)))", zip(keys))
+            new.execute("COMMIT")
+
+    def read_and_update(_):
+        db.execute(f"SELECT v FROM t WHERE id IN {tuple(rnd.choices(keys, k=20))}").fetchall()
+        db.execute("UPDATE t SET v = hex(randomblob(480)) WHERE id = ?", [rnd.choice(keys)])
+
+    keys = range(scaled(100_000))
+    rnd = random.Random(A.run)
+    with _database(_install(f"sqlite-{len(keys)}", build) + "/db") as db:
+        db.execute("SELECT count(v) FROM t").fetchall()
+        return repeat(read_and_update, "tx/s")
+
+
+PG_BIN = os.environ.get("PG_BIN", "/usr/lib/postgresql/15/bin")
+AS_POSTGRES = ["setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups"]
+INITDB = [*AS_POSTGRES, f"{PG_BIN}/initdb", "-A", "trust"]
+
+
+def _initdb(d, reuse):
     """Create the data directory d/data. With `reuse`, keep an existing one, or copy a local one."""
     if reuse and os.path.exists(d):
         return 0
     os.mkdir(d)
     shutil.chown(d, "postgres", "postgres")
-    initdb = as_pg + [f"{b}/initdb", "-A", "trust", "-D"]
     if not reuse:
-        return run(initdb + [d + "/data"], timeout=170, cwd="/")
+        return run([*INITDB, d + "/data"], timeout=170, cwd="/")
     with tempfile.TemporaryDirectory(dir=A.scratch) as local:
         shutil.chown(local, "postgres", "postgres")
-        dt = run(initdb + [local + "/data"], timeout=170, cwd="/")
-        return dt + run(as_pg + ["cp", "-r", local + "/data", d], timeout=170, cwd="/")
+        dt = run([*INITDB, local + "/data"], timeout=170, cwd="/")
+        return dt + run([*AS_POSTGRES, "cp", "-r", local + "/data", d], timeout=170, cwd="/")
+
+
+@contextlib.contextmanager
+def _postgres_server(data, *settings):
+    """Run PostgreSQL on a data directory.  Yields the arguments that connect to it, and its pid."""
+    with tempfile.TemporaryDirectory(prefix="pgs") as sock, tempfile.TemporaryFile() as log:
+        shutil.chown(sock, "postgres", "postgres")
+        command = [*AS_POSTGRES, f"{PG_BIN}/postgres", "-D", data, "-k", sock, "-h", "", *settings]
+        server = subprocess.Popen(command, stdout=log, stderr=log, cwd="/")
+        try:
+            connect = ["-h", sock, "-U", "postgres"]
+            end = pc() + 60
+            while subprocess.run([f"{PG_BIN}/pg_isready", "-q", *connect]).returncode:
+                if server.poll() is not None or pc() > end:
+                    log.seek(0)
+                    raise RuntimeError(f"PostgreSQL does not start: {log.read()[-300:]!r}")
+                time.sleep(0.1)
+            yield [*connect, "postgres"], server.pid
+        finally:
+            server.send_signal(signal.SIGINT)
+            try:
+                server.wait(60)
+            except subprocess.TimeoutExpired:
+                server.kill()
+
+
+def _load_tables(connect, scale):
+    return run([f"{PG_BIN}/pgbench", "-i", "-q", "-s", str(scale), *connect], timeout=170)
+
+
+def _pgbench_command(connect):
+    return [f"{PG_BIN}/pgbench", "-c", "4", "-j", "2", *connect]
 
 
 @contextlib.contextmanager
 def postgres(d, scale, reuse=False):
     """Run PostgreSQL in the directory `d`, with pgbench's tables at `scale`.
     Yields the pgbench command, the server's pid and the durations of the set-up."""
-    b = os.environ.get("PG_BIN", "/usr/lib/postgresql/15/bin")
-    sock = tempfile.mkdtemp(prefix="pgs")
-    shutil.chown(sock, "postgres", "postgres")
-    as_pg = ["setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups"]
-    init = _initdb(b, as_pg, d, reuse)
-    srv = subprocess.Popen(
-        as_pg + [f"{b}/postgres", "-D", d + "/data", "-k", sock, "-c", "listen_addresses="],
-        stdout=subprocess.DEVNULL,
-        stderr=subprocess.DEVNULL,
-        cwd="/",
-    )
-    try:
-        c = ["-h", sock, "-U", "postgres"]
-        for _ in range(300):
-            if subprocess.run([f"{b}/pg_isready", *c], stdout=subprocess.DEVNULL).returncode == 0:
-                break
-            time.sleep(0.1)
-        load = run([f"{b}/pgbench", *c, "-i", "-q", "-s", str(scale), "postgres"], timeout=170)
-        command = [f"{b}/pgbench", *c, "-c", "4", "-j", "2", "postgres"]
-        yield command, srv.pid, {"initdb_s": round(init, 2), "load_s": round(load, 2)}
-    finally:
-        srv.send_signal(signal.SIGINT)
-        try:
-            srv.wait(30)
-        except subprocess.TimeoutExpired:
-            srv.kill()
-        shutil.rmtree(sock, ignore_errors=True)
+    init = _initdb(d, reuse)
+    with _postgres_server(d + "/data") as (connect, pid):
+        setup = {"initdb_s": round(init, 2), "load_s": round(_load_tables(connect, scale), 2)}
+        yield _pgbench_command(connect), pid, setup
+
+
+def _build_postgres(data):
+    shutil.chown(data, "postgres", "postgres")
+    run([*INITDB, "--no-sync", data], cwd="/")
+    with _postgres_server(data, "--fsync=off") as (connect, _):
+        _load_tables(connect, scaled(10))
+        run([f"{PG_BIN}/psql", "-c", "CREATE EXTENSION pg_prewarm", *connect])
+    # The old log and the two template databases would take most of the time of a copy.
+    run([*AS_POSTGRES, f"{PG_BIN}/pg_resetwal", data], cwd="/")
+    for template in ("1", "4"):
+        shutil.rmtree(f"{data}/base/{template}")
+
+
+def _pgbench(buffers, *scripts):
+    data = _install(f"postgres-{scaled(10)}", _build_postgres)
+    seconds = max(1, round(duration(20)))
+    warm_up = "SELECT pg_prewarm('pgbench_accounts'), pg_prewarm('pgbench_accounts_pkey')"
+    with _postgres_server(data, f"--shared_buffers={buffers}", "--autovacuum=off") as (connect, _):
+        run([f"{PG_BIN}/psql", "-c", warm_up, *connect])
+        METER.restart()
+        command = [*_pgbench_command(connect), "--no-vacuum", f"--time={seconds}", *scripts]
+        output = subprocess.check_output(command, text=True, timeout=120)
+        get = lambda label: float(output.split(label)[1].split()[0])
+        done = get("actually processed: ")
+        return res(done, done / get("\ntps = "), "tps", latency_avg_ms=get("latency average = "))
+
+
+def pg_reads():
+    """Like pg_large, but nine transactions in ten only read."""
+    return _pgbench("4MB", "--builtin=select-only@9", "--builtin=tpcb-like@1")
+
+
+def pg_large():
+    """PostgreSQL 15 with 4 MB of buffers for 150 MB of tables that were just read, so it relies on
+    the page cache: pgbench -c 4 -j 2 -T 20 (TPC-B-like).  Needs root and the user postgres."""
+    return _pgbench("4MB")
 
 
 def pgbench():
-    """PostgreSQL 15, default settings, data directory on the mount: scale 10,
-    pgbench -c 4 -j 2 -T 20 (TPC-B-like): tps.  Needs root and user postgres."""
-    d = os.path.join(os.path.abspath(A.mount), "wl-pg") if A.reuse_initdb else p("pg")
-    seconds = max(1, round(duration(20)))
-    with postgres(d, scaled(10), A.reuse_initdb) as (command, _, setup):
-        o = subprocess.run(
-            [*command, "-T", str(seconds)], capture_output=True, text=True, timeout=120
-        ).stdout
-    get = lambda k: float(o.split(k)[1].split()[0])
-    return {
-        "rate": round(get("tps = "), 1),
-        "unit": "tps",
-        "latency_avg_ms": get("latency average = "),
-        **setup,
-    }
+    """The same with 256 MB of buffers, which hold all tables."""
+    return _pgbench("256MB")
 
 
 ORDER = [
     seq_write,
-    seq_read_cold,
-    seq_read_warm,
     seq_read_remount,
     rand_read_4k,
+    seq_read_cold,
+    seq_read_warm,
     rand_write_4k,
     fsync_append,
+    log_100b,
+    read_after_write,
+    copy_16k,
+    copy_17k,
     small_create,
     small_create_4p,
     small_create_fsync,
@@ -704,11 +908,18 @@ ORDER = [
     untar,
     cp_r,
     rm_rf,
+    reread,
+    reread_later,
     sqlite_delete,
     sqlite_wal,
+    sqlite_normal,
+    sqlite_large,
+    pg_reads,
+    pg_large,
     pgbench,
 ]
-LIMIT = {"seq_write": 150, "git": 240, "pgbench": 420}  # others: 120 s
+# Seconds after which a workload is killed.  The others have 120.
+LIMIT = {"seq_write": 150, "git": 240, "pg_reads": 240, "pg_large": 240, "pgbench": 240}
 
 # --------------------------------------------------------------------------- cost
 
@@ -722,8 +933,6 @@ class Cost:
         self.peak = 0
         self.stop = threading.Event()
         self.lock = threading.Lock()
-        if A.pids:
-            threading.Thread(target=self.loop, daemon=True).start()
 
     def roots(self):
         if not A.pids:
@@ -779,6 +988,34 @@ class Cost:
         return sum(self.kcpu.values()) / TICK
 
 
+def link_bytes(command):
+    """The traffic of a machine without its loopback device.  `command` prints its /proc/net/dev."""
+    lines = subprocess.check_output(command, shell=True, text=True).splitlines()[2:]
+    devices = dict(line.strip().split(":") for line in lines)
+    counters = [text.split() for name, text in devices.items() if name != "lo"]
+    return {
+        "received_bytes": sum(int(fields[0]) for fields in counters),
+        "sent_bytes": sum(int(fields[8]) for fields in counters),
+    }
+
+
+class Meter:
+    """The daemons' CPU time and the traffic since a workload began, or finished its preparation."""
+
+    def __init__(self):
+        self.cost = Cost()
+        self.restart()
+
+    def totals(self):
+        return {"daemon_cpu_s": self.cost.total()} | (link_bytes(A.link) if A.link else {})
+
+    def restart(self):
+        self.before = self.totals()
+
+    def read(self):
+        return {key: round(total - self.before[key], 2) for key, total in self.totals().items()}
+
+
 def busy():
     f = open("/proc/stat").readline().split()
     v = [int(x) for x in f[1:9]]
@@ -786,6 +1023,7 @@ def busy():
 
 
 def one(fn, cost):
+    global METER
     name = fn.__name__
     r, w = os.pipe()
     own0 = os.times()
@@ -797,6 +1035,7 @@ def one(fn, cost):
         os.close(r)
         os.setpgid(0, 0)
         try:
+            METER = Meter()
             d = fn()
         except Skip as e:
             d = {"skip": str(e)}
@@ -829,7 +1068,7 @@ def one(fn, cost):
         "w": name,
         **d,
         "wall_s": round(pc() - t0, 2),
-        "daemon_cpu_s": round(dc, 2),
+        "daemon_cpu_s": d.get("daemon_cpu_s", round(dc, 2)),
         "wl_cpu_s": round(wl, 2),
         "kernel_cpu_s": round(kc, 2),
         "foreign_cpu_s": round(max(0, b1 - b0 - dc - wl - me - kc), 2),
@@ -854,9 +1093,8 @@ def main():
     ap.add_argument(
         "--pids", default="", help="shell command that prints the pids of daemons and client"
     )
-    ap.add_argument(
-        "--scratch", default="/dev/shm" if os.path.isdir("/dev/shm") else tempfile.gettempdir()
-    )
+    ap.add_argument("--link", default="", help="shell command that prints a /proc/net/dev")
+    ap.add_argument("--scratch", help="local directory that keeps inputs for later runs")
     ap.add_argument("--scale", type=float, default=1.0, help="factor for sizes and durations")
     ap.add_argument("--cap", type=float, default=20, help="seconds after which a timed loop ends")
     ap.add_argument("--suffix", default="", help="appended to the name of MOUNT_DIR/wl")
@@ -864,7 +1102,7 @@ def main():
     ap.add_argument(
         "--reuse-initdb",
         action="store_true",
-        help="copy a local initdb to MOUNT_DIR/wl-pg, and leave it there for later runs",
+        help="leave the large databases in MOUNT_DIR for later runs",
     )
     ap.add_argument("--keep", action="store_true", help="leave the files there at the end")
     ap.add_argument("--list", action="store_true")
@@ -875,15 +1113,23 @@ def main():
         return
     if not A.mount:
         ap.error("MOUNT_DIR is missing")
+    with tempfile.TemporaryDirectory(prefix="workload-") as scratch:
+        os.chmod(scratch, 0o755)  # PostgreSQL runs as a user of its own
+        A.scratch = A.scratch or scratch
+        run_selected()
+
+
+def run_selected():
     only = set(filter(None, A.only.split(",")))
     skip = set(filter(None, A.skip.split(",")))
     A.dir = os.path.join(os.path.abspath(A.mount), "wl" + A.suffix)
     shutil.rmtree(A.dir, ignore_errors=True)
     os.makedirs(A.dir)
-    _tar()
     if not A.warm:
         drop_caches()
     cost = Cost()
+    if A.pids:
+        threading.Thread(target=cost.loop, daemon=True).start()
     t, c = pc(), cost.total()
     peak = 0
     print(

@@ -9,6 +9,8 @@ import itertools
 import os
 import types
 from pathlib import Path
+from random import Random
+from unittest import mock
 
 import pytest
 
@@ -18,8 +20,17 @@ NAMES = ["GlusterFS", "MooseFS", "dfs"]
 @pytest.fixture
 def bench(monkeypatch):
     monkeypatch.syspath_prepend(Path(__file__).parents[1] / "bench")
-    names = "results", "rivals", "sharing", "turns"
-    return types.SimpleNamespace(**{name: importlib.import_module(name) for name in names})
+    names = (
+        "results",
+        "rivals",
+        "sharing",
+        "turns",
+        "workload",
+        "deployed.claims",
+        "deployed.probes",
+    )
+    modules = {name.rpartition(".")[2]: importlib.import_module(name) for name in names}
+    return types.SimpleNamespace(**modules)
 
 
 def saved(workload, *rounds, series=1, round_trip=0):
@@ -131,3 +142,55 @@ def test_the_cpu_time_is_compared_with_another_version_within_each_round(bench):
 def test_a_sample_whose_duration_is_rounded_to_zero_has_a_cost(bench):
     sample = {"rate": 500_000.0, "secs": 0.0, "n": 200, "daemon_cpu_s": 0.01}
     assert bench.results.cpu_ms(sample) == pytest.approx(0.05)
+
+
+def test_the_ratio_includes_cephfs_but_no_client_on_a_node(bench):
+    rates = {"local": 99, "CephFS": 8, "MooseFS": 4, "dfs": 2, "dfs-on-node": 16}
+    one_round = {name: {"rate": rate} for name, rate in rates.items()}
+    assert bench.results.ratios("w", [one_round]) == [0.25]
+
+
+def test_the_report_has_the_traffic_of_an_operation_and_the_observed_set_up(bench):
+    rows = saved("w", (1, 2, 3))
+    for row, flushes in zip(rows, (6, 0.1, 3), strict=True):
+        row.update(operations=4, sent_bytes=row["rate"] << 12, received_bytes=2048)
+        row["setup"] = {"description": "d", "on_node": False, "copies": 3}
+        row["setup"] |= {"flushes_per_fsync": flushes, "encrypts": row["peer"] == "dfs"}
+    report = bench.results.report(rows, [["w"]])
+    assert "| `w` | 1.5 | 2.5 | 3.5 |" in report
+    assert "| MooseFS | d | on its own machine | 3 | no (0.1) | no |" in report
+    assert "| dfs | d | on its own machine | 3 | yes (3.0) | yes |" in report
+
+
+def test_a_link_is_encrypted_only_if_it_carries_enough_bytes_and_none_of_the_data(bench):
+    data, noise = (Random(seed).randbytes(1 << 16) for seed in (1, 2))
+    assert bench.probes.is_encrypted(data, noise) is True
+    assert bench.probes.is_encrypted(data, noise + data[5000:10_000]) is False
+    assert bench.probes.is_encrypted(data, noise[:1000]) is None
+
+
+def test_a_claim_follows_its_class_in_the_chart(bench, monkeypatch, tmp_path):
+    claims = bench.claims
+    assert claims.DATABASE.mount_flags() == ["--survive", "--exclusive", "--hard"]
+    assert claims.SHARED.mount_flags() == ["--survive"]
+    monkeypatch.setattr(claims, "VALUES", tmp_path / "values.yaml")
+    claims.VALUES.write_text(
+        "storageClasses: [{name: dfs, mountOptions: [noexec], parameters: {history: '1h:2d'}}]"
+    )
+    assert claims.FILES.describe().endswith(
+        "`--survive --exclusive --noexec`, a quota of 20 GiB, history `1h:2d`"
+    )
+
+
+def test_a_source_tree_has_files_that_are_too_large_to_be_inline(bench):
+    sizes = [len(text) for text in bench.workload.source_files(500)]
+    assert 50 < sum(size > 16 << 10 for size in sizes) < 100
+
+
+def test_a_failed_turn_is_recorded_and_the_run_continues(bench, tmp_path):
+    client = mock.Mock()
+    client.mounts.side_effect = RuntimeError("no mount")
+    args = types.SimpleNamespace(only=bench.rivals.DEFAULT_WORKLOADS, runs=1)
+    rows = list(bench.rivals.measure({"dfs": client}, args, set(), tmp_path))
+    assert [row["w"] for row in rows] == list(args.only)
+    assert all("no mount" in row["error"] for row in rows)

@@ -30,6 +30,10 @@ RESULT = r"\| readdir_1k \|.*\d"
             "rivals.py --systems dfs --scale 0.02 --round-trip 1 --only seq_read_remount",
             r"(?s)Round trip of 1 ms.*`seq_read_remount` \| MiB/s \| \d",
         ),
+        (
+            "rivals.py --systems local,dfs,dfs-on-node --scale 0.02",
+            r"(?s)on a node \| 3 \| yes \S+ \| yes \|.*link per operation.*`pg_large` \| \d",
+        ),
         ("dispersed.py --systems dfs --scale 0.02 --runs 1", r"per byte \| 1\.5"),
         ("fast_paths.py --seconds 0 --only fsync_append", r"intent log \| 1 \| \d"),
         ("volumes.py 3 --seconds 1", r"synced write.*\d"),

@@ -1,0 +1,59 @@
+"""The volume and the mount that Kubernetes gives a claim, from the chart and the CSI driver."""
+
+from pathlib import Path
+from typing import NamedTuple
+
+import yaml
+
+from dfs.csi.protocol import CLASSES
+from dfs.csi.requests import VolumeAccess
+from dfs.csi.volumes import CsiVolumeSpec
+from dfs.mounts.fstab import program_arguments
+from dfs.mountservice.client import MountRequest
+from dfs.volume import retention
+
+VALUES = Path(__file__).resolve().parents[3] / "deploy/k8s/chart/values.yaml"
+SIZE = 20 << 30  # bytes that each claim requests
+CSI_MODES = {
+    "ReadWriteOnce": "SINGLE_NODE_MULTI_WRITER",
+    "ReadWriteMany": "MULTI_NODE_MULTI_WRITER",
+}
+
+
+class Claim(NamedTuple):
+    storage_class: str
+    access_mode: str
+
+    def request(self, name="claim"):
+        """The CreateVolume request that the provisioner sends for this claim."""
+        classes = yaml.safe_load(VALUES.read_text())["storageClasses"]
+        (chosen,) = (each for each in classes if each["name"] == self.storage_class)
+        capability = {
+            "mount": {"mount_flags": chosen.get("mountOptions", [])},
+            "access_mode": {"mode": CSI_MODES[self.access_mode]},
+        }
+        return CLASSES["CreateVolumeRequest"](
+            name=name,
+            capacity_range={"required_bytes": SIZE},
+            volume_capabilities=[capability],
+            parameters={key: str(value) for key, value in chosen.get("parameters", {}).items()},
+        )
+
+    def mount_flags(self):
+        """The flags of `dfs mount`.  The mount service adds `survive` to those of the driver."""
+        access = VolumeAccess.of(self.request().volume_capabilities[0])
+        mount = MountRequest("claim", "/", exclusive=access.exclusive, options=access.options)
+        return program_arguments(["survive", *mount.all_options])
+
+    def describe(self):
+        params = CsiVolumeSpec.of(self.request()).registered()
+        return (
+            f"class `{self.storage_class}`, {self.access_mode}: `{' '.join(self.mount_flags())}`,"
+            f" a quota of {params['quota_bytes'] >> 30} GiB,"
+            f" history `{params.get('history', retention.DEFAULT)}`"
+        )
+
+
+FILES = Claim("dfs", "ReadWriteOnce")
+DATABASE = Claim("dfs-db", "ReadWriteOnce")
+SHARED = Claim("dfs", "ReadWriteMany")
