@@ -30,6 +30,12 @@ def released_with_keyspaces(tmp_path_factory):
     return unpack("289427f", tmp_path_factory)
 
 
+@pytest.fixture(scope="session")
+def released_with_fences(tmp_path_factory):
+    """The programs of release 0.5, the first with fences, ordered keyspaces and backup spares."""
+    return unpack("7cfa7bd", tmp_path_factory)
+
+
 @pytest.fixture(scope="module")
 def seoul(tmp_path_factory):
     """A cluster of one node, for the mirrors and sites of a module."""

@@ -26,6 +26,7 @@ from kubernetes.workloads import Claim, Database
 RELEASE_0_2 = "7bc1a43"  # COMPAT(0.2): its mount pods cannot hand their mounts over
 RELEASE_0_3 = "c120a5b"
 RELEASE_0_4 = "289427f"
+RELEASE_0_5 = "7cfa7bd"
 INSTALL = f"helm install dfs deploy/k8s/chart --wait --set image=dfs:one,{services.VALUES}"
 UPGRADE = "helm upgrade dfs deploy/k8s/chart --reset-then-reuse-values"
 DAEMONS = ("sts/metadata", "sts/chunkserver")
@@ -459,8 +460,8 @@ def test_the_driver_alone_has_encrypted_claims_and_attribute_classes(tmp_path):
 
 @pytest.mark.parametrize(
     ("commit", "image"),
-    [(RELEASE_0_3, "dfs:0.3"), (RELEASE_0_4, "dfs:0.4")],
-    ids=["release_0_3", "release_0_4"],
+    [(RELEASE_0_3, "dfs:0.3"), (RELEASE_0_4, "dfs:0.4"), (RELEASE_0_5, "dfs:0.5")],
+    ids=["release_0_3", "release_0_4", "release_0_5"],
 )
 def test_a_release_is_upgraded_under_load(empty, tmp_path, commit, image):
     session, tree = empty, images.checkout(commit, tmp_path / "old")
@@ -474,7 +475,8 @@ def test_a_release_is_upgraded_under_load(empty, tmp_path, commit, image):
     with nodes.fully_requested(session, database.node), database.under_load():
         session.run(f"{UPGRADE} --set image=dfs:one,{services.VALUES} --wait")
         wait_for_image(session, "dfs:one")
-    assert "_failover" not in session.cluster.get("-n", "dfs", "configmap/dfs-setup")[0]["data"]
+    state = session.cluster.get("-n", "dfs", "configmap/dfs-setup")[0]["data"]
+    assert ("_failover" in state) == (commit == RELEASE_0_5)  # An upgrade keeps the old default.
     claim.write(1, "after")
     claim.verify(2)
     database.move()

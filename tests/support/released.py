@@ -112,6 +112,10 @@ du --json --fast v:/directory
 quota remove --json v:/directory
 quota prune --json v
 locks --json v
+client unfence --json lost
+volume set --json --history-minimum 2d v
+hints discard --json --all
+hints restore --json --all
 snapshot delete --json v first
 volume delete --json --yes --force from-cluster
 kv upgrade --json
@@ -124,8 +128,11 @@ kv add --json sets/a x y
 kv discard --json sets/a x
 kv create --json strict/ --type strict
 kv put --json strict/a value
+kv create --json ordered/ --type lww --separator /
 kv list --json
 kv drop --json --yes sets/
+backup run --json --now cluster
+backup restore --json cluster --keyspace counters/ restored/
 user add --json alice --grant v:rw+history --keys counters/ --read-keys strict/ --expires 1d
 user grant --json alice clone:ro
 user list --json

@@ -16,7 +16,7 @@ from tests.support import released
 from tests.support.clusters.localcluster import LocalCluster
 
 ROOT = Path(__file__).resolve().parents[3]
-RELEASES = ("eacc23f", "7bc1a43", "c120a5b", "289427f")
+RELEASES = ("eacc23f", "7bc1a43", "c120a5b", "289427f", "7cfa7bd")
 
 # Hooks through which the parts of the library called each other.  docs/reference/python-lower-level.md names them.
 WITHDRAWN = {
@@ -87,10 +87,12 @@ def test_error_classes_keep_their_codes_and_bases():
     assert not recorded("error") - set(released.error_lines())
 
 
+@pytest.mark.needs("pyfuse3")
 def test_modules_functions_and_classes_still_import():
     assert set().union(*map(released.missing_names, recorded("module"))) == REMOVED
 
 
+@pytest.mark.needs("pyfuse3")
 def test_every_entry_of_the_table_of_moved_names_resolves():
     for line in (ROOT / "dfs/compat/moved.txt").read_text().splitlines():
         if not line.startswith("#"):

@@ -241,7 +241,8 @@ def used(where):
     [
         pytest.param("released_with_survive", marks=pytest.mark.full),
         pytest.param("released_with_sites", marks=pytest.mark.full),
-        "released_with_keyspaces",
+        pytest.param("released_with_keyspaces", marks=pytest.mark.full),
+        "released_with_fences",
     ],
 )
 def test_a_surviving_mount_of_a_release_is_taken_over(release, request, tmp_path, how):

@@ -1,8 +1,10 @@
-"""What releases 0.3 and 0.4 stored with their features is usable after a rolling upgrade."""
+"""What releases 0.3 to 0.5 stored with their features is usable after a rolling upgrade."""
 
 import contextlib
 import errno
 import os
+import subprocess
+import sys
 from random import Random
 
 import pytest
@@ -25,6 +27,27 @@ OBJECT = {"Bucket": "objects", "Key": "object"}
 UPLOAD = {"Bucket": "objects", "Key": "upload"}
 ACCESS_ACL, DEFAULT_ACL = "system.posix_acl_access", "system.posix_acl_default"
 ACL = listed(6, 4, 0, (USER, 6, 1234), mask=6)
+# No command fences a machine, so this program does what the failover controller does.
+FENCE = """
+import pathlib, sys, trio
+from dfs.client.check.clients import fence_host
+from dfs.client.diagnosis import reached
+from dfs.client.opening import find_volume
+
+async def main():
+    async with reached(pathlib.Path(sys.argv[1]), name="failover") as cluster:
+        info, _ = await find_volume(cluster, "fenced", timeout=60)
+        await fence_host(cluster, info.volume_id, "lost", timeout=60)
+
+trio.run(main)
+"""
+WATCH = """
+import contextlib, sys, dfs.blocking
+
+with dfs.blocking.open_volume(sys.argv[1], "watched", timeout=60) as volume:
+    with contextlib.closing(volume.watch()) as events:
+        print(next(events).cursor)
+"""
 
 
 class UpgradedSite(Versions, LoopbackSite):
@@ -38,6 +61,12 @@ class UpgradedSite(Versions, LoopbackSite):
             yield
         finally:
             self.tree = current
+
+    def python(self, program):
+        """Run a program with the release's library and the cluster file, and return its output."""
+        command = [sys.executable, "-c", program, self.dir / "cluster.json"]
+        env = self.env | {"PYTHONPATH": str(self.tree)}
+        return subprocess.check_output(command, cwd=self.tree, env=env, text=True).strip()
 
 
 # Each feature is a context manager that stores data with the old release on entry, and checks it
@@ -208,10 +237,92 @@ def cluster_backup(cluster, place):
     cluster.dfs("backup", "check", "cluster")
 
 
+@contextlib.contextmanager
+def ordered_keyspaces(cluster, place):
+    """The order and a counter's request IDs survive in the store, and the order in a backup."""
+
+    def newest_before_3(prefix):
+        bounds = (f"{prefix}a/", "--end", f"{prefix}a/3")
+        return cluster.dfs("kv", "scan", *bounds, "--reverse", "--keys").stdout.split()
+
+    def increment(key):
+        return cluster.json("kv", "increment", key, "--by", "5", "--request-id", "once")["value"]
+
+    cluster.dfs("kv", "create", "queue/", "--type", "counter", "--separator", "/")
+    for key in ("queue/a/2", "queue/a/3", "queue/a/1", "queue/b/1"):
+        increment(key)
+    entries = cluster.json("kv", "scan", "queue/")
+    (target := place / "ordered-backups").mkdir()
+    cluster.dfs("backup", "add", "--all", "--name", "ordered", "--to", target)
+    cluster.dfs("backup", "run", "ordered")
+    yield
+    assert cluster.json("kv", "scan", "queue/") == entries
+    assert increment("queue/a/1") == 5
+    cluster.dfs("backup", "restore", "ordered", "--keyspace", "queue/", "copy/")
+    for prefix in ("queue/", "copy/"):
+        assert newest_before_3(prefix) == [f"{prefix}a/2", f"{prefix}a/1"]
+        assert cluster.dfs("kv", "get", f"{prefix}b/1").stdout.strip() == "5"
+        cluster.dfs("kv", "drop", "--yes", prefix)  # `keyspaces` compares the whole store.
+
+
+@contextlib.contextmanager
+def fences(cluster):
+    on_lost = {"NODE_NAME": "lost"}
+    cluster.dfs("volume", "create", "fenced")
+    cluster.python(FENCE)
+    yield
+    assert "is fenced off" in cluster.refused("mkdir", "fenced:/late", variables=on_lost)
+    assert cluster.json("client", "unfence", "lost")["lifted"] == 1
+    cluster.dfs("mkdir", "fenced:/late", variables=on_lost)
+    cluster.assert_sound("fenced")
+
+
+@contextlib.contextmanager
+def backup_spares(cluster, place):
+    """After the damage, only the old release's spare has the name and the layout of the file."""
+    (place / "precious").write_bytes(LARGE)
+    (target := place / "spared-backups").mkdir()
+    cluster.dfs("volume", "create", "spared")
+    cluster.dfs("put", place / "precious", "spared:/")
+    cluster.dfs("backup", "add", "spared", "--to", target)
+    cluster.dfs("backup", "run", "spared")
+    yield
+    cluster.dfs("backup", "check", "spared")
+    (part,) = target.rglob("*.dfs")
+    assert b"precious" in part.read_bytes()
+    part.write_bytes(part.read_bytes().replace(b"precious", b"decayed!"))
+    restore = cluster.dfs("backup", "restore", "spared", "salvaged", check=False)
+    assert cluster.read("salvaged") == {"precious": LARGE}, restore.stderr
+
+
+@contextlib.contextmanager
+def reservations_and_watches(cluster):
+    cluster.dfs("volume", "create", "watched", "--history-minimum", "2d")
+    with cluster.mounted("watched") as mount:
+        (mount / "log").touch()
+        subprocess.check_call(["fallocate", "--keep-size", "--length", "1MiB", mount / "log"])
+    cursor = cluster.python(WATCH)
+    cluster.dfs("mkdir", "watched:/missed")
+    yield
+    info = cluster.json("volume", "info", "watched")
+    assert (info["params"]["history_minimum"], info["held_bytes"]) == ("2d", 1 << 20)
+    with (
+        cluster.open("watched") as volume,
+        contextlib.closing(volume.watch(since=cursor)) as events,
+    ):
+        event = next(event for event in events if event.what != "ready")
+    assert (event.what, event.path) == ("created", "/missed")
+    cluster.assert_sound("watched")
+
+
 @pytest.mark.parametrize(
     ("release", "programs"),
-    [("0.3", "released_with_sites"), ("0.4", "released_with_keyspaces")],
-    ids=["0.3", "0.4"],
+    [
+        ("0.3", "released_with_sites"),
+        pytest.param("0.4", "released_with_keyspaces", marks=pytest.mark.full_only),
+        ("0.5", "released_with_fences"),
+    ],
+    ids=["0.3", "0.4", "0.5"],
 )
 def test_the_data_of_a_release_survives_a_rolling_upgrade(
     release, programs, request, seoul, tmp_path
@@ -232,6 +343,13 @@ def test_the_data_of_a_release_survives_a_rolling_upgrade(
             keyspaces(cluster),
             files_with_acls_and_quotas(cluster, tmp_path),
             cluster_backup(cluster, tmp_path),
+        )
+    if release not in ("0.3", "0.4"):
+        features += (
+            ordered_keyspaces(cluster, tmp_path),
+            fences(cluster),
+            backup_spares(cluster, tmp_path),
+            reservations_and_watches(cluster),
         )
     try:
         cluster.init().up()
