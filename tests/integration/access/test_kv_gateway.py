@@ -44,6 +44,7 @@ def curl(*arguments):
     return subprocess.run(command, check=True, capture_output=True, text=True).stdout
 
 
+@pytest.mark.needs("curl", "openssl")
 def test_curl_over_tls_and_a_graceful_stop(cluster, tmp_path):
     command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=kv"
     command += " -addext subjectAltName=IP:127.0.0.1 -out kv.crt -keyout kv.key"

@@ -7,10 +7,12 @@ A name is one of these:
 - `root`, or one of the `CAPABILITIES`;
 - `fuse`, for root with the right to mount, which the mark `mount` implies;
 - `loop`, for loop devices;
+- `pyfuse3`, which a user without a compiler cannot install;
 - the oldest suitable kernel, such as `Linux 6.12`.
 """
 
 import functools
+import importlib.util
 import os
 import re
 from pathlib import Path
@@ -65,6 +67,9 @@ def lack_of(name: str) -> str | None:
         return _lack_of_mounts() or lack_of("root")
     if name == "loop":
         return lack_of("CAP_SYS_ADMIN") or _lack_of_loop_devices()
+    if name == "pyfuse3":
+        remedy = "run `tests/run.sh` as root, which installs a compiler and libfuse3-dev"
+        return None if importlib.util.find_spec(name) else f"needs pyfuse3: {remedy}"
     if name.startswith("Linux "):
         is_older = _version(os.uname().release) < _version(name)
         return f"needs {name} or newer" if is_older else None

@@ -12,6 +12,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import parse_qsl
 
 from dfs.kubernetes.api import WriteConflict
+from tests.support.plugins.needs import require
 
 TOKEN = "dummy-token"
 POD = re.compile(r"/api/v1/namespaces/[^/]+/pods/[^/]+")
@@ -117,6 +118,7 @@ class ApiHandler(BaseHTTPRequestHandler):
 @contextlib.contextmanager
 def serving(api, account):
     """Serve `api` and yield the port. The folder `account` gets the files of a service account."""
+    require("openssl")
     command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=api"
     command += " -addext subjectAltName=IP:127.0.0.1 -keyout key -out ca.crt"
     subprocess.run(command.split(), cwd=account, check=True, capture_output=True)
