@@ -21,7 +21,8 @@ from turns import advantage
 
 RIVALS = ("CephFS", "GlusterFS", "MooseFS")
 OTHER = "dfs-other"  # another version of dfs
-ON_NODE = "-on-node"  # ends the name of a system whose client runs on a server machine
+ON_NODE = "dfs-on-node"  # its client runs on a server machine
+HARMLESS_RECLAIM_MIB = 32
 
 
 def load(path):
@@ -128,7 +129,7 @@ def rate_table(found, summarize):
 
 def link_table(found, summarize):
     """The traffic of the client machines.  A node's link also carries that of its servers."""
-    names = [name for name in systems_of(found) if name != "local" and not name.endswith(ON_NODE)]
+    names = [name for name in systems_of(found) if name not in ("local", ON_NODE)]
     lines = [
         [f"`{workload}`", *(cell(rounds, name, link_kib, summarize) for name in names)]
         for workload, rounds in found.items()
@@ -168,6 +169,17 @@ def summary(found):
         "The ratio compares the column `dfs` with the best rival, and above 1 dfs is faster."
         f" dfs leads in {sum(ratio > 1 for ratio in medians)} of {len(medians)} workloads."
     )
+
+
+def reclaim_warning(rows):
+    disturbed = [
+        f"`{row['w']}` on {row['peer']} in round {row['run'] + 1}"
+        for row in rows
+        if row.get("reclaimed_mib", 0) > HARMLESS_RECLAIM_MIB
+    ]
+    if not disturbed:
+        return ""
+    return f"The host reclaimed cached pages, which may have slowed {', '.join(disturbed)}."
 
 
 def failure(row):
@@ -224,6 +236,7 @@ def report(rows, tables, summarize=with_range):
             summary(found),
             link_table(found, summarize),
             cpu_table(found, summarize),
+            reclaim_warning(used),
             *(failure(row) for row in used if failed(row)),
         ]
     return "\n\n".join(filter(None, parts))

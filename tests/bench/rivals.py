@@ -16,7 +16,7 @@ files.  The order rotates.  The tables show:
 4. The bytes on the client's link, and the CPU time of all daemons and mounts, for one operation.
 
 A cell has the median and the range of the rounds.  The ratio compares dfs with the best rival within
-each round.  `SYSTEM-on-node` has its client on a server machine, and `dfs-shared` has a ReadWriteMany
+each round.  `dfs-on-node` has its client on a server machine, and `dfs-shared` has a ReadWriteMany
 claim for the workloads of one mount.  `--beside` adds another version of dfs as the system
 `dfs-other`, and the ratio of this version's CPU time to that one's.
 """
@@ -82,10 +82,10 @@ SYSTEMS = {
 COLUMNS = {
     **{name: Column(name) for name in SYSTEMS},
     "dfs-shared": Column("dfs", only_claim=claims.SHARED),
-    **{name + results.ON_NODE: Column(name, SERVERS[0]) for name in (*results.RIVALS, "dfs")},
+    results.ON_NODE: Column("dfs", SERVERS[0]),
 }
 ALIASES = {"dfs-alone": "dfs"}
-DEFAULT_COLUMNS = [*SYSTEMS, "dfs-on-node"]
+DEFAULT_COLUMNS = [*SYSTEMS, results.ON_NODE]
 # The workloads of a group need each other's files.
 GROUPS = {
     "seq_write,seq_read_remount,rand_read_4k,seq_read_cold,seq_read_warm,rand_write_4k": Group(scale=0.25),

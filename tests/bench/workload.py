@@ -22,6 +22,7 @@ by --pids, with their descendants), "wl_cpu_s" (the workload itself),
 machine), "steal_s" (time the host took from this VM) and "rss_mib" (peak sum of RSS).
 "sent_bytes" and "received_bytes" are the traffic on the link of --link.  They and
 "daemon_cpu_s" leave out a workload's preparation, and belong to its "operations".
+"reclaimed_mib" is what the machine took from its page cache in that time.
 """
 
 import argparse
@@ -75,7 +76,20 @@ def remount():
         stderr=subprocess.DEVNULL,
     )
     drop_caches()
+    _read_through(p("warm-up"))
     METER.restart()
+
+
+def warm_up_mount():
+    """Keep a mount's first connections and lazily loaded code out of a short sample.
+
+    `remount` reads the file for the same reason.
+    """
+    with open(p("warm-up"), "wb") as file:
+        for size in (4096, 4096, MIB):
+            file.write(os.urandom(size))
+            file.flush()
+            os.fsync(file)
 
 
 def sync_mount():
@@ -999,6 +1013,12 @@ def link_bytes(command):
     }
 
 
+def reclaimed_mib():
+    with open("/proc/vmstat") as file:
+        counters = dict(map(str.split, file))
+    return int(counters.get("pgsteal_file", 0)) * PAGE / MIB
+
+
 class Meter:
     """The daemons' CPU time and the traffic since a workload began, or finished its preparation."""
 
@@ -1007,7 +1027,8 @@ class Meter:
         self.restart()
 
     def totals(self):
-        return {"daemon_cpu_s": self.cost.total()} | (link_bytes(A.link) if A.link else {})
+        traffic = link_bytes(A.link) if A.link else {}
+        return {"daemon_cpu_s": self.cost.total(), "reclaimed_mib": reclaimed_mib(), **traffic}
 
     def restart(self):
         self.before = self.totals()
@@ -1125,6 +1146,7 @@ def run_selected():
     A.dir = os.path.join(os.path.abspath(A.mount), "wl" + A.suffix)
     shutil.rmtree(A.dir, ignore_errors=True)
     os.makedirs(A.dir)
+    warm_up_mount()
     if not A.warm:
         drop_caches()
     cost = Cost()

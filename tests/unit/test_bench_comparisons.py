@@ -194,3 +194,9 @@ def test_a_failed_turn_is_recorded_and_the_run_continues(bench, tmp_path):
     rows = list(bench.rivals.measure({"dfs": client}, args, set(), tmp_path))
     assert [row["w"] for row in rows] == list(args.only)
     assert all("no mount" in row["error"] for row in rows)
+
+
+def test_the_report_names_only_the_samples_that_lost_cached_pages(bench):
+    rows = saved("w", (1, 2, 3))
+    rows[1]["reclaimed_mib"] = 500
+    assert "may have slowed `w` on MooseFS in round 1." in bench.results.report(rows, [["w"]])
