@@ -61,7 +61,7 @@ def sync_directory(where):
 
 def create_in(where, number, end):
     data, done = os.urandom(BLOCK), 0
-    while time.monotonic() < end:
+    while not done or time.monotonic() < end:
         put(f"{where}/{number}-{done}", data)
         done += 1
     sync_directory(where)
@@ -246,6 +246,8 @@ def measure(workload, client, mounts, run, scale):
         workload.prepare(roots[0], scale)
     for root in roots:
         wait_until(root.exists, what=f"{root} appears")
+        # A new mount's first synced write would take much of a short sample.
+        put(f"{root}-warm-up-{root.parent.name}", bytes(BLOCK), sync=True)
     archive()  # built once, before the processes fork
     if not workload.count:  # it reads
         drop_caches()
