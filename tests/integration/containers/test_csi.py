@@ -23,6 +23,8 @@ from tests.support.hosts.namespaces import forgets
 from tests.support.services.csidriver import GIB, WRITER, Pod, mode, running
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.mount
+
 
 @pytest.fixture(scope="module")
 def driver(shared_cluster, tmp_path_factory):
@@ -210,7 +212,6 @@ def test_a_copy_of_a_volume_does_not_belong_to_the_driver(driver):
     driver.delete(lookalike)
 
 
-@pytest.mark.mount
 def test_a_pod_uses_a_single_node_volume(driver):
     """The volume is exclusive, has the requested size and group, and can be expanded while in use."""
     volume = driver.create("data").volume_id
@@ -261,7 +262,6 @@ def test_a_pod_uses_a_single_node_volume(driver):
 
 
 @pytest.mark.full
-@pytest.mark.mount
 def test_pods_on_several_nodes_share_a_volume(driver):
     """Two stagings are two nodes: both write, and a third reads only.
 
@@ -292,7 +292,6 @@ def test_pods_on_several_nodes_share_a_volume(driver):
 
 
 @pytest.mark.full
-@pytest.mark.mount
 def test_the_cause_of_a_mount_error_reaches_kubelet_and_the_log(driver):
     volume, mounts = driver.create("doomed").volume_id, driver.mounts
     pod = Pod(driver, volume, "doomed", mode("MULTI_NODE_MULTI_WRITER"))
@@ -318,7 +317,6 @@ def test_the_cause_of_a_mount_error_reaches_kubelet_and_the_log(driver):
 
 
 @pytest.mark.full
-@pytest.mark.mount
 def test_pods_with_different_groups_share_a_claim(driver):
     """The volume is encrypted, and only the stage call has its key."""
     secrets = {"key": "a long passphrase for the groups"}
@@ -364,7 +362,6 @@ def test_pods_with_different_groups_share_a_claim(driver):
 
 
 @pytest.mark.full
-@pytest.mark.mount
 def test_the_only_pod_of_an_exclusive_volume_may_have_another_group(driver):
     """Kubelet keeps the volume staged, and only the stage call has its key."""
     secrets = {"key": "a long passphrase for the group"}
@@ -388,7 +385,6 @@ def test_the_only_pod_of_an_exclusive_volume_may_have_another_group(driver):
     plain.stage().end()
 
 
-@pytest.mark.mount
 def test_a_read_only_mount_option_and_group_zero(driver):
     capability = mode("SINGLE_NODE_MULTI_WRITER", mount_flags=["ro"], volume_mount_group="0")
     pod = Pod(driver, driver.create("viewed").volume_id, "viewed", capability)
@@ -400,7 +396,6 @@ def test_a_read_only_mount_option_and_group_zero(driver):
 
 
 @pytest.mark.full
-@pytest.mark.mount
 def test_concurrent_calls_on_one_volume_are_safe(driver):
     with ThreadPoolExecutor(24) as pool:
         made = set(pool.map(lambda _: driver.create("busy").volume_id, range(12)))
@@ -418,7 +413,6 @@ def test_concurrent_calls_on_one_volume_are_safe(driver):
     driver.refused("NOT_FOUND", "ControllerGetVolume", **own)
 
 
-@pytest.mark.mount
 def test_a_pod_does_not_notice_that_the_driver_is_killed(driver):
     pod = Pod(driver, driver.create("kept").volume_id, "kept").stage()
     with (pod.publish() / "log").open("w+b", buffering=0) as file:
@@ -435,7 +429,6 @@ def test_a_pod_does_not_notice_that_the_driver_is_killed(driver):
     driver.delete(pod.volume)
 
 
-@pytest.mark.mount
 def test_a_container_sees_the_mount_that_replaces_a_dead_one(driver):
     """As with `mountPropagation: HostToContainer`, when the volume is published again."""
     pod = Pod(driver, driver.create("healed").volume_id, "healed").stage()
@@ -489,7 +482,6 @@ def test_a_container_sees_the_mount_that_replaces_a_dead_one(driver):
     driver.delete(pod.volume)
 
 
-@pytest.mark.mount
 def test_secrets_authenticate_a_mount_and_are_never_exposed(driver):
     """The secret is a user's credential file, and the node has no rights of its own."""
     volume = driver.create("private").volume_id
@@ -517,7 +509,6 @@ def test_secrets_authenticate_a_mount_and_are_never_exposed(driver):
 
 
 @pytest.mark.full
-@pytest.mark.mount
 def test_an_encrypted_volume_needs_its_key(driver):
     wanted = {"parameters": {"encrypt": "true"}, "capacity_range": {"required_bytes": GIB}}
     wanted |= {"name": "vault", "volume_capabilities": [WRITER]}
@@ -557,7 +548,6 @@ def test_an_encrypted_volume_needs_its_key(driver):
 
 @pytest.mark.full
 @pytest.mark.parametrize(("uid", "permissions"), [(1234, 0o711), (0, 0o771)])
-@pytest.mark.mount
 def test_unpublishing_makes_unsynced_writes_durable(driver, uid, permissions):
     """The machine may be switched off before kubelet unstages, so the call waits for the data."""
     name, capability = f"drain{uid}", mode("MULTI_NODE_MULTI_WRITER", mount_flags=["root-squash"])
@@ -591,7 +581,6 @@ def test_unpublishing_makes_unsynced_writes_durable(driver, uid, permissions):
 
 
 @pytest.mark.full
-@pytest.mark.mount
 def test_the_setup_controller_finds_a_volume_with_one_copy(driver):
     driver.create("scratch", parameters={"copies": "1"})
     driver.create("replicated")
