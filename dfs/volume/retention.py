@@ -3,11 +3,14 @@
 A policy is a list of *tiers*. `1m:1h 1h:1d 1d:30d` keeps one restore point per minute for an hour,
 one per hour for a day, and one per day for thirty days. `none` keeps nothing.
 
-History may expire earlier when a disk is short of space, except for the volume's *minimum*.
+History may expire earlier when it exceeds its budget or a disk is short of space, except for the
+volume's *minimum*.
 """
 
+import heapq
 import re
 from collections.abc import Mapping, Sequence
+from itertools import groupby, pairwise
 from typing import Any, NamedTuple
 
 from dfs.base import durations
@@ -18,6 +21,7 @@ DEFAULT = "1m:1h 1h:1d 1d:30d"
 NONE = "none"
 MINIMUM = "history_minimum"  # of a volume: a duration, as text
 EXPIRED_EARLY = "history_expired"  # of a volume: its `EarlyExpiryRecord`
+THINNED = "history_thinned"  # of a volume: its `ThinnedPeriod`
 EXPIRY_SHOWN = 24 * 3600 * 10**9  # ns for which health reports an early expiry
 _STORED = re.compile(r"\d{1,6}[smhdwy]:\d{1,6}[smhdwy]")
 
@@ -128,17 +132,59 @@ def first_protected(times: Sequence[int], now: int, minimum: int) -> int:
 def surplus(times: Sequence[int], now: int, tiers: Sequence[Tier]) -> list[int]:
     """The indexes of the restore points that the policy expires; `times` are ascending ns.
 
-    Each tier keeps the first restore point of each step. Steps are aligned to multiples of their
-    length, so later restore points never change which ones a tier keeps.
+    A policy covers moments: for each one within a tier's span, the newest restore point that is not
+    later has a state that the volume had at most one step before. A restore point therefore ages
+    from the time of its successor, and the newest one never expires.
     """
     kept: set[int] = set()
     for step, span in tiers:
-        before = None
-        for i, time in enumerate(times):
-            if now - time <= span and time // step != before:
-                kept.add(i)
-                before = time // step
+        chosen = _one_per_step(times, step)
+        kept.update(chosen[-1:])
+        for index, successor in pairwise(chosen):
+            if now - times[index] <= span or now - times[successor] < span:
+                kept.add(index)
     return [i for i in range(len(times)) if i not in kept]
+
+
+def _one_per_step(times: Sequence[int], step: int) -> list[int]:
+    """The first restore point of each step, and its last one if the first cannot stand in for it.
+
+    Steps are aligned to multiples of their length, so later restore points never need one that has
+    already been passed over.
+    """
+    chosen: list[int] = []
+    for _, group in groupby(range(len(times)), key=lambda index: times[index] // step):
+        first, *others = group
+        chosen.append(first)
+        if others:
+            last = others[-1]
+            if last + 1 == len(times) or times[last + 1] - times[first] > step:
+                chosen.append(last)
+    return chosen
+
+
+class ThinnedPeriod(NamedTuple):
+    """The period in which a volume has lost restore points that its policy had kept, in ns."""
+
+    start: int = 0
+    end: int = 0
+
+    @classmethod
+    def of(cls, params: Mapping[str, Any]) -> "ThinnedPeriod":
+        """The period of a volume with these parameters."""
+        match params.get(THINNED):
+            case (int(start), int(end), *_):
+                return cls(start, end)
+        return cls()
+
+    def complete_since(self, times: Sequence[int], now: int, tiers: Sequence[Tier]) -> int:
+        """The end of the last gap among these restore points that the policy forbids, or 0."""
+        marks = [self.start, *(time for time in times if self.start < time < self.end), self.end]
+        for start, end in reversed([*pairwise(marks)]):
+            has_older = bool(times) and times[0] <= start
+            if any(now - end < span and end - start > step * has_older for step, span in tiers):
+                return end
+        return 0
 
 
 def least_useful(times: Sequence[int], now: int, count: int) -> list[int]:
@@ -147,16 +193,28 @@ def least_useful(times: Sequence[int], now: int, count: int) -> list[int]:
     These have the closest neighbours relative to their age, because gaps matter less in older
     history. `times` must be ascending.
     """
-    left = list(range(len(times)))
+    size = len(times)
+    before = {index: index - 1 for index in range(size)}  # the neighbours of those that are left
+    after = {index: index + 1 for index in range(size)}
+
+    def worth(index: int) -> float:
+        later = times[after[index]] if after[index] < size else now
+        earlier = times[before[index]] if before[index] >= 0 else 2 * times[index] - later
+        return (later - earlier) / max(1, now - times[index])
+
+    queue = sorted((worth(index), index) for index in range(size))
     gone: list[int] = []
-
-    def worth(at: int) -> float:
-        i = left[at]
-        later = times[left[at + 1]] if at + 1 < len(left) else now
-        earlier = times[left[at - 1]] if at else 2 * times[i] - later
-        return (later - earlier) / max(1, now - times[i])
-
-    while left and len(gone) < count:
-        at = min(range(len(left)), key=worth)
-        gone.append(left.pop(at))
+    while queue and len(gone) < count:
+        queued_worth, index = heapq.heappop(queue)
+        if index not in before or queued_worth != worth(index):
+            continue
+        gone.append(index)
+        left = before.pop(index)
+        right = after.pop(index)
+        if left >= 0:
+            after[left] = right
+            heapq.heappush(queue, (worth(left), left))
+        if right < size:
+            before[right] = left
+            heapq.heappush(queue, (worth(right), right))
     return gone
