@@ -34,7 +34,7 @@ from dfs.client.session.naming import summarize_sessions
 from dfs.client.session.requests.flushing import flush_sessions
 from dfs.client.session.requests.volume_deletion import mark_volume_deleted
 from dfs.client.session.session import DEADLINE, Session, open_session
-from dfs.client.volumes.links import VolumeLinks
+from dfs.client.volumes.links import COPY_OF, VolumeLinks
 from dfs.client.volumes.settings import VolumeSettings
 from dfs.cluster.map import METADATA
 from dfs.errors import (
@@ -49,6 +49,7 @@ from dfs.errors import (
 )
 from dfs.rpc.hedging import all_answers
 from dfs.volume import entries, items, retention
+from dfs.volume.history_budget import AUTO, BUDGET
 from dfs.volume.items import DIR, Inode
 from dfs.volume.parameters import KEYSPACE, parse_params
 from dfs.volume.redundancy import stored_params
@@ -179,6 +180,8 @@ class Registry:
             "acls": True,
             "class": "strict",
         }
+        if COPY_OF not in params:  # A copy has a budget only if its source has one.
+            defaults[BUDGET] = AUTO
         new = self.new(name, {**defaults, **params})
         if scheme := scheme_in(new.params.get("copies", 0)):
             there = await self.read(partial(_get, name=name))
@@ -490,6 +493,7 @@ def _deleted_meanwhile(info: VolumeInfo) -> VolumeNotFound:
 def _chosen(params: dict[str, Any]) -> dict[str, Any]:
     """Return the parameters that the creator of a volume chooses."""
     chosen = {key: value for key, value in params.items() if key not in _OWN}
+    chosen.setdefault(BUDGET, AUTO)  # COMPAT(0.5): a creation that it began has no budget.
     # COMPAT(0.3): a creation that it began has no `acls`.
     return chosen | {"encrypt": bool(params.get(SEALED_KEY)), "acls": params.get("acls", True)}
 

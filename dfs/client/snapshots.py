@@ -31,7 +31,7 @@ from dfs.errors import AlreadyExists, InvalidArgument, NotFound, UnknownMethod
 from dfs.volume import items
 from dfs.volume.lineage import RESTORED
 from dfs.volume.parameters import KEYSPACE, parse_params
-from dfs.volume.retention import EXPIRED_EARLY
+from dfs.volume.retention import EXPIRED_EARLY, THINNED
 from dfs.volume.view import Txn
 
 T = TypeVar("T")
@@ -49,6 +49,7 @@ _NOT_CLONED = frozenset(
         PENDING,
         RESTORED,
         EXPIRED_EARLY,
+        THINNED,
         "csi",
         "docker",
         KEYSPACE,

@@ -151,7 +151,7 @@ class RequestedSize:
 ENCRYPT = "encrypt"  # the registry stores the sealed volume key in place of this flag
 _SETTINGS = [row.storage_class for row in PARAMETERS.values() if row.storage_class]
 # A new redundancy converts all data, which outlasts a CSI call.
-_MUTABLE = ["history", "historyMinimum", "files"]
+_MUTABLE = ["history", "historyMinimum", "historyBudget", "files"]
 _FIXED = [name for name in _SETTINGS if name not in _MUTABLE]
 _FOREIGN = "csi.storage.k8s.io/"  # prefix of informational parameters that Kubernetes adds
 CLAIM = ("csi.storage.k8s.io/pvc/namespace", "csi.storage.k8s.io/pvc/name")

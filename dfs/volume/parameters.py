@@ -17,7 +17,7 @@ from dfs.base.idmap import LAST
 from dfs.base.ids import MAX_COPIES, scheme_in
 from dfs.base.sizes import MAX_LIMIT, parse_bytes, parse_number
 from dfs.errors import InvalidArgument
-from dfs.volume import retention
+from dfs.volume import history_budget, retention
 from dfs.volume.redundancy import parse_scheme
 
 log = logging.getLogger(__name__)
@@ -112,6 +112,17 @@ _TABLE = (
         storage_class="historyMinimum",
     ),
     VolumeParameter(
+        history_budget.BUDGET,
+        history_budget.storable_budget,
+        "Limit on the data and metadata that only the history holds: a size such as 50GiB, `none`"
+        f" or `auto`. `auto` is {history_budget.AUTO_FACTOR} times the quota (1 GiB without one) or"
+        " the largest retained state, whichever is larger. A volume over its budget thins out its"
+        " own history, except for the minimum. Volumes from release 0.5 or earlier have no budget.",
+        default=history_budget.AUTO,
+        flag="--history-budget",
+        storage_class="historyBudget",
+    ),
+    VolumeParameter(
         "copies",
         _copies,
         "Replication factor of file data: the number of chunkservers that store each chunk, from"
@@ -183,12 +194,14 @@ _INTERNAL: dict[str, type] = {
     **dict.fromkeys(("chunk_size", "created", "n", "w", "foreign"), int),
     **dict.fromkeys(("class", "name", "copy_of", "pending"), str),
     **dict.fromkeys(("csi", "received"), dict),
-    retention.EXPIRED_EARLY: tuple,
+    **dict.fromkeys((retention.EXPIRED_EARLY, retention.THINNED), tuple),
 }
+HISTORY_PARAMS = (retention.PARAMETER, retention.MINIMUM, history_budget.BUDGET)
 # The parameters that backups, mirrors and sites take from their source.
 SENT_PARAMS = (
     *("chunk_size", "compress", "class", "quota_bytes", "quota_inodes"),
-    *("history", retention.MINIMUM, "acls"),
+    *HISTORY_PARAMS,
+    "acls",
 )
 
 
@@ -239,10 +252,11 @@ def stored_limit(value: Any) -> int:
 
 def is_valid(key: str, value: Any) -> bool:
     """Whether a value of one of `SENT_PARAMS` is in the form in which dfs stores it."""
-    if key in ("history", retention.MINIMUM):
+    if key in HISTORY_PARAMS:
         with contextlib.suppress(InvalidArgument):
             retention.policy_of({key: value})
             retention.minimum_of({key: value})
+            history_budget.budget_of({key: value}, auto=0)
             return True
         return False
     if key in ("compress", "class", "acls"):
@@ -260,7 +274,7 @@ def sent_params(stored: Mapping[str, Any]) -> dict[str, Any]:
 
 def stored_problems(volume: str, stored: Mapping[str, Any]) -> Iterator[str]:
     """Describe each stored setting that is not in effect, with its remedy."""
-    for key in ("quota_bytes", "quota_inodes", "history", retention.MINIMUM):
+    for key in ("quota_bytes", "quota_inodes", *HISTORY_PARAMS):
         if key in stored and not is_valid(key, stored[key]):
             command = f"dfs volume set {PARAMETERS[key].flag} VALUE {volume}"
             yield f"{key} is {stored[key]!r:.60}: run `{command}`"

@@ -25,6 +25,7 @@ from dfs.client.backup.target import MakeChunks, receive
 from dfs.client.registry import CREATED, RECEIVING, Registry, VolumeInfo, check_name
 from dfs.client.snapshots import delete_snapshot, list_snapshots
 from dfs.errors import AlreadyExists, Corrupt, NotFound, VolumeNotFound, WrongVersion
+from dfs.volume.history_budget import BUDGET
 from dfs.volume.retention import MINIMUM
 
 log = logging.getLogger("dfs.backup")
@@ -126,6 +127,8 @@ class _ChainRestore:
                 await volumes.update_params(staging, {"history": got.history})
             if backup.base and got.history_minimum is not None:
                 await volumes.update_params(staging, {MINIMUM: got.history_minimum})
+            if backup.base and got.history_budget is not None:
+                await volumes.update_params(staging, {BUDGET: got.history_budget})
         await discard_staging(volumes, staging)  # of a later increment that could not be read
         for state in await list_snapshots(volumes, staging):
             if state.name != chain[-1].name:

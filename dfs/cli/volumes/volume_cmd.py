@@ -41,6 +41,7 @@ from dfs.cli.volumes.volumeoptions import (
     check_one_redundancy,
     copies_option,
     erasure_option,
+    history_budget_option,
     history_minimum_option,
     history_option,
     quota_options,
@@ -82,6 +83,7 @@ def _owner() -> tuple[int, int]:
 @quota_options
 @history_option
 @history_minimum_option
+@history_budget_option
 @copies_option
 @erasure_option
 @click.option("--encrypt", is_flag=True, help=PARAMETERS["encrypt"].help)
@@ -95,6 +97,7 @@ def create(
     quota_files: int | None,
     history: str | None,
     history_minimum: str | None,
+    history_budget: str | int | None,
     copies: int | None,
     erasure: Scheme | None,
     encrypt: bool,
@@ -127,6 +130,7 @@ def create(
         "quota_files": quota_files,
         "history": history,
         "history_minimum": history_minimum,
+        "history_budget": history_budget,
         "copies": copies,
         "erasure": erasure,
         "encrypt": encrypt,
@@ -341,6 +345,7 @@ async def _entry(fs: "FileSystem", name: str) -> "VolumeInfo":
 @quota_options
 @history_option
 @history_minimum_option
+@history_budget_option
 @copies_option
 @erasure_option
 @click.argument("name", shell_complete=volume_names)
@@ -351,6 +356,7 @@ def set_(
     quota_files: int | None,
     history: str | None,
     history_minimum: str | None,
+    history_budget: str | int | None,
     copies: int | None,
     erasure: Scheme | None,
     name: str,
@@ -359,7 +365,7 @@ def set_(
 
     Mounts apply a new quota within a second. If a quota is below the current usage, only
     operations that would increase the usage fail. Restore points that a shorter retention
-    policy no longer covers expire within minutes.
+    policy or a smaller history budget no longer covers expire within minutes.
 
     A new replication factor or erasure coding scheme applies to new writes at once, and the
     command converts existing data before it returns. If it is interrupted, repeat it. Snapshots
@@ -376,15 +382,17 @@ def set_(
 
     check_one_redundancy(copies, erasure)
     redundancy = erasure.redundancy() if erasure else copies
-    set_too = {"history": history, "copies": copies, "erasure": erasure and str(erasure)}
-    if history_minimum is not None:
-        set_too["history_minimum"] = history_minimum
+    set_too = {
+        "history": history,
+        "history_minimum": history_minimum,
+        "history_budget": history_budget,
+        "copies": copies,
+        "erasure": erasure and str(erasure),
+    }
     params = {"quota_bytes": quota_bytes, "quota_files": quota_files, **set_too}
     if all(value is None for value in params.values()):
-        options = (
-            "--quota-bytes, --quota-files, --history, --history-minimum, --copies or --erasure"
-        )
-        raise click.UsageError(f"nothing to set: give {options}")
+        *flags, last = (row.flag for row in PARAMETERS.values() if row.mutable)
+        raise click.UsageError(f"nothing to set: give {', '.join(flags)} or {last}")
     changed: list[str] = []
 
     async def work() -> ChangedVolume:
@@ -416,6 +424,11 @@ def set_(
     else:
         kept = "" if history is None else f", history {history}"
         kept += "" if history_minimum is None else f", history minimum {history_minimum}"
+        if history_budget is not None:
+            budget = (
+                human_size(history_budget) if isinstance(history_budget, int) else history_budget
+            )
+            kept += f", history budget {budget}"
         kept += f", {copies_in_words(redundancy)}" if redundancy else ""
         click.echo(f"volume {name}: quota {quota_in_words(size, files)}{kept}")
 

@@ -28,6 +28,7 @@ def quota_options(command: F) -> F:
 
 history_option = _option("history", "none|POLICY")
 history_minimum_option = _option("history_minimum", "none|SPAN")
+history_budget_option = _option("history_budget", "auto|none|SIZE")
 copies_option = _option("copies", "N")
 erasure_option = _option("erasure", "K+M")
 

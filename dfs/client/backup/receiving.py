@@ -75,6 +75,7 @@ class ReceiveResult:
     applied: bool = True  # False: the volume's files were left as they were
     history: str | None = None  # the source's retention policy, which an increment does not apply
     history_minimum: str | None = None  # likewise
+    history_budget: str | int | None = None  # likewise
 
 
 class _Group(NamedTuple):

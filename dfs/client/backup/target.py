@@ -91,6 +91,7 @@ async def receive(
         )
     received.root, received.history = head.root, params.get("history")
     received.history_minimum = params.get("history_minimum")
+    received.history_budget = params.get("history_budget")
     return received
 
 

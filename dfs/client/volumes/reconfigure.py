@@ -13,6 +13,7 @@ from dfs.client.registry import Registry
 from dfs.client.session.session import open_session
 from dfs.client.volumes.usage import change_limits
 from dfs.errors import InvalidArgument
+from dfs.volume.history_budget import BUDGET
 from dfs.volume.parameters import PARAMETERS, parse_params
 from dfs.volume.retention import MINIMUM
 
@@ -71,6 +72,9 @@ async def change_volume(
         if MINIMUM in wanted:
             await volumes.update_params(name, {MINIMUM: wanted[MINIMUM]})
             on_change("minimum of history")
+        if BUDGET in wanted:  # after the minimum, which limits what a budget may expire
+            await volumes.update_params(name, {BUDGET: wanted[BUDGET]})
+            on_change("budget of history")
         if not converts:
             return ChangedVolume(*limits)
         await set_copies(volume.fs.session, redundancy)

@@ -29,6 +29,7 @@ SAMPLES = {
     "quota_bytes": ("10G", 10 << 30, ["much", "-1", "9E", "", -1, 1 << 63, True, float("nan")]),
     "quota_inodes": ("100", 100, ["1.5", "0", "1K", [1], float("inf")]),
     "history": ("1h:1d", "1h:1d", ["often", "1d:1h", "", 7, False]),
+    "history_budget": ("2G", 2 << 30, ["often", "-1", "", False]),
     "history_minimum": ("2d", "2d", ["often", "1h:1d", "", False]),
     "copies": ("2", 2, ["two", "0", "99", "262911", -1, 99, 1.5, True]),
     "erasure": ("4+2", (4, 2), ["4", "99+1", 4]),
