@@ -15,6 +15,7 @@ from typing import Any
 
 import trio
 
+from dfs.base.disk_limits import DiskLevel
 from dfs.base.formatting import count, human_size
 from dfs.base.ids import SYSTEM_VOLUME
 from dfs.cluster.map import ROLES, ClusterMap
@@ -24,6 +25,7 @@ from dfs.errors import DfsError, DiskFull
 from dfs.metadata.gc_database import FILE, MIN_FREE, DatabasePlace
 from dfs.metadata.leader.routing import VolumeDispatcher
 from dfs.system.scheduling.beat import round_to_beat
+from dfs.volume.history_budget import HistoryUsage
 
 CYCLE_INTERVAL = 60.0  # seconds between cycles
 NEED = (
@@ -32,10 +34,13 @@ NEED = (
     5.0,
     1.0,
 )  # the same by the level of the fullest disk (`dfs.base.disk_limits.DiskLevel`)
+PRESSING = 1.0  # the same while a disk is filling up fast, or history is giving way
 FOLLOW = 15.0  # seconds between checks whether this node must take over the GC
 POLL_INTERVAL, POLL_TIMEOUT = 5.0, 1.0  # seconds between polls of all disks; timeout of one poll
+FIRST_ALARM = 8  # The first cycle starts early if a disk loses this part of its room.
 URGENT_RETRY = 2.0  # seconds; a requested cycle that fails is repeated after 2, 4, ... times this
 URGENT_CYCLES = 4  # cycles after which all current garbage is deleted
+USEFUL_BYTES = 1 << 20  # Cycles and small commits leave less garbage than this all the time.
 JOB = "dfs.metadata.gc.job"
 
 Collect = Callable[[bool, bool], Awaitable[dict[str, Any]]]  # urgent, dry -> the round's report
@@ -85,9 +90,12 @@ class Collector(Worker):
         self._ended = -inf  # when the last successful cycle ended, in monotonic seconds
         self._begun = 0  # cycles begun on this node
         self._in_vain = 0  # the last of them if it found nothing to free, otherwise 0
+        self.freed_in = 0  # the last of them that made progress; see `_makes_progress`
         self._held_since = inf  # since when every cycle was held up; `inf` if the last was not
         self.report: dict[str, Any] = {}  # of the last cycle; empty if another node runs the GC
         self._families: dict[bytes, int] = {}  # of that cycle; see `RefCounts.families`
+        self.history: dict[bytes, HistoryUsage] = {}  # of that cycle, by volume ID
+        self._alarms: dict[tuple[str, int], int] = {}  # of that cycle: (role, node) -> free bytes
 
     def run_urgently(self, *, dry: bool = False) -> None:
         """Delete all garbage now, or only measure it (`dry`). A paused worker ignores this."""
@@ -114,6 +122,7 @@ class Collector(Worker):
         if not self._volumes.leads(SYSTEM_VOLUME):
             self.progress = problem or "garbage collection runs on the leader of the system volume"
             self.report = {}
+            self.history = {}
             self._held_since = inf
             self._interval = min(self._usual, FOLLOW)
             return 0
@@ -131,13 +140,19 @@ class Collector(Worker):
             raise
         self.report = report = {**report, "held_up": [*holds, *report["held_up"]]}
         self._families = dict(report.pop("families", ()))
+        usages = map(HistoryUsage._make, report.pop("history", ()))
+        self.history = {usage.volume_id: usage for usage in usages}
+        self._alarms = {(role, number): free for role, number, free in report.pop("alarms", ())}
         self._in_vain = 0 if _may_free_space(report) else self._begun
+        if _makes_progress(report):
+            self.freed_in = self._begun
         self._ended = self._env.clock.monotonic()
         self._held_since = min(self._held_since, self._ended) if report["held_up"] else inf
         unfinished = report.get("unfinished")
         if dry or not unfinished:
             self._urgent_left = max(0, self._urgent_left - 1)
-        self._interval = min(self._usual, NEED[report["level"]])
+        pause = PRESSING if report.get("pressing") else NEED[report["level"]]
+        self._interval = min(self._usual, pause)
         if self._in_vain and self._env.disk.usage()[1] < MIN_FREE:  # free bytes
             self._interval = self._usual  # Each cycle uses up a little of the disk's reserve.
         if self._urgent_left or unfinished:
@@ -154,28 +169,32 @@ class Collector(Worker):
         """Start a cycle as soon as a disk fills up, because writers may be fast."""
         while True:
             await trio.sleep(round_to_beat(POLL_INTERVAL))
-            if not self._volumes.leads(SYSTEM_VOLUME) or self.report.get("need"):
+            if not self._volumes.leads(SYSTEM_VOLUME):
                 continue
             if self.state != RUNNING and await self._filling_up():
                 self.wake()
 
     async def _filling_up(self) -> bool:
-        """Whether a disk of the cluster has passed its first level."""
+        """Whether a disk has reached its alarm, or has just passed its first level."""
         cluster = self._get_map()
         for node in cluster.nodes:
             for role in ROLES:
                 if not node.address(role):
                     continue
                 with contextlib.suppress(DfsError):  # the next cycle reports unresponsive nodes
-                    (_, level), _ = await self._env.rpc.call(
+                    (space,), _ = await self._env.rpc.call(
                         node.address(role),
-                        "gc.round",
-                        # a known cycle, so the call changes nothing
-                        (self.report.get("round", 0),),
+                        "node.space",
                         timeout=POLL_TIMEOUT,
                         priority=Priority.BACKGROUND,
                     )
-                    if level:
+                    # Before the first cycle, the first reply stands in for its survey.
+                    first_alarm = space["disk_free"] - space["disk_room"] // FIRST_ALARM
+                    alarm = self._alarms.setdefault((role, node.number), first_alarm)
+                    if space["disk_free"] < alarm:
+                        del self._alarms[role, node.number]  # A failing cycle sets no new one.
+                        return True
+                    if space["disk_level"] != DiskLevel.OK.label and not self.report.get("need"):
                         return True
         return False
 
@@ -253,3 +272,13 @@ def _may_free_space(report: dict[str, Any]) -> bool:
         return True
     found = report["dropped"], report["deleted"], report["totals"]["waiting"]
     return any(found) or bool(report.get("expiring"))
+
+
+def _makes_progress(report: dict[str, Any]) -> bool:
+    """Whether this cycle justifies a wait without a time limit.
+
+    `_may_free_space` does not. It stays true while deletion is held up, and while any volume
+    commits.
+    """
+    continues = report.get("unfinished") or report.get("expiring")
+    return bool(continues or report["deleted_bytes"] >= USEFUL_BYTES)

@@ -17,7 +17,7 @@ These terms recur:
 
 import logging
 from collections import deque
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
@@ -41,14 +41,15 @@ from dfs.client.session.session import Session, open_session
 from dfs.client.states import State
 from dfs.client.volumes.links import is_mirror
 from dfs.cluster import chunk_replicas, stand_ins
-from dfs.cluster.map import CHUNK, METADATA, ClusterNode
+from dfs.cluster.map import ClusterNode
 from dfs.env import Priority
 from dfs.errors import DfsError, InvalidArgument, UnknownMethod, VolumeDeleted, VolumeNotFound
-from dfs.metadata.gc import accounts, dead_pages, deleted_volumes, orphans, reclaimable
+from dfs.metadata.gc import accounts, dead_pages, deleted_volumes, orphans
 from dfs.metadata.gc import refcounts as table
+from dfs.metadata.gc.bookkeeping import VolumeTrees
 from dfs.metadata.gc.budget import PhaseBudget
 from dfs.metadata.gc.counting import RootCounter, Unreadable
-from dfs.metadata.gc.early_expiry import EarlyExpiry, protected_states
+from dfs.metadata.gc.disk_survey import ROLES, DiskSurvey, GcDisk
 from dfs.metadata.gc.history import (
     WRITERS,
     HistoryChange,
@@ -57,7 +58,7 @@ from dfs.metadata.gc.history import (
     inherit_writers,
     with_lowered_dates,
 )
-from dfs.metadata.gc.history_space import GcDisk
+from dfs.metadata.gc.history_limits import ACCOUNTING, HistoryLimits
 from dfs.metadata.gc.quotas import QuotaEnforcer, writable
 from dfs.metadata.gc.refcounts import AT_REPLICAS, Garbage, RefCounts
 from dfs.metadata.gc.report import GcReport
@@ -84,6 +85,7 @@ MAX_SCALE = 32  # times the usual time limits, while trees change faster than th
 USERS = "volumes that users may write"
 SCALE = "scale of the time limits"  # 0 acts as 1, so a single overrun changes no limit
 BEHIND = "garbage is left over"  # by the last cycle, for lack of time
+TOOK = "seconds of the last cycle"
 
 # Values of `GcReport.unfinished`
 COUNTING = "counting references"
@@ -92,7 +94,6 @@ MEASURING = "checking quotas"
 LISTING = "checking the objects on servers"
 DELETING = "deleting garbage"
 
-_ROLES = {table.CHUNK: CHUNK, table.NODE: METADATA}
 _METHODS = {table.CHUNK: "chunk", table.NODE: "blob"}
 
 
@@ -108,6 +109,7 @@ class GcRoots(NamedTuple):
 
     named: dict[bytes, bytes]  # root -> family of its volume: its salt
     heads: dict[bytes, tuple[bytes, bytes]]  # volume -> newest root, and the one before
+    volumes: Sequence[VolumeTrees] = ()
 
 
 class GcCycle:
@@ -146,10 +148,12 @@ class GcCycle:
         self._dry = dry
         self._asked: set[bytes] = set()  # volumes that were to be marked
         self._waits = False  # this cycle deletes nothing
-        self._short: set[GcDisk] = set()  # disks that have passed their first level
+        self._answered: set[GcDisk] = set()  # the daemons that have acknowledged this cycle
+        self._survey = DiskSurvey(cluster, counts, self._call)
+        self._limits = HistoryLimits(cluster, counts, self.report, self._survey)
+        self._needs_space = False  # A disk has reached a level, or is about to.
         self._may_keep_trees = True  # No metadata disk has passed its second level.
         self._kept_for_watches = 0  # tree nodes
-        self._protected: dict[bytes, bytes] = {}  # root -> family, for each minimum of history
 
     async def run(self) -> GcReport:
         """Run the cycle. Raises `DfsError` if it cannot begin with a unique number."""
@@ -171,6 +175,8 @@ class GcCycle:
                 "this is the cluster's first GC cycle: it counts references and deletes nothing yet"
             )
         ready = await self._announce(number)
+        await self._survey.sample(self._answered, self._counts.note(TOOK))
+        self._needs_space = report.need or self._survey.is_tight
         async with open_session(
             self._cluster, SYSTEM_VOLUME, name=COLLECTOR_SESSION, deadline=ANNOUNCE_TIMEOUT
         ) as session:
@@ -195,6 +201,8 @@ class GcCycle:
                 report.forgotten = await deleted_volumes.forget(self._cluster, registry)
         earlier_heads = self._counts.heads()
         await self._count(roots)
+        if COUNTING not in report.unfinished:
+            await self._limits.count(roots.volumes, self._blocked, self._budget())
         families = self._counts.families()
         due = dead_pages.candidates(volumes, roots.heads, earlier_heads, families, number)
         if due and not self._dry:
@@ -208,21 +216,21 @@ class GcCycle:
         self._counts.put_note("round", number)
         behind = not {COUNTING, RELEASING, DELETING}.isdisjoint(report.unfinished)
         self._counts.put_note(BEHIND, behind)
-        if not behind:
+        if ACCOUNTING in report.unfinished:
+            self._raise_time_limits()
+        elif not behind:
             self._counts.put_note(SCALE, self._counts.note(SCALE) // 2)
-        lasting_roots = {
-            head: roots.named.get(head, b"") for head, _ in roots.heads.values()
-        } | snapshot_roots
-        history_bytes = await reclaimable.reclaimable_by_family(
-            self._cluster, self._counts, lasting_roots | self._protected
-        )
-        report.reclaimable = sum(history_bytes.values())
-        if report.swept and not behind:  # Otherwise older garbage awaits its turn.
-            await self._expire_early(roots, lasting_roots, history_bytes)
+        if self._needs_space or report.deleted_bytes:
+            await self._survey.sample(self._answered, self._counts.note(TOOK))
+        await self._limits.enforce(self._expiry_time(), garbage_is_left=behind)
         report.totals = self._counts.totals()
         report.totals["waiting"] -= self._kept_for_watches  # No writer should wait for these.
         report.took = clock.monotonic() - started
+        self._counts.put_note(TOOK, round(report.took))
         return report
+
+    def _raise_time_limits(self) -> None:
+        self._counts.put_note(SCALE, min(2 * self._counts.note(SCALE) or 1, MAX_SCALE))
 
     def _budget(self) -> PhaseBudget:
         return PhaseBudget(self._clock.monotonic, self._counts.note(SCALE) or 1)
@@ -246,7 +254,7 @@ class GcCycle:
         ready: set[GcServer] = set()
 
         async def announce_to(kind: int, node: ClusterNode) -> None:
-            name = f"{_ROLES[kind]} daemon of {node.name}"
+            name = f"{ROLES[kind]} daemon of {node.name}"
             try:
                 (known_cycle, level), _ = await self._call(
                     kind, node.number, "gc.round", (number,), ANNOUNCE_TIMEOUT
@@ -259,7 +267,7 @@ class GcCycle:
             else:
                 if level:
                     self.report.need = True
-                    self._short.add(GcDisk(kind, node.number))
+                self._answered.add(GcDisk(kind, node.number))
                 if kind == table.NODE and level >= DiskLevel.BACKFILL:
                     self._may_keep_trees = False
                 self.report.level = max(self.report.level, level)
@@ -381,8 +389,6 @@ class GcCycle:
             pins = await session.read(partial(expired, volume_id=volume, now=expiry))
             if new or redated or gone or pins:
                 changes.append(HistoryChange(info, [*new, *redated], gone, pins))
-            for state in protected_states(info, left, expiry):
-                self._protected[state.root] = info.params.get("salt", b"")
             self.report.states += len(left)
             self.report.dropped += len(gone)
         # A failed commit ends the cycle: it may still take effect after the roots have been read.
@@ -412,21 +418,6 @@ class GcCycle:
         latest = self._clock.time_ns() + agreed.bound
         return latest, max(latest, reading.reached) + TOLERANCE
 
-    async def _expire_early(
-        self, roots: GcRoots, stays: Collection[bytes], held: Mapping[bytes, int]
-    ) -> None:
-        """`held` has the estimated size of each family's history."""
-        sizes = self._counts.families()
-        families = sorted({*roots.named.values()} - self._blocked)
-        families.sort(key=lambda family: (held.get(family, 0), sizes.get(family, 0)), reverse=True)
-        step = EarlyExpiry(
-            self._cluster, self._counts, self.report, self._call, self._expiry_time()
-        )
-        try:
-            await step.run(self._short, stays, families)
-        except DfsError as e:
-            self.report.held_up.append(f"history cannot expire early: {e}")
-
     async def _listed(self, session: Session, volumes: Sequence[VolumeInfo]) -> dict[bytes, bytes]:
         """The roots of snapshots and of the origins of clones: root -> family."""
         found: dict[bytes, bytes] = {}
@@ -448,12 +439,13 @@ class GcCycle:
         before = self._counts.heads()
         heads: dict[bytes, tuple[bytes, bytes]] = {}
         roots: dict[bytes, bytes] = {}
+        trees: list[VolumeTrees] = []
 
         def add(volume: bytes, family: bytes, root: bytes) -> None:
             last, older = before.get(volume, (b"", b""))
             heads[volume] = (root, last) if root != last else (root, older)
             # Clients may still read the previous tree, so it is kept unless space is low.
-            keep = (root,) if self.report.need else (root, last)
+            keep = (root,) if self._needs_space else (root, last)
             roots.update((r, family) for r in keep if r)
 
         add(SYSTEM_VOLUME, SYSTEM_VOLUME, own.root)
@@ -467,10 +459,12 @@ class GcCycle:
                 roots.update((r, family) for r in (last, older) if r)
             elif base := info.params.get("root", b""):  # a clone that has only begun
                 roots[base] = family
-            for listed in (states.history, states.named_trees):
-                kept = await session.read(partial(listed, volume_id=info.volume_id))
-                roots.update((state.root, family) for state in kept if state.root)
-        return GcRoots(roots, heads)
+            history = await session.read(partial(states.history, volume_id=info.volume_id))
+            named = await session.read(partial(states.named_trees, volume_id=info.volume_id))
+            roots.update((state.root, family) for state in (*history, *named) if state.root)
+            seq, root = (0, b"") if found is None else (found.seq, found.root)
+            trees.append(VolumeTrees(info, State(seq, self._expiry_time(), root), history, named))
+        return GcRoots(roots, heads, trees)
 
     async def _count(self, roots: GcRoots) -> None:
         try:
@@ -522,7 +516,7 @@ class GcCycle:
             tally.begin_count(root, roots.named[root])
         if await tally.count(budget, obsolete):
             return True
-        counts.put_note(SCALE, min(2 * counts.note(SCALE) or 1, MAX_SCALE))
+        self._raise_time_limits()
         return False
 
     def _await_count(self) -> None:
@@ -625,7 +619,7 @@ class GcCycle:
     async def _sweep(self, ready: set[GcServer], number: int) -> None:
         """Delete the garbage that is due, except what a server reports as recently used."""
         report = self.report
-        rate = 0.0 if self._urgent or report.need else report.rate  # 0 means no limit.
+        rate = 0.0 if self._urgent or self._needs_space else report.rate  # 0 means no limit.
         page_size = min(PAGE, max(1, int(rate))) if rate else PAGE
         until = self._clock.monotonic() + SPREAD
         budget = self._budget()
@@ -668,7 +662,9 @@ class GcCycle:
             row.kind == table.NODE or not row.family or row.family in self._blocked
         ):
             return False
-        hurry = self._urgent or self.report.need
+        if row.kind == table.NODE and row.family in self._limits.lagging:
+            return False
+        hurry = self._urgent or self._needs_space
         released = not row.since or (row.kind == table.NODE and bool(row.family))
         return released or hurry or self._expiry_time() - row.since > DAY
 
@@ -739,7 +735,7 @@ class GcCycle:
     def _locations(self, kind: int, name: bytes) -> tuple[int, ...]:
         """The nodes that may store an object: current and old replicas, and out nodes."""
         cluster = self._cluster.get_map()
-        role = _ROLES[kind]
+        role = ROLES[kind]
         partition = partition_of(name)
         nodes = *cluster.replicas(role, partition), *cluster.old_replicas(role, partition)
         if scheme_of(name):
@@ -754,7 +750,7 @@ class GcCycle:
     ) -> Any:
         cluster = self._cluster.get_map()
         return await self._cluster.rpc.call(
-            cluster.address(_ROLES[kind], number),
+            cluster.address(ROLES[kind], number),
             method,
             args,
             timeout=timeout,

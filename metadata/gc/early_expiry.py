@@ -1,67 +1,67 @@
-"""Expires history early if that helps a disk.
+"""Expires history before its time: beyond a volume's budget, and if that helps a disk.
 
-A volume's *history* is its restore points (`State`), and its *minimum* is the recent part that must
-not expire early. A *family* is a volume and its clones. A disk's *level* is the highest usage
-threshold that it has reached. A *note* is a named integer that `RefCounts` keeps between cycles,
-and is 0 if it is not set.
+The newest trees, the snapshots and each volume's *minimum* are no candidates. A disk is *short* if
+it has reached a usage threshold, its *level*, or its margin below the first (`disk_survey.py`).
+History then gives way in this order:
 
-History expires only if that takes a disk out of its level. The collector then frees what the disk
-needs, or 1 % of the disk if that is more. The newest trees, the snapshots and each volume's minimum
-are no candidates. It spares all restore points that it can: first the families that hold least, and
-within a family those that thinning would keep longest. The others are reported as at risk, and
-expire after the warning period.
+1. The *writers*, which have written most in this cycle, give at once what they can.
+2. The other volumes give only if that takes the disk out of a level or a margin. They wait until it
+   is clear that garbage does not free enough. Those that have written least lately are spared
+   first. If the disk has not grown under this collector, they also wait for a warning period.
 
-The collector then rests until the garbage is deleted and compacted, because the disk would ask for
-the same space again. While a disk refuses writes, it waits only for the deletion.
+After an expiry, the collector waits for the deletion, and allows for the compaction that follows.
+Otherwise the disk would ask for the same space again. A *note* is a named integer that `RefCounts`
+keeps between cycles, and is 0 if it is not set.
 """
 
 import logging
-from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, field
-from functools import partial
+from collections import Counter
+from collections.abc import Collection, Container, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property, partial
+from math import ceil
 from typing import Any, NamedTuple
 
-from dfs.base.disk_limits import DiskLevel, DiskLimits
+from dfs.base.disk_limits import DiskLevel
 from dfs.base.formatting import count, human_size, local_time
-from dfs.base.hashing import partition_of
-from dfs.base.ids import SYSTEM_VOLUME, stored_ids
-from dfs.client import states
+from dfs.base.ids import SYSTEM_VOLUME
 from dfs.client.capacity import MIN_FREE_BYTES, is_full
 from dfs.client.connect import Cluster
-from dfs.client.registry import Registry, VolumeInfo, change_params
-from dfs.client.session.session import open_session
+from dfs.client.registry import change_params
+from dfs.client.session.session import Session, open_session
 from dfs.client.states import State
-from dfs.cluster import chunk_replicas
-from dfs.cluster.map import CHUNK, METADATA
-from dfs.errors import DfsError, InvalidArgument
-from dfs.metadata.gc import refcounts as table
+from dfs.cluster.map import CHUNK
+from dfs.errors import InvalidArgument
+from dfs.metadata.gc.disk_survey import ROLES, SECOND, DiskSurvey, GcDisk, limits_of, note_name
 from dfs.metadata.gc.history import HistoryChange, batch_transaction, inherit_writers
-from dfs.metadata.gc.history_space import GcDisk, HeldSpace, Scales, measure, spare, total_of
+from dfs.metadata.gc.history_space import FamilySpace, Holders, VolumeHistory, spare, total_of
 from dfs.metadata.gc.refcounts import RefCounts
 from dfs.metadata.gc.report import GcReport
 from dfs.metadata.leader.clients.exclusion import COLLECTOR_SESSION
 from dfs.volume import retention
-from dfs.volume.retention import EarlyExpiryRecord
+from dfs.volume.history_budget import BUDGET
+from dfs.volume.retention import EarlyExpiryRecord, ThinnedPeriod
 from dfs.volume.view import Txn
 
 log = logging.getLogger(__name__)
 
-SECOND = 10**9
 # Seconds for which health warns before history expires. At `FULL`, writers are waiting.
 WARNING = {DiskLevel.NEAR: 900, DiskLevel.BACKFILL: 60, DiskLevel.FULL: 0}
-SETTLE_CYCLES = 3  # after an expiry, in which its garbage is deleted
-SETTLE_SECONDS = 120  # the same for compaction, unless writers are waiting
-REST_FACTOR = 10  # the pause after a measurement without a result, as a multiple of its length
-LOCATE_LIMIT = 1000  # chunks in one request
-TIMEOUT = 30.0  # seconds for tree nodes, and for a commit
+SETTLE_CYCLES = 3  # in which garbage is found and deleted
+SETTLE_SECONDS = 120  # the same for compaction
+GARBAGE_WAIT = 60  # seconds after which a steady flow of garbage no longer spares other volumes
+NOTABLE = 0.001  # of a disk, for the bytes that one cycle adds or deletes
+WRITERS_SHARE = 0.25  # of what the heaviest writer has written
+TIMEOUT = 30.0  # seconds for a commit
+_SETTINGS = (retention.MINIMUM, BUDGET, "quota_bytes")  # which decide what may expire
 
 # Notes
 WARNED = "history is at risk since"  # ns
+CALM_SINCE = "no notable garbage since cycle"
 EXPIRED_IN = "history expired early in cycle"
-RESTS_UNTIL = "no early expiry before"  # ns
-
-Call = Callable[[int, int, str, tuple[Any, ...]], Awaitable[Any]]  # kind, number, method, arguments
+EXPIRED_AT = "history expired early at"  # ns
+PROMISED = "bytes that expiries are to free"  # of a disk
+OVERHEAD = "bytes beside live chunks at the expiry"  # of a disk
 
 
 class DiskShortage(NamedTuple):
@@ -74,7 +74,7 @@ class DiskShortage(NamedTuple):
     @classmethod
     def of(cls, role: str, space: Mapping[str, Any]) -> "DiskShortage | None":
         """Judge the reply to `node.space`."""
-        limits = DiskLimits(*space.get("disk_limits", ()))  # COMPAT(0.4): the defaults
+        limits = limits_of(space)
         total = space["disk_total"]
         free = space["disk_free"]
         level = DiskLevel[space["disk_level"].upper()]
@@ -89,215 +89,287 @@ class DiskShortage(NamedTuple):
         return cls(level, least, max(least, total // 100))
 
 
-@dataclass(slots=True)
-class _Family:
-    """Volumes that share data, and the roots that only their expirable history retains."""
+class _DiskNeed(NamedTuple):
+    level: DiskLevel
+    goals: list[int]  # the bytes that take the disk out of each level and margin, ascending
+    portion: int  # Freeing less than this would soon need another expiry.
 
-    dates: dict[bytes, int] = field(default_factory=dict)  # by root
-    space: HeldSpace = field(default_factory=dict)
+
+class _Expiry(NamedTuple):
+    family: FamilySpace
+    volume: VolumeHistory
+    bits: Collection[int]
 
     @property
-    def roots(self) -> list[bytes]:
-        return sorted(self.dates, key=lambda root: self.dates[root])
+    def states(self) -> list[State]:
+        return [self.volume.points[bit] for bit in sorted(self.bits)]
 
 
-@dataclass(slots=True)
+class _Offer(NamedTuple):
+    family: FamilySpace
+    volumes: list[VolumeHistory]  # in the order in which they are spared
+    space: dict[Holders, Counter[int]]  # stored bytes by kind
+
+
+class _ExpiryPlan(NamedTuple):
+    expiries: list[_Expiry]
+    helped: dict[GcDisk, int]  # the bytes that each disk gains at least
+
+
+@dataclass
 class EarlyExpiry:
-    """The last step of one GC cycle. The counts must be complete, and the garbage deleted."""
+    """The last step of one GC cycle. Its methods raise `DfsError`."""
 
     cluster: Cluster
     counts: RefCounts
     report: GcReport
-    call: Call
+    survey: DiskSurvey
+    families: Sequence[FamilySpace]
     now: int  # on the retention clock
 
-    async def run(
-        self, disks: Collection[GcDisk], lasting: Collection[bytes], order: Sequence[bytes]
-    ) -> None:
-        """Help those of `disks` that history can help. Raises `DfsError`.
+    def __post_init__(self) -> None:
+        """Note what the history holds before this step."""
+        self._stored_before = self._stored()
 
-        `lasting` has the roots that something else retains. `order` has the families whose history
-        may expire, beginning with those that probably hold most.
+    async def enforce_budgets(self) -> None:
+        """Thin out each history that exceeds its budget."""
+        expiries = [
+            _Expiry(family, volume, bits)
+            for family in self.families
+            for volume in family.volumes
+            if (bits := family.beyond_budget(volume))
+        ]
+        await self._expire(expiries, cause="")
+
+    async def relieve_disks(self, written: Mapping[bytes, int]) -> None:
+        """Help the disks that history can help. The garbage must be deleted, and the survey new.
+
+        `written` has the bytes that each volume has added in this cycle.
         """
         counts = self.counts
         report = self.report
-        shortages = await self._shortages(disks)
-        writers_wait = any(shortage.level is DiskLevel.FULL for shortage in shortages.values())
         if counts.note(EXPIRED_IN) and report.round - counts.note(EXPIRED_IN) < SETTLE_CYCLES:
-            report.expiring = True
+            report.expiring = report.pressing = True
             return
-        rest_left_ns = counts.note(RESTS_UNTIL) - self.now
-        if not shortages or (0 < rest_left_ns < retention.EXPIRY_SHOWN and not writers_wait):
+        needs = {disk: need for disk in self.survey.outlooks if (need := self._need(disk))}
+        if not needs:
             counts.put_note(WARNED, 0)
+            return
+        notable = NOTABLE * min(self.survey.outlooks[disk].space["disk_total"] for disk in needs)
+        heavy = max(notable, WRITERS_SHARE * max(written.values(), default=0))
+        writers = {volume_id for volume_id, size in written.items() if size >= heavy}
+        plan = self._plan(self._for_writers(needs), writers)
+        if plan.expiries:
+            counts.put_note(WARNED, 0)
+        else:
+            plan = self._plan_for_all(needs, garbage_flows=report.deleted_bytes >= notable)
+        if plan.expiries:
+            await self._expire(plan.expiries, self._describe(plan))
+            self._promise(plan)
+            report.expiring = report.pressing = True
+
+    # ------------------------------------------------------------------ what disks need
+
+    def _stored(self) -> Counter[int]:
+        return sum((family.expirable_stored for family in self.families), Counter[int]())
+
+    @cached_property
+    def _shares(self) -> dict[GcDisk, float]:
+        return self.survey.shares()
+
+    def _need(self, disk: GcDisk) -> _DiskNeed | None:
+        outlook = self.survey.outlooks[disk]
+        total = outlook.space["disk_total"]
+        goals = []
+        if outlook.has_grown:
+            goals += [outlook.lasting_margin - outlook.room, outlook.margin - outlook.room]
+        shortage = DiskShortage.of(ROLES[disk.kind], outlook.space)
+        if shortage is None:
+            shortage = DiskShortage(DiskLevel.OK, least=0, wanted=total // 100)
+        elif outlook.has_grown:
+            goals.append(-outlook.room)
+        goals = [max(goal, shortage.least) for goal in (*goals, shortage.least)]
+        if not any(goals) or disk not in self._shares:
+            return None
+        coming = self._freed_now(disk)
+        if shortage.level is not DiskLevel.FULL:  # Writers must not wait for compaction.
+            coming += self._uncompacted(disk)
+        goals = sorted(goal - coming for goal in goals if goal > coming)
+        return _DiskNeed(shortage.level, goals, shortage.wanted - coming) if goals else None
+
+    def _for_writers(self, needs: Mapping[GcDisk, _DiskNeed]) -> dict[GcDisk, _DiskNeed]:
+        """Add the goals of a part of the margin, since each part delays the level."""
+        found = {}
+        for disk, need in needs.items():
+            outlook = self.survey.outlooks[disk]
+            if outlook.has_grown:
+                part = ceil(outlook.space["disk_total"] / 100)
+                first = part if need.level is DiskLevel.OK else need.goals[0]
+                goals = sorted({*need.goals, *range(first, need.goals[-1], part)})
+                found[disk] = need._replace(goals=goals)
+        return found
+
+    def _freed_now(self, disk: GcDisk) -> int:
+        """The bytes that the expiries of this cycle will free on a disk."""
+        freed = self._stored_before[disk.kind] - self._stored()[disk.kind]
+        return int(freed * self._shares[disk])
+
+    def _overhead(self, disk: GcDisk) -> int:
+        space = self.survey.outlooks[disk].space
+        return int(space["disk_total"] - space["disk_free"] - space.get("used", 0))
+
+    def _uncompacted(self, disk: GcDisk) -> int:
+        """The bytes of the last expiry that may be deleted, but not yet free."""
+        if not 0 <= self.now - self.counts.note(EXPIRED_AT) < SETTLE_SECONDS * SECOND:
+            return 0
+        promised = self.counts.note(note_name(disk, PROMISED))
+        gained = self._overhead(disk) - self.counts.note(note_name(disk, OVERHEAD))
+        if ROLES[disk.kind] != CHUNK:  # Its overhead includes the live data.
+            gained += promised
+        return max(0, min(promised, gained))
+
+    def _promise(self, plan: _ExpiryPlan) -> None:
+        for disk in self.survey.outlooks:
+            freed = self._freed_now(disk) if disk in plan.helped else 0
+            self.counts.put_note(note_name(disk, PROMISED), freed)
+            self.counts.put_note(note_name(disk, OVERHEAD), self._overhead(disk))
+        self.counts.put_note(EXPIRED_IN, self.report.round)
+        self.counts.put_note(EXPIRED_AT, self.now)
+
+    # ------------------------------------------------------------------ what gives way
+
+    def _plan_for_all(
+        self, needs: Mapping[GcDisk, _DiskNeed], *, garbage_flows: bool
+    ) -> _ExpiryPlan:
+        """Plan for the disks that have waited long enough, or else report what is at risk."""
+        counts = self.counts
+        report = self.report
+        everyone = {volume.info.volume_id for family in self.families for volume in family.volumes}
+        plan = self._plan(needs, everyone)
+        if not plan.expiries:
+            counts.put_note(WARNED, 0)
+            return plan
+        if garbage_flows or not counts.note(WARNED):
+            counts.put_note(CALM_SINCE, report.round)
+        since = min(counts.note(WARNED) or self.now, self.now)
+        counts.put_note(WARNED, since)
+        is_calm = report.round - counts.note(CALM_SINCE) >= SETTLE_CYCLES
+        due = {}
+        for disk in plan.helped:
+            if self.survey.outlooks[disk].has_grown:
+                report.pressing = True
+                wait = 0 if is_calm else GARBAGE_WAIT
+            else:
+                wait = WARNING[needs[disk].level]
+            if self.now - since >= wait * SECOND:
+                due[disk] = needs[disk]
+        report.expiring = True
+        if not due:
+            cause = self._describe(plan)
+            for expiry in plan.expiries:
+                what = f"{_describe_points(expiry.states)}, {cause}"
+                report.at_risk.append((expiry.volume.info.name, what))
+        return self._plan(due, everyone)
+
+    def _plan(self, needs: Mapping[GcDisk, _DiskNeed], givers: Container[bytes]) -> _ExpiryPlan:
+        """Reach each disk's furthest goal that these volumes allow, and spare all that is left."""
+        offers = []
+        held = Counter[int]()  # by kind, on all disks together
+        for family in self.families if needs else ():
+            volumes = [volume for volume in family.volumes if volume.info.volume_id in givers]
+            if candidates := sum(volume.expirable for volume in volumes):
+                space = family.held_by(candidates, lambda holding: {holding.kind: holding.stored})
+                held += total_of(space)
+                volumes.sort(key=lambda volume: volume.written)
+                offers.append(_Offer(family, volumes, space))
+        helped: dict[GcDisk, int] = {}
+        slack = dict(held)
+        for disk, need in needs.items():
+            share = self._shares[disk]
+            if reachable := [goal for goal in need.goals if goal <= held[disk.kind] * share]:
+                helped[disk] = reachable[-1]
+                slack[disk.kind] = min(
+                    slack[disk.kind], held[disk.kind] - int(helped[disk] / share)
+                )
+        if not helped:
+            return _ExpiryPlan([], {})
+        # Only the volume that has written most gives more than the goal.
+        rounding = dict.fromkeys(slack, 0)
+        for disk, goal in helped.items():
+            beyond = int((needs[disk].portion - goal) / self._shares[disk])
+            rounding[disk.kind] = max(rounding[disk.kind], beyond)
+        offers.sort(key=lambda offer: offer.volumes[-1].written)
+        expiries = []
+        for family, volumes, space in offers:
+            if family is offers[-1].family and not expiries:
+                slack = {kind: max(0, size - rounding[kind]) for kind, size in slack.items()}
+            orders = [family.most_useful_first(volume) for volume in volumes]
+            kept = spare(space, [bit for order in orders for bit in order], slack)
+            for volume, order in zip(volumes, orders, strict=True):
+                if gone := {*order} - kept:
+                    expiries.append(_Expiry(family, volume, gone))
+        return _ExpiryPlan(expiries, helped)
+
+    def _describe(self, plan: _ExpiryPlan) -> str:
+        worst = max(plan.helped, key=plan.helped.__getitem__)
+        name = self.cluster.get_map().name_of(worst.number)
+        more = len(plan.helped) - 1
+        others = f" and on {count(more, 'other disk')}" if more else ""
+        return f"to free {human_size(plan.helped[worst])} on {name}{others}"
+
+    # ------------------------------------------------------------------ the expiry
+
+    async def _expire(self, expiries: Sequence[_Expiry], cause: str) -> None:
+        """Remove restore points. `cause` names the disks, and is empty for a budget."""
+        if not expiries:
             return
         async with open_session(
             self.cluster, SYSTEM_VOLUME, name=COLLECTOR_SESSION, deadline=TIMEOUT
         ) as session:
-            volumes = Registry(self.cluster, session)
-            began = self.cluster.clock.elapsed_ns()
-            histories = [
-                (info, await session.read(partial(states.history, volume_id=info.volume_id)))
-                for info in await volumes.list()
-            ]
-            candidates = self._candidates(histories, lasting)
-            families = await self._measure(
-                [candidates[f] for f in order if f in candidates], shortages
-            )
-            helped, roots = _choose(families, shortages, self.now)
-            if not helped:
-                counts.put_note(WARNED, 0)
-                took = self.cluster.clock.elapsed_ns() - began
-                counts.put_note(RESTS_UNTIL, self.now + REST_FACTOR * took)
-                return
-            counts.put_note(WARNED, since := min(counts.note(WARNED) or self.now, self.now))
-            due = {d: s for d, s in helped.items() if self.now - since >= WARNING[s.level] * SECOND}
-            if due:
-                _, roots = _choose(families, due, self.now)
-            cause = self._describe(due or helped)
-            for info, history in histories:
-                gone = [state for state in history if state.root in roots]
-                if gone and due:
-                    await self._expire(volumes, info, history, gone, cause)
-                elif gone:
-                    report.at_risk.append((info.name, f"{_describe_points(gone)}, {cause}"))
-            report.expiring = True
-            if due:
-                counts.put_note(EXPIRED_IN, report.round)
-                counts.put_note(RESTS_UNTIL, self.now + SETTLE_SECONDS * SECOND)
+            for expiry in expiries:
+                await self._expire_one(session, expiry, cause)
 
-    async def _shortages(self, disks: Collection[GcDisk]) -> dict[GcDisk, DiskShortage]:
-        found = {}
-        for disk in sorted(disks):
-            try:
-                (space,), _ = await self.call(*disk, "node.space", ())
-            except DfsError as e:
-                self.report.held_up.append(f"free space of node {disk.number}: {e}")
-                continue
-            if shortage := DiskShortage.of(CHUNK if disk.kind == table.CHUNK else METADATA, space):
-                found[disk] = shortage
-        return found
-
-    def _candidates(
-        self, histories: Sequence[tuple[VolumeInfo, list[State]]], lasting: Collection[bytes]
-    ) -> dict[bytes, _Family]:
-        """Group the roots that may expire by family."""
-        stays = set(lasting)
-        counted = self.counts.roots()
-        for info, history in histories:
-            stays.update(state.root for state in protected_states(info, history, self.now))
-        families: dict[bytes, _Family] = defaultdict(_Family)
-        for _, history in histories:
-            for state in history:
-                if state.root in counted and state.root not in stays:
-                    families[counted[state.root]].dates[state.root] = state.time
-        return families
-
-    async def _measure(
-        self, families: Sequence[_Family], shortages: Mapping[GcDisk, DiskShortage]
-    ) -> list[_Family]:
-        """Measure families until they hold enough for all disks, and return these."""
-        fetch = partial(self.cluster.blobs.get_many, timeout=TIMEOUT)
-        scales = Scales(
-            partial(self._weigh_chunks, shortages), partial(self._weigh_node, shortages)
+    async def _expire_one(self, session: Session, expiry: _Expiry, cause: str) -> None:
+        volume = expiry.volume
+        gone = expiry.states
+        log.log(
+            logging.WARNING if cause else logging.INFO,
+            "volume %s: expiring %s, %s",
+            volume.info.name,
+            _describe_points(gone),
+            cause or "to meet its history budget",
         )
-        held = Counter[GcDisk]()
-        measured = []
-        for family in families:
-            family.space = await measure(self.counts, fetch, family.roots, scales)
-            held += total_of(family.space)
-            measured.append(family)
-            if all(held[disk] >= shortage.wanted for disk, shortage in shortages.items()):
-                break
-        return measured
-
-    def _weigh_node(self, disks: Collection[GcDisk], name: bytes, size: int) -> Counter[GcDisk]:
-        replicas = self.cluster.get_map().replicas(METADATA, partition_of(name))
-        homes = (GcDisk(table.NODE, number) for number in replicas)
-        return Counter({disk: size for disk in homes if disk in disks})
-
-    async def _weigh_chunks(
-        self, disks: Collection[GcDisk], ids: Sequence[bytes]
-    ) -> dict[bytes, Counter[GcDisk]]:
-        """Ask the servers, because only they know how well a chunk was compressed."""
-        known = self.cluster.get_map()
-        asked: dict[GcDisk, list[tuple[bytes, bytes]]] = defaultdict(list)
-        for chunk_id in ids:
-            for stored in stored_ids(chunk_id):
-                for number in chunk_replicas.replicas_of(known, stored):
-                    if (disk := GcDisk(table.CHUNK, number)) in disks:
-                        asked[disk].append((chunk_id, stored))
-        found: dict[bytes, Counter[GcDisk]] = defaultdict(Counter)
-        for disk, pairs in asked.items():
-            for start in range(0, len(pairs), LOCATE_LIMIT):
-                page = pairs[start : start + LOCATE_LIMIT]
-                names = tuple(stored for _, stored in page)
-                (_, places), _ = await self.call(*disk, "chunk.locate", (names,))
-                for (chunk_id, _), place in zip(page, places, strict=True):
-                    if place is not None:
-                        _, _, size, _ = place
-                        found[chunk_id][disk] += size
-        return found
-
-    def _describe(self, shortages: Mapping[GcDisk, DiskShortage]) -> str:
-        known = self.cluster.get_map()
-        disk, worst = max(shortages.items(), key=lambda pair: pair[1])
-        others = f" and on {count(len(shortages) - 1, 'other disk')}" if len(shortages) > 1 else ""
-        return f"to free {human_size(worst.least)} on {known.name_of(disk.number)}{others}"
-
-    async def _expire(
-        self,
-        volumes: Registry,
-        info: VolumeInfo,
-        history: list[State],
-        gone: list[State],
-        cause: str,
-    ) -> None:
-        log.warning("volume %s: expiring %s, %s", info.name, _describe_points(gone), cause)
-        successors = inherit_writers(history, {state.seq for state in gone})
-        for change in HistoryChange(info, successors, gone, ()).parts():
-            await volumes.session.transact(partial(self._commit, change, cause))
+        later = (state.time for state in volume.history if state.seq > gone[-1].seq)
+        thinned = ThinnedPeriod(gone[0].time, next(later, self.now))
+        if volume.usage(self.now).complete_since:
+            earlier = ThinnedPeriod.of(volume.info.params)
+            thinned = ThinnedPeriod(
+                min(earlier.start, thinned.start), max(earlier.end, thinned.end)
+            )
+        successors = inherit_writers(volume.history, {state.seq for state in gone})
+        for change in HistoryChange(volume.info, successors, gone, ()).parts():
+            await session.transact(partial(self._commit, change, thinned, cause))
+        params = {**volume.info.params, retention.THINNED: tuple(thinned)}
+        volume.info = volume.info._replace(params=params)
+        rewritten = {state.seq: state for state in successors}
+        volume.history = [rewritten.get(state.seq, state) for state in volume.history]
+        expiry.family.expired(volume, expiry.bits)
         self.report.states -= len(gone)
         self.report.dropped += len(gone)
 
-    def _commit(self, change: HistoryChange, cause: str, txn: Txn) -> None:
+    def _commit(self, change: HistoryChange, thinned: ThinnedPeriod, cause: str, txn: Txn) -> None:
         def noted(params: dict[str, Any]) -> dict[str, Any]:
-            if params.get(retention.MINIMUM) != change.info.params.get(retention.MINIMUM):
-                raise InvalidArgument(f"the minimum of volume {change.info.name} has just changed")
-            dates = [state.time for state in change.gone]
-            record = EarlyExpiryRecord.of(params).extended(self.now, dates, cause)
-            return {**params, retention.EXPIRED_EARLY: tuple(record)} if dates else params
+            if any(params.get(key) != change.info.params.get(key) for key in _SETTINGS):
+                raise InvalidArgument(f"a setting of volume {change.info.name} has just changed")
+            params = {**params, retention.THINNED: tuple(thinned)}
+            if cause and change.gone:
+                dates = [state.time for state in change.gone]
+                record = EarlyExpiryRecord.of(params).extended(self.now, dates, cause)
+                params[retention.EXPIRED_EARLY] = tuple(record)
+            return params
 
         change_params(txn, change.info, noted)
         batch_transaction([change], in_round=lambda: False)(txn)
-
-
-def protected_states(info: VolumeInfo, history: Sequence[State], now: int) -> Sequence[State]:
-    """The restore points that a volume's minimum protects. An invalid policy protects all."""
-    try:
-        retention.policy_of(info.params)
-        minimum = retention.minimum_of(info.params)
-    except InvalidArgument:  # Health reports it.
-        return history
-    return history[retention.first_protected([state.time for state in history], now, minimum) :]
-
-
-def _choose(
-    families: Sequence[_Family], shortages: Mapping[GcDisk, DiskShortage], now: int
-) -> tuple[dict[GcDisk, DiskShortage], set[bytes]]:
-    """Return the disks that can be helped, and the roots that must expire for them."""
-    held = sum((total_of(family.space) for family in families), Counter[GcDisk]())
-    helped = {disk: need for disk, need in shortages.items() if held[disk] >= need.least}
-    # Each disk can keep this many bytes of history, and still get what it wants.
-    slack = {disk: max(0, held[disk] - need.wanted) for disk, need in helped.items()}
-    gone: set[bytes] = set()
-    # The families that hold least come first, so that they keep all their history.
-    for family in sorted(families, key=lambda f: sum(total_of(f.space)[d] for d in helped)):
-        roots = family.roots
-        dates = [family.dates[root] for root in roots]
-        # `spare` takes and returns indexes into `roots`, and subtracts what it keeps from `slack`.
-        kept = spare(family.space, retention.least_useful(dates, now, len(dates))[::-1], slack)
-        gone.update(root for bit, root in enumerate(roots) if bit not in kept)
-    return helped, gone
 
 
 def _describe_points(gone: Sequence[State]) -> str:

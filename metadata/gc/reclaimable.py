@@ -1,4 +1,4 @@
-"""Estimates the space that only the history references, which `df` reports as free.
+"""COMPAT(0.4): estimates the space that only the history references. The ledger has replaced this.
 
 The estimate is a lower bound. It subtracts the sizes of a family's newest trees, snapshots
 and minimum of history, although they share much data. With many of these, the estimate is zero.
@@ -19,27 +19,15 @@ TIMEOUT = 10.0  # seconds
 
 async def reclaimable(cluster: Cluster, counts: RefCounts, stays: Mapping[bytes, bytes]) -> int:
     """Return the reclaimable uncompressed bytes; `stays` maps permanent roots to families."""
-    return sum((await reclaimable_by_family(cluster, counts, stays)).values())
-
-
-async def reclaimable_by_family(
-    cluster: Cluster, counts: RefCounts, stays: Mapping[bytes, bytes]
-) -> dict[bytes, int]:
-    """Like `reclaimable`, for each family."""
-    known = counts.sizes()
-    needed = dict[bytes, int]()
     left = counts.families()
     for root, family in stays.items():
         if left.get(family, 0) <= 0:
             continue
         try:
-            needed[root] = known[root] if root in known else await _size(cluster, root)
+            left[family] -= await _size(cluster, root)
         except DfsError:  # the cycle has already reported unreadable trees
             left[family] = 0
-        else:
-            left[family] -= needed[root]
-    counts.put_sizes(needed)
-    return {family: max(0, size) for family, size in left.items()}
+    return sum(max(0, size) for size in left.values())
 
 
 async def _size(cluster: Cluster, root: bytes) -> int:

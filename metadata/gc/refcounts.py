@@ -16,20 +16,20 @@ from blake3 import blake3
 
 from dfs.base.codec import pack, unpack
 from dfs.errors import Corrupt, DiskFull, StoreFailed, leaves
+from dfs.metadata.gc import ledger, object_ids
+from dfs.metadata.gc.ledger import FamilyLedger
+from dfs.metadata.gc.object_ids import SHORT, short_pages
 from dfs.system.sqlite import open_database
 
-FORMAT = 2  # Releases with format 1 would take an unfinished count for a complete one.
-SHORT = 16  # bytes of a name
+FORMAT = 3  # Earlier formats lack the ledger.
 CACHE = 32 << 10  # KiB
-NODE, CHUNK = 0, 1
+NODE, CHUNK = object_ids.NODE, object_ids.CHUNK
 AT_REPLICAS = -1
 COUNT, RELEASE = 1, -1  # the queues of tree nodes; see `counting.py`
 _CHECKSUM = "-checksum"  # ends the name of the file with the BLAKE3 digest of the database
-_PAGE = 500  # names in one query
 
 NO_ORPHANS = "no orphans in "  # a volume, by its id in hex: begins the name of a note
 OVER = "over "  # a quota: the same
-_SIZE = "bytes in "  # a tree, by its root in hex: the same
 _SCHEMA = """
 CREATE TABLE node (id BLOB PRIMARY KEY, n INTEGER NOT NULL) WITHOUT ROWID;
 CREATE TABLE chunk (id BLOB PRIMARY KEY, n INTEGER NOT NULL, size INTEGER NOT NULL,
@@ -106,7 +106,9 @@ class RefCounts:
         self._db.close()
         _remove(self._path)  # Dropping the tables would read all their pages.
         self._db = _connect(self._path)
-        self._db.executescript(f"BEGIN; {_SCHEMA} PRAGMA user_version = {FORMAT}; COMMIT")
+        self._db.executescript(
+            f"BEGIN; {_SCHEMA} {ledger.SCHEMA} PRAGMA user_version = {FORMAT}; COMMIT"
+        )
 
     def close(self) -> None:
         """Close the file, and roll back any open transaction."""
@@ -137,6 +139,14 @@ class RefCounts:
             raise
         self._db.execute("RELEASE attempt")
 
+    def ledger(self, family: bytes) -> FamilyLedger:
+        """Return the ledger of a family's history."""
+        return FamilyLedger(self._db, family)
+
+    def ledger_families(self) -> list[bytes]:
+        """Return the families that have a ledger."""
+        return FamilyLedger.salts(self._db)
+
     # -- references
 
     def ref_nodes(self, times: Mapping[bytes, int]) -> list[bytes]:
@@ -162,7 +172,7 @@ class RefCounts:
         """Return the node sizes that `put_sizes_of` cached."""
         full = {name[:SHORT]: name for name in nodes}
         found: dict[bytes, tuple[int, ...]] = {}
-        for part in _pages(full):
+        for part in short_pages(full):
             marks = ",".join("?" * len(part))
             rows = self._db.execute(f"SELECT * FROM size WHERE id IN ({marks})", part)  # noqa: S608 - it is ours
             found.update((full[short], tuple(size)) for short, *size in rows)
@@ -202,7 +212,7 @@ class RefCounts:
         full = {name[:SHORT]: name for name in names}
         table = "chunk" if kind == CHUNK else "node"
         found: dict[bytes, int] = {}
-        for part in _pages(full):
+        for part in short_pages(full):
             marks = ",".join("?" * len(part))
             rows = self._db.execute(f"SELECT id, n FROM {table} WHERE id IN ({marks})", part)  # noqa: S608 - both are ours
             found.update((full[short], number) for short, number in rows)
@@ -210,7 +220,7 @@ class RefCounts:
 
     def _held(self, table: str, names: Iterable[bytes]) -> set[bytes]:
         found: set[bytes] = set()
-        for part in _pages(names):
+        for part in short_pages(names):
             marks = ",".join("?" * len(part))
             rows = self._db.execute(f"SELECT id FROM {table} WHERE id IN ({marks})", part)  # noqa: S608 - both are ours
             found.update(row[0] for row in rows)
@@ -219,7 +229,7 @@ class RefCounts:
     def _dead(self, table: str, names: Iterable[bytes]) -> list[bytes]:
         full = {name[:SHORT]: name for name in names}
         dead: list[bytes] = []
-        for part in _pages(full):
+        for part in short_pages(full):
             marks = ",".join("?" * len(part))
             rows = self._db.execute(
                 f"DELETE FROM {table} WHERE n <= 0 AND id IN ({marks}) RETURNING id",  # noqa: S608 - both are ours
@@ -307,20 +317,6 @@ class RefCounts:
     def families(self) -> dict[bytes, int]:
         """The uncompressed chunk bytes that each family references."""
         return dict(self._db.execute("SELECT id, size FROM family"))
-
-    def sizes(self) -> dict[bytes, int]:
-        """Return the tree sizes that `put_sizes` stored."""
-        rows = self._db.execute(
-            "SELECT substr(name, ?1 + 1), value FROM note WHERE substr(name, 1, ?1) = ?2",
-            (len(_SIZE), _SIZE),
-        )
-        return {bytes.fromhex(root): size for root, size in rows}
-
-    def put_sizes(self, sizes: Mapping[bytes, int]) -> None:
-        """Replace the stored file sizes of trees, which are identified by their roots."""
-        self._db.execute("DELETE FROM note WHERE substr(name, 1, ?) = ?", (len(_SIZE), _SIZE))
-        for root, size in sizes.items():
-            self.put_note(f"{_SIZE}{root.hex()}", size)
 
     # -- garbage
 
@@ -485,9 +481,3 @@ def _connect(path: str) -> sqlite3.Connection:
     db.execute("PRAGMA synchronous = NORMAL")
     db.execute(f"PRAGMA cache_size = -{CACHE}")
     return db
-
-
-def _pages(names: Iterable[bytes]) -> Iterator[list[bytes]]:
-    short = sorted({name[:SHORT] for name in names})
-    for start in range(0, len(short), _PAGE):
-        yield short[start : start + _PAGE]

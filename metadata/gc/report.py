@@ -3,6 +3,8 @@
 from dataclasses import dataclass, field
 from typing import Any
 
+from dfs.volume.history_budget import HistoryUsage
+
 
 @dataclass(slots=True)
 class GcReport:
@@ -34,8 +36,14 @@ class GcReport:
     expiring: bool = False  # expiring history early is about to free space
     at_risk: list[tuple[str, str]] = field(default_factory=list)  # volume, what is about to expire
     clocks_behind: float = 0.0  # seconds by which the nodes' clocks have gone back
+    pressing: bool = False  # a disk needs the next cycle at once
+    # The `Collector` takes these two out of the report.
+    history: list[HistoryUsage] = field(default_factory=list)
+    # (role, node number, free bytes below which the next cycle must begin)
+    alarms: list[tuple[str, int, int]] = field(default_factory=list)
 
     def as_dict(self) -> dict[str, Any]:
         """As a codec value."""
         found = {name: getattr(self, name) for name in self.__slots__}
+        found["history"] = [*map(tuple, self.history)]
         return {name: tuple(x) if isinstance(x, list) else x for name, x in found.items()}
