@@ -73,7 +73,7 @@ _CHANGES = frozenset(
     ("vol.commit", "vol.delegate", "vol.return", "vol.lead", "intent.open", "intent.log")
 )
 # These need a grant with `+history`.
-_HISTORY = frozenset(("vol.history", "vol.pin", "vol.mark", "vol.wrote"))
+_HISTORY = frozenset(("vol.history", "vol.pin", "vol.mark", "vol.wrote", "gc.history"))
 _NO_GC_CYCLE = (0, -3)  # `entries.SAME` and `entries.JOURNALED`
 _WRITE_LEASES = (2, 4)  # `LeaseStep.WRITE` and `LeaseStep.SHARED`
 _KEYS = frozenset(("kv.get", "kv.put", "kv.scan"))
@@ -91,6 +91,7 @@ _USER_STATUS_FIELDS = frozenset(
         "reclaimable",
         "gives_back",
         "searched",
+        "freed_in",
         "disk_total",
         "disk_free",
         "disk_room",

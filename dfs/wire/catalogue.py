@@ -135,7 +135,7 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "the size and cost of the reply do not depend on the number of volumes. Older daemons reply with "
             "UnknownMethod.\n"
             "All daemons return disk_total, disk_free, disk_room, disk_level, disk_limits and disk_path. Chunkservers add used. "
-            "Metadata nodes add time_ns, journals_full, and the garbage collector's gives_back, searched and reclaimable; see "
+            "Metadata nodes add time_ns, journals_full, and the garbage collector's gives_back, searched, freed_in and reclaimable; see "
             "`dfs.client.capacity`.",
         ),
         "node.survey": RpcMethod(
@@ -1040,6 +1040,14 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "(bytes or None,)",
             "Returns the size of the chunks that the last GC cycle has kept for the volumes with this salt. None means "
             "that this node does not run the collector.",
+        ),
+        "gc.history": RpcMethod(
+            ANYBODY,
+            (("volume", BYTES),),
+            "((usage, ...),)",
+            "Returns the `dfs.volume.history_budget.HistoryUsage` of a volume, or of all volumes if `volume` is empty. "
+            "It omits volumes that this node's collector has not counted. The field history_counted of `node.status` "
+            "changes with each count.",
         ),
         "gc.round": RpcMethod(
             NODE,

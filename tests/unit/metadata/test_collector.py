@@ -147,3 +147,20 @@ async def test_a_requested_cycle_that_fails_is_soon_repeated_in_the_same_mode(dr
         with trio.move_on_after(10):
             await collector.run()
         assert calls[:2] == [{"urgent": True, "dry": dry}] * 2
+
+
+async def test_held_up_cycles_and_traces_of_garbage_are_no_progress():
+    async with make_whole_cluster(Random(3)) as world:
+        collector = await leading_collector(world)
+        for report, freed_in in (
+            (cycle_report(unfinished=["counting"]), 1),
+            (cycle_report(swept=True, expiring=True), 2),
+            (cycle_report(swept=True, deleted=1, deleted_bytes=4 << 20), 3),
+            (cycle_report(held_up=["an older client"]), 3),
+            (cycle_report(swept=True, waiting=9), 3),
+            (cycle_report(swept=True, dropped=1, deleted=3, deleted_bytes=9000), 3),
+        ):
+            let_cycles_return(collector, report)
+            await collector.run_once()
+            assert collector.can_free_space
+            assert collector.freed_in == freed_in
