@@ -181,7 +181,7 @@ class MetadataNode:
             digests=sync.digests, hints=sync.keeper, is_up=self.is_up,
             admit=self._admit, waiting=sync.pull_first.waiting, inflight=inflight,
             admit_user=self._admit_user,
-            is_nearly_full=lambda: self._disk_watch.level() >= DiskLevel.NEAR,
+            is_nearly_full=self._disk_watch.refuses_keys, on_stored=self._disk_watch.charge_keys,
             on_lone_write=self._discard.expect_entries,
             check_zone=self._zones.check if self._zones else lambda zone, partition: None,
         )  # fmt: skip
@@ -505,6 +505,7 @@ class MetadataNode:
             "journals_full": self._journals_full(),
             "gives_back": self.collector.can_free_space,
             "searched": self.collector.searched,
+            "freed_in": self.collector.freed_in,
             "reclaimable": self.collector.reclaimable,
         }
 

@@ -1,6 +1,7 @@
 """Disk usage thresholds for both daemons, like Ceph's nearfull, backfillfull and full ratios.
 
-- At `near`, operators get a warning, and the key-value store refuses the values of users.
+- At `near`, operators get a warning. The key-value store may still write its *allowance*, and then
+  refuses the values of users until the disk has left that level.
 - At `backfill`, the node refuses data that another node could store: moved partitions, hints and
   hand-offs.
 - At `full`, client writes fail with `DiskFull`. The remaining space is reserved for work that frees
@@ -10,13 +11,17 @@
 Each threshold is a percentage or a number of free bytes, whichever is reached first, so that a
 small disk keeps enough space. A hysteresis of one per cent prevents flapping.
 
+The allowance bridges the time that history and garbage need to give way to a fast writer. It does
+not depend on the garbage collector, which learns of such a writer only in its next cycle. A daemon
+that starts at `near` has no allowance, so restarts cannot let keys fill a disk.
+
 Querying the kernel is the most expensive part of admitting a small write. Below `near`, it is done
 only once per `UNCHECKED_BYTES` or `UNCHECKED_WRITES`, which is far less than the distance to
 `full`.
 """
 
 from bisect import bisect_left
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from enum import IntEnum
 
@@ -26,6 +31,7 @@ UNCHECKED_BYTES = 1 << 20  # bytes of client writes between two queries below `n
 UNCHECKED_WRITES = 64
 # Per cent of the reserve. Cleaning frees nothing under a snapshot, so it must not get all of it.
 CLEANING_SHARE, LAST_WRITES_SHARE = 25, 50
+KEYS_SHARE = 10  # the same for the allowance of keys, if file data has taken the disk to `full`
 
 
 class DiskLevel(IntEnum):
@@ -97,6 +103,10 @@ class DiskLimits:
         kept = max(2 * self.floor, int(total * (100.0 - self.backfill) / 100.0))
         return max(0, free - kept)
 
+    def key_allowance(self, total: int) -> int:
+        """Bytes that keys may write from `near` on: a quarter of the distance to `backfill`."""
+        return max(self.floor, int(total * (self.backfill - self.near) / 100.0)) // 4
+
 
 class DiskWatch:
     """Tracks the level of one disk and refuses the writes that the level forbids."""
@@ -120,13 +130,16 @@ class DiskWatch:
         self._level = DiskLevel.OK
         self._unseen = 0  # bytes that may be written before the next query
         self._unseen_writes = 0
+        self._key_allowance = 0  # the bytes that are left of it
         self.refused = 0
 
     def level(self) -> DiskLevel:
         """The level now."""
         total, free = self._usage()
         self._level = level = self.limits.level(total, free, self._level)
-        if level is not DiskLevel.OK:
+        if level is DiskLevel.OK:
+            self._key_allowance = self.limits.key_allowance(total)
+        else:
             self._unseen = self._unseen_writes = 0
         return level
 
@@ -152,17 +165,36 @@ class DiskWatch:
 
     def check_write_to_reserve(self, size: int, share: int) -> None:
         """`check_write` for data that may take `share` per cent of the space kept at `full`."""
+        if not self._fits_in_reserve(size, share):
+            self.check_write(size)
+
+    def _fits_in_reserve(self, size: int, share: int) -> bool:
         total, free = self._usage()
         reserve = total - self.limits.room(total, total)
-        if free - size < reserve - reserve * min(share, LAST_WRITES_SHARE) // 100:
-            self.check_write(size)
+        return free - size >= reserve - reserve * min(share, LAST_WRITES_SHARE) // 100
 
     def check_keys(self, size: int) -> None:
         """Raise `DiskFull` if the remaining space is kept from the key-value entries of users."""
-        self.check_write(size)
-        if self._level is not DiskLevel.OK:
+        is_known_ok = self._unseen_writes > 0 and self._unseen >= size
+        if is_known_ok or self.level() is DiskLevel.OK:
+            self.check_write(size)
+        elif self._key_allowance > 0:
+            self.check_write_to_reserve(size, KEYS_SHARE)
+        else:
+            self.check_write(size)
             advice = "the rest is kept for volumes; delete keys or add capacity"
             self._check(DiskLevel.NEAR, size, advice)
+
+    def refuses_keys(self) -> bool:
+        """Whether `check_keys` would refuse even the smallest value."""
+        if self.level() is DiskLevel.OK:
+            return False
+        return self._key_allowance <= 0 or not self._fits_in_reserve(0, KEYS_SHARE)
+
+    def charge_keys(self, sizes: Iterable[int]) -> None:
+        """Take stored key-value rows from the allowance. Below `near`, `sizes` is not read."""
+        if self._level is not DiskLevel.OK:
+            self._key_allowance -= sum(sizes)
 
     def check_move(self, size: int = 0) -> None:
         """Raise `DiskFull` if the disk no longer accepts data that another node could store."""

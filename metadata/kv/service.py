@@ -11,7 +11,7 @@ of options. A *lone* write is one that this node stores because it reaches no re
 """
 
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from math import inf
 from typing import Any
@@ -92,6 +92,7 @@ class KvService:
         is_nearly_full: Callable[[], bool] = lambda: False,
         on_lone_write: Callable[[], None] = lambda: None,
         check_zone: Callable[[str | None, int], None] = lambda zone, partition: None,
+        on_stored: Callable[[Iterable[int]], None] = lambda sizes: None,
     ) -> None:
         """Serve the registers in `store`.
 
@@ -102,6 +103,7 @@ class KvService:
         for the keys of users, and raises `DiskFull` already if the disk `is_nearly_full`.
         `on_lone_write` is called when this node has stored a write that it must hand over.
         `check_zone` is `ZoneSettlement.check`, which raises `Busy` while a zone's quorum must wait.
+        `on_stored` is for `KvWriter`.
         """
         self._env = env
         self._on_lone_write = on_lone_write
@@ -119,7 +121,7 @@ class KvService:
             all_keep_horizons=lambda: self.format.in_use >= ORDERED,
             now_us=lambda: env.clock.time_ns() // 1000,
         )  # fmt: skip
-        self.replica = KvWriter(self.registers, store, env.clock, self._keeper)
+        self.replica = KvWriter(self.registers, store, env.clock, self._keeper, on_stored)
         self.core = KvCoordinator(
             number, current, is_up=is_up, keeps_receipts=lambda: self.format.in_use >= RECEIPTS,
             waiting=waiting, check_zone=check_zone,

@@ -15,7 +15,7 @@ waits for the passes of older maps before it reads the rows to push.
 """
 
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import nullcontext
 
 import trio
@@ -47,8 +47,15 @@ class KvWriter:
     """Applies requests to `registers` and stores the result. Nothing is written before `run`."""
 
     def __init__(
-        self, registers: KvReplica, store: Store, clock: Clock, keeper: MapKeeper | None = None
+        self,
+        registers: KvReplica,
+        store: Store,
+        clock: Clock,
+        keeper: MapKeeper | None = None,
+        on_stored: Callable[[Iterable[int]], None] = lambda sizes: None,
     ) -> None:
+        """`on_stored` gets the sizes of the rows that a pass has written."""
+        self._on_stored = on_stored
         self.registers = registers
         self._store = store
         self._clock = clock
@@ -165,6 +172,8 @@ class KvWriter:
                 except BaseException:
                     registers.abandon(ops)
                     raise
+                else:
+                    self._on_stored(len(row) + len(value or b"") for row, value in ops)
             registers.stored()
         self._reclaimer.stored(freed if stored else 0)
         self._crowd = len(work) if len(work) >= SIBLINGS else 0

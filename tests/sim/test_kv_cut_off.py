@@ -87,6 +87,7 @@ async def test_lone_lww_deletes_on_a_nearly_full_disk_remove_the_values_and_free
         stage.split()
         stage.host.node._disk_watch._usage = lambda: (100 << 30, 14 << 30)
         assert stage.host.node._disk_watch.level().label == "near"
+        stage.host.node._disk_watch.charge_keys([1 << 50])  # the whole allowance
         for key in keys:
             await retry(stage.small.delete, key)
         stage.network.heal()

@@ -219,3 +219,16 @@ def test_a_client_gets_its_share_of_the_reserve_and_at_most_half(share, last_per
     disk.used(last_percent + 1)
     with pytest.raises(DiskFull):
         watch.check_write_to_reserve(4096, share)
+
+
+def test_keys_get_no_allowance_from_a_restart_and_leave_most_of_the_reserve():
+    free = 14 * G
+    watch = DiskWatch(DiskLimits(), lambda: (100 * G, free), "/data")
+    with pytest.raises(DiskFull, match="kept for volumes"):
+        watch.check_keys(1)
+    free = 50 * G
+    assert not watch.refuses_keys()
+    free = 4 * G
+    assert watch.refuses_keys()
+    with pytest.raises(DiskFull, match='"full"'):
+        watch.check_keys(1)

@@ -10,6 +10,7 @@ import math
 import pytest
 import trio
 
+from dfs.base.disk_limits import DiskLimits
 from dfs.base.ids import CLUSTER_SPACE, ROOT_INO
 from dfs.client.keys.store import open_store
 from dfs.client.kv import BLIND, KV, partition_of_key
@@ -303,6 +304,29 @@ async def test_a_restart_keeps_the_usage():
         assert await keys.keyspaces() == [status]
 
 
+async def test_keys_outlast_a_passing_shortage_on_all_nodes_but_cannot_fill_the_disks():
+    async with running("lww") as (world, keys):
+
+        async def accepted(free_kib):
+            """Count the values of 10 KiB, out of 20, that disks of 8,000 KiB accept."""
+            for node in world.nodes("metadata"):
+                node._disk_watch.limits = DiskLimits(floor=0)
+                node._disk_watch._usage = lambda: (8000 << 10, free_kib << 10)
+                node._disk_watch.level()
+            count = 0
+            for number in range(20):
+                await trio.sleep(0.5)
+                with contextlib.suppress(DiskFull):
+                    await keys.put(b"lww/%d" % number, bytes(10 << 10), level="all")
+                    count += 1
+            return count
+
+        for free_kib in (1000, 399):  # `near`, and just `full`
+            assert await accepted(4000) >= 15  # Coordinators must first ask their peers again.
+            assert 9 <= await accepted(free_kib) <= 11  # The allowance is 100 KiB.
+            assert await accepted(free_kib) == 0
+
+
 @full
 async def test_a_nearly_full_disk_is_kept_for_volumes_and_the_clusters_own_keys(monkeypatch):
     async with running("lww") as (world, keys):
@@ -311,6 +335,7 @@ async def test_a_nearly_full_disk_is_kept_for_volumes_and_the_clusters_own_keys(
             watch = machine.services["metadata"]._disk_watch
             watch._usage = lambda: (100 << 30, 14 << 30)  # (total, free)
             assert watch.level().label == "near"
+            watch.charge_keys([1 << 50])  # the whole allowance
         monkeypatch.setattr(routing, "LAST_TOMBSTONES", 100)  # room for one
         for key in (b"new", b"lww/new"):
             with pytest.raises(DiskFull, match="kept for volumes"):
@@ -335,6 +360,7 @@ async def test_a_coordinator_with_room_does_not_fill_a_majority_of_the_replicas(
             for watch, gib in zip(watches, free, strict=True):
                 watch._usage = lambda gib=gib: (100 << 30, gib << 30)
                 watch.level()
+                watch.charge_keys([1 << 50])  # the whole allowance
             count = 0
             for number in range(10):
                 await trio.sleep(1)
