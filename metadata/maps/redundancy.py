@@ -24,6 +24,7 @@ import trio
 from dfs.base.disk_limits import DiskLevel, DiskLimits
 from dfs.cluster.changes.amendments import ChangeMustWait, can_redirect_metadata
 from dfs.cluster.changes.change_plan import fragment_bytes
+from dfs.cluster.changes.lasting_usage import DaemonStatuses, without_reclaimable
 from dfs.cluster.changes.mark_out import (
     GONE,
     RULES,
@@ -226,6 +227,7 @@ class Redundancy(Worker):
     async def _space_problem(self, current: ClusterMap, new: ClusterMap) -> str:
         """A message that names the nodes which would become too full, or ""."""
         full: list[str] = []
+        statuses = without_reclaimable(await self._statuses(current))
         for role, before, after in zip(ROLES, current.tables, new.tables, strict=True):
             # These count the partitions that each node has and gains. `size` is a partition's
             # average size in bytes.
@@ -233,7 +235,7 @@ class Redundancy(Worker):
             gains = Counter(x for a, b in zip(before, after, strict=True) for x in b if x not in a)
             if not gains:
                 continue
-            answers = await self._statuses(current, role, held | gains)
+            answers = {x: statuses[role, x] for x in held | gains if (role, x) in statuses}
             sizes = [int(a["used"]) / held[x] for x, a in answers.items() if held[x]]
             size = sum(sizes) / len(sizes) if sizes else 0.0
             incoming = {number: round(partitions * size) for number, partitions in gains.items()}
@@ -255,23 +257,22 @@ class Redundancy(Worker):
             f"{', '.join(full)} would be too full after re-replication: delete data or add a node"
         )
 
-    async def _statuses(
-        self, current: ClusterMap, role: str, numbers: Iterable[int]
-    ) -> dict[int, dict[str, Any]]:
-        found: dict[int, dict[str, Any]] = {}
+    async def _statuses(self, current: ClusterMap) -> DaemonStatuses:
+        found: dict[tuple[str, int], dict[str, Any]] = {}
 
-        async def ask(number: int) -> None:
+        async def ask(role: str, number: int) -> None:
             try:
                 (answer,), _ = await self._env.rpc.call(
                     current.address(role, number), "node.status", timeout=REPLY_TIMEOUT
                 )
-                found[number] = answer
+                found[role, number] = answer
             except DfsError as e:
                 log.debug("%s node %d did not report its disk usage: %s", role, number, e)
 
         async with trio.open_nursery() as nursery:
-            for number in numbers:
-                nursery.start_soon(ask, number)
+            for node in current.nodes:
+                for role in filter(node.address, ROLES):
+                    nursery.start_soon(ask, role, node.number)
         return found
 
     def _update_report(

@@ -16,6 +16,7 @@ from dfs.client.connect import Cluster
 from dfs.client.diagnosis import grouped, reached, reason
 from dfs.client.membership import Membership
 from dfs.cluster.changes.edits import Add, Edit, NewNode, Replace, SetDomains, UnmeasuredNode
+from dfs.cluster.changes.lasting_usage import without_reclaimable
 from dfs.cluster.domains import common_domains, inherit_domains, split_hosts
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap, ClusterNode
 from dfs.cluster.settings import ClusterSettings
@@ -137,17 +138,20 @@ class NodeUsage(NamedTuple):
     """The disk usage of the daemons that answered, by (role, node number)."""
 
     used: dict[tuple[str, int], int]  # bytes
-    disks: dict[tuple[str, int], tuple[int, int]]  # bytes, and how many are free
+    disks: dict[tuple[str, int], tuple[int, int]]  # bytes, and how many are free or reclaimable
 
 
 async def usage(cluster: Cluster, newest: ClusterMap) -> NodeUsage:
     """Ask all nodes for their disk usage."""
     found = NodeUsage({}, {})
-    for (number, role), answer in (await statuses(cluster.rpc, newest)).items():
-        if isinstance(answer, dict):
-            found.used[role, number] = int(answer.get("used", 0))
-            disk = int(answer.get("disk_total", 0)), int(answer.get("disk_free", 0))
-            found.disks[role, number] = disk
+    answers = {
+        (role, number): answer
+        for (number, role), answer in (await statuses(cluster.rpc, newest)).items()
+        if isinstance(answer, dict)
+    }
+    for daemon, lasting in without_reclaimable(answers).items():
+        found.used[daemon] = int(answers[daemon].get("used", 0))
+        found.disks[daemon] = int(lasting.get("disk_total", 0)), int(lasting.get("disk_free", 0))
     return found
 
 

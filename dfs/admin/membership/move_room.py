@@ -7,6 +7,7 @@ from dfs.base.disk_limits import DiskLimits
 from dfs.base.formatting import human_size
 from dfs.cluster.changes.change_plan import plan
 from dfs.cluster.changes.edits import Edit
+from dfs.cluster.changes.lasting_usage import without_reclaimable
 from dfs.cluster.map import ClusterMap
 from dfs.env import Rpc
 
@@ -15,13 +16,14 @@ async def lack_of_room(rpc: Rpc, present: ClusterMap, edits: Sequence[Edit]) -> 
     """Describe a node that the edits would fill to `backfill`, where moves stop, or return "".
 
     What a node gives away counts against what it receives, so a full node does not prevent the
-    addition of capacity.
+    addition of capacity. History that may expire and garbage count as free space.
     """
-    answers = {
+    reported = {
         (role, number): answer
         for (number, role), answer in (await statuses(rpc, present)).items()
         if isinstance(answer, dict) and answer.get("disk_total")
     }
+    answers = without_reclaimable(reported)
     used = {key: int(answer.get("used", 0)) for key, answer in answers.items()}
     for share in plan(present, edits, used).shares:
         answer = answers.get((share.role, share.number))

@@ -364,6 +364,17 @@ def test_a_move_that_would_reach_backfill_is_refused(cluster):
 
 
 @pytest.mark.full
+def test_a_move_is_not_refused_for_space_that_history_will_give_up(cluster):
+    disk = {"used": 9 * GIB, "disk_total": 100 * GIB, "disk_free": 11 * GIB}
+    cluster.answers["node.status"] = (disk | {"reclaimable": (1, 90)},)
+    node("drain", "node1")
+    assert "has room for 1.1 GiB" in run("cluster", "apply", "--epoch", 2, fails=ConfigError)
+    cluster.answers["node.status"] = (disk | {"reclaimable": (60, 90)},)
+    assert "lacks free space" not in run("cluster", "plan")
+    assert "has begun" in run("cluster", "apply", "--epoch", 2)
+
+
+@pytest.mark.full
 def test_only_a_node_that_does_not_answer_can_be_declared_lost(cluster):
     cluster.answers["node.status"] = ({"number": 4},)
     assert "declare node4 lost; remove node4" in node("remove", "--lost", "node4")

@@ -32,6 +32,7 @@ class Cluster:
         self.gone = {}  # (number, role) -> since when
         self.settings = ClusterSettings(60.0).encode()
         self.free = 500 * GIB
+        self.reclaimable = (0, 0)  # as the collector on node 2 reports it
         self.asked = []
         self.notes = []
         env = Env(SystemClock(), None, self, SimProcesses(random.Random(1)), random.Random(1))
@@ -83,7 +84,10 @@ class Cluster:
             ]
             return (tuple(rows),), b""
         assert method == "node.status"
-        return ({"used": 60 * GIB, "disk_total": 1000 * GIB, "disk_free": self.free},), b""
+        status = {"used": 60 * GIB, "disk_total": 1000 * GIB, "disk_free": self.free}
+        if (number, role) == (2, METADATA):
+            status["reclaimable"] = self.reclaimable
+        return (status,), b""
 
 
 async def test_no_requests_are_sent_while_all_nodes_are_up():
@@ -132,6 +136,17 @@ async def test_no_node_is_marked_out_without_free_space():
     assert "n1 (metadata)" in reason
     assert "too full after re-replication" in reason
     cluster.free = 130 * GIB
+    assert await cluster.worker.run_once() == 1
+
+
+async def test_history_that_will_give_way_does_not_keep_a_node_from_being_marked_out():
+    cluster = Cluster()
+    cluster.lose(4)
+    cluster.free = 110 * GIB
+    cluster.reclaimable = (1, 100)
+    await trio.sleep(60)
+    assert await cluster.worker.run_once() == 0
+    cluster.reclaimable = (50, 100)
     assert await cluster.worker.run_once() == 1
 
 
