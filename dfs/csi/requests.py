@@ -26,6 +26,12 @@ MODES = {
     "MULTI_NODE_READER_ONLY": (False, True),
     "MULTI_NODE_MULTI_WRITER": (False, False),
 }
+# This is a mount option, because an upgrade cannot change the parameters of a StorageClass. The
+# mounts of all releases ignore options that begin with `x-`.
+DATABASE = "x-dfs.database"
+# Each restore point holds its own copy of a database's log and hot pages, so there are only few.
+# Three days outlast a weekend.
+DATABASE_POLICY = "10m:1h 4h:1d 1d:3d"
 
 
 def require_fields(request: Any, *fields: str) -> None:
@@ -104,6 +110,11 @@ def needs_sharing(capabilities: Sequence[Any]) -> bool:
         )
     many = any(_mode(capability).startswith("MULTI_NODE") for capability in capabilities)
     return many and any(access.exclusive for access in accesses)
+
+
+def is_for_database(capabilities: Sequence[Any]) -> bool:
+    """Whether the class asks for `DATABASE_POLICY` as the default of its new volumes."""
+    return any(DATABASE in VolumeAccess.of(capability).options for capability in capabilities)
 
 
 def check_site_access(capabilities: Sequence[Any]) -> None:

@@ -43,6 +43,7 @@ from dfs.csi.names import (
 )
 from dfs.csi.refusal import Refused, invalid
 from dfs.csi.requests import (
+    DATABASE_POLICY,
     ENCRYPT,
     RequestedLinks,
     RequestedSize,
@@ -50,6 +51,7 @@ from dfs.csi.requests import (
     access_modes,
     check_site_access,
     claim,
+    is_for_database,
     needs_sharing,
     page,
     parameters,
@@ -57,6 +59,7 @@ from dfs.csi.requests import (
 )
 from dfs.csi.sizes import clone_size
 from dfs.errors import AlreadyExists, NotFound, VolumeNotFound
+from dfs.volume import retention
 from dfs.volume.parameters import stored_limit
 from dfs.volume.redundancy import stored_params
 
@@ -80,6 +83,7 @@ class CsiVolumeSpec:
     shared: bool = False  # see `needs_sharing`
     links: RequestedLinks = field(default_factory=RequestedLinks)
     modes: tuple[str, ...] = ()
+    is_database: bool = False
 
     @classmethod
     def of(cls, request: Any) -> "CsiVolumeSpec":
@@ -114,7 +118,20 @@ class CsiVolumeSpec:
             shared,
             links,
             access_modes(request.volume_capabilities),
+            is_for_database(request.volume_capabilities),
         )
+
+    def with_default_policy(self, there: VolumeInfo | None) -> "CsiVolumeSpec":
+        """Give a database its retention policy, unless the request names one.
+
+        `there` is the result of an earlier attempt. That attempt decides, because an upgrade may
+        have changed the driver or the class since.
+        """
+        applies = self.is_database
+        if there is not None:
+            applies = there.params.get(retention.PARAMETER) == DATABASE_POLICY
+        default = {retention.PARAMETER: DATABASE_POLICY} if applies else {}
+        return replace(self, params=default | self.params)
 
     def check(self, there: VolumeInfo) -> None:
         """Raise `AlreadyExists` unless the existing volume matches this request."""
@@ -244,8 +261,8 @@ class VolumeController:
             if wanted.params.get(ENCRYPT) and not key:
                 raise invalid(f"an encrypted volume needs a secret with the entry {KEY!r}")
             params = await prepare_params(volumes.cluster, wanted.params, key)
-            wanted = replace(wanted, params=params)
             there = await lookup(volumes, wanted.name)
+            wanted = replace(wanted, params=params).with_default_policy(there)
             if any(wanted.links):
                 there = await self._create_linked(volumes, wanted, there, request.secrets)
             else:

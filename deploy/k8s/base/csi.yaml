@@ -22,6 +22,7 @@ volumeBindingMode: Immediate
 ---
 # For databases. A ReadWriteOnce or ReadWriteOncePod claim is mounted exclusively: only one machine writes.
 # The mount is hard, so a database waits out an outage. The volume is retained when its claim is deleted.
+# x-dfs.database gives new volumes three days of history. Unlike parameters, mount options can change in an upgrade.
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata:
@@ -30,4 +31,4 @@ provisioner: csi.dfs
 allowVolumeExpansion: true
 reclaimPolicy: Retain
 volumeBindingMode: Immediate
-mountOptions: [hard]
+mountOptions: [hard, x-dfs.database]

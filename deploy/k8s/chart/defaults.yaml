@@ -181,6 +181,7 @@ storageClasses:
   reclaimPolicy: Retain
   mountOptions:
   - hard
+  - x-dfs.database
 snapshots: false
 volumeAttributesClasses:
   enabled: false

@@ -123,9 +123,9 @@ kv:  # the key-value gateway; see docs/kv-http.md. Its values mean the same as t
 # {name: dfs-archive, reclaimPolicy: Retain, parameters: {erasure: "4+2"}}; see docs/erasure-coding.md.
 storageClasses:
   - {name: dfs, reclaimPolicy: Delete}
-  - {name: dfs-db, reclaimPolicy: Retain, mountOptions: [hard]}
+  - {name: dfs-db, reclaimPolicy: Retain, mountOptions: [hard, x-dfs.database]}  # with three days of history
 snapshots: false  # needs the CRDs and the controller of external-snapshotter
-volumeAttributesClasses:  # change the parameters `files` and `history` of existing claims
+volumeAttributesClasses:  # change the parameters `files` and `history*` of existing claims
   enabled: false
   classes: []  # such as [{name: no-history, parameters: {history: none}}]
   # From Kubernetes 1.34 on, these take the place of the two sidecars, which know only the beta API.

@@ -20,6 +20,7 @@ from dfs.cli.keys import serve_cmd
 from dfs.cli.servers import s3_cmd
 from dfs.cli.servers.kubernetes_failover_cmd import kubernetes_failover
 from dfs.cli.servers.kubernetes_setup_cmd import kubernetes_setup
+from dfs.csi.requests import DATABASE
 from dfs.daemon.datadir import MARKER
 from dfs.kubernetes.budgets import SERVICES
 from dfs.kubernetes.controller import FAILOVER, IN_USE, PORTS, SetupOptions
@@ -446,6 +447,8 @@ def test_an_upgrade_keeps_immutable_fields_and_chosen_values(tmp_path, release):
     after = render_over(before, tmp_path, values, new)
     for name in pods(before):
         assert before[name]["spec"] | {"template": 0} == after[name]["spec"] | {"template": 0}
+    databases = "StorageClass/dfs-db"
+    assert after[databases] == before[databases] | {"mountOptions": ["hard", DATABASE]}
     assert pods(after)["DaemonSet/mounts"]["containers"][0]["resources"]["requests"]["cpu"] == "1"
     assert not pods(after)["Deployment/setup"].keys() & {"priorityClassName", "tolerations"}
 

@@ -34,9 +34,11 @@ optional keys are restored only for the values of release 0.2.
     {{- if eq $old (cat $requests.cpu $requests.memory) }}{{ $_ := mergeOverwrite $requests (get $defaults $key).resources.requests }}{{ end -}}
   {{- end -}}
 {{- end -}}
-{{- /* COMPAT(0.4): its class dfs-db is not hard. Kubernetes allows changing the mount options of a class. */ -}}
+{{- /* COMPAT(0.5): its class dfs-db is only hard, and that of 0.4 has no options. Kubernetes allows changing the mount options of a class. */ -}}
 {{- range .Values.storageClasses -}}
-  {{- if and (eq (toString .name) "dfs-db") (not (hasKey . "mountOptions")) }}{{ $_ := set . "mountOptions" (list "hard") }}{{ end -}}
+  {{- if and (eq (toString .name) "dfs-db") (or (not (hasKey . "mountOptions")) (deepEqual .mountOptions (list "hard"))) -}}
+    {{- $_ := set . "mountOptions" (list "hard" "x-dfs.database") -}}
+  {{- end -}}
 {{- end -}}
 {{- /* COMPAT(0.4): its defaults lack `failover`, so setting one of its values must not drop the others. */ -}}
 {{- if ne (toString .Values.hasDefaults) "3" -}}
