@@ -10,6 +10,10 @@ all (`stalled_by_disks`). An unresponsive server counts as having space.
 The garbage collector frees deleted data and history on demand, so a refused write waits while it
 finds any. A GC cycle that finds nothing ends the wait only if it started after the disks became
 full and after this client's last deletion (`freed`). Only such a cycle has seen all the garbage.
+
+Cycles can also find garbage for ever without making room: deletion may be held up, and every commit
+leaves some. A soft client therefore limits the time of its wait. A hard client limits only the time
+without progress (`stalled_for`), which it judges by cycles, because one cycle may take long.
 """
 
 import contextlib
@@ -17,6 +21,7 @@ import inspect
 import logging
 from collections.abc import AsyncIterator, Callable, Iterable
 from functools import partial
+from math import inf
 from typing import Any, Protocol
 
 import trio
@@ -44,6 +49,8 @@ FIRST_POLL_TIMEOUT = 0.5  # seconds that `tell_now` waits for the first poll
 # Fields of `node.space`: whether the node's garbage collector is freeing space (None: it runs on
 # another node), and (GC cycles started, the last cycle that found nothing).
 GIVES_BACK, SEARCHED = "gives_back", "searched"
+FREED_IN = "freed_in"  # another field: the last GC cycle that made progress
+PATIENT_CYCLES = 8  # GC cycles that may pass without progress; garbage is deleted within four
 MIN_FREE_BYTES = 4 << 20  # bytes: a chunkserver with less free space may refuse the next chunk
 
 
@@ -76,6 +83,7 @@ class ClusterWatch:
         self._surveyor = 0  # the position of the metadata node to ask; all clients begin alike
         self._reported: tuple[str, str, bool] = ("", "", False)
         self._cycles_when_full: dict[int, int] = {}  # node -> GC cycles started before that
+        self._stalled_since = inf
         self._volume = b""
         self._subscriber: Refuse | None = None
         self._polled = trio.Event()
@@ -125,6 +133,11 @@ class ClusterWatch:
         """Wait for the first poll, after which `capacity` is known."""
         await self._polled.wait()
 
+    @property
+    def stalled_for(self) -> float:
+        """Seconds since the garbage collector used up its `PATIENT_CYCLES`; 0 if it has not."""
+        return max(0.0, trio.current_time() - self._stalled_since)
+
     def look(self) -> None:
         """Poll the free space now."""
         self._poll_now.set()
@@ -132,6 +145,7 @@ class ClusterWatch:
     def freed(self) -> None:
         """Report a deletion. Space then counts as coming until a later GC cycle finds nothing."""
         self._cycles_when_full.clear()
+        self._stalled_since = inf
         self._reported = *self._reported[:2], True
         if self._subscriber is not None:
             self._subscriber(*self._reported[:2], coming=True)
@@ -239,7 +253,12 @@ class ClusterWatch:
         least = replicas_in(self.copies()) // 2 + 1 if self.copies() else known.w
         full = self._why_full(known, METADATA, replicas, len(replicas) // 2 + 1)
         full_of_data = self._why_full(known, CHUNK, servers, min(least, len(servers)))
-        state = full, full_of_data, self._space_coming(full_now=bool(full or full_of_data))
+        full_now = bool(full or full_of_data)
+        state = full, full_of_data, self._space_coming(full_now=full_now)
+        if self._is_collector_stalled(full_now=full_now):
+            self._stalled_since = min(self._stalled_since, trio.current_time())
+        else:
+            self._stalled_since = inf
         if state != self._reported:
             before = self._reported
             self._reported = state
@@ -270,6 +289,16 @@ class ClusterWatch:
             answers.add(coming)
         # If no node runs the collector, it has failed and a successor will take over.
         return True in answers or answers == {None}
+
+    def _is_collector_stalled(self, *, full_now: bool) -> bool:
+        for (_, number), status in self._statuses.items():
+            begun, _ = status.get(SEARCHED, (0, 0))
+            if begun:
+                before = self._cycles_when_full.get(number, begun) if full_now else 0
+                freed_in = status.get(FREED_IN, 0)  # COMPAT(0.5): it reports no progress
+                return bool(begun > max(before, freed_in) + PATIENT_CYCLES)
+        # A successor of the collector cannot take over without writing to a journal.
+        return any(status.get("journals_full") for status in self._statuses.values())
 
     async def _request_gc(self, known: ClusterMap) -> None:
         """Notify the garbage collector while this client is waiting for space."""

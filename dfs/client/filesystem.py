@@ -140,7 +140,9 @@ class FileSystem:
         self._clear_privileges = clear_privileges
         self._purge_after = purge_after
         self._shutdown_deadline: float | None = None
-        self.outages = OutageWatch(session, self._errors, self.handles, kernel_writes=kernel_times)
+        self.outages = OutageWatch(
+            session, self._errors, self.handles, self.quota, kernel_writes=kernel_times
+        )
         session.set_open_orphans_source(self._open_orphans)
         self._time_ns = session.cluster.clock.time_ns
         if recorder is not None:

@@ -109,9 +109,7 @@ class Operations(binding.Operations):
         self._fs = fs
         self.cache = cache
         self.locks = locks
-        self.killed_callers = (
-            KilledCallers(lambda: fs.session.in_outage) if fs.session.hard else None
-        )
+        self.killed_callers = KilledCallers(fs.outages.is_waiting) if fs.session.hard else None
         self.idle_commits = IdleCommits(fs)
         self._start_predicted_commits = fs.files.writeback.start_predicted_commits
         self.enable_acl = enforce_acls or acls  # the name that pyfuse3 reads
@@ -144,9 +142,11 @@ class Operations(binding.Operations):
         self.idle_commits.after_reply()
 
     def awaits_peer(self) -> bool:
-        """Return whether a request waits for another mount, a helper, or the end of an outage."""
-        session = self._fs.session
-        return session.awaits_holder or session.in_outage or self.cache.outdated.awaits_helper
+        """Return whether a request waits for another mount, a helper, the cluster or space."""
+        fs = self._fs
+        return (
+            fs.session.awaits_holder or fs.outages.is_waiting() or self.cache.outdated.awaits_helper
+        )
 
     @property
     def xattrs(self) -> bool:

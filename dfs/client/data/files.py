@@ -73,11 +73,11 @@ class Files:
         self._compactor = Compactor(session, chunks, self.reader, contents, table, tasks)
         self.cleaner = ChunkCleaner(session, chunks, self.reader, table, tasks)
         namespace.discarded = self.cleaner.note_discarded
-        self.zeros = ZeroChunk(session, chunks)
         self._spiller = InlineSpiller(session, chunks, tasks)
         self.dirty = dirty = DirtyFiles(session.cluster.clock, table, quota, recorder)
         self.errors = errors = WriteErrors(session, table, dirty, handles)
         self._uploads = uploads = ChunkUploader(session, chunks, quota, tasks)
+        self.zeros = ZeroChunk(session, chunks, uploads)
         queues = ChangeQueues(table, tasks)
         self.commits = commits = FileCommitter(
             session, contents, quota, table, dirty, uploads, errors, self._compactor, queues

@@ -6,6 +6,7 @@ from math import inf
 import trio
 
 from dfs.client.data.handles import HandleTable
+from dfs.client.data.quotas.quota import Quota
 from dfs.client.data.writing.write_errors import WriteErrors
 from dfs.client.hard.outages import DEADLINE
 from dfs.client.session.session import Session
@@ -22,21 +23,35 @@ class OutageWatch:
     """The background task of a file system whose session is hard."""
 
     def __init__(
-        self, session: Session, errors: WriteErrors, handles: HandleTable, *, kernel_writes: bool
+        self,
+        session: Session,
+        errors: WriteErrors,
+        handles: HandleTable,
+        quota: Quota,
+        *,
+        kernel_writes: bool,
     ) -> None:
         """`kernel_writes`: the kernel acknowledges writes before it passes them on."""
         self._session = session
         self._errors = errors
         self._handles = handles
+        self._quota = quota
         self._kernel_writes = kernel_writes
         self._closing_since = inf
         self._daemons: Pids | None = None
 
+    def is_waiting(self) -> bool:
+        """Whether operations may be waiting without a time limit, for the cluster or for space."""
+        return self._session.in_outage or (self._session.hard and self._quota.awaits_space)
+
     def limit_waiting(self, daemons: Pids | None = None) -> None:
         """From now on, give up after `DEADLINE` further seconds of an outage.
 
-        The time in which one of the local `daemons` is starved does not count.
+        Waits for space end sooner. The time of an outage in which one of the local `daemons` is
+        starved does not count.
         """
+        if self._session.hard:
+            self._quota.limit_waiting()
         self._daemons = self._daemons or daemons
         self._closing_since = min(self._closing_since, trio.current_time())
 

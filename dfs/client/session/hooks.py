@@ -13,6 +13,7 @@ BeforeCommit = Callable[[Collection[bytes]], Awaitable[None]]
 Reintegrate = Callable[[], Awaitable[ReintegrationResult]]
 
 DIRECTORY_SUMS = b"sums"  # in `Missing.hashes`: the operation waits for `SessionHooks.read_sums`
+FREE_SPACE = b"space"  # the same for `SessionHooks.wait_for_space`
 
 
 class SessionHooks:
@@ -36,6 +37,7 @@ class SessionHooks:
         self.holds_locks: Callable[[], bool] = bool  # LockClient
         self.strand_locks: Callable[[], list[HeldLock]] = list  # LockClient
         self.read_sums: Callable[[], Awaitable[None]] | None = None  # Session.set_sums_reader
+        self.wait_for_space: Callable[[], Awaitable[None]] | None = None  # Session.set_space_waiter
         self.renew_chunks: Renew | None = None  # Session.set_chunk_renewer
         self.open_orphans: Callable[[], tuple[int, ...]] | None = None  # set_open_orphans_source
 

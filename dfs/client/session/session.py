@@ -292,6 +292,10 @@ class Session(OldSessionNames):
         """Await `fn()` when an operation raises `Missing(DIRECTORY_SUMS)`, then run it again."""
         self._state.hooks.read_sums = fn
 
+    def set_space_waiter(self, fn: Callable[[], Awaitable[None]]) -> None:
+        """Await `fn()` when an operation raises `Missing(FREE_SPACE)`, then run it again."""
+        self._state.hooks.wait_for_space = fn
+
     def set_chunk_renewer(self, fn: Renew) -> None:
         """Await `fn({chunk ID: length})` when a commit is delayed; it returns the new GC epoch."""
         self._state.hooks.renew_chunks = fn

@@ -11,18 +11,20 @@ exact except for commits in flight and the pending operations of other lease hol
 import contextlib
 import errno
 from collections.abc import Callable, Iterator, Sequence
+from math import inf
 from typing import Any
 
 import trio
 
 from dfs.base.ids import ROOT_INO
-from dfs.client.capacity import ClusterWatch
+from dfs.client.capacity import NEAR_INTERVAL, ClusterWatch
 from dfs.client.data.openfile import OpenFile
 from dfs.client.data.quotas.directory_limits import DirectoryLimits
 from dfs.client.data.quotas.usage_estimate import HeldTotals, UsageEstimate
 from dfs.client.data.quotas.write_growth import growth_of_buffer, growth_of_write
 from dfs.client.posix.attributes import fs_error
 from dfs.client.posix.limits import LARGE_SIZE, Get, VolumeLimits, limits_of
+from dfs.client.session.hooks import FREE_SPACE
 from dfs.client.session.session import Session
 from dfs.client.session.view.fixed import FixedSession
 from dfs.volume import items
@@ -33,7 +35,9 @@ from dfs.volume.view import Txn
 
 SMALL = 4 << 10  # bytes of a file that need no chunkserver; see `dfs.client.data.contents`
 NO_ROOM = errno.EDQUOT, errno.ENOSPC
-SPACE_TIMEOUT = 60.0  # seconds that a write waits while the garbage collector frees space
+SPACE_TIMEOUT = 60.0  # seconds that a write waits for the garbage collector; see `Quota.may_wait`
+# The same at the end of a hard mount. The last writes then have time to use the disks' reserve.
+CLOSING_TIMEOUT = 20.0
 STATUS_TIMEOUT = 2.5  # seconds until full disks are known; they are polled every second
 _BYTES, _INODES = 0, 1  # positions in the results of `limits` and `usage`
 _UNLIMITED_INODES = 1 << 40  # the total that `statfs` reports without an inode quota
@@ -49,6 +53,7 @@ class Quota(VolumeLimits):
         "_reserving",
         "_session",
         "_space_changed",
+        "_waits_end",
         "_watch",
         "directories",
         "estimate",
@@ -60,6 +65,7 @@ class Quota(VolumeLimits):
         self._session = session
         self._watch: ClusterWatch | None = None
         self._space_changed = trio.Event()
+        self._waits_end = inf
         self._reserving: dict[int, OpenFile] = {}
         self._by_bytes = False  # the volume has a byte limit
         self._limits_known = False
@@ -73,6 +79,7 @@ class Quota(VolumeLimits):
         session.on_change(self._on_change)
         session.on_fenced(lambda _discard, _inos: self._on_change(()))
         session.set_sums_reader(self.estimate.read_sums)
+        session.set_space_waiter(self._wait_for_news)
 
     def use_cluster_watch(self, watch: ClusterWatch) -> None:
         """Let writes wait while the garbage collector frees space in a full cluster."""
@@ -235,32 +242,68 @@ class Quota(VolumeLimits):
 
     def freed(self) -> None:
         """Report a deletion in a full cluster, so that writes wait for the space to come back."""
-        if (self.full or self.full_of_data) and not self.space_coming and self._watch is not None:
+        if not (self.full or self.full_of_data) or self._watch is None:
+            return
+        if not self.space_coming or self._watch.stalled_for:
             self._watch.freed()
+
+    def limit_waiting(self) -> None:
+        """End all waits for space after `CLOSING_TIMEOUT`, because the volume is being closed."""
+        self._waits_end = min(self._waits_end, trio.current_time() + CLOSING_TIMEOUT)
+
+    @property
+    def awaits_space(self) -> bool:
+        """Whether operations may be waiting for the garbage collector."""
+        return self.space_coming and bool(self.full or self.full_of_data)
+
+    def may_wait(self, deadline: float = -inf) -> bool:
+        """Whether a wait for space may go on. `deadline` is on trio's clock.
+
+        A hard session waits beyond the deadline while the garbage collector makes progress.
+        """
+        now = trio.current_time()
+        if now >= self._waits_end or self._session.has_ended:
+            return False
+        if now < deadline:
+            return True
+        if not self._session.hard or self._watch is None:
+            return False
+        return self.space_coming and self._watch.stalled_for < SPACE_TIMEOUT
+
+    def admit_within(
+        self, txn: Txn | None, get: Get, size: int, inodes: int, freed: tuple[int, int] = (0, 0)
+    ) -> None:
+        """See `VolumeLimits.admit_within`. Raises `Missing` to let a hard session await space."""
+        if self.full and self.may_wait():
+            raise Missing(FREE_SPACE)
+        super().admit_within(txn, get, size, inodes, freed)
 
     async def require_space(self, end: int) -> None:
         """Raise ENOSPC if the cluster has no space for a write up to `end`, and none is coming."""
-        if self.full or (self.full_of_data and end > SMALL):
-            await self._wait_for_space()
-        if self.full or (self.full_of_data and end > SMALL):
-            raise fs_error(errno.ENOSPC, self.full or self.full_of_data)
+        deadline = trio.current_time() + SPACE_TIMEOUT
+        while self.full or (self.full_of_data and end > SMALL):
+            if not (self.space_coming and self.may_wait(deadline)):
+                raise fs_error(errno.ENOSPC, self.full or self.full_of_data)
+            await self._wait_for_news()
 
-    async def _wait_for_space(self) -> None:
-        with trio.move_on_after(SPACE_TIMEOUT):
-            while self.space_coming and (self.full or self.full_of_data):
-                await self._space_changed.wait()
+    async def _wait_for_news(self) -> None:
+        with trio.move_on_after(NEAR_INTERVAL):  # `may_wait` changes without an event.
+            await self._space_changed.wait()
 
     async def wait_after_disk_full(self) -> bool:
         """Wait for space after a chunkserver has refused a chunk. Returns whether to retry."""
         if self._watch is None:
             return False
         self._watch.look()
+        was_coming = self.space_coming
         with trio.move_on_after(STATUS_TIMEOUT):
             while not (self.full or self.full_of_data):
                 await self._space_changed.wait()
-        if not self.space_coming:
+        if not (was_coming or self.space_coming):  # The collector may have finished meanwhile.
             return False
-        await self._wait_for_space()
+        deadline = trio.current_time() + SPACE_TIMEOUT
+        while self.awaits_space and self.may_wait(deadline):
+            await self._wait_for_news()
         return not (self.full or self.full_of_data)
 
     async def admit_write(

@@ -1,7 +1,9 @@
 """Background uploads of chunks. They overlap with further writes, and commits wait for them."""
 
 import errno
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
+from typing import TypeVar
 
 import trio
 
@@ -16,6 +18,7 @@ from dfs.client.posix.attributes import fs_error
 from dfs.client.session.session import Session
 from dfs.errors import DfsError, DiskFull
 
+T = TypeVar("T")
 SLOTS = 4  # concurrent uploads, at least
 SENDING = 2  # uploads that can be on the network while every thread prepares another
 RENEW = (
@@ -56,7 +59,7 @@ class ChunkUploader:
                 upload.generation = self._session.generation
                 prepared = await self._chunks.prepare(upload.pieces)
                 upload.share_memory(prepared)
-                upload.gc_epoch = await self._put(prepared, durable) or began
+                upload.gc_epoch = await self.put(prepared, durable=durable) or began
                 upload.chunk_id = prepared.chunk_id
         except DfsError as e:
             upload.error = e
@@ -67,17 +70,21 @@ class ChunkUploader:
             self.bytes -= upload.length
             self._running.pop(upload).set()
 
-    async def _put(self, prepared: PreparedChunk, durable: bool) -> int:
+    async def put(self, prepared: PreparedChunk, *, durable: bool) -> int:
         """Put a chunk and return its GC epoch. Retries while space is being freed."""
         least = self._session.min_gc_epoch
-        deadline = self._clock.monotonic() + SPACE_TIMEOUT
+        put = partial(self._chunks.put_prepared, prepared, durable=durable, least=least)
+        return await self._retry_for_space(put)
+
+    async def _retry_for_space(self, request: Callable[[], Awaitable[T]]) -> T:
+        deadline = trio.current_time() + SPACE_TIMEOUT
         while True:
             try:
-                return await self._chunks.put_prepared(prepared, durable=durable, least=least)
+                return await request()
             except DiskFull as e:
                 is_ending = LAST_WRITES_SHARE in self._chunks.reserve_shares
                 # A server that is down counts as having space, so the retries need a deadline.
-                if self._clock.monotonic() > deadline or is_ending:
+                if is_ending or not self._quota.may_wait(deadline):
                     raise
                 if e.details:  # the servers have space, but this user must wait so many seconds
                     await trio.sleep(e.details[0])
@@ -111,5 +118,5 @@ class ChunkUploader:
         for upload in uploads:
             if upload.error is not None:
                 raise upload.error
-        await self._chunks.sync()
+        await self._retry_for_space(self._chunks.sync)  # It may put chunks again.
         return min(upload.gc_epoch for upload in uploads)

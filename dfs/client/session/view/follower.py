@@ -8,7 +8,7 @@ from typing import Any
 import trio
 
 from dfs.client.hard.outages import DEADLINE
-from dfs.client.session.hooks import DIRECTORY_SUMS
+from dfs.client.session.hooks import DIRECTORY_SUMS, FREE_SPACE
 from dfs.client.session.router import ATTEMPT_TIMEOUT
 from dfs.client.session.state import SessionState
 from dfs.client.session.view.feed import Entries, Gone, JournalFeed
@@ -70,6 +70,9 @@ class JournalFollower:
         """See `Session.fetch`."""
         if DIRECTORY_SUMS in hashes and (read_sums := self._state.hooks.read_sums) is not None:
             await read_sums()
+            return
+        if FREE_SPACE in hashes and (wait := self._state.hooks.wait_for_space) is not None:
+            await wait()
             return
         if groups := [name for name in hashes if is_gap(name)]:
             await self.omissions.fetch(groups)
