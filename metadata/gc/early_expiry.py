@@ -80,6 +80,8 @@ class DiskShortage(NamedTuple):
         level = DiskLevel[space["disk_level"].upper()]
         if level is DiskLevel.OK:
             return None
+        if limits.move_room(total, free) < MIN_FREE_BYTES:  # Moves stop just before their level.
+            level = max(level, DiskLevel.BACKFILL)
         least = limits.free_to_leave(level, total) - free
         if is_full(role, dict(space)):  # A chunkserver refuses writes just before that level.
             for_a_chunk = total - limits.room(total, total) + MIN_FREE_BYTES - free

@@ -174,3 +174,9 @@ def test_the_minimum_includes_the_state_at_its_beginning():
     assert first_protected([10, 20, 95], 100, 10) == 1
     assert first_protected([10, 20], 100, 10) == 1
     assert first_protected([10, 20, 95], 100, 0) == 3
+
+
+def test_a_disk_that_has_stopped_a_move_needs_only_the_space_to_continue_it():
+    space = {"disk_total": 100 * GIB, "disk_free": 10 * GIB + 1000, "disk_level": "near"}
+    shortage = DiskShortage.of(CHUNK, space)
+    assert (shortage.level.label, round(shortage.least / GIB)) == ("backfill", 1)
