@@ -224,6 +224,11 @@ class Collector(Worker):
         waiting, used = (self.report["totals"][k] for k in ("waiting_bytes", "chunk_bytes"))
         return self.report["reclaimable"] + waiting, used + waiting
 
+    @property
+    def history_counted(self) -> float | None:
+        """When `history` was counted, in monotonic seconds; None if this node has no count."""
+        return self._ended if self.report and self._volumes.leads(SYSTEM_VOLUME) else None
+
     def held_up(self) -> tuple[float, str]:
         """Return for how many seconds every cycle has been held up, and the current reason."""
         reasons = self.report.get("held_up")
@@ -235,7 +240,7 @@ class Collector(Worker):
         return {**last, **last["totals"], "held": len(last["held_up"])} if last else {}
 
     def handlers(self) -> dict[str, Handler]:
-        """`gc.status`, `gc.run`, `gc.wanted`, `gc.why` and `gc.family`."""
+        """`gc.status`, `gc.run`, `gc.wanted`, `gc.why`, `gc.family` and `gc.history`."""
 
         def status(_ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
             return (self._volumes.leads(SYSTEM_VOLUME), self.report, self.status()), b""
@@ -257,12 +262,19 @@ class Collector(Worker):
         def family(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
             return (self._families.get(args[0], 0) if self.report else None,), b""
 
+        def history(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+            (volume,) = args
+            known = {} if self.history_counted is None else self.history
+            wanted = [volume] if volume else list(known)
+            return (tuple(tuple(known[key]) for key in wanted if key in known),), b""
+
         return {
             "gc.status": status,
             "gc.run": run,
             "gc.wanted": wanted,
             "gc.why": why,
             "gc.family": family,
+            "gc.history": history,
         }
 
 

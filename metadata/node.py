@@ -550,6 +550,7 @@ class MetadataNode:
             "unreachable": () if self.presence is None else self.presence.gossip.unreachable(),
             "old_clients": rpc.older_clients() if isinstance(rpc, RpcEndpoint) else (),
             "gc_held_up": self.collector.held_up(),
+            "history_counted": self.collector.history_counted,
             "history_at_risk": self.collector.report.get("at_risk", ()),
             "clocks_behind": self.collector.report.get("clocks_behind", 0.0),
             "checks_since": self._health_host.since,

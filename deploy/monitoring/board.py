@@ -201,6 +201,26 @@ ROWS = {
             top_volumes("dfs_volume_bytes / dfs_volume_quota_bytes"),
         ),
         chart(
+            "History",
+            "Chunks and metadata that only the history holds.",
+            "bytes",
+            top_volumes("sum without (kind) (dfs_volume_history_bytes)"),
+        ),
+        chart(
+            "History budget used",
+            "Only volumes with a budget.",
+            "percentunit",
+            top_volumes(
+                "sum without (kind) (dfs_volume_history_bytes) / dfs_volume_history_budget_bytes"
+            ),
+        ),
+        chart(
+            "Reach of the history",
+            "How far back the volume can be restored as its policy says.",
+            "s",
+            top_volumes("dfs_volume_history_complete_seconds or dfs_volume_history_reach_seconds"),
+        ),
+        chart(
             "Commits",
             "`dfs top` shows which client sends them.",
             "ops",

@@ -33,6 +33,7 @@ _ORDERS: dict[str, Callable[[VolumeSummary], Any]] = {
     "files": lambda volume: volume.inodes or 0,
     "mounts": lambda volume: len(volume.clients),
     "snapshots": lambda volume: volume.snapshots,
+    "history": lambda volume: volume.history.total_bytes if volume.history else -1,
     "sites": lambda volume: len(volume.peers),
     "backup": _last_backup,
 }
@@ -51,6 +52,7 @@ def _visible(visit: PageVisit) -> list[VolumeSummary]:
             clients=[],
             backups=[],
             snapshots=0,
+            history=volume.history if user.may_read_history(bytes.fromhex(volume.id)) else None,
             health=replace(volume.health, reasons=(), damaged_snapshots=()),
         )
         for volume in granted
@@ -73,7 +75,7 @@ async def table(visit: PageVisit) -> Response:
 
 
 async def summary(visit: PageVisit) -> Response:
-    """The usage, mounts, sites and backups of one volume."""
+    """The usage, history, mounts, sites and backups of one volume."""
     name = visit.request.path_params["volume"]
     for volume in _visible(visit):
         if volume.name == name:

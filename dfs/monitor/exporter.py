@@ -31,6 +31,7 @@ def measure_cluster(page: MetricsPage, report: ClusterReport, now: float | None 
     for volume in report.volumes:
         if volume.state == CREATED:
             _measure_volume(page, volume)
+            _measure_history(page, volume, now)
             _measure_replication(page, volume)
             for backup in volume.backups:
                 _measure_backup(page, backup, report.time)
@@ -60,6 +61,26 @@ def _measure_volume(page: MetricsPage, volume: VolumeSummary) -> None:
         page.counter("volume_commits", text, volume.seq, **label)
     page.gauge("volume_clients", "Open sessions, such as mounts", len(volume.clients), **label)
     page.gauge("volume_snapshots", "Snapshots of the volume", volume.snapshots, **label)
+
+
+def _measure_history(page: MetricsPage, volume: VolumeSummary, now: float) -> None:
+    if (history := volume.history) is None:
+        return
+    label = {"volume": volume.name}
+    text = "Bytes of `chunks` or `metadata` that only the history holds; absent until counted"
+    page.gauge("volume_history_bytes", text, history.chunk_bytes, **label, kind="chunks")
+    page.gauge("volume_history_bytes", text, history.metadata_bytes, **label, kind="metadata")
+    page.gauge("volume_history_points", "Automatic restore points", history.points, **label)
+    if history.budget:
+        text = "Budget of the history; absent if there is none"
+        page.gauge("volume_history_budget_bytes", text, history.budget, **label)
+    text = "Age of the oldest automatic restore point; 0 if there is none"
+    reach = max(now - history.oldest / 1e9, 0) if history.oldest else 0
+    page.gauge("volume_history_reach_seconds", text, reach, **label)
+    if history.complete_since:
+        text = "How far back the retention policy is met; absent if it is met in full"
+        complete = max(now - history.complete_since / 1e9, 0)
+        page.gauge("volume_history_complete_seconds", text, complete, **label)
 
 
 def _measure_replication(page: MetricsPage, volume: VolumeSummary) -> None:

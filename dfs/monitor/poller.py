@@ -27,6 +27,7 @@ from dfs.monitor.granted_sessions import read_granted_sessions
 from dfs.monitor.health.checks import evaluate, movements
 from dfs.monitor.health.directory_checks import DirectoryWatch
 from dfs.monitor.held_bytes import HeldBytesWatch
+from dfs.monitor.histories import HistoryWatch
 from dfs.monitor.loss_audit import LossAudit
 from dfs.monitor.lost_files import LostFileSearch
 from dfs.monitor.mutes import Mutes, read_mutes
@@ -56,6 +57,7 @@ class ClusterMonitor:
         self._volumes = VolumeTracker(cluster)
         self._directories = DirectoryWatch(cluster)
         self._held_bytes = HeldBytesWatch(cluster)
+        self._histories = HistoryWatch(cluster)
         self._policies = PolicyWatcher(cluster, timeout=TIMEOUT)
         self._backups: list[BackupSummary] = []
         self._mutes: Mutes = {}
@@ -77,6 +79,7 @@ class ClusterMonitor:
             if has_quorum:
                 nursery.start_soon(_attempt, seen, "backups", self._read_backups)
                 nursery.start_soon(_attempt, seen, "mutes", self._read_mutes)
+                nursery.start_soon(_attempt, seen, "history", self._histories.update)
             await self.disks.fill_in(seen, has_quorum=has_quorum)
         seen.backups, seen.mutes = self._backups, self._mutes
         seen.expired_early = self._volumes.expired_early
@@ -84,6 +87,7 @@ class ClusterMonitor:
         for backup in seen.backups:
             policies[backup.volume].append(backup)
         for volume in seen.volumes:
+            volume.history = self._histories.summaries.get(bytes.fromhex(volume.id))
             volume.backups = policies[volume.name]
             for backup in policies[ALL_VOLUMES]:  # A new volume waits for the next run.
                 reached = self._volumes.has_snapshot_by(volume, CLUSTER_BACKUP + backup.policy)
@@ -184,7 +188,8 @@ class ClusterMonitor:
                 if details := {k: v for k, v in check.details.items() if k not in same}:
                     event = CheckEvent(now, began, replace(check, details=details))
                     self.events.append(event)
-                    log.log(logging.WARNING if began else logging.INFO, "health check %s", event)
+                    level = logging.WARNING if began and check.severity else logging.INFO
+                    log.log(level, "health check %s", event)
         self._raised = after
         return [*after.values()]
 

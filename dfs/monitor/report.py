@@ -7,6 +7,7 @@ from typing import Any
 
 from dfs.base.formatting import printable
 from dfs.base.ids import Redundancy, Scheme
+from dfs.client.volumes.history_summary import HistorySummary
 
 LOGGED = 10  # subjects in the line of an event
 
@@ -173,6 +174,8 @@ class VolumeSummary:
     invalid_settings: list[str] = field(default_factory=list)  # each with its remedy
     health: VolumeHealth = field(default_factory=VolumeHealth)
     held_bytes: int | None = None  # what its quota counts; `bytes` is the sum of the file sizes
+    history: HistorySummary | None = None  # as of the last GC cycle
+    lacks_budget: bool = False  # It keeps history, and has no budget setting, not even `none`.
 
     @property
     def counted_bytes(self) -> int:

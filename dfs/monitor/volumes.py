@@ -26,6 +26,8 @@ from dfs.errors import DfsError, NotHome, VolumeDeleted, VolumeNotFound, from_wi
 from dfs.geo.reports import ReportReader
 from dfs.monitor.replicas import TIMEOUT, ReplicaPosition, peek
 from dfs.monitor.report import ClientActivity, PeerState, VolumeSummary
+from dfs.volume import retention
+from dfs.volume.history_budget import BUDGET
 from dfs.volume.parameters import stored_problems
 from dfs.volume.retention import EarlyExpiryRecord
 from dfs.wire.geo_report import MIRROR, SESSION_NAME, SOURCE, GeoReport
@@ -97,6 +99,8 @@ class VolumeTracker:
             volume.name, volume.state = info.name, info.state
             volume.encrypted = bool(info.params.get(SEALED_KEY))
             volume.invalid_settings = [*stored_problems(info.name, info.params)]
+            keeps_history = info.params.get(retention.PARAMETER) != retention.NONE
+            volume.lacks_budget = keeps_history and BUDGET not in info.params
             expired[info.name] = EarlyExpiryRecord.of(info.params)
             snapshots = await session.read(partial(states.snapshots, volume_id=key))
             self._creators[key] = {name for snapshot in snapshots for name in snapshot.made_by}

@@ -274,13 +274,17 @@ def info(cluster_path: str | None, as_json: bool, name: str) -> None:
 
     The contents are the sum of the file sizes. Quotas count the held bytes, which leave out holes.
     The space is that of file data before compression and replication. Dead space is the unused
-    part of chunks that still have live data. The space for history is as of the last GC cycle.
+    part of chunks that still have live data.
+
+    The retained bytes are those that only the history holds, and the budget limits their sum. The
+    reach says how far back the volume can be restored. All figures about history are as of the
+    last GC cycle.
     """
     from dfs.cli.common.client import volume as open_volume
+    from dfs.cli.volumes.volume_history import history_lines, read_history
     from dfs.cli.volumes.volume_space import read_space, space_lines
     from dfs.client.data.quotas.quota import read_limits, read_usage
     from dfs.client.data.replication import read_copies
-    from dfs.volume.retention import DEFAULT
 
     async def work() -> dict[str, Any]:
         file = cluster_file(cluster_path)
@@ -302,6 +306,7 @@ def info(cluster_path: str | None, as_json: bool, name: str) -> None:
                     for n in cluster.get_map().volume_replicas(bytes.fromhex(found["id"]))
                 ],
             )
+            found |= await read_history(cluster, fs.session.volume)
             return found | await read_space(fs, name)
 
     found = run_async(work)
@@ -314,11 +319,7 @@ def info(cluster_path: str | None, as_json: bool, name: str) -> None:
     click.echo(f"  contents    {human_size(found['bytes'])}, {count(found['inodes'], 'inode')}")
     click.echo("\n".join(space_lines(found)))
     click.echo(f"  quota       {quota_in_words(found['quota_bytes'], found['quota_files'])}")
-    click.echo(
-        f"  history     {found['params'].get('history', DEFAULT) or 'visible to operators only'}"
-    )
-    if minimum := found["params"].get("history_minimum"):
-        click.echo(f"  minimum     {minimum}")
+    click.echo("\n".join(history_lines(found)))
     acls = "can be set" if found["params"].get("acls") else "can be set only on mounts with --acls"
     click.echo(f"  ACLs        {acls}")
     click.echo(f"  commits     {found['seq']}, checkpoint at {found['checkpoint']}")

@@ -34,6 +34,8 @@ def advise(seen: ClusterObservation, code: str, subjects: list[str]) -> Iterator
         yield Advice("switch-on", "cluster", ("dfs", "cluster", "set", *_SWITCHES[code]))
     if code == "DISKS_UNEVEN":
         yield from _reweigh(seen)
+    if code in ("HISTORY_NO_BUDGET", "HISTORY_LARGE", "HISTORY_SHORT"):
+        yield from _fit_history(seen, code, set(subjects))
     for node in seen.map.nodes:
         if node.name not in subjects:
             continue
@@ -43,6 +45,25 @@ def advise(seen: ClusterObservation, code: str, subjects: list[str]) -> Iterator
             yield from _make_room(seen, node)
         elif code in ("RECOVERING", "WORKER_PAUSED"):
             yield from _run_workers(seen, node, code)
+
+
+def _fit_history(seen: ClusterObservation, code: str, subjects: set[str]) -> Iterator[Advice]:
+    command = "dfs", "volume", "set"
+    for volume in seen.volumes:
+        if (name := volume.name) not in subjects:
+            continue
+        if code == "HISTORY_SHORT":
+            if volume.history and volume.history.budget:
+                argv = *command, "--history-budget", "SIZE", name
+                when = "the budget is too small, and the disks have room"
+                yield Advice("raise-history-budget", name, argv, when=when)
+            argv = *command, "--history", "POLICY", name
+            yield Advice("shorten-history", name, argv, when="less history is enough")
+        else:
+            fits = code == "HISTORY_NO_BUDGET" and volume.history is not None
+            argv = *command, "--history-budget", "auto", name
+            when = "" if fits else "the restore points beyond that budget may expire"
+            yield Advice("set-history-budget", name, argv, when=when)
 
 
 def _reweigh(seen: ClusterObservation) -> Iterator[Advice]:

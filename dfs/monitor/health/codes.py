@@ -288,9 +288,11 @@ _TYPES = (
         "HISTORY_AT_RISK",
         WARNING,
         "Restore points are about to expire early",
-        "A disk is nearly full, and these restore points hold enough of it to change that. They"
-        " expire after 15 minutes, after one minute if the disk is 90 % full, and at once if it"
-        " refuses writes.",
+        "A disk is nearly full, or soon will be, and these restore points hold enough of it to"
+        " change that. While the disk is filling, volumes that write heavily give up history at"
+        " once, and the others within a minute. On a disk that does not grow, the restore points"
+        " expire after 15 minutes, after one minute if it is 90 % full, and at once if it refuses"
+        " writes.",
         "Free space on that disk. To keep the restore points, run `dfs snapshot create --at TIME`"
         " or `dfs volume set --history-minimum`.",
         "snapshots.md#when-disks-fill-up",
@@ -299,10 +301,34 @@ _TYPES = (
         "HISTORY_EXPIRED",
         WARNING,
         "Restore points have expired early",
-        "A disk needed their space, so the history is thinner or shorter than its policy says. The"
-        " check ends a day after the last such expiry.",
-        "Add capacity, or shorten the policy with `dfs volume set --history`.",
+        "A disk needed their space, so the history is thinner or shorter than its policy says."
+        " History gives way before a growing disk is nearly full, so no disk check may be raised."
+        " The check ends a day after the last such expiry, and HISTORY_SHORT then reports any gap"
+        " that remains.",
+        "Add capacity, or limit the busiest volumes with `dfs volume set --history-budget` or"
+        " `--history`.",
         "snapshots.md#when-disks-fill-up",
+    ),
+    CheckType(
+        "HISTORY_SHORT",
+        WARNING,
+        "A volume's history falls short of its policy",
+        "Restore points that the policy still needs have expired, because the history exceeded its"
+        " budget or a disk needed the space. A larger budget prevents new gaps, but brings nothing"
+        " back. The check ends when the policy no longer covers the gaps.",
+        "Raise the budget, add capacity, or shorten the policy. To accept the existing gaps, run"
+        " `dfs health mute --for DURATION HISTORY_SHORT VOLUME`.",
+        "snapshots.md",
+    ),
+    CheckType(
+        "HISTORY_LARGE",
+        WARNING,
+        "A large history has no budget",
+        "The volume or its source was created by release 0.5 or earlier, and its history holds more"
+        " than the budget `auto` would allow. It can grow until a disk is short of space, and other"
+        " volumes may then lose history too.",
+        "Set the budget to `auto` or a size. To keep all of the history, set it to `none`.",
+        "snapshots.md",
     ),
     CheckType(
         "RECOVERING",
@@ -577,6 +603,16 @@ _TYPES = (
         "A request for the state of volumes, backups or mutes has failed, and no failed node"
         " explains it.",
         "Try again. If it persists, read the logs of the metadata daemons.",
+    ),
+    CheckType(
+        "HISTORY_NO_BUDGET",
+        OK,
+        "A volume's history has no budget yet",
+        "The volume or its source was created by release 0.5 or earlier. An upgrade sets no budget,"
+        " because that could expire restore points. This note becomes the warning HISTORY_LARGE"
+        " when the history exceeds what `auto` would allow.",
+        "Set the budget to `auto` or a size. To keep all of the history, set it to `none`.",
+        "snapshots.md",
     ),
     CheckType(
         "CHECK_LIMITED",

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from dfs.base.formatting import count, human_duration, human_size, local_time
+from dfs.client.registry import CREATED
 from dfs.cluster.map import CHUNK
 from dfs.cluster.sizing import even_weights
 from dfs.monitor.observation import ClusterObservation, Finding
@@ -10,7 +11,14 @@ from dfs.monitor.observation import ClusterObservation, Finding
 
 def check_protection(seen: ClusterObservation) -> Iterator[Finding]:
     """Yield the findings about history, stored backups, decaying disks and their settings."""
-    for rule in (_history, _corrupting_disks, _switched_off, _uneven_disks):
+    for rule in (
+        _history,
+        _reach,
+        _missing_budgets,
+        _corrupting_disks,
+        _switched_off,
+        _uneven_disks,
+    ):
         yield from rule(seen)
     for backup in seen.backups:
         if backup.damage:
@@ -35,6 +43,35 @@ def _history(seen: ClusterObservation) -> Iterator[Finding]:
             span = f"from {local_time(record.oldest)} to {local_time(record.newest)}"
             when = f"last at {local_time(record.time)}, {record.cause}"
             yield "HISTORY_EXPIRED", name, f"{count(record.points, 'restore point')} {span}; {when}"
+
+
+def _reach(seen: ClusterObservation) -> Iterator[Finding]:
+    for volume in seen.volumes:
+        history = volume.history
+        if history is None or history.complete_since is None:
+            continue
+        text = f"its policy is met only since {local_time(history.complete_since)}"
+        if history.oldest and history.oldest < history.complete_since:
+            text += f", with fewer restore points back to {local_time(history.oldest)}"
+        if history.budget:
+            used = human_size(history.total_bytes)
+            text += f"; it holds {used} of a budget of {human_size(history.budget)}"
+        record = seen.expired_early.get(volume.name)
+        is_reported = record is not None and record.is_recent(int(seen.time * 1e9))
+        yield "HISTORY_EXPIRED" if is_reported else "HISTORY_SHORT", volume.name, text
+
+
+def _missing_budgets(seen: ClusterObservation) -> Iterator[Finding]:
+    for volume in seen.volumes:
+        if not volume.lacks_budget or volume.state != CREATED:
+            continue
+        if (history := volume.history) is None:
+            yield "HISTORY_NO_BUDGET", volume.name, "its history is not counted yet"
+            continue
+        code = "HISTORY_LARGE" if history.total_bytes > history.auto_budget else "HISTORY_NO_BUDGET"
+        used = human_size(history.total_bytes)
+        allowed = human_size(history.auto_budget)
+        yield code, volume.name, f"its history holds {used}, and `auto` would allow {allowed}"
 
 
 def _corrupting_disks(seen: ClusterObservation) -> Iterator[Finding]:

@@ -43,11 +43,18 @@ def test_grants_limit_volume_requests():
 
 def test_history_is_a_separate_right_for_one_volume():
     both = replace(ALICE, history=frozenset({"read"}))
-    for method, *args in (("vol.history",), ("vol.pin",), ("vol.wrote",), ("vol.mark", 0)):
+    for method, *args in (
+        ("vol.history",),
+        ("vol.pin",),
+        ("vol.wrote",),
+        ("gc.history",),
+        ("vol.mark", 0),
+    ):
         assert may(both, method, READ, *args)
         assert not any(may(both, method, v, *args) for v in (WRITE, OTHER, SYSTEM_VOLUME))
         assert not may(ALICE, method, READ, *args)
     assert not any(may(both, "vol.mark", READ, cycle) for cycle in (-2, -1, 7))
+    assert not may(both, "gc.history", b"")  # That would list all volumes.
     assert not may(both, "vol.rollback", READ, 1, b"", False)
     assert Grants.decode(both.encode()) == both
     assert merge_siblings((both.encode(), both.encode())) == both

@@ -2,6 +2,7 @@
 
 import pytest
 
+from dfs.client.volumes.history_summary import HistorySummary
 from dfs.daemon.metrics import MetricsPage, render
 from dfs.monitor.exporter import measure_cluster, scrape_targets
 from dfs.monitor.report import (
@@ -58,6 +59,19 @@ def test_a_volume_with_quotas_peers_and_backups():
         'dfs_backup_late{policy="b",volume="v"} 0.0',
         'dfs_backup_failed{policy="a",volume="v"} 0.0',
         'dfs_backup_failed{policy="b",volume="v"} 1.0',
+    }
+
+
+def test_a_history_that_falls_short_of_its_policy():
+    history = HistorySummary(1, 2, 3, 4, 5, oldest=3 * 10**9, complete_since=903 * 10**9)
+    lines = exported(volumes=[VolumeSummary("v", "ab", history=history)])
+    assert {line for line in lines if "history" in line} == {
+        'dfs_volume_history_points{volume="v"} 1.0',
+        'dfs_volume_history_bytes{kind="chunks",volume="v"} 2.0',
+        'dfs_volume_history_bytes{kind="metadata",volume="v"} 3.0',
+        'dfs_volume_history_budget_bytes{volume="v"} 4.0',
+        'dfs_volume_history_reach_seconds{volume="v"} 1000.0',
+        'dfs_volume_history_complete_seconds{volume="v"} 100.0',
     }
 
 

@@ -8,6 +8,7 @@ from dfs.admin.membership.spec import local_nodes
 from dfs.admin.status import summarise
 from dfs.base.ids import Scheme
 from dfs.client.session.naming import make_session_name, parse_session_name
+from dfs.client.volumes.history_summary import HistorySummary
 from dfs.cluster.changes.edits import Remove, apply_edits, declare_lost
 from dfs.cluster.changes.mark_out import with_out
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
@@ -78,6 +79,20 @@ def peer(lag, error="", **fields):
 def coded(k, m, **changes):
     stored = {"copies": (Scheme(k, m).redundancy(0),)}
     return {"node_map": MAP.with_scheme(Scheme(k, m), force=True), "c1": stored, **changes}
+
+
+def history(*, lacks_budget=False, **fields):
+    """A history that holds exactly what `auto` allows."""
+    usual = HistorySummary(
+        points=5,
+        chunk_bytes=2 * GIB,
+        metadata_bytes=GIB,
+        budget=None,
+        auto_budget=3 * GIB,
+        oldest=1,
+        complete_since=None,
+    )
+    return {"volume": {"history": replace(usual, **fields), "lacks_budget": lacks_budget}}
 
 
 def audited(**fields):
@@ -206,6 +221,15 @@ CASES = [
     ("HISTORY_AT_RISK v", {"m1": {"history_at_risk": (("v", "3 restore points"),)}}),
     ("HISTORY_EXPIRED v", {"expired_early": {"v": EarlyExpiryRecord(NOW * 10**9, 3, 1, 2, "why")}}),
     ("", {"expired_early": {"v": EarlyExpiryRecord((NOW - 86401) * 10**9, 3, 1, 2, "why")}}),
+    ("", history(chunk_bytes=9 * GIB)),
+    ("HISTORY_SHORT v", history(complete_since=2)),
+    (
+        "HISTORY_EXPIRED v",
+        history(complete_since=2) | {"expired_early": {"v": EarlyExpiryRecord(NOW * 10**9, 3)}},
+    ),
+    ("HISTORY_NO_BUDGET v", {"volume": {"lacks_budget": True}}),
+    ("HISTORY_NO_BUDGET v", history(lacks_budget=True)),
+    ("HISTORY_LARGE v", history(lacks_budget=True, metadata_bytes=GIB + 1)),
     ("CLOCK_SKEW cluster", {"m1": {"clocks_behind": 7200.0}}),
     ("", {"c2": {"corruptions": ((1, 5, 30),)}}),
     ("DISK_CORRUPTING node2", {"c2": {"corruptions": ((1, 5, 1), (2, 9, 1))}}),
