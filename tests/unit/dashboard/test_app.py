@@ -9,6 +9,7 @@ import pytest
 import trio
 
 from dfs.auth.grants import Grants
+from dfs.client.volumes.history_summary import HistorySummary
 from dfs.dashboard import logins
 from dfs.dashboard.app import ROUTES, DashboardApp, RouteAccess
 from dfs.dashboard.feed import STALE, ReportFeed
@@ -43,6 +44,7 @@ CHECK = Check(
 VOLUME = VolumeSummary(
     "photos",
     "01",
+    history=HistorySummary(4, 700, 77, 900, 900, oldest=1, complete_since=2),
     clients=[ClientActivity(1, f"laptop {MARKUP}", "rw", 1, True, 2)],
     peers=[PeerState("seoul", "site", None, MARKUP)],
     backups=[BackupSummary("daily", "photos", "s3://bucket", None, 0, MARKUP)],
@@ -193,6 +195,14 @@ def test_a_login_ends(site):
         assert site.ask("/volumes").status_code == 200
         site.now += 2
         assert site.ask("/volumes").status_code == 401
+
+
+def test_the_figures_of_a_history_need_the_right_to_read_it(site):
+    figures = "777 B", "700 B of chunks", "900 B", "4 restore points", "met only since"
+    assert "777 B" in site.ask("/volumes?sort=-history").text
+    assert all(text in site.ask("/volumes/photos").text for text in figures)
+    site.log_in("user alice/01")
+    assert not any(text in site.ask("/volumes/photos").text for text in figures)
 
 
 def test_a_restricted_user_learns_nothing_about_others(site):

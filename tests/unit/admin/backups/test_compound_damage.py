@@ -176,13 +176,14 @@ async def test_a_bad_byte_in_the_fixed_text_of_an_age_header_costs_nothing(keys,
 
 
 @full
-async def test_a_restore_has_the_newest_history_minimum():
+async def test_a_restore_has_the_newest_history_minimum_and_budget():
     async with make_site() as site:
         await site.back_up()
-        await site.volumes.update_params("v", {"history_minimum": "9d"})
+        await site.volumes.update_params("v", {"history_minimum": "9d", "history_budget": 5000})
         await site.back_up()
         await site.restore()
-        assert (await site.volumes.find("copy")).params["history_minimum"] == "9d"
+        params = (await site.volumes.find("copy")).params
+        assert (params["history_minimum"], params["history_budget"]) == ("9d", 5000)
 
 
 async def lose_a_leaf(site):
