@@ -218,6 +218,8 @@ class FamilyLedger:
         self._mover = account
         query = "UPDATE book SET position = ?, mover = ? WHERE family = ?"
         self._db.execute(query, (self._position, account, self._family))
+        if added == dropped:
+            return
         if added:
             self.enqueue(ADD, self.ref(NODE, {added: 1}))
         if dropped:

@@ -102,12 +102,6 @@ class SweepServer:
             )
             self.handlers = self.blobs.handlers()
         self.handlers |= self.rounds.handlers()
-        self.handlers["node.space"] = self._space
-
-    @staticmethod
-    def _space(_ctx: object, _args: object, _data: object) -> tuple[tuple[Any, ...], bytes]:
-        """Report that the shortage is over, because the model has no history that could expire."""
-        return ({"disk_total": 1 << 40, "disk_free": 1 << 40, "disk_level": "ok"},), b""
 
     def crash(self) -> None:
         self.up = False
@@ -215,6 +209,8 @@ class SweepNetwork:
             "kv.scan",
         ):  # the model has no users, so skip the round trip
             return ((), b""), b""
+        if method == "node.space":  # The model has no history that could expire.
+            return ({"disk_total": 1 << 40, "disk_free": 1 << 40, "disk_level": "ok"},), b""
         if self._cluster.random.random() < self.sleepy:
             await self._cluster.pause(6)
         done = Event()

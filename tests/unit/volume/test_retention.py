@@ -6,11 +6,20 @@ indexes of those to expire.
 """
 
 from itertools import pairwise
+from random import Random
 
 import pytest
 
 from dfs.errors import InvalidArgument
-from dfs.volume.retention import DEFAULT, Tier, least_useful, parse, policy_of, surplus
+from dfs.volume.retention import (
+    DEFAULT,
+    ThinnedPeriod,
+    Tier,
+    least_useful,
+    parse,
+    policy_of,
+    surplus,
+)
 
 S = 10**9
 M, H, D = 60 * S, 3600 * S, 86400 * S
@@ -44,7 +53,7 @@ def test_a_year_of_restore_points_is_thinned_to_the_default_policy():
     ages = [now - time for time in kept]
     assert sum(age <= H for age in ages) in (60, 61)
     assert sum(H < age <= D for age in ages) in (22, 23, 24)
-    assert sum(age > D for age in ages) in (28, 29, 30)
+    assert sum(age > D for age in ages) == 31  # The oldest has the state of 30 days ago.
     assert max(later - earlier for earlier, later in pairwise(kept)) <= D
 
 
@@ -58,3 +67,35 @@ def test_the_least_valuable_restore_points_expire_first():
     assert least_useful(times, now, 1) in ([1], [2])
     assert sorted(least_useful(times, now, 5)) == [0, 1, 2, 3, 4]
     assert least_useful([], now, 3) == []
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_every_moment_of_a_span_can_be_restored_to_within_its_step(seed):
+    random = Random(seed)
+    tiers = (Tier(2, 10), Tier(7, 40), Tier(30, 200))
+    changes = [0]
+    kept = [0]
+    now = 0
+    for _ in range(200):
+        now += random.choice((1, 1, 1, 2, 5, 29, 190))
+        if random.random() < 0.7:
+            changes.append(now)
+            kept.append(now)
+        gone = surplus(kept, now, tiers)
+        kept = [time for index, time in enumerate(kept) if index not in gone]
+        ends = dict(pairwise([*changes, now + 1]))
+        for step, span in tiers:
+            for moment in range(max(0, now - span), now + 1):
+                selected = max(time for time in kept if time <= moment)
+                assert ends[selected] > moment - step
+        assert sum(now - time > 200 for time in kept) <= 1
+
+
+def test_a_gap_is_a_shortfall_only_for_a_tier_with_a_shorter_step():
+    lost_minutes = ThinnedPeriod(D + M, D + 10 * M)
+    times = [D, D + 10 * M]
+    tiers = parse(DEFAULT)
+    assert lost_minutes.complete_since(times, D + H, tiers) == D + 10 * M
+    assert lost_minutes.complete_since(times, D + 2 * H, tiers) == 0
+    assert lost_minutes.complete_since(times[1:], D + 2 * H, tiers) == D + 10 * M
+    assert ThinnedPeriod().complete_since(times, D + H, tiers) == 0

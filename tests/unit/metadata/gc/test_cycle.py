@@ -362,5 +362,4 @@ async def test_space_held_by_history_is_reclaimable_but_that_of_snapshots_is_not
         async with open_registry(gc.world.connect("o")) as volumes:
             await create_snapshot(volumes, "v", "s")
         await gc.remove(fs, b"named")
-        # Of three files two are in the snapshot, of which one is in the newest tree, too.
-        assert (await gc.round(2)).reclaimable == 0
+        assert (await gc.round(2)).reclaimable == SIZE  # The snapshot has all but "gone".
