@@ -4,7 +4,8 @@ The newest trees, the snapshots and each volume's *minimum* are no candidates. A
 it has reached a usage threshold, its *level*, or its margin below the first (`disk_survey.py`).
 History then gives way in this order:
 
-1. The *writers*, which have written most in this cycle, give at once what they can.
+1. The *writers*, which have written most in this cycle, give at once what they can. Volumes that
+   have written more than a writer lately give before it.
 2. The other volumes give only if that takes the disk out of a level or a margin. They wait until it
    is clear that garbage does not free enough. Those that have written least lately are spared
    first. If the disk has not grown under this collector, they also wait for a warning period.
@@ -19,7 +20,7 @@ from collections import Counter
 from collections.abc import Collection, Container, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
-from math import ceil
+from math import ceil, inf
 from typing import Any, NamedTuple
 
 from dfs.base.disk_limits import DiskLevel
@@ -160,7 +161,7 @@ class EarlyExpiry:
         notable = NOTABLE * min(self.survey.outlooks[disk].space["disk_total"] for disk in needs)
         heavy = max(notable, WRITERS_SHARE * max(written.values(), default=0))
         writers = {volume_id for volume_id, size in written.items() if size >= heavy}
-        plan = self._plan(self._for_writers(needs), writers)
+        plan = self._plan(self._for_writers(needs), self._with_busier(writers))
         if plan.expiries:
             counts.put_note(WARNED, 0)
         else:
@@ -239,6 +240,16 @@ class EarlyExpiry:
         self.counts.put_note(EXPIRED_AT, self.now)
 
     # ------------------------------------------------------------------ what gives way
+
+    def _with_busier(self, writers: Container[bytes]) -> set[bytes]:
+        """Return the writers, and the volumes that have lately written more than one of them.
+
+        The volume that has filled the disk may pause just while a quiet one is overwritten, whose
+        history is then needed most.
+        """
+        lately = {v.info.volume_id: v.written for family in self.families for v in family.volumes}
+        least = min((size for key, size in lately.items() if key in writers), default=inf)
+        return {volume_id for volume_id, size in lately.items() if size >= least}
 
     def _plan_for_all(
         self, needs: Mapping[GcDisk, _DiskNeed], *, garbage_flows: bool

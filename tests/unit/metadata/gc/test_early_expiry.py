@@ -180,3 +180,20 @@ def test_a_disk_that_has_stopped_a_move_needs_only_the_space_to_continue_it():
     space = {"disk_total": 100 * GIB, "disk_free": 10 * GIB + 1000, "disk_level": "near"}
     shortage = DiskShortage.of(CHUNK, space)
     assert (shortage.level.label, round(shortage.least / GIB)) == ("backfill", 1)
+
+
+async def test_a_busy_volume_that_pauses_gives_way_before_a_quiet_one_that_is_overwritten(
+    monkeypatch,
+):
+    async with scene(monkeypatch) as s:
+        async with s.gc.world.filesystem(s.gc.world.connect("quiet"), "w") as fs:
+            await s.gc.write(fs, b"contract")
+            await s.pass_through("v", b"build", 6 * SIZE)
+            s.fill(80)
+            await s.gc.round()
+            (intact,) = await s.history("w")
+            await s.gc.write(fs, b"encrypted")
+            await s.gc.remove(fs, b"contract")
+            await s.gc.round()
+        assert intact in await s.history("w")
+        assert (await s.record("v")).points == 1
