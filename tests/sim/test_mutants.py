@@ -346,6 +346,14 @@ PINS = {
         "newest_first": (0, "V4:"),
         "early_sync": (0, "V4:"),
     },
+    "year": {
+        "no_budget": (13, "Y2:"),
+        "aged_from_start": (37, "Y1:"),
+        "no_margin": (13, "Y6:"),
+        "quota_only": (13, "Y3:"),
+        "no_minimum": (13, "Y5:"),
+        "silent": (13, "Y4:"),
+    },
 }
 
 # The files that test these scenarios' mutants need more than a seed, and check their own tables.

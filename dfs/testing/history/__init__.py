@@ -1,0 +1,1 @@
+"""Simulates a year of automatic history on a small disk."""
