@@ -151,7 +151,7 @@ class DiskSurvey:
     def shares(self) -> dict[GcDisk, float]:
         """Return the part of all stored bytes of its kind that placement gives to each disk."""
         known = self._cluster.get_map()
-        shares = {}
+        shares: dict[GcDisk, float] = {}
         for kind, role in ROLES.items():
             places = Counter(n for p in range(PARTITIONS) for n in known.replicas(role, p))
             shares |= {GcDisk(kind, n): held / places.total() for n, held in places.items()}

@@ -312,7 +312,7 @@ class EarlyExpiry:
             beyond = int((needs[disk].portion - goal) / self._shares[disk])
             rounding[disk.kind] = max(rounding[disk.kind], beyond)
         offers.sort(key=lambda offer: offer.volumes[-1].written)
-        expiries = []
+        expiries: list[_Expiry] = []
         for family, volumes, space in offers:
             if family is offers[-1].family and not expiries:
                 slack = {kind: max(0, size - rounding[kind]) for kind, size in slack.items()}
