@@ -11,6 +11,7 @@ from dfs.client.opening import open_volume
 from dfs.client.registry import Registry, change_params
 from dfs.client.snapshots import clone_volume
 from dfs.client.volumes.reconfigure import change_volume
+from dfs.cluster.map import METADATA
 from dfs.metadata.collector import Collector
 from dfs.metadata.gc.cycle import GcCycle
 from dfs.metadata.gc.refcounts import RefCounts
@@ -22,7 +23,6 @@ from dfs.volume.history_budget import BUDGET
 from dfs.volume.retention import THINNED
 from dfs.wire.geo_report import MIRROR
 from tests.unit.client.backup.streams import registry, send, take
-from tests.unit.metadata.test_collector import leading_collector, let_cycles_return
 
 SIZE = 200_000
 
@@ -53,12 +53,14 @@ async def test_copies_have_exactly_the_budget_of_their_source_and_none_of_its_ga
             assert {k: v for k, v in copy.params.items() if k in (BUDGET, THINNED)} == setting
 
 
-async def test_health_proposes_a_budget_and_reports_the_gaps_that_a_small_one_causes():
+async def test_health_proposes_a_budget_and_reports_the_gaps_that_a_small_one_causes(monkeypatch):
+    async def run_cycle(_urgent, _dry):
+        return (await GcCycle(world.connect("collector"), counts).run()).as_dict()
+
     async def collect():
         await trio.sleep(2)
-        report = await GcCycle(world.connect("collector"), counts).run()
-        let_cycles_return(collector, report.as_dict())
-        await collector.run_once()
+        for node in world.nodes(METADATA):
+            await node.collector.run_once()
 
     async def checks():
         return [check for check in (await monitor.poll()).checks if "HISTORY" in check.code]
@@ -68,11 +70,11 @@ async def test_health_proposes_a_budget_and_reports_the_gaps_that_a_small_one_ca
         found = await read_history(volumes.cluster, entry.volume_id)
         return found["history_usage"], "\n".join(history_lines(found | {"params": entry.params}))
 
+    monkeypatch.setattr("dfs.metadata.node.in_process", lambda *_: run_cycle)
     counts = RefCounts(":memory:")
     async with make_whole_cluster(Random(1)) as world, registry(world) as volumes:
-        collector = await leading_collector(world)
         monitor = ClusterMonitor(world.connect("monitor"))
-        await change_volume(volumes, "v", {"history": "1s:1h"})
+        await volumes.create("v", {"history": "1s:1h"})
         assert not await checks()
         await remove_budget(volumes, "v")
         for seed in range(5):
