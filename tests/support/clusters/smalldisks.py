@@ -8,12 +8,17 @@ import subprocess
 from tests.support.clusters.localcluster import LocalCluster
 
 MIB = 1 << 20
+SHARED = "."  # the directory of the node itself
 
 
 class SmallDisks:
-    """A cluster whose nodes have a tmpfs for their chunks and one for their metadata."""
+    """A cluster whose nodes have a tmpfs for their chunks and one for their metadata.
 
-    def __init__(self, base, disk_bytes):
+    With `shared`, each node has one tmpfs for both, whose role is `SHARED`.
+    """
+
+    def __init__(self, base, disk_bytes, *, shared=False):
+        self.roles = (SHARED,) if shared else ("chunks", "metadata")
         self.disk_bytes = disk_bytes
         self.cluster = LocalCluster(base)
         self.disks = {}
@@ -21,7 +26,7 @@ class SmallDisks:
     def up(self):
         self.cluster.init()
         for node in self.cluster.nodes:
-            for role in ("chunks", "metadata"):
+            for role in self.roles:
                 where = self.cluster.dir / node / role
                 kept = where.with_suffix(".kept")
                 where.rename(kept)
