@@ -5,7 +5,7 @@ it has reached a usage threshold, its *level*, or its margin below the first (`d
 History then gives way in this order:
 
 1. The *writers*, which have written most in this cycle, give at once what they can. Volumes that
-   have written more than a writer lately give before it.
+   have lately written more than each writer, and hold more history, give before them.
 2. The other volumes give only if that takes the disk out of a level or a margin. They wait until it
    is clear that garbage does not free enough. Those that have written least lately are spared
    first. If the disk has not grown under this collector, they also wait for a warning period.
@@ -242,14 +242,17 @@ class EarlyExpiry:
     # ------------------------------------------------------------------ what gives way
 
     def _with_busier(self, writers: Container[bytes]) -> set[bytes]:
-        """Return the writers, and the volumes that have lately written more than one of them.
+        """Return the writers, and the volumes that exceed them all in recent writes and history.
 
         The volume that has filled the disk may pause just while a quiet one is overwritten, whose
         history is then needed most.
         """
-        lately = {v.info.volume_id: v.written for family in self.families for v in family.volumes}
-        least = min((size for key, size in lately.items() if key in writers), default=inf)
-        return {volume_id for volume_id, size in lately.items() if size >= least}
+        volumes = [volume for family in self.families for volume in family.volumes]
+        writing = [volume for volume in volumes if volume.info.volume_id in writers]
+        written = max((volume.written for volume in writing), default=inf)
+        held = max((volume.held.total() for volume in writing), default=0)
+        busier = [v for v in volumes if v.written > written and v.held.total() > held]
+        return {volume.info.volume_id for volume in (*writing, *busier)}
 
     def _plan_for_all(
         self, needs: Mapping[GcDisk, _DiskNeed], *, garbage_flows: bool
