@@ -79,7 +79,7 @@ CREATE TRIGGER step_removed AFTER DELETE ON step BEGIN
 END;
 """  # noqa: S608 - the parts are constants
 _ACCOUNT = "number, volume, opened, seq, root, size, written, written_at"
-HALF_LIFE = 24 * 3600 * 10**9  # ns after which written bytes count half
+HALF_LIFE = 7 * 24 * 3600 * 10**9  # ns after which written bytes count half
 
 
 class VolumeAccount(NamedTuple):
