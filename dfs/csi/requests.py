@@ -26,6 +26,12 @@ MODES = {
     "MULTI_NODE_READER_ONLY": (False, True),
     "MULTI_NODE_MULTI_WRITER": (False, False),
 }
+# This is a mount option, because an upgrade cannot change the parameters of a StorageClass. The
+# mounts of all releases ignore options that begin with `x-`.
+DATABASE = "x-dfs.database"
+# Each restore point holds its own copy of a database's log and hot pages, so there are only few.
+# Three days outlast a weekend.
+DATABASE_POLICY = "10m:1h 4h:1d 1d:3d"
 
 
 def require_fields(request: Any, *fields: str) -> None:
@@ -106,6 +112,11 @@ def needs_sharing(capabilities: Sequence[Any]) -> bool:
     return many and any(access.exclusive for access in accesses)
 
 
+def is_for_database(capabilities: Sequence[Any]) -> bool:
+    """Whether the class asks for `DATABASE_POLICY` as the default of its new volumes."""
+    return any(DATABASE in VolumeAccess.of(capability).options for capability in capabilities)
+
+
 def check_site_access(capabilities: Sequence[Any]) -> None:
     """Raise `Refused` for access that promises a single writer, which a site cannot provide."""
     for capability in capabilities:
@@ -151,7 +162,7 @@ class RequestedSize:
 ENCRYPT = "encrypt"  # the registry stores the sealed volume key in place of this flag
 _SETTINGS = [row.storage_class for row in PARAMETERS.values() if row.storage_class]
 # A new redundancy converts all data, which outlasts a CSI call.
-_MUTABLE = ["history", "historyMinimum", "files"]
+_MUTABLE = ["history", "historyMinimum", "historyBudget", "files"]
 _FIXED = [name for name in _SETTINGS if name not in _MUTABLE]
 _FOREIGN = "csi.storage.k8s.io/"  # prefix of informational parameters that Kubernetes adds
 CLAIM = ("csi.storage.k8s.io/pvc/namespace", "csi.storage.k8s.io/pvc/name")

@@ -41,6 +41,7 @@ from dfs.cli.volumes.volumeoptions import (
     check_one_redundancy,
     copies_option,
     erasure_option,
+    history_budget_option,
     history_minimum_option,
     history_option,
     quota_options,
@@ -82,6 +83,7 @@ def _owner() -> tuple[int, int]:
 @quota_options
 @history_option
 @history_minimum_option
+@history_budget_option
 @copies_option
 @erasure_option
 @click.option("--encrypt", is_flag=True, help=PARAMETERS["encrypt"].help)
@@ -95,6 +97,7 @@ def create(
     quota_files: int | None,
     history: str | None,
     history_minimum: str | None,
+    history_budget: str | int | None,
     copies: int | None,
     erasure: Scheme | None,
     encrypt: bool,
@@ -127,6 +130,7 @@ def create(
         "quota_files": quota_files,
         "history": history,
         "history_minimum": history_minimum,
+        "history_budget": history_budget,
         "copies": copies,
         "erasure": erasure,
         "encrypt": encrypt,
@@ -270,13 +274,17 @@ def info(cluster_path: str | None, as_json: bool, name: str) -> None:
 
     The contents are the sum of the file sizes. Quotas count the held bytes, which leave out holes.
     The space is that of file data before compression and replication. Dead space is the unused
-    part of chunks that still have live data. The space for history is as of the last GC cycle.
+    part of chunks that still have live data.
+
+    The retained bytes are those that only the history holds, and the budget limits their sum. The
+    reach says how far back the volume can be restored. All figures about history are as of the
+    last GC cycle.
     """
     from dfs.cli.common.client import volume as open_volume
+    from dfs.cli.volumes.volume_history import history_lines, read_history
     from dfs.cli.volumes.volume_space import read_space, space_lines
     from dfs.client.data.quotas.quota import read_limits, read_usage
     from dfs.client.data.replication import read_copies
-    from dfs.volume.retention import DEFAULT
 
     async def work() -> dict[str, Any]:
         file = cluster_file(cluster_path)
@@ -298,6 +306,7 @@ def info(cluster_path: str | None, as_json: bool, name: str) -> None:
                     for n in cluster.get_map().volume_replicas(bytes.fromhex(found["id"]))
                 ],
             )
+            found |= await read_history(cluster, fs.session.volume)
             return found | await read_space(fs, name)
 
     found = run_async(work)
@@ -310,11 +319,7 @@ def info(cluster_path: str | None, as_json: bool, name: str) -> None:
     click.echo(f"  contents    {human_size(found['bytes'])}, {count(found['inodes'], 'inode')}")
     click.echo("\n".join(space_lines(found)))
     click.echo(f"  quota       {quota_in_words(found['quota_bytes'], found['quota_files'])}")
-    click.echo(
-        f"  history     {found['params'].get('history', DEFAULT) or 'visible to operators only'}"
-    )
-    if minimum := found["params"].get("history_minimum"):
-        click.echo(f"  minimum     {minimum}")
+    click.echo("\n".join(history_lines(found)))
     acls = "can be set" if found["params"].get("acls") else "can be set only on mounts with --acls"
     click.echo(f"  ACLs        {acls}")
     click.echo(f"  commits     {found['seq']}, checkpoint at {found['checkpoint']}")
@@ -341,6 +346,7 @@ async def _entry(fs: "FileSystem", name: str) -> "VolumeInfo":
 @quota_options
 @history_option
 @history_minimum_option
+@history_budget_option
 @copies_option
 @erasure_option
 @click.argument("name", shell_complete=volume_names)
@@ -351,6 +357,7 @@ def set_(
     quota_files: int | None,
     history: str | None,
     history_minimum: str | None,
+    history_budget: str | int | None,
     copies: int | None,
     erasure: Scheme | None,
     name: str,
@@ -359,7 +366,7 @@ def set_(
 
     Mounts apply a new quota within a second. If a quota is below the current usage, only
     operations that would increase the usage fail. Restore points that a shorter retention
-    policy no longer covers expire within minutes.
+    policy or a smaller history budget no longer covers expire within minutes.
 
     A new replication factor or erasure coding scheme applies to new writes at once, and the
     command converts existing data before it returns. If it is interrupted, repeat it. Snapshots
@@ -376,15 +383,17 @@ def set_(
 
     check_one_redundancy(copies, erasure)
     redundancy = erasure.redundancy() if erasure else copies
-    set_too = {"history": history, "copies": copies, "erasure": erasure and str(erasure)}
-    if history_minimum is not None:
-        set_too["history_minimum"] = history_minimum
+    set_too = {
+        "history": history,
+        "history_minimum": history_minimum,
+        "history_budget": history_budget,
+        "copies": copies,
+        "erasure": erasure and str(erasure),
+    }
     params = {"quota_bytes": quota_bytes, "quota_files": quota_files, **set_too}
     if all(value is None for value in params.values()):
-        options = (
-            "--quota-bytes, --quota-files, --history, --history-minimum, --copies or --erasure"
-        )
-        raise click.UsageError(f"nothing to set: give {options}")
+        *flags, last = (row.flag for row in PARAMETERS.values() if row.mutable)
+        raise click.UsageError(f"nothing to set: give {', '.join(flags)} or {last}")
     changed: list[str] = []
 
     async def work() -> ChangedVolume:
@@ -416,6 +425,11 @@ def set_(
     else:
         kept = "" if history is None else f", history {history}"
         kept += "" if history_minimum is None else f", history minimum {history_minimum}"
+        if history_budget is not None:
+            budget = (
+                human_size(history_budget) if isinstance(history_budget, int) else history_budget
+            )
+            kept += f", history budget {budget}"
         kept += f", {copies_in_words(redundancy)}" if redundancy else ""
         click.echo(f"volume {name}: quota {quota_in_words(size, files)}{kept}")
 
