@@ -10,9 +10,9 @@
 #
 # A run may be interrupted anywhere. These files in a cluster's directory tell the next run what to do:
 #
-#   incomplete     The cluster is half created or half removed, so the next run removes it.
-#   run/mounting   A mount process may still be starting, so the next run stops it.
-#   copied         The demo has finished, so the next run copies nothing.
+#   .dfs-incomplete  The cluster is half created or half removed, so the next run removes it.
+#   run/mounting     A mount process may still be starting, so the next run stops it.
+#   copied           The demo has finished, so the next run copies nothing.
 set -euo pipefail
 trap 'exit 130' INT # also if the interrupted command is one that may fail
 ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
@@ -57,8 +57,19 @@ for base in [*map(int, sys.argv[1:]), *random.sample(range(10000, 32000, 10), 20
 PY
 }
 
+# Succeeds if this script has made the cluster in a directory. Every release writes the file `port` first.
+is_demo() {
+    if [ -f "$1/.dfs-incomplete" ]; then
+        return 0
+    elif [ -e "$1/cluster.json" ]; then
+        [ -f "$1/port" ]
+    else # COMPAT(0.5): it did not mark a half-removed cluster.
+        [ -d "$1/node1" ] && [ -d "$1/log" ]
+    fi
+}
+
 remove_incomplete_cluster() {
-    [ -e "$DEMO/incomplete" ] || return 0
+    [ -e "$DEMO/.dfs-incomplete" ] || return 0
     say "removing the cluster that an interrupted run left in $DEMO"
     remove_cluster >/dev/null
 }
@@ -66,21 +77,23 @@ remove_incomplete_cluster() {
 # create_cluster NODES [PREFERRED_PORT]
 create_cluster() {
     local name port
-    for name in "${CLUSTER_FILES[@]}"; do # the demo must never remove a file that it did not create
+    for name in "${CLUSTER_FILES[@]}" port; do # the demo must never remove a file that it did not create
         [ ! -e "$DEMO/$name" ] || die "$DEMO/$name exists already: remove it, or set DFS_DEMO_DIR to another directory"
     done
     port=$(free_base_port "${@:2}")
     [ -n "$port" ] || die "cannot find 6 consecutive free ports"
     mkdir -p "$DEMO"
-    touch "$DEMO/incomplete"
+    touch "$DEMO/.dfs-incomplete"
     echo "$port" >"$DEMO/port"
     "$DFS" cluster init --dir "$DEMO" --nodes "$1" --base-port "$port" | sed -n 1p
-    rm "$DEMO/incomplete"
+    rm "$DEMO/.dfs-incomplete"
 }
 
 # start_cluster NODES [PREFERRED_PORT]
 start_cluster() {
-    [ -e "$DFS_CLUSTER" ] || create_cluster "$@"
+    if [ ! -e "$DFS_CLUSTER" ] || ! is_demo "$DEMO"; then
+        create_cluster "$@"
+    fi
     if [ -e "$DEMO/run/mounting" ]; then
         "$DFS" cluster down --dir "$DEMO" || say "the interrupted mount did not end cleanly, trying anyway"
         rm "$DEMO/run/mounting"
@@ -291,6 +304,10 @@ went_wrong() {
 
 remove_cluster() {
     local marker logs=""
+    if [ -d "$DEMO" ] && ! is_demo "$DEMO"; then
+        rmdir "$DEMO" 2>/dev/null || say "nothing to stop: $DEMO has no demo cluster, and its files stay"
+        return
+    fi
     if [ -e "$DFS_CLUSTER" ]; then
         [ -x "$DFS" ] || install_dfs
         if ! "$DFS" cluster down --dir "$DEMO"; then
@@ -314,12 +331,13 @@ remove_cluster() {
     rm -rf --one-file-system "${CLUSTER_FILES[@]/#/"$DEMO"/}" "$DEMO/port"
     rm -f "$DEMO"/.{cluster.json,map,credential.pem,authority.pem}.* # from an interrupted `cluster init`
     rmdir "$MNT" 2>/dev/null || true
-    rm -f "$DEMO/incomplete"
+    rm -f "$DEMO/.dfs-incomplete"
     if [ -n "$logs" ]; then
         say "stopped and removed; something went wrong, so the logs stay in $DEMO/log"
         return
     fi
-    rm -rf --one-file-system "$DEMO/log"
+    rm -f "$DEMO"/log/{*-metadata,*-chunk*,mount*}.log*
+    rmdir "$DEMO/log" 2>/dev/null || true
     rmdir "$DEMO" 2>/dev/null || say "left other files in $DEMO"
     say "stopped and removed"
 }
@@ -327,7 +345,7 @@ remove_cluster() {
 down() {
     local site directory
     for directory in "$DEMO" "${SITES[@]/#/"$SITES_DIR"/}"; do # all at once, because the sites belong together
-        [ ! -e "$directory/cluster.json" ] || : >"$directory/incomplete" || say "cannot mark $directory, removing it anyway"
+        ! is_demo "$directory" || : >"$directory/.dfs-incomplete" || say "cannot mark $directory, removing it anyway"
     done
     for site in "${SITES[@]}"; do
         [ -d "$SITES_DIR/$site" ] || continue

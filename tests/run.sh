@@ -64,6 +64,7 @@ unset PYTHONDONTWRITEBYTECODE
 say "the set-up took $SECONDS s"
 
 if [ $# -eq 0 ] || [ "$1" = --record ]; then
+    unset PYTEST_ADDOPTS DFS_FUSE_TRANSPORT # Either could leave out tests of the tier.
     exec "$BIN/python" -m tests.tiers.run --tier "$tier" "$@"
 fi
 status=0

@@ -37,6 +37,17 @@ def test_down_removes_added_nodes_and_keeps_unrelated_files(demo):
     assert down(demo) == (f"== left other files in {demo}\n== stopped and removed\n", ["mine"])
 
 
+def test_down_removes_nothing_where_the_demo_never_ran(tmp_path):
+    names = ("tmp/thesis", "log/mine.log", "incomplete/film", "disk/chunks/MARKER", "cluster.json")
+    for name in names:
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).touch()
+    before = sorted(tmp_path.rglob("*"))
+    output, _ = down(tmp_path)
+    assert "has no demo cluster" in output
+    assert sorted(tmp_path.rglob("*")) == before
+
+
 def test_down_says_where_it_found_nothing(tmp_path):
     output, _ = down(tmp_path / "other")
     assert output.startswith(f"== nothing to stop: there is no {tmp_path / 'other'} ")

@@ -171,5 +171,8 @@ def test_systemd_orders_writing_mounts_after_the_daemons(tmp_path, daemon, mount
 def test_scripts_parse(path):
     done = subprocess.run(["bash", "-n", path], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (0, "")
-    if shutil.which("shellcheck"):
-        subprocess.run(["shellcheck", "-x", path], cwd=DEPLOY.parent, check=True)
+
+
+@pytest.mark.needs("shellcheck")
+def test_scripts_pass_shellcheck():
+    subprocess.run(["shellcheck", "-x", *SCRIPTS], cwd=DEPLOY.parent, check=True)
