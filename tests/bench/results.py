@@ -167,7 +167,7 @@ def summary(found):
         return ""
     return (
         "The ratio compares the column `dfs` with the best rival, and above 1 dfs is faster."
-        f" dfs leads in {sum(ratio > 1 for ratio in medians)} of {len(medians)} workloads."
+        f" dfs leads in {sum(ratio > 1 for ratio in medians)} of {len(found)} workloads."
     )
 
 

@@ -46,7 +46,7 @@ class Claim(NamedTuple):
         return program_arguments(["survive", *mount.all_options])
 
     def describe(self):
-        params = CsiVolumeSpec.of(self.request()).registered()
+        params = CsiVolumeSpec.of(self.request()).with_default_policy(None).registered()
         return (
             f"class `{self.storage_class}`, {self.access_mode}: `{' '.join(self.mount_flags())}`,"
             f" a quota of {params['quota_bytes'] >> 30} GiB,"
