@@ -1,31 +1,36 @@
 """Brings the ledger (`ledger.py`) up to date, and reads only the tree nodes that have changed.
 
 Each volume moves through its new restore points in their order, and then to its newest tree. A new
-collector thus replays the retained history once. A retained tree that has no place in that order,
-such as one of a site, counts as current for as long as it is listed.
+collector thus replays the retained history once. All other retained trees are pinned.
 
 The work can stop after any step, and after any failed request.
 """
 
-from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from heapq import merge
 from typing import NamedTuple
 
-from dfs.client import states
 from dfs.client.registry import ROOT, VolumeInfo
 from dfs.client.states import State
 from dfs.errors import Corrupt, NoQuorum, NotFound
 from dfs.metadata.gc.budget import PhaseBudget
 from dfs.metadata.gc.counting import AT_ONCE, Fetch, Unreadable, references
-from dfs.metadata.gc.ledger import ADD, DROP, FamilyLedger, VolumeAccount
+from dfs.metadata.gc.ledger import FamilyLedger, Presence, PresenceChange, VolumeAccount
 from dfs.metadata.gc.object_ids import CHUNK, NODE
 from dfs.metadata.gc.refcounts import RefCounts
-from dfs.volume.trees.node import decode
+from dfs.volume import items
+from dfs.volume.trees import tree
+from dfs.volume.trees.node import Missing, TreeNode, decode
+from dfs.volume.trees.nodecache import NodeCache
 
 # Takes a kind and the plain sizes of objects, and returns their bytes on all disks together.
 Weigh = Callable[[int, Mapping[bytes, int]], Awaitable[Mapping[bytes, int]]]
 MAX_CHUNK = 1 << 32  # bytes; users put any number into an extent
+INODE_BYTES = 512  # of the items of a file, generously
+# The ledger is replayed if a deleted clone leaves this share of the family's size to the history,
+# because it does not know when the other volumes dropped those objects.
+REPLAY_SHARE = 0.1
 
 
 class VolumeTrees(NamedTuple):
@@ -36,22 +41,9 @@ class VolumeTrees(NamedTuple):
     history: Sequence[State]
     named: Sequence[State]  # snapshots and internal trees
 
-    def ordered(self) -> list[State]:
-        """Return the restore points that lead up to the head, oldest first."""
-        whole = (state for state in self.named if state.seq and not states.is_partial(state.name))
-        points = (state for state in (*self.history, *whole) if state.seq <= self.head.seq)
-        return sorted(points, key=lambda state: state.seq)
 
-    def lasting_roots(self) -> set[bytes]:
-        """Return the roots that stay, whatever becomes of the history."""
-        return {self.info.params.get(ROOT, b""), *(state.root for state in self.named)} - {b""}
-
-
-class _NodeContents(NamedTuple):
-    node_sizes: dict[bytes, int]
-    children: Counter[bytes]
-    chunks: Counter[bytes]
-    chunk_sizes: dict[bytes, int]
+class _OutOfTime(Exception):
+    """The rest of the work must wait for the next cycle."""
 
 
 class Bookkeeper:
@@ -68,143 +60,155 @@ class Bookkeeper:
     async def update(self, family: bytes, volumes: Sequence[VolumeTrees]) -> bool:
         """Return whether a family's ledger has reached these trees. Raises `DfsError`."""
         try:
-            return await self._update(self._counts.ledger(family), volumes)
-        except Unreadable:  # Another collector may have deleted a tree that was current here.
-            self._counts.ledger(family).erase()
-            return await self._update(self._counts.ledger(family), volumes)
-
-    async def _update(self, ledger: FamilyLedger, volumes: Sequence[VolumeTrees]) -> bool:
-        known = ledger.accounts()
-        for volume_id in _begin_moves(ledger, volumes):
-            while queued := ledger.queued(AT_ONCE):
-                if self._budget.spent:
-                    return False
-                action, names = queued
-                if action == DROP:
-                    await self._drop(ledger, names)
-                else:
-                    born = await self._add(ledger, names)
-                    if volume_id in known:  # A replay says nothing about who writes now.
-                        self.written[volume_id] += born
-                self._budget.step()
+            try:
+                needs_replay = await self._update(self._counts.ledger(family), volumes)
+            except Unreadable:  # Another collector may have deleted a tree that was current here.
+                needs_replay = True
+            if needs_replay:
+                self._counts.ledger(family).erase()
+                await self._update(self._counts.ledger(family), volumes)
+        except _OutOfTime:
+            return False
         if not volumes:
-            ledger.erase()
+            self._counts.ledger(family).erase()
         return True
 
-    async def _add(self, ledger: FamilyLedger, names: list[bytes]) -> int:
-        """Count what these new nodes reference, and return the bytes that were born."""
-        contents = await self._read(names)
-        ledger.dequeue(ADD, len(names))
-        ledger.enqueue(ADD, ledger.ref(NODE, contents.children))
-        new_chunks = ledger.ref(CHUNK, contents.chunks)
-        born = ledger.put_sizes(CHUNK, {name: contents.chunk_sizes[name] for name in new_chunks})
-        return born + ledger.put_sizes(NODE, contents.node_sizes)
+    async def _update(self, ledger: FamilyLedger, volumes: Sequence[VolumeTrees]) -> bool:
+        """Make all moves, and return whether a replay would be much more precise."""
+        await self._finish_move(ledger)  # of an earlier cycle
+        await self._advance_volumes(ledger, volumes)
+        accounts = ledger.accounts()
+        lasting: set[bytes] = set()
+        points: dict[tuple[int, int], bytes] = {}  # (account, seq) -> root
+        openings = set()
+        for volume in volumes:
+            account = accounts.pop(volume.info.volume_id)
+            openings.add(account.opened)
+            lasting.add(volume.info.params.get(ROOT, b""))
+            lasting.update(state.root for state in volume.named)
+            points |= {(account.number, state.seq): state.root for state in volume.history}
+        expired = [s for s in ledger.steps() if points.pop((s.account, s.seq), None) is None]
+        ledger.drop_steps(step.position for step in expired if step.position not in openings)
+        lasting.update(points.values())  # These were listed out of order, and have no step.
+        await self._pin(ledger, lasting - {b""})
+        for account in accounts.values():
+            ledger.close_account(account)
+            await self._finish_move(ledger)
+        if not accounts or not volumes:
+            return False
+        closed = {account.number for account in accounts.values()}
+        left = sum(holding.size for holding in ledger.holdings() if holding.died_in in closed)
+        return left > REPLAY_SHARE * ledger.size()
 
-    async def _drop(self, ledger: FamilyLedger, names: list[bytes]) -> None:
-        """Drop a reference to each of these nodes. All requests precede the first change."""
-        nodes = Counter(names)
-        dead_nodes = _dying(ledger, NODE, nodes)
-        contents = await self._read(dead_nodes)
-        dead_chunks = _dying(ledger, CHUNK, contents.chunks)
-        stored_nodes = await self._weigh_retained(NODE, dead_nodes, contents.node_sizes)
-        stored_chunks = await self._weigh_retained(CHUNK, dead_chunks, contents.chunk_sizes)
-        ledger.dequeue(DROP, len(names))
-        ledger.enqueue(DROP, contents.children.elements())
-        ledger.unref(NODE, nodes)
-        ledger.bury(NODE, dead_nodes, stored_nodes)
-        ledger.unref(CHUNK, contents.chunks)
-        ledger.bury(CHUNK, dead_chunks, stored_chunks)
+    async def _pin(self, ledger: FamilyLedger, roots: set[bytes]) -> None:
+        pinned = ledger.pinned()
+        for root in sorted(roots - pinned):
+            ledger.pin(root)
+        for root in sorted(pinned - roots):
+            ledger.unpin(root)
+        await self._finish_move(ledger)
 
-    async def _weigh_retained(
-        self, kind: int, names: Sequence[bytes], sizes: Mapping[bytes, int]
-    ) -> Mapping[bytes, int]:
-        retained = self._counts.referenced(kind, names)
-        return await self._weigh(kind, {name: sizes[name] for name in names if name in retained})
+    async def _advance_volumes(self, ledger: FamilyLedger, volumes: Sequence[VolumeTrees]) -> None:
+        """Move the volumes through their new restore points, in the order of time, to the heads."""
+        known = ledger.accounts()
+        owners = {account.number: volume_id for volume_id, account in known.items()}
+        recorded = {(owners.get(step.account), step.seq) for step in ledger.steps()}
 
-    async def _read(self, names: Sequence[bytes]) -> _NodeContents:
-        contents = _NodeContents({}, Counter(), Counter(), {})
+        def account_of(info: VolumeInfo, state: State) -> VolumeAccount:
+            origins = info.params.get(ROOT, b""), state.root
+            return ledger.account(info.volume_id) or ledger.open_account(info.volume_id, origins)
+
+        async def advance(account: VolumeAccount, state: State) -> None:
+            ledger.advance(account, state.seq, state.root, state.time)
+            born = await self._finish_move(ledger)
+            if account.volume_id in known:  # A replay says nothing about who writes now.
+                self.written[account.volume_id] += born
+
+        timelines = [[(state, volume) for state in volume.history] for volume in volumes]
+        for state, volume in merge(*timelines, key=lambda pair: pair[0].time):
+            if (volume.info.volume_id, state.seq) in recorded or state.seq > volume.head.seq:
+                continue
+            account = account_of(volume.info, state)
+            if state.seq > account.seq or state.root == account.root:
+                await advance(account, state)
+                size = ledger.size()
+                if len(volumes) > 1:  # The ledger does not know each volume's part of that.
+                    size = min(size, await self._usage(state.root) or size)
+                ledger.add_step(state.seq, state.root, size)
+        for volume in volumes:
+            account = account_of(volume.info, volume.head)
+            if account.root != volume.head.root:
+                await advance(account, volume.head)
+
+    async def _usage(self, root: bytes) -> int:
+        """Estimate the size of a tree from its own counters. It is 0 without them."""
+        nodes = NodeCache()
+        while True:
+            try:
+                value = tree.get(nodes.get, root, items.USAGE_KEY)
+            except Missing as e:
+                nodes.add(await self._fetch(e.hashes))
+            else:
+                size, inodes = (0, 0) if value is None else items.decode_usage(value)
+                return max(0, size + inodes * INODE_BYTES)
+
+    async def _finish_move(self, ledger: FamilyLedger) -> int:
+        """Visit all queued nodes, and return the bytes that were born."""
+        born = 0
+        while queued := ledger.queued(AT_ONCE):
+            if self._budget.spent:
+                raise _OutOfTime
+            changes = ledger.changes(NODE, queued.values())
+            nodes, sizes = await self._read([*changes])  # Nothing after this request can fail.
+            ledger.dequeue(queued)
+            born += await self._settle(ledger, NODE, changes, sizes)
+            born += await self._pass_on(ledger, changes, nodes)
+            self._budget.step()
+        return born
+
+    async def _pass_on(
+        self,
+        ledger: FamilyLedger,
+        changes: Mapping[bytes, PresenceChange],
+        nodes: Mapping[bytes, TreeNode],
+    ) -> int:
+        """Move the references of these nodes to their new presence; return the bytes born."""
+        children = defaultdict[Presence, Counter[bytes]](Counter)
+        chunks = defaultdict[Presence, Counter[bytes]](Counter)
+        sizes: dict[bytes, int] = {}
+        for name, change in changes.items():
+            if nodes[name].level:
+                counts = children
+                targets = nodes[name].values
+            else:
+                found = [*references(nodes[name])]
+                sizes |= {one.chunk_id: min(one.size, MAX_CHUNK) for one in found}
+                counts = chunks
+                targets = [one.chunk_id for one in found]
+            counts[change.new].update(targets)
+            counts[change.old].subtract(targets)
+        ledger.refer_to_nodes(children)
+        return await self._settle(ledger, CHUNK, ledger.refer(CHUNK, chunks), sizes)
+
+    async def _settle(
+        self,
+        ledger: FamilyLedger,
+        kind: int,
+        changes: Mapping[bytes, PresenceChange],
+        sizes: Mapping[bytes, int],
+    ) -> int:
+        released = [name for name, change in changes.items() if change.new is Presence.HISTORY]
+        retained = sorted(self._counts.referenced(kind, released))
+        stored = await self._weigh(kind, {name: sizes[name] for name in retained})
+        return ledger.settle(kind, changes, sizes, stored)
+
+    async def _read(self, names: Sequence[bytes]) -> tuple[dict[bytes, TreeNode], dict[bytes, int]]:
+        """Return these nodes and their sizes."""
         try:
             blobs = await self._fetch(names) if names else {}
-            for name in names:
-                contents.node_sizes[name] = len(blobs[name])
-                node = decode(blobs[name])
-                if node.level:
-                    contents.children.update(node.values)
-                    continue
-                for reference in references(node):
-                    contents.chunks[reference.chunk_id] += 1
-                    contents.chunk_sizes[reference.chunk_id] = min(reference.size, MAX_CHUNK)
+            nodes = {name: decode(blobs[name]) for name in names}
         except (NotFound, Corrupt, NoQuorum) as e:
             if isinstance(e, NoQuorum) and self._counts.referenced(NODE, names) == {*names}:
                 raise  # No collector has deleted them, so they will return.
             raise Unreadable(f"a tree cannot be read: {e}") from e
-        return contents
-
-
-def _dying(ledger: FamilyLedger, kind: int, dropped: Mapping[bytes, int]) -> list[bytes]:
-    held = ledger.references(kind, dropped)
-    return [name for name, number in dropped.items() if held[name] == number]
-
-
-def _begin_moves(ledger: FamilyLedger, volumes: Sequence[VolumeTrees]) -> Iterator[bytes]:
-    """Begin each necessary move, and yield its volume or b"". The caller finishes the move."""
-    yield b""  # for the move of an earlier cycle
-    yield from _advance_volumes(ledger, volumes)
-
-    accounts = ledger.accounts()
-    listed: dict[bytes, int] = {}  # root -> account
-    points: set[tuple[int, int]] = set()  # (account, seq)
-    lasting: set[bytes] = set()
-    for volume in volumes:
-        number = accounts[volume.info.volume_id].number
-        lasting |= volume.lasting_roots()
-        points.update((number, state.seq) for state in volume.history)
-        roots = volume.lasting_roots() | {state.root for state in volume.history}
-        listed.update(dict.fromkeys(roots - {b""}, number))
-    openings = {accounts[volume.info.volume_id].opened for volume in volumes}
-    ledger.drop_steps(
-        step.position
-        for step in ledger.steps()
-        if (step.account, step.seq) not in points
-        and step.root not in lasting
-        and step.position not in openings
-    )
-
-    unordered = listed.keys() - {step.root for step in ledger.steps()}
-    extra = ledger.extra_trees()
-    for root in sorted(unordered - extra.keys()):
-        ledger.add_extra_tree(root, listed[root])
-        yield b""
-    for root in sorted(extra.keys() - unordered):
-        ledger.drop_extra_tree(root, extra[root])
-        yield b""
-    for volume_id in sorted(accounts.keys() - {volume.info.volume_id for volume in volumes}):
-        ledger.close_account(accounts[volume_id])
-        yield b""
-
-
-def _advance_volumes(ledger: FamilyLedger, volumes: Sequence[VolumeTrees]) -> Iterator[bytes]:
-    """Move the volumes through their new restore points, in the order of time, to their heads."""
-
-    def account_of(volume_id: bytes) -> VolumeAccount:
-        return ledger.account(volume_id) or ledger.open_account(volume_id)
-
-    numbers = {volume_id: account.number for volume_id, account in ledger.accounts().items()}
-    recorded = {(step.account, step.seq) for step in ledger.steps()}
-    timelines = [[(state, v.info.volume_id) for state in v.ordered()] for v in volumes]
-    for state, volume_id in merge(*timelines, key=lambda pair: pair[0].time):
-        if (numbers.get(volume_id), state.seq) in recorded:
-            continue
-        account = account_of(volume_id)
-        numbers[volume_id] = account.number
-        if state.seq > account.seq or state.root == account.root:
-            ledger.advance(account, state.seq, state.root, state.time)
-            yield volume_id
-            ledger.add_step(state.seq, state.root)
-            recorded.add((account.number, state.seq))
-    for volume in volumes:
-        head = volume.head
-        account = account_of(volume.info.volume_id)
-        if account.root != head.root:
-            ledger.advance(account, head.seq, head.root, head.time)
-            yield account.volume_id
+        return nodes, {name: len(blobs[name]) for name in names}

@@ -31,6 +31,7 @@ REACTION_SECONDS = 20  # to notice growth, and for the pauses between the cycles
 REACTION_CYCLES = 4  # from an expiry to the deletion of chunks that were just written
 SHORTEST_SAMPLE = 5 * SECOND  # Over less time, one large write would look like a high rate.
 RATE_HALF_LIFE = 3600 * SECOND
+STILL_GROWING = 0.25  # of that rate
 # Shares of a disk
 LASTING_MARGIN = 0.02
 MAX_MARGIN = 0.10
@@ -113,6 +114,7 @@ class DiskSurvey:
         self._call = call
         self._silent: set[int] = set()  # chunkservers that have failed to weigh chunks
         self.outlooks: dict[GcDisk, DiskOutlook] = {}
+        self.growing: set[GcDisk] = set()  # those that still grow at about their recent rate
         self.is_filling = False  # A disk has just grown so much that it is about to be short.
 
     async def sample(self, disks: Collection[GcDisk], cycle_seconds: int) -> None:
@@ -139,6 +141,8 @@ class DiskSurvey:
                     self._counts.put_note(note, value)
                 outlook = self.outlooks[disk] = DiskOutlook.of(space, trend, cycle_seconds)
                 growth = earlier.free - trend.free
+                if growth * SECOND > STILL_GROWING * trend.rate * max(SECOND, now - earlier.time):
+                    self.growing.add(disk)
                 if outlook.has_grown and growth > trend.total * NOISE:
                     self.is_filling |= outlook.room - outlook.margin < 2 * REACTION_CYCLES * growth
 
@@ -147,6 +151,15 @@ class DiskSurvey:
         """Whether a growing disk is close to its margin, so that garbage must go at once."""
         growing = (outlook for outlook in self.outlooks.values() if outlook.has_grown)
         return self.is_filling or any(outlook.room < 2 * outlook.margin for outlook in growing)
+
+    def is_shared(self, number: int) -> bool:
+        """Whether both daemons of a node seem to use one file system."""
+        disks = [GcDisk(kind, number) for kind in ROLES]
+        if not self.outlooks.keys() >= {*disks}:
+            return False
+        one, other = (self.outlooks[disk].space for disk in disks)
+        is_alike = abs(one["disk_free"] - other["disk_free"]) <= one["disk_total"] * NOISE
+        return bool(one["disk_total"] == other["disk_total"] and is_alike)
 
     def shares(self) -> dict[GcDisk, float]:
         """Return the part of all stored bytes of its kind that placement gives to each disk."""

@@ -9,6 +9,8 @@ History then gives way in this order:
 2. The other volumes give only if that takes the disk out of a level or a margin. They wait until it
    is clear that garbage does not free enough. Those that have written least lately are spared
    first. If the disk has not grown under this collector, they also wait for a warning period.
+3. The state before a possible accident (`KeepingOrder.fallback`) goes last, and never for the part
+   of the margin that only a rate of growth suggests.
 
 After an expiry, the collector waits for the deletion, and allows for the compaction that follows.
 Otherwise the disk would ask for the same space again. A *note* is a named integer that `RefCounts`
@@ -33,9 +35,10 @@ from dfs.client.session.session import Session, open_session
 from dfs.client.states import State
 from dfs.cluster.map import CHUNK
 from dfs.errors import InvalidArgument
+from dfs.metadata.gc import object_ids
 from dfs.metadata.gc.disk_survey import ROLES, SECOND, DiskSurvey, GcDisk, limits_of, note_name
 from dfs.metadata.gc.history import HistoryChange, batch_transaction, inherit_writers
-from dfs.metadata.gc.history_space import FamilySpace, Holders, VolumeHistory, spare, total_of
+from dfs.metadata.gc.history_space import FamilySpace, Holders, VolumeHistory, holders_of, total_of
 from dfs.metadata.gc.refcounts import RefCounts
 from dfs.metadata.gc.report import GcReport
 from dfs.metadata.leader.clients.exclusion import COLLECTOR_SESSION
@@ -92,10 +95,13 @@ class DiskShortage(NamedTuple):
         return cls(level, least, max(least, total // 100))
 
 
+_Goals = Mapping[GcDisk, Sequence[int]]  # the amounts of bytes that would help each disk
+
+
 class _DiskNeed(NamedTuple):
     level: DiskLevel
-    goals: list[int]  # the bytes that take the disk out of each level and margin, ascending
-    portion: int  # Freeing less than this would soon need another expiry.
+    goals: list[int]  # the bytes that take the disk out of each level, and its lasting margin
+    margin: int  # the same for its whole margin, or 0
 
 
 class _Expiry(NamedTuple):
@@ -110,7 +116,7 @@ class _Expiry(NamedTuple):
 
 class _Offer(NamedTuple):
     family: FamilySpace
-    volumes: list[VolumeHistory]  # in the order in which they are spared
+    orders: dict[VolumeHistory, list[int]]  # the volumes and their bits, as they are spared
     space: dict[Holders, Counter[int]]  # stored bytes by kind
 
 
@@ -132,6 +138,7 @@ class EarlyExpiry:
 
     def __post_init__(self) -> None:
         """Note what the history holds before this step."""
+        self._volumes = [volume for family in self.families for volume in family.volumes]
         self._stored_before = self._stored()
 
     async def enforce_budgets(self) -> None:
@@ -174,7 +181,7 @@ class EarlyExpiry:
     # ------------------------------------------------------------------ what disks need
 
     def _stored(self) -> Counter[int]:
-        return sum((family.expirable_stored for family in self.families), Counter[int]())
+        return sum((volume.expirable_stored for volume in self._volumes), Counter[int]())
 
     @cached_property
     def _shares(self) -> dict[GcDisk, float]:
@@ -182,35 +189,38 @@ class EarlyExpiry:
 
     def _need(self, disk: GcDisk) -> _DiskNeed | None:
         outlook = self.survey.outlooks[disk]
-        total = outlook.space["disk_total"]
-        goals = []
-        if outlook.has_grown:
-            goals += [outlook.lasting_margin - outlook.room, outlook.margin - outlook.room]
         shortage = DiskShortage.of(ROLES[disk.kind], outlook.space)
-        if shortage is None:
-            shortage = DiskShortage(DiskLevel.OK, least=0, wanted=total // 100)
-        elif outlook.has_grown:
-            goals.append(-outlook.room)
-        goals = [max(goal, shortage.least) for goal in (*goals, shortage.least)]
-        if not any(goals) or disk not in self._shares:
+        is_in_margin = outlook.has_grown and outlook.room < outlook.margin
+        if not (shortage or is_in_margin) or disk not in self._shares:
             return None
+        level = shortage.level if shortage else DiskLevel.OK
         coming = self._freed_now(disk)
-        if shortage.level is not DiskLevel.FULL:  # Writers must not wait for compaction.
+        if level is not DiskLevel.FULL:  # Writers must not wait for compaction.
             coming += self._uncompacted(disk)
-        goals = sorted(goal - coming for goal in goals if goal > coming)
-        return _DiskNeed(shortage.level, goals, shortage.wanted - coming) if goals else None
 
-    def _for_writers(self, needs: Mapping[GcDisk, _DiskNeed]) -> dict[GcDisk, _DiskNeed]:
-        """Add the goals of a part of the margin, since each part delays the level."""
-        found = {}
+        def goal(margin: int) -> int:
+            lacking = margin - outlook.room - coming
+            return max(lacking, self._portion(disk)) if outlook.has_grown and lacking > 0 else 0
+
+        goals = [goal(0), goal(outlook.lasting_margin)]
+        if shortage and shortage.least > coming:
+            goals += [shortage.least - coming, shortage.wanted - coming]
+        need = _DiskNeed(level, sorted(filter(None, goals)), goal(outlook.margin))
+        return need if need.goals or need.margin else None
+
+    def _portion(self, disk: GcDisk) -> int:
+        """The least that helps a margin. Without it, slow growth would eat each small history."""
+        return ceil(int(self.survey.outlooks[disk].space["disk_total"]) / 100)
+
+    def _for_writers(self, needs: Mapping[GcDisk, _DiskNeed]) -> _Goals:
+        """Return goals that include each part of the margin, since it delays the level."""
+        goals = {}
         for disk, need in needs.items():
-            outlook = self.survey.outlooks[disk]
-            if outlook.has_grown:
-                part = ceil(outlook.space["disk_total"] / 100)
-                first = part if need.level is DiskLevel.OK else need.goals[0]
-                goals = sorted({*need.goals, *range(first, need.goals[-1], part)})
-                found[disk] = need._replace(goals=goals)
-        return found
+            if need.margin:
+                part = self._portion(disk)
+                first = part if need.level is DiskLevel.OK else min(need.goals, default=part)
+                goals[disk] = [*need.goals, *range(first, need.margin, part), need.margin]
+        return goals
 
     def _freed_now(self, disk: GcDisk) -> int:
         """The bytes that the expiries of this cycle will free on a disk."""
@@ -247,7 +257,7 @@ class EarlyExpiry:
         The volume that has filled the disk may pause just while a quiet one is overwritten, whose
         history is then needed most.
         """
-        volumes = [volume for family in self.families for volume in family.volumes]
+        volumes = self._volumes
         writing = [volume for volume in volumes if volume.info.volume_id in writers]
         written = max((volume.written for volume in writing), default=inf)
         held = max((volume.held.total() for volume in writing), default=0)
@@ -260,8 +270,7 @@ class EarlyExpiry:
         """Plan for the disks that have waited long enough, or else report what is at risk."""
         counts = self.counts
         report = self.report
-        everyone = {volume.info.volume_id for family in self.families for volume in family.volumes}
-        plan = self._plan(needs, everyone)
+        plan = self._plan_in_order(needs)
         if not plan.expiries:
             counts.put_note(WARNED, 0)
             return plan
@@ -285,46 +294,51 @@ class EarlyExpiry:
             for expiry in plan.expiries:
                 what = f"{_describe_points(expiry.states)}, {cause}"
                 report.at_risk.append((expiry.volume.info.name, what))
-        return self._plan(due, everyone)
+        return plan if due.keys() == plan.helped.keys() else self._plan_in_order(due)
 
-    def _plan(self, needs: Mapping[GcDisk, _DiskNeed], givers: Container[bytes]) -> _ExpiryPlan:
+    def _plan_in_order(self, needs: Mapping[GcDisk, _DiskNeed]) -> _ExpiryPlan:
+        everyone = {volume.info.volume_id for volume in self._volumes}
+        firm = {disk: need.goals for disk, need in needs.items()}
+        growing = {
+            disk: [*need.goals, need.margin]
+            for disk, need in needs.items()
+            if need.margin and disk in self.survey.growing
+        }
+        plan = self._plan(firm | growing, everyone)
+        return plan if plan.expiries else self._plan(firm, everyone, with_fallbacks=True)
+
+    def _plan(
+        self, goals: _Goals, givers: Container[bytes], *, with_fallbacks: bool = False
+    ) -> _ExpiryPlan:
         """Reach each disk's furthest goal that these volumes allow, and spare all that is left."""
-        offers = []
-        held = Counter[int]()  # by kind, on all disks together
-        for family in self.families if needs else ():
-            volumes = [volume for volume in family.volumes if volume.info.volume_id in givers]
-            if candidates := sum(volume.expirable for volume in volumes):
-                space = family.held_by(candidates, lambda holding: {holding.kind: holding.stored})
-                held += total_of(space)
-                volumes.sort(key=lambda volume: volume.written)
-                offers.append(_Offer(family, volumes, space))
-        helped: dict[GcDisk, int] = {}
-        slack = dict(held)
-        for disk, need in needs.items():
-            share = self._shares[disk]
-            if reachable := [goal for goal in need.goals if goal <= held[disk.kind] * share]:
-                helped[disk] = reachable[-1]
-                slack[disk.kind] = min(
-                    slack[disk.kind], held[disk.kind] - int(helped[disk] / share)
-                )
-        if not helped:
+        if not self._reachable(goals, self._stored()):
             return _ExpiryPlan([], {})
-        # Only the volume that has written most gives more than the goal.
-        rounding = dict.fromkeys(slack, 0)
+        offers = [_offer(f, givers, with_fallbacks=with_fallbacks) for f in self.families]
+        offers.sort(key=lambda offer: max((volume.written for volume in offer.orders), default=0))
+        held = sum((total_of(offer.space) for offer in offers), Counter[int]())
+        helped = self._reachable(goals, held)
+        slack = dict(held)
         for disk, goal in helped.items():
-            beyond = int((needs[disk].portion - goal) / self._shares[disk])
-            rounding[disk.kind] = max(rounding[disk.kind], beyond)
-        offers.sort(key=lambda offer: offer.volumes[-1].written)
-        expiries: list[_Expiry] = []
-        for family, volumes, space in offers:
-            if family is offers[-1].family and not expiries:
-                slack = {kind: max(0, size - rounding[kind]) for kind, size in slack.items()}
-            orders = [family.most_useful_first(volume) for volume in volumes]
-            kept = spare(space, [bit for order in orders for bit in order], slack)
-            for volume, order in zip(volumes, orders, strict=True):
-                if gone := {*order} - kept:
-                    expiries.append(_Expiry(family, volume, gone))
+            left = held[disk.kind] - int(goal / self._shares[disk])
+            slack[disk.kind] = min(slack[disk.kind], left)
+        expiries = [
+            _Expiry(offer.family, volume, bits)
+            for offer in (offers if helped else ())
+            for volume, bits in offer.family.give_way(offer.space, offer.orders, slack).items()
+            if bits
+        ]
         return _ExpiryPlan(expiries, helped)
+
+    def _reachable(self, goals: _Goals, held: Counter[int]) -> dict[GcDisk, int]:
+        """Return each disk's furthest goal within its share of these stored bytes."""
+        reached = {}
+        for disk, amounts in goals.items():
+            if possible := [n for n in amounts if n <= held[disk.kind] * self._shares[disk]]:
+                reached[disk] = max(possible)
+        for disk in [*reached]:
+            if disk.kind == object_ids.CHUNK and self.survey.is_shared(disk.number):
+                reached.pop(GcDisk(object_ids.NODE, disk.number), None)  # It is the same space.
+        return reached
 
     def _describe(self, plan: _ExpiryPlan) -> str:
         worst = max(plan.helped, key=plan.helped.__getitem__)
@@ -357,8 +371,10 @@ class EarlyExpiry:
         )
         later = (state.time for state in volume.history if state.seq > gone[-1].seq)
         thinned = ThinnedPeriod(gone[0].time, next(later, self.now))
-        if volume.usage(self.now).complete_since:
-            earlier = ThinnedPeriod.of(volume.info.params)
+        earlier = ThinnedPeriod.of(volume.info.params)
+        # Gaps that the policy allows one by one can grow together.
+        adjoins = not any(earlier.end <= state.time < thinned.start for state in volume.history)
+        if earlier.end and (adjoins or volume.usage(self.now).complete_since):
             thinned = ThinnedPeriod(
                 min(earlier.start, thinned.start), max(earlier.end, thinned.end)
             )
@@ -386,6 +402,17 @@ class EarlyExpiry:
 
         change_params(txn, change.info, noted)
         batch_transaction([change], in_round=lambda: False)(txn)
+
+
+def _offer(family: FamilySpace, givers: Container[bytes], *, with_fallbacks: bool) -> _Offer:
+    orders = {}
+    for volume in sorted(family.volumes, key=lambda volume: volume.written):
+        if volume.info.volume_id in givers:
+            bits, fallback = family.keeping_order(volume)
+            orders[volume] = [bit for bit in bits if with_fallbacks or not fallback >> bit & 1]
+    candidates = sum(map(holders_of, orders.values()))
+    space = family.held_by(candidates, lambda holding: {holding.kind: holding.stored})
+    return _Offer(family, orders, space)
 
 
 def _describe_points(gone: Sequence[State]) -> str:

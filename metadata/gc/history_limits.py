@@ -96,7 +96,7 @@ class HistoryLimits:
             VolumeHistory(v.info, [], written=0, largest=0) for v in self._without_history
         ]
         report.history = [history.usage(now) for history in histories]
-        report.reclaimable = sum(family.reclaimable[CHUNK] for family in families)
+        report.reclaimable = sum(history.reclaimable[CHUNK] for history in histories)
         report.pressing |= self._survey.is_filling
         report.alarms = [
             (ROLES[disk.kind], disk.number, outlook.alarm)

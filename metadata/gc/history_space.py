@@ -6,10 +6,11 @@ A restore point is a *bit*: its index among the family's steps. Bytes are freed 
 
 from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import accumulate, islice
-from typing import TypeVar
+from itertools import accumulate, islice, pairwise
+from operator import or_
+from typing import NamedTuple, TypeVar
 
 from dfs.client.registry import VolumeInfo
 from dfs.client.states import State
@@ -24,9 +25,23 @@ from dfs.volume.parameters import stored_limit
 # The newest restore points are kept first, until they hold this many times the volume's size. They
 # then include the state before everything was deleted or overwritten once.
 RECENT_SIZES = 2
+NOTICE_TIME = 3 * 24 * 3600 * 10**9  # ns in which a person notices such an accident
+# A volume that has lately written more than this many times its size does so by habit. Filling it
+# and one accident make two.
+HABIT_SIZES = 2.5
+NEARLY = 0.9
 
 K = TypeVar("K", bound=Hashable)
 Holders = int  # a set of bits
+
+
+class KeepingOrder(NamedTuple):
+    """A volume's expirable bits, the most useful first."""
+
+    bits: list[int]
+    # The recent state that has lost most since, unless the volume is rewritten by habit. It may be
+    # the last one before an accident.
+    fallback: Holders
 
 
 @dataclass(eq=False, slots=True)
@@ -41,6 +56,9 @@ class VolumeHistory:
     holders: Holders = 0  # all of `points`
     expirable: Holders = 0  # those outside its minimum
     held: Counter[int] = field(default_factory=Counter)  # plain bytes by kind
+    reclaimable: Counter[int] = field(default_factory=Counter)  # those that may expire early
+    expirable_stored: Counter[int] = field(default_factory=Counter)  # the same on all disks
+    holdings: list[Holding] = field(default_factory=list)  # of which it has the newest holder
 
     @property
     def auto_budget(self) -> int:
@@ -81,24 +99,24 @@ class FamilySpace:
 
     def __init__(self, ledger: FamilyLedger, volumes: Sequence[VolumeTrees], now: int) -> None:
         """`now` is the time on the retention clock."""
-        self._ledger = ledger
         self._now = now
         steps = ledger.steps()
         accounts = ledger.accounts()
         self._positions = [step.position for step in steps]
         bit_of = {(step.account, step.seq): bit for bit, step in enumerate(steps)}
-        lasting = {root for volume in volumes for root in volume.lasting_roots()}
-        self._lasting = holders_of(bit for bit, step in enumerate(steps) if step.root in lasting)
         self._steps_of = defaultdict[int, Holders](int)  # by account
         for bit, step in enumerate(steps):
             self._steps_of[step.account] |= 1 << bit
-        self._opened = {account.number: account.opened for account in accounts.values()}
+        by_age = sorted(accounts.values(), key=lambda account: account.opened)
+        self._openings = [account.opened for account in by_age]
+        newest_first = (self._steps_of[account.number] for account in reversed(by_age))
+        self._opened_since = [*accumulate(newest_first, or_, initial=0)][::-1]
         self._owners: dict[int, VolumeHistory] = {}  # by bit
         self.volumes: list[VolumeHistory] = []
         for trees in volumes:
             account = accounts[trees.info.volume_id]
             volume = VolumeHistory(
-                trees.info, [*trees.history], account.written_until(now), account.size
+                trees.info, [*trees.history], account.written_until(now), largest=0
             )
             protected = {state.seq for state in protected_states(trees.info, trees.history, now)}
             for state in trees.history:
@@ -111,68 +129,95 @@ class FamilySpace:
                 if state.seq not in protected:
                     volume.expirable |= 1 << found
             self.volumes.append(volume)
-        self.reclaimable = Counter[int]()  # plain bytes that an early expiry could free, by kind
-        self.expirable_stored = Counter[int]()  # the same on all disks together
-        self._add_up()
+        self._listed = sum(volume.holders for volume in self.volumes)
+        self._protected = self._listed - sum(volume.expirable for volume in self.volumes)
+        self._charge(ledger.holdings())
 
-    def _holdings(self) -> Iterator[tuple[Holders, Holding]]:
-        """Yield what only restore points of the history hold."""
-        listed = holders_of(self._owners)
-        clones: dict[int, Holders] = {}  # position -> steps of the accounts opened since
-        for holding in self._ledger.holdings():
-            if holding.first not in clones:
-                clones[holding.first] = sum(
-                    steps
-                    for account, steps in self._steps_of.items()
-                    if self._opened.get(account, holding.first) >= holding.first
-                )
-            start = bisect_left(self._positions, holding.first)
-            end = bisect_right(self._positions, holding.last)
-            users = self._steps_of.get(holding.born_in, 0) | self._steps_of.get(holding.died_in, 0)
-            holders = ((1 << end) - (1 << start)) & (users | clones[holding.first])
-            if holders & listed and not holders & self._lasting:
-                yield holders & listed, holding
+    def _holders(self, holding: Holding) -> Holders:
+        start = bisect_left(self._positions, holding.first)
+        end = bisect_right(self._positions, holding.last)
+        users = self._steps_of[holding.born_in] | self._steps_of[holding.died_in]
+        clones = self._opened_since[bisect_left(self._openings, holding.first)]
+        return ((1 << end) - (1 << start)) & (users | clones) & self._listed
 
-    def _add_up(self) -> None:
-        """Charge each holding to the volume of its newest holder."""
-        expirable = sum(volume.expirable for volume in self.volumes)
-        for counter in self.reclaimable, self.expirable_stored, *(v.held for v in self.volumes):
-            counter.clear()
-        for holders, holding in self._holdings():
-            self._owners[holders.bit_length() - 1].held[holding.kind] += holding.size
-            if not holders & ~expirable:
-                self.reclaimable[holding.kind] += holding.size
-                self.expirable_stored[holding.kind] += holding.stored
+    def _charge(self, holdings: Iterable[Holding]) -> None:
+        """Give each holding to the volume of its newest holder."""
+        for holding in holdings:
+            if holders := self._holders(holding):
+                volume = self._owners[holders.bit_length() - 1]
+                volume.holdings.append(holding)
+                volume.held[holding.kind] += holding.size
+                if not holders & self._protected:
+                    volume.reclaimable[holding.kind] += holding.size
+                    volume.expirable_stored[holding.kind] += holding.stored
 
     def held_by(
         self, candidates: Holders, weigh: Callable[[Holding], Mapping[K, int]]
     ) -> dict[Holders, Counter[K]]:
         """Return the weights of what only these restore points hold."""
         space = defaultdict[Holders, Counter[K]](Counter)
-        for holders, holding in self._holdings():
-            if not holders & ~candidates:
-                space[holders].update(weigh(holding))
+        others = ~candidates
+        for volume in self.volumes:
+            for holding in volume.holdings if volume.holders & candidates else ():
+                if not (holders := self._holders(holding)) & others:
+                    space[holders].update(weigh(holding))
         return dict(space)
 
-    def most_useful_first(self, volume: VolumeHistory) -> list[int]:
-        """Return a volume's expirable bits in the order in which they are kept."""
+    def keeping_order(self, volume: VolumeHistory) -> KeepingOrder:
+        """Rank a volume's restore points: the newest, those before great losses, then a spread."""
         bits = [bit for bit in volume.points if volume.expirable >> bit & 1]
         if not bits:
-            return []
-        last_held = Counter[int]()  # bit -> bytes that no newer restore point has
-        changes = [0] * (len(self._positions) + 1)
-        for holders, holding in self._holdings():
-            if own := holders & volume.holders:
-                last_held[own.bit_length() - 1] += holding.size
-                changes[(own & -own).bit_length() - 1] += holding.size
-                changes[own.bit_length()] -= holding.size
-        costs = [*accumulate(last_held[bit] for bit in reversed(bits))]
-        recent = bits[::-1][: bisect_right(costs, RECENT_SIZES * volume.largest)]
-        lost_since = [*accumulate(changes)]
-        fullest = max(bits, key=lost_since.__getitem__)
+            return KeepingOrder([], 0)
+        first_held = Counter[int]()  # bit -> bytes that no older restore point has
+        last_held = Counter[int]()  # the same for newer ones
+        for holding in volume.holdings:
+            own = self._holders(holding) & volume.holders
+            first_held[(own & -own).bit_length() - 1] += holding.size
+            last_held[own.bit_length() - 1] += holding.size
+        lost: dict[int, int] = {}  # bit -> its bytes that the volume no longer has
+        carried = 0
+        for bit in bits:
+            lost[bit] = carried + first_held[bit]
+            carried = lost[bit] - last_held[bit]
+
+        newest_first = bits[::-1]
+        costs = [*accumulate(last_held[bit] for bit in newest_first)]
+        order = newest_first[: bisect_right(costs, RECENT_SIZES * volume.largest)]
+        ends = {bit: volume.points[later].time for bit, later in pairwise(volume.points)}
+        recent = [bit for bit in newest_first if self._now - ends.get(bit, self._now) < NOTICE_TIME]
+        fullest = max(newest_first, key=lost.__getitem__)
+        fallback = max(recent, key=lost.__getitem__, default=fullest)
+        if lost[fallback] >= NEARLY * lost[fullest]:
+            order.append(fallback)
+        order += [fullest, fallback]
         dates = [volume.points[bit].time for bit in bits]
-        spread = [bits[index] for index in retention.least_useful(dates, self._now, len(bits))]
-        return [*dict.fromkeys([*recent, fullest, *reversed(spread)])]
+        order += [bits[i] for i in reversed(retention.least_useful(dates, self._now, len(bits)))]
+        is_habit = volume.written > HABIT_SIZES * volume.largest
+        has_fallback = recent and lost[fallback] and not is_habit
+        return KeepingOrder([*dict.fromkeys(order)], 1 << fallback if has_fallback else 0)
+
+    def give_way(
+        self,
+        space: Mapping[Holders, Counter[K]],
+        orders: Mapping[VolumeHistory, Sequence[int]],
+        slack: dict[K, int],
+    ) -> dict[VolumeHistory, set[int]]:
+        """Apply `spare` to one volume after the other, and return the bits that must expire."""
+        parts = defaultdict[VolumeHistory, list[Holders]](list)
+        for holders in space:
+            rest = holders
+            while rest:
+                volume = self._owners[rest.bit_length() - 1]
+                parts[volume].append(holders)
+                rest &= ~volume.holders
+        gone = {}
+        all_kept = 0
+        for volume, order in orders.items():
+            own = {holders: space[holders] for holders in parts[volume] if not holders & all_kept}
+            kept = spare(own, order, slack)
+            all_kept |= holders_of(kept)
+            gone[volume] = {*order} - kept
+        return gone
 
     def beyond_budget(self, volume: VolumeHistory) -> set[int]:
         """Return the bits that must expire for a volume to meet its budget, as far as they can."""
@@ -186,7 +231,7 @@ class FamilySpace:
         own = self.held_by(volume.holders, plain)
         space = {bits: size for bits, size in own.items() if not bits & ~volume.expirable}
         for_minimum = total_of(own).total() - total_of(space).total()
-        order = self.most_useful_first(volume)
+        order = self.keeping_order(volume).bits
         return {*order} - spare(space, order, {"bytes": max(0, volume.budget - for_minimum)})
 
     def expired(self, volume: VolumeHistory, bits: Iterable[int]) -> None:
@@ -194,11 +239,15 @@ class FamilySpace:
         gone = set()
         for bit in bits:
             gone.add(volume.points.pop(bit).seq)
-            del self._owners[bit]
+            self._listed &= ~(1 << bit)
         volume.history = [state for state in volume.history if state.seq not in gone]
         volume.holders = holders_of(volume.points)
         volume.expirable &= volume.holders
-        self._add_up()
+        holdings = volume.holdings
+        volume.holdings = []
+        for counter in volume.held, volume.reclaimable, volume.expirable_stored:
+            counter.clear()
+        self._charge(holdings)
 
 
 def protected_states(info: VolumeInfo, history: Sequence[State], now: int) -> Sequence[State]:

@@ -5,21 +5,44 @@ them, and has the next *position*. A chunk or tree node is *born* in the move th
 it, and *dies* in the move that drops its last reference. A *step* records the position at which a
 restore point was current, so a dead object is held only by steps from its birth to its death.
 
-Triggers sum the dead objects by their first and last step. Such a sum is a `Holding`, and there are
-at most as many as pairs of restore points. An object that returns keeps its birth, so a range can
-include steps that lack the object. The ledger then only underestimates what an expiry frees.
+Snapshots *pin* objects. A node passes its `Presence` on to its children, so the pins of a snapshot
+reach only as deep as it differs from the current trees.
+
+Triggers sum the other dead objects by their first and last step. Such a sum is a `Holding`. An
+object that returns keeps its birth, and a clone can delay its death, so a range can include steps
+that lack the object. The ledger then underestimates what the expiry of fewer steps frees.
 
 The tables share the database of `RefCounts`. No deletion depends on them.
 """
 
 import sqlite3
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from enum import IntEnum
 from typing import NamedTuple
 
 from dfs.metadata.gc.object_ids import CHUNK, NODE, SHORT, short_pages
 
-ADD, DROP = 1, -1  # what remains to be done with the references of a queued tree node
 
+class Presence(IntEnum):
+    """The strongest reason for which an object is retained."""
+
+    HISTORY = 0
+    PINNED = 1
+    CURRENT = 2
+
+
+class PresenceChange(NamedTuple):
+    """An object whose references no longer match its recorded presence."""
+
+    old: Presence
+    new: Presence
+
+
+# The references that objects gain or lose, by the presence of what refers to them.
+References = Mapping[Presence, Mapping[bytes, int]]
+
+_COUNTS = {Presence.PINNED: "pins", Presence.CURRENT: "n"}  # the columns of the references
+_UNUSED = "NOT (presence OR n OR pins)"
 _MERGE = """ON CONFLICT DO UPDATE SET
   objects = objects + excluded.objects, size = size + excluded.size,
   stored = stored + excluded.stored"""
@@ -32,38 +55,39 @@ def _book(row: str, sign: str) -> str:
       (SELECT min(position) FROM step WHERE family = {row}.family AND position >= {row}.born) AS a,
       (SELECT max(position) FROM step WHERE family = {row}.family AND position < {row}.died) AS b,
       {row}.born_in, {row}.died_in, {row}.kind, {sign}1, {sign}{row}.size, {sign}{row}.stored
-    WHERE {row}.died AND a <= b {_MERGE};"""  # noqa: S608 - the parts are constants
+    WHERE {row}.died AND NOT {row}.presence AND a <= b {_MERGE};"""  # noqa: S608 - the parts are constants
 
 
 SCHEMA = f"""
 CREATE TABLE book (family INTEGER PRIMARY KEY AUTOINCREMENT, salt BLOB UNIQUE,
-                   position INTEGER DEFAULT 0, mover INTEGER DEFAULT 0);
+                   position INTEGER DEFAULT 0, mover INTEGER DEFAULT 0, size INTEGER DEFAULT 0);
 CREATE TABLE account (number INTEGER PRIMARY KEY AUTOINCREMENT, family INTEGER, volume BLOB,
-                      opened INTEGER, seq INTEGER, root BLOB, size INTEGER,
+                      opened INTEGER, seq INTEGER, root BLOB,
                       written REAL, written_at INTEGER, UNIQUE (family, volume));
-CREATE TABLE extra_tree (family INTEGER, root BLOB, account INTEGER,
-                         PRIMARY KEY (family, root)) WITHOUT ROWID;
+CREATE TABLE pinned (family INTEGER, root BLOB, PRIMARY KEY (family, root)) WITHOUT ROWID;
 CREATE TABLE step (family INTEGER, position INTEGER, account INTEGER, seq INTEGER, root BLOB,
                    size INTEGER, PRIMARY KEY (family, position)) WITHOUT ROWID;
-CREATE TABLE moving (family INTEGER, action INTEGER, id BLOB);
-CREATE INDEX moving_by_family ON moving (family, action);
-CREATE TABLE life (kind INTEGER, id BLOB, family INTEGER, n INTEGER, size INTEGER,
-                   born INTEGER, born_in INTEGER, died INTEGER DEFAULT 0, died_in INTEGER DEFAULT 0,
-                   stored INTEGER DEFAULT 0, PRIMARY KEY (kind, id, family)) WITHOUT ROWID;
+CREATE TABLE moving (family INTEGER, rises INTEGER, id BLOB);
+CREATE INDEX moving_by_family ON moving (family, rises);
+CREATE TABLE life (kind INTEGER, id BLOB, family INTEGER,
+                   n INTEGER DEFAULT 0, pins INTEGER DEFAULT 0, presence INTEGER DEFAULT 0,
+                   size INTEGER DEFAULT 0, stored INTEGER DEFAULT 0,
+                   born INTEGER DEFAULT 0, born_in INTEGER DEFAULT 0,
+                   died INTEGER DEFAULT 0, died_in INTEGER DEFAULT 0,
+                   PRIMARY KEY (kind, id, family)) WITHOUT ROWID;
 CREATE TABLE holding (family INTEGER, first INTEGER, last INTEGER, born_in INTEGER,
                       died_in INTEGER, kind INTEGER, objects INTEGER, size INTEGER, stored INTEGER,
                       PRIMARY KEY (family, first, last, born_in, died_in, kind)) WITHOUT ROWID;
 CREATE INDEX holding_by_last ON holding (family, last);
 
-CREATE TRIGGER life_changed AFTER UPDATE OF died ON life WHEN old.died != new.died BEGIN
+CREATE TRIGGER life_changed AFTER UPDATE OF presence ON life WHEN old.died OR new.died BEGIN
   {_book("old", "-")} {_book("new", "+")}
-  UPDATE account SET size = size + iif(new.died, -old.size, old.size) WHERE number = old.born_in;
 END;
 CREATE TRIGGER life_removed AFTER DELETE ON life WHEN old.died BEGIN {_book("old", "-")} END;
 CREATE TRIGGER chunk_freed AFTER DELETE ON chunk BEGIN
-  DELETE FROM life WHERE kind = {CHUNK} AND id = old.id AND died; END;
+  DELETE FROM life WHERE kind = {CHUNK} AND id = old.id AND {_UNUSED}; END;
 CREATE TRIGGER node_freed AFTER DELETE ON node BEGIN
-  DELETE FROM life WHERE kind = {NODE} AND id = old.id AND died; END;
+  DELETE FROM life WHERE kind = {NODE} AND id = old.id AND {_UNUSED}; END;
 CREATE TRIGGER step_removed AFTER DELETE ON step BEGIN
   INSERT INTO holding SELECT family,
     (SELECT min(position) FROM step WHERE family = old.family AND position > old.position),
@@ -78,7 +102,7 @@ CREATE TRIGGER step_removed AFTER DELETE ON step BEGIN
   DELETE FROM holding WHERE family = old.family AND last = old.position;
 END;
 """  # noqa: S608 - the parts are constants
-_ACCOUNT = "number, volume, opened, seq, root, size, written, written_at"
+_ACCOUNT = "number, volume, opened, seq, root, written, written_at"
 HALF_LIFE = 7 * 24 * 3600 * 10**9  # ns after which written bytes count half
 
 
@@ -87,10 +111,9 @@ class VolumeAccount(NamedTuple):
 
     number: int
     volume_id: bytes
-    opened: int  # its first position; as a clone, it may hold whatever was born until then
+    opened: int  # a position; as a clone, it may hold whatever was born until then
     seq: int  # of its current tree
     root: bytes
-    size: int  # the live bytes that were born in it, and the size of its possible origin
     written: float  # the bytes that were born in it, with a `HALF_LIFE`
     written_at: int
 
@@ -106,7 +129,7 @@ class LedgerStep(NamedTuple):
     account: int
     seq: int
     root: bytes
-    size: int  # of its account at that time
+    size: int  # of its chunks and tree nodes
 
 
 class Holding(NamedTuple):
@@ -139,8 +162,8 @@ class FamilyLedger:
 
     def erase(self) -> None:
         """Delete the ledger. This reads the rows of all families, unless it has no tree left."""
-        has_trees = bool(self.accounts() or self.extra_trees() or self.queued(1))
-        tables = ["holding", "step", "moving", "extra_tree", "account", "book"]
+        has_trees = bool(self.accounts() or self.pinned() or self.queued(1))
+        tables = ["holding", "step", "moving", "pinned", "account", "book"]
         for table in [*tables, "life"] if has_trees else tables:
             self._db.execute(f"DELETE FROM {table} WHERE family = ?", (self._family,))  # noqa: S608 - it is ours
 
@@ -161,9 +184,14 @@ class FamilyLedger:
         rows = self._rows(_ACCOUNT, "account")
         return {account.volume_id: account for account in map(VolumeAccount._make, rows)}
 
-    def extra_trees(self) -> dict[bytes, int]:
-        """Return the roots that are current beside those of the volumes, with their accounts."""
-        return dict(self._rows("root, account", "extra_tree"))
+    def pinned(self) -> set[bytes]:
+        """Return the pinned roots."""
+        return {root for (root,) in self._rows("root", "pinned")}
+
+    def size(self) -> int:
+        """Return the bytes of all current objects."""
+        (size,) = self._rows("size", "book").fetchone()
+        return int(size)
 
     def steps(self) -> list[LedgerStep]:
         """Return the steps in their order."""
@@ -176,17 +204,18 @@ class FamilyLedger:
 
     # -- moves, each of which must be finished before the next begins
 
-    def open_account(self, volume_id: bytes) -> VolumeAccount:
-        """Add a volume with an empty tree. Its step keeps older and newer births apart."""
-        origin = max((step.size for step in self.steps()), default=0)
-        origin = max([origin, *(account.size for account in self.accounts().values())])
-        self._db.execute(
-            "INSERT INTO account VALUES (NULL, ?, ?, ?, 0, x'', ?, 0, 0)",
-            (self._family, volume_id, self._position + 1, origin),
-        )
+    def open_account(self, volume_id: bytes, origins: Collection[bytes]) -> VolumeAccount:
+        """Add a volume with an empty tree. `origins` has roots that it may be a clone of.
+
+        A step at the account's opening keeps older and newer births apart.
+        """
+        known = (step.position for step in self.steps() if step.root and step.root in origins)
+        opened = next(known, self._position + 1)
+        query = "INSERT INTO account VALUES (NULL, ?, ?, ?, 0, x'', 0, 0)"
+        self._db.execute(query, (self._family, volume_id, opened))
         account = self.accounts()[volume_id]
         self._begin_move(account.number)
-        self.add_step(seq=-1, root=b"")
+        self.add_step(seq=-1, root=b"", size=0)
         return account
 
     def close_account(self, account: VolumeAccount) -> None:
@@ -202,34 +231,31 @@ class FamilyLedger:
             (seq, root, account.written_until(time), time, account.number),
         )
 
-    def add_extra_tree(self, root: bytes, account: int) -> None:
-        """Begin the move that adds a tree which has no place in a volume's order."""
-        self._begin_move(account, added=root)
-        self._db.execute("INSERT INTO extra_tree VALUES (?, ?, ?)", (self._family, root, account))
+    def pin(self, root: bytes) -> None:
+        """Begin to pin a tree."""
+        self._db.execute("INSERT INTO pinned VALUES (?, ?)", (self._family, root))
+        self.refer_to_nodes({Presence.PINNED: {root: 1}})
 
-    def drop_extra_tree(self, root: bytes, account: int) -> None:
-        """Begin the move that removes such a tree."""
-        self._begin_move(account, dropped=root)
-        query = "DELETE FROM extra_tree WHERE family = ? AND root = ?"
-        self._db.execute(query, (self._family, root))
+    def unpin(self, root: bytes) -> None:
+        """Begin to release a pinned tree."""
+        self._db.execute("DELETE FROM pinned WHERE family = ? AND root = ?", (self._family, root))
+        self.refer_to_nodes({Presence.PINNED: {root: -1}})
 
     def _begin_move(self, account: int, *, added: bytes = b"", dropped: bytes = b"") -> None:
         self._position += 1
         self._mover = account
         query = "UPDATE book SET position = ?, mover = ? WHERE family = ?"
         self._db.execute(query, (self._position, account, self._family))
-        if added == dropped:
-            return
-        if added:
-            self.enqueue(ADD, self.ref(NODE, {added: 1}))
-        if dropped:
-            self.enqueue(DROP, [dropped])
+        if added != dropped:
+            roots = {added: 1, dropped: -1}
+            roots.pop(b"", None)
+            self.refer_to_nodes({Presence.CURRENT: roots})
 
-    def add_step(self, seq: int, root: bytes) -> None:
+    def add_step(self, seq: int, root: bytes, size: int) -> None:
         """Record that the tree of the move that has just finished is a restore point."""
         self._db.execute(
-            "INSERT INTO step SELECT family, ?, number, ?, ?, size FROM account WHERE number = ?",
-            (self._position, seq, root, self._mover),
+            "INSERT INTO step VALUES (?, ?, ?, ?, ?, ?)",
+            (self._family, self._position, self._mover, seq, root, size),
         )
 
     def drop_steps(self, positions: Iterable[int]) -> None:
@@ -240,78 +266,90 @@ class FamilyLedger:
 
     # -- the work of a move
 
-    def enqueue(self, action: int, nodes: Iterable[bytes]) -> None:
-        """Queue new nodes whose children lack their references, or references to drop."""
-        rows = [(self._family, action, name) for name in nodes]
+    def queued(self, limit: int) -> dict[int, bytes]:
+        """Return the next nodes to visit, by row.
+
+        Nodes that rise go first, so that shared ones stay as they are.
+        """
+        query = (
+            "SELECT rowid, id FROM moving WHERE family = ? AND rises = ?"
+            " ORDER BY rowid DESC LIMIT ?"
+        )
+        rising = dict(self._db.execute(query, (self._family, True, limit)))
+        return rising or dict(self._db.execute(query, (self._family, False, limit)))
+
+    def dequeue(self, rows: Iterable[int]) -> None:
+        """Remove rows that `queued` has returned."""
+        self._db.executemany("DELETE FROM moving WHERE rowid = ?", [(row,) for row in rows])
+
+    def refer(self, kind: int, references: References) -> dict[bytes, PresenceChange]:
+        """Add or remove references, and return the objects that need `settle`."""
+        touched: list[bytes] = []
+        for presence, column in _COUNTS.items():
+            counts = {name: n for name, n in references.get(presence, {}).items() if n}
+            touched += counts
+            self._db.executemany(
+                f"INSERT INTO life (kind, id, family, {column}) VALUES (?, ?, ?, ?)"  # noqa: S608 - it is ours
+                f" ON CONFLICT DO UPDATE SET {column} = {column} + excluded.{column}",
+                [(kind, name[:SHORT], self._family, n) for name, n in counts.items()],
+            )
+        return self.changes(kind, touched)
+
+    def refer_to_nodes(self, references: References) -> None:
+        """Add or remove references to tree nodes, and queue those whose presence changes."""
+        changes = self.refer(NODE, references)
+        rows = [(self._family, change.new > change.old, name) for name, change in changes.items()]
         self._db.executemany("INSERT INTO moving VALUES (?, ?, ?)", rows)
 
-    def queued(self, limit: int) -> tuple[int, list[bytes]] | None:
-        """Return the next action and its newest nodes. `ADD` goes first, to keep shared nodes."""
-        query = "SELECT id FROM moving WHERE family = ? AND action = ? ORDER BY rowid DESC LIMIT ?"
-        for action in ADD, DROP:
-            if rows := self._db.execute(query, (self._family, action, limit)).fetchall():
-                return action, [name for (name,) in rows]
-        return None
+    def changes(self, kind: int, names: Iterable[bytes]) -> dict[bytes, PresenceChange]:
+        """Return those of these objects whose references call for another presence."""
+        full = {name[:SHORT]: name for name in names}
+        found = {}
+        for page in short_pages(full):
+            rows = self._db.execute(
+                "SELECT id, presence, n, pins FROM life"  # noqa: S608 - it is ours
+                f" WHERE kind = ? AND family = ? AND id IN ({','.join('?' * len(page))})",
+                (kind, self._family, *page),
+            )
+            for short, old, current, pins in rows:
+                new = Presence.PINNED if pins else Presence.HISTORY
+                if current:
+                    new = Presence.CURRENT
+                if new != old:
+                    found[full[short]] = PresenceChange(Presence(old), new)
+        return found
 
-    def dequeue(self, action: int, number: int) -> None:
-        """Remove the nodes that `queued` has returned."""
-        self._db.execute(
-            "DELETE FROM moving WHERE rowid IN (SELECT rowid FROM moving"
-            " WHERE family = ? AND action = ? ORDER BY rowid DESC LIMIT ?)",
-            (self._family, action, number),
-        )
+    def settle(
+        self,
+        kind: int,
+        changes: Mapping[bytes, PresenceChange],
+        sizes: Mapping[bytes, int],
+        stored: Mapping[bytes, int],
+    ) -> int:
+        """Record new presences, and return the bytes that were born.
 
-    def references(self, kind: int, names: Collection[bytes]) -> dict[bytes, int]:
-        """Return how often the current trees reference each of these objects."""
-        found: dict[bytes, int] = {}
-        for page in short_pages(names):
-            marks = ",".join("?" * len(page))
-            query = f"SELECT id, n FROM life WHERE kind = ? AND family = ? AND id IN ({marks})"  # noqa: S608 - it is ours
-            found.update(self._db.execute(query, (kind, self._family, *page)))
-        return {name: found.get(name[:SHORT], 0) for name in names}
-
-    def ref(self, kind: int, times: Mapping[bytes, int]) -> list[bytes]:
-        """Add references, and return the objects that had none. Pass those to `put_sizes`."""
-        before = self.references(kind, times)
-        self._db.executemany(
-            "INSERT INTO life (kind, id, family, n, size, born, born_in)"
-            " VALUES (?, ?, ?, ?, 0, ?, ?) ON CONFLICT DO UPDATE SET n = n + excluded.n, died = 0",
-            [
-                (kind, name[:SHORT], self._family, number, self._position, self._mover)
-                for name, number in times.items()
-            ],
-        )
-        return [name for name in times if not before[name]]
-
-    def put_sizes(self, kind: int, sizes: Mapping[bytes, int]) -> int:
-        """Record the sizes of objects, and return the bytes of those that were just born."""
-        query = "UPDATE life SET size = ? WHERE kind = ? AND id = ? AND family = ? AND size = 0"
-        born = 0
-        for name, size in sizes.items():
-            if self._db.execute(query, (size, kind, name[:SHORT], self._family)).rowcount:
-                born += size
-        query = "UPDATE account SET size = size + ?, written = written + ? WHERE number = ?"
-        self._db.execute(query, (born, born, self._mover))
+        `stored` has the bytes on disk of the objects that pass to the history. The others that lose
+        their last reference are garbage.
+        """
+        execute = self._db.execute
+        where = "WHERE kind = ? AND id = ? AND family = ?"
+        set_birth = f"UPDATE life SET born = ?, born_in = ? {where} AND NOT born"  # noqa: S608 - it is ours
+        set_death = f"UPDATE life SET died = ?, died_in = ? {where}"  # noqa: S608 - it is ours
+        set_presence = f"UPDATE life SET presence = ?, size = ?, stored = ? {where}"  # noqa: S608 - it is ours
+        born = growth = 0
+        for name, change in changes.items():
+            key = kind, name[:SHORT], self._family
+            if change.new is Presence.CURRENT:
+                growth += sizes[name]
+                if execute(set_birth, (self._position, self._mover, *key)).rowcount:
+                    born += sizes[name]
+            elif change.old is Presence.CURRENT:
+                growth -= sizes[name]
+                execute(set_death, (self._position, self._mover, *key))
+            if change.new is Presence.HISTORY and name not in stored:
+                execute(f"DELETE FROM life {where}", key)  # noqa: S608 - it is ours
+            else:
+                execute(set_presence, (int(change.new), sizes[name], stored.get(name, 0), *key))
+        execute("UPDATE book SET size = size + ? WHERE family = ?", (growth, self._family))
+        execute("UPDATE account SET written = written + ? WHERE number = ?", (born, self._mover))
         return born
-
-    def unref(self, kind: int, times: Mapping[bytes, int]) -> None:
-        """Remove references. Pass the objects that have none left to `bury`."""
-        self._db.executemany(
-            "UPDATE life SET n = n - ? WHERE kind = ? AND id = ? AND family = ?",
-            [(number, kind, name[:SHORT], self._family) for name, number in times.items()],
-        )
-
-    def bury(self, kind: int, dead: Collection[bytes], stored: Mapping[bytes, int]) -> None:
-        """Record deaths. `stored` has the bytes on disk of those that a retained tree holds."""
-        self._db.executemany(
-            "UPDATE life SET died = ?, died_in = ?, stored = ?"
-            " WHERE kind = ? AND id = ? AND family = ?",
-            [
-                (self._position, self._mover, stored.get(name, 0), kind, name[:SHORT], self._family)
-                for name in dead
-            ],
-        )
-        self._db.executemany(
-            "DELETE FROM life WHERE kind = ? AND id = ? AND family = ?",
-            [(kind, name[:SHORT], self._family) for name in dead if name not in stored],
-        )

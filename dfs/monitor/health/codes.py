@@ -165,8 +165,9 @@ _TYPES = (
         "DISK_NEAR_FULL",
         WARNING,
         "A disk is nearly full",
-        "By default, this begins at 85 %, and the key-value writes of users need a majority of"
-        " metadata replicas below it. From 90 % on, the disk accepts no data from other nodes.",
+        "By default, this begins at 85 %. After a small allowance, the key-value writes of users"
+        " need a majority of metadata replicas below it. From 90 % on, the disk accepts no data"
+        " from other nodes.",
         "Delete data or add capacity. On a metadata node, `dfs kv list` shows what keys take.",
         "operations.md#disk-space",
     ),

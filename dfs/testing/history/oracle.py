@@ -105,8 +105,7 @@ class HistoryOracle:
     async def _check_budget(self, diary: VolumeDiary, points: RestorePoints) -> None:
         if diary.budget == "none":
             return
-        # The size of a volume includes what it has shared with a clone.
-        budget = 3 * max(ASSUMED_QUOTA, (diary.file_count + len(diary.origin)) * FILE_SIZE)
+        budget = 3 * max(ASSUMED_QUOTA, diary.file_count * FILE_SIZE)
         if isinstance(diary.budget, int):
             budget = diary.budget
         held: set[int] = set()

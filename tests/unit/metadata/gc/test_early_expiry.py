@@ -188,7 +188,8 @@ async def test_a_busy_volume_that_pauses_gives_way_before_a_quiet_one_that_is_ov
     async with scene(monkeypatch) as s:
         async with s.gc.world.filesystem(s.gc.world.connect("quiet"), "w") as fs:
             await s.gc.write(fs, b"contract")
-            await s.pass_through("v", b"build", 6 * SIZE)
+            for _ in range(3):
+                await s.pass_through("v", b"build", 6 * SIZE)
             s.fill(80)
             await s.gc.round()
             (intact,) = await s.history("w")

@@ -150,8 +150,7 @@ async def test_an_expiry_frees_what_the_ledger_promises(seed, clones):
             freed = family.freed_by([points[bit] for bit in bits])
             assert promised <= freed if clones else promised == freed
             promised_in_all += promised.total()
-        if not any(volume.named for volume in family.volumes):
-            assert sum((volume.held for volume in space.volumes), Counter()) == freed
+        assert sum((volume.held for volume in space.volumes), Counter()) == freed
     assert promised_in_all
 
 

@@ -1,0 +1,147 @@
+"""Written schedules for history on the one small disk of the scenario `year`.
+
+The disk has 128 MiB, which both daemons share with other programs. Its margin begins at 82 %.
+"""
+
+import contextlib
+from random import Random
+
+import pytest
+import trio
+
+from dfs.client.opening import find_history
+from dfs.client.registry import create_volume, delete_volume, open_registry
+from dfs.client.rollback import roll_back
+from dfs.client.snapshots import clone_volume, create_snapshot, delete_snapshot
+from dfs.testing.history import small_node
+
+pytestmark = pytest.mark.full
+
+KIB, MIB = 1 << 10, 1 << 20
+MINUTE = 60 * 10**9
+DAY = 1440 * MINUTE
+
+
+class Story:
+    """The volume `v`, and the other programs on its disk."""
+
+    def __init__(self, node, monkeypatch):
+        self.node = node
+        self._monkeypatch = monkeypatch
+        self._random = Random(1)
+
+    async def put(self, name, size):
+        async with self.node.open("v") as volume, volume.open(name, "wb") as file:
+            await file.write(self._random.randbytes(size))
+            await file.sync()
+
+    async def remove(self, name):
+        async with self.node.open("v") as volume:
+            await volume.remove(name)
+            await volume.fs.session.commit_pending()
+
+    async def rewrite_daily(self, days, size):
+        for _ in range(days):
+            await self.put("daily", size)
+            await self.node.skip(DAY)
+
+    async def administer(self, action, *args, **options):
+        async with open_registry(self.node.cluster) as volumes:
+            await action(volumes, "v", *args, **options)
+        await self.node.skip(MINUTE)
+
+    async def roots(self):
+        _, points = await find_history(self.node.cluster, "v")
+        return [state.root for state in points.history]
+
+    @property
+    def percent(self):
+        total, free = self.node.usage()
+        return 100 - 100 * free / total
+
+    def fill(self, percent):
+        more = int((percent - self.percent) / 100 * small_node.CAPACITY)
+        self._monkeypatch.setattr(small_node, "FOREIGN", small_node.FOREIGN + more)
+
+    async def fill_slowly(self, percent):
+        async with self.node.between_cycles:
+            self.node.clock.skipped += DAY
+            self.fill(percent)
+        await self.node.skip(MINUTE)
+        await trio.sleep(15)
+
+
+@contextlib.asynccontextmanager
+async def story(monkeypatch, **params):
+    monkeypatch.setattr(small_node, "FOREIGN", 60 * MIB)
+    async with small_node.small_node(Random(1)) as node:
+        await create_volume(node.cluster, "v", {"quota_bytes": 20 * MIB, **params})
+        yield Story(node, monkeypatch)
+
+
+@pytest.mark.parametrize(("size", "left"), [(10 * KIB, 8), (MIB, 6)], ids=["useless", "useful"])
+async def test_a_disk_that_creeps_into_its_margin_takes_one_per_cent_or_nothing(
+    monkeypatch, size, left
+):
+    async with story(monkeypatch) as s:
+        await s.rewrite_daily(8, size)
+        await s.fill_slowly(82.01)
+        assert len(await s.roots()) == left
+
+
+async def test_a_burst_of_another_program_costs_a_quiet_volume_nothing(monkeypatch):
+    async with story(monkeypatch) as s:
+        await s.rewrite_daily(8, MIB)
+        await s.fill_slowly(77)
+        s.fill(80)
+        await trio.sleep(90)
+        assert len(await s.roots()) == 8
+
+
+async def test_a_fast_overwrite_of_every_file_leaves_the_state_before_it(monkeypatch):
+    async with story(monkeypatch) as s:
+        for number in range(10):
+            await s.put(f"file{number}", MIB)
+        await s.fill_slowly(70)
+        before = (await s.roots())[-1]
+        for number in range(10):
+            await s.put(f"file{number}", MIB)
+            await trio.sleep(3)
+        await trio.sleep(70)
+        assert before in await s.roots()
+
+
+async def test_only_the_point_with_a_file_expires_after_its_clone_was_deleted(monkeypatch):
+    async with story(monkeypatch) as s:
+        await s.put("large", 10 * MIB)
+        await s.administer(clone_volume, "clone")
+        await s.remove("large")
+        await s.rewrite_daily(4, 10 * KIB)
+        await s.administer(create_snapshot, "without-it")
+        await delete_volume(s.node.cluster, "clone", force=True)
+        later = (await s.roots())[-4:]
+        await s.fill_slowly(87)
+        assert s.percent < 85
+        assert await s.roots() == later
+
+
+async def test_a_snapshot_does_not_hide_a_file_that_came_back_after_it(monkeypatch):
+    async with story(monkeypatch) as s:
+        await s.put("large", 10 * MIB)
+        await s.administer(create_snapshot, "with-it")
+        await s.remove("large")
+        await s.administer(roll_back, "with-it", force=True)
+        await s.administer(delete_snapshot, "with-it")
+        await s.remove("large")
+        await s.fill_slowly(87)
+        assert s.percent < 85
+
+
+async def test_small_gaps_that_grow_together_are_reported(monkeypatch):
+    async with story(monkeypatch, history="10m:1d 1d:90d", history_budget=100 * KIB) as s:
+        await s.rewrite_daily(1, 10 * KIB)
+        for _ in range(20):
+            await s.put("table", 200 * KIB)
+            await s.node.skip(2 * MINUTE)
+        (usage,) = s.node.collector.history.values()
+        assert usage.complete_since
