@@ -16,7 +16,7 @@ from contextlib import ExitStack, closing
 import pytest
 
 from dfs.client.registry import create_volume
-from dfs.fuse.cache.pages.kept_pages import DELIVER_AFTER
+from dfs.fuse.cache.pages.kept_pages import DELIVER_AFTER, GIVE_UP_AFTER
 from dfs.fuse.processes.prober import StatProber
 from tests.support.clusters.meteredmount import MeteredMount, acquire_write_leases
 from tests.support.waiting import wait_until
@@ -85,7 +85,11 @@ def wait_for_free_reads(mount, fd):
 
 @pytest.mark.parametrize(
     ("options", "has_neighbour"),
-    [(CLAIM, False), pytest.param((), False, marks=pytest.mark.full), ((), True)],
+    [
+        (CLAIM, False),
+        pytest.param((), False, marks=pytest.mark.full),
+        pytest.param((), True, marks=pytest.mark.full),
+    ],
     ids=["exclusive", "volume lease", "subtree lease"],
 )
 def test_a_cached_database_that_is_being_written_causes_no_reads(
@@ -156,6 +160,19 @@ def test_pages_outlast_the_writers_descriptor_and_the_files_name(new_mount, stac
     assert mount.metric("read") == reads
 
 
+@pytest.mark.full
+def test_the_attributes_of_a_closed_file_are_cached_again(new_mount):
+    mount = new_mount(*CLAIM)
+    (mount / "file").write_bytes(bytes(SIZE))
+
+    def poll():
+        for _ in range(10 * GIVE_UP_AFTER):
+            (mount / "file").stat()
+
+    wait_until(lambda: not requests_during(mount, "getattr", poll), what="cached attributes")
+
+
+@pytest.mark.full
 def test_another_mounts_change_is_seen_and_pages_are_kept_again_afterwards(new_mount, stack):
     mount = new_mount()
     fd = cached_file(mount / "file", stack)
@@ -175,6 +192,7 @@ def test_another_mounts_change_is_seen_and_pages_are_kept_again_afterwards(new_m
     wait_until(keeps_pages, 90, "writes that keep the pages")
 
 
+@pytest.mark.full
 def test_the_mode_that_an_acl_sets_is_enforced_between_writes(new_mount, stack):
     path = new_mount("--acls") / "file"
     fd = cached_file(path, stack)

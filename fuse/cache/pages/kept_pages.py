@@ -40,6 +40,7 @@ log = logging.getLogger(__name__)
 # next process of a `--survive` mount.
 DELIVERY_ATIME = 6_579_827_190_460_331
 DELIVER_AFTER = 16  # requests, which together cost more than a delivery
+GIVE_UP_AFTER = 32  # requests for a file that is not open, and so gets no delivery
 SMALL = 128 << 10  # bytes; one READ refills such a file, so its pages are kept only for a writer
 MAX_CLOSED = 1000  # files whose pages are kept although they have no writer
 HELPER_IDLE = 60.0  # seconds after which an unused helper ends
@@ -65,6 +66,7 @@ class _WrittenFile:
     state: KernelCopy
     size: int  # the kernel's, once the running write has returned
     permissions: Permissions | None  # the kernel's, or None if they are unknown
+    growth: int = 0  # the part of `size` that the running write may not have added yet
     writers: set[int] = field(default_factory=set)  # handles
     # The requests that a delivery would have made cheaper: GETATTRs since the last write, or
     # writes since the last doubt.
@@ -153,7 +155,8 @@ class KeptPages:
         """
         if (file := self.files.get(ino)) is None:
             return
-        file.size = max(file.size, end)
+        file.growth = max(0, end - file.size)
+        file.size += file.growth
         file.writes += 1
         if file.state is not KernelCopy.DOUBTFUL:
             file.state = KernelCopy.CURRENT if direct else KernelCopy.OLD_TIMES
@@ -181,7 +184,10 @@ class KeptPages:
 
     def _compare(self, file: _WrittenFile, attr: Attr) -> None:
         """Notice changes that pass the kernel by, such as the new mode that comes with an ACL."""
-        same = attr.size == file.size and (attr.mode, attr.uid, attr.gid) == file.permissions
+        has_size = file.size - file.growth <= attr.size <= file.size
+        if attr.size == file.size:
+            file.growth = 0
+        same = has_size and (attr.mode, attr.uid, attr.gid) == file.permissions
         if not same and file.state is not KernelCopy.DOUBTFUL:
             self.doubt(attr.ino)
 
@@ -195,9 +201,13 @@ class KeptPages:
 
     def _count_request(self, ino: int, file: _WrittenFile, thread: int) -> None:
         file.requests += 1
-        if file.requests >= DELIVER_AFTER and self._fs.files.is_open(ino):
+        if file.requests < DELIVER_AFTER:
+            return
+        if self._fs.files.is_open(ino):
             self._due.setdefault(ino, thread)
             self._became_due.set()
+        elif file.requests >= GIVE_UP_AFTER:
+            self.forget(ino)
 
     def admit_delivery(self, attr: Attr) -> None:
         """Accept the helper's SETATTR, whose reply must follow without an await, or raise EAGAIN.
