@@ -161,6 +161,15 @@ def test_pages_outlast_the_writers_descriptor_and_the_files_name(new_mount, stac
 
 
 @pytest.mark.full
+def test_reads_of_a_tiny_file_do_not_ask_one_by_one(new_mount, stack):
+    mount = new_mount(*CLAIM)
+    fd = stack.enter_context((mount / "file").open("w+b")).fileno()
+    os.write(fd, bytes(PAGE))
+    asked = requests_during(mount, "getattr", lambda: [os.pread(fd, 1, 0) for _ in range(100)])
+    assert asked < DELIVER_AFTER
+
+
+@pytest.mark.full
 def test_the_attributes_of_a_closed_file_are_cached_again(new_mount):
     mount = new_mount(*CLAIM)
     (mount / "file").write_bytes(bytes(SIZE))

@@ -41,6 +41,7 @@ log = logging.getLogger(__name__)
 DELIVERY_ATIME = 6_579_827_190_460_331
 DELIVER_AFTER = 16  # requests, which together cost more than a delivery
 GIVE_UP_AFTER = 32  # requests for a file that is not open, and so gets no delivery
+TINY = 32 << 10  # bytes; reading such a file again is cheaper than a few GETATTRs
 SMALL = 128 << 10  # bytes; one READ refills such a file, so its pages are kept only for a writer
 MAX_CLOSED = 1000  # files whose pages are kept although they have no writer
 HELPER_IDLE = 60.0  # seconds after which an unused helper ends
@@ -107,6 +108,7 @@ class KeptPages:
         self._closed.pop(ino, None)
         if size is None:
             self.doubt(ino)
+            self.files[ino].requests = DELIVER_AFTER  # The first write asks for the delivery.
 
     def released(self, handle: int, ino: int) -> None:
         """Unregister a handle of any kind."""
@@ -159,7 +161,8 @@ class KeptPages:
         file.size += file.growth
         file.writes += 1
         if file.state is not KernelCopy.DOUBTFUL:
-            file.state = KernelCopy.CURRENT if direct else KernelCopy.OLD_TIMES
+            keeps_pages = not direct and file.size > TINY
+            file.state = KernelCopy.OLD_TIMES if keeps_pages else KernelCopy.CURRENT
             file.requests = 0
         elif not direct and self._fs.session.rights(ino).writable:
             self._count_request(ino, file, thread=0)
