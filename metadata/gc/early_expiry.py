@@ -46,6 +46,7 @@ from dfs.volume import retention
 from dfs.volume.history_budget import BUDGET
 from dfs.volume.retention import EarlyExpiryRecord, ThinnedPeriod
 from dfs.volume.view import Txn
+from dfs.volume.watching import KEPT_FOR_WATCHES
 
 log = logging.getLogger(__name__)
 
@@ -151,17 +152,19 @@ class EarlyExpiry:
         ]
         await self._expire(expiries, cause="")
 
-    async def relieve_disks(self, written: Mapping[bytes, int]) -> None:
+    async def relieve_disks(self, written: Mapping[bytes, int], kinds: Container[int]) -> None:
         """Help the disks that history can help. The garbage must be deleted, and the survey new.
 
-        `written` has the bytes that each volume has added in this cycle.
+        `written` has the bytes that each volume has added in this cycle, and `kinds` the objects
+        that the collector can delete now.
         """
         counts = self.counts
         report = self.report
         if counts.note(EXPIRED_IN) and report.round - counts.note(EXPIRED_IN) < SETTLE_CYCLES:
             report.expiring = report.pressing = True
             return
-        needs = {disk: need for disk in self.survey.outlooks if (need := self._need(disk))}
+        disks = [disk for disk in self.survey.outlooks if disk.kind in kinds]
+        needs = {disk: need for disk in disks if (need := self._need(disk))}
         if not needs:
             counts.put_note(WARNED, 0)
             return
@@ -233,7 +236,8 @@ class EarlyExpiry:
 
     def _uncompacted(self, disk: GcDisk) -> int:
         """The bytes of the last expiry that may be deleted, but not yet free."""
-        if not 0 <= self.now - self.counts.note(EXPIRED_AT) < SETTLE_SECONDS * SECOND:
+        seconds = SETTLE_SECONDS + (KEPT_FOR_WATCHES if disk.kind == object_ids.NODE else 0)
+        if not 0 <= self.now - self.counts.note(EXPIRED_AT) < seconds * SECOND:
             return 0
         promised = self.counts.note(note_name(disk, PROMISED))
         gained = self._overhead(disk) - self.counts.note(note_name(disk, OVERHEAD))

@@ -1,7 +1,7 @@
 """The two phases of a GC cycle that count the volumes' histories, and keep them within bounds."""
 
 from collections import Counter, defaultdict
-from collections.abc import Container, Sequence
+from collections.abc import Collection, Sequence
 from functools import partial
 
 from dfs.client.connect import Cluster
@@ -11,7 +11,7 @@ from dfs.metadata.gc.budget import PhaseBudget
 from dfs.metadata.gc.disk_survey import ROLES, DiskSurvey
 from dfs.metadata.gc.early_expiry import EarlyExpiry
 from dfs.metadata.gc.history_space import FamilySpace, VolumeHistory
-from dfs.metadata.gc.object_ids import CHUNK
+from dfs.metadata.gc.object_ids import CHUNK, NODE
 from dfs.metadata.gc.refcounts import RefCounts
 from dfs.metadata.gc.report import GcReport
 
@@ -33,10 +33,11 @@ class HistoryLimits:
         self._counted: dict[bytes, list[VolumeTrees]] = {}  # by family
         self._without_history: list[VolumeTrees] = []
         self._written = Counter[bytes]()
+        self._deletable = {CHUNK, NODE}
         self.lagging: set[bytes] = set()  # families whose ledger may still read released nodes
 
     async def count(
-        self, volumes: Sequence[VolumeTrees], blocked: Container[bytes], budget: PhaseBudget
+        self, volumes: Sequence[VolumeTrees], blocked: Collection[bytes], budget: PhaseBudget
     ) -> None:
         """Update the ledgers of all families that have history, except the `blocked` ones."""
         counts = self._counts
@@ -58,6 +59,8 @@ class HistoryLimits:
                 if family not in blocked:
                     await self._count_family(keeper, family, wanted[family])
         self._written = keeper.written
+        if blocked:  # Any tree node may belong to such a family.
+            self._deletable.remove(NODE)
         if self.lagging:
             self._report.unfinished.append(ACCOUNTING)
 
@@ -88,7 +91,7 @@ class HistoryLimits:
                 await step.enforce_budgets()
             # Older garbage goes first, and a history that is not counted may be the one to go.
             if report.swept and not garbage_is_left and not self.lagging:
-                await step.relieve_disks(self._written)
+                await step.relieve_disks(self._written, self._deletable)
         except DfsError as e:
             report.held_up.append(f"history cannot expire early: {e}")
         histories = [volume for family in families for volume in family.volumes]

@@ -29,7 +29,8 @@ NOTICE_TIME = 3 * 24 * 3600 * 10**9  # ns in which a person notices such an acci
 # A volume that has lately written more than this many times its size does so by habit. Filling it
 # and one accident make two.
 HABIT_SIZES = 2.5
-NEARLY = 0.9
+NEARLY = 0.9  # of the greatest loss
+ONSET = 6 * 3600 * 10**9  # ns in which a slow accident does more damage than `NEARLY` allows
 
 K = TypeVar("K", bound=Hashable)
 Holders = int  # a set of bits
@@ -184,11 +185,10 @@ class FamilySpace:
         costs = [*accumulate(last_held[bit] for bit in newest_first)]
         order = newest_first[: bisect_right(costs, RECENT_SIZES * volume.largest)]
         ends = {bit: volume.points[later].time for bit, later in pairwise(volume.points)}
-        recent = [bit for bit in newest_first if self._now - ends.get(bit, self._now) < NOTICE_TIME]
-        fullest = max(newest_first, key=lost.__getitem__)
-        fallback = max(recent, key=lost.__getitem__, default=fullest)
-        if lost[fallback] >= NEARLY * lost[fullest]:
-            order.append(fallback)
+        ends.setdefault(bits[-1], self._now)
+        recent = [bit for bit in newest_first if self._now - ends[bit] < NOTICE_TIME]
+        fullest = _before_greatest_loss(newest_first, lost, ends)
+        fallback = _before_greatest_loss(recent or newest_first, lost, ends)
         order += [fullest, fallback]
         dates = [volume.points[bit].time for bit in bits]
         order += [bits[i] for i in reversed(retention.least_useful(dates, self._now, len(bits)))]
@@ -248,6 +248,17 @@ class FamilySpace:
         for counter in volume.held, volume.reclaimable, volume.expirable_stored:
             counter.clear()
         self._charge(holdings)
+
+
+def _before_greatest_loss(
+    newest_first: Sequence[int], lost: Mapping[int, int], ends: Mapping[int, int]
+) -> int:
+    """Return the bit that has lost most since. Days of changes outweigh a small difference."""
+    most = max(lost[bit] for bit in newest_first)
+    newest = next(bit for bit in newest_first if lost[bit] >= NEARLY * most)
+    # That one may already be damaged, in which case a slightly older one has lost more.
+    nearby = (bit for bit in newest_first if ends[newest] - ends[bit] < ONSET)
+    return max(nearby, key=lost.__getitem__)
 
 
 def protected_states(info: VolumeInfo, history: Sequence[State], now: int) -> Sequence[State]:

@@ -145,3 +145,16 @@ async def test_small_gaps_that_grow_together_are_reported(monkeypatch):
             await s.node.skip(2 * MINUTE)
         (usage,) = s.node.collector.history.values()
         assert usage.complete_since
+
+
+async def test_the_last_state_before_a_deletion_outlasts_slightly_larger_ones(monkeypatch):
+    async with story(monkeypatch, quota_bytes=0) as s:
+        for day in range(5):
+            await s.put("documents", 200 * KIB)
+            await s.rewrite_daily(1, MIB - day * KIB)
+        before = (await s.roots())[-1]
+        await s.remove("documents")
+        for _ in range(5):
+            await s.put("daily", MIB)
+            await s.node.skip(MINUTE)
+        assert before in await s.roots()

@@ -42,7 +42,7 @@ from dfs.daemon.arrivals import ArrivalLog
 from dfs.disk import groupsync
 from dfs.errors import DfsError
 from dfs.metadata import blobs
-from dfs.metadata.gc import budget, counting, deleted_volumes
+from dfs.metadata.gc import budget, counting, deleted_volumes, disk_survey
 from dfs.metadata.gc import cycle as collecting
 from dfs.metadata.gc.counting import RootCounter
 from dfs.metadata.gc.cycle import GcCycle
@@ -74,7 +74,8 @@ MUTANTS = {
     "for_ever": "a tree that was counted once is never given up",
     "half_counted": "a cycle deletes although it ran out of time while it counted",
 }
-_WAIT = (  # modules whose coroutines run in `fast_loop`
+_WAIT = (
+    disk_survey,  # modules whose coroutines run in `fast_loop`
     *(hedging, blobs, checkpointer, chunkclient, collecting, dedup, groupsync, checkpoints, put),
     *(diagnosis, gc_cycle, segmentfiles, segments, selector, touch, transfers, workers),
 )
