@@ -100,7 +100,6 @@ def test_a_cached_database_that_is_being_written_causes_no_reads(
     if has_neighbour:
         (mount / "other").mkdir()
         acquire_write_leases((mount, "db"), (new_mount(), "other"))
-    cached_file(mount / "db/first-read", stack)
     database = stack.enter_context(closing(sqlite3.connect(mount / "db/data")))
     database.executescript(
         """

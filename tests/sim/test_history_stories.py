@@ -152,6 +152,7 @@ async def test_the_last_state_before_a_deletion_outlasts_slightly_larger_ones(mo
         for day in range(5):
             await s.put("documents", 200 * KIB)
             await s.rewrite_daily(1, MIB - day * KIB)
+        await s.node.skip(DAY)  # Only the last cycle has recorded the last change.
         before = (await s.roots())[-1]
         await s.remove("documents")
         for _ in range(5):

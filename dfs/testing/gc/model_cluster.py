@@ -209,8 +209,10 @@ class SweepNetwork:
             "kv.scan",
         ):  # the model has no users, so skip the round trip
             return ((), b""), b""
-        if method == "node.space":  # The model has no history that could expire.
+        if method == "node.space":  # The model expires no history early.
             return ({"disk_total": 1 << 40, "disk_free": 1 << 40, "disk_level": "ok"},), b""
+        if method == "chunk.locate":  # Its chunks therefore need no stored sizes.
+            return (0, (None,) * len(args[0])), b""
         if self._cluster.random.random() < self.sleepy:
             await self._cluster.pause(6)
         done = Event()

@@ -74,10 +74,10 @@ MUTANTS = {
     "for_ever": "a tree that was counted once is never given up",
     "half_counted": "a cycle deletes although it ran out of time while it counted",
 }
-_WAIT = (
-    disk_survey,  # modules whose coroutines run in `fast_loop`
+_WAIT = (  # modules whose coroutines run in `fast_loop`
     *(hedging, blobs, checkpointer, chunkclient, collecting, dedup, groupsync, checkpoints, put),
     *(diagnosis, gc_cycle, segmentfiles, segments, selector, touch, transfers, workers),
+    disk_survey,
 )
 _OPEN = (collecting, registry, rollback)  # modules that open sessions
 _PATIENT = [  # older clients, which wait for each server until it answers or times out

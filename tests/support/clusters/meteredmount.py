@@ -15,6 +15,7 @@ from urllib.error import URLError
 from dfs.client.session.commit.write_lease import LEASE_SECONDS
 from dfs.client.session.leases.lease_planner import READ_AFTER
 from dfs.client.session.leases.shared_changes import SHARE_AFTER
+from dfs.fuse.protocol import Opcode
 from tests.support.clusters.localcluster import free_ports
 from tests.support.waiting import wait_until
 
@@ -56,6 +57,8 @@ class MeteredMount:
             return samples
 
         wait_until(scrape, what=f"the metrics of {self.path}")
+        if name.upper() in Opcode.__members__:  # A kind of request is listed once it has occurred.
+            samples.setdefault(name, 0)
         return int(float(samples[name]))
 
     def writes_locally(self, directory):
