@@ -59,13 +59,8 @@ PY
 
 # Succeeds if this script has made the cluster in a directory. Every release writes the file `port` first.
 is_demo() {
-    if [ -f "$1/.dfs-incomplete" ]; then
-        return 0
-    elif [ -e "$1/cluster.json" ]; then
-        [ -f "$1/port" ]
-    else # COMPAT(0.5): it did not mark a half-removed cluster.
-        [ -d "$1/node1" ] && [ -d "$1/log" ]
-    fi
+    [ ! -f "$1/.dfs-incomplete" ] || return 0
+    [ -f "$1/port" ] && { [ -f "$1/cluster.json" ] || [ -d "$1/node1" ]; }
 }
 
 remove_incomplete_cluster() {

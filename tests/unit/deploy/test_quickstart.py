@@ -20,7 +20,7 @@ def demo(tmp_path):
     for name in ("run", "log", "mnt", "mine/metadata"):
         (made / name).mkdir(parents=True)
     (made / "log/node1-metadata.log").write_text("2026-01-01T00:00:00.000Z INFO dfs.daemon: up\n")
-    for name in ("copied", "credential.pem"):
+    for name in ("copied", "credential.pem", "port"):
         (made / name).touch()
     return made
 
@@ -38,7 +38,7 @@ def test_down_removes_added_nodes_and_keeps_unrelated_files(demo):
 
 
 def test_down_removes_nothing_where_the_demo_never_ran(tmp_path):
-    names = ("tmp/thesis", "log/mine.log", "incomplete/film", "disk/chunks/MARKER", "cluster.json")
+    names = ("tmp/thesis", "log/mine.log", "incomplete/film", "node1/chunks/MARKER", "cluster.json")
     for name in names:
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).touch()
@@ -70,6 +70,7 @@ def test_down_keeps_the_logs_when_something_went_wrong(demo, what):
 def test_down_removes_the_sites_and_keeps_the_logs_of_an_unfinished_one(demo):
     for name in ("seoul/node1", "seoul/log", "ship/node1", "ship/log"):
         (demo / "sites" / name).mkdir(parents=True)
-    (demo / "sites/seoul/copied").touch()
+    for name in ("seoul/copied", "seoul/port", "ship/port"):
+        (demo / "sites" / name).touch()
     down(demo)
     assert sorted((demo / "sites").rglob("*")) == [demo / "sites/ship", demo / "sites/ship/log"]
