@@ -95,6 +95,7 @@ class Collector(Worker):
         self.report: dict[str, Any] = {}  # of the last cycle; empty if another node runs the GC
         self._families: dict[bytes, int] = {}  # of that cycle; see `RefCounts.families`
         self.history: dict[bytes, HistoryUsage] = {}  # of that cycle, by volume ID
+        self._history_share = 0.0  # of that cycle
         self._alarms: dict[tuple[str, int], int] = {}  # of that cycle: (role, node) -> free bytes
 
     def run_urgently(self, *, dry: bool = False) -> None:
@@ -142,6 +143,7 @@ class Collector(Worker):
         self._families = dict(report.pop("families", ()))
         usages = map(HistoryUsage._make, report.pop("history", ()))
         self.history = {usage.volume_id: usage for usage in usages}
+        self._history_share = report.pop("history_share", 0.0)
         self._alarms = {(role, number): free for role, number, free in report.pop("alarms", ())}
         self._in_vain = 0 if _may_free_space(report) else self._begun
         if _makes_progress(report):
@@ -222,7 +224,9 @@ class Collector(Worker):
         if not self.report:
             return 0, 0
         waiting, used = (self.report["totals"][k] for k in ("waiting_bytes", "chunk_bytes"))
-        return self.report["reclaimable"] + waiting, used + waiting
+        # Callers apply the ratio to stored bytes, and history may compress better than other data.
+        history = min(self.report["reclaimable"], round(self._history_share * (used + waiting)))
+        return history + waiting, used + waiting
 
     @property
     def history_counted(self) -> float | None:

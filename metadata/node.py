@@ -502,6 +502,7 @@ class MetadataNode:
             "disk_path": self._env.disk.path(),
             "disk_limits": astuple(self._disk_watch.limits),
             "time_ns": self._env.clock.time_ns(),
+            "refused": self._disk_watch.refused,
             "journals_full": self._journals_full(),
             "gives_back": self.collector.can_free_space,
             "searched": self.collector.searched,

@@ -135,7 +135,7 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "the size and cost of the reply do not depend on the number of volumes. Older daemons reply with "
             "UnknownMethod.\n"
             "All daemons return disk_total, disk_free, disk_room, disk_level, disk_limits and disk_path. Chunkservers add used. "
-            "Metadata nodes add time_ns, journals_full, and the garbage collector's gives_back, searched, freed_in and reclaimable; see "
+            "Metadata nodes add time_ns, refused, journals_full, and the garbage collector's gives_back, searched, freed_in and reclaimable; see "
             "`dfs.client.capacity`.",
         ),
         "node.survey": RpcMethod(

@@ -11,6 +11,8 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from heapq import merge
 from typing import NamedTuple
 
+import zstandard
+
 from dfs.client.registry import ROOT, VolumeInfo
 from dfs.client.states import State
 from dfs.errors import Corrupt, NoQuorum, NotFound
@@ -24,7 +26,7 @@ from dfs.volume.trees import tree
 from dfs.volume.trees.node import Missing, TreeNode, decode
 from dfs.volume.trees.nodecache import NodeCache
 
-# Takes a kind and the plain sizes of objects, and returns their bytes on all disks together.
+# Takes a kind and the size of one copy of each object, and returns their bytes on all disks.
 Weigh = Callable[[int, Mapping[bytes, int]], Awaitable[Mapping[bytes, int]]]
 MAX_CHUNK = 1 << 32  # bytes; users put any number into an extent
 INODE_BYTES = 512  # of the items of a file, generously
@@ -55,6 +57,7 @@ class Bookkeeper:
         self._fetch = fetch
         self._weigh = weigh
         self._budget = budget
+        self._compress = zstandard.ZstdCompressor(level=1).compress  # as the metadata store does
         self.written = Counter[bytes]()  # by volume: the bytes that were born in this cycle
 
     async def update(self, family: bytes, volumes: Sequence[VolumeTrees]) -> bool:
@@ -159,9 +162,11 @@ class Bookkeeper:
             if self._budget.spent:
                 raise _OutOfTime
             changes = ledger.changes(NODE, queued.values())
-            nodes, sizes = await self._read([*changes])  # Nothing after this request can fail.
+            nodes, blobs = await self._read([*changes])  # Nothing after this request can fail.
             ledger.dequeue(queued)
-            born += await self._settle(ledger, NODE, changes, sizes)
+            retained = self._passed_to_history(NODE, changes)
+            stored = await self._weigh(NODE, {n: len(self._compress(blobs[n])) for n in retained})
+            born += ledger.settle(NODE, changes, {n: len(blobs[n]) for n in changes}, stored)
             born += await self._pass_on(ledger, changes, nodes)
             self._budget.step()
         return born
@@ -188,22 +193,19 @@ class Bookkeeper:
             counts[change.new].update(targets)
             counts[change.old].subtract(targets)
         ledger.refer_to_nodes(children)
-        return await self._settle(ledger, CHUNK, ledger.refer(CHUNK, chunks), sizes)
+        changed = ledger.refer(CHUNK, chunks)
+        retained = self._passed_to_history(CHUNK, changed)
+        stored = await self._weigh(CHUNK, {name: sizes[name] for name in retained})
+        return ledger.settle(CHUNK, changed, sizes, stored)
 
-    async def _settle(
-        self,
-        ledger: FamilyLedger,
-        kind: int,
-        changes: Mapping[bytes, PresenceChange],
-        sizes: Mapping[bytes, int],
-    ) -> int:
+    def _passed_to_history(self, kind: int, changes: Mapping[bytes, PresenceChange]) -> list[bytes]:
         released = [name for name, change in changes.items() if change.new is Presence.HISTORY]
-        retained = sorted(self._counts.referenced(kind, released))
-        stored = await self._weigh(kind, {name: sizes[name] for name in retained})
-        return ledger.settle(kind, changes, sizes, stored)
+        return sorted(self._counts.referenced(kind, released))
 
-    async def _read(self, names: Sequence[bytes]) -> tuple[dict[bytes, TreeNode], dict[bytes, int]]:
-        """Return these nodes and their sizes."""
+    async def _read(
+        self, names: Sequence[bytes]
+    ) -> tuple[dict[bytes, TreeNode], dict[bytes, bytes]]:
+        """Return these nodes, decoded and encoded."""
         try:
             blobs = await self._fetch(names) if names else {}
             nodes = {name: decode(blobs[name]) for name in names}
@@ -211,4 +213,4 @@ class Bookkeeper:
             if isinstance(e, NoQuorum) and self._counts.referenced(NODE, names) == {*names}:
                 raise  # No collector has deleted them, so they will return.
             raise Unreadable(f"a tree cannot be read: {e}") from e
-        return nodes, {name: len(blobs[name]) for name in names}
+        return nodes, blobs

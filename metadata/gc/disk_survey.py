@@ -152,6 +152,17 @@ class DiskSurvey:
         growing = (outlook for outlook in self.outlooks.values() if outlook.has_grown)
         return self.is_filling or any(outlook.room < 2 * outlook.margin for outlook in growing)
 
+    def has_refused(self, number: int) -> bool:
+        """Whether a node's metadata daemon is short of space, and has refused writes for that."""
+        outlook = self.outlooks.get(GcDisk(object_ids.NODE, number))
+        return outlook is not None and outlook.room < 0 and bool(outlook.space.get("refused"))
+
+    def stored_chunks(self) -> int:
+        """Estimate the bytes of chunks on all disks. A silent one counts like the others."""
+        used = [o.space["used"] for o in self.outlooks.values() if "used" in o.space]
+        servers = sum(bool(node.chunk_addr) for node in self._cluster.get_map().nodes)
+        return int(sum(used) * servers / len(used)) if used else 0
+
     def is_shared(self, number: int) -> bool:
         """Whether both daemons of a node seem to use one file system."""
         disks = [GcDisk(kind, number) for kind in ROLES]
@@ -171,7 +182,7 @@ class DiskSurvey:
         return shares
 
     async def weigh(self, kind: int, sizes: Mapping[bytes, int]) -> dict[bytes, int]:
-        """Return the bytes on all disks of objects with these plain sizes.
+        """Return the bytes on disk of compressed tree nodes, or plain chunks, of these sizes.
 
         Only a server knows how well a chunk was compressed, so one replica or fragment is looked
         up. A chunk that no server shows counts with its plain size.

@@ -8,9 +8,11 @@ History then gives way in this order:
    have lately written more than each writer, and hold more history, give before them.
 2. The other volumes give only if that takes the disk out of a level or a margin. They wait until it
    is clear that garbage does not free enough. Those that have written least lately are spared
-   first. If the disk has not grown under this collector, they also wait for a warning period.
+   first. If the disk has neither grown under this collector nor refused a write, they also wait
+   for a warning period.
 3. The state before a possible accident (`KeepingOrder.fallback`) goes last, and never for the part
-   of the margin that only a rate of growth suggests.
+   of the margin that only a rate of growth suggests. A writer's goes sooner if it is far larger
+   than all other history.
 
 After an expiry, the collector waits for the deletion, and allows for the compaction that follows.
 Otherwise the disk would ask for the same space again. A *note* is a named integer that `RefCounts`
@@ -57,11 +59,13 @@ SETTLE_SECONDS = 120  # the same for compaction
 GARBAGE_WAIT = 60  # seconds after which a steady flow of garbage no longer spares other volumes
 NOTABLE = 0.001  # of a disk, for the bytes that one cycle adds or deletes
 WRITERS_SHARE = 0.25  # of what the heaviest writer has written
+OUTWEIGHS = 3  # times the history of all other volumes
 TIMEOUT = 30.0  # seconds for a commit
 _SETTINGS = (retention.MINIMUM, BUDGET, "quota_bytes")  # which decide what may expire
 
 # Notes
 WARNED = "history is at risk since"  # ns
+WRITTEN_IN = "last writers in cycle"
 CALM_SINCE = "no notable garbage since cycle"
 EXPIRED_IN = "history expired early in cycle"
 EXPIRED_AT = "history expired early at"  # ns
@@ -160,6 +164,13 @@ class EarlyExpiry:
         """
         counts = self.counts
         report = self.report
+        sizes = (outlook.space["disk_total"] for outlook in self.survey.outlooks.values())
+        notable = NOTABLE * min(sizes, default=inf)
+        heavy = max(notable, WRITERS_SHARE * max(written.values(), default=0))
+        writers = {volume_id for volume_id, size in written.items() if size >= heavy}
+        keeps_writing = report.round - counts.note(WRITTEN_IN) <= SETTLE_CYCLES
+        if writers:
+            counts.put_note(WRITTEN_IN, report.round)
         if counts.note(EXPIRED_IN) and report.round - counts.note(EXPIRED_IN) < SETTLE_CYCLES:
             report.expiring = report.pressing = True
             return
@@ -168,14 +179,16 @@ class EarlyExpiry:
         if not needs:
             counts.put_note(WARNED, 0)
             return
-        notable = NOTABLE * min(self.survey.outlooks[disk].space["disk_total"] for disk in needs)
-        heavy = max(notable, WRITERS_SHARE * max(written.values(), default=0))
-        writers = {volume_id for volume_id, size in written.items() if size >= heavy}
-        plan = self._plan(self._for_writers(needs), self._with_busier(writers))
+        garbage_flows = report.deleted_bytes >= notable
+        goals = self._for_writers(needs, with_rate=keeps_writing)
+        plan = self._plan(goals, self._with_busier(writers))
+        if not plan.expiries and not garbage_flows and self._outweigh_others(writers):
+            firm = {disk: needs[disk].goals for disk in goals}
+            plan = self._plan(firm, writers, with_fallbacks=True)
         if plan.expiries:
             counts.put_note(WARNED, 0)
         else:
-            plan = self._plan_for_all(needs, garbage_flows=report.deleted_bytes >= notable)
+            plan = self._plan_for_all(needs, garbage_flows=garbage_flows)
         if plan.expiries:
             await self._expire(plan.expiries, self._describe(plan))
             self._promise(plan)
@@ -215,14 +228,19 @@ class EarlyExpiry:
         """The least that helps a margin. Without it, slow growth would eat each small history."""
         return ceil(int(self.survey.outlooks[disk].space["disk_total"]) / 100)
 
-    def _for_writers(self, needs: Mapping[GcDisk, _DiskNeed]) -> _Goals:
-        """Return goals that include each part of the margin, since it delays the level."""
+    def _for_writers(self, needs: Mapping[GcDisk, _DiskNeed], *, with_rate: bool) -> _Goals:
+        """Return goals that include each part of the margin, since it delays the level.
+
+        A single write says nothing about a rate, so only continued growth needs the whole margin.
+        """
         goals = {}
         for disk, need in needs.items():
-            if need.margin:
+            is_growing = with_rate and disk in self.survey.growing
+            last = need.margin if is_growing else max(need.goals, default=0)
+            if need.margin and last:
                 part = self._portion(disk)
                 first = part if need.level is DiskLevel.OK else min(need.goals, default=part)
-                goals[disk] = [*need.goals, *range(first, need.margin, part), need.margin]
+                goals[disk] = [*need.goals, *range(first, last, part), last]
         return goals
 
     def _freed_now(self, disk: GcDisk) -> int:
@@ -268,6 +286,11 @@ class EarlyExpiry:
         busier = [v for v in volumes if v.written > written and v.held.total() > held]
         return {volume.info.volume_id for volume in (*writing, *busier)}
 
+    def _outweigh_others(self, writers: Container[bytes]) -> bool:
+        """Whether all other history could only briefly delay the expiry of the writers' own."""
+        own = sum(v.expirable_stored.total() for v in self._volumes if v.info.volume_id in writers)
+        return own > OUTWEIGHS * (self._stored().total() - own)
+
     def _plan_for_all(
         self, needs: Mapping[GcDisk, _DiskNeed], *, garbage_flows: bool
     ) -> _ExpiryPlan:
@@ -285,7 +308,7 @@ class EarlyExpiry:
         is_calm = report.round - counts.note(CALM_SINCE) >= SETTLE_CYCLES
         due = {}
         for disk in plan.helped:
-            if self.survey.outlooks[disk].has_grown:
+            if self.survey.outlooks[disk].has_grown or self.survey.has_refused(disk.number):
                 report.pressing = True
                 wait = 0 if is_calm else GARBAGE_WAIT
             else:

@@ -100,6 +100,9 @@ class HistoryLimits:
         ]
         report.history = [history.usage(now) for history in histories]
         report.reclaimable = sum(history.reclaimable[CHUNK] for history in histories)
+        if stored := self._survey.stored_chunks():
+            expirable = sum(history.expirable_stored[CHUNK] for history in histories)
+            report.history_share = expirable / stored
         report.pressing |= self._survey.is_filling
         report.alarms = [
             (ROLES[disk.kind], disk.number, outlook.alarm)

@@ -19,12 +19,12 @@ from dfs.metadata.gc.bookkeeping import VolumeTrees
 from dfs.metadata.gc.ledger import FamilyLedger, Holding
 from dfs.metadata.gc.object_ids import CHUNK, NODE
 from dfs.volume import retention
-from dfs.volume.history_budget import HistoryUsage, auto_budget, budget_of
+from dfs.volume.history_budget import AUTO, BUDGET, HistoryUsage, auto_budget, budget_of
 from dfs.volume.parameters import stored_limit
 
 # The newest restore points are kept first, until they hold this many times the volume's size. They
 # then include the state before everything was deleted or overwritten once.
-RECENT_SIZES = 2
+RECENT_SIZES = 1.75
 NOTICE_TIME = 3 * 24 * 3600 * 10**9  # ns in which a person notices such an accident
 # A volume that has lately written more than this many times its size does so by habit. Filling it
 # and one accident make two.
@@ -189,7 +189,7 @@ class FamilySpace:
         recent = [bit for bit in newest_first if self._now - ends[bit] < NOTICE_TIME]
         fullest = _before_greatest_loss(newest_first, lost, ends)
         fallback = _before_greatest_loss(recent or newest_first, lost, ends)
-        order += [fullest, fallback]
+        order += [fallback, fullest]
         dates = [volume.points[bit].time for bit in bits]
         order += [bits[i] for i in reversed(retention.least_useful(dates, self._now, len(bits)))]
         is_habit = volume.written > HABIT_SIZES * volume.largest
@@ -231,6 +231,8 @@ class FamilySpace:
         own = self.held_by(volume.holders, plain)
         space = {bits: size for bits, size in own.items() if not bits & ~volume.expirable}
         for_minimum = total_of(own).total() - total_of(space).total()
+        if volume.info.params.get(BUDGET) == AUTO:  # Setting a minimum must not cost protection.
+            for_minimum = 0
         order = self.keeping_order(volume).bits
         return {*order} - spare(space, order, {"bytes": max(0, volume.budget - for_minimum)})
 

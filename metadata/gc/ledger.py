@@ -112,7 +112,7 @@ class VolumeAccount(NamedTuple):
     number: int
     volume_id: bytes
     opened: int  # a position; as a clone, it may hold whatever was born until then
-    seq: int  # of its current tree
+    seq: int  # of its current tree; -1 at first, because a clone begins at 0
     root: bytes
     written: float  # the bytes that were born in it, with a `HALF_LIFE`
     written_at: int
@@ -211,7 +211,7 @@ class FamilyLedger:
         """
         known = (step.position for step in self.steps() if step.root and step.root in origins)
         opened = next(known, self._position + 1)
-        query = "INSERT INTO account VALUES (NULL, ?, ?, ?, 0, x'', 0, 0)"
+        query = "INSERT INTO account VALUES (NULL, ?, ?, ?, -1, x'', 0, 0)"
         self._db.execute(query, (self._family, volume_id, opened))
         account = self.accounts()[volume_id]
         self._begin_move(account.number)

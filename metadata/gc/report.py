@@ -37,7 +37,8 @@ class GcReport:
     at_risk: list[tuple[str, str]] = field(default_factory=list)  # volume, what is about to expire
     clocks_behind: float = 0.0  # seconds by which the nodes' clocks have gone back
     pressing: bool = False  # a disk needs the next cycle at once
-    # The `Collector` takes these two out of the report.
+    # The `Collector` takes the following out of the report.
+    history_share: float = 0.0  # of the stored bytes of all chunks, which `reclaimable` takes
     history: list[HistoryUsage] = field(default_factory=list)
     # (role, node number, free bytes below which the next cycle must begin)
     alarms: list[tuple[str, int, int]] = field(default_factory=list)

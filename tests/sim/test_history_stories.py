@@ -9,10 +9,12 @@ from random import Random
 import pytest
 import trio
 
+from dfs.client.kv import KV
 from dfs.client.opening import find_history
 from dfs.client.registry import create_volume, delete_volume, open_registry
 from dfs.client.rollback import roll_back
 from dfs.client.snapshots import clone_volume, create_snapshot, delete_snapshot
+from dfs.errors import DiskFull
 from dfs.testing.history import small_node
 
 pytestmark = pytest.mark.full
@@ -30,13 +32,13 @@ class Story:
         self._monkeypatch = monkeypatch
         self._random = Random(1)
 
-    async def put(self, name, size):
-        async with self.node.open("v") as volume, volume.open(name, "wb") as file:
+    async def put(self, name, size, volume_name="v"):
+        async with self.node.open(volume_name) as volume, volume.open(name, "wb") as file:
             await file.write(self._random.randbytes(size))
             await file.sync()
 
-    async def remove(self, name):
-        async with self.node.open("v") as volume:
+    async def remove(self, name, volume_name="v"):
+        async with self.node.open(volume_name) as volume:
             await volume.remove(name)
             await volume.fs.session.commit_pending()
 
@@ -95,7 +97,9 @@ async def test_a_burst_of_another_program_costs_a_quiet_volume_nothing(monkeypat
         await s.fill_slowly(77)
         s.fill(80)
         await trio.sleep(90)
-        assert len(await s.roots()) == 8
+        await s.put("small", 200 * KIB)
+        await s.node.skip(MINUTE)
+        assert len(await s.roots()) == 9
 
 
 async def test_a_fast_overwrite_of_every_file_leaves_the_state_before_it(monkeypatch):
@@ -159,3 +163,75 @@ async def test_the_last_state_before_a_deletion_outlasts_slightly_larger_ones(mo
             await s.put("daily", MIB)
             await s.node.skip(MINUTE)
         assert before in await s.roots()
+
+
+@pytest.mark.parametrize("minimum", ["none", "1h"])
+async def test_neither_an_older_loss_nor_a_minimum_displaces_the_state_before_a_deletion(
+    monkeypatch, minimum
+):
+    async with story(monkeypatch, quota_bytes=0, history_minimum=minimum) as s:
+        await s.put("old", 2500 * KIB)
+        await s.node.skip(DAY)
+        await s.remove("old")
+        await s.put("documents", 2 * MIB)
+        await s.rewrite_daily(5, 10 * KIB)
+        await s.node.skip(DAY)
+        before = (await s.roots())[-1]
+        await s.remove("documents")
+        for _ in range(22):
+            await s.put("scratch", 500 * KIB)
+            await s.node.skip(5 * MINUTE)
+        assert before in await s.roots()
+
+
+async def test_small_files_that_compress_to_nearly_nothing_do_not_expire(monkeypatch):
+    async with story(monkeypatch) as s:
+        for day in range(8):
+            async with s.node.open("v") as volume:
+                for number in range(100):
+                    await volume.write_bytes(f"file{number}", b"%d" % day * 3000)
+            await s.node.skip(DAY)
+        await s.fill_slowly(82.5)
+        assert len(await s.roots()) == 8
+
+
+async def test_a_volume_that_replaces_its_large_data_set_pays_for_it_alone(monkeypatch):
+    async with story(monkeypatch) as s:
+        await create_volume(s.node.cluster, "data")
+        await s.put("old", 15 * MIB, "data")
+        await s.rewrite_daily(8, 400 * KIB)
+        await s.fill_slowly(80)
+        await s.remove("old", "data")
+        for number in range(10):
+            await s.put(f"new{number}", MIB // 2, "data")
+            await s.node.skip(10 * MINUTE)
+        assert s.percent < 82
+        assert len(await s.roots()) == 8
+
+
+async def test_a_new_collector_frees_a_clones_first_state_as_soon_as_a_key_is_refused(monkeypatch):
+    async with story(monkeypatch) as s:
+        await s.put("large", 10 * MIB)
+        await s.administer(clone_volume, "clone")
+        await delete_volume(s.node.cluster, "v", force=True)
+        await s.remove("large", "clone")
+        await s.node.skip(MINUTE)
+        s.fill(86)
+        await s.node.replace_collector()
+        with pytest.raises(DiskFull):
+            await KV(s.node.cluster).put(b"key", b"value")
+        await trio.sleep(120)
+        await KV(s.node.cluster).put(b"key", b"value")
+        assert s.percent < 85
+
+
+async def test_compressed_history_is_reported_with_its_share_of_the_stored_bytes(monkeypatch):
+    async with story(monkeypatch) as s:
+        await s.put("film", 4 * MIB)
+        async with s.node.open("v") as volume:
+            await volume.write_bytes("log", b"line" * MIB)
+        await s.node.skip(MINUTE)
+        await s.remove("log")
+        await s.node.skip(MINUTE)
+        part, whole = s.node.collector.reclaimable
+        assert 0 < part < whole / 10
