@@ -72,9 +72,15 @@ remove_incomplete_cluster() {
 # create_cluster NODES [PREFERRED_PORT]
 create_cluster() {
     local name port
-    for name in "${CLUSTER_FILES[@]}" port; do # the demo must never remove a file that it did not create
-        [ ! -e "$DEMO/$name" ] || die "$DEMO/$name exists already: remove it, or set DFS_DEMO_DIR to another directory"
+    # The demo must never remove a file that it did not create.
+    for name in "${CLUSTER_FILES[@]/#/"$DEMO"/}" "$DEMO/port" "$DEMO"/*/{metadata,chunks}/MARKER \
+        "$DEMO"/.{cluster.json,map,credential.pem,authority.pem}.* "$DEMO"/log/*.log*; do
+        if [[ $name == "$DEMO"/log/* ]] && [ -e "$DEMO/log/node1-metadata.log" ]; then
+            continue # the logs of an earlier demo
+        fi
+        [ ! -e "$name" ] || die "$name exists already: remove it, or set DFS_DEMO_DIR to another directory"
     done
+    ! mounted || die "a volume is mounted on $MNT already: unmount it, or set DFS_DEMO_DIR to another directory"
     port=$(free_base_port "${@:2}")
     [ -n "$port" ] || die "cannot find 6 consecutive free ports"
     mkdir -p "$DEMO"
@@ -217,7 +223,7 @@ start_sites() {
     for site in "${SITES[@]}"; do
         say "starting the site $site, a cluster of one node"
         at "$site" remove_incomplete_cluster
-        rm -f "$SITES_DIR/$site/copied"
+        ! is_demo "$SITES_DIR/$site" || rm -f "$SITES_DIR/$site/copied"
         at "$site" start_cluster 1 >/dev/null
         if [ "$site" != seoul ] && [ ! -d "$SITES_DIR/$site/mnt" ]; then
             at seoul "$DFS" site add "$VOLUME" "$site" --to "$SITES_DIR/$site" --as seoul

@@ -120,12 +120,15 @@ def test_each_run_gets_past_the_step_at_which_the_last_one_was_killed(quickstart
     quickstart.interrupt("down", "rm", "*/node3", 'real; command rm "$DEMO/map"')
 
 
-def test_a_repeated_run_keeps_files_that_are_in_the_way(tmp_path):
+@pytest.mark.parametrize("name", ["node1", "other/chunks/MARKER", "log/mount-nas.log", ".map.bak"])
+def test_a_repeated_run_keeps_files_that_are_in_the_way(tmp_path, name):
     quickstart = Quickstart(tmp_path)
-    (quickstart.demo / "node1").mkdir(parents=True)
+    (quickstart.demo / name).mkdir(parents=True)
+    before = sorted(quickstart.demo.rglob("*"))
     for _ in range(2):
-        assert "node1 exists already" in quickstart.run(status=1)
-    assert os.listdir(quickstart.demo) == ["node1"]
+        assert f"{name} exists already" in quickstart.run(status=1)
+    quickstart.run("down")
+    assert sorted(quickstart.demo.rglob("*")) == before
 
 
 def test_the_quickstart_asks_for_neither_a_compiler_nor_pyfuse3(tmp_path):
