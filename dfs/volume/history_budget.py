@@ -6,7 +6,7 @@ Sizes are bytes before compression and replication, like those of a quota.
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from dfs.base.sizes import parse_bytes
+from dfs.base.sizes import MAX_LIMIT, parse_bytes
 from dfs.errors import InvalidArgument
 
 BUDGET = "history_budget"  # of a volume: `AUTO`, `NONE` or a number of bytes
@@ -50,7 +50,7 @@ def auto_budget(quota: int, largest: int) -> int:
 
     The current size must not count, because it is smallest when the history is needed most.
     """
-    return AUTO_FACTOR * max(quota or ASSUMED_QUOTA, largest)
+    return min(AUTO_FACTOR * max(quota or ASSUMED_QUOTA, largest), MAX_LIMIT)
 
 
 def budget_of(params: Mapping[str, Any], auto: int) -> int:

@@ -118,8 +118,10 @@ class Bookkeeper:
         recorded = {(owners.get(step.account), step.seq) for step in ledger.steps()}
 
         def account_of(info: VolumeInfo, state: State) -> VolumeAccount:
-            origins = info.params.get(ROOT, b""), state.root
-            return ledger.account(info.volume_id) or ledger.open_account(info.volume_id, origins)
+            if account := ledger.account(info.volume_id):
+                return account
+            origins = {info.params.get(ROOT, b""), state.root}
+            return ledger.open_account(info.volume_id, origins | _points_after(origins, volumes))
 
         async def advance(account: VolumeAccount, state: State) -> None:
             ledger.advance(account, state.seq, state.root, state.time)
@@ -134,6 +136,8 @@ class Bookkeeper:
             account = account_of(volume.info, state)
             if state.seq > account.seq or state.root == account.root:
                 await advance(account, state)
+                if state is volume.history[0] and len(volume.history) > 1:  # A replay begins here.
+                    ledger.forget_writes(account)
                 size = ledger.size()
                 if len(volumes) > 1:  # The ledger does not know each volume's part of that.
                     size = min(size, await self._usage(state.root) or size)
@@ -214,3 +218,13 @@ class Bookkeeper:
                 raise  # No collector has deleted them, so they will return.
             raise Unreadable(f"a tree cannot be read: {e}") from e
         return nodes, blobs
+
+
+def _points_after(roots: set[bytes], volumes: Sequence[VolumeTrees]) -> set[bytes]:
+    """Return the root of the first restore point from each snapshot on that has one of `roots`."""
+    return {
+        next((state.root for state in volume.history if state.seq >= snapshot.seq), b"")
+        for volume in volumes
+        for snapshot in volume.named
+        if snapshot.root in roots
+    }

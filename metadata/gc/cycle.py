@@ -85,6 +85,7 @@ MAX_SCALE = 32  # times the usual time limits, while trees change faster than th
 USERS = "volumes that users may write"
 SCALE = "scale of the time limits"  # 0 acts as 1, so a single overrun changes no limit
 BEHIND = "garbage is left over"  # by the last cycle, for lack of time
+BUILT = "the first count is complete"
 TOOK = "seconds of the last cycle"
 
 # Values of `GcReport.unfinished`
@@ -220,8 +221,11 @@ class GcCycle:
             self._raise_time_limits()
         elif not behind:
             self._counts.put_note(SCALE, self._counts.note(SCALE) // 2)
-        if self._needs_space or report.deleted_bytes:
-            await self._survey.sample(self._answered, self._counts.note(TOOK))
+        is_new = not self._counts.note(BUILT)  # The growth of this database must expire nothing.
+        if is_new or self._needs_space or report.deleted_bytes:
+            await self._survey.sample(self._answered, self._counts.note(TOOK), afresh=is_new)
+        if {COUNTING, ACCOUNTING}.isdisjoint(report.unfinished):
+            self._counts.put_note(BUILT, 1)
         await self._limits.enforce(self._expiry_time(), garbage_is_left=behind)
         report.totals = self._counts.totals()
         report.totals["waiting"] -= self._kept_for_watches  # No writer should wait for these.

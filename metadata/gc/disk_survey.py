@@ -117,8 +117,13 @@ class DiskSurvey:
         self.growing: set[GcDisk] = set()  # those that still grow at about their recent rate
         self.is_filling = False  # A disk has just grown so much that it is about to be short.
 
-    async def sample(self, disks: Collection[GcDisk], cycle_seconds: int) -> None:
-        """Replace the `outlooks`. `cycle_seconds` is the length of the last cycle."""
+    async def sample(
+        self, disks: Collection[GcDisk], cycle_seconds: int, *, afresh: bool = False
+    ) -> None:
+        """Replace the `outlooks`. `cycle_seconds` is the length of the last cycle.
+
+        `afresh` forgets the growth so far.
+        """
         replies: dict[GcDisk, Mapping[str, Any]] = {}
 
         async def ask(disk: GcDisk) -> None:
@@ -136,6 +141,8 @@ class DiskSurvey:
             for disk, space in sorted(replies.items()):
                 notes = [note_name(disk, field) for field in DiskTrend._fields]
                 earlier = DiskTrend(*map(self._counts.note, notes))
+                if afresh:
+                    earlier = earlier._replace(total=0)
                 trend = earlier.continued(space["disk_total"], space["disk_free"], now)
                 for note, value in zip(notes, trend, strict=True):
                     self._counts.put_note(note, value)

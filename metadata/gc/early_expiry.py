@@ -156,7 +156,9 @@ class EarlyExpiry:
         ]
         await self._expire(expiries, cause="")
 
-    async def relieve_disks(self, written: Mapping[bytes, int], kinds: Container[int]) -> None:
+    async def relieve_disks(
+        self, written: Mapping[bytes, int], kinds: Container[int], *, only_writers: bool
+    ) -> None:
         """Help the disks that history can help. The garbage must be deleted, and the survey new.
 
         `written` has the bytes that each volume has added in this cycle, and `kinds` the objects
@@ -182,6 +184,8 @@ class EarlyExpiry:
         garbage_flows = report.deleted_bytes >= notable
         goals = self._for_writers(needs, with_rate=keeps_writing)
         plan = self._plan(goals, self._with_busier(writers))
+        if only_writers and not plan.expiries:
+            return
         if not plan.expiries and not garbage_flows and self._outweigh_others(writers):
             firm = {disk: needs[disk].goals for disk in goals}
             plan = self._plan(firm, writers, with_fallbacks=True)

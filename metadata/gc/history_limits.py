@@ -34,6 +34,7 @@ class HistoryLimits:
         self._without_history: list[VolumeTrees] = []
         self._written = Counter[bytes]()
         self._deletable = {CHUNK, NODE}
+        self._has_gaps = False  # A history is not counted yet, and may be the one to give way.
         self.lagging: set[bytes] = set()  # families whose ledger may still read released nodes
 
     async def count(
@@ -75,6 +76,7 @@ class HistoryLimits:
             return
         if not is_complete:
             self.lagging.add(family)
+            self._has_gaps |= bool(volumes)
         elif volumes:
             self._counted[family] = volumes
 
@@ -89,9 +91,10 @@ class HistoryLimits:
         try:
             if report.swept:  # Otherwise an expiry would free nothing.
                 await step.enforce_budgets()
-            # Older garbage goes first, and a history that is not counted may be the one to go.
-            if report.swept and not garbage_is_left and not self.lagging:
-                await step.relieve_disks(self._written, self._deletable)
+            if report.swept and not garbage_is_left:
+                await step.relieve_disks(
+                    self._written, self._deletable, only_writers=self._has_gaps
+                )
         except DfsError as e:
             report.held_up.append(f"history cannot expire early: {e}")
         histories = [volume for family in families for volume in family.volumes]

@@ -6,7 +6,7 @@ A restore point is a *bit*: its index among the family's steps. Bytes are freed 
 
 from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate, islice, pairwise
 from operator import or_
@@ -16,7 +16,7 @@ from dfs.client.registry import VolumeInfo
 from dfs.client.states import State
 from dfs.errors import InvalidArgument
 from dfs.metadata.gc.bookkeeping import VolumeTrees
-from dfs.metadata.gc.ledger import FamilyLedger, Holding
+from dfs.metadata.gc.ledger import RETURNED, FamilyLedger, Holding
 from dfs.metadata.gc.object_ids import CHUNK, NODE
 from dfs.volume import retention
 from dfs.volume.history_budget import AUTO, BUDGET, HistoryUsage, auto_budget, budget_of
@@ -59,7 +59,7 @@ class VolumeHistory:
     held: Counter[int] = field(default_factory=Counter)  # plain bytes by kind
     reclaimable: Counter[int] = field(default_factory=Counter)  # those that may expire early
     expirable_stored: Counter[int] = field(default_factory=Counter)  # the same on all disks
-    holdings: list[Holding] = field(default_factory=list)  # of which it has the newest holder
+    holdings: list[Holding] = field(default_factory=list)  # those that count as its own
 
     @property
     def auto_budget(self) -> int:
@@ -114,6 +114,7 @@ class FamilySpace:
         self._opened_since = [*accumulate(newest_first, or_, initial=0)][::-1]
         self._owners: dict[int, VolumeHistory] = {}  # by bit
         self.volumes: list[VolumeHistory] = []
+        self._listed = 0  # the restore points that differ from the current state
         for trees in volumes:
             account = accounts[trees.info.volume_id]
             volume = VolumeHistory(
@@ -127,25 +128,41 @@ class FamilySpace:
                 volume.points[found] = state
                 volume.largest = max(volume.largest, steps[found].size)
                 volume.holders |= 1 << found
+                if state.root != account.root:
+                    self._listed |= 1 << found
                 if state.seq not in protected:
                     volume.expirable |= 1 << found
             self.volumes.append(volume)
-        self._listed = sum(volume.holders for volume in self.volumes)
-        self._protected = self._listed - sum(volume.expirable for volume in self.volumes)
+        self._protected = sum(volume.holders - volume.expirable for volume in self.volumes)
         self._charge(ledger.holdings())
 
     def _holders(self, holding: Holding) -> Holders:
+        """Return the restore points that must expire next for a holding to be freed.
+
+        The ledger knows when the last volume dropped an object, but not when the others did. If one
+        of those holds it, its oldest point in the range does. Likewise, an object that has returned
+        is at the two ends of its range. Only these points count, so the others expire one by one,
+        and only for as long as the reference counts show that the object is still held.
+        """
         start = bisect_left(self._positions, holding.first)
         end = bisect_right(self._positions, holding.last)
-        users = self._steps_of[holding.born_in] | self._steps_of[holding.died_in]
+        in_range = ((1 << end) - (1 << start)) & self._listed
+        holders = in_range & self._steps_of[holding.died_in]
         clones = self._opened_since[bisect_left(self._openings, holding.first)]
-        return ((1 << end) - (1 << start)) & (users | clones) & self._listed
+        origin = in_range if holding.born_in == RETURNED else self._steps_of[holding.born_in]
+        others = in_range & (origin | clones) & ~holders
+        if holders and holding.born_in == RETURNED:
+            holders = (1 << _oldest(holders)) | (1 << _newest(holders))
+        while others:
+            holders |= 1 << _oldest(others)
+            others &= ~self._owners[_oldest(others)].holders
+        return holders
 
     def _charge(self, holdings: Iterable[Holding]) -> None:
-        """Give each holding to the volume of its newest holder."""
+        """Give each holding to the volume that dropped it last, or to another that may hold it."""
         for holding in holdings:
             if holders := self._holders(holding):
-                volume = self._owners[holders.bit_length() - 1]
+                volume = self._owners[_newest(holders & self._steps_of[holding.died_in] or holders)]
                 volume.holdings.append(holding)
                 volume.held[holding.kind] += holding.size
                 if not holders & self._protected:
@@ -173,8 +190,8 @@ class FamilySpace:
         last_held = Counter[int]()  # the same for newer ones
         for holding in volume.holdings:
             own = self._holders(holding) & volume.holders
-            first_held[(own & -own).bit_length() - 1] += holding.size
-            last_held[own.bit_length() - 1] += holding.size
+            first_held[_oldest(own)] += holding.size
+            last_held[_newest(own)] += holding.size
         lost: dict[int, int] = {}  # bit -> its bytes that the volume no longer has
         carried = 0
         for bit in bits:
@@ -207,7 +224,7 @@ class FamilySpace:
         for holders in space:
             rest = holders
             while rest:
-                volume = self._owners[rest.bit_length() - 1]
+                volume = self._owners[_newest(rest)]
                 parts[volume].append(holders)
                 rest &= ~volume.holders
         gone = {}
@@ -223,12 +240,10 @@ class FamilySpace:
         """Return the bits that must expire for a volume to meet its budget, as far as they can."""
         if not volume.budget or volume.held.total() <= volume.budget:
             return set()
-
-        def plain(holding: Holding) -> dict[str, int]:
-            return {"bytes": holding.size}
-
-        # Bytes that a clone's history also holds are left out, since this volume cannot free them.
-        own = self.held_by(volume.holders, plain)
+        # Bytes that a clone's history also holds pass to that clone, whose budget then applies.
+        own = defaultdict[Holders, Counter[str]](Counter)
+        for holding in volume.holdings:
+            own[self._holders(holding) & volume.holders]["bytes"] += holding.size
         space = {bits: size for bits, size in own.items() if not bits & ~volume.expirable}
         for_minimum = total_of(own).total() - total_of(space).total()
         if volume.info.params.get(BUDGET) == AUTO:  # Setting a minimum must not cost protection.
@@ -236,8 +251,10 @@ class FamilySpace:
         order = self.keeping_order(volume).bits
         return {*order} - spare(space, order, {"bytes": max(0, volume.budget - for_minimum)})
 
-    def expired(self, volume: VolumeHistory, bits: Iterable[int]) -> None:
+    def expired(self, volume: VolumeHistory, bits: Collection[int]) -> None:
         """Note that these restore points are gone."""
+        left = ~holders_of(bits)
+        holdings = [holding for holding in volume.holdings if self._holders(holding) & left]
         gone = set()
         for bit in bits:
             gone.add(volume.points.pop(bit).seq)
@@ -245,10 +262,10 @@ class FamilySpace:
         volume.history = [state for state in volume.history if state.seq not in gone]
         volume.holders = holders_of(volume.points)
         volume.expirable &= volume.holders
-        holdings = volume.holdings
         volume.holdings = []
         for counter in volume.held, volume.reclaimable, volume.expirable_stored:
             counter.clear()
+        # The next cycle shows whether a further restore point holds what was meant to be freed.
         self._charge(holdings)
 
 
@@ -271,6 +288,14 @@ def protected_states(info: VolumeInfo, history: Sequence[State], now: int) -> Se
     except InvalidArgument:  # Health reports it.
         return history
     return history[retention.first_protected([state.time for state in history], now, minimum) :]
+
+
+def _oldest(holders: Holders) -> int:
+    return (holders & -holders).bit_length() - 1
+
+
+def _newest(holders: Holders) -> int:
+    return holders.bit_length() - 1
 
 
 def holders_of(bits: Iterable[int]) -> Holders:

@@ -10,7 +10,7 @@ reach only as deep as it differs from the current trees.
 
 Triggers sum the other dead objects by their first and last step. Such a sum is a `Holding`. An
 object that returns keeps its birth, and a clone can delay its death, so a range can include steps
-that lack the object. The ledger then underestimates what the expiry of fewer steps frees.
+that lack the object. `FamilySpace` deals with those.
 
 The tables share the database of `RefCounts`. No deletion depends on them.
 """
@@ -41,6 +41,7 @@ class PresenceChange(NamedTuple):
 # The references that objects gain or lose, by the presence of what refers to them.
 References = Mapping[Presence, Mapping[bytes, int]]
 
+RETURNED = 0  # as `born_in`: the object came back to its volume after a restore point without it
 _COUNTS = {Presence.PINNED: "pins", Presence.CURRENT: "n"}  # the columns of the references
 _UNUSED = "NOT (presence OR n OR pins)"
 _MERGE = """ON CONFLICT DO UPDATE SET
@@ -231,6 +232,10 @@ class FamilyLedger:
             (seq, root, account.written_until(time), time, account.number),
         )
 
+    def forget_writes(self, account: VolumeAccount) -> None:
+        """Note that what a volume has so far was not written lately."""
+        self._db.execute("UPDATE account SET written = 0 WHERE number = ?", (account.number,))
+
     def pin(self, root: bytes) -> None:
         """Begin to pin a tree."""
         self._db.execute("INSERT INTO pinned VALUES (?, ?)", (self._family, root))
@@ -336,6 +341,10 @@ class FamilyLedger:
         set_birth = f"UPDATE life SET born = ?, born_in = ? {where} AND NOT born"  # noqa: S608 - it is ours
         set_death = f"UPDATE life SET died = ?, died_in = ? {where}"  # noqa: S608 - it is ours
         set_presence = f"UPDATE life SET presence = ?, size = ?, stored = ? {where}"  # noqa: S608 - it is ours
+        set_returned = (
+            f"UPDATE life SET born_in = {RETURNED} {where} AND born_in = ? AND died_in = born_in"  # noqa: S608 - it is ours
+            " AND EXISTS (SELECT 1 FROM step WHERE family = life.family AND position >= life.died)"
+        )
         born = growth = 0
         for name, change in changes.items():
             key = kind, name[:SHORT], self._family
@@ -350,6 +359,8 @@ class FamilyLedger:
                 execute(f"DELETE FROM life {where}", key)  # noqa: S608 - it is ours
             else:
                 execute(set_presence, (int(change.new), sizes[name], stored.get(name, 0), *key))
+            if change.new is Presence.CURRENT:  # Its old holding has just been corrected.
+                execute(set_returned, (*key, self._mover))
         execute("UPDATE book SET size = size + ? WHERE family = ?", (growth, self._family))
         execute("UPDATE account SET written = written + ? WHERE number = ?", (born, self._mover))
         return born

@@ -235,3 +235,39 @@ async def test_compressed_history_is_reported_with_its_share_of_the_stored_bytes
         await s.node.skip(MINUTE)
         part, whole = s.node.collector.reclaimable
         assert 0 < part < whole / 10
+
+
+@pytest.mark.parametrize("days_with_it", [0, 2])
+async def test_a_file_that_a_clone_deletes_later_costs_only_the_points_that_have_it(
+    monkeypatch, days_with_it
+):
+    async with story(monkeypatch, history_minimum="1h") as s:
+        await s.put("large", 10 * MIB)
+        await s.administer(clone_volume, "clone")
+        await s.rewrite_daily(days_with_it, 10 * KIB)
+        await s.remove("large")
+        await s.rewrite_daily(4, 10 * KIB)
+        await s.remove("large", "clone")
+        await s.node.skip(MINUTE)
+        later = (await s.roots())[-4:]
+        await s.fill_slowly(87)
+        await trio.sleep(30)
+        assert s.percent < 85
+        assert await s.roots() == later
+
+
+async def test_a_file_that_returns_does_not_cost_the_points_in_between(monkeypatch):
+    async def pass_through():
+        async with s.node.open("v") as volume:
+            await volume.write_bytes("large", Random(2).randbytes(10 * MIB))
+        await s.node.skip(DAY)
+        await s.remove("large")
+
+    async with story(monkeypatch) as s:
+        await pass_through()
+        await s.rewrite_daily(4, 10 * KIB)
+        between = (await s.roots())[-4:]
+        await pass_through()
+        await s.fill_slowly(87)
+        assert s.percent < 85
+        assert (await s.roots())[:4] == between

@@ -10,6 +10,7 @@ from random import Random
 
 import pytest
 
+from dfs.base.sizes import MAX_LIMIT
 from dfs.client.registry import CREATED, VolumeInfo
 from dfs.client.states import State
 from dfs.errors import NotFound
@@ -145,10 +146,11 @@ async def test_an_expiry_frees_what_the_ledger_promises(seed, clones):
         space = await family.cycle(in_single_steps=family.random.random() < 0.3)
         points = {bit: state for volume in space.volumes for bit, state in volume.points.items()}
         some = family.random.sample([*points], len(points) * 2 // 3)
-        for bits in some, points:
+        # Clones and rollbacks can need further expiries; `test_history_stories.py` has those.
+        for bits in [points] if clones else [some, points]:
             promised = total_of(space.held_by(holders_of(bits), lambda h: {h.kind: h.size}))
             freed = family.freed_by([points[bit] for bit in bits])
-            assert promised <= freed if clones else promised == freed
+            assert promised == freed
             promised_in_all += promised.total()
         assert sum((volume.held for volume in space.volumes), Counter()) == freed
     assert promised_in_all
@@ -209,3 +211,29 @@ async def test_only_a_budget_thins_and_never_the_minimum(params, points):
         family.write(volume, range(FILES))
         await family.thinned_cycle()
     assert len(volume.history) == points
+
+
+async def test_the_budget_for_the_largest_quota_fits_into_a_report():
+    family = Family()
+    family.add_volume(history_budget="auto", quota_bytes=MAX_LIMIT)
+    assert (await family.thinned_cycle()).budget == MAX_LIMIT
+
+
+async def test_budgets_also_limit_the_history_that_clones_share():
+    family = Family()
+    one, other = (family.add_volume(history_budget=2 * CHUNK_SIZE) for _ in range(2))
+    for _ in range(12):
+        family.write(one, [0])
+        other.files = dict(one.files)
+        await family.thinned_cycle()
+    assert family.freed_by(one.history + other.history)[CHUNK] <= 4 * CHUNK_SIZE
+
+
+async def test_a_replay_does_not_take_a_large_volume_for_a_busy_one():
+    family = Family()
+    volume = family.add_volume()
+    for files in range(FILES), [0]:
+        family.write(volume, files)
+        await family.cycle()
+    family.counts.reset()
+    assert CHUNK_SIZE < (await family.thinned_cycle()).written < 2 * CHUNK_SIZE
