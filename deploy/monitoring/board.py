@@ -218,7 +218,7 @@ ROWS = {
             "Reach of the history",
             "How far back the volume can be restored as its policy says.",
             "s",
-            top_volumes("dfs_volume_history_complete_seconds or dfs_volume_history_reach_seconds"),
+            top_volumes("dfs_volume_history_complete_seconds"),
         ),
         chart(
             "Commits",

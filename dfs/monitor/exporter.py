@@ -77,10 +77,9 @@ def _measure_history(page: MetricsPage, volume: VolumeSummary, now: float) -> No
     text = "Age of the oldest automatic restore point; 0 if there is none"
     reach = max(now - history.oldest / 1e9, 0) if history.oldest else 0
     page.gauge("volume_history_reach_seconds", text, reach, **label)
-    if history.complete_since:
-        text = "How far back the retention policy is met; absent if it is met in full"
-        complete = max(now - history.complete_since / 1e9, 0)
-        page.gauge("volume_history_complete_seconds", text, complete, **label)
+    text = "How far back the retention policy is met"
+    complete = max(now - history.complete_since / 1e9, 0) if history.complete_since else reach
+    page.gauge("volume_history_complete_seconds", text, complete, **label)
 
 
 def _measure_replication(page: MetricsPage, volume: VolumeSummary) -> None:

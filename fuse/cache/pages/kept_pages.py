@@ -15,6 +15,7 @@ changes nothing for that request, and its reply *delivers* the attributes. Reads
 
 **Invariant: a reply is voided only if the kernel has the file's size and permissions, and no page
 that is out of date.** In any doubt, the kernel applies the reply and drops the pages.
+Truncation, `link`, `SEEK_HOLE`, and renaming or dating a file that may be mapped also drop them.
 """
 
 import errno
