@@ -10,7 +10,8 @@ kind: ClusterRole
 metadata:
   name: dfs-failover
 rules:
-  - {apiGroups: [""], resources: [nodes, persistentvolumes], verbs: [list]}
+  - {apiGroups: [""], resources: [nodes], verbs: [list, watch]}
+  - {apiGroups: [""], resources: [persistentvolumes], verbs: [list]}
   - {apiGroups: [""], resources: [pods], verbs: [list, delete]}
   - {apiGroups: [""], resources: [events], verbs: [create]}
 ---

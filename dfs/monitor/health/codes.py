@@ -431,15 +431,17 @@ _TYPES = (
     CheckType(
         "MOUNT_FENCED",
         WARNING,
-        "A mount is fenced, so its programs get EIO",
-        "The mount was cut off or suspended for over 15 s, and another client changed the same"
-        " files or took one of its locks. The mount has saved its unsynced files, if it had any,"
-        " in /lost+found of the volume. A forced rollback also fences mounts, which then save"
-        " nothing. The check ends when the mount is replaced or unmounted."
-        " Under Docker and Kubernetes, it also reports mounts that are evicted or have lost an"
-        " exclusive volume, and ends when the containers that have the mount stop.",
-        "Stop the mount's programs, run `dfs mount` again on that machine, and start them. Or"
-        " restart its containers. Then look for saved files in /lost+found.",
+        "A mount no longer works for its programs",
+        "A mount is fenced if it was cut off or suspended for over 15 s, and another client changed"
+        " the same files or took one of its locks. It has then saved any unsynced files in"
+        " /lost+found of the volume. A forced rollback also fences mounts, which then save nothing."
+        " The check ends when the mount is replaced or unmounted. Under Docker and Kubernetes, the"
+        " check covers every container whose mount is fenced, dead or refused, or was replaced"
+        " while the container had open files or a working directory in it. It names the pod, and"
+        " ends when the container stops. A mount that only waits for the cluster is not reported.",
+        "Restart the containers; on Kubernetes, failover does that if it is on. For other mounts,"
+        " stop the programs, run `dfs mount` again on that machine, and start them. Then look for"
+        " saved files in /lost+found.",
         "troubleshooting.md#a-fenced-mount",
     ),
     CheckType(

@@ -505,6 +505,21 @@ def test_the_values_of_failover_become_its_options(values, options):
     assert failover_options(render(values)) == options
 
 
+def test_the_failover_controller_may_watch_nodes():
+    rules = render()["ClusterRole/dfs-failover"]["rules"]
+    assert {"apiGroups": [""], "resources": ["nodes"], "verbs": ["list", "watch"]} in rules
+    base = by_name((K8S / "base/failover.yaml").read_text())
+    assert base["ClusterRole/dfs-failover"]["rules"] == rules
+
+
+@pytest.mark.full
+def test_a_class_can_pass_its_secret_to_running_mounts():
+    own = {"name": "own", "secret": {"name": "user", "nodePublish": True}}
+    parameters = render({"storageClasses": [own]})["StorageClass/own"]["parameters"]
+    assert parameters["csi.storage.k8s.io/node-publish-secret-name"] == "user"
+    assert parameters["csi.storage.k8s.io/node-publish-secret-namespace"] == "dfs"
+
+
 def test_only_the_failover_controller_may_delete_pods():
     def allowed(objects):
         rules = ((name, rule) for name, found in objects.items() for rule in found.get("rules", ()))

@@ -29,7 +29,8 @@ mountOptions: {{ toJson . }}
 {{- end }}
 {{- $parameters := deepCopy (.parameters | default dict) }}
 {{- with $secret := .secret }}
-  {{- range list "provisioner" "node-stage" }}
+  {{- /* The third is optional, because an upgrade cannot add a parameter to an existing class. */}}
+  {{- range list "provisioner" "node-stage" (and $secret.nodePublish "node-publish") | compact }}
     {{- $_ := set $parameters (printf "csi.storage.k8s.io/%s-secret-name" .) $secret.name }}
     {{- $_ := $secret.namespace | default $.Values.namespace | set $parameters (printf "csi.storage.k8s.io/%s-secret-namespace" .) }}
   {{- end }}

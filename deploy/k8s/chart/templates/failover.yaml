@@ -10,7 +10,8 @@ metadata:
   name: dfs-failover
   labels: {app.kubernetes.io/part-of: dfs}
 rules:
-  - {apiGroups: [""], resources: [nodes, persistentvolumes], verbs: [list]}
+  - {apiGroups: [""], resources: [nodes], verbs: [list, watch]}
+  - {apiGroups: [""], resources: [persistentvolumes], verbs: [list]}
   - {apiGroups: [""], resources: [pods], verbs: [list, delete]}
   - {apiGroups: [""], resources: [events], verbs: [create]}
 ---
