@@ -169,6 +169,7 @@ class ChunkNode:
             "map.get": self._get_map,
             "node.status": self._get_status,
             "node.space": self._get_space,
+            "gc.compact": self._compact,
             **self.chunk_handlers.table(),
             **self.short_circuit.handlers(),
             **self.cycles.handlers(),
@@ -291,6 +292,11 @@ class ChunkNode:
 
     def _get_space(self, ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
         return (status_for(ctx.grants, self._status.space()),), b""
+
+    def _compact(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        (size,) = args
+        self.compaction.reclaim(size)
+        return (), b""
 
     async def _gossip_while_writable(self, presence: ChunkPresence) -> None:
         """Leave the gossip when the disk fails, so that the cluster treats this server as dead.

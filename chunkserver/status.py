@@ -12,6 +12,7 @@ from dfs.chunkserver.replication.peers import ChunkPeers
 from dfs.chunkserver.replication.rebuild import FragmentRebuilder
 from dfs.chunkserver.replication.repair import Repair
 from dfs.chunkserver.replication.scrub import Scrub
+from dfs.chunkserver.store.compaction import Compaction
 from dfs.chunkserver.store.segments import SegmentStore
 from dfs.daemon import credential_rollout
 from dfs.daemon.health import Health
@@ -56,6 +57,7 @@ class ChunkserverStatus:
             "disk_path": self.env.disk.path(),
             "disk_limits": astuple(self.store.disk_watch.limits),
             "used": self.store.index.stored_bytes,
+            "compacting": any(isinstance(w, Compaction) and w.is_reclaiming for w in self.workers),
         }
 
     def fields(self, metrics_address: str) -> dict[str, Any]:

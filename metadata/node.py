@@ -219,6 +219,7 @@ class MetadataNode:
             "node.space": self._space,
             "node.survey": SpaceSurvey(env.rpc, self._get_map).on_space,
             "node.lsm": self._lsm,
+            "gc.compact": self._compact,
             **worker_handlers(lambda: self.workers),
             **credential_rollout.handlers(env.disk, env.rpc),
             **rounds.handlers(),
@@ -501,6 +502,7 @@ class MetadataNode:
             "disk_room": self._disk_watch.room(),
             "disk_path": self._env.disk.path(),
             "disk_limits": astuple(self._disk_watch.limits),
+            "compacting": self.store.is_reclaiming,
             "time_ns": self._env.clock.time_ns(),
             "refused": self._disk_watch.refused,
             "journals_full": self._journals_full(),
@@ -512,6 +514,13 @@ class MetadataNode:
 
     def _space(self, ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
         return (status_for(ctx.grants, self._space_fields()),), b""
+
+    async def _compact(
+        self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
+        (size,) = args
+        await self.store.reclaim(size)
+        return (), b""
 
     def _limits(self, store: dict[str, Any]) -> tuple[tuple[str, int, int], ...]:
         """Return (what, used, limit) of each limit that `LIMIT_NEAR` watches on this node."""

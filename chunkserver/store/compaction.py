@@ -15,6 +15,7 @@ needed records are *live*, and the rest are *dead*.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from math import inf
 
 import trio
 
@@ -28,6 +29,7 @@ from dfs.env import Env
 
 MAX_DEAD_SHARE = 0.14  # of all segment space, which is a sixth of the live data
 MAX_DEAD_SHARE_LOW_SPACE = 0.09  # applies once the disk is nearly full
+MIN_DEAD_SHARE = 0.01  # is tolerated even after `reclaim`
 RATE = 32 << 20  # bytes/s that are copied
 DEEP = 4 << 30  # dead bytes that double the rate
 PART = 8 << 20  # bytes of chunks after which the copies are synced, and their old places freed
@@ -86,11 +88,36 @@ class Compaction(Worker):
         self._dead = 0
         self._low_space = False  # the disk is nearly full
         self._urgency = 0.0  # at 1 or more, the worker does not rest
+        self._requested = 0  # bytes; see `reclaim`
         self.bandwidth = BandwidthLimit(rate, DEEP)
         self.tranquility = Tranquility(1.0)
 
+    def reclaim(self, size: int) -> None:
+        """Free this many dead bytes in the next pass, even if their share is tolerable."""
+        self._requested = size
+        self.wake()
+
+    @property
+    def is_reclaiming(self) -> bool:
+        """Whether a request of `reclaim` is unfinished."""
+        return self._requested > 0
+
     async def run_once(self) -> int:
         """Reclaim space, and return the number of segments removed."""
+        if not self._requested:
+            return await self._compact(most_dead=inf)
+        try:
+            self._assess(await self._store.space())
+            return await self._compact(most_dead=self._dead - self._requested)
+        finally:
+            self._requested = 0
+
+    def _next_to_empty(self, spaces: list[SegmentSpace], most_dead: float) -> SegmentSpace | None:
+        self._assess(spaces)
+        share, least = self._bounds()
+        return emptiest(spaces, MIN_DEAD_SHARE if self._dead > most_dead else share, least)
+
+    async def _compact(self, *, most_dead: float) -> int:
         store = self._store
         removed = 0
         for space in self._assess(await store.space()):
@@ -98,9 +125,7 @@ class Compaction(Worker):
             if space.dead > SLACK * space.taken and died >= space.taken / SWEEP_DIVISOR:
                 self._swept[space.number] = space.live
                 await self._sweep(space.number)
-        while (
-            next_one := emptiest(self._assess(await store.space()), *self._bounds())
-        ) is not None:
+        while (next_one := self._next_to_empty(await store.space(), most_dead)) is not None:
             self.progress = (
                 f"{self._dead >> 20} MiB reclaimable, compacting segment {next_one.number}"
             )

@@ -134,7 +134,7 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "Returns only the fields of `node.status` that describe free space. This method is polled, so "
             "the size and cost of the reply do not depend on the number of volumes. Older daemons reply with "
             "UnknownMethod.\n"
-            "All daemons return disk_total, disk_free, disk_room, disk_level, disk_limits and disk_path. Chunkservers add used. "
+            "All daemons return disk_total, disk_free, disk_room, disk_level, disk_limits, disk_path and compacting. Chunkservers add used. "
             "Metadata nodes add time_ns, refused, journals_full, and the garbage collector's gives_back, searched, freed_in and reclaimable; see "
             "`dfs.client.capacity`.",
         ),
@@ -1048,6 +1048,13 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "Returns the `dfs.volume.history_budget.HistoryUsage` of a volume, or of all volumes if `volume` is empty. "
             "It omits volumes that this node's collector has not counted. The field history_counted of `node.status` "
             "changes with each count.",
+        ),
+        "gc.compact": RpcMethod(
+            NODE,
+            (("size", COUNT),),
+            "()",
+            "Served by every daemon. It begins to free `size` bytes that expired history has left as dead space, "
+            "even if the store would tolerate them. `node.space` shows `compacting` until that has ended.",
         ),
         "gc.round": RpcMethod(
             NODE,

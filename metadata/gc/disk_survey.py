@@ -170,14 +170,21 @@ class DiskSurvey:
         servers = sum(bool(node.chunk_addr) for node in self._cluster.get_map().nodes)
         return int(sum(used) * servers / len(used)) if used else 0
 
-    def is_shared(self, number: int) -> bool:
-        """Whether both daemons of a node seem to use one file system."""
-        disks = [GcDisk(kind, number) for kind in ROLES]
-        if not self.outlooks.keys() >= {*disks}:
-            return False
-        one, other = (self.outlooks[disk].space for disk in disks)
+    def sharing(self, disk: GcDisk) -> list[GcDisk]:
+        """Return the disks that seem to be one file system with this one, that of chunks first."""
+        both = [GcDisk(kind, disk.number) for kind in ROLES]
+        if not self.outlooks.keys() >= {*both}:
+            return [disk]
+        one, other = (self.outlooks[each].space for each in both)
         is_alike = abs(one["disk_free"] - other["disk_free"]) <= one["disk_total"] * NOISE
-        return bool(one["disk_total"] == other["disk_total"] and is_alike)
+        return both if one["disk_total"] == other["disk_total"] and is_alike else [disk]
+
+    async def request_compaction(self, disk: GcDisk, size: int) -> None:
+        """Have a daemon free this many dead bytes, even if it would tolerate them."""
+        try:
+            await self._call(*disk, "gc.compact", (size,), TIMEOUT)
+        except DfsError as e:  # COMPAT(0.5): also `UnknownMethod`
+            log.warning("node %d does not compact the space of expired history: %s", disk.number, e)
 
     def shares(self) -> dict[GcDisk, float]:
         """Return the part of all stored bytes of its kind that placement gives to each disk."""

@@ -14,9 +14,9 @@ History then gives way in this order:
    of the margin that only a rate of growth suggests. A writer's goes sooner if it is far larger
    than all other history.
 
-After an expiry, the collector waits for the deletion, and allows for the compaction that follows.
-Otherwise the disk would ask for the same space again. A *note* is a named integer that `RefCounts`
-keeps between cycles, and is 0 if it is not set.
+After an expiry, the collector waits for the deletion, and allows for the compaction that follows
+(`promised_space.py`). A *note* is a named integer that `RefCounts` keeps between cycles, and is 0
+if it is not set.
 """
 
 import logging
@@ -37,10 +37,10 @@ from dfs.client.session.session import Session, open_session
 from dfs.client.states import State
 from dfs.cluster.map import CHUNK
 from dfs.errors import InvalidArgument
-from dfs.metadata.gc import object_ids
-from dfs.metadata.gc.disk_survey import ROLES, SECOND, DiskSurvey, GcDisk, limits_of, note_name
+from dfs.metadata.gc.disk_survey import ROLES, SECOND, DiskSurvey, GcDisk, limits_of
 from dfs.metadata.gc.history import HistoryChange, batch_transaction, inherit_writers
 from dfs.metadata.gc.history_space import FamilySpace, Holders, VolumeHistory, holders_of, total_of
+from dfs.metadata.gc.promised_space import PromisedSpace
 from dfs.metadata.gc.refcounts import RefCounts
 from dfs.metadata.gc.report import GcReport
 from dfs.metadata.leader.clients.exclusion import COLLECTOR_SESSION
@@ -48,14 +48,12 @@ from dfs.volume import retention
 from dfs.volume.history_budget import BUDGET
 from dfs.volume.retention import EarlyExpiryRecord, ThinnedPeriod
 from dfs.volume.view import Txn
-from dfs.volume.watching import KEPT_FOR_WATCHES
 
 log = logging.getLogger(__name__)
 
 # Seconds for which health warns before history expires. At `FULL`, writers are waiting.
 WARNING = {DiskLevel.NEAR: 900, DiskLevel.BACKFILL: 60, DiskLevel.FULL: 0}
 SETTLE_CYCLES = 3  # in which garbage is found and deleted
-SETTLE_SECONDS = 120  # the same for compaction
 GARBAGE_WAIT = 60  # seconds after which a steady flow of garbage no longer spares other volumes
 NOTABLE = 0.001  # of a disk, for the bytes that one cycle adds or deletes
 WRITERS_SHARE = 0.25  # of what the heaviest writer has written
@@ -68,9 +66,6 @@ WARNED = "history is at risk since"  # ns
 WRITTEN_IN = "last writers in cycle"
 CALM_SINCE = "no notable garbage since cycle"
 EXPIRED_IN = "history expired early in cycle"
-EXPIRED_AT = "history expired early at"  # ns
-PROMISED = "bytes that expiries are to free"  # of a disk
-OVERHEAD = "bytes beside live chunks at the expiry"  # of a disk
 
 
 class DiskShortage(NamedTuple):
@@ -145,6 +140,7 @@ class EarlyExpiry:
         """Note what the history holds before this step."""
         self._volumes = [volume for family in self.families for volume in family.volumes]
         self._stored_before = self._stored()
+        self._promised = PromisedSpace(self.counts, self.survey, self.now)
 
     async def enforce_budgets(self) -> None:
         """Thin out each history that exceeds its budget."""
@@ -177,7 +173,10 @@ class EarlyExpiry:
             report.expiring = report.pressing = True
             return
         disks = [disk for disk in self.survey.outlooks if disk.kind in kinds]
-        needs = {disk: need for disk in disks if (need := self._need(disk))}
+        short = [disk for disk in disks if self._is_short(disk)]
+        needs = {disk: need for disk in short if (need := self._need(disk))}
+        for disk in short:
+            report.pressing |= await self._promised.claim(disk)
         if not needs:
             counts.put_note(WARNED, 0)
             return
@@ -195,7 +194,8 @@ class EarlyExpiry:
             plan = self._plan_for_all(needs, garbage_flows=garbage_flows)
         if plan.expiries:
             await self._expire(plan.expiries, self._describe(plan))
-            self._promise(plan)
+            self._promised.promise({disk: self._freed_now(disk) for disk in plan.helped})
+            counts.put_note(EXPIRED_IN, report.round)
             report.expiring = report.pressing = True
 
     # ------------------------------------------------------------------ what disks need
@@ -207,16 +207,19 @@ class EarlyExpiry:
     def _shares(self) -> dict[GcDisk, float]:
         return self.survey.shares()
 
+    def _is_short(self, disk: GcDisk) -> bool:
+        outlook = self.survey.outlooks[disk]
+        is_in_margin = outlook.has_grown and outlook.room < outlook.margin
+        has_level = DiskShortage.of(ROLES[disk.kind], outlook.space) is not None
+        return (has_level or is_in_margin) and disk in self._shares
+
     def _need(self, disk: GcDisk) -> _DiskNeed | None:
         outlook = self.survey.outlooks[disk]
         shortage = DiskShortage.of(ROLES[disk.kind], outlook.space)
-        is_in_margin = outlook.has_grown and outlook.room < outlook.margin
-        if not (shortage or is_in_margin) or disk not in self._shares:
-            return None
         level = shortage.level if shortage else DiskLevel.OK
-        coming = self._freed_now(disk)
+        coming = sum(map(self._freed_now, self.survey.sharing(disk)))
         if level is not DiskLevel.FULL:  # Writers must not wait for compaction.
-            coming += self._uncompacted(disk)
+            coming += self._promised.outstanding(disk)
 
         def goal(margin: int) -> int:
             lacking = margin - outlook.room - coming
@@ -250,30 +253,7 @@ class EarlyExpiry:
     def _freed_now(self, disk: GcDisk) -> int:
         """The bytes that the expiries of this cycle will free on a disk."""
         freed = self._stored_before[disk.kind] - self._stored()[disk.kind]
-        return int(freed * self._shares[disk])
-
-    def _overhead(self, disk: GcDisk) -> int:
-        space = self.survey.outlooks[disk].space
-        return int(space["disk_total"] - space["disk_free"] - space.get("used", 0))
-
-    def _uncompacted(self, disk: GcDisk) -> int:
-        """The bytes of the last expiry that may be deleted, but not yet free."""
-        seconds = SETTLE_SECONDS + (KEPT_FOR_WATCHES if disk.kind == object_ids.NODE else 0)
-        if not 0 <= self.now - self.counts.note(EXPIRED_AT) < seconds * SECOND:
-            return 0
-        promised = self.counts.note(note_name(disk, PROMISED))
-        gained = self._overhead(disk) - self.counts.note(note_name(disk, OVERHEAD))
-        if ROLES[disk.kind] != CHUNK:  # Its overhead includes the live data.
-            gained += promised
-        return max(0, min(promised, gained))
-
-    def _promise(self, plan: _ExpiryPlan) -> None:
-        for disk in self.survey.outlooks:
-            freed = self._freed_now(disk) if disk in plan.helped else 0
-            self.counts.put_note(note_name(disk, PROMISED), freed)
-            self.counts.put_note(note_name(disk, OVERHEAD), self._overhead(disk))
-        self.counts.put_note(EXPIRED_IN, self.report.round)
-        self.counts.put_note(EXPIRED_AT, self.now)
+        return int(freed * self._shares.get(disk, 0))
 
     # ------------------------------------------------------------------ what gives way
 
@@ -352,31 +332,38 @@ class EarlyExpiry:
         for disk, goal in helped.items():
             left = held[disk.kind] - int(goal / self._shares[disk])
             slack[disk.kind] = min(slack[disk.kind], left)
-        expiries = [
-            _Expiry(offer.family, volume, bits)
-            for offer in (offers if helped else ())
-            for volume, bits in offer.family.give_way(offer.space, offer.orders, slack).items()
-            if bits
-        ]
+        expiries = []
+        for offer in offers if helped else ():
+            gone = offer.family.give_way(offer.space, offer.orders, slack)
+            due = offer.family.without_doubtful(gone)
+            expiries += [
+                _Expiry(offer.family, volume, bits) for volume, bits in due.items() if bits
+            ]
         return _ExpiryPlan(expiries, helped)
 
     def _reachable(self, goals: _Goals, held: Counter[int]) -> dict[GcDisk, int]:
-        """Return each disk's furthest goal within its share of these stored bytes."""
+        """Return each disk's furthest goal within its share of these stored bytes.
+
+        On a shared file system, chunks go first, because they are freed sooner than tree nodes.
+        """
         reached = {}
-        for disk, amounts in goals.items():
-            if possible := [n for n in amounts if n <= held[disk.kind] * self._shares[disk]]:
-                reached[disk] = max(possible)
-        for disk in [*reached]:
-            if disk.kind == object_ids.CHUNK and self.survey.is_shared(disk.number):
-                reached.pop(GcDisk(object_ids.NODE, disk.number), None)  # It is the same space.
+        for disk in goals:
+            users = [user for user in self.survey.sharing(disk) if user in goals]
+            offered = {user: int(held[user.kind] * self._shares[user]) for user in users}
+            possible = (n for user in users for n in goals[user] if n <= sum(offered.values()))
+            if goal := max(possible, default=0):
+                reached |= _divide(goal, offered)
         return reached
 
     def _describe(self, plan: _ExpiryPlan) -> str:
-        worst = max(plan.helped, key=plan.helped.__getitem__)
+        freed = Counter[GcDisk]()  # by file system
+        for disk, size in plan.helped.items():
+            freed[self.survey.sharing(disk)[0]] += size
+        worst = max(freed, key=freed.__getitem__)
         name = self.cluster.get_map().name_of(worst.number)
-        more = len(plan.helped) - 1
+        more = len(freed) - 1
         others = f" and on {count(more, 'other disk')}" if more else ""
-        return f"to free {human_size(plan.helped[worst])} on {name}{others}"
+        return f"to free {human_size(freed[worst])} on {name}{others}"
 
     # ------------------------------------------------------------------ the expiry
 
@@ -433,6 +420,14 @@ class EarlyExpiry:
 
         change_params(txn, change.info, noted)
         batch_transaction([change], in_round=lambda: False)(txn)
+
+
+def _divide(goal: int, offered: Mapping[GcDisk, int]) -> dict[GcDisk, int]:
+    """Take a goal from the first disk that suffices, or else from all in proportion."""
+    for disk, size in offered.items():
+        if size >= goal:
+            return {disk: goal}
+    return {disk: goal * size // sum(offered.values()) for disk, size in offered.items()}
 
 
 def _offer(family: FamilySpace, givers: Container[bytes], *, with_fallbacks: bool) -> _Offer:

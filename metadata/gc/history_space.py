@@ -236,6 +236,24 @@ class FamilySpace:
             gone[volume] = {*order} - kept
         return gone
 
+    def without_doubtful(
+        self, gone: Mapping[VolumeHistory, set[int]]
+    ) -> dict[VolumeHistory, set[int]]:
+        """Leave out the bits that may never have had the objects for which they would expire.
+
+        The points of the volume that dropped an object expire first. A later cycle then shows
+        whether a clone's point holds it too.
+        """
+        staying = ~sum(map(holders_of, gone.values()))
+        certain = 0
+        for volume in gone:
+            for holding in volume.holdings:
+                if not (holders := self._holders(holding)) & staying:
+                    certain |= holders & self._steps_of[holding.died_in] or holders
+        return {
+            volume: {bit for bit in bits if certain >> bit & 1} for volume, bits in gone.items()
+        }
+
     def beyond_budget(self, volume: VolumeHistory) -> set[int]:
         """Return the bits that must expire for a volume to meet its budget, as far as they can."""
         if not volume.budget or volume.held.total() <= volume.budget:

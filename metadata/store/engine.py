@@ -215,6 +215,17 @@ class Store:
         await self.flush()
         await self._retried(self._maintenance.merge_all)
 
+    async def reclaim(self, size: int) -> None:
+        """Begin to merge everything, if deletions hide about `size` bytes or more."""
+        await self.flush()
+        self._maintenance.wanted_bytes = size
+        self._state.wake()
+
+    @property
+    def is_reclaiming(self) -> bool:
+        """Whether a request of `reclaim` is unfinished."""
+        return self._maintenance.wanted_bytes > 0
+
     def is_worth_compacting(self, dead: int) -> bool:
         """Whether `compact` pays, if the caller knows that smaller values hide `dead` bytes."""
         return self._maintenance.is_worth_compacting(dead)

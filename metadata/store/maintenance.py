@@ -41,6 +41,7 @@ POLL_INTERVAL = 600.0  # seconds after which to look whether time alone has made
 STALL = 0.02  # seconds between the checks of a writer that waits for merges
 MIN_TABLE = 1 << 20  # bytes: smaller tables save no disk space worth having
 LIMITS = DiskLimits()  # Above `DiskLevel.OK`, a smaller share of dead data causes a merge.
+ESTIMATE_ERROR = 8  # the factor by which deleted values may be larger than the average
 FILTER_SHARE = 4  # filters may have one part in so many of `index_bytes`, twice that in memory
 
 
@@ -63,6 +64,7 @@ class Maintenance:
         self._merging = trio.Lock()
         self._working: set[str] = set()  # the loops that run, and whose last step did not fail
         self._older = 0  # runs from the newest input of the current merge on; 0 without a merge
+        self.wanted_bytes = 0  # see `Store.reclaim`
         self.flushes = 0
         self.merges = 0
         self.verify_cursor = ""  # name of the table that `verify_step` checked last
@@ -226,8 +228,12 @@ class Maintenance:
             await s.reserve.restore()
             plan = self.pending()
             if plan is None or not s.options.background:
+                self.wanted_bytes = 0
                 return False
+            merges_all = plan.end - plan.start == len(s.runs)
             await self._merge(plan)
+            if merges_all:
+                self.wanted_bytes = 0
             return True
 
     async def catch_up(self) -> bool:
@@ -255,6 +261,9 @@ class Maintenance:
         sizes = [_Size(r, self._expired()) for r in s.runs]
         if s.reserve.missing and any(r.deletions for r in sizes):
             return policy.everything(sizes)  # the disk is full: whatever gives space back
+        dead = policy.dead_bytes(share for run in sizes for share in run.shares)
+        if 0 < self.wanted_bytes <= ESTIMATE_ERROR * dead:
+            return policy.everything(sizes)
         return policy.pick(sizes, s.options.fanout, need=self._needs_space())
 
     def is_worth_compacting(self, dead: int) -> bool:

@@ -100,7 +100,10 @@ def spare_space(small):
     return min(shutil.disk_usage(disk).free for disk in small.disks.values()) - NEAR
 
 
-def test_a_claim_that_rewrites_ten_times_the_spare_space_harms_no_other_user(small, tmp_path):
+@pytest.mark.parametrize(
+    "space", [SPARE, pytest.param(NEAR + SPARE, marks=pytest.mark.slow)], ids=["spare", "free"]
+)
+def test_a_claim_that_rewrites_ten_times_the_space_harms_no_other_user(small, tmp_path, space):
     cluster = small.cluster
     for volume in ("busy", "database", "quiet"):
         # With this quota, the disks limit the history before its budget does.
@@ -112,7 +115,7 @@ def test_a_claim_that_rewrites_ten_times_the_spare_space_harms_no_other_user(sma
     small.fill(SHARED, NEAR + SPARE)
 
     with ThreadPoolExecutor(3) as pool:
-        table = pool.submit(rewrite, busy / "table", 10 * SPARE)
+        table = pool.submit(rewrite, busy / "table", 10 * space)
         rows = pool.submit(insert_rows, shop / "shop.db", table.done)
         keys = pool.submit(put_keys, cluster, table.done)
         least = SPARE

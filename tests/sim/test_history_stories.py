@@ -15,6 +15,7 @@ from dfs.client.registry import create_volume, delete_volume, open_registry
 from dfs.client.rollback import roll_back
 from dfs.client.snapshots import clone_volume, create_snapshot, delete_snapshot
 from dfs.errors import DiskFull
+from dfs.metadata.gc.history_limits import HistoryLimits
 from dfs.testing.history import small_node
 
 pytestmark = pytest.mark.full
@@ -37,6 +38,17 @@ class Story:
             await file.write(self._random.randbytes(size))
             await file.sync()
 
+    async def put_inline(self, files, volume_name="v"):
+        async with self.node.open(volume_name) as volume:
+            for number in range(files):
+                await volume.write_bytes(f"inline{number}", self._random.randbytes(4000))
+
+    async def settle(self):
+        """Give watches, deletion and compaction their time."""
+        for _ in range(5):
+            await self.node.skip(15 * MINUTE)
+            await trio.sleep(10)
+
     async def remove(self, name, volume_name="v"):
         async with self.node.open(volume_name) as volume:
             await volume.remove(name)
@@ -52,8 +64,8 @@ class Story:
             await action(volumes, "v", *args, **options)
         await self.node.skip(MINUTE)
 
-    async def roots(self):
-        _, points = await find_history(self.node.cluster, "v")
+    async def roots(self, volume_name="v"):
+        _, points = await find_history(self.node.cluster, volume_name)
         return [state.root for state in points.history]
 
     @property
@@ -271,3 +283,82 @@ async def test_a_file_that_returns_does_not_cost_the_points_in_between(monkeypat
         await s.fill_slowly(87)
         assert s.percent < 85
         assert (await s.roots())[:4] == between
+
+
+async def test_a_clone_keeps_its_points_if_they_never_had_the_file_that_expires(monkeypatch):
+    async with story(monkeypatch) as s:
+        await s.put("small", 9 * KIB)
+        async with open_registry(s.node.cluster) as volumes:
+            snapshot = await create_snapshot(volumes, "v", "early")
+        await s.put("large", 5 * MIB)
+        await s.node.skip(DAY)
+        await s.administer(clone_volume, "clone", snapshot)
+        await s.put("small", 10 * KIB, "clone")
+        await s.remove("large")
+        for duration in MINUTE, 4 * DAY:
+            await s.node.skip(duration)
+        before = await s.roots("clone")
+        await s.fill_slowly(86)
+        assert s.percent < 85
+        assert await s.roots("clone") == before
+
+
+async def test_chunks_and_tree_nodes_together_relieve_a_disk_that_they_share(monkeypatch):
+    async with story(monkeypatch) as s:
+        for _ in range(6):
+            await s.put_inline(140)
+            await s.rewrite_daily(1, 600 * KIB)
+        await s.fill_slowly(87)
+        await s.settle()
+        assert s.percent < 85
+
+
+async def test_small_chunks_between_live_ones_are_compacted_before_more_expire(monkeypatch):
+    random = Random(3)
+    async with story(monkeypatch) as s:
+        await create_volume(s.node.cluster, "archive", {})
+        for day in range(15):
+            async with (
+                s.node.open("v") as volume,
+                s.node.open("archive") as archive,
+                volume.open("table", "wb") as table,
+                archive.open(f"day{day}", "wb") as lasting,
+            ):
+                for file, size in [(table, 5000), (lasting, 40_000)] * 45:
+                    await file.write(random.randbytes(size).ljust(64 * KIB))
+                    await file.sync()
+            await s.node.skip(DAY)
+        await s.fill_slowly(82.7)
+        await s.settle()
+        assert s.percent < 82
+        assert len(await s.roots()) >= 8
+
+
+async def test_tree_nodes_in_a_large_store_are_compacted_before_more_expire(monkeypatch):
+    async with story(monkeypatch) as s:
+        await create_volume(s.node.cluster, "archive", {"history": "none"})
+        await s.put_inline(4000, "archive")
+        for _ in range(15):
+            await s.put_inline(75)
+            await s.node.skip(DAY)
+        await s.settle()
+        await s.fill_slowly(82.3)
+        await s.settle()
+        assert s.percent < 82
+        assert len(await s.roots()) >= 9
+
+
+async def test_the_database_that_a_new_collector_builds_does_not_count_as_growth(monkeypatch):
+    count = HistoryLimits.count
+
+    async def count_and_grow(*args):
+        await count(*args)
+        s.fill(84.8)
+
+    async with story(monkeypatch) as s:
+        await s.rewrite_daily(8, MIB)
+        await s.node.replace_collector()
+        s.fill(84)
+        monkeypatch.setattr(HistoryLimits, "count", count_and_grow)
+        await s.settle()
+        assert len(await s.roots()) == 8
