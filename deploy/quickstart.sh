@@ -25,7 +25,7 @@ MNT="$DEMO/mnt"
 VOLUME=demo
 SITES=(seoul virginia ship)
 SITES_DIR="$DEMO/sites"
-CLUSTER_FILES=(cluster.json map credential.pem authority.pem node1 node2 node3 run tmp copied)
+CLUSTER_FILES=(cluster.json map credential.pem authority.pem node1 node2 node3 run .dfs-transfer copied)
 SMALL=${DFS_DEMO_SMALL:-}
 export DFS_CLUSTER="$DEMO/cluster.json"
 
@@ -152,18 +152,18 @@ put_and_get() {
     [ ! -e "$DEMO/copied" ] || return 0
     local size=1024 name=one-gib
     [ -z "$SMALL" ] || size=4 name=four-mib
-    rm -rf "$DEMO/tmp/scratch"
-    mkdir -p "$DEMO/tmp/scratch"
-    if [ ! -e "$DEMO/tmp/$name" ]; then # uploading the same content again takes no more space
-        head -c "${size}M" /dev/urandom >"$DEMO/tmp/scratch/random"
-        mv "$DEMO/tmp/scratch/random" "$DEMO/tmp/$name"
+    rm -rf "$DEMO/.dfs-transfer/scratch"
+    mkdir -p "$DEMO/.dfs-transfer/scratch"
+    if [ ! -e "$DEMO/.dfs-transfer/$name" ]; then # uploading the same content again takes no more space
+        head -c "${size}M" /dev/urandom >"$DEMO/.dfs-transfer/scratch/random"
+        mv "$DEMO/.dfs-transfer/scratch/random" "$DEMO/.dfs-transfer/$name"
     fi
     say "dfs put and dfs get of $size MiB"
-    "$DFS" put --force "$DEMO/tmp/$name" "$VOLUME:/$name"
-    "$DFS" get "$VOLUME:/$name" "$DEMO/tmp/scratch/$name"
-    cmp "$DEMO/tmp/$name" "$DEMO/tmp/scratch/$name" || die "the downloaded $name differs from the original"
+    "$DFS" put --force "$DEMO/.dfs-transfer/$name" "$VOLUME:/$name"
+    "$DFS" get "$VOLUME:/$name" "$DEMO/.dfs-transfer/scratch/$name"
+    cmp "$DEMO/.dfs-transfer/$name" "$DEMO/.dfs-transfer/scratch/$name" || die "the downloaded $name differs from the original"
     say "the downloaded $name matches the original"
-    rm -r "$DEMO/tmp"
+    rm -r "$DEMO/.dfs-transfer"
 }
 
 up() {

@@ -37,6 +37,11 @@ def test_down_removes_added_nodes_and_keeps_unrelated_files(demo):
     assert down(demo) == (f"== left other files in {demo}\n== stopped and removed\n", ["mine"])
 
 
+def test_down_keeps_a_temporary_directory_that_the_user_has_added(demo):
+    (demo / "tmp/thesis").mkdir(parents=True)
+    assert down(demo)[1] == ["mine", "tmp"]
+
+
 def test_down_removes_nothing_where_the_demo_never_ran(tmp_path):
     names = ("tmp/thesis", "log/mine.log", "incomplete/film", "node1/chunks/MARKER", "cluster.json")
     for name in names:
