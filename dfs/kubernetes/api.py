@@ -1,4 +1,4 @@
-"""The five requests that the controllers send to the Kubernetes API server.
+"""The few requests that the controllers send to the Kubernetes API server.
 
 They use `http.client`, because so few do not justify adding the generated Kubernetes client to the
 image.
@@ -8,19 +8,21 @@ import contextlib
 import json
 import os
 import ssl
+import time
 from collections.abc import Iterator
 from http import HTTPStatus
-from http.client import HTTPException, HTTPSConnection
+from http.client import HTTPException, HTTPResponse, HTTPSConnection
 from pathlib import Path
 from typing import Any, Protocol
 from urllib.parse import urlencode
 
-from dfs.errors import ConfigError, Unreachable
+from dfs.errors import Busy, ConfigError, Unreachable
 
 Resource = dict[str, Any]
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 LABELS = {"app.kubernetes.io/part-of": "dfs"}
 TIMEOUT = 20.0  # seconds
+MAX_RETRY_AFTER = 300  # seconds
 PAGE = 100  # objects in one reply
 
 
@@ -36,6 +38,12 @@ class KubernetesApi(Protocol):
 
     def items(self, path: str, selector: str = "", *, field: str = "") -> Iterator[Resource]:
         """Yield the objects of a collection. Each filter is `KEY=VALUE`, for a label or a field."""
+
+    def version(self, path: str) -> str:
+        """Return the current version of a collection. The read is consistent, and cheap."""
+
+    def watch(self, path: str, version: str, seconds: int) -> Iterator[Resource]:
+        """Yield the events of a collection after `version`, for at most this long."""
 
     def create(self, path: str, resource: Resource) -> None:
         """Add an object to a collection. Raises `WriteConflict` if its name is taken."""
@@ -60,6 +68,7 @@ class ApiServerClient:
         self._host = host
         self._port = port
         self._account = account
+        self._not_before = 0.0  # on the monotonic clock, as `Retry-After` has asked
 
     @classmethod
     def in_pod(cls) -> "ApiServerClient":
@@ -87,6 +96,25 @@ class ApiServerClient:
                 return
             query["continue"] = position
 
+    def version(self, path: str) -> str:
+        """See `KubernetesApi`."""
+        query = {"fieldSelector": "metadata.name=no-such-object", "limit": 1}
+        page = self._request("GET", f"{path}?{urlencode(query)}")
+        return str(page["metadata"].get("resourceVersion", ""))
+
+    def watch(self, path: str, version: str, seconds: int) -> Iterator[Resource]:
+        """See `KubernetesApi`."""
+        query = {
+            "watch": "true",
+            "allowWatchBookmarks": "true",
+            "resourceVersion": version,
+            "timeoutSeconds": seconds,
+        }
+        with self._response("GET", f"{path}?{urlencode(query)}") as response:
+            if response.status != HTTPStatus.OK:
+                raise _refusal("WATCH", path, response.status, json.load(response))
+            yield from map(json.loads, response)
+
     def create(self, path: str, resource: Resource) -> None:
         """See `KubernetesApi`."""
         self._request("POST", path, resource)
@@ -107,24 +135,40 @@ class ApiServerClient:
     def _request(
         self, method: str, path: str, body: Resource | None = None, *, optional: bool = False
     ) -> Resource:
-        try:
-            status, reply = self._exchange(method, path, body)
-        except (OSError, HTTPException, ValueError) as e:
-            raise Unreachable(
-                f"{method} {path} got no valid reply from the Kubernetes API server at"
-                f" {self._host}:{self._port} ({e}): check that this pod can reach it"
-            ) from e
+        with self._response(method, path, body) as response:
+            status = response.status
+            reply: Resource = json.load(response)
         if status == HTTPStatus.NOT_FOUND and optional:
             return {}
         if status == HTTPStatus.CONFLICT:
             raise WriteConflict(f"another writer changed {path} first")
         if status >= HTTPStatus.MULTIPLE_CHOICES:
-            raise ConfigError(
-                f"Kubernetes refused {method} {path} with status {status}: {reply.get('message')}"
-            )
+            raise _refusal(method, path, status, reply)
         return reply
 
-    def _exchange(self, method: str, path: str, body: Resource | None) -> tuple[int, Resource]:
+    @contextlib.contextmanager
+    def _response(
+        self, method: str, path: str, body: Resource | None = None
+    ) -> Iterator[HTTPResponse]:
+        """Send a request when the server allows it. `Retry-After` delays all requests."""
+        deadline = time.monotonic() + TIMEOUT
+        try:
+            while self._not_before < deadline:
+                time.sleep(max(0, self._not_before - time.monotonic()))
+                with self._exchange(method, path, body) as response:
+                    if not (seconds := _retry_after(response)):
+                        yield response
+                        return
+                self._not_before = time.monotonic() + seconds
+        except (OSError, HTTPException, ValueError) as e:
+            raise Unreachable(
+                f"{method} {path} got no valid reply from the Kubernetes API server at"
+                f" {self._host}:{self._port} ({e}): check that this pod can reach it"
+            ) from e
+        raise Busy(f"the Kubernetes API server is overloaded, and asks to delay {method} {path}")
+
+    @contextlib.contextmanager
+    def _exchange(self, method: str, path: str, body: Resource | None) -> Iterator[HTTPResponse]:
         # Kubelet rotates both files, so they are read for every request.
         tls = ssl.create_default_context(cafile=self._account / "ca.crt")
         headers = {
@@ -136,6 +180,20 @@ class ApiServerClient:
         try:
             connection.request(method, path, None if body is None else json.dumps(body), headers)
             with connection.getresponse() as response:
-                return response.status, json.load(response)
+                yield response
         finally:
             connection.close()
+
+
+def _retry_after(response: HTTPResponse) -> int:
+    """Return the seconds after which an overloaded server wants the request again, or 0."""
+    header = response.getheader("Retry-After", "")
+    if response.status < HTTPStatus.TOO_MANY_REQUESTS or not header.isdecimal():
+        return 0
+    return min(max(1, int(header)), MAX_RETRY_AFTER)
+
+
+def _refusal(method: str, path: str, status: int, reply: Resource) -> ConfigError:
+    return ConfigError(
+        f"Kubernetes refused {method} {path} with status {status}: {reply.get('message')}"
+    )

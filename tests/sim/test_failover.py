@@ -11,7 +11,7 @@ import trio
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.session.session import open_session
-from dfs.errors import DfsError, FsError, Unreachable
+from dfs.errors import ConfigError, DfsError, FsError, Unreachable
 from dfs.kubernetes.api import collection
 from dfs.kubernetes.daemons import VOLUMES
 from dfs.kubernetes.failover import controller
@@ -289,6 +289,44 @@ def test_the_mutant_without_a_rule_is_found(rule, fault):
         require_no_action(fault)
 
 
+def test_the_pod_of_one_of_many_dead_nodes_moves_after_a_longer_wait():
+    async def story(model, scene):
+        scene.world.network.isolate("a")
+        for name in "ab":
+            model.set_node(name, "Unknown")
+        await trio.sleep(85)
+        assert not model.deleted
+        assert model.events() == {"FailoverWithheld"}
+        await trio.sleep(25)
+        assert [*model.deleted] == ["db"]
+
+    stage(story)
+
+
+def test_the_nodes_are_not_listed_while_their_health_is_unchanged():
+    async def story(model, scene):
+        with mock.patch.object(model, "items", side_effect=AssertionError("a list was read")):
+            model.objects[f"{NODES}/a"]["status"]["images"] = ["another"]
+            await trio.sleep(60)
+
+    stage(story)
+
+
+def test_a_controller_that_may_not_watch_still_moves_pods():
+    with mock.patch.object(Kubernetes, "watch", side_effect=ConfigError("forbidden")):
+        lose_a_node(0)
+
+
+def test_a_watch_that_misses_a_recovery_deletes_no_pod():
+    async def lag(model, scene):
+        model.set_node("a", "Unknown")
+        await trio.sleep(8)
+        model.watch = lambda *_: ()
+        model.set_node("a")
+
+    require_no_action(lag)
+
+
 def test_a_pod_moves_although_another_client_has_ended_its_session():
     async def story(model, scene):
         scene.world.network.isolate("a")
@@ -336,6 +374,8 @@ def test_only_pods_that_are_reported_and_would_be_recreated_are_restarted():
             await trio.sleep(30)
         assert [*model.deleted] == ["db"]
         assert "deletionTimestamp" in model.get(f"{PODS}/db")["metadata"]
-        assert model.events() == {"FencedPodDeleted"}
+        assert model.events() == {"FencedPodDeleted", "FailoverWithheld"}
+        events = (found for found in model.objects.values() if "reason" in found)
+        assert {event["involvedObject"]["name"] for event in events} == {"db", "bare", "kept"}
 
     stage(story)

@@ -1,7 +1,7 @@
 """The failover controller; README.md has its rules and their reasons.
 
-Three tasks run side by side, so that a slow action cannot look like an outage: one lists the nodes,
-one surveys the fences in dfs, and one acts on what they have seen.
+Three tasks run side by side, so that a slow action cannot look like an outage: one watches the
+nodes, one surveys the fences in dfs, and one acts on what they have seen.
 
 A *fence* evicts a node's clients from one volume, and refuses new ones. To *move* a pod is to fence
 its node off the pod's volumes and then delete the pod, so that Kubernetes recreates it elsewhere. A
@@ -26,9 +26,9 @@ from dfs.client.connect import Cluster
 from dfs.client.opening import list_volumes
 from dfs.client.registry import CREATED
 from dfs.errors import DfsError, NotFound
-from dfs.kubernetes.failover.node_watch import MountActivity, NodeHealth, NodeWatch
+from dfs.kubernetes.failover.node_watch import MASS_GRACE, MountActivity, NodeHealth, NodeWatch
 from dfs.kubernetes.failover.pods import FailoverPod, sharing_obstacles
-from dfs.kubernetes.failover.requests import FailoverRequests
+from dfs.kubernetes.failover.requests import WATCH_SECONDS, FailoverRequests
 from dfs.monitor.fences import FenceSurvey, FenceTracker
 from dfs.monitor.volumes import SESSION_TIMEOUT
 from dfs.volume.grants.host_fences import session_host
@@ -38,7 +38,7 @@ log = logging.getLogger(__name__)
 K = TypeVar("K")
 V = TypeVar("V")
 R = TypeVar("R")
-NODE_PAUSE = 2.0  # seconds between the lists of nodes
+NODE_PAUSE = 2.0  # seconds from one watch or list of the nodes to the next, at least
 NODE_COST = 0.01  # further seconds for each node, which limits the load on the API server
 MAX_DELAY = 8.0  # seconds for which a list may be late before that counts as an outage
 SURVEY_PAUSE = 10.0  # seconds
@@ -47,6 +47,10 @@ IDLE_PAUSE = 30.0  # seconds until a node is examined again if none of its pods 
 RECONNECT_AFTER = 60.0  # seconds of an unavailable cluster; the credential may have been rotated
 TIMEOUT = 5.0  # seconds for a volume without a quorum
 PARALLEL = 32  # requests to dfs
+_MANY_FAILED = (
+    "more than a third of the nodes have failed at once; the pods move after"
+    f" {MASS_GRACE:g} s if dfs has lost the node too"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,11 +69,13 @@ class FailoverController:
         self._options = options
         self._clock = clock
         self._watch = NodeWatch()
+        self._version = ""  # at which the nodes are as `_watch` has them; "" calls for a list
         self._survey: FenceSurvey | None = None  # None before the first one, and after a failure
         self._next_look: dict[str, float] = {}  # by node
         self._explained: dict[str, set[str]] = {}  # by node: what was recorded in this failure
         # By node that is out of service: the survey on the basis of which it was last fenced.
         self._fenced_after: dict[str, FenceSurvey] = {}
+        self._left_broken: set[str] = set()  # UIDs of reported pods that have had their event
         self._problems: dict[str, str] = {}  # by activity, to log each problem once
 
     async def run(self, connect: Callable[[], AbstractAsyncContextManager[Cluster]]) -> None:
@@ -82,7 +88,7 @@ class FailoverController:
                 nursery.cancel_scope.cancel()
 
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._keep_listing)
+            nursery.start_soon(self._keep_watching)
             while True:
                 await self._attempt("connect to dfs", serve)
                 self._survey = None
@@ -110,16 +116,28 @@ class FailoverController:
     def _is_late(self) -> bool:
         """Whether the list of nodes is too old to act on."""
         age = self._clock.monotonic() - self._watch.listed_at
-        return age > 2 * self._node_pause + MAX_DELAY
+        return age > self._node_pause + max(self._node_pause, WATCH_SECONDS) + MAX_DELAY
 
-    async def _keep_listing(self) -> None:
+    async def _keep_watching(self) -> None:
+        """If the role of this controller allows no watch, each pass lists the nodes."""
         while True:
-            await self._attempt("list the nodes", self._list_nodes)
-            await trio.sleep(self._node_pause)
+            due = trio.current_time() + self._node_pause
+            if self._version and not await self._attempt("watch the nodes", self._watch_nodes):
+                self._version = ""
+            await self._attempt("list the nodes", self._observe_nodes)
+            await trio.sleep_until(due)
 
-    async def _list_nodes(self) -> None:
+    async def _watch_nodes(self) -> None:
+        self._version = await self._requests.watch_nodes(self._watch.nodes, self._version)
+
+    async def _observe_nodes(self) -> None:
+        """Check that the API server works, and list the nodes if they have changed."""
         asked_at = self._clock.monotonic()
-        nodes = await self._requests.nodes()
+        version = await self._requests.nodes_version()
+        nodes = [*self._watch.nodes.values()]
+        if not self._version:
+            nodes = await self._requests.nodes()
+            self._version = version
         if self._watch.nodes and self._is_late():
             self._watch.note_outage(self._clock.monotonic())
         self._watch.observe(nodes, asked_at, self._clock.monotonic())
@@ -131,6 +149,7 @@ class FailoverController:
 
         async def survey() -> None:
             self._survey = await tracker.survey()
+            self._left_broken &= {uid for pods in self._survey.fenced_pods.values() for uid in pods}
 
         while self._clock.monotonic() - available_at < RECONNECT_AFTER:
             if not await self._attempt("read the fences", survey):
@@ -175,7 +194,7 @@ class FailoverController:
             await self._fence_everywhere(cluster, node, survey)
         else:
             await self._lift_fences(cluster, node, survey)
-            await self._restart_fenced_pods(cluster, node, survey)
+            await self._restart_broken_pods(cluster, node, survey)
 
     async def _examine(self, cluster: Cluster, node: NodeHealth) -> None:
         """Move the pods of a node that is NotReady, if it is lost."""
@@ -200,8 +219,6 @@ class FailoverController:
     def _node_obstacle(self, node: NodeHealth) -> str:
         if node.exempt:
             return "its annotation turns failover off"
-        if self._watch.fails_with_many(node):
-            return "more than a third of the nodes have failed at once"
         if not self._watch.has_ready_node:
             return "no node is ready"
         if self._survey is None or not self._survey.has_quorum:
@@ -240,7 +257,12 @@ class FailoverController:
             return
         if not self._watch.is_lost(latest, self._clock.monotonic(), mounts):
             pause = NODE_PAUSE if latest.condition == "Unknown" else SURVEY_PAUSE
+            if self._watch.fails_with_many(latest):
+                await self._explain(node, node, _MANY_FAILED)
+                pause = 2 * SURVEY_PAUSE
             self._next_look[node.name] = self._clock.monotonic() + pause / 2
+            return
+        if not await self._requests.is_current(latest):
             return
         if mounts is MountActivity.WORKING:
             obstacles = {**sharing_obstacles(moving, [*staying, *obstacles]), **obstacles}
@@ -295,6 +317,8 @@ class FailoverController:
         if self._fenced_after.get(node.name) is survey:  # It does not show the new fences yet.
             return
         self._fenced_after[node.name] = survey
+        if not await self._requests.is_current(node):
+            return
         open_to_it = survey.volumes - survey.fences.get(session_host(node.name), {}).keys()
         fenced = await _ask_each(
             await self._in_scope(cluster, open_to_it),
@@ -318,6 +342,8 @@ class FailoverController:
             return
         # The fences are taken out of the survey, so that each survey causes only one attempt.
         fences = survey.fences.pop(host, {})
+        if not fences or not await self._requests.is_current(latest):
+            return
 
         async def lift(volume: bytes) -> None:
             await lift_fence(cluster, volume, node.name, fences[volume], timeout=TIMEOUT)
@@ -328,11 +354,11 @@ class FailoverController:
             )
             await self._requests.record(node, "NodeUnfenced", message)
 
-    async def _restart_fenced_pods(
+    async def _restart_broken_pods(
         self, cluster: Cluster, node: NodeHealth, survey: FenceSurvey
     ) -> None:
         reported = survey.fenced_pods.pop(session_host(node.name), {})
-        if not reported or node.exempt:
+        if not reported:
             return
         automatic = self._options.automatic()
         pods = await self._requests.pods_on(node)
@@ -342,10 +368,19 @@ class FailoverController:
             # Whoever can read a volume can leave a report there.
             if reported[pod.uid].isdisjoint(map(volumes.get, pod.volumes)):
                 continue
-            if not pod.restart_obstacle(automatic=automatic):
-                message = f"dfs restarts pod {pod}, because one of its mounts is fenced"
+            obstacle = pod.restart_obstacle(automatic=automatic)
+            if node.exempt:
+                obstacle = "the annotation of its node turns failover off"
+            if not obstacle:
+                message = f"dfs restarts pod {pod}, because one of its mounts no longer works"
                 await self._requests.record(pod, "FencedPodDeleted", message)
                 await self._requests.delete(pod, force=False)
+            elif pod.uid not in self._left_broken:
+                self._left_broken.add(pod.uid)
+                message = (
+                    f"a mount of pod {pod} no longer works: restart it yourself, as {obstacle}"
+                )
+                await self._requests.record(pod, "FailoverWithheld", message)
 
 
 def _activity(silences: Iterable[float | None]) -> MountActivity:

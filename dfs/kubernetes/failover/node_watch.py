@@ -14,6 +14,7 @@ from dfs.kubernetes.api import Resource
 ANNOTATION = "csi.dfs/failover"  # of a pod or a node
 OUT_OF_SERVICE = "node.kubernetes.io/out-of-service"
 GRACE = 15.0  # seconds of NotReady before a node is fenced although its mounts may be alive
+MASS_GRACE = 90.0  # the same if many nodes have failed, for one that dfs has lost too
 SETTLE = 30.0  # seconds without a failover after an outage, in which kubelets and mounts reconnect
 RECOVERY = 60.0  # seconds of Ready in which kubelet learns that its pods were deleted
 AT_ONCE = 600.0  # seconds between two failures that count as simultaneous
@@ -130,13 +131,13 @@ class NodeWatch:
         """Whether the pods of a node should move."""
         if not node.failed or node.exempt or not self.has_ready_node or not self.is_settled(now):
             return False
+        since = max(self._seen_since[node.name], self._settled_at, self._first_settled_at)
         if self.fails_with_many(node) or now < self._excused_until[node.name]:
-            return False
+            return mounts is not MountActivity.WORKING and now - since >= MASS_GRACE
         if mounts is MountActivity.SILENT:
             return True
         if mounts is MountActivity.WORKING and node.condition == "False":
             return False  # A kubelet that reports a problem can still stop its pods in order.
-        since = max(self._seen_since[node.name], self._settled_at, self._first_settled_at)
         return now - since >= GRACE
 
     def has_recovered(self, node: NodeHealth) -> bool:

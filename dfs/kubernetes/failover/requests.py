@@ -1,7 +1,7 @@
 """The failover controller's requests to Kubernetes."""
 
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from datetime import UTC, datetime
 from typing import Any, TypeVar, cast
 
@@ -21,6 +21,7 @@ T = TypeVar("T")
 Offload = Callable[[Callable[[], Any]], Awaitable[Any]]  # runs a function that blocks
 COMPONENT = "csi.dfs/failover"
 NODES = "/api/v1/nodes"
+WATCH_SECONDS = 5  # A watch that ends in time shows that the API server still works.
 
 
 async def in_thread(function: Callable[[], T]) -> T:
@@ -42,6 +43,33 @@ class FailoverRequests:
     async def nodes(self) -> list[NodeHealth]:
         """List all nodes."""
         return await self._call(lambda: [*map(NodeHealth.parse, self._api.items(NODES))])
+
+    async def nodes_version(self) -> str:
+        """Return the version from which to watch the nodes. Unlike a watch, this needs etcd."""
+        return await self._call(lambda: self._api.version(NODES))
+
+    async def watch_nodes(self, known: Mapping[str, NodeHealth], version: str) -> str:
+        """Return a later version at which the nodes are as `known`, or "" once they differ."""
+
+        def watch() -> str:
+            latest = version
+            for event in self._api.watch(NODES, version, WATCH_SECONDS):
+                if event.get("type") == "MODIFIED":
+                    node = NodeHealth.parse(event["object"])
+                    if node != known.get(node.name):
+                        return ""
+                elif event.get("type") != "BOOKMARK":  # also an ERROR, if `version` is too old
+                    return ""
+                latest = event["object"]["metadata"]["resourceVersion"]
+            return latest
+
+        return await self._call(watch)
+
+    async def is_current(self, node: NodeHealth) -> bool:
+        """Whether a node is still in this state. A watch reads a cache, which can lag."""
+        field = f"metadata.name={node.name}"
+        found = await self._call(lambda: [*self._api.items(NODES, field=field)])
+        return node in map(NodeHealth.parse, found)
 
     async def claimed_volumes(self) -> set[str]:
         """Return the names of the dfs volumes that are bound to claims."""

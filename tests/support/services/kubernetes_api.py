@@ -34,6 +34,8 @@ class MemoryApi:
     def __init__(self):
         self.objects = {}  # by path
         self._versions = map(str, itertools.count(1))
+        self._states = []  # of collections; a version is an index
+        self.retry_after = []  # the server refuses one request with each of these headers
 
     def get(self, path):
         return copy.deepcopy(self.objects.get(path))
@@ -47,6 +49,23 @@ class MemoryApi:
             part, name, wanted = re.split("[.=]", field, maxsplit=2)
             found = [x for x in found if x[part].get(name) == wanted]
         return [x for x in found if not key or x["metadata"].get("labels", {}).get(key) == value]
+
+    def _by_name(self, path):
+        return {found["metadata"]["name"]: found for found in MemoryApi.items(self, path)}
+
+    def version(self, path):
+        if [state := self._by_name(path)] != self._states[-1:]:
+            self._states.append(state)
+        return str(len(self._states) - 1)
+
+    def watch(self, path, version, seconds):
+        """Yield the differences at once, also those that a test has made in `objects`."""
+        before, now = self._states[int(version)], self._by_name(path)
+        for name, found in copy.deepcopy(before | now).items():
+            if before.get(name) != now.get(name):
+                kind = "MODIFIED" if name in before else "ADDED"
+                found["metadata"]["resourceVersion"] = self.version(path)
+                yield {"type": kind if name in now else "DELETED", "object": found}
 
     def create(self, path, resource):
         path += "/" + resource["metadata"]["name"]
@@ -89,23 +108,33 @@ class ApiHandler(BaseHTTPRequestHandler):
             if stored is None or stored["metadata"]["uid"] != uid:
                 return 409 if stored else 404, {}
             api.delete(path, uid, force=body.get("gracePeriodSeconds") == 0)
+        elif "watch" in query:
+            body = [*api.watch(path, query["resourceVersion"], int(query["timeoutSeconds"]))]
         elif "limit" in query:
             selector, field = query.get("labelSelector", ""), query.get("fieldSelector", "")
             items = api.items(path, selector, field=field)
             start = int(query.get("continue", 0))
             end = start + int(query["limit"])
             more = {"continue": str(end)} if end < len(items) else {}
-            body = {"items": items[start:end], "metadata": more}
+            body = {
+                "items": items[start:end],
+                "metadata": {"resourceVersion": api.version(path), **more},
+            }
         elif (body := api.get(path)) is None:
             return 404, {}
         return 200, body
 
     def respond(self):
+        if self.server.api.retry_after:
+            self.send_response_only(429)
+            self.send_header("Retry-After", self.server.api.retry_after.pop())
+            self.end_headers()
+            return
         try:
             status, body = self.answer()
         except WriteConflict:
             status, body = 409, {}
-        content = json.dumps(body).encode()
+        content = "\n".join(map(json.dumps, body if isinstance(body, list) else [body])).encode()
         self.send_response_only(status)
         self.send_header("Content-Type", "application/json")
         self.send_header("Content-Length", str(len(content)))

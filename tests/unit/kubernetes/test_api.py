@@ -1,8 +1,10 @@
 """The client of the Kubernetes API, against a server on loopback."""
 
+import time
+
 import pytest
 
-from dfs.errors import ConfigError, Unreachable
+from dfs.errors import Busy, ConfigError, Unreachable
 from dfs.kubernetes.api import PAGE, ApiServerClient, WriteConflict
 from tests.support.services.kubernetes_api import MemoryApi, serving
 
@@ -50,6 +52,35 @@ def test_a_failure_is_not_mistaken_for_a_missing_object(tmp_path):
         (tmp_path / "token").write_text("expired")
         with pytest.raises(ConfigError, match="GET /things/a with status 401: Unauthorized"):
             client.get("/things/a")
+
+
+def test_a_watch_has_the_changes_after_its_version(tmp_path):
+    api = MemoryApi()
+    api.create("/things", {"metadata": {"name": "old"}})
+    with serving(api, tmp_path) as port:
+        client = ApiServerClient("127.0.0.1", port, tmp_path)
+        version = client.version("/things")
+        assert [*client.watch("/things", version, 1)] == []
+        api.patch("/things/old", api.get("/things/old"), {"value": 1})
+        api.create("/things", {"metadata": {"name": "new"}})
+        assert [e["type"] for e in client.watch("/things", version, 1)] == ["MODIFIED", "ADDED"]
+        (tmp_path / "token").write_text("expired")
+        with pytest.raises(ConfigError, match="WATCH /things with status 401"):
+            next(client.watch("/things", version, 1))
+
+
+def test_no_request_is_sent_before_the_time_that_an_overloaded_server_names(tmp_path):
+    api = MemoryApi()
+    with serving(api, tmp_path) as port:
+        client = ApiServerClient("127.0.0.1", port, tmp_path)
+        api.retry_after = ["1"]
+        began = time.monotonic()
+        assert client.get("/things/a") is None
+        assert time.monotonic() - began >= 1
+        api.retry_after = ["200"]
+        for _ in range(2):  # The server would answer the second request.
+            with pytest.raises(Busy, match="overloaded"):
+                client.get("/things/a")
 
 
 def test_outside_a_pod_there_is_no_default_server(monkeypatch):

@@ -87,10 +87,12 @@ def test_no_node_is_lost_soon_after_an_outage(mounts, after):
     ("failed", "total", "acts"),
     [(1, 2, True), (2, 2, False), (2, 5, False), (2, 6, True), (33, 99, True), (34, 99, False)],
 )
-def test_no_node_is_lost_if_many_fail_at_once(failed, total, acts):
+def test_if_many_nodes_fail_at_once_only_silent_ones_are_lost_and_later(failed, total, acts):
     watch = running_watch()
     first = observe(watch, 0, *(node(str(n), "Unknown") for n in range(failed)), total=total)
-    assert watch.is_lost(first, 10**6, mounts=SILENT) == acts
+    assert watch.is_lost(first, 10**6, mounts=WORKING) == acts
+    assert watch.is_lost(first, 89, mounts=SILENT) == acts
+    assert watch.is_lost(first, 90, mounts=SILENT) == (failed < total)
 
 
 @pytest.mark.parametrize("other", [{"since": 999 - AT_ONCE}, {"taints": [OUT_OF_SERVICE]}])
