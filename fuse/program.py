@@ -19,6 +19,7 @@ from typing import Any
 
 import trio
 
+from dfs.auth.credentials import lasting_path
 from dfs.base.idmap import IdMap, parse_anonymous
 from dfs.client.data.rewriting.recode import recoding
 from dfs.client.diagnosis import reached
@@ -318,9 +319,11 @@ def main(argv: list[str] | None = None, handoff: SupervisorHandoff | None = None
     arguments = parse(argv)
     # Resolve paths now, because `--daemon` changes the working directory.  A supervisor has already
     # resolved the mount point, and accessing it here would wait for this very process.
-    for name in ("cluster", "log", "mountpoint", "sessions"):
+    for name in ("log", "mountpoint", "sessions"):
         if getattr(arguments, name) and not ((handoff or arguments.held) and name == "mountpoint"):
             setattr(arguments, name, os.path.realpath(getattr(arguments, name)))
+    if arguments.cluster:
+        arguments.cluster = str(lasting_path(Path(arguments.cluster)))
     if arguments.cache_dir:  # without an access to its disk, which may hang
         arguments.cache_dir = str(Path(arguments.cache_dir).absolute())
     ready = ReadyNotifier(arguments.ready_fd)

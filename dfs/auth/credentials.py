@@ -73,6 +73,17 @@ class PeerIdentity(NamedTuple):
         """The roles in which this peer may send requests."""
         return _SENDERS[self.kind]
 
+    @property
+    def operator_id(self) -> str:
+        """The ID of an operator credential in hex, as the map lists it; "" for other peers."""
+        return (self.name or FIRST_OPERATOR.hex()) if self.kind == OPERATOR else ""
+
+    def is_replaced_by(self, new: "PeerIdentity") -> bool:
+        """Whether `new` is another credential of the operator, or of the same user."""
+        if self.kind == new.kind == USER:
+            return self != new and self.name.partition("/")[0] == new.name.partition("/")[0]
+        return self.kind == new.kind and self.operator_id != new.operator_id
+
     def __str__(self) -> str:
         return f"{self.kind} {self.name}".strip()
 
@@ -89,9 +100,7 @@ def revocation_reason(cluster: ClusterMap, peer: PeerIdentity) -> str:
     """Why the cluster map revokes the certificate of a peer; "" if it does not."""
     if peer.kind == NODE and any(node_id.hex() == peer.name for _, node_id in cluster.removed):
         return f"node {peer.name} was removed from the cluster permanently"
-    if peer.kind == OPERATOR and (peer.name or FIRST_OPERATOR.hex()) not in {
-        good.hex() for good in cluster.operators
-    }:
+    if peer.kind == OPERATOR and peer.operator_id not in {good.hex() for good in cluster.operators}:
         return (
             "this operator credential was replaced (`dfs cluster credential rotate`): copy the new"
             " one, or create another on a node's machine"
@@ -198,6 +207,20 @@ class Credential:
                 f"credential {self.path} is damaged ({e}): copy it from a machine where it works"
             ) from e
         return context
+
+
+def lasting_path(cluster_file: Path) -> Path:
+    """Return the absolute path under which a long-running program keeps a cluster file.
+
+    Symbolic links stay, because kubelet updates a Secret by switching a link and deleting its old
+    target. A link is followed only if the credential lies beside its target alone.
+    """
+    target = Path(os.path.realpath(cluster_file))
+    if os.access(target.parent / FILE, os.R_OK) and not os.access(
+        cluster_file.parent / FILE, os.R_OK
+    ):
+        return target
+    return cluster_file.absolute()
 
 
 def _load_key(context: ssl.SSLContext, path: Path) -> None:

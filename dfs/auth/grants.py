@@ -121,6 +121,13 @@ class Grants:
     user: str = field(default="", compare=False)  # the user's name, if known
     read_keys: tuple[bytes, ...] = ()  # prefixes that the user may only read
     history: frozenset[str] = frozenset()  # names in `volumes` whose restore points are granted
+    successor: bytes = b""  # the ID of a second valid credential, during a planned rotation
+
+    def accepts(self, credential: str) -> bool:
+        """Whether the credential with this ID, in hex, is valid."""
+        return any(
+            valid.hex() == credential for valid in (self.credential, self.successor) if valid
+        )
 
     @property
     def readable_keys(self) -> tuple[bytes, ...]:
@@ -138,9 +145,10 @@ class Grants:
         """Encode the value of the KV entry."""
         volumes = tuple((name, volume, rw) for volume, (name, rw) in sorted(self.volumes.items()))
         fields = FORMAT, self.credential, self.admin, self.until, volumes, self.keys
-        if self.history:
-            return pack((*fields, self.read_keys, tuple(sorted(self.history))))
-        return pack((*fields, self.read_keys) if self.read_keys else fields)
+        optional = [self.read_keys, tuple(sorted(self.history)), self.successor]
+        while optional and not optional[-1]:
+            optional.pop()
+        return pack((*fields, *optional))
 
     @classmethod
     def decode(cls, data: bytes) -> "Grants":
@@ -150,8 +158,18 @@ class Grants:
             if form != FORMAT:
                 raise Corrupt(f"a user's record has format {form}: upgrade this node")
             granted = {volume: (name, writes) for name, volume, writes in volumes}
-            read_keys, history = [*optional, (), ()][:2]
-            return cls(credential, admin, until, granted, keys, "", read_keys, frozenset(history))
+            read_keys, history, successor = [*optional, (), (), ()][:3]
+            return cls(
+                credential,
+                admin,
+                until,
+                granted,
+                keys,
+                "",
+                read_keys,
+                frozenset(history),
+                successor or b"",
+            )
         except (TypeError, ValueError, RemoteProtocolError) as e:
             raise Corrupt(f"a user's record is damaged: {e}") from e
 
@@ -259,6 +277,7 @@ def merge_siblings(values: tuple[bytes, ...]) -> Grants | None:
             for volume, (name, _) in shared.items()
             if all(g.has_history(volume) for g in found)
         ),
+        successor=first.successor if all(o.successor == first.successor for o in others) else b"",
     )
 
 

@@ -2,6 +2,8 @@
 
 Each daemon creates a key, receives a certificate and restarts. It then accepts both TLS and plain
 connections (`Credential.lenient`) until it receives `auth.strict`.
+
+`auth.outdated` belongs to planned rotations (`dfs.admin.access.outdated_clients`).
 """
 
 from typing import Any
@@ -9,9 +11,10 @@ from typing import Any
 import trio
 
 from dfs.auth import authority
-from dfs.auth.credentials import FILE, LENIENT
+from dfs.auth.credentials import FILE, LENIENT, PeerIdentity
 from dfs.env import Disk, Handler, Reply, RequestContext, Rpc
 from dfs.errors import AlreadyExists, ConfigError
+from dfs.rpc.endpoint import RpcEndpoint
 
 _KEY = "credential.key"  # until its certificate comes
 
@@ -50,6 +53,11 @@ def handlers(disk: Disk, rpc: Rpc) -> dict[str, Handler]:
     def plain(_ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
         return (tuple(sorted(getattr(rpc, "plain", set)())),), b""
 
+    def outdated(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        new = PeerIdentity(*args[:2])
+        names = rpc.disconnect_outdated(new) if isinstance(rpc, RpcEndpoint) else ()
+        return (tuple(sorted(names)),), b""
+
     def strict(_ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
         if disk.exists(LENIENT):
             disk.unlink(LENIENT)
@@ -60,6 +68,7 @@ def handlers(disk: Disk, rpc: Rpc) -> dict[str, Handler]:
         "auth.adopt": adopt,
         "auth.keep": keep,
         "auth.plain": plain,
+        "auth.outdated": outdated,
         "auth.strict": strict,
     }
 

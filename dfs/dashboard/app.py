@@ -133,8 +133,9 @@ class DashboardApp:
         headers = request.headers
         if route.access is _TOKEN:  # any host name will do: Prometheus scrapes pods by address
             scheme, _, token = headers.get("authorization", "").partition(" ")
-            equal = hmac.compare_digest(token.encode(), settings.metrics_token.encode())
-            if settings.metrics_token and equal and scheme.lower() == "bearer":
+            expected = settings.current_token()
+            equal = hmac.compare_digest(token.encode(), expected.encode())
+            if expected and equal and scheme.lower() == "bearer":
                 return None
             text = "Send the bearer token of `dfs dashboard --metrics-token-file`.\n"
             return PlainTextResponse(text, 401, {"WWW-Authenticate": "Bearer"})

@@ -1,5 +1,6 @@
 """The validated options of a dashboard, and the addresses under which it answers."""
 
+import logging
 import re
 import ssl
 from dataclasses import dataclass, field
@@ -9,6 +10,8 @@ from dfs.cluster.address import ANY_HOST, is_local
 from dfs.errors import ConfigError
 from dfs.system.network.listen_options import AUTHORITY, listen_address, load_tls
 from dfs.system.usertext import read_text, trim
+
+log = logging.getLogger(__name__)
 
 MIN_TOKEN = 16  # characters of the bearer token
 _DEFAULT_PORTS = {"http": "80", "https": "443"}
@@ -44,6 +47,7 @@ class DashboardSettings:
     public_url: str = ""  # "" if browsers connect to `host` and `port`
     tls: ssl.SSLContext | None = None
     metrics_token: str = field(default="", repr=False)  # "" switches /metrics and /sd off
+    token_file: Path | None = None
 
     @classmethod
     def from_options(
@@ -73,7 +77,15 @@ class DashboardSettings:
             )
         tls = load_tls(certificate, key)
         token = _read_token(token_file) if token_file else ""
-        return cls(host, port, url, tls, token)
+        return cls(host, port, url, tls, token, token_file)
+
+    def current_token(self) -> str:
+        """Return the metrics token, whose file may be replaced. A damaged file admits nobody."""
+        try:
+            return _read_token(self.token_file) if self.token_file else self.metrics_token
+        except (ConfigError, OSError) as e:
+            log.warning("the metrics are not served: %s", e)
+            return ""
 
     @property
     def url(self) -> str:

@@ -8,7 +8,7 @@ import trio
 from trio.lowlevel import current_task, wait_task_rescheduled
 
 from dfs.auth.audit import AuditLog
-from dfs.auth.credentials import Credential, RevocationCheck, never_revoked
+from dfs.auth.credentials import Credential, PeerIdentity, RevocationCheck, never_revoked
 from dfs.auth.local_trust import LocalTrust
 from dfs.base.clock import Clock
 from dfs.cluster.address import is_local
@@ -271,6 +271,10 @@ class RpcEndpoint:
     def plain(self) -> set[str]:
         """The remote peers that are connected without a credential."""
         return {str(session) for server in self._servers for session in server.plain}
+
+    def disconnect_outdated(self, new: PeerIdentity) -> set[str]:
+        """Disconnect the clients with a valid credential that `new` replaces, and name them."""
+        return {name for server in self._servers for name in server.disconnect_outdated(new)}
 
     def review(self) -> None:
         """Check the certificates of all connected clients and servers against `welcome` again."""

@@ -47,7 +47,7 @@ class GrantCache:
         """The grants for the credential `NAME/ID`; raises `Forbidden`."""
         name, _, credential = who.rpartition("/")
         grants = self._known.get(name)
-        if grants is None or grants.credential.hex() != credential:
+        if grants is None or not grants.accepts(credential):
             raise Forbidden(f"the credential of user {name} is no longer valid")
         if 0 < grants.until < self._clock.time_ns():
             raise Forbidden(f"the grants of user {name} have expired")

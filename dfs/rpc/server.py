@@ -157,6 +157,15 @@ class RpcServer:
         """The users that are connected, as NAME/ID."""
         return {peer.name for peer in self._certified.values() if peer.kind == USER}
 
+    def disconnect_outdated(self, new: PeerIdentity) -> set[str]:
+        """Disconnect the clients with a valid credential that `new` replaces, and name them."""
+        names = set()
+        for session, peer in list(self._certified.items()):
+            if peer.is_replaced_by(new) and not session.is_revoked:
+                names.add(str(session))
+                session.disconnect()
+        return names
+
     def review(self) -> None:
         """Authorize all connected peers again, after a change of the map or of grants."""
         for session, peer in list(self._certified.items()):
@@ -336,10 +345,19 @@ class _ServerConnection:
         self._senders = CallerRole.FORMER if self._revoked else senders
         self._permitted.clear()
 
+    @property
+    def is_revoked(self) -> bool:
+        """Whether the peer has lost its access."""
+        return bool(self._revoked)
+
     def close_if_revoked(self) -> None:
         """Disconnect a revoked peer, so that it can reconnect with a new credential."""
         if self._revoked:
-            self._channel.abort()
+            self.disconnect()
+
+    def disconnect(self) -> None:
+        """End the connection. A client reads its credential file again for the next one."""
+        self._channel.abort()
 
     async def _serve_requests(self, events: list[Event]) -> None:
         channel = self._channel

@@ -289,6 +289,13 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "((peer, ...),)",
             "Lists the peers on other machines that are connected without a credential. Chunkservers serve it too.",
         ),
+        "auth.outdated": RpcMethod(
+            OPERATOR,
+            (("kind", text(200)), ("name", text(200))),
+            "((peer, ...),)",
+            "Lists and disconnects the peers that have another valid credential of this operator or user identity. "
+            "They read their credential files again when they reconnect. Chunkservers serve it too.",
+        ),
         "auth.strict": RpcMethod(
             OPERATOR,
             (),

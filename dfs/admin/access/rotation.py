@@ -6,6 +6,8 @@
 
 One credential is valid at every moment, so an interrupted command can be repeated. The daemons keep
 their own certificates.
+
+In a planned rotation, `finish_rotation` does step 3 later, when no client has an old one any more.
 """
 
 import os
@@ -15,12 +17,19 @@ from pathlib import Path
 import trio
 
 from dfs.admin.access.node_credentials import NodeCredentials, subject_of
+from dfs.admin.access.outdated_clients import wait_for_clients
 from dfs.admin.access.users import portable_credential_file, request_credential
 from dfs.admin.membership.members import membership
 from dfs.auth.credentials import OPERATOR
 from dfs.client.connect import ClusterRef
 from dfs.disk.sharedfile import replace_file
-from dfs.errors import ConfigError, DfsError, Forbidden, StaleEpoch, Unreachable
+from dfs.errors import (
+    ConfigError,
+    DfsError,
+    Forbidden,
+    StaleEpoch,
+    Unreachable,
+)
 from dfs.system.usertext import read_pem, split_pem
 
 NOTE = "operator credential rotated"
@@ -28,10 +37,12 @@ PROPAGATION_TIMEOUT = 30.0  # seconds for the nodes to learn of the new credenti
 _POLL = 0.5
 
 
-async def rotate(file: Path, output: Path | None, timeout: float) -> list[Path]:
+async def rotate(
+    file: Path, output: Path | None, timeout: float, *, keep_old: bool = False
+) -> list[Path]:
     """Do all three steps; returns the files that have the new one.  Raises `DfsError`, `OSError`.
 
-    `output`: also write it there, as a file that works on any machine.
+    `output`: also write it there, as a file that works on any machine. `keep_old` omits step 3.
     """
     own = _own(file)
     if own is not None and not os.access(own.parent, os.W_OK):  # in a container, for example
@@ -64,8 +75,25 @@ async def rotate(file: Path, output: Path | None, timeout: float) -> list[Path]:
         before, _ = split_pem(own.read_bytes(), own)
         replace_file(own, (before and before + b"\n") + made, secret=True)
         written.append(own)
-    await _finish(output or file, new, timeout)
+    if not keep_old:
+        await _finish(output or file, new, timeout)
     return written
+
+
+async def finish_rotation(file: Path, wait: float, timeout: float) -> None:
+    """Revoke all operator credentials but that of `file`, once no client is connected with them.
+
+    Raises `InUse` and revokes nothing if such clients are left after `wait` seconds.
+    """
+    if (own := _own(file)) is None:
+        raise ConfigError(
+            f"{file} has no operator credential: name the file that `dfs cluster credential rotate"
+            " --keep-old --output FILE` has written"
+        )
+    new = subject_of(NodeCredentials(read_pem(own), b""))
+    async with membership(file, timeout) as (cluster, _):
+        await wait_for_clients(cluster, new, wait, timeout)
+    await _finish(file, bytes.fromhex(new.operator_id), timeout)
 
 
 def _own(file: Path) -> Path | None:
@@ -85,11 +113,13 @@ async def _finish(file: Path, new: bytes, timeout: float) -> None:
             try:
                 async with membership(file, timeout) as (_, members):
                     known = await members.newest()
-                    await members.propose(known.with_operators({new}), NOTE)
+                    # If another rotation has revoked it, it must not become valid again.
+                    if new in known.operators:
+                        await members.propose(known.with_operators({new}), NOTE)
+                        return
+                failure = Forbidden("another rotation has revoked the new one")
             except (Forbidden, StaleEpoch, Unreachable) as e:  # the nodes may lack the new map
                 failure = e
-            else:
-                return
             await trio.sleep(_POLL)
     raise DfsError(
         f"the new credential was written, but the old one is still valid ({failure}): repeat the "

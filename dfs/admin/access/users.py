@@ -18,8 +18,10 @@ from pathlib import Path
 
 import trio
 
+from dfs.admin.access.outdated_clients import require_support, wait_for_clients
 from dfs.admin.restore_marks import prevent_revival
 from dfs.auth.authority import new_key
+from dfs.auth.credentials import USER, PeerIdentity
 from dfs.auth.grants import PREFIX, Grants, check_name, merge_siblings
 from dfs.base.ids import CLUSTER_SPACE
 from dfs.client.connect import FILE_FORMAT, Cluster
@@ -104,17 +106,52 @@ class UserAdmin:
             # A later call may find the old ID, the new one, or b"" if siblings disagree. Any other
             # ID comes from a concurrent rotation.
             seen.update((old.credential, credential, b""))
-            return replace(old, credential=credential)
+            return replace(old, credential=credential, successor=b"")
 
         await self._change(name, change)
         return file
 
+    async def begin_rotation(self, name: str) -> bytes:
+        """Return a file with a second credential for a user. A repetition keeps that one valid."""
+        before = await self._read(name)
+        await require_support(self._cluster, self._timeout)
+        proposed = secrets.token_bytes(_ID)
+
+        def change(there: Grants | None) -> Grants:
+            old = _existing(name, there)
+            if old.credential != before.credential:
+                raise _rotated_meanwhile(name)
+            return replace(old, successor=old.successor or proposed)
+
+        return await self._file(name, (await self._change(name, change)).successor)
+
+    async def finish_rotation(self, name: str, wait: float) -> None:
+        """Revoke a user's first credential once no client has it. Raises `InUse` after `wait` s."""
+        if not (new := (await self._read(name)).successor):
+            raise NotFound(
+                f"user {name} has only one credential: `dfs user rotate --keep-old {name}` begins"
+                " a rotation"
+            )
+        identity = PeerIdentity(USER, f"{name}/{new.hex()}")
+        await wait_for_clients(self._cluster, identity, wait, self._timeout)
+
+        def change(there: Grants | None) -> Grants:
+            old = _existing(name, there)
+            if not old.accepts(new.hex()):  # It may have leaked, and must stay revoked.
+                raise _rotated_meanwhile(name)
+            return old if old.credential == new else replace(old, credential=new, successor=b"")
+
+        await self._change(name, change)
+
+    async def _read(self, name: str) -> Grants:
+        return _existing(name, _merge_siblings((await self._kv.get(_key(name))).values))
+
     async def reissue(self, name: str) -> bytes:
         """Return another file for a user's current credential. Nothing is revoked."""
-        grants = _existing(name, _merge_siblings((await self._kv.get(_key(name))).values))
+        grants = await self._read(name)
         if not grants.credential:
             raise NotFound(f"user {name} has no valid credential: run `dfs user rotate {name}`")
-        return await self._file(name, grants.credential)
+        return await self._file(name, grants.successor or grants.credential)
 
     async def move_grants(self, name: str, new_ids: dict[bytes, bytes]) -> None:
         """Make a user's grants follow volumes that were restored under new IDs."""
@@ -288,8 +325,15 @@ def _merge_siblings(values: tuple[bytes, ...]) -> Grants | None:
     """Merge the siblings of a record. If they have different credentials, neither is valid."""
     found = [Grants.decode(value) for value in values]
     if len({grants.credential for grants in found}) > 1:
-        values = tuple(replace(grants, credential=b"").encode() for grants in found)
+        values = tuple(replace(grants, credential=b"", successor=b"").encode() for grants in found)
     return merge_siblings(values)
+
+
+def _rotated_meanwhile(name: str) -> InUse:
+    return InUse(
+        f"another command has just changed the credential of user {name}: use its file, or run"
+        f" `dfs user rotate {name}`"
+    )
 
 
 def _existing(name: str, grants: Grants | None) -> Grants:

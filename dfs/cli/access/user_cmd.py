@@ -365,8 +365,13 @@ def _revoke(
 @cluster_option
 @json_result
 @_FILE
+@click.option(
+    "--keep-old",
+    is_flag=True,
+    help="Keep the old credential valid until `dfs user finish`. Omit this if it has leaked.",
+)
 @_NAME
-def rotate(cluster_path: str | None, output: Path | None, name: str) -> JsonObject:
+def rotate(cluster_path: str | None, output: Path | None, keep_old: bool, name: str) -> JsonObject:
     """Issue a new credential file and revoke the old one.
 
     The user keeps all grants. The access keys of the user (`dfs user key`) are revoked too.
@@ -376,8 +381,32 @@ def rotate(cluster_path: str | None, output: Path | None, name: str) -> JsonObje
     path = output or Path(f"{name}.dfs")
     check_name(name)
     _check_writable(path)
-    _write(path, _admin(cluster_path, "rotate", name))
+    _write(path, _admin(cluster_path, "begin_rotation" if keep_old else "rotate", name))
     return {"name": name, "file": str(path)}
+
+
+@user.command()
+@cluster_option
+@json_result
+@click.option(
+    "--wait",
+    type=click.IntRange(min=0),
+    default=300,
+    show_default=True,
+    metavar="SECONDS",
+    help="How long the clients may take to get the new credential.",
+)
+@_NAME
+def finish(cluster_path: str | None, wait: int, name: str) -> JsonObject:
+    """Revoke a user's old credential once no client uses it.
+
+    First distribute the file from `dfs user rotate --keep-old`. If running clients still have the
+    old credential at the end of the wait, the command names them and revokes nothing. The access
+    keys of the user (`dfs user key`) are revoked too.
+    """
+    _admin(cluster_path, "finish_rotation", name, wait)
+    click.echo(f"the old credential and the access keys of {name} are revoked")
+    return {"name": name}
 
 
 @user.command()

@@ -329,7 +329,13 @@ def credential() -> None:
     help="Also write the new credential to this file, which works with --cluster FILE on any "
     "machine.",
 )
-def rotate(cluster_path: str | None, output: Path | None) -> JsonObject:
+@click.option(
+    "--keep-old",
+    is_flag=True,
+    help="Keep the old credential valid until `dfs cluster credential finish`. Omit this option if "
+    "it has leaked.",
+)
+def rotate(cluster_path: str | None, output: Path | None, keep_old: bool) -> JsonObject:
     """Replace the operator credential and revoke the old one.
 
     All copies of the old credential stop working. The cluster stays available, and programs
@@ -338,13 +344,41 @@ def rotate(cluster_path: str | None, output: Path | None) -> JsonObject:
     """
     from dfs.admin.access.rotation import rotate as replace
 
-    written = run_async(replace, cluster_file(cluster_path), output, quorum_timeout())
+    file = cluster_file(cluster_path)
+    written = run_async(partial(replace, keep_old=keep_old), file, output, quorum_timeout())
+    fate = "are revoked"
+    if keep_old:
+        fate = f"stay valid until you run `dfs cluster credential finish {output or file}`"
     for path in written:
         click.echo(
-            f"{path}: new operator credential; it grants full access, and all earlier ones are "
-            "revoked"
+            f"{path}: new operator credential; it grants full access, and all earlier ones {fate}"
         )
     return {"files": [str(path) for path in written]}
+
+
+@credential.command()
+@json_result
+@click.option(
+    "--wait",
+    type=click.IntRange(min=0),
+    default=300,
+    show_default=True,
+    metavar="SECONDS",
+    help="How long the clients may take to get the new credential.",
+)
+@click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
+def finish(wait: int, file: Path) -> JsonObject:
+    """Revoke the old operator credential once no client uses it.
+
+    FILE has the new credential, from `dfs cluster credential rotate --keep-old --output FILE`.
+    Distribute it first. If running clients still have an old credential at the end of the wait,
+    the command names them and revokes nothing.
+    """
+    from dfs.admin.access.rotation import finish_rotation
+
+    run_async(finish_rotation, file, wait, quorum_timeout())
+    click.echo(f"all operator credentials are revoked, except that of {file}")
+    return {"file": str(file)}
 
 
 def _check_lifetime(_ctx: click.Context, _param: click.Parameter, value: float) -> float:

@@ -12,6 +12,8 @@ import re
 import shutil
 import subprocess
 import sys
+import tempfile
+from pathlib import Path
 
 import pytest
 
@@ -274,6 +276,50 @@ def test_the_operators_credential_is_replaced_while_it_is_used(machines):
     assert "v" in volume_names(laptop, "--cluster", new)
     shutil.copy(new, first.dir / "credential.pem")
     assert "v" in volume_names(first)
+
+
+def project(directory, cluster_file, credential):
+    """Write or update a directory as kubelet does for a Secret."""
+    old = [*directory.glob("..version*")]
+    version = Path(tempfile.mkdtemp(prefix="..version", dir=directory))
+    for name, source in {"cluster.json": cluster_file, "credential.pem": credential}.items():
+        shutil.copy(source, version / name)
+        if not old:
+            (directory / name).symlink_to(f"..data/{name}")
+    (directory / "..new").symlink_to(version.name)
+    (directory / "..new").replace(directory / "..data")
+    for each in old:
+        shutil.rmtree(each)
+
+
+@pytest.mark.full
+@pytest.mark.full_only
+def test_a_planned_rotation_revokes_the_old_credential_after_its_last_user(machines, tmp_path):
+    made, _ = machines
+    first, laptop = made["node1"], made["laptop"]
+    secret, old, new = tmp_path / "secret", tmp_path / "old.dfs", tmp_path / "new.dfs"
+    secret.mkdir()
+    first.dfs("cluster", "credential", "rotate", "--output", old)
+    project(secret, first.dir / "cluster.json", old)
+    where = laptop.mount("v", tmp_path / "m", "--cluster", secret / "cluster.json")
+    (where / "rotation").mkdir()
+    writer = Writer(where / "rotation")
+    writer.start()
+    try:
+        first.dfs("cluster", "credential", "rotate", "--keep-old", "--output", new)
+        finish = "cluster", "credential", "finish", "--wait", "0", new
+        assert laptop.address in first.refused(*finish)
+        assert "v" in volume_names(laptop, "--cluster", old)
+        project(secret, first.dir / "cluster.json", new)
+        first.dfs(*finish)
+        wait_until(lambda: "was replaced" in laptop.refused("--cluster", old, "volume", "list"))
+        before = len(writer.written)
+        wait_until(lambda: len(writer.written) > before + 20, 90, lambda: writer.errors)
+    finally:
+        writer.over = True
+        writer.join()
+        laptop.umount(where)
+    assert writer.errors == []
 
 
 @pytest.mark.full

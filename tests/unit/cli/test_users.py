@@ -2,16 +2,18 @@
 
 import json
 import os
+from unittest.mock import AsyncMock
 
 import pytest
 from click.testing import CliRunner
 
+from dfs.admin.access import users as user_admin
 from dfs.admin.access.users import UserAdmin
 from dfs.auth.authority import CertificateAuthority
 from dfs.auth.grants import Grants
 from dfs.base.ids import CLUSTER_SPACE
 from dfs.cli.commands import cli
-from dfs.errors import AlreadyExists, InvalidArgument, NotFound
+from dfs.errors import AlreadyExists, InUse, InvalidArgument, NotFound
 from tests.support.clusters.fakecluster import FakeCluster
 
 ALICE = (CLUSTER_SPACE, b"user/alice")
@@ -110,6 +112,25 @@ def test_concurrent_grants_of_two_operators_both_apply(cluster):
     Other(cluster, record(cluster))
     run("revoke", "alice")
     assert not cluster.registers[ALICE]
+
+
+@pytest.mark.parametrize("leaks", [False, True])
+def test_a_planned_rotation_has_two_credentials_until_it_ends(cluster, monkeypatch, leaks):
+    async def wait_for_clients(connection, *_):
+        if leaks:
+            await user_admin.UserAdmin(connection, 5).rotate("alice")
+
+    monkeypatch.setattr(user_admin, "require_support", AsyncMock())
+    monkeypatch.setattr(user_admin, "wait_for_clients", wait_for_clients)
+    run("add", "alice", "--keys", "a/")
+    old = record(cluster).credential.hex()
+    run("rotate", "--keep-old", "alice")
+    new = record(cluster).successor.hex()
+    run("rotate", "--keep-old", "alice")
+    run("grant", "alice", "--keys", "b/")
+    assert [record(cluster).accepts(each) for each in (old, new, "")] == [True, True, False]
+    run("finish", "alice", fails=InUse if leaks else None)
+    assert [record(cluster).accepts(each) for each in (old, new, "")] == [False, not leaks, False]
 
 
 def test_a_user_with_two_concurrent_credentials_can_be_repaired(cluster):

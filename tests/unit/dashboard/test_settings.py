@@ -47,6 +47,15 @@ def test_the_files_are_checked_at_the_start(tmp_path):
     assert DashboardSettings.from_options("8480", token_file=file).metrics_token == "x" * 16
 
 
+def test_a_replaced_token_file_ends_the_old_token(tmp_path):
+    file = tmp_path / "token"
+    file.write_text("x" * 16)
+    settings = DashboardSettings.from_options("8480", token_file=file)
+    for content, token in ("y" * 16, "y" * 16), ("short", ""):
+        file.write_text(content)
+        assert settings.current_token() == token
+
+
 def test_a_missing_extra_is_named(tmp_path):
     program = "import runpy, sys; sys.modules['starlette'] = None; runpy.run_module('dfs.cli.main', run_name='__main__')"
     command = [sys.executable, "-c", program, "dashboard", "--cluster", tmp_path]

@@ -1,0 +1,71 @@
+"""Waits until the running clients have a new credential, so that the old one can be revoked."""
+
+import logging
+import re
+from itertools import product
+
+import trio
+
+from dfs.auth.credentials import STRANGER, PeerIdentity
+from dfs.base.formatting import printable
+from dfs.client.connect import Cluster
+from dfs.cluster.address import is_nowhere
+from dfs.cluster.map import ROLES
+from dfs.errors import ConfigError, DeadlineExceeded, InUse, UnknownMethod, Unreachable
+from dfs.mounts.mount_users import summarize
+
+log = logging.getLogger(__name__)
+
+RECONNECT_TIME = 35.0  # seconds in which even an idle mount contacts a daemon
+DAEMON_PAUSE = 0.5  # seconds for the clients of one daemon to reconnect
+
+
+async def require_support(cluster: Cluster, timeout: float) -> None:
+    """Raise `ConfigError` if a daemon is too old for a planned rotation."""
+    await _disconnect_outdated(cluster, PeerIdentity(STRANGER, ""), timeout)  # It replaces nobody.
+
+
+async def wait_for_clients(
+    cluster: Cluster, new: PeerIdentity, wait: float, timeout: float
+) -> None:
+    """Raise `InUse` if clients still have a predecessor of `new` after `wait` seconds."""
+    end = trio.current_time() + wait
+    # A client keeps its connections after its file is replaced. Only those that return with an old
+    # credential still depend on it.
+    await _disconnect_outdated(cluster, new, timeout)
+    while True:
+        await trio.sleep(RECONNECT_TIME)
+        if not (clients := await _disconnect_outdated(cluster, new, timeout)):
+            return
+        if trio.current_time() >= end:
+            raise InUse(
+                "the old credential stays valid, because it is in use by"
+                f" {printable(summarize(sorted(clients)))}: give these clients the new file, or"
+                " restart those that have it, and repeat the command"
+            )
+
+
+async def _disconnect_outdated(cluster: Cluster, new: PeerIdentity, timeout: float) -> set[str]:
+    """Return the clients that were connected with an old credential, without their ports."""
+    known = cluster.get_map()
+    clients: set[str] = set()
+    answered = False
+    for node, role in product(known.nodes, ROLES):  # in turn, so that each client keeps a quorum
+        if not (address := node.address(role)) or is_nowhere(address):
+            continue
+        try:
+            (names,), _ = await cluster.rpc.call(
+                address, "auth.outdated", tuple(new), timeout=timeout
+            )
+        except UnknownMethod as e:  # COMPAT(0.5)
+            raise ConfigError(f"node {node.name} cannot list its clients: upgrade it first") from e
+        except (Unreachable, DeadlineExceeded) as e:  # Its clients use the other daemons.
+            log.warning("node %s does not list its clients: %s", node.name, e)
+            continue
+        answered = True
+        clients.update(re.sub(r":\d+$", "", name) for name in names)
+        if names:
+            await trio.sleep(DAEMON_PAUSE)
+    if not answered:
+        raise Unreachable("no daemon lists its clients, so nothing is revoked: see `dfs health`")
+    return clients
