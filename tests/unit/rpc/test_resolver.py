@@ -6,7 +6,7 @@ import threading
 import pytest
 import trio
 
-from dfs.rpc import resolver
+from dfs.rpc import known_addresses, resolver
 
 
 @pytest.mark.realtime
@@ -38,6 +38,33 @@ async def test_the_last_answer_outlives_the_name_server_but_not_the_name(monkeyp
         assert [await address() for _ in range(2)] == ["127.0.0.4"] * 2
     finally:
         silent.set()
+
+
+@pytest.mark.realtime
+async def test_a_new_process_has_the_last_answer_of_its_machine(monkeypatch, tmp_path):
+    real = socket.getaddrinfo
+
+    async def in_new_process(reply):
+        def getaddrinfo(host, port, *more, **_):
+            if more and more[-1] & socket.AI_NUMERICHOST:
+                return real(host, port, *more)
+            if isinstance(reply, int):
+                raise socket.gaierror(reply, "failed")
+            return real(reply, port, type=socket.SOCK_STREAM)
+
+        monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+        monkeypatch.setattr(resolver, "_answers", {})
+        return (await resolver.resolve_host("daemon", 1))[0][-1][:2]
+
+    monkeypatch.setattr(resolver, "REFRESH_TIMEOUT", 60)
+    monkeypatch.setenv(known_addresses.VARIABLE, "")
+    assert known_addresses.share_beside(tmp_path / "mounts.sock")
+    for address in "127.0.0.2", "::1":
+        assert await in_new_process(address) == (address, 1)
+        assert await in_new_process(socket.EAI_AGAIN) == (address, 1)
+    for error in socket.EAI_NONAME, socket.EAI_AGAIN:
+        with pytest.raises(socket.gaierror):
+            await in_new_process(error)
 
 
 @pytest.mark.realtime
