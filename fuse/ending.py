@@ -11,7 +11,7 @@ import errno
 import logging
 import os
 import signal
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from functools import partial
 from math import inf
 
@@ -26,6 +26,8 @@ from dfs.fuse.survive.supervisor import is_disconnected
 from dfs.fuse.transport import FuseTransport
 from dfs.fuse.writeback import write_back
 from dfs.mounts.local_waits import move_on_at_expiry
+from dfs.mounts.stop_order import waits_for_containers
+from dfs.mountservice.holders import containers_with
 from dfs.system.progress import Pids, ProgressDeadline, SoftTimeout
 from dfs.system.shutdown_phase import (
     POLL,
@@ -35,6 +37,7 @@ from dfs.system.shutdown_phase import (
     must_outlive_programs,
 )
 from dfs.system.systemd import STOPPING, notify
+from dfs.system.vfs.mountinfo import mounts_at
 from dfs.volume.grants.evictions import self_eviction
 
 log = logging.getLogger(__name__)
@@ -43,6 +46,7 @@ HAND_OVER = 2.0  # seconds for the mount to become idle when all mounts are aske
 FLUSH_TIMEOUT = 60.0  # seconds that an unmount waits for dirty data
 COMMIT_PAUSE = 1.0  # seconds between the attempts of the last commit
 UNMOUNT_POLL = 1.0  # seconds between the checks whether a hard mount was unmounted
+CONTAINER_POLL = 2.0  # seconds between the searches for containers, after SIGTERM
 _LOST = (
     "the exclusive session was lost, together with changes that were not yet on stable storage:"
     " mount again, and let the programs recover as after a crash"
@@ -80,6 +84,9 @@ async def until_signal(
     """Wait for a signal, and then commit and stop the mount, or exit for an upgrade."""
     group = control_group()  # a shutdown moves the process
     number = await anext(signals)
+    if waits_for_containers(number):
+        hand_over = partial(collect_dirty_pages, mountpoint, transport, cache)
+        number = await _outlive_containers(signals, mountpoint, hand_over)
     if number == signal.SIGUSR1:
         await _exit_for_upgrade(fs)
     if await trio.to_thread.run_sync(must_outlive_programs, group, abandon_on_cancel=True):
@@ -108,6 +115,30 @@ async def until_signal(
         with _move_on_unless_starved(FLUSH_TIMEOUT, daemons):
             await collect()
     transport.stop()
+
+
+async def _outlive_containers(
+    signals: AsyncIterator[int], mountpoint: str, hand_over: Callable[[], Awaitable[None]]
+) -> int:
+    """Serve until no container has the mount, or another signal comes. Return the one to obey."""
+
+    def is_in_container() -> bool:
+        return any(containers_with(m.device, mountpoint) for m in mounts_at(mountpoint)[-1:])
+
+    async def wait_for_containers() -> None:
+        while await trio.to_thread.run_sync(is_in_container):
+            await hand_over()  # SIGKILL may end the wait, and would lose the kernel's dirty pages.
+            await trio.sleep(CONTAINER_POLL)
+        nursery.cancel_scope.cancel()
+
+    log.info("SIGTERM: serving until no container has the mount")
+    obeyed: int = signal.SIGTERM
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(wait_for_containers)
+        while waits_for_containers(obeyed):
+            obeyed = await anext(signals)
+        nursery.cancel_scope.cancel()
+    return obeyed
 
 
 async def _exit_for_upgrade(fs: FileSystem) -> None:

@@ -29,7 +29,14 @@ from dfs.csi.refusal import Refused
 from dfs.csi.requests import VolumeAccess, check_site_access, require_fields
 from dfs.csi.volumes import SHARED, is_shared, is_site
 from dfs.disk.sharedfile import replace_file
-from dfs.errors import ConfigError, DeadlineExceeded, UnknownMethod, Unreachable, VolumeNotFound
+from dfs.errors import (
+    ConfigError,
+    DeadlineExceeded,
+    InUse,
+    UnknownMethod,
+    Unreachable,
+    VolumeNotFound,
+)
 from dfs.mountservice.client import MountRequest, MountService, MountStatus
 from dfs.mountservice.mount import describe_fence
 
@@ -42,6 +49,10 @@ STATFS_TIMEOUT = 5.0  # seconds
 POLL = 0.2  # seconds between checks of a mount
 SERVICE_START_TIMEOUT = 30.0  # seconds for a mount service that is also starting
 CLUSTER_START_TIMEOUT = 60.0  # seconds for a cluster that is also starting; kubelet waits for 120
+_ONE_NODE = (
+    "only one node can use a ReadWriteOnce claim, so stop its pod on the other node; a Deployment"
+    " needs `strategy: {type: Recreate}` for that"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,7 +179,12 @@ class NodeService:
                 cluster=str(self._file.absolute()),
                 group=access.group if staged is None else group_mounts.group_of(staged, access),
             )
-            await self._mounts.attach(mount, wait=MOUNT_TIMEOUT)
+            try:
+                await self._mounts.attach(mount, wait=MOUNT_TIMEOUT)
+            except InUse as e:
+                if not mount.exclusive or staged is not None:
+                    raise
+                raise InUse(f"{_ONE_NODE}. dfs says: {e}", *e.details) from e
         return {}
 
     async def node_unstage_volume(self, request: Any) -> dict[str, Any]:
@@ -198,6 +214,8 @@ class NodeService:
         if not staging:
             raise Refused("FAILED_PRECONDITION", "staging_target_path is missing: stage it first")
         async with self._locks.hold(f"mount of {name}"):
+            if credential := request.secrets.get(CREDENTIAL, "").encode():
+                await self._renew(name, staging, credential)
             source = await self._mount_for_group(name, staging, access)
             await self._wait_staged(name, source)
             fences = _fences(name, await self._mounts.mounts())
@@ -215,6 +233,15 @@ class NodeService:
                 MOUNT_TIMEOUT,
             )
         return {}
+
+    async def _renew(self, name: str, staging: str, credential: bytes) -> None:
+        """Pass on the class's Secret, which kubelet reads anew whenever it repeats the call."""
+        try:
+            for target in await self._targets(name):
+                if Path(staging) in (Path(target), group_mounts.staging_of(target)):
+                    await self._mounts.renew(target, credential)
+        except UnknownMethod:  # COMPAT(0.5)
+            log.info("volume %s keeps its credential until the mount service is upgraded", name)
 
     async def _require_staged(self, name: str, path: str) -> MountStatus:
         staged = await self._staged(path)
@@ -356,6 +383,10 @@ class NodeService:
         for device, reason in _fences(name, staged).items():
             if device in devices:
                 return describe_fence(reason)
+        broken = (item for one in staged if one.volume == name for item in one.broken.items())
+        for pod, reason in broken:
+            if f"/pods/{pod}/" in path:
+                return f"restart pod {pod}, because its mount no longer works: {reason}"
         # The fenced mount of another group does not concern this pod.
         problems = (one.problem for one in staged if one.volume == name and not one.fenced)
         return next(filter(None, problems), "")

@@ -4,8 +4,8 @@ A mount that has lost changes or locks opens a read-only session, whose name say
 only the mount's own grant, and no new request or format. The report ends with the session, so a
 dead machine leaves nothing behind that an operator would have to clear.
 
-The mount service reports for its mounts. It also names each Kubernetes pod that has a fenced mount,
-which the failover controller then restarts.
+The mount service reports for its mounts. It also names each Kubernetes pod whose mount no longer
+works, which the failover controller then restarts.
 """
 
 from enum import Enum

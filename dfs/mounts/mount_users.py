@@ -77,6 +77,19 @@ def using_processes(mount: MountEntry) -> dict[int, str]:
     }
 
 
+def namespace_members(pid: int) -> list[int]:
+    """Return the processes that share the mount namespace of this one."""
+    namespace = _namespace(pid)
+    return [other for other in pids() if namespace and _namespace(other) == namespace]
+
+
+def references(pid: int) -> Iterator[Path]:
+    """Yield the links in /proc to the directories and the open or mapped files of a process."""
+    yield from (Path(f"/proc/{pid}/{name}") for name in LINKS)
+    yield from _entries(pid, "fd")
+    yield from _entries(pid, "map_files")
+
+
 def summarize(found: list[str]) -> str:
     """Join the first few phrases into one line."""
     more = len(found) - MAX_PHRASES

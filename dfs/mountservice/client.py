@@ -62,6 +62,11 @@ class MountService:
         """Repeat the `attach` of a target, with its stored secrets.  Raises `NotFound`."""
         await self._ask("POST", "/reattach", {"target": target, "wait": wait}, wait)
 
+    async def renew(self, target: str, credential: bytes) -> None:
+        """Replace the credential of a mount that has one of its own.  Raises `NotFound`."""
+        request = {"target": target, "credential": credential.decode("latin-1")}
+        await self._ask("POST", "/renew", request, GRACE)
+
     async def regroup(self, target: str, group: int | None, *, wait: float = WAIT) -> None:
         """Replace a mount that no container uses by one that shows `group`.
 

@@ -14,11 +14,12 @@ import os
 import signal
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from dfs.admin.local import ClusterDir
 from dfs.errors import DfsError
+from dfs.mounts import stop_order
 from dfs.mounts.fence_note import read_fence
 from dfs.mounts.mount_users import pids
 from dfs.mounts.serving import mount_point, servers_of
@@ -32,7 +33,9 @@ log = logging.getLogger(__name__)
 POLL = 0.25  # seconds
 RESTART_PAUSE = 1.0  # seconds
 REPORT_INTERVAL = 30.0  # seconds between reports of the mounts that are still elsewhere
-HANDOVER_TIMEOUT = 60.0  # seconds for another container to take the mounts when this one stops
+# Seconds after SIGTERM for the programs to stop, or for another container to take the mounts.
+# systemd gives programs as long in a reboot.
+HANDOVER_TIMEOUT = 90.0
 MAX_FAILED_STARTS = 3  # of the service, after which a container that was never ready gives up
 _STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
@@ -74,9 +77,9 @@ class ServiceContainer:
     """Runs the mount service in a child process whenever this container is the newest.
 
     If the service fails to start three times, the container exits, and the previous container runs
-    the service again. After SIGTERM, as in a rollback, any other container has 60 s to take the
+    the service again. After SIGTERM, as in a rollback, any other container has 90 s to take the
     mounts. Those that are left commit and end, and that container's service restores them. Without
-    another container, the mounts commit and end at once.
+    another container, each mount ends as soon as its programs have (`dfs.mounts.stop_order`).
     """
 
     def __init__(
@@ -148,6 +151,7 @@ class ServiceContainer:
             signal.signal(number, signal.SIG_DFL)
         if self._oom_adjustment is not None:  # without a victim, a full container would hang
             set_oom_adjustment(self._oom_adjustment)
+        os.environ[stop_order.VARIABLE] = "1"
         try:
             self._service()
         except DfsError as e:
@@ -207,10 +211,15 @@ class ServiceContainer:
             # no longer lists its process. No container takes it then, so waiting is useless.
             only_replaced = not any(process.pid() in ours for process, _ in self._state.mounts())
             fence_notes = (read_fence([pid, *servers_of(pid)]) for pid in ours)
-            is_last = not self._registration.others()
-            if is_last or time.monotonic() > end or (only_replaced and all(fence_notes)):
-                for pid in ours:
-                    with contextlib.suppress(ProcessLookupError):
-                        os.kill(pid, signal.SIGTERM)
+            if time.monotonic() > end or (only_replaced and all(fence_notes)):
+                _send(ours, stop_order.END_NOW)
+            elif not self._registration.others():
+                _send(ours, signal.SIGTERM)
             time.sleep(POLL)
             self._reap()
+
+
+def _send(processes: Iterable[int], number: int) -> None:
+    for pid in processes:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, number)

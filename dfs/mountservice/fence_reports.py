@@ -1,40 +1,36 @@
-"""Reports the fenced mounts of this machine to their clusters; see `dfs.mounts.conflict_sessions`.
+"""Reports fenced mounts and broken containers to their clusters (`dfs.mounts.conflict_sessions`).
 
 A mount cannot do that itself.  Its process may be dead, and the cluster refuses an evicted client.
 """
 
 import contextlib
 import logging
-import re
+import time
 from pathlib import Path
 from typing import NamedTuple
 
 import trio
 
-from dfs.errors import DfsError
+from dfs.errors import ConfigError, DfsError
+from dfs.mountservice.broken_containers import broken_containers
+from dfs.mountservice.broken_containers import pod_of as pod_of  # COMPAT(0.5)
 from dfs.mountservice.machine import LocalMountBackend
 from dfs.mountservice.manager import MountManager
 from dfs.mountservice.mount import MountRequest
 
 log = logging.getLogger(__name__)
 
-POLL = 2.0  # seconds between the searches for fenced mounts
+POLL = 2.0  # seconds between the searches
 RETRY = 5.0  # seconds between the attempts to open a session
-# The cgroup of a pod.  Kubelet's systemd driver writes the UID with underscores.
-_POD = re.compile(r"pod([0-9a-f]{8}(?:[-_][0-9a-f]{4}){3}[-_][0-9a-f]{12})")
+REST = 10  # times the CPU time of a search, which grows with the open files of the containers
 
 
 class FenceReport(NamedTuple):
-    """What one session reports: a target, or a pod that has a fenced mount of that target."""
+    """What one session reports: a fenced target, or a broken container of a target."""
 
     target: str
-    pod: str = ""  # its UID
-
-
-def pod_of(cgroups: str) -> str:
-    """Return the UID of a process's pod from the text of /proc/PID/cgroup, or ""."""
-    found = _POD.findall(cgroups)
-    return found[-1].replace("_", "-") if found else ""
+    pod: str = ""  # its UID, for the failover controller
+    container: str = ""  # its name, for health
 
 
 class FenceReporter:
@@ -43,33 +39,58 @@ class FenceReporter:
     def __init__(self, manager: MountManager, machine: LocalMountBackend) -> None:
         self._manager = manager
         self._machine = machine
+        self._broken: dict[str, dict[str, str]] = {}
 
     async def run(self) -> None:
         """Report until cancelled."""
         running: dict[FenceReport, trio.CancelScope] = {}
         async with trio.open_nursery() as nursery:
+            cost = 0.0
             while True:
-                await trio.sleep(POLL)
+                await trio.sleep(POLL + REST * cost)
+                began = time.process_time()
                 try:
                     wanted = await self._wanted()
                 except DfsError as e:
-                    log.warning("the containers of fenced mounts cannot be found: %s", e)
+                    log.warning("broken containers cannot be found: %s", e)
                     continue
+                cost = time.process_time() - began
                 for report in running.keys() - wanted.keys():
                     running.pop(report).cancel()
                 for report in wanted.keys() - running.keys():
                     running[report] = trio.CancelScope()
                     nursery.start_soon(self._keep_open, report, wanted[report], running[report])
 
+    def broken_at(self, target: str) -> dict[str, str]:
+        """Return `MountStatus.broken` for a requested target, as of the last search."""
+        return self._broken.get(target, {})
+
     async def _wanted(self) -> dict[FenceReport, MountRequest]:
-        wanted = {}
-        for target, mount in self._manager.fenced().items():
-            wanted[FenceReport(target)] = mount
-            for pid in await self._machine.holders(target):
-                with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # It has ended.
-                    cgroups = await trio.Path(f"/proc/{pid}/cgroup").read_text(errors="replace")
-                    wanted[FenceReport(target, pod_of(cgroups))] = mount
+        wanted = {FenceReport(target): mount for target, mount in self._manager.fenced().items()}
+        broken = {}
+        for target, mount in self._manager.requests().items():
+            found = await broken_containers(self._manager, self._machine, target)
+            broken[mount.target] = {container.key: why for container, why in found.items()}
+            for container, why in found.items():
+                if container.key not in self.broken_at(mount.target):
+                    log.warning("%s needs a restart for %s: %s", container.name, mount.volume, why)
+                wanted[FenceReport(target, container=container.name)] = mount
+                if container.is_pod:
+                    wanted[FenceReport(target, pod=container.key)] = mount
+        self._broken = broken
         return wanted
+
+    def _access_file(self, target: str, mount: MountRequest) -> Path:
+        """A refused credential can report nothing, so the machine's own one stands in for it."""
+        from dfs.client.connect import ClusterRef  # Most services never need the client.
+
+        own = self._machine.access_file(target, mount)
+        if self._manager.refusal(target):
+            with contextlib.suppress(ConfigError):  # The machine has no cluster file.
+                general = self._machine.cluster_file(mount.cluster)
+                if ClusterRef.load(general).cluster_id == ClusterRef.load(own).cluster_id:
+                    return general
+        return own
 
     async def _keep_open(
         self, report: FenceReport, mount: MountRequest, scope: trio.CancelScope
@@ -79,7 +100,7 @@ class FenceReporter:
         with scope:
             while True:
                 try:
-                    await _report(self._machine.access_file(report.target, mount), volume, report)
+                    await _report(self._access_file(report.target, mount), volume, report)
                 except* DfsError as group:
                     if (problem := str(group.exceptions[0])) != last:
                         log.info("the fence of %s is not reported yet: %s", report.target, problem)
@@ -97,6 +118,8 @@ async def _report(file: Path, volume: str, report: FenceReport) -> None:
     from dfs.mounts.conflict_sessions import FENCED_POD, ConflictReport
 
     where = report.target.encode(errors="replace").decode()  # A path is any bytes.
+    if report.container:
+        where = f"of {report.container}"
     what = FENCED_POD + report.pod if report.pod else f"{ConflictReport.FENCED.value}mount {where}"
     async with reached(file, name="dfs mount-service") as cluster:
         info, _ = await find_volume(cluster, volume)

@@ -19,7 +19,6 @@ import logging
 import os
 import select
 import shutil
-import signal
 import subprocess
 import time
 from collections.abc import Callable, Container, Sequence
@@ -43,6 +42,8 @@ from dfs.mounts.fstab import program_arguments
 from dfs.mounts.local_daemons import LocalDaemons
 from dfs.mounts.mount_users import describe_process, other_namespaces, summarize
 from dfs.mounts.serving import fenced_processes, serving
+from dfs.mounts.stop_order import END_NOW
+from dfs.mountservice import dead_mounts
 from dfs.mountservice.containers import ContainerMounts
 from dfs.mountservice.forking import ForkServerClient
 from dfs.mountservice.holders import containers_with
@@ -73,6 +74,7 @@ MAX_TAKEOVERS = 4  # at once, so that the pause of each mount stays short
 TAKEOVER_TIMEOUT = 90.0  # seconds; the new supervisor gives up earlier
 GONE = "nothing is mounted there"
 DEAD = "its process has ended"
+REFUSED = os.strerror(errno.EACCES)  # begins the problem of a mount whose access was revoked
 _DEAD = (os.strerror(errno.ENOTCONN), os.strerror(errno.ECONNABORTED))
 
 
@@ -114,7 +116,7 @@ class MountProcess:
         and an exclusive mount would then block the volume on all other machines.
         """
         with contextlib.suppress(ProcessLookupError):
-            linux.pidfd_send_signal(self._descriptor, signal.SIGTERM)
+            linux.pidfd_send_signal(self._descriptor, END_NOW)
         poll = select.poll()
         poll.register(self._descriptor, select.POLLIN)
         family = partial(with_descendants, [self.pid])
@@ -149,7 +151,7 @@ def _end_fenced(target: str, devices: Container[str]) -> None:
     for pid, fence in fenced_processes(Path(target)).items():
         if fence.device in devices:
             with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGTERM)
+                os.kill(pid, END_NOW)
 
 
 def _start_time(pid: int) -> float:
@@ -353,6 +355,7 @@ class LocalMountBackend:
         fenced = self.fences(target)
         dead = [mount for device, mount in before.items() if device not in fenced]
         self._containers.replace_dead(new, dead)
+        self._dead_mounts(target).add(mount.device for mount in dead)
         replace_file(last, new.device.encode(), secret=True)
 
     def fences(self, target: str) -> dict[str, str]:
@@ -372,6 +375,25 @@ class LocalMountBackend:
             ]
 
         return await self._run(run)
+
+    async def containers_of(self, target: str) -> list[int]:
+        """Return a process of each container that has the target's latest mount."""
+        return await self._run(lambda: self._containers_with(self._latest_device(target), target))
+
+    async def users_of_dead(self, target: str) -> list[int]:
+        """Return a process of each container that still uses a dead, replaced mount of a target."""
+
+        def run() -> list[int]:
+            taken = {file.read_text() for file in self._secrets.glob(f"*{DEVICE}")}
+            dead = self._dead_mounts(target)
+            if not (users := dead.users(self._latest_device(target), taken)):
+                dead.forget_if_old()
+            return users
+
+        return await self._run(run) if self._secret(target, dead_mounts.SUFFIX).exists() else []
+
+    def _dead_mounts(self, target: str) -> dead_mounts.DeadMounts:
+        return dead_mounts.DeadMounts(self._secret(target, dead_mounts.SUFFIX), target)
 
     def _containers_with(self, device: str, target: str) -> list[int]:
         """Return a process of each container that has the target's mount with this device number.
@@ -547,9 +569,7 @@ class LocalMountBackend:
 
     async def is_in_container(self, target: str) -> bool:
         """Whether a container has the target's latest mount, even if that mount is dead."""
-        return bool(
-            await self._run(lambda: self._containers_with(self._latest_device(target), target))
-        )
+        return bool(await self.containers_of(target))
 
     def keep_secret(self, target: str, mount: MountRequest) -> None:
         """Store a mount's own credential and key for this start and for later restarts."""
@@ -562,7 +582,9 @@ class LocalMountBackend:
             text = cluster + b"\n" + pem
             if not cluster:  # the credential lacks the cluster's addresses
                 text = with_cluster(pem, self.cluster_file(mount.cluster))
-            replace_file(self._secret(target), text, secret=True)
+            file = self._secret(target)
+            if not file.exists() or file.read_bytes() != text:  # A new file causes a reconnect.
+                replace_file(file, text, secret=True)
         except OSError as e:
             raise ConfigError(f"the secrets of a mount cannot be saved: {e}") from e
 
@@ -585,7 +607,15 @@ class LocalMountBackend:
 
     def forget_secret(self, target: str) -> None:
         """Delete the files that the service keeps for a target in the secrets directory."""
-        for kind in (CREDENTIAL, KEY, DEVICE, METRICS, EVICTED, client_note.SUFFIX):
+        for kind in (
+            CREDENTIAL,
+            KEY,
+            DEVICE,
+            METRICS,
+            EVICTED,
+            client_note.SUFFIX,
+            dead_mounts.SUFFIX,
+        ):
             self._secret(target, kind).unlink(missing_ok=True)
         shutil.rmtree(self._secret(target, fence_note.SUFFIX), ignore_errors=True)
 

@@ -25,8 +25,8 @@ from weakref import WeakValueDictionary
 import trio
 
 from dfs.base.clock import Clock
-from dfs.errors import AlreadyExists, DeadlineExceeded, DfsError, InUse, NotFound
-from dfs.mountservice.machine import DEAD, GONE, ProcessHandle
+from dfs.errors import AlreadyExists, DeadlineExceeded, DfsError, Forbidden, InUse, NotFound
+from dfs.mountservice.machine import DEAD, GONE, REFUSED, ProcessHandle
 from dfs.mountservice.mount import SECRETS, MountRequest, MountStatus, describe_fence
 from dfs.mountservice.mount_list import MountList, MountListEntry
 from dfs.system.progress import SoftTimeout
@@ -87,6 +87,7 @@ class MountManager:
         self._clock = clock
         self._locks = WeakValueDictionary[str, trio.Lock]()  # only those that calls hold or await
         self._problems: dict[str, str] = {}  # by target
+        self._refusals: dict[str, str] = {}  # the last problem that waiting would not have ended
         self._died: dict[str, float] = {}  # see `MountCondition.died`
         self._processes: dict[str, ProcessHandle] = {}
         self._watches: dict[str, trio.CancelScope] = {}
@@ -125,6 +126,16 @@ class MountManager:
         """Return the requests of the targets that have a fenced mount, even a replaced one."""
         entries = self._mount_list.entries.items()
         return {target: entry.mount for target, entry in entries if self._backend.fences(target)}
+
+    def requests(self) -> dict[str, MountRequest]:
+        """Return the request of each resolved target."""
+        return {target: entry.mount for target, entry in self._mount_list.entries.items()}
+
+    def refusal(self, target: str) -> str:
+        """Return why a target's mount is refused, or "" if it works or only waits."""
+        problem = self._problems.get(target, "")
+        is_refused = problem.startswith(REFUSED) or problem == self._refusals.get(target)
+        return problem if is_refused else ""
 
     def conditions(self) -> dict[str, MountCondition]:
         """Return the condition of each mount by its resolved target."""
@@ -180,6 +191,13 @@ class MountManager:
         target = await self._backend.canonical(target)
         async with self._locked(target, end):
             await self._ensure_mounted_with_retries(target, self._attached(target).mount, end)
+
+    async def renew(self, target: str, credential: bytes) -> None:
+        """Replace a credential; see `dfs.mountservice.client.MountService.renew`."""
+        target = await self._backend.canonical(target)
+        entry = self._attached(target)
+        if entry.secret:
+            self._backend.keep_secret(target, replace(entry.mount, credential=credential))
 
     async def regroup(self, target: str, group: int | None, wait: float) -> None:
         """Mount with another group; see `dfs.mountservice.client.MountService.regroup`."""
@@ -252,6 +270,7 @@ class MountManager:
         self._mount_list.remove(target)
         self._backend.forget_secret(target)
         self._problems.pop(target, None)
+        self._refusals.pop(target, None)
         self._died.pop(target, None)
         self._processes.pop(target, None)
         self._inherited.discard(target)
@@ -303,6 +322,8 @@ class MountManager:
                     self._processes[target] = await self._backend.start(target, mount, left)
                 except DfsError as e:
                     self._problems[target] = str(e)
+                    if isinstance(e, Forbidden | InUse | NotFound):
+                        self._refusals[target] = str(e)
                     # The cluster may have refused the client of a dead mount, but not a new one.
                     if problem == FENCED or not self._backend.fence_reason(target):
                         raise

@@ -119,6 +119,8 @@ class MountStatus:
     fenced: bool = False  # The mount stays unusable until a container asks for a new one.
     # The reasons by device number, for this mount and for replaced ones that containers still have.
     fences: dict[str, str] = field(default_factory=dict)
+    # The reasons by pod UID, Docker container ID or process ID; see `broken_containers.py`.
+    broken: dict[str, str] = field(default_factory=dict)
 
     @property
     def healthy(self) -> bool:

@@ -3,7 +3,8 @@
 import logging
 import math
 import signal
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -25,6 +26,7 @@ from dfs.mountservice.mount import MountRequest
 from dfs.mountservice.mount_list import MountList
 from dfs.mountservice.mount_logs import MountLogRelay
 from dfs.mountservice.server import Routes, listen, serve
+from dfs.rpc import known_addresses
 from dfs.system.memory.allocator import trim_heap_periodically
 from dfs.system.progress import SoftTimeout
 from dfs.system.systemd import READY, notify
@@ -39,8 +41,12 @@ MAX_WAIT = 600.0  # upper limit of a request's `wait`, in seconds
 class MountApi:
     """The handlers of the requests that `dfs.mountservice.client` sends."""
 
-    def __init__(self, manager: MountManager) -> None:
+    def __init__(
+        self, manager: MountManager, broken: Callable[[str], dict[str, str]] = lambda _: {}
+    ) -> None:
+        """`broken` returns `MountStatus.broken` for a requested target."""
         self._manager = manager
+        self._broken = broken
 
     def routes(self) -> Routes:
         """Return the handler of each request."""
@@ -49,6 +55,7 @@ class MountApi:
             ("POST", "/attach"): self.attach,
             ("POST", "/attach-copy"): self.attach_copy,
             ("POST", "/reattach"): self.reattach,
+            ("POST", "/renew"): self.renew,
             ("POST", "/regroup"): self.regroup,
             ("POST", "/detach"): self.detach,
             ("GET", "/healthz"): self.health,
@@ -56,7 +63,10 @@ class MountApi:
 
     async def mounts(self, _: Any) -> Any:
         """List all mounts."""
-        return [mounted.to_json() for mounted in self._manager.mounts()]
+        return [
+            replace(mount, broken=self._broken(mount.target)).to_json()
+            for mount in self._manager.mounts()
+        ]
 
     async def attach(self, value: Any) -> Any:
         """Mount a volume."""
@@ -82,6 +92,14 @@ class MountApi:
         wait = _wait(value, 30.0)
         await self._manager.reattach(_target(value, "attach again"), wait)
         return {}
+
+    async def renew(self, value: Any) -> Any:
+        """Replace the credential of a running mount."""
+        match value:
+            case {"target": str(target), "credential": str(text), **rest} if not rest:
+                await self._manager.renew(target, text.encode("latin-1", errors="replace"))
+                return {}
+        raise InvalidArgument("the request must contain `target` and `credential`")
 
     async def regroup(self, value: Any) -> Any:
         """Mount a target again, with another group."""
@@ -141,6 +159,7 @@ def run(
     """
     state.mkdir(parents=True, exist_ok=True)
     secrets.mkdir(mode=0o700, parents=True, exist_ok=True)
+    known_addresses.share_beside(sockets[0])
     with locked(state, math.inf if container else LOCK_TIMEOUT, "mount service"):
         machine = LocalMountBackend(state, secrets, cluster, flags)
         clock = SystemClock()
@@ -202,7 +221,8 @@ async def _run(
     budget_routes: Routes,
     metrics: tuple[str, int] | None,
 ) -> None:
-    routes = {**MountApi(manager).routes(), **plugin.routes(), **budget_routes}
+    reporter = FenceReporter(manager, machine)
+    routes = {**MountApi(manager, reporter.broken_at).routes(), **plugin.routes(), **budget_routes}
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         async with trio.open_nursery() as nursery:
             if metrics is not None:
@@ -212,7 +232,7 @@ async def _run(
             await nursery.start(manager.run)
             nursery.start_soon(plugin.run)
             nursery.start_soon(relay.run)
-            nursery.start_soon(FenceReporter(manager, machine).run)
+            nursery.start_soon(reporter.run)
             nursery.start_soon(trim_heap_periodically)
             nursery.start_soon(machine.watch_containers)
             for path in sockets:  # the files remain after shutdown, so that clients keep retrying

@@ -18,6 +18,8 @@ _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
 _FSOPEN, _FSCONFIG, _FSMOUNT, _FSPICK = 430, 431, 432, 433
 _FS_CLOEXEC, _FSCONFIG_CMD_CREATE = 1, 6  # <linux/mount.h>
 _FSPICK_EMPTY_PATH, _FSCONFIG_CMD_RECONFIGURE = 8, 7
+_AT_FDCWD, _AT_STATX_DONT_SYNC = -100, 0x4000  # <linux/fcntl.h>
+_STATX_SIZE, _STATX_DEVICE_OFFSET = 256, 136  # <linux/stat.h>
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -46,6 +48,14 @@ def pidfd_send_signal(pidfd: int, signal: int) -> None:
 def become_subreaper() -> None:
     """Make the orphaned descendants of this process its children."""
     _libc.prctl(_PR_SET_CHILD_SUBREAPER, 1)
+
+
+def cached_device(path: str | os.PathLike[str]) -> str:
+    """The major:minor of a file, without a request to its file system; raises `OSError`."""
+    result = ctypes.create_string_buffer(_STATX_SIZE)
+    _checked(_libc.statx(_AT_FDCWD, os.fsencode(path), _AT_STATX_DONT_SYNC, 0, result))
+    major, minor = (ctypes.c_uint32 * 2).from_buffer(result, _STATX_DEVICE_OFFSET)
+    return f"{major}:{minor}"
 
 
 def memfd_create(name: str) -> int:

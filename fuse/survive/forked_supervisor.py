@@ -23,6 +23,7 @@ from dfs.fuse.survive.supervisor import (
     SpareProcess,
     report,
 )
+from dfs.mounts.stop_order import END_NOW, waits_for_containers
 from dfs.system.command_line import set_command_line
 from dfs.system.forks import close_all_except, fork
 
@@ -45,6 +46,14 @@ class ForkedSupervisor(MountSupervisor):
         self._predecessor: socket.socket | None = None  # until that time, in a takeover
         self._successor: socket.socket | None = None  # it has received the offer
         self._releasing = False  # whether the successor waits for the mount process to exit
+        if waits_for_containers(self._stop_signal):
+            self._stop_signal = END_NOW
+
+    def _on_signal(self, number: int, frame: object) -> None:
+        if not waits_for_containers(number) or self._device < 0:
+            super()._on_signal(number, frame)
+        elif self._uptime() >= 0:  # The container's main process repeats the signal.
+            self._signal(signal.SIGTERM)
 
     def take_over(self) -> None:
         """Make `run` continue the mount of the process in the pid file; raises `DfsError`."""

@@ -124,6 +124,8 @@ class SpareProcess:
 class MountSupervisor:
     """Runs the processes of one mount, one after another."""
 
+    _stop_signal = signal.SIGTERM
+
     def __init__(self, arguments: list[str], *, resolved: bool = False) -> None:
         """If the mount point is `resolved`, it has no symbolic links and is not accessed."""
         self._command, self._ready = command(arguments, resolved=resolved)
@@ -142,7 +144,7 @@ class MountSupervisor:
         self._upgraded = False  # whether an upgrade has succeeded
         self._spare_due = 0.0  # when a dead spare is replaced
         self._stop_requested = self._upgrade_requested = False
-        self._stop_sent = False  # whether `_child` has got SIGTERM
+        self._stop_sent = False  # whether `_child` has got `_stop_signal`
         self._given_up = False  # after END or START_TIMEOUT; no further process is started
         self._serving_since: float | None = None
         self._down_since: float | None = None  # when the last serving process ended
@@ -221,7 +223,7 @@ class MountSupervisor:
             may_stop = self._uptime() >= 0 or self._device < 0
             if self._stop_requested and may_stop and not self._stop_sent:
                 self._stop_sent = True
-                self._signal(signal.SIGTERM)
+                self._signal(self._stop_signal)
             if self._uptime() >= 0:
                 self._while_serving()
             elif self._timed_out(START_TIMEOUT) and self._waits_for_cluster():

@@ -15,7 +15,6 @@ import contextlib
 import logging
 import os
 import shutil
-import signal
 import subprocess
 import time
 from collections.abc import Iterator
@@ -39,6 +38,7 @@ from dfs.mounts.mount_users import (
     users,
 )
 from dfs.mounts.serving import fence_at, fenced_processes, mount_point, servers_of
+from dfs.mounts.stop_order import END_NOW
 from dfs.system.command_line import command_line
 from dfs.system.progress import ProgressDeadline, SoftTimeout, communicate, with_descendants
 from dfs.system.vfs.mountinfo import KIND, MountEntry, canonical, mounts_at
@@ -195,7 +195,7 @@ def _terminate(mount: MountEntry, servers: list[int]) -> None:
     for pid in servers:
         try:
             with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGTERM)
+                os.kill(pid, END_NOW)
         except PermissionError:
             raise DfsError(f"{mount.point} is another user's mount: unmount it as root") from None
     # There is one timeout for the kernel's pages, and one for the last commit.

@@ -13,40 +13,13 @@ import pytest
 from dfs.mounts.serving import fenced_processes, serving
 from dfs.system.vfs.mountinfo import mounts_at
 from tests.support.clusters.localcluster import wait_gone
-from tests.support.hosts.namespaces import forgets
+from tests.support.hosts.volume_container import Container
 from tests.support.services.csidriver import Pod, mode, running
 from tests.support.waiting import wait_until
 from tests.support.workloads.lostlocks import losing_locks
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]
 SHARED = mode("MULTI_NODE_MULTI_WRITER")
-
-
-class Container:
-    """A mount namespace that has a volume, and receives whatever is mounted on top of it."""
-
-    def __init__(self, source, inside):
-        inside.mkdir()
-        self._process = subprocess.Popen(
-            ["unshare", "--mount", "--propagation", "slave", "sh", "-ec",
-             f"mount --bind {source} {inside}; {forgets(inside)} echo; exec cat"],
-            stdin=subprocess.PIPE, stdout=subprocess.PIPE,
-        )  # fmt: skip
-        assert self._process.stdout.readline() == b"\n"
-        self._file = f"/proc/{self._process.pid}/root{inside}/file"
-
-    def write(self):
-        """Return the error of a write, or ""."""
-        try:
-            with open(self._file, "w") as file:
-                file.write("text")
-        except OSError as e:
-            return e.strerror
-        return ""
-
-    def stop(self):
-        if self._process.returncode is None:
-            self._process.communicate(timeout=30)
 
 
 @pytest.fixture
@@ -67,8 +40,8 @@ def start(driver, tmp_path):
     """`start(source)` starts a container."""
     started = []
 
-    def container(source):
-        started.append(Container(source, tmp_path / f"container{len(started)}"))
+    def container(source, setup=":"):
+        started.append(Container(source, tmp_path / f"container{len(started)}", setup))
         return started[-1]
 
     yield container
@@ -79,6 +52,10 @@ def start(driver, tmp_path):
 def problem(pod):
     stats = pod.driver("NodeGetVolumeStats", volume_id=pod.volume, volume_path=str(pod.where))
     return stats.volume_condition.message if stats.volume_condition.abnormal else ""
+
+
+def broken(driver):
+    return {int(pid) for mount in driver.mounts.ask("mounts") for pid in mount.broken}
 
 
 def kill_mount(target):
@@ -229,10 +206,51 @@ def test_an_exclusive_mount_returns_only_when_its_lock_holder_has_let_go(driver,
         fcntl.flock(held, fcntl.LOCK_EX)
         kill_mount(pod.staging)
         wait_until(lambda: "holds a lock" in problem(pod), what=driver.mounts.log)
+        wait_until(lambda: broken(driver) == {container.pid}, what=driver.mounts.log)
         assert container.write()
     finally:
         with contextlib.suppress(OSError):  # The mount is dead.
             os.close(held)
     wait_until(lambda: container.write() == "", what=driver.mounts.log)
+    container.stop()
+    pod.end()
+
+
+def test_only_containers_that_still_use_a_replaced_mount_are_reported(driver, start):
+    service = driver.mounts
+    pod = Pod(driver, driver.create("used", capability=SHARED).volume_id, "web", SHARED)
+    by_path = start(pod.stage().publish())
+    stuck = [start(pod.where, setup) for setup in ("cd $volume", "exec 3>$volume/log")]
+    kill_mount(pod.staging)
+    wait_until(lambda: by_path.write() == "", what=service.log)
+    wait_until(lambda: broken(driver) == {each.pid for each in stuck}, what=service.log)
+
+    service.end()
+    service.start()
+    stuck[0].stop()
+    wait_until(lambda: broken(driver) == {stuck[1].pid}, what=service.log)
+    named = f"mount of process {stuck[1].pid} "
+    wait_until(
+        lambda: named in driver.cluster.dfs("health", "--json", check=False).stdout, interval=2
+    )
+    stuck[1].stop()
+    wait_until(lambda: not broken(driver), what=service.log)
+    by_path.stop()
+    pod.end()
+
+
+def test_a_refused_mount_is_reported_until_kubelet_brings_its_new_credential(driver, start):
+    cluster, file = driver.cluster, driver.base / "carol.dfs"
+    volume = driver.create("hers", capability=SHARED).volume_id
+    cluster.dfs("user", "add", "carol", "--grant", "hers:rw", "--output", file)
+    pod = Pod(driver, volume, "web", SHARED, secrets={"credential": file.read_text()})
+    container = start(pod.stage().publish())
+    cluster.dfs("user", "rotate", "carol", "--output", file)
+    wait_until(lambda: broken(driver) == {container.pid}, 120, driver.mounts.log)
+    named = f"mount of process {container.pid} "
+    wait_until(lambda: named in cluster.dfs("health", "--json", check=False).stdout, interval=2)
+
+    pod.publish(secrets={"credential": file.read_text()})
+    wait_until(lambda: not broken(driver) and not container.write(), what=driver.mounts.log)
     container.stop()
     pod.end()

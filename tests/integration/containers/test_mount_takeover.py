@@ -22,8 +22,10 @@ from dfs.mounts.serving import servers_of, serving
 from dfs.mountservice.client import MountRequest
 from dfs.system.command_line import command_line
 from dfs.system.forks import is_descendant
+from dfs.system.progress import with_descendants
 from dfs.system.vfs.mountinfo import mounts_at
 from tests.support.clusters.localcluster import free_ports, wait_gone
+from tests.support.hosts import volume_container
 from tests.support.services.mountservice import Service
 from tests.support.waiting import wait_until
 
@@ -148,6 +150,35 @@ def test_an_upgrade_and_a_rollback_keep_files_open(container, shared_cluster):
     for target in targets:
         assert not mounts_at(target)
         assert shared_cluster.dfs("cat", f"{target.name}:/last").stdout == "not synced"
+
+
+@pytest.mark.parametrize("event", ["reboot", "deletion", "force"])
+def test_after_sigterm_a_mount_serves_its_containers_until_they_end(
+    container, shared_cluster, tmp_path, event
+):
+    old = container().begin().wait_ready()
+    used, unused = old.mount(f"{event}-used", exclusive=True), old.mount(f"{event}-unused")
+    program = volume_container.Container(used, tmp_path / "inside")
+    try:
+        with in_use(used):
+            for pid in (
+                with_descendants([old.process.pid]) if event == "reboot" else [old.process.pid]
+            ):
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGTERM)
+            wait_until(lambda: not serving(unused), TIMEOUT, old.log)
+            if event == "deletion":  # Kubernetes starts the successor beside the terminating pod.
+                new = container().begin().wait_ready()
+                assert old.process.wait(TIMEOUT) == 0
+                assert new.serves(used)
+        assert program.write() == ""
+        if event == "force":
+            shared_cluster.dfs("umount", "--force", used)
+            assert program.write()
+    finally:
+        program.stop()
+    assert old.process.wait(60) == 0  # before the container's own time limit
+    assert shared_cluster.dfs("cat", f"{used.name}:/file").stdout == "text"
 
 
 def test_a_container_that_cannot_reach_the_cluster_interrupts_nothing(container, tmp_path):

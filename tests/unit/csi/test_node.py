@@ -125,3 +125,15 @@ async def test_publishing_replaces_a_fenced_mount_and_only_its_pods_are_abnormal
         request = SimpleNamespace(volume_id="v", volume_path=path)
         condition = (await service.node_get_volume_stats(request))["volume_condition"]
         assert condition["abnormal"] == ("a conflict" in condition["message"]) == abnormal
+
+
+@pytest.mark.realtime
+async def test_only_a_broken_pod_has_an_abnormal_volume(monkeypatch):
+    staged = MountStatus("v", "/staged", (), "", 0, broken={"uid1": "it has died"})
+    monkeypatch.setattr(node, "binds", Mock(space=lambda _: MountSpace(0, 0, 0, 0, 0)))
+    mounts = Mock(mounts=AsyncMock(return_value=[staged]))
+    service = NodeService(None, mounts, NamedLocks(), NodeLocation("m1"))
+    for pod, abnormal in (("uid1", True), ("uid2", False)):
+        request = SimpleNamespace(volume_id="v", volume_path=f"/kubelet/pods/{pod}/volumes/v")
+        condition = (await service.node_get_volume_stats(request))["volume_condition"]
+        assert condition["abnormal"] == (f"restart pod {pod}" in condition["message"]) == abnormal

@@ -2,6 +2,7 @@
 
 import pytest
 
+from dfs.mountservice import broken_containers
 from dfs.mountservice.holders import has_volume
 from dfs.system.vfs.mountinfo import KIND, MountEntry
 
@@ -40,3 +41,13 @@ TABLES = {
 def test_only_a_mount_on_a_directory_of_the_container_is_a_volume(name, machine):
     table, expected = TABLES[name]
     assert has_volume("0:50", TARGET, machine, table) == expected
+
+
+def test_a_container_is_named_as_its_users_know_it(monkeypatch, tmp_path):
+    uid, container = "0c1d2e3f-0000-4000-8000-00000000abcd", "ab" * 32
+    in_pod = f"0::/kubepods-pod{uid.replace('-', '_')}.slice/cri-containerd-{container}.scope"
+    monkeypatch.setattr(broken_containers, "POD_LOGS", tmp_path)
+    assert broken_containers.identify(1, in_pod).name == f"pod {uid}"
+    (tmp_path / f"shop_db-0_{uid}").mkdir()
+    assert broken_containers.identify(1, in_pod) == (uid, "pod shop/db-0", True)
+    assert broken_containers.identify(1, f"0::/docker/{container}").name == "container abababababab"

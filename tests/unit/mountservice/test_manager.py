@@ -234,3 +234,16 @@ async def test_a_call_waits_for_an_attach_that_has_waited_for_a_detach(book, mac
         assert not machine.there
         assert not keeper.mounts()
         assert not keeper._locks
+
+
+@pytest.mark.parametrize(("error", "refusal"), [(InUse("why"), "why"), (NoQuorum("down"), "")])
+async def test_a_dead_mount_is_refused_unless_it_only_waits(book, machine, error, refusal):
+    async with keeping(book, machine) as keeper:
+        await keeper.attach(MOUNT, 30)
+        machine.refuse += [error] * 100
+        machine.die(MOUNT.target)
+        await trio.sleep(60)
+        assert keeper.refusal(MOUNT.target) == refusal
+        machine.refuse.clear()
+        await trio.sleep(60)
+        assert keeper.refusal(MOUNT.target) == ""

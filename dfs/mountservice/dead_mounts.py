@@ -1,0 +1,88 @@
+"""Finds the containers that the replacement of a dead mount has not repaired.
+
+The replacement repairs paths. Open files, mappings and working directories stay in the dead mount,
+and most servers report errors for them and go on. These functions block.
+"""
+
+import errno
+import os
+import time
+from collections.abc import Container, Iterable, Sequence
+from pathlib import Path
+
+from dfs.disk.sharedfile import replace_file
+from dfs.mounts.mount_users import namespace_members, other_namespaces, references
+from dfs.mountservice.holders import has_volume
+from dfs.mountservice.nesting import covered
+from dfs.system import linux
+from dfs.system.vfs.mountinfo import MountEntry, mounts
+
+SUFFIX = ".dead"  # of the file with the device numbers of a target's dead mounts
+GRACE = 4.0  # seconds in which programs may open their files again
+# Seconds in which a new container may still get the dead mount, until kubelet publishes again.
+WATCHED = 120.0
+
+
+class DeadMounts:
+    """The dead mounts of one target that containers may still use."""
+
+    def __init__(self, file: Path, target: str) -> None:
+        """`file` outlasts the service."""
+        self._file = file
+        self._target = target
+
+    def _read(self) -> tuple[float, set[str]]:
+        """Return the seconds since the last replacement, and the devices."""
+        try:
+            since, *devices = self._file.read_text().split()
+        except FileNotFoundError:
+            return 0.0, set()
+        return time.monotonic() - float(since), {*devices}
+
+    def add(self, devices: Iterable[str]) -> None:
+        """Note that a new mount has just replaced these."""
+        if all_devices := self._read()[1].union(devices):
+            words = str(time.monotonic()), *sorted(all_devices)
+            replace_file(self._file, " ".join(words).encode(), secret=True)
+
+    def users(self, current: str, taken: Container[str]) -> list[int]:
+        """Return a process of each container that uses a dead mount.
+
+        `current` is the target's device now. The kernel gives the number of a mount that has ended
+        everywhere to the next one, so numbers that other mounts have `taken` do not count.
+        """
+        age, devices = self._read()
+        if age < GRACE:
+            return []
+        dead = {device for device in devices if device != current and device not in taken}
+        own = mounts()
+        return [
+            pid
+            for _, pid, table in other_namespaces()
+            if any(self._shows(device, own, table) for device in dead)
+            or (self._shows(current, own, table) and _has_dead_files(pid, dead))
+        ]
+
+    def forget_if_old(self) -> None:
+        """End the search, after `users` has found none."""
+        age, _ = self._read()
+        if age > WATCHED:
+            self._file.unlink(missing_ok=True)
+
+    def _shows(self, device: str, own: Sequence[MountEntry], table: Sequence[MountEntry]) -> bool:
+        visible = [m for m in table if m.device != device or not covered(m, table)]
+        return has_volume(device, self._target, own, visible)
+
+
+def _has_dead_files(container: int, devices: Container[str]) -> bool:
+    links = (link for pid in namespace_members(container) for link in references(pid))
+    return any(_is_dead(link, devices) for link in links)
+
+
+def _is_dead(link: Path, devices: Container[str]) -> bool:
+    try:
+        if linux.cached_device(link) in devices:
+            os.statvfs(link)  # Any other kind of file system may have that number by now.
+    except OSError as e:  # also if the process has just closed the file
+        return e.errno in (errno.ENOTCONN, errno.ECONNABORTED)
+    return False
