@@ -42,6 +42,15 @@ identify_cluster() {
     fi
 }
 
+# The kubectl of k3s prefers this file to ~/.kube/config, but Helm and any other kubectl do not know it.
+share_k3s_config() {
+    local config=${K3S_KUBECONFIG_OUTPUT:-/etc/rancher/k3s/k3s.yaml}
+    [[ -z ${KUBECONFIG:-} && -e $config ]] || return 0
+    [[ ! -e ~/.kube/config || $(command -v kubectl) -ef $(command -v k3s) ]] || return 0
+    [ -r "$config" ] || die "$config is not readable: run this script as root, or set KUBECONFIG to a copy of that file"
+    export KUBECONFIG=$config
+}
+
 load_image() {
     local as_root=()
     [ "$(id -u)" = 0 ] || as_root=(sudo)
@@ -57,6 +66,7 @@ if [[ ${1:-} == -h || ${1:-} == --help ]]; then
     exit
 fi
 require docker kubectl helm
+share_k3s_config
 identify_cluster
 require "$kind"
 

@@ -33,7 +33,13 @@ def install(directory, *arguments, **cluster):
     (log := directory / "log").touch()
     done = subprocess.run(
         [ROOT / "deploy/k8s/install.sh", *arguments],
-        env={"PATH": f"{directory}:/usr/bin:/bin", "LOG": log, **cluster},
+        env={
+            "PATH": f"{directory}:/usr/bin:/bin",
+            "LOG": log,
+            "HOME": directory,
+            "K3S_KUBECONFIG_OUTPUT": "k3s.yaml",
+            **cluster,
+        },
         cwd=directory,
         capture_output=True,
         text=True,
@@ -76,3 +82,21 @@ def test_another_cluster_is_refused_before_anything_is_built(tmp_path, cluster, 
     done, calls = install(tmp_path, **cluster)
     assert (done.returncode, calls) == (1, [])
     assert message in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("own", "expected"),
+    [("", "k3s.yaml"), ("variable", "mine"), ("file", ""), ("link", "k3s.yaml")],
+)
+def test_helm_gets_the_cluster_that_kubectl_uses_on_k3s(tmp_path, monkeypatch, own, expected):
+    monkeypatch.setitem(PROGRAMS, "helm", 'echo "config=${KUBECONFIG-}" >>"$LOG"')
+    (tmp_path / "k3s.yaml").touch()
+    if own in ("file", "link"):
+        (tmp_path / ".kube").mkdir()
+        (tmp_path / ".kube/config").touch()
+    if own == "link":
+        monkeypatch.setitem(PROGRAMS, "k3s", f'[ "$1" != ctr ] || exec cat\n{KUBECTL}')
+        (tmp_path / "kubectl").symlink_to("k3s")
+    variables = {"KUBECONFIG": "mine"} if own == "variable" else {}
+    done, calls = install(tmp_path, VERSION="v1.33.1+k3s1", **variables)
+    assert (done.returncode, calls[-1]) == (0, f"config={expected}")
