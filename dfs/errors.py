@@ -6,6 +6,7 @@ Programs should branch on the class, on `errno` or on `details`.
 """
 
 import errno as _errno
+import os as _os
 from collections.abc import Iterator
 from typing import Any, ClassVar
 
@@ -13,8 +14,12 @@ from typing import Any, ClassVar
 # replacing the node.  Messages must use the constants, so that both sides change together.
 LOST_DISK = "treat this data directory as a lost disk"
 MUST_NOT_VOTE = "this node must not vote"
-# How to start daemons, for messages.  A client cannot know how the cluster was installed.
-HOW_TO_START = "`systemctl start` on their machines, or `dfs cluster up` for a test cluster"
+# How to start daemons, for messages.  A client can only guess how the cluster was installed.
+HOW_TO_START = (
+    "the help of `kubectl describe pod`, which shows why a daemon's pod is not running"
+    if "KUBERNETES_SERVICE_HOST" in _os.environ
+    else "`systemctl start` on their machines, or `dfs cluster up` for a test cluster"
+)
 
 
 class DfsError(Exception):

@@ -176,6 +176,8 @@ class VolumeSummary:
     held_bytes: int | None = None  # what its quota counts; `bytes` is the sum of the file sizes
     history: HistorySummary | None = None  # as of the last GC cycle
     lacks_budget: bool = False  # It keeps history, and has no budget setting, not even `none`.
+    claim: str = ""  # the claim for which the CSI driver has made it, until the driver deletes it
+    left_behind: bool = False  # The CSI driver has deleted it, and no snapshot needs it.
 
     @property
     def counted_bytes(self) -> int:

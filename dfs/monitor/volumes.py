@@ -17,7 +17,7 @@ import trio
 from dfs.base.ids import SYSTEM_VOLUME, scheme_in
 from dfs.client import states
 from dfs.client.connect import Cluster
-from dfs.client.registry import CREATED, SEALED_KEY, Registry
+from dfs.client.registry import CREATED, SEALED_KEY, Registry, VolumeInfo
 from dfs.client.volumes.links import VolumeLinks
 from dfs.client.volumes.usage import BATCH, VolumeUsage, decode_usage
 from dfs.cluster.eras import era_of
@@ -105,6 +105,7 @@ class VolumeTracker:
             snapshots = await session.read(partial(states.snapshots, volume_id=key))
             self._creators[key] = {name for snapshot in snapshots for name in snapshot.made_by}
             volume.snapshots = sum(states.until(snapshot.name) is None for snapshot in snapshots)
+            _note_claim(volume, info, snapshots)
             if info.state == CREATED and (settings := VolumeLinks.of(key, info.params)):
                 links[key] = settings, ReportReader(self._cluster, key)
             else:
@@ -170,6 +171,16 @@ class VolumeTracker:
         volume.peers = [
             _peer(report, name, role, now) for name, (role, _) in sorted(links.peers.items())
         ]
+
+
+def _note_claim(volume: VolumeSummary, info: VolumeInfo, snapshots: list[states.State]) -> None:
+    """Add what the CSI driver has recorded; see `dfs.csi.names` and `dfs.csi.deletion`."""
+    is_hidden = info.name == f"csi-deleted-{volume.id}"
+    record = {} if is_hidden else info.params.get("csi", {})
+    volume.claim = record.get("claim") or record.get("name", "")
+    volume.left_behind = is_hidden and all(
+        states.until(state.name) or states.is_backup_base(state) for state in snapshots
+    )
 
 
 def _clients(sessions: tuple[tuple[Any, ...], ...]) -> list[ClientActivity]:

@@ -14,6 +14,7 @@ from dfs.cluster.erasure.stripes import refusal
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterNode
 from dfs.daemon.datadir import PROGRAMS
 from dfs.daemon.workers import PAUSED
+from dfs.monitor.health.kubernetes_advice import pod_of, revive_pod
 from dfs.monitor.health.protection_checks import proposed_weights
 from dfs.monitor.observation import ClusterObservation
 from dfs.monitor.report import Advice
@@ -36,6 +37,9 @@ def advise(seen: ClusterObservation, code: str, subjects: list[str]) -> Iterator
         yield from _reweigh(seen)
     if code in ("HISTORY_NO_BUDGET", "HISTORY_LARGE", "HISTORY_SHORT"):
         yield from _fit_history(seen, code, set(subjects))
+    if code == "VOLUME_LEFT_BEHIND":
+        for name in subjects:
+            yield Advice("delete-volume", name, ("dfs", "volume", "delete", name))
     for node in seen.map.nodes:
         if node.name not in subjects:
             continue
@@ -81,7 +85,9 @@ def _revive(seen: ClusterObservation, node: ClusterNode, code: str) -> Iterator[
     advice_on_host = partial(Advice, subject=name, host=node.host)
     roles = [r for r in ROLES if node.address(r) and not is_nowhere(node.address(r))]
     broken = [role for role in roles if (node.number, role) not in model.working]
-    if broken and code != "DISK_FAILED":
+    if pod := pod_of(node):
+        yield from revive_pod(name, pod, code)
+    elif broken and code != "DISK_FAILED":
         action = "start" if code == "NODE_DOWN" else "restart"
         if seen.uses_systemd or not is_local(node.address(broken[0])):
             units = (f"dfs-{PROGRAMS[role]}@{name}" for role in broken)
@@ -98,6 +104,8 @@ def _revive(seen: ClusterObservation, node: ClusterNode, code: str) -> Iterator[
             removal = "dfs", "cluster", "node", "remove", "--lost", name
             when = "its chunkserver is stopped and lost for good (then run `dfs cluster plan`)"
             yield Advice("remove-node", name, removal, when=when)
+    elif pod:
+        return  # A replacement has several steps, to which the remedy refers.
     elif broken == [CHUNK]:
         path = seen.disk_path(node.number, CHUNK) or "its path"
         when = f"the disk has failed, and a new one is mounted at {path} (keep the old one)"
@@ -126,6 +134,8 @@ def _is_dispensable(seen: ClusterObservation, disk: ClusterNode) -> bool:
 
 def _make_room(seen: ClusterObservation, node: ClusterNode) -> Iterator[Advice]:
     yield Advice("collect", node.name, ("dfs", "gc", "run"), when="you have deleted data")
+    if pod_of(node):
+        return
     status = seen.answers.get((node.number, CHUNK))
     if isinstance(status, dict) and (is_full(CHUNK, status) or status.get("disk_level") != "ok"):
         argv = "dfs", "node", "disk", "add", owner_of(node), "PATH"

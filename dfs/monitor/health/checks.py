@@ -5,8 +5,10 @@ from collections.abc import Iterable, Iterator
 
 from dfs.errors import Forbidden, FsError, UnknownMethod
 from dfs.monitor.health.advice import advise
+from dfs.monitor.health.claim_checks import check_claims
 from dfs.monitor.health.codes import CODES
 from dfs.monitor.health.keyspace_checks import check_keyspaces
+from dfs.monitor.health.kubernetes_advice import remedies_for
 from dfs.monitor.health.limit_checks import check_limits
 from dfs.monitor.health.node_checks import check_nodes
 from dfs.monitor.health.protection_checks import check_protection
@@ -35,17 +37,19 @@ def evaluate(seen: ClusterObservation) -> list[Check]:
     findings = [*check_nodes(seen), *check_volumes(seen), *check_limits(seen)]
     findings += check_keyspaces(seen)
     findings += check_protection(seen)
+    findings += check_claims(seen)
     findings += _failed_reads(seen, {code for code, _, _ in findings})
     texts: dict[str, dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
     for code, subject, text in dict.fromkeys(findings):
         texts[code][subject].append(text)
+    remedies = remedies_for(seen.map)
     return [
         Check(
             code,
             kind.severity,
             kind.summary,
             {subject: "; ".join(parts) for subject, parts in texts[code].items()},
-            kind.remedy,
+            remedies.get(code, kind.remedy),
             _since(seen, code),
             _muted_until(seen, code, texts[code]),
             tuple(advise(seen, code, [*texts[code]])),

@@ -518,6 +518,15 @@ _TYPES = (
         "volumes.md",
     ),
     CheckType(
+        "VOLUME_LEFT_BEHIND",
+        WARNING,
+        "The volume of a deleted claim still holds its files",
+        "The CSI driver keeps a deleted volume as `csi-deleted-ID` until it deletes the last"
+        " snapshot. This volume has none. Release 0.5 or earlier deleted the claim and its snapshot"
+        " at the same time, an operator deleted the snapshot, or a deletion has not finished yet.",
+        "Delete the volume with `dfs volume delete`.",
+    ),
+    CheckType(
         "SETTING_INVALID",
         WARNING,
         "A setting of a volume is not in effect",
@@ -616,6 +625,16 @@ _TYPES = (
         " when the history exceeds what `auto` would allow.",
         "Set the budget to `auto` or a size. To keep all of the history, set it to `none`.",
         "snapshots.md",
+    ),
+    CheckType(
+        "CLAIMS_EXCEED_DISKS",
+        OK,
+        "The claims promise more space than the disks have",
+        "The size of a Kubernetes claim is a quota, and reserves no space. If all claims filled up,"
+        " writes would fail with ENOSPC first. History and other volumes need further space. The"
+        " check also names each claim that is larger than the whole cluster.",
+        "Add capacity before the claims fill up.",
+        "kubernetes-volumes.md#capacity",
     ),
     CheckType(
         "CHECK_LIMITED",

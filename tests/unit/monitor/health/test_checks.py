@@ -1,9 +1,11 @@
 """Every health check, from made-up observations."""
 
+import runpy
 from dataclasses import replace
 
 import pytest
 
+from dfs import errors
 from dfs.admin.membership.spec import local_nodes
 from dfs.admin.status import summarise
 from dfs.base.ids import Scheme
@@ -183,6 +185,11 @@ CASES = [
     ("DATA_UNAVAILABLE node4; NODE_DOWN node4", {"c4": DOWN, "c1": {"unavailable": (1, (4,))}}),
     ("", {"volume": {"quota_bytes": 2 * GIB}}),
     ("", {"volume": {"quota_bytes": 1000, "bytes": 0}}),
+    ("VOLUME_LEFT_BEHIND v", {"volume": {"left_behind": True}}),
+    ("CLAIMS_EXCEED_DISKS cluster v", {"volume": {"claim": "a/b", "quota_bytes": 70 * GIB}}),
+    ("", {"volume": {"claim": "a/b", "quota_bytes": 70 * GIB, "copies": 2}}),
+    ("NODE_DOWN node4", {"volume": {"claim": "a/b", "quota_bytes": 55 * GIB}, "c4": DOWN}),
+    ("", {"volume": {"quota_bytes": 70 * GIB}}),
     ("SETTING_INVALID v", {"volume": {"invalid_settings": ["history is 7"]}}),
     ("QUOTA_NEAR v", {"volume": {"quota_inodes": 100, "inodes": 90}}),
     ("QUOTA_REACHED v", {"volume": {"quota_bytes": 10 << 20, "bytes": 19 << 19}}),
@@ -390,3 +397,33 @@ def test_a_dead_chunkserver_of_a_departing_node_can_be_given_up_once():
 def test_a_warning_precedes_the_limit_of_disks(monkeypatch, limit, expected):
     monkeypatch.setattr("dfs.monitor.health.limit_checks.MAX_DISKS", limit)
     assert raised() == expected
+
+
+def test_overcommit_is_a_note_that_says_how_far_it_goes():
+    seen = observe(volume={"claim": "a/b", "quota_bytes": 40 * GIB})
+    seen.volumes *= 3
+    (check,) = evaluate(seen)
+    assert (check.severity, [*check.details]) == (Severity.OK, ["cluster"])
+    assert "which is 2.0" in check.details["cluster"]
+
+
+@pytest.mark.parametrize(("suffix", "container"), [("", "chunkserver"), ("-disk2", "disk2")])
+def test_the_advice_for_a_daemon_in_a_pod_uses_kubectl(suffix, container):
+    address = "tcp://chunkserver-3.chunkserver.store.svc.seoul.example:7402"
+    pod = replace(MAP.node(4), name=f"chunkserver-3{suffix}", metadata_addr="", chunk_addr=address)
+    node_map = ClusterMap.create(bytes(16), [*MAP.nodes[:3], pod])
+    (hung,) = evaluate(observe(node_map, c4=HUNG))
+    assert [" ".join(advice.argv) for advice in hung.commands] == [
+        "kubectl -n store describe pod chunkserver-3",
+        f"kubectl -n store logs chunkserver-3 -c {container}",
+        "kubectl -n store delete pod chunkserver-3",
+    ]
+    for fault in (DOWN, {"disk_level": "full"}, {"problems": (("DISK_FAILED", "EIO"),)}):
+        check, *_ = evaluate(observe(node_map, c4=fault))
+        assert "docs/kubernetes.md" in check.remedy
+        assert all(str(advice).startswith(("kubectl", "dfs gc")) for advice in check.commands)
+
+
+def test_errors_in_a_pod_advise_kubectl(monkeypatch):
+    monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
+    assert "kubectl" in runpy.run_path(errors.__file__)["HOW_TO_START"]
