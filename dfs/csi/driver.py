@@ -6,13 +6,20 @@ from pathlib import Path
 from dfs.csi.identity import IdentityService
 from dfs.csi.named_locks import NamedLocks
 from dfs.csi.node import NodeLocation, NodeService
+from dfs.csi.oversized import ALLOW_OVERSIZE, OversizePolicy
 from dfs.csi.server import serve, socket_of
 from dfs.csi.snapshots import SnapshotController
 from dfs.csi.volumes import VolumeController
 from dfs.mountservice.client import MountService
 
 
-async def run(endpoint: str, file: Path, mounts: Path, location: NodeLocation) -> None:
+async def run(
+    endpoint: str,
+    file: Path,
+    mounts: Path,
+    location: NodeLocation,
+    oversize: OversizePolicy = ALLOW_OVERSIZE,
+) -> None:
     """Serve until cancelled.  `file` is the cluster file, and `mounts` the service's socket."""
     locks = NamedLocks()
     socket = socket_of(endpoint)
@@ -20,7 +27,7 @@ async def run(endpoint: str, file: Path, mounts: Path, location: NodeLocation) -
     location = replace(location, zone_file=location.zone_file or Path(f"{socket}.zone"))
     services = (
         IdentityService(),
-        VolumeController(file, locks),
+        VolumeController(file, locks, oversize),
         SnapshotController(file, locks),
         NodeService(file, MountService(mounts), locks, location),
     )

@@ -5,22 +5,24 @@ within its volume.  A repeated CreateSnapshot therefore searches all volumes, an
 snapshots that the driver made (`CREATOR`).
 """
 
-import contextlib
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from dfs.client import states
 from dfs.client.registry import CREATED, Registry, VolumeInfo
-from dfs.client.snapshots import create_snapshot, delete_snapshot
+from dfs.client.snapshots import MAX_SNAPSHOTS, check_there, dated_state, list_found
 from dfs.client.states import State
 from dfs.csi.connection import registry_as_caller as registry
+from dfs.csi.deletion import is_deleted, is_lasting, original_name, remove_if_unneeded
 from dfs.csi.named_locks import NamedLocks
-from dfs.csi.names import CREATOR, RECORD, SnapshotId, VolumeId, dfs_name
+from dfs.csi.names import CREATOR, SnapshotId, VolumeId, dfs_name
 from dfs.csi.refusal import invalid
 from dfs.csi.requests import page, require_fields
 from dfs.csi.sizes import record_size, snapshot_size
-from dfs.csi.volumes import find, find_snapshot, flush_mounts, is_deleted, lasting_snapshots
+from dfs.csi.volumes import find, find_snapshot, flush_mounts
 from dfs.errors import AlreadyExists, NotFound
+from dfs.volume import items
 from dfs.volume.lineage import VolumeLineage
 from dfs.volume.view import Txn
 
@@ -29,8 +31,7 @@ Found = list[tuple[VolumeInfo, State]]
 
 def volume_of(info: VolumeInfo) -> str:
     """The id of a snapshot's volume, which may have been deleted since."""
-    name = info.params.get(RECORD, {}).get("was", info.name) if is_deleted(info) else info.name
-    return str(VolumeId(name, info.volume_id.hex()))
+    return str(VolumeId(original_name(info), info.volume_id.hex()))
 
 
 def _former(info: VolumeInfo) -> list[str]:
@@ -53,22 +54,68 @@ def snapshot_message(info: VolumeInfo, state: State) -> dict[str, Any]:
 
 async def find_snapshots(volumes: Registry, name: str = "") -> Found:
     """All snapshots, or those of one name."""
-    if name.startswith(states.INTERNAL):
-        return []
     there = [info for info in await volumes.list() if info.state == CREATED]
 
     def look(txn: Txn) -> Found:
-        found: Found = []
-        for info in there:
-            if name:
-                one = states.snapshot(txn, info.volume_id, name)
-                found += [(info, one)] if one is not None else []
-            else:
-                every = states.snapshots(txn, info.volume_id)
-                found += [(info, state) for state in every if not states.until(state.name)]
-        return [(info, state) for info, state in found if not states.is_backup_base(state)]
+        return [
+            (info, state)
+            for info in there
+            for state in states.snapshots(txn, info.volume_id)
+            if is_lasting(state) and name in ("", state.name)
+        ]
 
     return await volumes.session.read(look)
+
+
+def _own_snapshot(txn: Txn, name: str) -> tuple[VolumeInfo, State] | None:
+    """The snapshot that the driver has made under this name, of whichever volume."""
+    # One dependency on all snapshots keeps the commit small, however many volumes there are.
+    txn.reads(items.group(items.REGISTRY_INO, items.SNAPSHOT))
+    unrecorded = Txn(txn.view)
+    for key, value in unrecorded.scan(items.group(items.REGISTRY_INO, items.VOLUME)):
+        info = VolumeInfo(key[items.GROUP_SIZE :].decode(), *items.decode_volume(value))
+        state = states.snapshot(unrecorded, info.volume_id, name)
+        if state is not None and state.made_by == (CREATOR,) and info.state == CREATED:
+            return info, state
+    return None
+
+
+async def _take(volumes: Registry, source: str, name: str) -> tuple[VolumeInfo, State]:
+    """Take a snapshot, or return the one that a concurrent call has taken under this name."""
+    try:
+        info = await _find_undeleted(volumes, source)
+        await flush_mounts(volumes, info)
+        info = await record_size(volumes, info)
+        add = partial(_add, info=info, name=name)
+        return await list_found(volumes, partial(dated_state, volumes, info), add)
+    except NotFound:
+        # After this error, the caller assumes that no snapshot exists, and deletes none.
+        if found := await volumes.read(partial(_own_snapshot, name=name)):
+            return found
+        raise
+
+
+async def _find_undeleted(volumes: Registry, source: str) -> VolumeInfo:
+    info = await find(volumes, source)
+    if is_deleted(info):
+        raise NotFound(f"volume {original_name(info)} is deleted, and gets no new snapshots")
+    return info
+
+
+def _add(txn: Txn, now: State, info: VolumeInfo, name: str) -> tuple[VolumeInfo, State]:
+    if found := _own_snapshot(txn, name):
+        return found
+    check_there(txn, info)  # `dfs.csi.deletion` relies on this.
+    if states.snapshot(txn, info.volume_id, name) is not None:
+        raise AlreadyExists(
+            f"volume {info.name} has a snapshot {name} that the driver did not make: choose another"
+            f" name, or `dfs snapshot delete {info.name} {name}` first"
+        )
+    if states.count(txn, info.volume_id) >= MAX_SNAPSHOTS:
+        raise invalid(f"volume {info.name} has its limit of {MAX_SNAPSHOTS} snapshots: delete some")
+    state = now._replace(name=name, made_by=(CREATOR,))
+    states.put_snapshot(txn, info.volume_id, state)
+    return info, state
 
 
 class SnapshotController:
@@ -92,16 +139,11 @@ class SnapshotController:
             self._locks.hold(f"snapshot {name}"),
             registry(self._file, request.secrets) as volumes,
         ):
-            for info, state in await find_snapshots(volumes, name):
-                if state.made_by != (CREATOR,):
-                    continue
-                if request.source_volume_id not in (volume_of(info), info.name, *_former(info)):
-                    raise AlreadyExists(f"snapshot {request.name} exists, of volume {info.name}")
-                return {"snapshot": snapshot_message(info, state)}
-            info = await find(volumes, request.source_volume_id)
-            await flush_mounts(volumes, info)
-            info = await record_size(volumes, info)
-            state = await create_snapshot(volumes, info.name, name, by=CREATOR)
+            found = await volumes.read(partial(_own_snapshot, name=name))
+            info, state = found or await _take(volumes, request.source_volume_id, name)
+            sources = volume_of(info), original_name(info), *_former(info)
+            if request.source_volume_id not in sources:
+                raise AlreadyExists(f"snapshot {request.name} exists, of volume {info.name}")
             return {"snapshot": snapshot_message(info, state)}
 
     async def delete_snapshot(self, request: Any) -> dict[str, Any]:
@@ -111,16 +153,13 @@ class SnapshotController:
         if wanted is None:
             return {}
         async with (
-            self._locks.hold(f"snapshots of {wanted.volume}"),
+            self._locks.hold(f"snapshot {wanted.name}"),
             registry(self._file, request.secrets) as volumes,
         ):
-            there = [i for i in await volumes.list() if i.volume_id.hex() == wanted.volume]
-            for info in there:
-                with contextlib.suppress(NotFound):  # an earlier attempt may have stopped here
-                    await delete_snapshot(volumes, info.name, wanted.name)
-                if is_deleted(info) and not await lasting_snapshots(volumes, info):
-                    with contextlib.suppress(NotFound):  # another call has deleted it
-                        await volumes.delete(info.name, by=CREATOR, volume_id=info.volume_id)
+            volume_id = bytes.fromhex(wanted.volume)
+            drop = partial(states.drop_snapshot, volume_id=volume_id, name=wanted.name)
+            await volumes.session.transact(drop)
+            await remove_if_unneeded(volumes, volume_id, CREATOR)
         return {}
 
     async def list_snapshots(self, request: Any) -> dict[str, Any]:

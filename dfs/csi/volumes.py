@@ -18,16 +18,18 @@ from typing import Any
 import trio
 
 from dfs.client.capacity import watching
-from dfs.client.registry import CREATED, SEALED_KEY, Registry, VolumeInfo, prepare_params
+from dfs.client.registry import CREATED, ROOT, SEALED_KEY, Registry, VolumeInfo, prepare_params
 from dfs.client.session.naming import make_session_name
-from dfs.client.session.session import open_session
-from dfs.client.snapshots import clone_volume, flush_volume, list_snapshots
-from dfs.client.states import State, is_backup_base, until
+from dfs.client.session.view.fixed import FixedSession
+from dfs.client.snapshots import clone_volume, flush_volume, mark_now
+from dfs.client.states import State
 from dfs.client.volumes.links import VolumeLinks
 from dfs.client.volumes.reconfigure import change_volume
+from dfs.client.volumes.settings import VolumeSettings, read_settings
 from dfs.client.volumes.usage import change_limits
 from dfs.csi.connection import KEY, connect_as_caller
 from dfs.csi.connection import registry_as_caller as registry
+from dfs.csi.deletion import delete_claimed, is_deleted, lasting_snapshots, original_name
 from dfs.csi.links import lookup, open_linker, unlink
 from dfs.csi.named_locks import NamedLocks
 from dfs.csi.names import (
@@ -36,11 +38,11 @@ from dfs.csi.names import (
     RECORD,
     SnapshotId,
     VolumeId,
-    deleted_name,
     dfs_name,
     linked_name,
     own_record,
 )
+from dfs.csi.oversized import ALLOW_OVERSIZE, OversizePolicy
 from dfs.csi.refusal import Refused, invalid
 from dfs.csi.requests import (
     DATABASE_POLICY,
@@ -210,14 +212,6 @@ def is_site(info: VolumeInfo) -> bool:
     return links is not None and bool(links.group)
 
 
-def is_deleted(info: VolumeInfo) -> bool:
-    """Whether the driver has deleted a volume, and keeps it for its snapshots only.
-
-    A clone or a received backup of such a volume has another id, whatever it is called.
-    """
-    return info.name == deleted_name(info.volume_id)
-
-
 async def find(volumes: Registry, text: str) -> VolumeInfo:
     """Look up a CSI ID; raises `VolumeNotFound`, also if another volume now has the name."""
     wanted = VolumeId.parse(text)
@@ -227,12 +221,6 @@ async def find(volumes: Registry, text: str) -> VolumeInfo:
             f"volume {wanted.name} was deleted, and a different volume now has its name"
         )
     return info
-
-
-async def lasting_snapshots(volumes: Registry, info: VolumeInfo) -> list[State]:
-    """Return the snapshots of a volume, except those of readers and cluster backups."""
-    found = await list_snapshots(volumes, info.name)
-    return [state for state in found if not (until(state.name) or is_backup_base(state))]
 
 
 async def find_snapshot(volumes: Registry, text: str) -> tuple[VolumeInfo, State]:
@@ -249,9 +237,12 @@ async def find_snapshot(volumes: Registry, text: str) -> tuple[VolumeInfo, State
 class VolumeController:
     """The handlers for volumes; see `dfs.csi.server.find_handlers`."""
 
-    def __init__(self, file: Path, locks: NamedLocks) -> None:
+    def __init__(
+        self, file: Path, locks: NamedLocks, oversize: OversizePolicy = ALLOW_OVERSIZE
+    ) -> None:
         self._file = file
         self._locks = locks
+        self._oversize = oversize
 
     async def create_volume(self, request: Any) -> dict[str, Any]:
         """Create an empty volume or a clone, or return the result of an earlier identical call."""
@@ -263,11 +254,22 @@ class VolumeController:
             params = await prepare_params(volumes.cluster, wanted.params, key)
             there = await lookup(volumes, wanted.name)
             wanted = replace(wanted, params=params).with_default_policy(there)
+            if there is None:
+                await self._check_size(volumes, wanted)
             if any(wanted.links):
                 there = await self._create_linked(volumes, wanted, there, request.secrets)
             else:
                 there = await self._create(volumes, wanted, there)
             return {"volume": volume_message(there)}
+
+    async def _check_size(self, volumes: Registry, wanted: CsiVolumeSpec) -> None:
+        params = wanted.params
+        if wanted.source:
+            with contextlib.suppress(NotFound):  # `_create` decides what a missing source means.
+                source, _ = await _find_source(volumes, wanted)
+                params = source.params
+        copies = params.get("copies", 0)
+        await self._oversize.check(volumes.cluster, wanted.claim, wanted.room.least, copies)
 
     async def _create(
         self, volumes: Registry, wanted: CsiVolumeSpec, there: VolumeInfo | None
@@ -276,10 +278,16 @@ class VolumeController:
             wanted = replace(wanted, modes=())  # COMPAT(0.3): resume its interrupted call
         if there is not None and there.state == CREATED:
             wanted.check(there)
-        elif wanted.source:
-            there = await self._clone(volumes, wanted)
         else:
-            there = await volumes.create_prepared(wanted.name, wanted.registered())
+            try:
+                if wanted.source:
+                    there = await self._clone(volumes, wanted)
+                else:
+                    there = await volumes.create_prepared(wanted.name, wanted.registered())
+            except (AlreadyExists, NotFound, Refused):
+                # After these errors, the caller assumes that no volume exists, and deletes none.
+                if (there := await _adopt(volumes, wanted)) is None:
+                    raise
         if wanted.source:  # a clone starts with its source's quotas, and a crash may leave them
             limits = [there.params.get(name, 0) for name in ("quota_bytes", "quota_inodes")]
             await change_limits(volumes, there.name, *limits)
@@ -319,12 +327,8 @@ class VolumeController:
         )
 
     async def _clone(self, volumes: Registry, wanted: CsiVolumeSpec) -> VolumeInfo:
-        kind, _, text = wanted.source.partition(" ")
-        state = None
-        if kind == "snapshot":
-            source, state = await find_snapshot(volumes, text)
-        else:
-            source = await find(volumes, text)
+        source, state = await _find_source(volumes, wanted)
+        if state is None:
             await flush_mounts(volumes, source)
         copies = source.params.get("copies", 0)
         if wanted.params.get("copies", copies) != copies:
@@ -339,7 +343,14 @@ class VolumeController:
         params = wanted.registered()
         if size := await clone_size(volumes, source, state, wanted.room):
             params["quota_bytes"] = size
-        return await clone_volume(volumes, source.name, wanted.name, state, params=params)
+        if SEALED_KEY in source.params:  # `_adopt` must not revive a key that has been replaced.
+            now = await mark_now(volumes, source)
+            params[SEALED_KEY] = (await _settings_in(volumes, source, now.root)).secret
+        try:
+            return await clone_volume(volumes, source.name, wanted.name, state, params=params)
+        except VolumeNotFound as e:
+            await _find_source(volumes, wanted)  # A snapshot outlives the name of its volume.
+            raise Refused("ABORTED", f"another call came between ({e}): retry") from e
 
     async def delete_volume(self, request: Any) -> dict[str, Any]:
         """Delete a volume in this cluster only.  An unknown or deleted volume is not an error."""
@@ -349,32 +360,15 @@ class VolumeController:
         except VolumeNotFound:
             return {}
         async with self._locks.hold(wanted.name), registry(self._file, request.secrets) as volumes:
-            there = await lookup(volumes, wanted.name)
-            # A former ID does not count: removing a stale PersistentVolume must not delete the
-            # restored volume.
-            if there is None or wanted.id not in ("", there.volume_id.hex()):
-                return {}
-            await unlink(volumes, there, _session_name(volumes))
-            if there.state == CREATED and await lasting_snapshots(volumes, there):
-                await self._keep_for_snapshots(volumes, there)
-            else:
-                with contextlib.suppress(VolumeNotFound):  # another call has deleted it
-                    await volumes.delete(
-                        there.name, by=_session_name(volumes), volume_id=there.volume_id
-                    )
+            by = _session_name(volumes)
+            for info in await volumes.list():
+                # A former ID does not count: removing a stale PersistentVolume must not delete the
+                # restored volume.
+                has_id = wanted.id in ("", info.volume_id.hex())
+                if has_id and wanted.name in (info.name, original_name(info)):
+                    await unlink(volumes, info, by)
+                    await delete_claimed(volumes, info, by)
         return {}
-
-    async def _keep_for_snapshots(self, volumes: Registry, info: VolumeInfo) -> None:
-        """Hide a deleted volume under a reserved name; raises `InUse` if it has a writer."""
-        async with open_session(
-            volumes.cluster,
-            info.volume_id,
-            mode="rwx",
-            name=_session_name(volumes),
-            deadline=volumes.session.deadline,
-        ):
-            record = {**info.params.get(RECORD, {}), "was": info.name}
-            await volumes.rename(info.name, deleted_name(info.volume_id), {RECORD: record})
 
     async def list_volumes(self, request: Any) -> dict[str, Any]:
         """List the usable volumes by name, including those made outside the driver."""
@@ -433,6 +427,9 @@ class VolumeController:
             if size and requested.most and size > requested.most:
                 raise Refused("OUT_OF_RANGE", f"volume {name} has {size} bytes and cannot shrink")
             if size and size < requested.least:
+                claimed = own_record(name, info.params).get("claim", "")
+                copies = info.params.get("copies", 0)
+                await self._oversize.check(volumes.cluster, claimed, requested.least, copies)
                 size, _ = await change_limits(volumes, name, requested.least)
             return {"capacity_bytes": size or requested.size}
 
@@ -444,6 +441,41 @@ class VolumeController:
             await find(volumes, request.volume_id)
             await change_volume(volumes, name, parameters(request.mutable_parameters, mutable=True))
         return {}
+
+
+async def _find_source(volumes: Registry, wanted: CsiVolumeSpec) -> tuple[VolumeInfo, State | None]:
+    kind, _, text = wanted.source.partition(" ")
+    if kind == "snapshot":
+        return await find_snapshot(volumes, text)
+    return await find(volumes, text), None
+
+
+async def _adopt(volumes: Registry, wanted: CsiVolumeSpec) -> VolumeInfo | None:
+    """Return the volume of another attempt at this request. Raises `AlreadyExists`.
+
+    A clone that has begun holds its own tree, so it is completed even if its source is gone.
+    """
+    there = await lookup(volumes, wanted.name)
+    if there is None:
+        return None
+    wanted.check(there)
+    if there.state == CREATED:
+        return there
+    if ROOT not in there.params:
+        return None
+    stored = await _settings_in(volumes, there, there.params[ROOT])
+    # The parameters have all other settings, as the source had them when the clone began.
+    settings = VolumeSettings(directory_quotas=stored.directory_quotas)
+    try:
+        return await volumes.finish(there, settings.changed(there.params))
+    except AlreadyExists:  # The other attempt has completed it.
+        return await volumes.find(there.name)
+
+
+async def _settings_in(volumes: Registry, info: VolumeInfo, root: bytes) -> VolumeSettings:
+    deadline = volumes.session.deadline
+    tree = FixedSession(volumes.cluster, info.volume_id, info.params, root, 0, deadline=deadline)
+    return await read_settings(tree)
 
 
 async def flush_mounts(volumes: Registry, info: VolumeInfo) -> None:

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+from functools import partial
 from pathlib import Path
 
 import click
@@ -46,6 +47,14 @@ from dfs.system.extras import extra_advice
     help="The number of volumes that Kubernetes may schedule onto this machine; 0 means no "
     "limit.  [default: what fits into the memory of the mount service; env: DFS_MAX_VOLUMES]",
 )
+@click.option(
+    "--oversized-claims",
+    type=click.Choice(["allow", "warn", "refuse"]),
+    default="allow",
+    show_default=True,
+    help="What to do about a claim that is created or expanded beyond the size of the whole "
+    "cluster. `warn` records a Kubernetes event, with the service account of the pod.",
+)
 def csi(
     cluster_path: str | None,
     endpoint: str,
@@ -53,6 +62,7 @@ def csi(
     zone: str,
     mounts: Path | None,
     max_volumes: int | None,
+    oversized_claims: str,
 ) -> None:
     """Run the Container Storage Interface (CSI) driver for Kubernetes.
 
@@ -71,10 +81,20 @@ def csi(
         if (e.name or "").partition(".")[0] not in ("grpc", "google"):
             raise
         raise ConfigError(f"the driver needs gRPC: {extra_advice('csi')}") from e
+    from dfs.base.clock import SystemClock
+    from dfs.csi.oversized import OversizePolicy
+    from dfs.kubernetes.api import ApiServerClient
+    from dfs.kubernetes.claim_events import warn_oversized
     from dfs.mountservice.client import SOCKET
     from dfs.system.logs import start_logging
 
     start_logging(os.environ.get("DFS_LOG", "info"))
     place = NodeLocation(node_id or os.uname().nodename, zone, max_volumes=max_volumes)
+    warn = None
+    if oversized_claims == "warn":
+        warn = partial(warn_oversized, ApiServerClient.in_pod(), SystemClock())
+    oversize = OversizePolicy(refuse=oversized_claims == "refuse", warn=warn)
     with contextlib.suppress(Interrupted):  # a signal is the normal way to stop
-        run_async(run, endpoint, cluster_file(cluster_path), mounts or Path(SOCKET), place)
+        run_async(
+            run, endpoint, cluster_file(cluster_path), mounts or Path(SOCKET), place, oversize
+        )
