@@ -141,7 +141,7 @@ class SetupController:
             except DfsError as e:
                 return SetupProgress(False, [*warnings, f"waiting for the metadata pods: {e}"])
             self._update_state(self._read_state(), {IN_USE: _cluster_id(identity)})
-        hosts = {host for group in groups for host in group.directory_hosts()}
+        hosts = {host for group in groups for host in group.directory_hosts() | group.disk_hosts()}
         budgets = DisruptionBudgets(api, options.namespace, nodes, hosts)
         return SetupProgress(True, warnings + budgets.update(partial(read_exposure, identity)))
 

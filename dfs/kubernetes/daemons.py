@@ -134,6 +134,11 @@ class DaemonGroup:
         """Return the host names of the nodes that have a host directory of this role."""
         return set(map(_hostname, self._volumes.values()))
 
+    def disk_hosts(self) -> set[str]:
+        """Return the host names of the nodes on which this role has `chunkserver.disks`."""
+        volumes = self._set["spec"]["template"]["spec"].get("volumes", ())
+        return self._taken() if any("hostPath" in volume for volume in volumes) else set()
+
     def orphaned_volumes(self) -> list[str]:
         """Return the names of the host volumes that have outlived their claims."""
         # Another controller may have served a claim that is newer than the first list.

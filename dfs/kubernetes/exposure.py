@@ -33,7 +33,8 @@ async def find_exposure(cluster: Cluster, *, flush: bool) -> EvictionExposure:
     seen = ClusterObservation(0.0, 0.0, *await ask_daemons(cluster))
     if seen.map.transition is not None:
         return EvictionExposure(obstacle="data is moving: see `dfs cluster status`")
-    narrow = min(map(seen.map.copies, ROLES)) < COPIES
+    # With several disks, one host can hold all copies.
+    narrow = any(min(seen.map.copies(role), seen.map.count_hosts(role)) < COPIES for role in ROLES)
     tracker = VolumeTracker(cluster)
     await tracker.update(best_replicas(seen))  # A volume that cannot be read has 0 copies.
     # A mirror keeps the scheme of its source, even if this cluster has too few hosts for it.

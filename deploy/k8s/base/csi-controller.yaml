@@ -63,7 +63,7 @@ spec:
       labels: {app.kubernetes.io/name: csi-controller}
     spec:
       serviceAccountName: csi-controller
-      automountServiceAccountToken: false  # the driver needs no token; the sidecars mount one below
+      automountServiceAccountToken: false  # only the containers that call the API server mount a token
       enableServiceLinks: false
       nodeSelector: {kubernetes.io/os: linux}
       priorityClassName: system-cluster-critical  # kubelet never evicts such a pod
@@ -88,7 +88,7 @@ spec:
       containers:
         - name: driver
           image: dfs:0.6
-          args: [dfs, --cluster, /etc/dfs/cluster.json, csi, --endpoint, unix:///csi/csi.sock]
+          args: [dfs, --cluster, /etc/dfs/cluster.json, csi, --endpoint, unix:///csi/csi.sock, --oversized-claims=warn]
           env:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
@@ -103,6 +103,7 @@ spec:
             - {name: socket, mountPath: /csi}
             - {name: cluster, mountPath: /etc/dfs, readOnly: true}
             - {name: tmp, mountPath: /tmp}
+            - {name: token, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
           readinessProbe:  # stops the rollout of an image whose driver does not start
             httpGet: {path: /healthz, port: 9808}
             timeoutSeconds: 10

@@ -40,6 +40,7 @@ chunkserver:
   replicas: 3
   storageClass: null
   storage: 100Gi
+  disks: []
   priorityClassName: system-node-critical
   resources:
     requests:
@@ -182,6 +183,7 @@ storageClasses:
   mountOptions:
   - hard
   - x-dfs.database
+oversizedClaims: warn
 snapshots: false
 volumeAttributesClasses:
   enabled: false

@@ -43,6 +43,9 @@ chunkserver:
   replicas: 3
   storageClass: null
   storage: 100Gi
+  # Further disks, which are mounted on every node with a chunkserver, such as [{path: /mnt/disk1}]. Each gets a container
+  # with these resources. `allowDirectory: true` accepts a path that is no mount point. See docs/kubernetes-nodes.md.
+  disks: []
   priorityClassName: system-node-critical
   resources: {requests: {cpu: 250m, memory: 512Mi}, limits: {memory: 2Gi}}
 setup:
@@ -124,6 +127,7 @@ kv:  # the key-value gateway; see docs/kv-http.md. Its values mean the same as t
 storageClasses:
   - {name: dfs, reclaimPolicy: Delete}
   - {name: dfs-db, reclaimPolicy: Retain, mountOptions: [hard, x-dfs.database]}  # with three days of history
+oversizedClaims: warn  # for a claim that is larger than the whole cluster: warn (with an event), refuse or allow
 snapshots: false  # needs the CRDs and the controller of external-snapshotter
 volumeAttributesClasses:  # change the parameters `files` and `history*` of existing claims
   enabled: false

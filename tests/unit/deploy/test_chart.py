@@ -10,6 +10,7 @@ import os
 import runpy
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import kubernetes_validate
@@ -18,6 +19,7 @@ import yaml
 
 from dfs.cli.keys import serve_cmd
 from dfs.cli.servers import s3_cmd
+from dfs.cli.servers.csi_cmd import csi
 from dfs.cli.servers.kubernetes_failover_cmd import kubernetes_failover
 from dfs.cli.servers.kubernetes_setup_cmd import kubernetes_setup
 from dfs.csi.requests import DATABASE
@@ -46,6 +48,7 @@ COMPONENTS = (
     "s3",
     "kv",
 )
+DISKS = {"chunkserver": {"disks": [{"path": "/a"}, {"path": "/b", "allowDirectory": True}]}}
 FEW_FILES = {"name": "few", "parameters": {"files": 10**6}}
 KINDS = {
     "v1": "Namespace Node ConfigMap Secret Service ServiceAccount ResourceQuota Pod",
@@ -626,3 +629,77 @@ def test_on_openshift_each_pod_may_use_the_weakest_constraint_that_admits_it():
             assert pod["securityContext"]["seLinuxOptions"] == {"type": "spc_t"}
         else:
             assert constraints[account] == ["nonroot-v2"], name
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("choice", ["warn", "refuse"])
+def test_the_driver_gets_a_token_only_to_warn_about_oversized_claims(choice):
+    driver, *_ = pods(render({"oversizedClaims": choice}))["Deployment/csi-controller"][
+        "containers"
+    ]
+    assert csi.make_context("csi", driver["args"][4:]).params["oversized_claims"] == choice
+    assert any(m["name"] == "token" for m in driver["volumeMounts"]) == (choice == "warn")
+
+
+@pytest.mark.full
+@pytest.mark.old_release
+def test_an_upgrade_from_0_5_adds_disks_to_the_pods_and_changes_no_claim(tmp_path):
+    old = released_chart("7cfa7bd", tmp_path)
+    new = shutil.copytree(CHART, tmp_path / "new")
+    shutil.copy(old / "values.yaml", new)
+    before = render(chart=old)
+    after = render_over(before, tmp_path, DISKS, chart=new)
+    name = "StatefulSet/chunkserver"
+    assert before[name]["spec"] | {"template": None} == after[name]["spec"] | {"template": None}
+    for kind in ("StatefulSet", "Service", "NetworkPolicy"):
+        kubernetes_validate.validate(after[f"{kind}/chunkserver"], "1.33", strict=True)
+    pod = pods(after)[name]
+    assert [v["hostPath"]["path"] for v in pod["volumes"] if "hostPath" in v] == ["/a", "/b"]
+    ports = [port["containerPort"] for c in pod["containers"] for port in c["ports"]]
+    assert ports == [7402, 9100, 7403, 9101, 7404, 9102]
+    peers, _ = after["NetworkPolicy/chunkserver"]["spec"]["ingress"]
+    assert [port["port"] for port in peers["ports"]] == ["rpc", 7403, 7404]
+    assert "disk2-metrics" in json.dumps(render(EVERYTHING | DISKS)["ServiceMonitor/dfs"])
+
+
+@pytest.mark.full
+def test_an_upgrade_cannot_drop_a_disk_that_serves(tmp_path):
+    installed = render(DISKS | {"growWithNodes": False})
+    disk = {"name": "disk2", "ready": True}
+    status = {"containerStatuses": [{"name": "chunkserver", "ready": True}, disk]}
+    metadata = {"name": "chunkserver-2"}
+    installed["pod"] = {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "status": status}
+    render_over(installed, tmp_path, DISKS)
+    with pytest.raises(ValueError, match="lacks chunkserver-2-disk2"):
+        render_over(installed, tmp_path)
+    disk["ready"] = False
+    render_over(installed, tmp_path)
+
+
+@pytest.mark.full
+def test_a_disk_joins_in_the_domains_of_its_pod_unless_it_is_unmounted_or_left(tmp_path):
+    _, container, _ = pods(render(DISKS))["StatefulSet/chunkserver"]["containers"]
+    status = json.dumps({"nodes": [{"name": "pod", "host": "h", "zone": "z 1"}]})
+    for name, script in {
+        "dfs": f"[ $1 != cluster ] || exec echo '{status}'; echo $*",
+        "python": f'[ $1 = -m ] || exec {sys.executable} "$@"; echo $*',
+    }.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{script}")
+        (tmp_path / name).chmod(0o755)
+    (tmp_path / "a").touch()
+    env = {variable["name"]: variable.get("value") for variable in container["env"]}
+    env |= {"POD_NAME": "pod", "NODE_NAME": "a", "PATH": f"{tmp_path}:/bin"}
+    env |= {"DATA": tmp_path / "data", "FIRST": tmp_path, "SETUP": tmp_path}
+
+    def start(**changes):
+        command = container["args"]
+        return subprocess.run(
+            command, env=env | changes, capture_output=True, text=True, check=False
+        )
+
+    assert "No disk is mounted at /a on a" in start().stderr
+    formatting, daemon = start(DATA="/proc/data").stdout.splitlines()
+    assert "--name=$(POD_NAME)-disk1" in formatting
+    assert formatting.endswith(".chunkserver.dfs.svc:7403 --host=h --zone=z 1")
+    assert "--listen tcp://*:7403" in daemon
+    assert "has left its disks on a" in start(NODE_NAME="b", ALLOW_DIRECTORY="1").stderr

@@ -147,8 +147,8 @@ def test_only_pods_that_need_the_api_have_access_and_controllers_elect_a_leader(
     controller = found["Deployment", "csi-controller"]["spec"]
     assert controller["replicas"] == 2
     for container in controller["template"]["spec"]["containers"]:
-        elects_leader = "--leader-election" in container["args"]
-        assert elects_leader == any(m["name"] == "token" for m in container["volumeMounts"])
+        calls_api = bool({"--leader-election", "--oversized-claims=warn"} & {*container["args"]})
+        assert calls_api == any(m["name"] == "token" for m in container["volumeMounts"])
     (optional,) = found.pop(("Role", "csi-peers"))["rules"]  # of example/several-clusters.yaml
     assert (optional["resourceNames"], optional["verbs"]) == (["dfs-peers"], ["get"])
     for (kind, _), role in found.items():

@@ -1,5 +1,6 @@
 """The order of a drain, against a model of the eviction API, and the uninstall hook."""
 
+from dataclasses import replace
 from random import Random
 from unittest.mock import AsyncMock, Mock
 
@@ -179,7 +180,7 @@ def test_a_node_pool_upgrade_cannot_discard_the_only_copy(storage, change):
     assert model.drain("a")
 
 
-async def test_a_scheme_that_does_not_survive_a_host_is_exposed(monkeypatch):
+async def test_redundancy_that_does_not_survive_a_host_is_exposed(monkeypatch):
     nodes = map(whole_machine, (1, 2, 3))
     m = ClusterMap.create(bytes(16), list(nodes))
     volumes = []
@@ -192,3 +193,9 @@ async def test_a_scheme_that_does_not_survive_a_host_is_exposed(monkeypatch):
     monkeypatch.setattr(f"{EXPOSURE}.best_replicas", Mock())
     monkeypatch.setattr(f"{EXPOSURE}.VolumeTracker", lambda _: tracker)
     assert (await find_exposure(None, flush=False)).volumes == {"4+1"}
+    assert not (await find_exposure(None, flush=False)).narrow
+
+    disks = [replace(node, host="a", zone="a", rack="") for node in m.nodes]
+    m = ClusterMap.create(bytes(16), disks)
+    monkeypatch.setattr(f"{EXPOSURE}.ask_daemons", AsyncMock(return_value=(m, {}, status)))
+    assert (await find_exposure(None, flush=False)).narrow

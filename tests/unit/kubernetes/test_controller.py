@@ -5,6 +5,7 @@ import copy
 import json
 from base64 import b64encode
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 
@@ -448,3 +449,14 @@ def test_disk_pressure_beside_a_host_directory_is_reported():
     model.settle()
     merge(model.objects["/api/v1/nodes/b"], tainted("node.kubernetes.io/disk-pressure"))
     assert "kubelet's disk on b" in model.settle().warnings[0]
+
+
+def test_further_disks_count_as_host_directories_in_a_drain(monkeypatch):
+    budgets = Mock(return_value=Mock(update=lambda _: []))
+    monkeypatch.setattr("dfs.kubernetes.controller.DisruptionBudgets", budgets)
+    model = KubernetesModel("local", a="x")
+    model.settle()
+    assert budgets.call_args.args[-1] == set()
+    model.objects[f"{SETS}/chunkserver"]["spec"]["template"]["spec"]["volumes"] = [{"hostPath": {}}]
+    model.settle()
+    assert budgets.call_args.args[-1] == {"host-a"}

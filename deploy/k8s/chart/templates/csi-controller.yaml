@@ -60,11 +60,14 @@ spec:
         - name: driver
           {{- include "dfs.container" (list . .Values.csiController) | nindent 10 }}
           {{- include "dfs.lockedContainer" . | nindent 10 }}
-          args: [dfs, --cluster, /etc/dfs/cluster.json, csi, --endpoint, unix:///csi/csi.sock]
+          args: [dfs, --cluster, /etc/dfs/cluster.json, csi, --endpoint, unix:///csi/csi.sock, --oversized-claims={{ .Values.oversizedClaims }}]
           volumeMounts:
             - {name: socket, mountPath: /csi}
             - {name: cluster, mountPath: /etc/dfs, readOnly: true}
             - {name: tmp, mountPath: /tmp}
+            {{- if eq .Values.oversizedClaims "warn" }}
+            - {name: token, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
+            {{- end }}
           readinessProbe:  # stops the rollout of an image whose driver does not start
             httpGet: {path: /healthz, port: 9808}
             timeoutSeconds: 10

@@ -19,7 +19,18 @@
   {{- $_ := set $values "storage" $claim.resources.requests.storage }}
   {{- $_ := set $values "storageClass" $claim.storageClassName }}
 {{- end }}
-{{- $mayUseHost := and $.Values.hostPath (not $values.storageClass) }}
+{{- $disks := list }}
+{{- $paths := list }}
+{{- range $index, $disk := $values.disks }}
+  {{- if has (clean $disk.path) $paths }}
+    {{- fail (printf "chunkserver.disks has %s twice: give each disk its own path" $disk.path) }}
+  {{- end }}
+  {{- $paths = append $paths (clean $disk.path) }}
+  {{- $position := add1 $index }}
+  {{- $disks = dict "name" (print "disk" $position) "rpc" (add $port $position) "metrics" (add 9100 $position) | merge $disk | append $disks }}
+{{- end }}
+{{- if eq $role "chunkserver" }}{{ include "dfs.checkDroppedDisks" (list $ $live) }}{{ end }}
+{{- $mayUseHost := or $disks (and $.Values.hostPath (not $values.storageClass)) }}
 {{- if $mayUseHost }}
   {{- /* An autoscaler would delete the directory with its node. */}}
   {{- $_ := merge $values.podAnnotations (dict "cluster-autoscaler.kubernetes.io/safe-to-evict" "false" "karpenter.sh/do-not-disrupt" "true") }}
@@ -40,6 +51,10 @@ spec:
   ports:
     - {name: rpc, port: {{ $port }}, targetPort: rpc}
     - {name: metrics, port: 9100, targetPort: metrics}
+    {{- range $disks }}
+    - {name: {{ .name }}-rpc, port: {{ .rpc }}}
+    - {name: {{ .name }}-metrics, port: {{ .metrics }}}
+    {{- end }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -60,11 +75,17 @@ spec:
         - podSelector: {}
       ports:
         - {port: rpc}
+        {{- range $disks }}
+        - {port: {{ .rpc }}}
+        {{- end }}
     - from:
         - namespaceSelector:
             matchLabels: {kubernetes.io/metadata.name: {{ $.Values.monitoringNamespace | quote }}}
       ports:
         - {port: metrics}
+        {{- range $disks }}
+        - {port: {{ .metrics }}}
+        {{- end }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -87,7 +108,7 @@ spec:
       terminationGracePeriodSeconds: 40
       {{- include "dfs.unprivilegedPod" $ | nindent 6 }}
         fsGroupChangePolicy: OnRootMismatch
-        {{- if and $.Values.seLinuxOptions (not $values.storageClass) }}
+        {{- if and $.Values.seLinuxOptions (or $disks (not $values.storageClass)) }}
         seLinuxOptions: {{ toJson $.Values.seLinuxOptions }}
         {{- end }}
       affinity:
@@ -106,7 +127,7 @@ spec:
         {{- if $mayUseHost }}
         - name: chown  # kubelet creates a host directory for root, and does not apply fsGroup to it
           {{- include "dfs.container" (list $ $values) | nindent 10 }}
-          args: [find, /data, -maxdepth, "0", -uid, "0", -gid, "0", "!", -perm, -o+w, -exec, chown, "7400:7400", "{}", +]
+          args: [find, /data, {{ range $disks }}/{{ .name }}, {{ end }}-maxdepth, "0", -uid, "0", -gid, "0", "!", -perm, -o+w, -exec, chown, "7400:7400", "{}", +]
           workingDir: /
           securityContext:
             runAsNonRoot: false
@@ -116,35 +137,21 @@ spec:
             capabilities: {drop: [ALL], add: [CHOWN]}
           volumeMounts:
             - {name: data, mountPath: /data}
+            {{- range $disks }}
+            - {name: {{ .name }}, mountPath: /{{ .name }}}
+            {{- end }}
         {{- end }}
         - name: format
           {{- include "dfs.container" (list $ $values) | nindent 10 }}
-            - name: POD_NAME
-              valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            - {name: DATA, value: /data/{{ $role }}}
-            {{- if not (or $.Values.existingSecret (include "dfs.hasGenerated" $)) }}
-            - {name: RELOCATE, value: "1"}  # the hosts in the cluster map are the names of the nodes
-            {{- end }}
-            - {name: SETUP, value: /etc/dfs-setup}
-            - {name: DFS_CLUSTER, value: /etc/dfs/cluster.json}
+            {{- include "dfs.formatEnv" (list $ (print "/data/" $role)) | nindent 12 }}
           {{- include "dfs.lockedContainer" $ | nindent 10 }}
           args:
             - sh
             - -ec
             - | {{- $.Files.Get "format.sh" | trim | nindent 14 }}
-            - format.sh
-            - --cluster-map=/etc/dfs/map
-            - --authority=/etc/dfs-authority/authority.pem
-            - --name=$(POD_NAME)
-            - --role={{ $role }}
-            - --join=tcp://$(POD_NAME).{{ list $role $.Values.namespace "svc" $.Values.clusterDomain | compact | join "." }}:{{ $port }}
+            {{- include "dfs.formatArgs" (list $ $role "$(POD_NAME)" $port) | nindent 12 }}
           terminationMessagePolicy: FallbackToLogsOnError
-          volumeMounts:
-            - {name: data, mountPath: /data}
-            - {name: cluster, mountPath: /etc/dfs, readOnly: true}
-            - {name: tmp, mountPath: /tmp}
-            - {name: authority, mountPath: /etc/dfs-authority, readOnly: true}
-            - {name: setup, mountPath: /etc/dfs-setup, readOnly: true}
+          volumeMounts: {{- include "dfs.formatMounts" $ | nindent 12 }}
       containers:
         - name: {{ $role }}
           {{- include "dfs.container" (list $ $values) | nindent 10 }}
@@ -158,28 +165,14 @@ spec:
           ports:
             - {name: rpc, containerPort: {{ $port }}}
             - {name: metrics, containerPort: 9100}
-          lifecycle:
-            preStop:  # a node that shuts down stops its mounts at the same moment, and they still commit
-              exec: {command: [sleep, "10"]}
-          startupProbe:
-            httpGet: {path: /metrics, port: metrics}
-            periodSeconds: 2
-            failureThreshold: 300  # the port opens before the data is loaded, so a large disk needs no more
-          # Rolling updates and evictions wait for this; dfs itself ignores it.
-          readinessProbe:
-            httpGet: {path: /healthz, port: metrics}
-            periodSeconds: 5
-            timeoutSeconds: 5
-          # Checks only that the daemon responds: a restart does not fix a full disk, and the node still serves reads.
-          livenessProbe:
-            httpGet: {path: /metrics, port: metrics}
-            periodSeconds: 10
-            timeoutSeconds: 10
-            failureThreshold: 6
+          {{- include "dfs.daemonProbes" "metrics" | nindent 10 }}
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: cluster, mountPath: /etc/dfs, readOnly: true}
             - {name: tmp, mountPath: /tmp}
+        {{- range $disks }}
+        {{- include "dfs.diskContainer" (list $ $values .) | nindent 8 }}
+        {{- end }}
       volumes:
         {{- include "dfs.clusterVolume" $ | nindent 8 }}
         - name: tmp
@@ -188,6 +181,10 @@ spec:
           secret: {secretName: {{ $.Values.existingSecret | default "dfs-authority" | quote }}, defaultMode: 0400}
         - name: setup
           configMap: {name: dfs-setup}
+        {{- range $disks }}
+        - name: {{ .name }}
+          hostPath: {path: {{ quote .path }}, type: DirectoryOrCreate}
+        {{- end }}
   volumeClaimTemplates:
     - apiVersion: v1  # the API server adds these two, which Argo CD would report as a difference
       kind: PersistentVolumeClaim

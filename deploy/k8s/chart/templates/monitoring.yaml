@@ -14,6 +14,13 @@ spec:
         - {targetLabel: job, replacement: dfs-daemons}
         - {targetLabel: cluster, replacement: main}
         - {targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
+    {{- range $index, $_ := .Values.chunkserver.disks }}
+    - port: disk{{ add1 $index }}-metrics
+      relabelings:
+        - {targetLabel: job, replacement: dfs-daemons}
+        - {targetLabel: cluster, replacement: main}
+        - {targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name], replacement: "${1}-disk{{ add1 $index }}"}
+    {{- end }}
     - port: mount-metrics
       relabelings:
         - {targetLabel: job, replacement: dfs-mounts}

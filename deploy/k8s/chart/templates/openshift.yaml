@@ -35,7 +35,7 @@ kind: SecurityContextConstraints
 metadata:
   name: dfs-daemon
   labels: {app.kubernetes.io/part-of: dfs}
-allowHostDirVolumePlugin: false
+allowHostDirVolumePlugin: {{ not (empty .Values.chunkserver.disks) }}
 allowHostIPC: false
 allowHostNetwork: false
 allowHostPID: false
@@ -49,5 +49,5 @@ fsGroup: {type: RunAsAny}
 supplementalGroups: {type: RunAsAny}
 seLinuxContext: {type: RunAsAny}
 seccompProfiles: [runtime/default]
-volumes: [configMap, downwardAPI, emptyDir, persistentVolumeClaim, projected, secret]
+volumes: [configMap, downwardAPI, emptyDir, {{ if .Values.chunkserver.disks }}hostPath, {{ end }}persistentVolumeClaim, projected, secret]
 {{- end }}
