@@ -3,6 +3,9 @@
 from dataclasses import replace
 from pathlib import Path
 
+import trio
+
+from dfs.csi.addresses import keep_addresses_known
 from dfs.csi.identity import IdentityService
 from dfs.csi.named_locks import NamedLocks
 from dfs.csi.node import NodeLocation, NodeService
@@ -11,6 +14,7 @@ from dfs.csi.server import serve, socket_of
 from dfs.csi.snapshots import SnapshotController
 from dfs.csi.volumes import VolumeController
 from dfs.mountservice.client import MountService
+from dfs.rpc import known_addresses
 
 
 async def run(
@@ -31,4 +35,8 @@ async def run(
         SnapshotController(file, locks),
         NodeService(file, MountService(mounts), locks, location),
     )
-    await serve(socket, services)
+    is_on_node = known_addresses.share_beside(mounts)
+    async with trio.open_nursery() as nursery:
+        if is_on_node:
+            nursery.start_soon(keep_addresses_known, file)
+        await serve(socket, services)

@@ -346,7 +346,7 @@ class EarlyExpiry:
 
         On a shared file system, chunks go first, because they are freed sooner than tree nodes.
         """
-        reached = {}
+        reached: dict[GcDisk, int] = {}
         for disk in goals:
             users = [user for user in self.survey.sharing(disk) if user in goals]
             offered = {user: int(held[user.kind] * self._shares[user]) for user in users}
