@@ -93,6 +93,8 @@ VARIABLES = """
 | `DFS_MAX_VOLUMES` | what fits into memory | The [volumes per node](../mount-memory.md#volumes-per-node) that `dfs csi` reports. Same as `--max-volumes`. |
 | `DFS_CLIENT_NOTE` | none | Set by the unit `dfs-mount@` and the Compose service `mount`, so that a mount that is restarted after a crash cannot escape a [fence](../clients.md#fences). |
 | `DFS_EVICTION_NOTE` | none | Set by the mount service, so that it does not restore an [evicted](../clients.md#evicting-a-client) or fenced mount. |
+| `DFS_KNOWN_ADDRESSES` | none | Set by the mount service and the CSI driver: the directory in which they keep the addresses of the daemons for an outage of DNS. |
+| `DFS_OUTLIVE_CONTAINERS` | none | Set by `dfs mount-service --container`, so that its mounts put off SIGTERM while containers have them. |
 | `DFS_METRICS_SOCKET` | none | Set by the mount service, so that it can collect the [metrics of its mounts](../prometheus.md#mounts-of-containers). |
 | `DFS_MEMORY_LEDGER` | none | Set by the mount service and the `mount-default` pod, so that their mounts keep to a [memory budget](../mount-memory.md). |
 | `DFS_POD_UID` | none | The Kubernetes pod whose [CPU weight](../kubernetes-nodes.md#cpu-and-memory) `dfs mount-service --container` raises. It must be the service's own. |
