@@ -235,7 +235,9 @@ class KvSimulation:
         partition = int.from_bytes(found.row[_PARTITION], "big")
         register, _, _ = reply
         vector = self.oracle.decode(register)[versions.F_VECTOR]
-        actor, hlc = next(dot for dot in reversed(dots) if dot in vector)
+        if not (newest := [dot for dot in dots if dot in vector]):
+            raise KvViolation(f"unique: the key already covered the dot of write {found.number}")
+        actor, hlc = newest[-1]
         replicas = process.map.read_replicas(METADATA, partition)
         kind, _, context, *_ = request
         if kind == LONE_MINT:
