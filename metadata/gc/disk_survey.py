@@ -9,7 +9,7 @@ alone expires nothing.
 
 import logging
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import trio
@@ -104,6 +104,28 @@ def limits_of(space: Mapping[str, Any]) -> DiskLimits:
     return DiskLimits(*space.get("disk_limits", ()))  # COMPAT(0.4): the defaults
 
 
+def shared_pairs(
+    spaces: Mapping[GcDisk, Mapping[str, Any]], hosts: Mapping[int, str]
+) -> Iterator[list[GcDisk]]:
+    """Yield each chunkserver and metadata daemon that seem to use one file system.
+
+    They have one host, but on Kubernetes they are different members of the cluster.
+    """
+    unpaired = defaultdict[str | None, list[GcDisk]](list)  # chunkservers by host
+    for disk in sorted(disk for disk in spaces if disk.kind == object_ids.CHUNK):
+        unpaired[hosts.get(disk.number)].append(disk)
+    for disk in sorted(disk for disk in spaces if disk.kind == object_ids.NODE):
+        neighbours = unpaired[hosts.get(disk.number)]
+        if alike := [other for other in neighbours if _is_alike(spaces[disk], spaces[other])]:
+            neighbours.remove(alike[0])
+            yield [alike[0], disk]
+
+
+def _is_alike(one: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
+    is_as_full = abs(one["disk_free"] - other["disk_free"]) <= one["disk_total"] * NOISE
+    return bool(one["disk_total"] == other["disk_total"] and is_as_full)
+
+
 class DiskSurvey:
     """The disks that have answered in one GC cycle."""
 
@@ -114,6 +136,7 @@ class DiskSurvey:
         self._call = call
         self._silent: set[int] = set()  # chunkservers that have failed to weigh chunks
         self.outlooks: dict[GcDisk, DiskOutlook] = {}
+        self._shared: dict[GcDisk, list[GcDisk]] = {}
         self.growing: set[GcDisk] = set()  # those that still grow at about their recent rate
         self.is_filling = False  # A disk has just grown so much that it is about to be short.
 
@@ -137,6 +160,8 @@ class DiskSurvey:
                 nursery.start_soon(ask, disk)
         now = self._cluster.clock.time_ns()
         self.outlooks = {}
+        hosts = {node.number: node.host for node in self._cluster.get_map().nodes}
+        self._shared = {disk: pair for pair in shared_pairs(replies, hosts) for disk in pair}
         with self._counts.transaction():
             for disk, space in sorted(replies.items()):
                 notes = [note_name(disk, field) for field in DiskTrend._fields]
@@ -159,8 +184,9 @@ class DiskSurvey:
         growing = (outlook for outlook in self.outlooks.values() if outlook.has_grown)
         return self.is_filling or any(outlook.room < 2 * outlook.margin for outlook in growing)
 
-    def has_refused(self, number: int) -> bool:
-        """Whether a node's metadata daemon is short of space, and has refused writes for that."""
+    def has_refused(self, disk: GcDisk) -> bool:
+        """Whether the metadata daemon beside a disk is short of space, and has refused writes."""
+        number = self.sharing(disk)[-1].number
         outlook = self.outlooks.get(GcDisk(object_ids.NODE, number))
         return outlook is not None and outlook.room < 0 and bool(outlook.space.get("refused"))
 
@@ -172,12 +198,7 @@ class DiskSurvey:
 
     def sharing(self, disk: GcDisk) -> list[GcDisk]:
         """Return the disks that seem to be one file system with this one, that of chunks first."""
-        both = [GcDisk(kind, disk.number) for kind in ROLES]
-        if not self.outlooks.keys() >= {*both}:
-            return [disk]
-        one, other = (self.outlooks[each].space for each in both)
-        is_alike = abs(one["disk_free"] - other["disk_free"]) <= one["disk_total"] * NOISE
-        return both if one["disk_total"] == other["disk_total"] and is_alike else [disk]
+        return self._shared.get(disk, [disk])
 
     async def request_compaction(self, disk: GcDisk, size: int) -> None:
         """Have a daemon free this many dead bytes, even if it would tolerate them."""

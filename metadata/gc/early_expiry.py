@@ -292,7 +292,7 @@ class EarlyExpiry:
         is_calm = report.round - counts.note(CALM_SINCE) >= SETTLE_CYCLES
         due = {}
         for disk in plan.helped:
-            if self.survey.outlooks[disk].has_grown or self.survey.has_refused(disk.number):
+            if self.survey.outlooks[disk].has_grown or self.survey.has_refused(disk):
                 report.pressing = True
                 wait = 0 if is_calm else GARBAGE_WAIT
             else:

@@ -142,7 +142,8 @@ class FamilySpace:
         The ledger knows when the last volume dropped an object, but not when the others did. If one
         of those holds it, its oldest point in the range does. Likewise, an object that has returned
         is at the two ends of its range. Only these points count, so the others expire one by one,
-        and only for as long as the reference counts show that the object is still held.
+        and only for as long as the reference counts show that the object is still held. A point
+        within a minimum always counts: it may hold the object, and the others would expire in vain.
         """
         start = bisect_left(self._positions, holding.first)
         end = bisect_right(self._positions, holding.last)
@@ -153,6 +154,7 @@ class FamilySpace:
         others = in_range & (origin | clones) & ~holders
         if holders and holding.born_in == RETURNED:
             holders = (1 << _oldest(holders)) | (1 << _newest(holders))
+        holders |= others & self._protected
         while others:
             holders |= 1 << _oldest(others)
             others &= ~self._owners[_oldest(others)].holders

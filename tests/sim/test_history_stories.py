@@ -14,6 +14,7 @@ from dfs.client.opening import find_history
 from dfs.client.registry import create_volume, delete_volume, open_registry
 from dfs.client.rollback import roll_back
 from dfs.client.snapshots import clone_volume, create_snapshot, delete_snapshot
+from dfs.client.volumes.reconfigure import change_volume
 from dfs.errors import DiskFull
 from dfs.metadata.gc.history_limits import HistoryLimits
 from dfs.testing.history import small_node
@@ -301,6 +302,26 @@ async def test_a_clone_keeps_its_points_if_they_never_had_the_file_that_expires(
         await s.fill_slowly(86)
         assert s.percent < 85
         assert await s.roots("clone") == before
+
+
+async def test_nothing_expires_for_a_file_that_the_minimum_of_a_clones_source_holds(monkeypatch):
+    async with story(monkeypatch) as s:
+        await s.put("large", 10 * MIB)
+        await s.administer(clone_volume, "clone")
+        await s.administer(change_volume, {"history_minimum": "3d"})
+        for _ in range(6):
+            await s.put("small", 10 * KIB, "clone")
+            await s.rewrite_daily(1, 10 * KIB)
+        for volume, duration in ("v", MINUTE), ("clone", DAY):
+            await s.remove("large", volume)
+            await s.node.skip(duration)
+        before = await s.roots(), await s.roots("clone")
+        await s.fill_slowly(87)
+        await s.settle()
+        assert (await s.roots(), await s.roots("clone")) == before
+        await s.node.skip(4 * DAY)
+        await s.settle()
+        assert s.percent < 85
 
 
 async def test_chunks_and_tree_nodes_together_relieve_a_disk_that_they_share(monkeypatch):

@@ -18,6 +18,8 @@ from dfs.client.registry import open_registry
 from dfs.client.snapshots import create_snapshot
 from dfs.client.volumes.reconfigure import change_volume
 from dfs.cluster.map import CHUNK, METADATA
+from dfs.metadata.gc import object_ids
+from dfs.metadata.gc.disk_survey import GcDisk, shared_pairs
 from dfs.metadata.gc.early_expiry import DiskShortage
 from dfs.metadata.gc.history_space import spare
 from dfs.volume.retention import EarlyExpiryRecord, first_protected
@@ -153,6 +155,13 @@ async def test_inline_data_in_the_history_is_freed_for_a_metadata_disk(monkeypat
 def test_a_disk_needs_enough_to_leave_its_level(level, percent, least):
     space = {"disk_total": 100 * GIB, "disk_free": (100 - percent) * GIB, "disk_level": level}
     assert round(DiskShortage.of(CHUNK, space).least / GIB, 3) == least
+
+
+def test_daemons_share_a_disk_if_they_have_one_host_and_see_the_same_space():
+    hosts = {1: "a", 2: "b", 3: "b", 4: "a", 5: "a"}  # as in the chart, whose members have one role
+    disks = {n: GcDisk(object_ids.NODE if n < 3 else object_ids.CHUNK, n) for n in hosts}
+    spaces = {disks[n]: {"disk_total": GIB, "disk_free": GIB // 2 * (n != 4)} for n in hosts}
+    assert [*shared_pairs(spaces, hosts)] == [[disks[5], disks[1]], [disks[3], disks[2]]]
 
 
 def test_room_for_a_chunk_helps_a_writer_who_waits_just_before_the_last_level():
