@@ -56,6 +56,6 @@ class AccessKey:
 
     def state(self, grants: Grants | None, now: int) -> KeyState:
         """Whether the key works at `now` (ns), given its user's current record, if any."""
-        if grants is None or grants.credential != self.credential:
+        if grants is None or not grants.accepts(self.credential.hex()):
             return "revoked"
         return "expired" if 0 < grants.until < now else "active"

@@ -46,7 +46,7 @@ from dfs.rpc.timers import Timer, Timers
 from dfs.rpc.tls import DoesNotEncrypt, TlsChannel
 from dfs.rpc.transport import Channel, connect, explain, unacknowledged
 from dfs.system.scheduling.threads import ThreadPool
-from dfs.wire.connection import Connection, ConnectionState, Event
+from dfs.wire.connection import RECONNECT, Connection, ConnectionState, Event
 from dfs.wire.frame import CAST, ERROR, REPLY, REQUEST
 
 log = logging.getLogger(__name__)
@@ -370,6 +370,9 @@ class Link:
             self._channel = None
             self._last_error = why
             self._fail_all()
+        if RECONNECT in why.details and not self._running:
+            self._running = True
+            self._nursery.start_soon(self._run)
 
     async def _connect_and_read(self) -> DfsError:
         channel: Channel | None = None

@@ -62,7 +62,7 @@ from dfs.rpc.traffic import VOLUME_METHODS, ClientTraffic, TrafficTable
 from dfs.rpc.transport import Channel, accept, explain, peek
 from dfs.wire.arguments import CallerRole
 from dfs.wire.catalogue import CHECKS, SENDERS
-from dfs.wire.connection import Connection, ConnectionState, Event, encode_value
+from dfs.wire.connection import RECONNECT, Connection, ConnectionState, Event, encode_value
 from dfs.wire.frame import ERROR, REPLY, REQUEST
 
 if TYPE_CHECKING:
@@ -163,7 +163,7 @@ class RpcServer:
         for session, peer in list(self._certified.items()):
             if peer.is_replaced_by(new) and not session.is_revoked:
                 names.add(str(session))
-                session.disconnect()
+                session.request_reconnect()
         return names
 
     def review(self) -> None:
@@ -353,10 +353,14 @@ class _ServerConnection:
     def close_if_revoked(self) -> None:
         """Disconnect a revoked peer, so that it can reconnect with a new credential."""
         if self._revoked:
-            self.disconnect()
+            self._channel.abort()
 
-    def disconnect(self) -> None:
-        """End the connection. A client reads its credential file again for the next one."""
+    def request_reconnect(self) -> None:
+        """End the connection. The client returns with the credential that its file has now."""
+        self._closed = True
+        reason = Unreachable("a daemon has asked this client for its newest credential", RECONNECT)
+        self._channel.connection.goodbye(reason)
+        self._channel.flush()
         self._channel.abort()
 
     async def _serve_requests(self, events: list[Event]) -> None:

@@ -32,6 +32,7 @@ from dfs.wire.frame import CAST, ERROR, GOODBYE, HELLO, KIND_NAMES, REPLY, REQUE
 from dfs.wire.outgoing import SendQueue
 
 PROTOCOL = 1
+RECONNECT = "reconnect"  # a detail of the error in a GOODBYE: even an idle client must return
 _CALLS = (REQUEST, CAST)
 _GREETING_LIMIT = 64 << 10  # the largest frame before the handshake
 

@@ -16,7 +16,8 @@ from dfs.mounts.mount_users import summarize
 
 log = logging.getLogger(__name__)
 
-RECONNECT_TIME = 35.0  # seconds in which even an idle mount contacts a daemon
+# Seconds for clients to return. COMPAT(0.5): its clients do so only with their next request.
+RECONNECT_TIME = 35.0
 DAEMON_PAUSE = 0.5  # seconds for the clients of one daemon to reconnect
 
 

@@ -12,6 +12,7 @@ In a planned rotation, `finish_rotation` does step 3 later, when no client has a
 
 import os
 import secrets
+from collections.abc import Iterable
 from pathlib import Path
 
 import trio
@@ -21,6 +22,7 @@ from dfs.admin.access.outdated_clients import wait_for_clients
 from dfs.admin.access.users import portable_credential_file, request_credential
 from dfs.admin.membership.members import membership
 from dfs.auth.credentials import OPERATOR
+from dfs.base.hashing import digest
 from dfs.client.connect import ClusterRef
 from dfs.disk.sharedfile import replace_file
 from dfs.errors import (
@@ -35,6 +37,7 @@ from dfs.system.usertext import read_pem, split_pem
 NOTE = "operator credential rotated"
 PROPAGATION_TIMEOUT = 30.0  # seconds for the nodes to learn of the new credential
 _POLL = 0.5
+_ID_SIZE, _MARK_SIZE = 16, 4  # bytes
 
 
 async def rotate(
@@ -57,9 +60,9 @@ async def rotate(
             f"{file} does not use the operator credential: use --output to name a file for the "
             "new credential"
         )
-    new = secrets.token_bytes(16)
     async with membership(file, timeout) as (cluster, members):
         known = await members.newest()
+        new = _mark_of(known.operators) + secrets.token_bytes(_ID_SIZE - _MARK_SIZE)
         made = await request_credential(cluster, "auth.operator", new, timeout)
         while True:
             try:
@@ -91,9 +94,21 @@ async def finish_rotation(file: Path, wait: float, timeout: float) -> None:
             " --keep-old --output FILE` has written"
         )
     new = subject_of(NodeCredentials(read_pem(own), b""))
-    async with membership(file, timeout) as (cluster, _):
+    new_id = bytes.fromhex(new.operator_id)
+    async with membership(file, timeout) as (cluster, members):
+        others = {*(await members.newest()).operators} - {new_id}
+        if others and not new_id.startswith(_mark_of(others)):
+            raise ConfigError(
+                f"{file} does not have the newest operator credential: name the file of the last"
+                " `dfs cluster credential rotate --keep-old`, or repeat that command"
+            )
         await wait_for_clients(cluster, new, wait, timeout)
-    await _finish(file, bytes.fromhex(new.operator_id), timeout)
+    await _finish(file, new_id, timeout)
+
+
+def _mark_of(predecessors: Iterable[bytes]) -> bytes:
+    """The beginning of the ID that replaces these. The map does not keep their order."""
+    return digest(b"".join(sorted(predecessors)))[:_MARK_SIZE]
 
 
 def _own(file: Path) -> Path | None:

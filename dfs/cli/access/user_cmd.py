@@ -401,11 +401,12 @@ def finish(cluster_path: str | None, wait: int, name: str) -> JsonObject:
     """Revoke a user's old credential once no client uses it.
 
     First distribute the file from `dfs user rotate --keep-old`. If running clients still have the
-    old credential at the end of the wait, the command names them and revokes nothing. The access
-    keys of the user (`dfs user key`) are revoked too.
+    old credential at the end of the wait, the command names them and revokes nothing. Access keys
+    (`dfs user key`) from before the rotation are revoked too, so replace them first. Until then,
+    change this user only with release 0.6 or later: older ones revoke the new credential.
     """
     _admin(cluster_path, "finish_rotation", name, wait)
-    click.echo(f"the old credential and the access keys of {name} are revoked")
+    click.echo(f"the old credential of {name} and its access keys are revoked")
     return {"name": name}
 
 

@@ -307,6 +307,7 @@ def test_a_planned_rotation_revokes_the_old_credential_after_its_last_user(machi
     writer.start()
     try:
         first.dfs("cluster", "credential", "rotate", "--keep-old", "--output", new)
+        assert "newest" in first.refused("cluster", "credential", "finish", old)
         finish = "cluster", "credential", "finish", "--wait", "0", new
         assert laptop.address in first.refused(*finish)
         assert "v" in volume_names(laptop, "--cluster", old)

@@ -54,6 +54,24 @@ async def test_a_peer_may_send_only_the_requests_that_its_certificate_allows(cre
         assert asked == [()]
 
 
+async def test_an_idle_client_returns_with_its_old_credential_until_its_file_is_new(credential):
+    async def outdated_by(name):
+        with trio.fail_after(60):
+            while not server.disconnect_outdated(PeerIdentity(OPERATOR, name)):  # noqa: ASYNC110 - the server has no event
+                await trio.sleep(0.01)
+
+    async with serving(credential(NODE, "a1")) as (server, address, client, _):
+        own = credential(OPERATOR, "01")
+        await (await client(own)).call(address, "ping", timeout=5)
+        await outdated_by("02")
+        await outdated_by("02")
+        credential(OPERATOR, "02").path.replace(own.path)
+        with trio.fail_after(60):
+            while not server.disconnect_outdated(PeerIdentity(OPERATOR, "01")):
+                server.disconnect_outdated(PeerIdentity(OPERATOR, "02"))
+                await trio.sleep(0.05)
+
+
 async def test_a_refusal_names_the_caller_and_the_reason(credential):
     async def find(_name):
         await trio.lowlevel.checkpoint()

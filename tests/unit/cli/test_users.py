@@ -9,6 +9,7 @@ from click.testing import CliRunner
 
 from dfs.admin.access import users as user_admin
 from dfs.admin.access.users import UserAdmin
+from dfs.auth.access_keys import AccessKey
 from dfs.auth.authority import CertificateAuthority
 from dfs.auth.grants import Grants
 from dfs.base.ids import CLUSTER_SPACE
@@ -129,7 +130,10 @@ def test_a_planned_rotation_has_two_credentials_until_it_ends(cluster, monkeypat
     run("rotate", "--keep-old", "alice")
     run("grant", "alice", "--keys", "b/")
     assert [record(cluster).accepts(each) for each in (old, new, "")] == [True, True, False]
+    key = AccessKey.generate("alice", bytes.fromhex(new), 0)
+    assert key.state(record(cluster), 0) == "active"
     run("finish", "alice", fails=InUse if leaks else None)
+    assert key.state(record(cluster), 0) == ("revoked" if leaks else "active")
     assert [record(cluster).accepts(each) for each in (old, new, "")] == [False, not leaks, False]
 
 
