@@ -1,15 +1,22 @@
-"""Makes it known that a mount has lost changes or locks to another client."""
+"""Makes it known that a mount has lost changes or locks to another client, or has died."""
 
 import logging
+import os
 from collections.abc import Callable
+from pathlib import Path
 
 import trio
 
 from dfs.client.filesystem import FileSystem
+from dfs.client.session.naming import make_session_name
 from dfs.client.session.session import open_session
+from dfs.disk.sharedfile import replace_file
 from dfs.errors import DfsError, Forbidden, NotFound
+from dfs.mounts import client_note
 from dfs.mounts.conflict_sessions import ConflictReport
 from dfs.mounts.fence_note import FenceNote
+from dfs.mounts.mount_users import describe_process, pids
+from dfs.mountservice.dead_mounts import uses_dead_mount
 from dfs.system.systemd import notify, status
 from dfs.system.vfs.mountinfo import mounts_at
 
@@ -18,6 +25,13 @@ log = logging.getLogger(__name__)
 POLL = 0.25  # seconds between the checks whether a fenced mount has been replaced
 RETRY = 5.0  # seconds between the attempts to open the session that reports a conflict
 REOPENED_REPORT = 3600.0  # seconds for which a mount that continues reports its conflict
+
+
+def _add_device(file: Path, device: str) -> set[str]:
+    """Add a mount's device number to a file, and return those of its predecessors."""
+    earlier = {*file.read_text().split()} - {device} if file.exists() else set()
+    replace_file(file, " ".join([*earlier, device]).encode(), secret=True)
+    return earlier
 
 
 class ConflictReporter:
@@ -46,6 +60,33 @@ class ConflictReporter:
 
     async def run(self, on_replaced: Callable[[], None]) -> None:
         """Report to the cluster until cancelled. `on_replaced` is for a fenced mount only."""
+        async with trio.open_nursery() as nursery:
+            if note := os.environ.get(client_note.VARIABLE):
+                nursery.start_soon(self._report_stranded, Path(note).with_suffix(".devices"))
+            await self._report_conflicts(on_replaced)
+            nursery.cancel_scope.cancel()
+
+    async def _report_stranded(self, file: Path) -> None:
+        """Report the programs that still use a mount which systemd has replaced after a crash."""
+
+        def first_stranded() -> int | None:
+            return next((pid for pid in pids() if uses_dead_mount(pid, earlier)), None)
+
+        try:
+            earlier = await trio.to_thread.run_sync(_add_device, file, self._device)
+        except OSError as e:
+            log.warning("`dfs health` cannot report the users of a mount that has died: %s", e)
+            return
+        while earlier and (pid := await trio.to_thread.run_sync(first_stranded)):
+            what = f"{ConflictReport.FENCED.value}mount of process {describe_process(pid)}"
+            name = make_session_name(what, self._fs.session.cluster.clock.time_ns())
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._keep_named_session, name)
+                while await trio.to_thread.run_sync(uses_dead_mount, pid, earlier):  # noqa: ASYNC110 - another process has the files
+                    await trio.sleep(RETRY)
+                nursery.cancel_scope.cancel()
+
+    async def _report_conflicts(self, on_replaced: Callable[[], None]) -> None:
         while not self._fs.session.fence_reason:
             await self._changed.wait()
             self._changed = trio.Event()
@@ -70,8 +111,10 @@ class ConflictReporter:
         return all(mount.device != self._device for mount in mounts_at(self._mountpoint))
 
     async def _keep_session(self, report: ConflictReport) -> None:
+        await self._keep_named_session(report.session_name(self._fs.session.name))
+
+    async def _keep_named_session(self, name: str) -> None:
         mount = self._fs.session
-        name = report.session_name(mount.name)
         while mount.eviction is None:
             try:
                 async with open_session(mount.cluster, mount.volume, mode="ro", name=name) as idle:

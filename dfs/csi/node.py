@@ -10,6 +10,7 @@ another `fsGroup` (`group_mounts.py`).
 
 import errno
 import logging
+import os
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -32,6 +33,7 @@ from dfs.disk.sharedfile import replace_file
 from dfs.errors import (
     ConfigError,
     DeadlineExceeded,
+    Forbidden,
     InUse,
     UnknownMethod,
     Unreachable,
@@ -49,6 +51,11 @@ STATFS_TIMEOUT = 5.0  # seconds
 POLL = 0.2  # seconds between checks of a mount
 SERVICE_START_TIMEOUT = 30.0  # seconds for a mount service that is also starting
 CLUSTER_START_TIMEOUT = 60.0  # seconds for a cluster that is also starting; kubelet waits for 120
+_REFUSED = os.strerror(errno.EACCES)
+_RESTAGE = (
+    "if the Secret of the class has a new credential, stop all pods of the claim on this node once,"
+    " so that kubelet delivers it"
+)
 _ONE_NODE = (
     "only one node can use a ReadWriteOnce claim, so stop its pod on the other node; a Deployment"
     " needs `strategy: {type: Recreate}` for that"
@@ -292,9 +299,13 @@ class NodeService:
             if staged.healthy:
                 return
             if trio.current_time() > end:
-                raise Unreachable(f"volume {name} at {path}: {staged.problem}")
+                advice = f"{_RESTAGE}. " if staged.problem.startswith(_REFUSED) else ""
+                raise Unreachable(f"{advice}volume {name} at {path}: {staged.problem}")
             if staged.fenced:  # Kubelet does not stage again while an old pod has the volume.
-                await self._mounts.reattach(path, wait=MOUNT_TIMEOUT)
+                try:
+                    await self._mounts.reattach(path, wait=MOUNT_TIMEOUT)
+                except Forbidden as e:
+                    raise Forbidden(f"{e}; {_RESTAGE}", *e.details) from e
             await trio.sleep(POLL)
 
     async def node_unpublish_volume(self, request: Any) -> dict[str, Any]:

@@ -46,6 +46,10 @@ class ContainerMounts:
         """Whether any nested mount is recorded."""
         return bool(self._record)
 
+    def live_devices(self) -> set[str]:
+        """Return the devices of the new mounts, even while they are replacing dead ones."""
+        return {*self._live.copy().values()}
+
     def survey(self) -> None:
         """Record what containers have mounted inside dfs mounts; raises `OSError`."""
         with self._lock:

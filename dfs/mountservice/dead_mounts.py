@@ -75,8 +75,12 @@ class DeadMounts:
 
 
 def _has_dead_files(container: int, devices: Container[str]) -> bool:
-    links = (link for pid in namespace_members(container) for link in references(pid))
-    return any(_is_dead(link, devices) for link in links)
+    return any(uses_dead_mount(pid, devices) for pid in namespace_members(container))
+
+
+def uses_dead_mount(pid: int, devices: Container[str]) -> bool:
+    """Whether a process has a file or directory in a dead mount with one of these numbers."""
+    return any(_is_dead(link, devices) for link in references(pid))
 
 
 def _is_dead(link: Path, devices: Container[str]) -> bool:

@@ -4,6 +4,7 @@ A mount cannot do that itself.  Its process may be dead, and the cluster refuses
 """
 
 import contextlib
+import itertools
 import logging
 import time
 from pathlib import Path
@@ -14,7 +15,7 @@ import trio
 from dfs.errors import ConfigError, DfsError
 from dfs.mountservice.broken_containers import broken_containers
 from dfs.mountservice.broken_containers import pod_of as pod_of  # COMPAT(0.5)
-from dfs.mountservice.machine import LocalMountBackend
+from dfs.mountservice.machine import REFUSED, LocalMountBackend
 from dfs.mountservice.manager import MountManager
 from dfs.mountservice.mount import MountRequest
 
@@ -22,11 +23,12 @@ log = logging.getLogger(__name__)
 
 POLL = 2.0  # seconds between the searches
 RETRY = 5.0  # seconds between the attempts to open a session
+RECOVERY = 30.0  # seconds in which a probe finds that a refused mount works again
 REST = 10  # times the CPU time of a search, which grows with the open files of the containers
 
 
 class FenceReport(NamedTuple):
-    """What one session reports: a fenced target, or a broken container of a target."""
+    """What one session reports: a fenced or refused target, or a broken container of a target."""
 
     target: str
     pod: str = ""  # its UID, for the failover controller
@@ -69,6 +71,8 @@ class FenceReporter:
         wanted = {FenceReport(target): mount for target, mount in self._manager.fenced().items()}
         broken = {}
         for target, mount in self._manager.requests().items():
+            if self._manager.refusal(target):  # New containers may be waiting for it.
+                wanted[FenceReport(target)] = mount
             found = await broken_containers(self._manager, self._machine, target)
             broken[mount.target] = {container.key: why for container, why in found.items()}
             for container, why in found.items():
@@ -80,17 +84,22 @@ class FenceReporter:
         self._broken = broken
         return wanted
 
-    def _access_file(self, target: str, mount: MountRequest) -> Path:
-        """A refused credential can report nothing, so the machine's own one stands in for it."""
+    def _access_file(self, target: str, mount: MountRequest, attempt: int) -> Path:
+        """The mount's credential may be revoked, so every second attempt uses the machine's."""
         from dfs.client.connect import ClusterRef  # Most services never need the client.
 
         own = self._machine.access_file(target, mount)
-        if self._manager.refusal(target):
+        if attempt % 2:
             with contextlib.suppress(ConfigError):  # The machine has no cluster file.
                 general = self._machine.cluster_file(mount.cluster)
                 if ClusterRef.load(general).cluster_id == ClusterRef.load(own).cluster_id:
                     return general
         return own
+
+    def _delay(self, report: FenceReport) -> float:
+        """A report gets through just when a new credential arrives, which also cures the mount."""
+        may_recover = self._manager.refusal(report.target).startswith(REFUSED)
+        return RECOVERY if report.pod and may_recover else 0
 
     async def _keep_open(
         self, report: FenceReport, mount: MountRequest, scope: trio.CancelScope
@@ -98,9 +107,10 @@ class FenceReporter:
         volume = mount.volume.partition(":")[0]
         last = ""
         with scope:
-            while True:
+            for attempt in itertools.count():
                 try:
-                    await _report(self._access_file(report.target, mount), volume, report)
+                    file = self._access_file(report.target, mount, attempt)
+                    await _report(file, volume, report, self._delay(report))
                 except* DfsError as group:
                     if (problem := str(group.exceptions[0])) != last:
                         log.info("the fence of %s is not reported yet: %s", report.target, problem)
@@ -108,7 +118,7 @@ class FenceReporter:
                 await trio.sleep(RETRY)
 
 
-async def _report(file: Path, volume: str, report: FenceReport) -> None:
+async def _report(file: Path, volume: str, report: FenceReport, delay: float) -> None:
     """Keep a session open until it has ended for good, as in a further fence of this host."""
     # Most services never need the client.
     from dfs.client.diagnosis import reached
@@ -123,6 +133,7 @@ async def _report(file: Path, volume: str, report: FenceReport) -> None:
     what = FENCED_POD + report.pod if report.pod else f"{ConflictReport.FENCED.value}mount {where}"
     async with reached(file, name="dfs mount-service") as cluster:
         info, _ = await find_volume(cluster, volume)
+        await trio.sleep(delay)
         name = make_session_name(what, cluster.clock.time_ns())
         async with open_session(cluster, info.volume_id, mode="ro", name=name) as idle:
             idle.set_open_orphans_source(tuple)  # It keeps no deleted file alive.

@@ -385,6 +385,7 @@ class LocalMountBackend:
 
         def run() -> list[int]:
             taken = {file.read_text() for file in self._secrets.glob(f"*{DEVICE}")}
+            taken |= self._containers.live_devices()
             dead = self._dead_mounts(target)
             if not (users := dead.users(self._latest_device(target), taken)):
                 dead.forget_if_old()

@@ -57,6 +57,21 @@ def conflicts(cluster):
     return {each["code"]: str(each["details"]) for each in checks if "MOUNT_" in each["code"]}
 
 
+def test_health_names_a_program_that_a_restarted_mount_has_left_behind(cluster, tmp_path):
+    where = tmp_path / "unit"
+    cluster.env["DFS_CLIENT_NOTE"] = str(tmp_path / "client")  # as in dfs-mount@.service
+    cluster.dfs("volume", "create", "v")
+    cluster.mount("v", where)
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, cwd=where) as program:
+        (server,) = serving(where)
+        os.kill(server, signal.SIGKILL)
+        wait_gone(server)
+        subprocess.run(["umount", "-l", where], check=True)
+        cluster.mount("v", where)
+        wait_until(lambda: f"process {program.pid} (cat)" in str(conflicts(cluster)), interval=1)
+    wait_until(lambda: not conflicts(cluster), interval=1)
+
+
 def test_a_paused_mount_without_a_conflict_applies_everything(cluster, tmp_path):
     one = tmp_path / "one"
     server, _ = mount_with_lease(cluster, one, "v")

@@ -317,6 +317,16 @@ def test_a_controller_that_may_not_watch_still_moves_pods():
         lose_a_node(0)
 
 
+def test_a_watch_that_misses_a_failure_only_delays_the_failover():
+    async def story(model, scene):
+        model.watch = lambda *_: ()
+        model.set_node("a", "Unknown")
+        await trio.sleep(150)
+        assert [*model.deleted] == ["db"]
+
+    stage(story)
+
+
 def test_a_watch_that_misses_a_recovery_deletes_no_pod():
     async def lag(model, scene):
         model.set_node("a", "Unknown")

@@ -39,6 +39,7 @@ K = TypeVar("K")
 V = TypeVar("V")
 R = TypeVar("R")
 NODE_PAUSE = 2.0  # seconds from one watch or list of the nodes to the next, at least
+LIST_PAUSE = 120.0  # seconds between lists in any case, because the cache of watches can be stuck
 NODE_COST = 0.01  # further seconds for each node, which limits the load on the API server
 MAX_DELAY = 8.0  # seconds for which a list may be late before that counts as an outage
 SURVEY_PAUSE = 10.0  # seconds
@@ -70,6 +71,7 @@ class FailoverController:
         self._clock = clock
         self._watch = NodeWatch()
         self._version = ""  # at which the nodes are as `_watch` has them; "" calls for a list
+        self._next_list = -inf
         self._survey: FenceSurvey | None = None  # None before the first one, and after a failure
         self._next_look: dict[str, float] = {}  # by node
         self._explained: dict[str, set[str]] = {}  # by node: what was recorded in this failure
@@ -135,9 +137,10 @@ class FailoverController:
         asked_at = self._clock.monotonic()
         version = await self._requests.nodes_version()
         nodes = [*self._watch.nodes.values()]
-        if not self._version:
+        if not self._version or asked_at >= self._next_list:
             nodes = await self._requests.nodes()
             self._version = version
+            self._next_list = asked_at + LIST_PAUSE
         if self._watch.nodes and self._is_late():
             self._watch.note_outage(self._clock.monotonic())
         self._watch.observe(nodes, asked_at, self._clock.monotonic())

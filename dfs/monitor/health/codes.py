@@ -438,7 +438,8 @@ _TYPES = (
         " The check ends when the mount is replaced or unmounted. Under Docker and Kubernetes, the"
         " check covers every container whose mount is fenced, dead or refused, or was replaced"
         " while the container had open files or a working directory in it. It names the pod, and"
-        " ends when the container stops. A mount that only waits for the cluster is not reported.",
+        " ends when the container stops. A mount that only waits for the cluster is not reported."
+        " If systemd has restarted a mount, the check names a program that still uses the old one.",
         "Restart the containers; on Kubernetes, failover does that if it is on. For other mounts,"
         " stop the programs, run `dfs mount` again on that machine, and start them. Then look for"
         " saved files in /lost+found.",

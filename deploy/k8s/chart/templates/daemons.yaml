@@ -127,7 +127,8 @@ spec:
         {{- if $mayUseHost }}
         - name: chown  # kubelet creates a host directory for root, and does not apply fsGroup to it
           {{- include "dfs.container" (list $ $values) | nindent 10 }}
-          args: [find, /data, {{ range $disks }}/{{ .name }}, {{ end }}-maxdepth, "0", -uid, "0", -gid, "0", "!", -perm, -o+w, -exec, chown, "7400:7400", "{}", +]
+          # A failed disk must stop only its own container, which reports the cause.
+          args: [{{ if $disks }}sh, -c, '"$@" || true', sh, {{ end }}find, /data, {{ range $disks }}/{{ .name }}, {{ end }}-maxdepth, "0", -uid, "0", -gid, "0", "!", -perm, -o+w, -exec, chown, "7400:7400", "{}", +]
           workingDir: /
           securityContext:
             runAsNonRoot: false
