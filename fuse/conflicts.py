@@ -3,6 +3,7 @@
 import logging
 import os
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import trio
@@ -25,6 +26,7 @@ log = logging.getLogger(__name__)
 POLL = 0.25  # seconds between the checks whether a fenced mount has been replaced
 RETRY = 5.0  # seconds between the attempts to open the session that reports a conflict
 REOPENED_REPORT = 3600.0  # seconds for which a mount that continues reports its conflict
+_in_thread = partial(trio.to_thread.run_sync, abandon_on_cancel=True)
 
 
 def _add_device(file: Path, device: str) -> set[str]:
@@ -77,12 +79,12 @@ class ConflictReporter:
         except OSError as e:
             log.warning("`dfs health` cannot report the users of a mount that has died: %s", e)
             return
-        while earlier and (pid := await trio.to_thread.run_sync(first_stranded)):
+        while earlier and (pid := await _in_thread(first_stranded)):
             what = f"{ConflictReport.FENCED.value}mount of process {describe_process(pid)}"
             name = make_session_name(what, self._fs.session.cluster.clock.time_ns())
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._keep_named_session, name)
-                while await trio.to_thread.run_sync(uses_dead_mount, pid, earlier):  # noqa: ASYNC110 - another process has the files
+                while await _in_thread(uses_dead_mount, pid, earlier):  # noqa: ASYNC110 - another process has the files
                     await trio.sleep(RETRY)
                 nursery.cancel_scope.cancel()
 

@@ -11,7 +11,7 @@ import errno
 import logging
 import os
 import signal
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from functools import partial
 from math import inf
 
@@ -26,6 +26,7 @@ from dfs.fuse.survive.supervisor import is_disconnected
 from dfs.fuse.transport import FuseTransport
 from dfs.fuse.writeback import write_back
 from dfs.mounts.local_waits import move_on_at_expiry
+from dfs.mounts.mount_users import namespace_of
 from dfs.mounts.stop_order import waits_for_containers
 from dfs.mountservice.holders import containers_with
 from dfs.system.progress import Pids, ProgressDeadline, SoftTimeout
@@ -46,7 +47,7 @@ HAND_OVER = 2.0  # seconds for the mount to become idle when all mounts are aske
 FLUSH_TIMEOUT = 60.0  # seconds that an unmount waits for dirty data
 COMMIT_PAUSE = 1.0  # seconds between the attempts of the last commit
 UNMOUNT_POLL = 1.0  # seconds between the checks whether a hard mount was unmounted
-CONTAINER_POLL = 2.0  # seconds between the searches for containers, after SIGTERM
+CONTAINER_POLL = 2.0  # seconds between the checks of a container, after SIGTERM
 _LOST = (
     "the exclusive session was lost, together with changes that were not yet on stable storage:"
     " mount again, and let the programs recover as after a crash"
@@ -85,8 +86,7 @@ async def until_signal(
     group = control_group()  # a shutdown moves the process
     number = await anext(signals)
     if waits_for_containers(number):
-        hand_over = partial(collect_dirty_pages, mountpoint, transport, cache)
-        number = await _outlive_containers(signals, mountpoint, hand_over)
+        number = await _outlive_containers(signals, mountpoint, transport, cache)
     if number == signal.SIGUSR1:
         await _exit_for_upgrade(fs)
     if await trio.to_thread.run_sync(must_outlive_programs, group, abandon_on_cancel=True):
@@ -118,17 +118,20 @@ async def until_signal(
 
 
 async def _outlive_containers(
-    signals: AsyncIterator[int], mountpoint: str, hand_over: Callable[[], Awaitable[None]]
+    signals: AsyncIterator[int], mountpoint: str, transport: FuseTransport, cache: KernelCache
 ) -> int:
     """Serve until no container has the mount, or another signal comes. Return the one to obey."""
 
-    def is_in_container() -> bool:
-        return any(containers_with(m.device, mountpoint) for m in mounts_at(mountpoint)[-1:])
+    def containers() -> list[int]:
+        visible = mounts_at(mountpoint)[-1:]
+        return [pid for mount in visible for pid in containers_with(mount.device, mountpoint)]
 
     async def wait_for_containers() -> None:
-        while await trio.to_thread.run_sync(is_in_container):
-            await hand_over()  # SIGKILL may end the wait, and would lose the kernel's dirty pages.
-            await trio.sleep(CONTAINER_POLL)
+        while processes := await trio.to_thread.run_sync(containers):
+            while namespace_of(processes[0]):  # The search is too costly to repeat while it runs.
+                if cache.possibly_dirty():  # SIGKILL may end the wait, and would lose these pages.
+                    await collect_dirty_pages(mountpoint, transport, cache)
+                await trio.sleep(CONTAINER_POLL)
         nursery.cancel_scope.cancel()
 
     log.info("SIGTERM: serving until no container has the mount")

@@ -78,20 +78,24 @@ async def _check_unused(volumes: Registry, info: VolumeInfo) -> None:
 async def _wait_for_clients(volumes: Registry, info: VolumeInfo, *, writers_only: bool) -> None:
     """Wait for brief sessions and those of dead clients. Raises `InUse` for any other."""
     clock = volumes.cluster.clock
-    deadline = clock.monotonic() + SESSION_EXPIRY
+    deadline = clock.monotonic() + 2 * SESSION_EXPIRY
     first_seen: dict[int, float] = {}
-    while clock.monotonic() < deadline:
+    while True:
         clients = await list_clients(volumes.cluster, info, timeout=volumes.session.deadline)
-        recent = (client for client in clients if (client.last_contact or 0) < SESSION_EXPIRY)
-        blockers = [client for client in recent if client.mode != "ro" or not writers_only]
-        if not blockers:
-            return
         now = clock.monotonic()
-        for client in blockers:
+        is_blocked = False
+        for client in clients:
             watched = now - first_seen.setdefault(client.session, now)
-            if client.last_contact is not None and client.last_contact + ALIVE_MARGIN < watched:
+            # A new leader has never heard from a client that died earlier.
+            silence = watched if client.last_contact is None else client.last_contact
+            if silence >= SESSION_EXPIRY or (writers_only and client.mode == "ro"):
+                continue
+            if now > deadline or silence + ALIVE_MARGIN < watched:
                 who = " on ".join(filter(None, (client.program, client.host)))
                 raise InUse(f"volume {info.name} is in use by {who}: stop that client first")
+            is_blocked = True
+        if not is_blocked:
+            return
         await trio.sleep(CLIENT_POLL)
 
 

@@ -35,8 +35,7 @@ async def run(
         SnapshotController(file, locks),
         NodeService(file, MountService(mounts), locks, location),
     )
-    is_on_node = known_addresses.share_beside(mounts)
+    known_addresses.share_beside(mounts)
     async with trio.open_nursery() as nursery:
-        if is_on_node:
-            nursery.start_soon(keep_addresses_known, file)
+        nursery.start_soon(keep_addresses_known, file)
         await serve(socket, services)

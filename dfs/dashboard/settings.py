@@ -47,7 +47,7 @@ class DashboardSettings:
     public_url: str = ""  # "" if browsers connect to `host` and `port`
     tls: ssl.SSLContext | None = None
     metrics_token: str = field(default="", repr=False)  # "" switches /metrics and /sd off
-    token_file: Path | None = None
+    token_file: "TokenFile | None" = None
 
     @classmethod
     def from_options(
@@ -76,16 +76,12 @@ class DashboardSettings:
                 " --behind-proxy, and http without them"
             )
         tls = load_tls(certificate, key)
-        token = _read_token(token_file) if token_file else ""
-        return cls(host, port, url, tls, token, token_file)
+        file = TokenFile(token_file) if token_file else None
+        return cls(host, port, url, tls, file.token() if file else "", file)
 
     def current_token(self) -> str:
-        """Return the metrics token, whose file may be replaced. A damaged file admits nobody."""
-        try:
-            return _read_token(self.token_file) if self.token_file else self.metrics_token
-        except (ConfigError, OSError) as e:
-            log.warning("the metrics are not served: %s", e)
-            return ""
+        """Return the metrics token, whose file may have been replaced."""
+        return self.token_file.token() if self.token_file else self.metrics_token
 
     @property
     def url(self) -> str:
@@ -103,6 +99,26 @@ class DashboardSettings:
         found = AUTHORITY.fullmatch(header.lower())
         own = re.sub("^https?://|:[0-9]+$", "", self.url)
         return found is not None and (found["host"] == own or _is_loopback(found["host"]))
+
+
+class TokenFile:
+    """A file with a bearer token, which kubelet or an operator may replace."""
+
+    def __init__(self, path: Path) -> None:
+        """Raises `ConfigError` or `OSError`."""
+        self._path = path
+        self._token = _read_token(path)
+
+    def token(self) -> str:
+        """Return the last token that the file has had, or "" while it is damaged."""
+        try:
+            if self._path.is_file():  # A pipe can be read only once.
+                self._token = _read_token(self._path)
+        except (ConfigError, OSError) as e:
+            if self._token:
+                log.warning("the metrics are not served: %s", e)
+            self._token = ""
+        return self._token
 
 
 def _read_token(file: Path) -> str:

@@ -68,19 +68,19 @@ def loop_devices(mount: MountEntry) -> list[str]:
 
 def using_processes(mount: MountEntry) -> dict[int, str]:
     """Return the processes that use a mount, each with a phrase that says how."""
-    ours = _namespace("self")
+    ours = namespace_of("self")
     return {
         pid: how
         for pid in pids()
         if pid != os.getpid()  # our own references are inherited from a process that is listed
-        and (how := _use(pid, mount, same_ns=_namespace(pid) == ours))
+        and (how := _use(pid, mount, same_ns=namespace_of(pid) == ours))
     }
 
 
 def namespace_members(pid: int) -> list[int]:
     """Return the processes that share the mount namespace of this one."""
-    namespace = _namespace(pid)
-    return [other for other in pids() if namespace and _namespace(other) == namespace]
+    namespace = namespace_of(pid)
+    return [other for other in pids() if namespace and namespace_of(other) == namespace]
 
 
 def references(pid: int) -> Iterator[Path]:
@@ -107,9 +107,9 @@ def copies(mount: MountEntry) -> list[MountCopy]:
 
 def other_namespaces() -> Iterator[tuple[str, int, list[MountEntry]]]:
     """Each other mount namespace that has a process: its name, one process, and its mounts."""
-    seen = {_namespace("self")}
+    seen = {namespace_of("self")}
     for pid in pids():
-        namespace = _namespace(pid)
+        namespace = namespace_of(pid)
         if namespace is None or namespace in seen:
             continue
         try:
@@ -160,7 +160,8 @@ def _within(path: str, directory: str) -> bool:
     return path == directory or path.startswith(f"{directory.rstrip('/')}/")
 
 
-def _namespace(pid: int | str) -> str | None:
+def namespace_of(pid: int | str) -> str | None:
+    """Return the mount namespace of a process, or None if it has ended."""
     return _link(Path(f"/proc/{pid}/ns/mnt")) or None
 
 

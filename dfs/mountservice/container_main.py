@@ -34,8 +34,8 @@ POLL = 0.25  # seconds
 RESTART_PAUSE = 1.0  # seconds
 REPORT_INTERVAL = 30.0  # seconds between reports of the mounts that are still elsewhere
 # Seconds after SIGTERM for the programs to stop, or for another container to take the mounts.
-# systemd gives programs as long in a reboot.
-HANDOVER_TIMEOUT = 90.0
+# In a reboot, the last commit must end before systemd kills everything after 90 s.
+HANDOVER_TIMEOUT = 75.0
 MAX_FAILED_STARTS = 3  # of the service, after which a container that was never ready gives up
 _STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
@@ -77,7 +77,7 @@ class ServiceContainer:
     """Runs the mount service in a child process whenever this container is the newest.
 
     If the service fails to start three times, the container exits, and the previous container runs
-    the service again. After SIGTERM, as in a rollback, any other container has 90 s to take the
+    the service again. After SIGTERM, as in a rollback, any other container has 75 s to take the
     mounts. Those that are left commit and end, and that container's service restores them. Without
     another container, each mount ends as soon as its programs have (`dfs.mounts.stop_order`).
     """

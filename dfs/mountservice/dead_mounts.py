@@ -80,13 +80,19 @@ def _has_dead_files(container: int, devices: Container[str]) -> bool:
 
 def uses_dead_mount(pid: int, devices: Container[str]) -> bool:
     """Whether a process has a file or directory in a dead mount with one of these numbers."""
-    return any(_is_dead(link, devices) for link in references(pid))
+    return any(_is_dead(pid, link, devices) for link in references(pid))
 
 
-def _is_dead(link: Path, devices: Container[str]) -> bool:
+def _is_dead(pid: int, link: Path, devices: Container[str]) -> bool:
     try:
-        if linux.cached_device(link) in devices:
-            os.statvfs(link)  # Any other kind of file system may have that number by now.
+        device = linux.cached_device(link)
+        # Any other file system may have that number by now. One that is still mounted may hang.
+        if device in devices and not _is_visible(device, mounts(pid)):
+            os.statvfs(link)
     except OSError as e:  # also if the process has just closed the file
         return e.errno in (errno.ENOTCONN, errno.ECONNABORTED)
     return False
+
+
+def _is_visible(device: str, table: Sequence[MountEntry]) -> bool:
+    return any(mount.device == device and not covered(mount, table) for mount in table)

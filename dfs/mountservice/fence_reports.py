@@ -15,7 +15,7 @@ import trio
 from dfs.errors import ConfigError, DfsError
 from dfs.mountservice.broken_containers import broken_containers
 from dfs.mountservice.broken_containers import pod_of as pod_of  # COMPAT(0.5)
-from dfs.mountservice.machine import REFUSED, LocalMountBackend
+from dfs.mountservice.machine import LocalMountBackend
 from dfs.mountservice.manager import MountManager
 from dfs.mountservice.mount import MountRequest
 
@@ -23,7 +23,6 @@ log = logging.getLogger(__name__)
 
 POLL = 2.0  # seconds between the searches
 RETRY = 5.0  # seconds between the attempts to open a session
-RECOVERY = 30.0  # seconds in which a probe finds that a refused mount works again
 REST = 10  # times the CPU time of a search, which grows with the open files of the containers
 
 
@@ -98,8 +97,7 @@ class FenceReporter:
 
     def _delay(self, report: FenceReport) -> float:
         """A report gets through just when a new credential arrives, which also cures the mount."""
-        may_recover = self._manager.refusal(report.target).startswith(REFUSED)
-        return RECOVERY if report.pod and may_recover else 0
+        return self._manager.recovery_time(report.target) if report.pod else 0
 
     async def _keep_open(
         self, report: FenceReport, mount: MountRequest, scope: trio.CancelScope

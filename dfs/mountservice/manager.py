@@ -87,7 +87,7 @@ class MountManager:
         self._clock = clock
         self._locks = WeakValueDictionary[str, trio.Lock]()  # only those that calls hold or await
         self._problems: dict[str, str] = {}  # by target
-        self._refusals: dict[str, str] = {}  # the last problem that waiting would not have ended
+        self._refusals: dict[str, DfsError] = {}  # the last one that waiting would not have ended
         self._died: dict[str, float] = {}  # see `MountCondition.died`
         self._processes: dict[str, ProcessHandle] = {}
         self._watches: dict[str, trio.CancelScope] = {}
@@ -134,8 +134,20 @@ class MountManager:
     def refusal(self, target: str) -> str:
         """Return why a target's mount is refused, or "" if it works or only waits."""
         problem = self._problems.get(target, "")
-        is_refused = problem.startswith(REFUSED) or problem == self._refusals.get(target)
+        is_refused = problem.startswith(REFUSED) or problem == str(self._refusals.get(target, ""))
         return problem if is_refused else ""
+
+    def recovery_time(self, target: str) -> float:
+        """Return the seconds in which a refusal would end after a new credential has arrived."""
+        refusal = self.refusal(target)
+        error = self._refusals.get(target)
+        if not refusal or (isinstance(error, InUse) and refusal == str(error)):
+            return 0.0
+        return MAX_BACKOFF + self._probe_interval
+
+    @property
+    def _probe_interval(self) -> float:
+        return max(PROBE_INTERVAL, len(self._watches) / MAX_PROBE_RATE)
 
     def conditions(self) -> dict[str, MountCondition]:
         """Return the condition of each mount by its resolved target."""
@@ -322,8 +334,9 @@ class MountManager:
                     self._processes[target] = await self._backend.start(target, mount, left)
                 except DfsError as e:
                     self._problems[target] = str(e)
-                    if isinstance(e, Forbidden | InUse | NotFound):
-                        self._refusals[target] = str(e)
+                    # No container depends on the first attempt to attach a target.
+                    if isinstance(e, Forbidden | InUse | NotFound) and target in self._watches:
+                        self._refusals[target] = e
                     # The cluster may have refused the client of a dead mount, but not a new one.
                     if problem == FENCED or not self._backend.fence_reason(target):
                         raise
@@ -403,7 +416,7 @@ class MountManager:
 
     async def _watch_process(self, target: str) -> None:
         """Sleep until the next probe is due, or until the mount process exits."""
-        with trio.move_on_after(max(PROBE_INTERVAL, len(self._watches) / MAX_PROBE_RATE)):
+        with trio.move_on_after(self._probe_interval):
             process = self._processes.get(target) or await self._backend.find(target)
             if process is None:
                 await trio.sleep(PROBE_INTERVAL)

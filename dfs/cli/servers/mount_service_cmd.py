@@ -65,7 +65,8 @@ _PATH = click.Path(path_type=Path)
     "--container",
     is_flag=True,
     help="Run as the main process of a container: take over the mounts of an older container, and "
-    "on SIGTERM hand them on, or commit and unmount them. Needs the host's PID namespace.",
+    "on SIGTERM hand them on, or unmount them once their containers have stopped, within 75 s. "
+    "Needs the host's PID namespace.",
 )
 @click.option(
     "--ready-file",

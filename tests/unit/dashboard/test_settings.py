@@ -54,6 +54,8 @@ def test_a_replaced_token_file_ends_the_old_token(tmp_path):
     for content, token in ("y" * 16, "y" * 16), ("short", ""):
         file.write_text(content)
         assert settings.current_token() == token
+        file.unlink()
+        assert settings.current_token() == token
 
 
 def test_a_missing_extra_is_named(tmp_path):

@@ -11,6 +11,7 @@ from dfs.errors import (
     ConfigError,
     DeadlineExceeded,
     DfsError,
+    Forbidden,
     InUse,
     InvalidArgument,
     NoQuorum,
@@ -236,14 +237,29 @@ async def test_a_call_waits_for_an_attach_that_has_waited_for_a_detach(book, mac
         assert not keeper._locks
 
 
-@pytest.mark.parametrize(("error", "refusal"), [(InUse("why"), "why"), (NoQuorum("down"), "")])
-async def test_a_dead_mount_is_refused_unless_it_only_waits(book, machine, error, refusal):
+async def test_a_first_mount_that_waits_for_another_node_is_not_refused(book, machine):
+    machine.refuse += [InUse("elsewhere")] * 3
+    async with keeping(book, machine) as keeper, trio.open_nursery() as nursery:
+        nursery.start_soon(keeper.attach, MOUNT, 60)
+        await trio.sleep(5)
+        assert keeper.mounts()[0].problem == "elsewhere"
+        assert keeper.refusal(MOUNT.target) == ""
+
+
+@pytest.mark.parametrize(
+    ("error", "refusal", "recovery"),
+    [(InUse("why"), "why", 0), (Forbidden("why"), "why", 40), (NoQuorum("down"), "", 0)],
+)
+async def test_a_dead_mount_is_refused_unless_it_only_waits(
+    book, machine, error, refusal, recovery
+):
     async with keeping(book, machine) as keeper:
         await keeper.attach(MOUNT, 30)
         machine.refuse += [error] * 100
         machine.die(MOUNT.target)
         await trio.sleep(60)
         assert keeper.refusal(MOUNT.target) == refusal
+        assert keeper.recovery_time(MOUNT.target) == recovery
         machine.refuse.clear()
         await trio.sleep(60)
         assert keeper.refusal(MOUNT.target) == ""

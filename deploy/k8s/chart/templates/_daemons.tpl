@@ -32,7 +32,7 @@
 {{/* The hook and the probes of a daemon's container. Takes the name of its metrics port. */}}
 {{- define "dfs.daemonProbes" -}}
 lifecycle:
-  preStop:  # a node that shuts down stops its mounts at the same moment, and they still commit
+  preStop:  # the mounts of a node that shuts down still commit
     exec: {command: [sleep, "10"]}
 startupProbe:
   httpGet: {path: /metrics, port: {{ . }}}
