@@ -35,6 +35,10 @@ for setting in vm/overcommit_memory vm/panic_on_oom kernel/panic kernel/panic_on
     mount --bind "/run/${setting##*/}" "/proc/sys/$setting"
 done
 
+# Each boot of each host has its own ID, which runc.sh passes on to the containers.
+cat /proc/sys/kernel/random/uuid >/run/boot_id
+mount --bind /run/boot_id /proc/sys/kernel/random/boot_id
+
 mount --make-rshared / # as under systemd
 echo ready
 exec tini -- sleep infinity

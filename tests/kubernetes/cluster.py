@@ -22,10 +22,12 @@ from kubernetes.hosts import Host
 
 from tests.support.waiting import wait_until
 
+SNAPSHOT_CRDS = os.environ.get("DFS_LAB_SNAPSHOT_CRDS")
 PROGRAMS = (
     *("kube-apiserver", "kube-controller-manager", "kube-scheduler", "kube-proxy", "kubelet"),
     *("kubectl", "helm", "coredns", "etcd", "containerd", "ctr", "runc", "/usr/lib/cni/bridge"),
     *("csi-provisioner", "csi-resizer", "csi-node-driver-registrar", "livenessprobe"),
+    *("csi-snapshotter", "snapshot-controller"),
     *("busybox", "curl", "ip", "iptables", "mkfs.ext4", "mmdebstrap", "openssl", "pgrep", "tini"),
 )
 
@@ -50,6 +52,7 @@ class Kubernetes:
         assert os.geteuid() == 0, "making namespaces needs root"
         assert Path("/sys/fs/cgroup/memory").is_dir(), "the lab needs a machine with cgroup v1"
         require(*PROGRAMS)
+        assert SNAPSHOT_CRDS, "DFS_LAB_SNAPSHOT_CRDS is not set; see tests/kubernetes/README.md"
         assert not self.control.pid, f"{self.directory} is running; run `down` or use another name"
         self.down()
         self.directory.parent.mkdir(mode=0o700, exist_ok=True)
@@ -83,6 +86,7 @@ class Kubernetes:
             "the API server",
             interval=1,
         )
+        self.run("kubectl", "create", "--kustomize", SNAPSHOT_CRDS)
         daemons.start_controllers(self.control)
 
     def down(self):

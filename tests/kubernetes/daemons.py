@@ -4,6 +4,7 @@ The settings are those of kubeadm.  Add each exception to the table in README.md
 """
 
 import subprocess
+from pathlib import Path
 
 from kubernetes import registry
 
@@ -74,7 +75,7 @@ def start_api_server(control):
 
 
 def start_controllers(control):
-    """Start the controller manager, the scheduler and the cluster's DNS server."""
+    """Start the scheduler, the controller manager, the snapshot controller and the DNS server."""
     kubeconfig = control.directory / "kubeconfig"
     common = (f"--kubeconfig={kubeconfig}", "--leader-elect=false", "--secure-port=0")
     control.start("kube-scheduler", *common)
@@ -85,6 +86,7 @@ def start_controllers(control):
         f"--service-account-private-key-file={control.directory}/host.key",
         "--use-service-account-credentials",
     )
+    control.start("snapshot-controller", f"--kubeconfig={kubeconfig}")
     corefile = f"""\
 . {{
     bind {CONTROL}
@@ -115,6 +117,9 @@ sandbox_image = "{PAUSE}"
 restrict_oom_score_adj = true  # root may lack CAP_SYS_RESOURCE
 disable_apparmor = true
 cni = {{bin_dir = "/usr/lib/cni", conf_dir = "{node.directory}/cni"}}
+[plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc]
+runtime_type = "io.containerd.runc.v2"
+options = {{BinaryName = "{Path(__file__).with_name("runc.sh")}"}}
 [plugins."io.containerd.grpc.v1.cri".registry.mirrors."*"]
 endpoint = ["http://{CONTROL}:{registry.PORT}"]
 """

@@ -25,7 +25,7 @@ class Acknowledgement(NamedTuple):
 
 
 class Ledger:
-    """Each pod that is ever called postgres-0 gets a client, which never gives that pod up."""
+    """Each address of each pod that is ever called postgres-0 gets a client, which never gives up."""
 
     def __init__(self, session, database):
         self._session = session
@@ -45,9 +45,10 @@ class Ledger:
             while not stop.wait(1):
                 done = self._session.cluster.attempt("kubectl", "get", "pod/postgres-0", "-ojson")
                 pod = json.loads(done.stdout or "{}")
-                if pod.get("status", {}).get("podIP") and pod["metadata"]["uid"] not in clients:
+                address = pod.get("status", {}).get("podIP")  # A reboot changes it.
+                if address and (pod["metadata"]["uid"], address) not in clients:
                     client = threading.Thread(target=self._write, args=(pod, stop))
-                    clients[pod["metadata"]["uid"]] = client
+                    clients[pod["metadata"]["uid"], address] = client
                     client.start()
 
         follower = threading.Thread(target=follow_pods)
