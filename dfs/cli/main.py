@@ -16,10 +16,19 @@ def main(argv: list[str] | None = None) -> None:
     with QuietInterrupt("dfs: interrupted"):
         tune_for_startup()
         _fill_standard_descriptors()
+        _raise_pod_weight()
         from dfs.cli.runner import run
 
         status = run(argv)
     sys.exit(status)
+
+
+def _raise_pod_weight() -> None:
+    """On a busy node, the mount service would need minutes to load with its pod's first weight."""
+    if uid := os.environ.get("DFS_POD_UID"):
+        from dfs.mountservice.pod_weight import PodCpuWeight
+
+        PodCpuWeight(uid).keep_raised()
 
 
 def _fill_standard_descriptors() -> None:

@@ -204,6 +204,7 @@ class ServiceContainer:
     def _release_mounts(self) -> None:
         """Wait until this container has no mounts.  End those that no other container takes."""
         end = time.monotonic() + HANDOVER_TIMEOUT
+        log.info("stopping: mounts wait %g s for their containers or a successor", HANDOVER_TIMEOUT)
         while ours := [
             pid for pid in pids() if mount_point(pid) and is_descendant(pid, os.getpid())
         ]:
@@ -217,6 +218,8 @@ class ServiceContainer:
                 _send(ours, signal.SIGTERM)
             time.sleep(POLL)
             self._reap()
+        if time.monotonic() > end:
+            log.warning("no successor took all mounts in time, so their containers may get errors")
 
 
 def _send(processes: Iterable[int], number: int) -> None:

@@ -1,8 +1,12 @@
 """The mount service raises the CPU weight of its own pod, and of nothing else."""
 
+import os
+import subprocess
+import sys
+
 import pytest
 
-from dfs.mountservice.pod_weight import ONE_CPU, PodCpuWeight
+from dfs.mountservice.pod_weight import ONE_CPU, POD_UID, PodCpuWeight
 
 
 @pytest.mark.parametrize("pod", ["poda-1", "kubepods-burstable-poda_1.slice"])
@@ -27,3 +31,10 @@ def test_only_the_own_pod_is_raised(tmp_path, caplog, pod, kind, line, name):
         assert [int((tree / group / name).read_text()) for group in groups] == [2, 2, after, 2]
     (warning,) = caplog.messages
     assert "pod b-2" in warning
+
+
+def test_the_weight_is_raised_before_the_commands_are_loaded():
+    command = [sys.executable, "-X", "importtime", "-m", "dfs.cli.main", "--help"]
+    variables = os.environ | {POD_UID: "of-no-pod"}
+    done = subprocess.run(command, env=variables, capture_output=True, text=True, check=True)
+    assert done.stderr.index("raise its CPU weight") < done.stderr.index("click")
