@@ -33,9 +33,10 @@ log = logging.getLogger(__name__)
 POLL = 0.25  # seconds
 RESTART_PAUSE = 1.0  # seconds
 REPORT_INTERVAL = 30.0  # seconds between reports of the mounts that are still elsewhere
-# Seconds after SIGTERM for the programs to stop, or for another container to take the mounts.
+# Seconds after SIGTERM for the programs to stop, or for another container to start.
 # In a reboot, the last commit must end before systemd kills everything after 90 s.
 HANDOVER_TIMEOUT = 75.0
+SUCCESSOR_TIMEOUT = 300.0  # the same while another container runs, which may be slow on a busy node
 MAX_FAILED_STARTS = 3  # of the service, after which a container that was never ready gives up
 _STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
@@ -77,7 +78,7 @@ class ServiceContainer:
     """Runs the mount service in a child process whenever this container is the newest.
 
     If the service fails to start three times, the container exits, and the previous container runs
-    the service again. After SIGTERM, as in a rollback, any other container has 75 s to take the
+    the service again. After SIGTERM, as in a rollback, any other container has 300 s to take the
     mounts. Those that are left commit and end, and that container's service restores them. Without
     another container, each mount ends as soon as its programs have (`dfs.mounts.stop_order`).
     """
@@ -203,7 +204,8 @@ class ServiceContainer:
 
     def _release_mounts(self) -> None:
         """Wait until this container has no mounts.  End those that no other container takes."""
-        end = time.monotonic() + HANDOVER_TIMEOUT
+        began = time.monotonic()
+        is_late = False
         log.info("stopping: mounts wait %g s for their containers or a successor", HANDOVER_TIMEOUT)
         while ours := [
             pid for pid in pids() if mount_point(pid) and is_descendant(pid, os.getpid())
@@ -212,13 +214,16 @@ class ServiceContainer:
             # no longer lists its process. No container takes it then, so waiting is useless.
             only_replaced = not any(process.pid() in ours for process, _ in self._state.mounts())
             fence_notes = (read_fence([pid, *servers_of(pid)]) for pid in ours)
-            if time.monotonic() > end or (only_replaced and all(fence_notes)):
+            has_successor = bool(self._registration.others())
+            timeout = SUCCESSOR_TIMEOUT if has_successor else HANDOVER_TIMEOUT
+            is_late = time.monotonic() > began + timeout
+            if is_late or (only_replaced and all(fence_notes)):
                 _send(ours, stop_order.END_NOW)
-            elif not self._registration.others():
+            elif not has_successor:
                 _send(ours, signal.SIGTERM)
             time.sleep(POLL)
             self._reap()
-        if time.monotonic() > end:
+        if is_late:
             log.warning("no successor took all mounts in time, so their containers may get errors")
 
 

@@ -15,7 +15,7 @@ spec:
       labels: {app.kubernetes.io/name: mounts}
     spec:
       hostPID: true  # needed for takeovers, and to replace a dead mount inside the containers that use it
-      terminationGracePeriodSeconds: 230  # 75 s for another pod to take the mounts, and two minutes for dirty data
+      terminationGracePeriodSeconds: 440  # five minutes for another pod to take the mounts, and two for dirty data
       priorityClassName: system-node-critical
       automountServiceAccountToken: false
       enableServiceLinks: false

@@ -11,7 +11,7 @@ spec:
   {{- include "dfs.pods" (list . "mounts" .Values.mounts) | nindent 2 }}
       {{- include "dfs.constrainedAccount" (list . "node") | indent 6 }}
       hostPID: true  # needed for takeovers, and to replace a dead mount inside the containers that use it
-      terminationGracePeriodSeconds: 230  # 75 s for another pod to take the mounts, and two minutes for dirty data
+      terminationGracePeriodSeconds: 440  # five minutes for another pod to take the mounts, and two for dirty data
       containers:
         - name: mounts
           {{- include "dfs.container" (list . .Values.mounts) | nindent 10 }}
