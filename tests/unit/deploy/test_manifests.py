@@ -13,7 +13,7 @@ from dfs.admin.shutdown import MOUNTS_TIMEOUT
 from dfs.csi.identity import NAME
 from dfs.fuse.ending import FLUSH_TIMEOUT
 from dfs.fuse.mount import TIDY_TIMEOUT
-from dfs.mountservice.container_main import HANDOVER_TIMEOUT
+from dfs.mountservice.container_main import SUCCESSOR_TIMEOUT
 
 DEPLOY = Path(__file__).resolve().parents[3] / "deploy"
 BASE = DEPLOY / "k8s" / "base"
@@ -240,7 +240,7 @@ def test_kustomize_renders(tmp_path, secrets):
 def test_stop_timeouts_exceed_the_longest_last_commit_of_a_mount():
     # A stopping mount commits while it still serves, cleans up, and commits again.
     last_commit = FLUSH_TIMEOUT + TIDY_TIMEOUT + FLUSH_TIMEOUT
-    after_handover = HANDOVER_TIMEOUT + last_commit
+    after_handover = SUCCESSOR_TIMEOUT + last_commit
     needs = {
         "systemd/dfs-mount@.service": last_commit,
         "systemd/dfs-mounts.service": last_commit,
