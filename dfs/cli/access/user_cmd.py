@@ -23,7 +23,7 @@ from dfs.cli.common.invocation import (
     warn,
 )
 from dfs.cli.common.spellings import CommandGroup
-from dfs.cli.common.units import duration
+from dfs.cli.common.units import SecondsType, duration
 from dfs.errors import DfsError
 
 if TYPE_CHECKING:
@@ -390,14 +390,13 @@ def rotate(cluster_path: str | None, output: Path | None, keep_old: bool, name: 
 @json_result
 @click.option(
     "--wait",
-    type=click.IntRange(min=0),
-    default=300,
+    type=SecondsType(),
+    default="5m",
     show_default=True,
-    metavar="SECONDS",
     help="How long the clients may take to get the new credential.",
 )
 @_NAME
-def finish(cluster_path: str | None, wait: int, name: str) -> JsonObject:
+def finish(cluster_path: str | None, wait: float, name: str) -> JsonObject:
     """Revoke a user's old credential once no client uses it.
 
     First distribute the file from `dfs user rotate --keep-old`. If running clients still have the

@@ -360,14 +360,13 @@ def rotate(cluster_path: str | None, output: Path | None, keep_old: bool) -> Jso
 @json_result
 @click.option(
     "--wait",
-    type=click.IntRange(min=0),
-    default=300,
+    type=SecondsType(),
+    default="5m",
     show_default=True,
-    metavar="SECONDS",
     help="How long the clients may take to get the new credential.",
 )
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
-def finish(wait: int, file: Path) -> JsonObject:
+def finish(wait: float, file: Path) -> JsonObject:
     """Revoke the old operator credential once no client uses it.
 
     FILE has the new credential, from `dfs cluster credential rotate --keep-old --output FILE`.

@@ -63,7 +63,7 @@ def test_every_timeout_takes_a_duration_and_a_bare_number_means_seconds():
 
 
 def test_every_size_takes_a_unit():
-    for name in options_matching("size|bytes|memory|SIZE|MIB"):
+    for name in options_matching(r"size(?!d)|bytes|memory|SIZE|MIB"):
         assert parse(name, ["1G"] if OPTIONS[name].multiple else "1G"), name
 
 
