@@ -9,7 +9,8 @@ History then gives way in this order:
 2. The other volumes give only if that takes the disk out of a level or a margin. They wait until it
    is clear that garbage does not free enough. Those that have written least lately are spared
    first. If the disk has neither grown under this collector nor refused a write, they also wait
-   for a warning period.
+   for a warning period. The smallest histories stay if together they hold less than one cycle
+   writes or deletes, because the disk would swing back at once.
 3. The state before a possible accident (`KeepingOrder.fallback`) goes last, and never for the part
    of the margin that only a rate of growth suggests. A writer's goes sooner if it is far larger
    than all other history.
@@ -20,10 +21,12 @@ if it is not set.
 """
 
 import logging
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Collection, Container, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
+from itertools import accumulate
 from math import ceil, inf
 from typing import Any, NamedTuple
 
@@ -191,7 +194,10 @@ class EarlyExpiry:
         if plan.expiries:
             counts.put_note(WARNED, 0)
         else:
-            plan = self._plan_for_all(needs, garbage_flows=garbage_flows)
+            swing = max(sum(written.values()), report.deleted_bytes)
+            plan = self._plan_for_all(
+                needs, writers | self._beyond(swing), garbage_flows=garbage_flows
+            )
         if plan.expiries:
             await self._expire(plan.expiries, self._describe(plan))
             self._promised.promise({disk: self._freed_now(disk) for disk in plan.helped})
@@ -275,13 +281,21 @@ class EarlyExpiry:
         own = sum(v.expirable_stored.total() for v in self._volumes if v.info.volume_id in writers)
         return own > OUTWEIGHS * (self._stored().total() - own)
 
+    def _beyond(self, swing: int) -> set[bytes]:
+        """Return all volumes but the smallest histories that together hold less than `swing`."""
+        volumes = sorted(self._volumes, key=lambda volume: volume.reclaimable.total())
+        totals = [*accumulate(volume.reclaimable.total() for volume in volumes)]
+        spared = bisect_left(totals, swing)
+        empty = bisect_left(totals, 1)  # These may still share their holdings with a clone.
+        return {volume.info.volume_id for volume in (*volumes[:empty], *volumes[spared:])}
+
     def _plan_for_all(
-        self, needs: Mapping[GcDisk, _DiskNeed], *, garbage_flows: bool
+        self, needs: Mapping[GcDisk, _DiskNeed], givers: Container[bytes], *, garbage_flows: bool
     ) -> _ExpiryPlan:
         """Plan for the disks that have waited long enough, or else report what is at risk."""
         counts = self.counts
         report = self.report
-        plan = self._plan_in_order(needs)
+        plan = self._plan_in_order(needs, givers)
         if not plan.expiries:
             counts.put_note(WARNED, 0)
             return plan
@@ -305,18 +319,19 @@ class EarlyExpiry:
             for expiry in plan.expiries:
                 what = f"{_describe_points(expiry.states)}, {cause}"
                 report.at_risk.append((expiry.volume.info.name, what))
-        return plan if due.keys() == plan.helped.keys() else self._plan_in_order(due)
+        return plan if due.keys() == plan.helped.keys() else self._plan_in_order(due, givers)
 
-    def _plan_in_order(self, needs: Mapping[GcDisk, _DiskNeed]) -> _ExpiryPlan:
-        everyone = {volume.info.volume_id for volume in self._volumes}
+    def _plan_in_order(
+        self, needs: Mapping[GcDisk, _DiskNeed], givers: Container[bytes]
+    ) -> _ExpiryPlan:
         firm = {disk: need.goals for disk, need in needs.items()}
         growing = {
             disk: [*need.goals, need.margin]
             for disk, need in needs.items()
             if need.margin and disk in self.survey.growing
         }
-        plan = self._plan(firm | growing, everyone)
-        return plan if plan.expiries else self._plan(firm, everyone, with_fallbacks=True)
+        plan = self._plan(firm | growing, givers)
+        return plan if plan.expiries else self._plan(firm, givers, with_fallbacks=True)
 
     def _plan(
         self, goals: _Goals, givers: Container[bytes], *, with_fallbacks: bool = False

@@ -134,7 +134,9 @@ def test_a_claim_that_rewrites_ten_times_the_space_harms_no_other_user(small, tm
     with contextlib.closing(sqlite3.connect(shop / "shop.db")) as database:
         assert database.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
         assert database.execute("SELECT count(*) FROM orders").fetchall() == [(rows.result(),)]
-    assert set(history_of(cluster, "quiet")) >= set(versions)
+    logs = "".join(cluster.log(node, "metadata") for node in cluster.nodes)
+    expiries = [line for line in logs.splitlines() if "volume quiet: expiring" in line]
+    assert set(history_of(cluster, "quiet")) >= set(versions), expiries
     for state, content in versions.items():
         found = cluster.dfs("cat", "--at", reference(state), "quiet:/report", text=False)
         assert found.stdout == content

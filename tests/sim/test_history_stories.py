@@ -383,3 +383,22 @@ async def test_the_database_that_a_new_collector_builds_does_not_count_as_growth
         monkeypatch.setattr(HistoryLimits, "count", count_and_grow)
         await s.settle()
         assert len(await s.roots()) == 8
+
+
+async def test_a_history_that_is_smaller_than_one_cycles_garbage_outlasts_its_writer(monkeypatch):
+    count = HistoryLimits.count
+
+    async def count_and_rewrite(*args):
+        await count(*args)
+        await s.put("table", 3 * MIB, "busy")
+        await trio.sleep(10)
+
+    async with story(monkeypatch) as s:
+        await create_volume(s.node.cluster, "busy", {"history": "none"})
+        await s.rewrite_daily(4, 600 * KIB)
+        in_margin = small_node.CAPACITY, int(0.175 * small_node.CAPACITY)
+        monkeypatch.setattr(HistoryLimits, "count", count_and_rewrite)
+        await trio.sleep(120)
+        monkeypatch.setattr(s.node, "usage", lambda: in_margin)
+        await trio.sleep(300)
+        assert len(await s.roots()) == 4
