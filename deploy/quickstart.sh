@@ -90,9 +90,15 @@ create_cluster() {
     rm "$DEMO/.dfs-incomplete"
 }
 
+# Succeeds for a cluster from `dfs cluster init` that only the demo has run. `down` leaves it alone.
+borrow_unused_cluster() {
+    [ ! -e "$DEMO/.dfs-borrowed" ] || return 0
+    [ -e "$DEMO/node1/metadata/MARKER" ] && ! compgen -G "$DEMO/log/*.log*" >/dev/null && touch "$DEMO/.dfs-borrowed"
+}
+
 # start_cluster NODES [PREFERRED_PORT]
 start_cluster() {
-    if [ ! -e "$DFS_CLUSTER" ] || ! is_demo "$DEMO"; then
+    if [ ! -e "$DFS_CLUSTER" ] || ! { is_demo "$DEMO" || borrow_unused_cluster; }; then
         create_cluster "$@"
     fi
     if [ -e "$DEMO/run/mounting" ]; then
