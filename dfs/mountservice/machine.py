@@ -7,25 +7,18 @@ A *target* is a mount point. Containers keep their own copies of a mount, so one
 several mounts, which their *device* numbers tell apart. A mount is *dead* if its process has ended.
 It is *fenced* if it fails every call until it is mounted again, as after an eviction of its client.
 A *takeover* moves a running mount from one container of the service to another.
-
-The secrets directory has a set of files for each target (see `_secret`). Besides the credential and
-the key, it holds the *notes* in which a mount process records a fence or an eviction.
 """
 
 import contextlib
 import errno
-import hashlib
 import logging
 import os
-import select
-import shutil
 import subprocess
-import time
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import TypeVar
 
 import trio
 
@@ -39,20 +32,17 @@ from dfs.errors import ConfigError, DeadlineExceeded, DfsError, Forbidden, InUse
 from dfs.mounts import client_note, fence_note
 from dfs.mounts.eviction_note import NOTE_VARIABLE, read_eviction
 from dfs.mounts.fstab import program_arguments
-from dfs.mounts.local_daemons import LocalDaemons
 from dfs.mounts.mount_users import describe_process, other_namespaces, summarize
-from dfs.mounts.serving import fenced_processes, serving
-from dfs.mounts.stop_order import END_NOW
 from dfs.mountservice import dead_mounts
 from dfs.mountservice.containers import ContainerMounts
 from dfs.mountservice.forking import ForkServerClient
-from dfs.mountservice.holders import containers_with
 from dfs.mountservice.memory import budget_variables
 from dfs.mountservice.mount import MountRequest
 from dfs.mountservice.mount_logs import describe_log
-from dfs.system import linux
+from dfs.mountservice.mount_process import EXIT_TIMEOUT as EXIT_TIMEOUT
+from dfs.mountservice.mount_process import MountProcess, ProcessHandle, end_fenced, newest_process
+from dfs.mountservice.target_files import CREDENTIAL, DEVICE, EVICTED, KEY, METRICS, TargetFiles
 from dfs.system.forks import is_descendant
-from dfs.system.progress import ProgressDeadline, SoftTimeout, with_descendants
 from dfs.system.usertext import split_pem, with_cluster
 from dfs.system.vfs.kernel_locks import write_lock_holders
 from dfs.system.vfs.mountinfo import KIND, canonical, mounts, mounts_at
@@ -61,13 +51,8 @@ from dfs.system.vfs.mountinfo import MountEntry as MountedThere
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-CREDENTIAL, KEY = ".dfs", ".key"  # suffixes of the files with secrets
-DEVICE = ".device"  # suffix of the file with the device number of the last mount
-METRICS = ".metrics"  # suffix of the socket at which the mount process offers its metrics
-EVICTED = ".evicted"  # suffix of the file that an evicted mount process creates
 SURVEY_INTERVAL = 3.0  # seconds between scans for the nested mounts of containers
 PROBE_TIMEOUT = 5.0  # seconds for a mount to answer statfs
-EXIT_TIMEOUT = SoftTimeout(60.0)  # seconds for a mount process to commit and exit
 THREADS = 64  # mounts that start or end at once
 MAX_ENCRYPTED_STARTS = 8  # at once, because each process needs 32 MiB more for scrypt
 MAX_TAKEOVERS = 4  # at once, so that the pause of each mount stays short
@@ -76,88 +61,6 @@ GONE = "nothing is mounted there"
 DEAD = "its process has ended"
 REFUSED = os.strerror(errno.EACCES)  # begins the problem of a mount whose access was revoked
 _DEAD = (os.strerror(errno.ENOTCONN), os.strerror(errno.ECONNABORTED))
-
-
-class ProcessHandle(Protocol):
-    """A running mount process, as the manager sees it."""
-
-    @property
-    def age(self) -> float:
-        """Seconds since it was started."""
-        ...
-
-    async def wait_ended(self) -> None:
-        """Return once it has ended."""
-        ...
-
-
-class MountProcess:
-    """A mount process that this service or an earlier one has started, held by a pidfd."""
-
-    def __init__(self, pid: int) -> None:
-        """Raises `OSError` if it has ended."""
-        self.pid = pid
-        self._start_time = _start_time(pid)
-        self._descriptor = linux.pidfd_open(pid)
-
-    @property
-    def age(self) -> float:
-        """See `ProcessHandle`."""
-        return time.clock_gettime(time.CLOCK_BOOTTIME) - self._start_time
-
-    async def wait_ended(self) -> None:
-        """See `ProcessHandle`."""
-        await trio.lowlevel.wait_readable(self._descriptor)
-
-    def end(self) -> None:
-        """Make the process commit and exit if it still runs after the unmount; raises `DfsError`.
-
-        A container with a copy of the machine's mount table would otherwise keep the process alive,
-        and an exclusive mount would then block the volume on all other machines.
-        """
-        with contextlib.suppress(ProcessLookupError):
-            linux.pidfd_send_signal(self._descriptor, END_NOW)
-        poll = select.poll()
-        poll.register(self._descriptor, select.POLLIN)
-        family = partial(with_descendants, [self.pid])
-        daemons = LocalDaemons.of_mount([self.pid])
-        deadline = ProgressDeadline(EXIT_TIMEOUT, lambda: [*family(), *daemons()])
-        if not deadline.wait(lambda seconds: poll.poll(seconds * 1000)):
-            raise DfsError(
-                f"process {self.pid} still serves an unmounted volume and does not exit: see its"
-                f" log{deadline.cause()}"
-            )
-
-    def __del__(self) -> None:
-        if hasattr(self, "_descriptor"):
-            os.close(self._descriptor)
-
-
-def _newest(target: str) -> MountProcess | None:
-    """Return the youngest process of a target, ignoring those of replaced fenced mounts."""
-    found = []
-    current = [mount.device for mount in mounts_at(target)[-1:]]
-    fences = fenced_processes(Path(target))
-    for pid in serving(Path(target)):
-        if pid in fences and fences[pid].device not in current:
-            continue  # A takeover can make it younger than its replacement.
-        with contextlib.suppress(OSError):
-            found.append(MountProcess(pid))
-    return min(found, key=lambda process: process.age, default=None)
-
-
-def _end_fenced(target: str, devices: Container[str]) -> None:
-    """End the processes of these fenced mounts.  They have nothing to commit, so do not wait."""
-    for pid, fence in fenced_processes(Path(target)).items():
-        if fence.device in devices:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, END_NOW)
-
-
-def _start_time(pid: int) -> float:
-    """Return the start time of a process, in seconds since boot."""
-    after_name = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2]
-    return int(after_name.split()[19]) / os.sysconf("SC_CLK_TCK")  # field 22 in proc(5)
 
 
 class LocalMountBackend:
@@ -172,11 +75,11 @@ class LocalMountBackend:
         """
         self._flags = flags
         self._runtime_dir = ClusterDir(state)
-        self._secrets = secrets
+        self._files = TargetFiles(secrets)
         self._cluster = cluster
         self._probes: dict[str, subprocess.Popen[bytes]] = {}  # still waiting for a reply
         self._dead: dict[str, list[MountedThere]] = {}  # containers may still have these
-        self._containers = ContainerMounts(state / "nested.json", self._fenced_devices)
+        self._containers = ContainerMounts(state / "nested.json", self._files.fenced_devices)
         self._limiter = trio.CapacityLimiter(THREADS)
         self._encrypted_starts = trio.Semaphore(MAX_ENCRYPTED_STARTS)
         self._takeovers = trio.Semaphore(MAX_TAKEOVERS)
@@ -193,7 +96,7 @@ class LocalMountBackend:
                 log.warning("the mounts of containers cannot be recorded: %s", e)
 
     def _survey(self) -> None:
-        have_mounts = any(self._secrets.glob(f"*{DEVICE}"))
+        have_mounts = any(self._files.directory.glob(f"*{DEVICE}"))
         if have_mounts or self._containers.has_record:
             self._containers.survey()
 
@@ -204,7 +107,7 @@ class LocalMountBackend:
     async def find(self, target: str) -> ProcessHandle | None:
         """Return the newest mount process of a target.  Older ones serve detached mounts."""
 
-        return await self._run(_newest, target)
+        return await self._run(newest_process, target)
 
     async def start(self, target: str, mount: MountRequest, timeout: float) -> ProcessHandle:
         """Mount a volume and return when it is served.  After an error, nothing new is mounted.
@@ -241,11 +144,11 @@ class LocalMountBackend:
             except BaseException:
                 self._clear(where)
                 raise
-            self._secret(target, EVICTED).unlink(missing_ok=True)
+            self._files.path(target, EVICTED).unlink(missing_ok=True)
             self._replace_in_containers(target)
             return MountProcess(pid)
 
-        if not self._secret(target, KEY).exists():
+        if not self._files.path(target, KEY).exists():
             return await self._run(run)
         with trio.move_on_after(timeout) as waiting:
             await self._encrypted_starts.acquire()
@@ -264,10 +167,10 @@ class LocalMountBackend:
 
         The kernel keeps the locks of an exclusive mount until their holders close the files.
         """
-        device = self._latest_device(target)
+        device = self._files.latest_device(target)
         holders = write_lock_holders(device) if device else []
         # Without containers, the number may be that of another file system by now.
-        if holders and self._containers_with(device, target):
+        if holders and self._files.containers_with(device, target):
             processes = summarize([f"process {describe_process(pid)}" for pid in holders])
             raise InUse(
                 f"the mount of {mount.volume} on {target} has died, and returns when no program"
@@ -281,9 +184,9 @@ class LocalMountBackend:
         as long as it knows a pod, and would otherwise take an exclusive volume back for a pod that
         is running elsewhere by now.
         """
-        if reason := read_eviction(self._secret(target, EVICTED)):
-            device = self._latest_device(target)
-            if holders := self._containers_with(device, target):
+        if reason := read_eviction(self._files.path(target, EVICTED)):
+            device = self._files.latest_device(target)
+            if holders := self._files.containers_with(device, target):
                 processes = summarize([f"process {describe_process(pid)}" for pid in holders])
                 raise Forbidden(
                     f"the mount of {mount.volume} on {target} is fenced: stop all containers that"
@@ -291,12 +194,12 @@ class LocalMountBackend:
                 )
             if device:  # This note outlasts the replacement, until no bind mount is left.
                 fence_note.write_service_note(
-                    self._secret(target, fence_note.SUFFIX), device, reason
+                    self._files.path(target, fence_note.SUFFIX), device, reason
                 )
             self._end(target, lazy=False)
         self._dead.pop(target, None)
         self._containers.forget(target)
-        self._secret(target, client_note.SUFFIX).unlink(missing_ok=True)
+        self._files.path(target, client_note.SUFFIX).unlink(missing_ok=True)
 
     async def take_over(self, container: int, target: str, mount: MountRequest) -> None:
         """Move a running mount into the container with this main process, unless it is there.
@@ -348,94 +251,60 @@ class LocalMountBackend:
         """
         new = mounts_at(target)[-1]
         before = {mount.device: mount for mount in self._dead.pop(target, [])}
-        last = self._secret(target, DEVICE)
+        last = self._files.path(target, DEVICE)
         with contextlib.suppress(FileNotFoundError):
             device = last.read_text()
             before.setdefault(device, MountedThere(device, target, KIND, new.source))
         fenced = self.fences(target)
         dead = [mount for device, mount in before.items() if device not in fenced]
         self._containers.replace_dead(new, dead)
-        self._dead_mounts(target).add(mount.device for mount in dead)
+        self._files.dead(target).add(mount.device for mount in dead)
         replace_file(last, new.device.encode(), secret=True)
 
     def fences(self, target: str) -> dict[str, str]:
-        """Return the reasons of a target's fenced mounts by device, including replaced mounts."""
-        fences = fence_note.read_service_notes(self._secret(target, fence_note.SUFFIX))
-        reason = read_eviction(self._secret(target, EVICTED))
-        if reason and (device := self._latest_device(target)):
-            fences.setdefault(device, reason)
-        return fences
+        """See `TargetFiles.fences`."""
+        return self._files.fences(target)
+
+    def fence_reason(self, target: str) -> str:
+        """See `TargetFiles.fence_reason`."""
+        return self._files.fence_reason(target)
 
     async def holders(self, target: str) -> list[int]:
         """Return a process of each container that has a fenced mount of the target."""
 
         def run() -> list[int]:
             return [
-                pid for each in self.fences(target) for pid in self._containers_with(each, target)
+                pid
+                for each in self.fences(target)
+                for pid in self._files.containers_with(each, target)
             ]
 
         return await self._run(run)
 
     async def containers_of(self, target: str) -> list[int]:
         """Return a process of each container that has the target's latest mount."""
-        return await self._run(lambda: self._containers_with(self._latest_device(target), target))
+        return await self._run(
+            lambda: self._files.containers_with(self._files.latest_device(target), target)
+        )
 
     async def users_of_dead(self, target: str) -> list[int]:
         """Return a process of each container that still uses a dead, replaced mount of a target."""
 
         def run() -> list[int]:
-            taken = {file.read_text() for file in self._secrets.glob(f"*{DEVICE}")}
+            taken = self._files.devices()
             taken |= self._containers.live_devices()
-            dead = self._dead_mounts(target)
-            if not (users := dead.users(self._latest_device(target), taken)):
+            dead = self._files.dead(target)
+            if not (users := dead.users(self._files.latest_device(target), taken)):
                 dead.forget_if_old()
             return users
 
-        return await self._run(run) if self._secret(target, dead_mounts.SUFFIX).exists() else []
-
-    def _dead_mounts(self, target: str) -> dead_mounts.DeadMounts:
-        return dead_mounts.DeadMounts(self._secret(target, dead_mounts.SUFFIX), target)
-
-    def _containers_with(self, device: str, target: str) -> list[int]:
-        """Return a process of each container that has the target's mount with this device number.
-
-        The kernel gives the number of a mount that has ended everywhere to the next one. The result
-        is therefore empty if another target has that number now.
-        """
-        others = {*self._secrets.glob(f"*{DEVICE}")} - {self._secret(target, DEVICE)}
-        for file in others:
-            with contextlib.suppress(FileNotFoundError):  # It has just been detached.
-                if file.read_text() == device and not file.with_suffix(EVICTED).exists():
-                    return []
-        return containers_with(device, target)
-
-    def fence_reason(self, target: str) -> str:
-        """Return why the target's latest mount is fenced, even if it has ended since; or ""."""
-        fences = self.fences(target)
-        reason = fences.get(self._latest_device(target)) if fences else ""
-        return reason or read_eviction(self._secret(target, EVICTED))
-
-    def _fenced_devices(self) -> set[str]:
-        directories = self._secrets.glob(f"*{fence_note.SUFFIX}")
-        devices = {device for each in directories for device in fence_note.read_service_notes(each)}
-        for note in self._secrets.glob(f"*{EVICTED}"):
-            with contextlib.suppress(FileNotFoundError):  # The target has never had a mount.
-                devices.add(note.with_suffix(DEVICE).read_text())
-        return devices
-
-    def _latest_device(self, target: str) -> str:
-        """Return the device number of the current mount, or else of the last one, or else ""."""
-        for mount in mounts_at(target)[-1:]:
-            return mount.device
-        with contextlib.suppress(FileNotFoundError):
-            return self._secret(target, DEVICE).read_text()
-        return ""
+        return await self._run(run) if self._files.path(target, dead_mounts.SUFFIX).exists() else []
 
     async def end_unused_fenced(self, target: str) -> None:
         """End and forget the target's replaced mounts that no container has any more."""
 
         def run() -> None:
-            replaced = self.fences(target).keys() - {self._latest_device(target)}
+            replaced = self.fences(target).keys() - {self._files.latest_device(target)}
             if not replaced:
                 return
             tables = [mounts(), *(table for _, _, table in other_namespaces())]
@@ -446,11 +315,11 @@ class LocalMountBackend:
                 if mount.kind == KIND and not mount.point.endswith(target)
             }
             # The kernel gives the number of a mount that has ended to the next one.
-            reused = {file.read_text() for file in self._secrets.glob(f"*{DEVICE}")}
+            reused = self._files.devices()
             unused = replaced - (used - reused)
-            _end_fenced(target, unused)
+            end_fenced(target, unused)
             for device in unused:
-                (self._secret(target, fence_note.SUFFIX) / device).unlink(missing_ok=True)
+                (self._files.path(target, fence_note.SUFFIX) / device).unlink(missing_ok=True)
 
         if self.fences(target):
             await self._run(run)
@@ -464,23 +333,23 @@ class LocalMountBackend:
 
     def access_file(self, target: str, mount: MountRequest) -> Path:
         """Return the cluster file, or the mount's own credential, with which a mount connects."""
-        own = self._secret(target)
+        own = self._files.path(target)
         return own if own.exists() else self.cluster_file(mount.cluster)
 
     def metrics_socket(self, target: str) -> Path:
         """Return the socket of a target's mount process, which is the same in every container."""
-        return self._secret(target, METRICS)
+        return self._files.path(target, METRICS)
 
     def _variables(self, target: str) -> dict[str, str]:
         metrics = {SOCKET_VARIABLE: str(self.metrics_socket(target))}
-        note = {NOTE_VARIABLE: str(self._secret(target, EVICTED))}
-        return self._key(target) | budget_variables(self._secrets) | metrics | note
+        note = {NOTE_VARIABLE: str(self._files.path(target, EVICTED))}
+        return self._key(target) | budget_variables(self._files.directory) | metrics | note
 
     def _key(self, target: str) -> dict[str, str]:
         """Return the environment variables that give the mount process its key, if it has one."""
         from dfs.client import encryption  # most mounts need none of the client
 
-        key = self._secret(target, KEY)
+        key = self._files.path(target, KEY)
         return {encryption.FILE: str(key), encryption.COMMAND: ""} if key.exists() else {}
 
     def cluster_file(self, chosen: str | None) -> Path:
@@ -540,7 +409,7 @@ class LocalMountBackend:
     def _end(self, target: str, *, lazy: bool) -> None:
         self._dead.pop(target, None)
         self._own_supervisors.pop(target, None)
-        process = _newest(target)
+        process = newest_process(target)
         if any(mount.kind == KIND for mount in mounts_at(target)[-1:]):
             dead = self._probe(target) == DEAD
             fenced = bool(self.fence_reason(target))
@@ -565,7 +434,7 @@ class LocalMountBackend:
         if process is not None and not lazy:
             process.end()
         if fences := self.fences(target):
-            _end_fenced(target, fences)
+            end_fenced(target, fences)
         forget_dead(self._runtime_dir)
 
     async def is_in_container(self, target: str) -> bool:
@@ -576,14 +445,14 @@ class LocalMountBackend:
         """Store a mount's own credential and key for this start and for later restarts."""
         try:
             if mount.key is not None:
-                replace_file(self._secret(target, KEY), mount.key, secret=True)
+                replace_file(self._files.path(target, KEY), mount.key, secret=True)
             if mount.credential is None:
                 return
             cluster, pem = split_pem(mount.credential, "the mount's credential")
             text = cluster + b"\n" + pem
             if not cluster:  # the credential lacks the cluster's addresses
                 text = with_cluster(pem, self.cluster_file(mount.cluster))
-            file = self._secret(target)
+            file = self._files.path(target)
             if not file.exists() or file.read_bytes() != text:  # A new file causes a reconnect.
                 replace_file(file, text, secret=True)
         except OSError as e:
@@ -591,7 +460,7 @@ class LocalMountBackend:
 
     def with_secret(self, target: str, mount: MountRequest) -> MountRequest:
         """Return a request with the credential and key that `keep_secret` stored for a target."""
-        files = (self._secret(target, kind) for kind in (CREDENTIAL, KEY))
+        files = (self._files.path(target, kind) for kind in (CREDENTIAL, KEY))
         try:
             credential, key = (file.read_bytes() if file.exists() else None for file in files)
         except OSError as e:
@@ -608,21 +477,7 @@ class LocalMountBackend:
 
     def forget_secret(self, target: str) -> None:
         """Delete the files that the service keeps for a target in the secrets directory."""
-        for kind in (
-            CREDENTIAL,
-            KEY,
-            DEVICE,
-            METRICS,
-            EVICTED,
-            client_note.SUFFIX,
-            dead_mounts.SUFFIX,
-        ):
-            self._secret(target, kind).unlink(missing_ok=True)
-        shutil.rmtree(self._secret(target, fence_note.SUFFIX), ignore_errors=True)
-
-    def _secret(self, target: str, kind: str = CREDENTIAL) -> Path:
-        """Return the path of a target's file with the suffix `kind` in the secrets directory."""
-        return self._secrets / f"{hashlib.sha256(os.fsencode(target)).hexdigest()[:32]}{kind}"
+        self._files.forget(target)
 
     async def _run(self, function: Callable[..., T], *args: object) -> T:
         """Run in a thread that shutdown abandons; the next service discovers the outcome."""

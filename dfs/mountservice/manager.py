@@ -26,9 +26,10 @@ import trio
 
 from dfs.base.clock import Clock
 from dfs.errors import AlreadyExists, DeadlineExceeded, DfsError, Forbidden, InUse, NotFound
-from dfs.mountservice.machine import DEAD, GONE, REFUSED, ProcessHandle
+from dfs.mountservice.machine import DEAD, GONE, REFUSED
 from dfs.mountservice.mount import SECRETS, MountRequest, MountStatus, describe_fence
 from dfs.mountservice.mount_list import MountList, MountListEntry
+from dfs.mountservice.mount_process import ProcessHandle
 from dfs.system.progress import SoftTimeout
 
 log = logging.getLogger(__name__)
