@@ -21,6 +21,7 @@ import trio
 
 from dfs.auth.credentials import lasting_path
 from dfs.base.idmap import IdMap, parse_anonymous
+from dfs.client.cluster.locality import machine_name
 from dfs.client.data.rewriting.recode import recoding
 from dfs.client.diagnosis import reached
 from dfs.client.diskcache.directory import CacheDirectory
@@ -50,6 +51,7 @@ from dfs.mounts.eviction_note import note_eviction
 from dfs.mounts.local_waits import entered_under_load
 from dfs.mounts.mount_options import MOUNT_OPTIONS, find_conflict, parse_cache_size
 from dfs.mounts.mount_outcome import UNFINISHED, MountOutcome
+from dfs.rpc.traffic import mount_client_name
 from dfs.system.interrupt import is_interrupt
 from dfs.system.log_level import allow_log_level_changes
 from dfs.system.logs import start_logging
@@ -192,7 +194,7 @@ async def mount(
         check_mountpoint(options.mountpoint)
     fs_class = FileSystem if arguments.at or arguments.hide_snapshots else BrowsingFileSystem
     where = os.fsencode(options.mountpoint).decode(errors="replace")  # names are any bytes
-    name = f"fuse {os.uname().nodename}:{where}"
+    name = mount_client_name(machine_name(), where)
     mode = "ro" if read_only else "rwx" if arguments.exclusive else "rw"  # "x" means exclusive.
     sessions_dir = arguments.sessions if arguments.at is None else None
     cluster_file = Path(arguments.cluster)

@@ -15,7 +15,6 @@ import faulthandler
 import logging
 import os
 import resource
-import signal
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -59,6 +58,7 @@ from dfs.daemon.metrics import (
     metrics_handler,
 )
 from dfs.daemon.resources import ProcessResources
+from dfs.daemon.stopping import cancel_on_signal
 from dfs.disk.real import RealDisk
 from dfs.disk.reserving import ReservingDisk
 from dfs.env import Disk, Env
@@ -74,7 +74,7 @@ from dfs.system.memory.python_gc import freeze_startup_objects
 from dfs.system.scheduling import timeslice
 from dfs.system.scheduling.beat import round_to_beat
 from dfs.system.scheduling.poller import current_poller
-from dfs.system.systemd import ALIVE, READY, SOCKET, STOPPING, notify, status, watchdog
+from dfs.system.systemd import ALIVE, READY, SOCKET, notify, status, watchdog
 from dfs.system.usertext import trim_environment
 
 log = logging.getLogger("dfs.daemon")  # scripts wait for "dfs.daemon: serving"
@@ -242,7 +242,7 @@ class _Daemon:
                 # The endpoint starts before its users and ends after them, so that a daemon that
                 # stops at any point can still announce its departure.
                 scope = trio.CancelScope()
-                await outer.start(_cancel_on_signal, scope)
+                await outer.start(cancel_on_signal, scope, endpoint, keeper)
                 self._log_identity(cluster)
                 await outer.start(endpoint.run)
                 outer.start_soon(_recheck_certificates, keeper, endpoint)
@@ -329,6 +329,9 @@ class _Daemon:
         endpoint.add_handler("node.metrics", metrics_handler(measure, env.clock))
         endpoint.add_handler("node.logging", set_log_level)
         endpoint.add_handler("node.clients", lambda *_: ((endpoint.clients(),), b""))
+        endpoint.add_handler(
+            "node.mounted", lambda _ctx, args, _data: ((endpoint.has_mounts_of(args[0]),), b"")
+        )
         async with trio.open_nursery() as nursery:
             if self.metrics is not None:  # start it first, so that it reports a slow start-up
                 server = MetricsServer(
@@ -386,20 +389,6 @@ async def _recheck_certificates(keeper: MapKeeper, endpoint: RpcEndpoint) -> Non
     while True:
         await keeper.wait_for(keeper.current.epoch + 1)
         endpoint.review()
-
-
-async def _cancel_on_signal(
-    scope: trio.CancelScope,
-    *,
-    task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
-) -> None:
-    with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
-        task_status.started()
-        async for number in signals:
-            log.info("stopping: %s", signal.Signals(number).name)
-            notify(STOPPING)
-            scope.cancel()
-            return
 
 
 def load_map(disk: RealDisk, seed: Path | None, marker: DirectoryMarker) -> ClusterMap:

@@ -264,6 +264,10 @@ class RpcEndpoint:
         """The traffic of each client, as `node.clients` returns it."""
         return tuple(row for server in self._servers for row in server.traffic.rows())
 
+    def has_mounts_of(self, machine: str) -> bool:
+        """Whether a mount process of this machine is connected."""
+        return any(server.traffic.has_mounts_of(machine) for server in self._servers)
+
     def older_clients(self) -> tuple[tuple[Any, ...], ...]:
         """The connected peers of an older release; see `TrafficTable.older`."""
         return tuple(row for server in self._servers for row in server.traffic.older())

@@ -5,12 +5,18 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
+from dfs.volume.grants.host_fences import session_host
 from dfs.wire.catalogue import SENDERS
 
 VOLUME_METHODS = frozenset(name for name in SENDERS if name.startswith(("vol.", "intent.")))
 MAX_DEPARTED = 256  # disconnected clients that are remembered, so that short commands show up
 MAX_VOLUMES = 64  # for each client
 MAX_NAME = 200  # characters
+
+
+def mount_client_name(machine: str, mountpoint: str) -> str:
+    """Return the name under which a mount process connects."""
+    return f"fuse {session_host(machine)}:{mountpoint}"
 
 
 @dataclass(slots=True)
@@ -54,6 +60,12 @@ class TrafficTable:
             if len(self._departed) > MAX_DEPARTED:
                 oldest = next(iter(self._departed))
                 del self._departed[oldest], self._clients[oldest]
+
+    def has_mounts_of(self, machine: str) -> bool:
+        """Whether a mount process of this machine is connected."""
+        prefix = mount_client_name(machine, "")
+        names = (name for (name, _), traffic in self._clients.items() if traffic.connections)
+        return any(name.startswith(prefix) for name in names)
 
     def older(self) -> list[tuple[str, str, tuple[bytes, ...]]]:
         """Return (name, host, volumes) of the connected clients of release 0.2 or older."""

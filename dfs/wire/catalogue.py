@@ -178,6 +178,12 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "(((name, host, requests, bytes received, bytes sent, ((volume, requests), ...)), ...),)",
             "Returns the totals of each connected or recently disconnected client.",
         ),
+        "node.mounted": RpcMethod(
+            NODE,
+            (("machine", text(255)),),
+            "(connected,)",
+            "Says whether a mount process of that machine is connected. See `dfs.daemon.stopping`.",
+        ),
         "health.report": RpcMethod(
             NODE,
             (("since", OPTIONS),),

@@ -122,12 +122,14 @@ spec:
           args: [python, -m, chunkserver, --data, /data/chunkserver, --map, /etc/dfs/map, --listen, "tcp://*:7402", --insecure-listen-any, --metrics, "*:9100"]
           env:
             - {name: GLIBC_TUNABLES, value: glibc.malloc.hugetlb=1}  # buffers in huge pages
+            - name: DFS_OUTLIVE_MOUNTS_OF  # programs can still save in a reboot
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
           ports:
             - {name: rpc, containerPort: 7402}
             - {name: metrics, containerPort: 9100}  # /metrics for Prometheus, /healthz
           lifecycle:
             preStop:  # a node that shuts down stops its mounts at the same moment, and they still commit
-              exec: {command: [sleep, "10"]}
+              exec: {command: [sh, -c, "sleep 10; kill -INT 1"]}  # SIGTERM would wait for the node's mounts
           startupProbe:
             httpGet: {path: /metrics, port: metrics}
             periodSeconds: 2

@@ -95,6 +95,7 @@ VARIABLES = """
 | `DFS_EVICTION_NOTE` | none | Set by the mount service, so that it does not restore an [evicted](../clients.md#evicting-a-client) or fenced mount. |
 | `DFS_KNOWN_ADDRESSES` | none | Set by the mount service and the CSI driver: the directory in which they keep the addresses of the daemons for an outage of DNS. |
 | `DFS_OUTLIVE_CONTAINERS` | none | Set by `dfs mount-service --container`, so that its mounts put off SIGTERM while containers have them. |
+| `DFS_OUTLIVE_MOUNTS_OF` | none | The name of a daemon's machine. The daemon puts off SIGTERM for up to 85 s while that machine has mounts, but obeys SIGINT at once. |
 | `DFS_METRICS_SOCKET` | none | Set by the mount service, so that it can collect the [metrics of its mounts](../prometheus.md#mounts-of-containers). |
 | `DFS_MEMORY_LEDGER` | none | Set by the mount service and the `mount-default` pod, so that their mounts keep to a [memory budget](../mount-memory.md). |
 | `DFS_POD_UID` | none | The Kubernetes pod whose [CPU weight](../kubernetes-nodes.md#cpu-and-memory) `dfs mount-service --container` raises. It must be the service's own. |
@@ -102,6 +103,7 @@ VARIABLES = """
 | `DFS_ROTATED_LOG` | none | Set by dfs for a process whose log file it has opened, so that the process [rotates](counters.md#counters-that-roll-over) that file. |
 | `DFS_KEY_FILE` | none | File that contains the key of an encrypted volume. |
 | `DFS_KEY_COMMAND` | none | Command that prints the key. It runs without a shell. |
+| `DFS_BACKUP_ENV_DIR` | none | A directory with one file for each further variable of `dfs backup` and S3 targets, such as a [mounted Secret](../backup.md#backups-on-kubernetes). The environment takes precedence. |
 | `DFS_S3_INSTANCE_CREDENTIALS` | `0` | `1` lets [backups to S3](../backup.md#backing-up-to-s3) use the IAM role of the machine or pod if no access key is set. |
 | `DFS_REQUIRE_ENCRYPTION` | `0` | `1` makes commands, mounts and the library refuse unencrypted volumes. |
 | `DFS_INDEX_MEMORY` | `128M` | The option `index-memory` of a metadata daemon. On Kubernetes, set it in the chart value `metadata.env`. |

@@ -33,7 +33,7 @@
 {{- define "dfs.daemonProbes" -}}
 lifecycle:
   preStop:  # the mounts of a node that shuts down still commit
-    exec: {command: [sleep, "10"]}
+    exec: {command: [sh, -c, "sleep 10; kill -INT 1"]}  # SIGTERM would wait for the node's mounts
 startupProbe:
   httpGet: {path: /metrics, port: {{ . }}}
   periodSeconds: 2
@@ -65,6 +65,8 @@ The container formats its own disk, because a failed init container would stop t
     - {name: DISK, value: {{ quote $disk.path }}}
     - {name: ALLOW_DIRECTORY, value: "{{ if $disk.allowDirectory }}1{{ end }}"}
     - {name: GLIBC_TUNABLES, value: glibc.malloc.hugetlb=1}
+    - name: DFS_OUTLIVE_MOUNTS_OF  # programs can still save in a reboot
+      valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
   {{- include "dfs.lockedContainer" $root | nindent 2 }}
   args:
     - sh

@@ -157,6 +157,8 @@ spec:
         - name: {{ $role }}
           {{- include "dfs.container" (list $ $values) | nindent 10 }}
             - {name: DFS_CLUSTER, value: /etc/dfs/cluster.json}  # for `kubectl exec`
+            - name: DFS_OUTLIVE_MOUNTS_OF  # programs can still save in a reboot
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             {{- if eq $role "chunkserver" }}
             - {name: GLIBC_TUNABLES, value: glibc.malloc.hugetlb=1}  # buffers in huge pages
             {{- end }}
