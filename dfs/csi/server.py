@@ -14,6 +14,7 @@ from typing import Any
 import grpc
 import trio
 
+from dfs.csi.late_calls import CALLER_WAITS
 from dfs.csi.messages import PACKAGE, SERVICES
 from dfs.csi.protocol import CLASSES
 from dfs.csi.refusal import Refused, as_refusal
@@ -98,13 +99,22 @@ async def serve(
             await trio.to_thread.run_sync(server.stop(GRACE).wait)
 
 
+async def _call(method: CallHandler, request: Any, context: Any) -> dict[str, Any]:
+    def caller_waits() -> bool:
+        # After a pause of the process, gRPC may not yet have noticed that the deadline has passed.
+        return bool(context.is_active() and context.time_remaining() != 0)
+
+    CALLER_WAITS.set(caller_waits)
+    return await method(request)
+
+
 def _handle(
     token: trio.lowlevel.TrioToken, call: str, method: CallHandler, request: Any, context: Any
 ) -> Any:
     began = monotonic()
     about = next((found for name in _ABOUT if (found := getattr(request, name, ""))), "")
     try:
-        fields = trio.from_thread.run(method, request, trio_token=token)
+        fields = trio.from_thread.run(_call, method, request, context, trio_token=token)
         answer = CLASSES[f"{call}Response"](**fields)
     except (trio.RunFinishedError, trio.Cancelled):
         refused = Refused("UNAVAILABLE", "the driver is stopping")

@@ -1,22 +1,29 @@
-"""The sizes of snapshots, and of the volumes that are made from a snapshot or another volume.
+"""The sizes of snapshots, of clones, and of volumes that grow.
 
 A snapshot's size is the quota that its volume had when the driver took it.  It must not change when
 the volume grows, so the volume's record lists each quota with the time from which it applies.
 Snapshots that were taken in another way have no such entry, and their size is 0 ("unspecified").
 """
 
+import errno
 from functools import partial
 from typing import Any
 
 from dfs.client.data.quotas.quota import read_usage
+from dfs.client.posix.limits import limits_of
 from dfs.client.registry import Registry, VolumeInfo, change_params
+from dfs.client.session.session import open_session
 from dfs.client.session.view.fixed import FixedSession
 from dfs.client.snapshots import list_snapshots, mark_now
 from dfs.client.states import State
+from dfs.client.volumes.links import check_mode
 from dfs.csi.names import CREATOR, RECORD
 from dfs.csi.refusal import Refused
 from dfs.csi.requests import RequestedSize
+from dfs.errors import FsError
+from dfs.volume import items
 from dfs.volume.parameters import stored_limit
+from dfs.volume.view import Txn
 
 SIZES = "sizes"  # in a volume's record: [since (ns), bytes], the oldest first
 
@@ -77,3 +84,37 @@ async def clone_size(
             f" ask for at least {least} bytes",
         )
     return max(requested.size, least)
+
+
+async def grow(volumes: Registry, info: VolumeInfo, least: int) -> int:
+    """Give a volume a quota of at least `least` bytes, and return the quota.
+
+    The volume and the registry's copy each keep the larger value in a transaction, so the calls of
+    several processes may interleave in any order.
+    """
+    check_mode(info.name, info.volume_id, info.params, "rw")
+    try:
+        size = await _raise_quota(volumes, info, least, "ro")  # works beside an exclusive mount
+    except FsError as e:
+        if e.errno != errno.EINVAL:
+            raise
+        size = await _raise_quota(volumes, info, least, "rw")  # An older leader requires a writer.
+
+    def change(params: dict[str, Any]) -> dict[str, Any]:
+        return {**params, "quota_bytes": max(size, stored_limit(params.get("quota_bytes")))}
+
+    await volumes.session.transact(partial(change_params, info=info, change=change))
+    return size
+
+
+async def _raise_quota(volumes: Registry, info: VolumeInfo, least: int, mode: str) -> int:
+    def change(txn: Txn, params: dict[str, Any]) -> int:
+        size, inodes = limits_of(params, txn.get(items.QUOTA_KEY))
+        if size < least:
+            txn.put(items.QUOTA_KEY, items.encode_quota(least, inodes))
+        return max(size, least)
+
+    async with open_session(
+        volumes.cluster, info.volume_id, mode=mode, name=CREATOR, deadline=volumes.session.deadline
+    ) as session:
+        return await session.transact(partial(change, params=session.params))

@@ -15,6 +15,7 @@ from dfs.client.snapshots import MAX_SNAPSHOTS, check_there, dated_state, list_f
 from dfs.client.states import State
 from dfs.csi.connection import registry_as_caller as registry
 from dfs.csi.deletion import is_deleted, is_lasting, original_name, remove_if_unneeded
+from dfs.csi.late_calls import check_not_late
 from dfs.csi.named_locks import NamedLocks
 from dfs.csi.names import CREATOR, SnapshotId, VolumeId, dfs_name
 from dfs.csi.refusal import invalid
@@ -82,11 +83,12 @@ def _own_snapshot(txn: Txn, name: str) -> tuple[VolumeInfo, State] | None:
 
 async def _take(volumes: Registry, source: str, name: str) -> tuple[VolumeInfo, State]:
     """Take a snapshot, or return the one that a concurrent call has taken under this name."""
+    since = volumes.session.view.seq
     try:
         info = await _find_undeleted(volumes, source)
         await flush_mounts(volumes, info)
         info = await record_size(volumes, info)
-        add = partial(_add, info=info, name=name)
+        add = partial(_add, info=info, name=name, since=since)
         return await list_found(volumes, partial(dated_state, volumes, info), add)
     except NotFound:
         # After this error, the caller assumes that no snapshot exists, and deletes none.
@@ -102,10 +104,11 @@ async def _find_undeleted(volumes: Registry, source: str) -> VolumeInfo:
     return info
 
 
-def _add(txn: Txn, now: State, info: VolumeInfo, name: str) -> tuple[VolumeInfo, State]:
+def _add(txn: Txn, now: State, info: VolumeInfo, name: str, since: int) -> tuple[VolumeInfo, State]:
     if found := _own_snapshot(txn, name):
         return found
     check_there(txn, info)  # `dfs.csi.deletion` relies on this.
+    check_not_late(txn, items.snapshot_key(info.volume_id, name.encode()), since)
     if states.snapshot(txn, info.volume_id, name) is not None:
         raise AlreadyExists(
             f"volume {info.name} has a snapshot {name} that the driver did not make: choose another"

@@ -30,6 +30,7 @@ from dfs.client.volumes.usage import change_limits
 from dfs.csi.connection import KEY, connect_as_caller
 from dfs.csi.connection import registry_as_caller as registry
 from dfs.csi.deletion import delete_claimed, is_deleted, lasting_snapshots, original_name
+from dfs.csi.late_calls import guarded
 from dfs.csi.links import lookup, open_linker, unlink
 from dfs.csi.named_locks import NamedLocks
 from dfs.csi.names import (
@@ -59,9 +60,9 @@ from dfs.csi.requests import (
     parameters,
     require_fields,
 )
-from dfs.csi.sizes import clone_size
+from dfs.csi.sizes import clone_size, grow
 from dfs.errors import AlreadyExists, NotFound, VolumeNotFound
-from dfs.volume import retention
+from dfs.volume import items, retention
 from dfs.volume.parameters import stored_limit
 from dfs.volume.redundancy import stored_params
 
@@ -247,7 +248,8 @@ class VolumeController:
     async def create_volume(self, request: Any) -> dict[str, Any]:
         """Create an empty volume or a clone, or return the result of an earlier identical call."""
         wanted = CsiVolumeSpec.of(request)
-        async with self._locks.hold(wanted.name), registry(self._file, request.secrets) as volumes:
+        async with self._locks.hold(wanted.name), registry(self._file, request.secrets) as opened:
+            volumes = guarded(opened, items.volume_key(wanted.name.encode()))
             key = request.secrets.get(KEY, "").strip().encode()
             if wanted.params.get(ENCRYPT) and not key:
                 raise invalid(f"an encrypted volume needs a secret with the entry {KEY!r}")
@@ -288,9 +290,8 @@ class VolumeController:
                 # After these errors, the caller assumes that no volume exists, and deletes none.
                 if (there := await _adopt(volumes, wanted)) is None:
                     raise
-        if wanted.source:  # a clone starts with its source's quotas, and a crash may leave them
-            limits = [there.params.get(name, 0) for name in ("quota_bytes", "quota_inodes")]
-            await change_limits(volumes, there.name, *limits)
+        if wanted.source and (size := stored_limit(there.params.get("quota_bytes"))):
+            await grow(volumes, there, size)  # A late attempt writes the clone's first quota again.
         return there
 
     async def _create_linked(
@@ -430,7 +431,7 @@ class VolumeController:
                 claimed = own_record(name, info.params).get("claim", "")
                 copies = info.params.get("copies", 0)
                 await self._oversize.check(volumes.cluster, claimed, requested.least, copies)
-                size, _ = await change_limits(volumes, name, requested.least)
+                size = await grow(volumes, info, requested.least)
             return {"capacity_bytes": size or requested.size}
 
     async def controller_modify_volume(self, request: Any) -> dict[str, Any]:

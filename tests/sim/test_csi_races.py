@@ -14,15 +14,18 @@ from pathlib import Path
 from random import Random
 from unittest.mock import AsyncMock
 
+import grpc
 import pytest
 import trio
 
 from dfs.client.encryption import new_key
 from dfs.client.registry import Registry, open_registry
 from dfs.client.session.requests.volume_deletion import mark_volume_deleted
-from dfs.client.session.session import open_session
+from dfs.client.session.session import Session, open_session
 from dfs.client.snapshots import delete_snapshot
 from dfs.client.volumes.settings import read_settings
+from dfs.csi import server
+from dfs.csi.late_calls import CALLER_WAITS
 from dfs.csi.named_locks import NamedLocks
 from dfs.csi.oversized import ALLOW_OVERSIZE, OversizePolicy
 from dfs.csi.protocol import CLASSES
@@ -200,6 +203,99 @@ async def test_a_snapshot_is_not_acknowledged_while_its_volume_ends(monkeypatch)
         monkeypatch.setattr("dfs.client.registry.mark_volume_deleted", after_a_snapshot)
         await co.call("DeleteVolume", volume_id=volume)
         assert await co.names() == []
+
+
+def stall(monkeypatch, meanwhile, skip=0):
+    """Run other calls before the current task's next transaction, or a later one."""
+    original = Session.transact
+    task = trio.lowlevel.current_task()
+    uses = itertools.count()
+
+    async def other_process():
+        CALLER_WAITS.set(lambda: True)
+        await meanwhile()
+
+    async def stalled(*args, **options):
+        if trio.lowlevel.current_task() is task and next(uses) == skip:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(other_process)
+        return await original(*args, **options)
+
+    monkeypatch.setattr(Session, "transact", stalled)
+
+
+@pytest.mark.parametrize("kind", ["volume", "clone", "snapshot"])
+@pytest.mark.parametrize("caller_leaves", [False, True])
+async def test_a_stalled_call_does_not_revive_what_was_deleted(monkeypatch, kind, caller_leaves):
+    async def create_and_delete():
+        if kind == "snapshot":
+            await co.call("DeleteSnapshot", snapshot_id=await create())
+        else:
+            await co.call("DeleteVolume", volume_id=await create())
+
+    async with orchestrated(monkeypatch) as co:
+        source = await co.create("v")
+        content = {"volume": {"volume_id": source}}
+        create = {
+            "volume": partial(co.create, "new"),
+            "clone": partial(co.create, "new", volume_content_source=content),
+            "snapshot": partial(co.snapshot, "new", source),
+        }[kind]
+        if caller_leaves:  # The call has stalled before it could read anything.
+            await create_and_delete()
+        else:
+            stall(monkeypatch, create_and_delete)
+        token = CALLER_WAITS.set(lambda: not caller_leaves)
+        with pytest.raises(Refused) as refusal:
+            await create()
+        CALLER_WAITS.reset(token)
+        assert refusal.value.code == "ABORTED"
+        assert await co.names() == ["v"]
+        assert not await find_snapshots(co.volumes)
+        await create()  # A new call may use the name again.
+
+
+@pytest.mark.parametrize("late", ["expansion", "clone"])
+@pytest.mark.parametrize("transactions", [0, 1])
+async def test_a_stalled_call_does_not_undo_an_expansion(monkeypatch, late, transactions):
+    async def expand(size):
+        room = {"required_bytes": size}
+        await co.call("ControllerExpandVolume", volume_id="clone", capacity_range=room)
+
+    async with orchestrated(monkeypatch) as co:
+        content = {"volume": {"volume_id": await co.create("v")}}
+        clone = partial(co.create, "clone", volume_content_source=content)
+        await clone()
+        stall(monkeypatch, partial(expand, 3 * MIB), skip=transactions)
+        await (clone() if late == "clone" else expand(2 * MIB))
+        info = await co.volumes.find("clone")
+        async with open_session(co.volumes.cluster, info.volume_id) as session:
+            assert (await read_settings(session)).quota_bytes == 3 * MIB
+        assert info.params["quota_bytes"] == 3 * MIB
+
+
+@pytest.mark.realtime
+async def test_a_handler_learns_that_its_caller_has_left(monkeypatch, tmp_path):
+    began = trio.Event()
+    left = trio.Event()
+
+    async def probe(_):
+        caller_waits = CALLER_WAITS.get()
+        while caller_waits():
+            began.set()
+            await trio.sleep(0.01)
+        left.set()
+        return {}
+
+    monkeypatch.setattr(server, "find_handlers", lambda _: {"Identity": {"Probe": probe}})
+    async with trio.open_nursery() as nursery:
+        await nursery.start(server.serve, f"{tmp_path}/s", ())
+        with grpc.insecure_channel(f"unix:{tmp_path}/s") as channel, trio.fail_after(20):
+            call = channel.unary_unary("/csi.v1.Identity/Probe").future(b"")
+            await began.wait()
+            call.cancel()
+            await left.wait()
+        nursery.cancel_scope.cancel()
 
 
 async def test_two_volumes_never_get_snapshots_of_one_name(monkeypatch):
