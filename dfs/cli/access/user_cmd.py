@@ -10,6 +10,7 @@ import click
 
 from dfs.base.formatting import count, local_time
 from dfs.cli.access import access_key_cmd
+from dfs.cli.access.rotation_options import wait_for_clients_option
 from dfs.cli.common.completion import user_names, volume_grants, volume_names
 from dfs.cli.common.invocation import (
     JsonObject,
@@ -23,7 +24,7 @@ from dfs.cli.common.invocation import (
     warn,
 )
 from dfs.cli.common.spellings import CommandGroup
-from dfs.cli.common.units import SecondsType, duration
+from dfs.cli.common.units import duration
 from dfs.errors import DfsError
 
 if TYPE_CHECKING:
@@ -388,21 +389,14 @@ def rotate(cluster_path: str | None, output: Path | None, keep_old: bool, name: 
 @user.command()
 @cluster_option
 @json_result
-@click.option(
-    "--wait",
-    type=SecondsType(),
-    default="5m",
-    show_default=True,
-    help="How long the clients may take to get the new credential.",
-)
+@wait_for_clients_option
 @_NAME
 def finish(cluster_path: str | None, wait: float, name: str) -> JsonObject:
     """Revoke a user's old credential once no client uses it.
 
     First distribute the file from `dfs user rotate --keep-old`. If running clients still have the
     old credential at the end of the wait, the command names them and revokes nothing. Access keys
-    (`dfs user key`) from before the rotation are revoked too, so replace them first. Until then,
-    change this user only with release 0.6 or later: older ones revoke the new credential.
+    (`dfs user key`) from before the rotation are revoked too, so replace them first.
     """
     _admin(cluster_path, "finish_rotation", name, wait)
     click.echo(f"the old credential of {name} and its access keys are revoked")

@@ -11,6 +11,7 @@ from click.core import ParameterSource
 
 from dfs.base.durations import format_duration
 from dfs.base.formatting import count
+from dfs.cli.access.rotation_options import wait_for_clients_option
 from dfs.cli.cluster.erasure_cmd import erasure
 from dfs.cli.cluster.membership_cmd import copies, node
 from dfs.cli.cluster.recover_cmd import recover
@@ -358,13 +359,7 @@ def rotate(cluster_path: str | None, output: Path | None, keep_old: bool) -> Jso
 
 @credential.command()
 @json_result
-@click.option(
-    "--wait",
-    type=SecondsType(),
-    default="5m",
-    show_default=True,
-    help="How long the clients may take to get the new credential.",
-)
+@wait_for_clients_option
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
 def finish(wait: float, file: Path) -> JsonObject:
     """Revoke the old operator credential once no client uses it.
