@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from dfs.base.codec import pack, unpack
+from dfs.base.hashing import digest
 from dfs.base.ids import SYSTEM_VOLUME, USER_SPACE
 from dfs.errors import Corrupt, InvalidArgument, RemoteProtocolError
 
@@ -121,13 +122,28 @@ class Grants:
     user: str = field(default="", compare=False)  # the user's name, if known
     read_keys: tuple[bytes, ...] = ()  # prefixes that the user may only read
     history: frozenset[str] = frozenset()  # names in `volumes` whose restore points are granted
-    successor: bytes = b""  # the ID of a second valid credential, during a planned rotation
+    rotating: bool = False  # a planned rotation has issued the `successor`
+
+    @property
+    def successor(self) -> bytes:
+        """The ID that a planned rotation gives to the next credential; empty if there is none.
+
+        It is always valid, but no certificate has it before that rotation. It is derived, because
+        commands of older releases drop the fields that they do not know. Any command that revokes
+        the credential at once chooses a random ID, and so revokes the successor too.
+        """
+        return digest(b"successor of " + self.credential)[: len(self.credential)]
+
+    @property
+    def newest_credential(self) -> bytes:
+        """The ID for new credential files and access keys."""
+        return self.successor if self.rotating else self.credential
 
     def accepts(self, credential: str) -> bool:
         """Whether the credential with this ID, in hex, is valid."""
-        return any(
-            valid.hex() == credential for valid in (self.credential, self.successor) if valid
-        )
+        if not credential:
+            return False
+        return credential == self.credential.hex() or credential == self.successor.hex()
 
     @property
     def readable_keys(self) -> tuple[bytes, ...]:
@@ -145,7 +161,7 @@ class Grants:
         """Encode the value of the KV entry."""
         volumes = tuple((name, volume, rw) for volume, (name, rw) in sorted(self.volumes.items()))
         fields = FORMAT, self.credential, self.admin, self.until, volumes, self.keys
-        optional = [self.read_keys, tuple(sorted(self.history)), self.successor]
+        optional = [self.read_keys, tuple(sorted(self.history)), self.rotating]
         while optional and not optional[-1]:
             optional.pop()
         return pack((*fields, *optional))
@@ -158,7 +174,7 @@ class Grants:
             if form != FORMAT:
                 raise Corrupt(f"a user's record has format {form}: upgrade this node")
             granted = {volume: (name, writes) for name, volume, writes in volumes}
-            read_keys, history, successor = [*optional, (), (), ()][:3]
+            read_keys, history, rotating = [*optional, (), (), ()][:3]
             return cls(
                 credential,
                 admin,
@@ -168,7 +184,7 @@ class Grants:
                 "",
                 read_keys,
                 frozenset(history),
-                successor or b"",
+                bool(rotating),
             )
         except (TypeError, ValueError, RemoteProtocolError) as e:
             raise Corrupt(f"a user's record is damaged: {e}") from e
@@ -277,7 +293,7 @@ def merge_siblings(values: tuple[bytes, ...]) -> Grants | None:
             for volume, (name, _) in shared.items()
             if all(g.has_history(volume) for g in found)
         ),
-        successor=first.successor if all(o.successor == first.successor for o in others) else b"",
+        rotating=any(grants.rotating for grants in found),
     )
 
 

@@ -29,7 +29,7 @@ class AccessKeyStore:
     async def add(self, user: str) -> AccessKey:
         """Create a key for a user; raises `NotFound`, or `InvalidArgument` after the expiry."""
         grants = await self._existing(user)
-        key = AccessKey.generate(user, grants.successor or grants.credential, self._clock.time_ns())
+        key = AccessKey.generate(user, grants.newest_credential, self._clock.time_ns())
         if key.state(grants, key.created) == "expired":
             raise InvalidArgument(
                 f"the grants of user {user} have expired: extend them with"

@@ -106,7 +106,7 @@ class UserAdmin:
             # A later call may find the old ID, the new one, or b"" if siblings disagree. Any other
             # ID comes from a concurrent rotation.
             seen.update((old.credential, credential, b""))
-            return replace(old, credential=credential, successor=b"")
+            return replace(old, credential=credential, rotating=False)
 
         await self._change(name, change)
         return file
@@ -115,23 +115,24 @@ class UserAdmin:
         """Return a file with a second credential for a user. A repetition keeps that one valid."""
         before = await self._read(name)
         await require_support(self._cluster, self._timeout)
-        proposed = secrets.token_bytes(_ID)
 
         def change(there: Grants | None) -> Grants:
             old = _existing(name, there)
             if old.credential != before.credential:
                 raise _rotated_meanwhile(name)
-            return replace(old, successor=old.successor or proposed)
+            return replace(old, rotating=True)
 
         return await self._file(name, (await self._change(name, change)).successor)
 
     async def finish_rotation(self, name: str, wait: float) -> None:
         """Revoke a user's first credential once no client has it. Raises `InUse` after `wait` s."""
-        if not (new := (await self._read(name)).successor):
+        before = await self._read(name)
+        if not before.rotating:
             raise NotFound(
-                f"user {name} has only one credential: `dfs user rotate --keep-old {name}` begins"
-                " a rotation"
+                f"user {name} has no rotation on record: `dfs user rotate --keep-old {name}` begins"
+                " or resumes one"
             )
+        new = before.successor
         identity = PeerIdentity(USER, f"{name}/{new.hex()}")
         await wait_for_clients(self._cluster, identity, wait, self._timeout)
 
@@ -139,19 +140,21 @@ class UserAdmin:
             old = _existing(name, there)
             if not old.accepts(new.hex()):  # It may have leaked, and must stay revoked.
                 raise _rotated_meanwhile(name)
-            return old if old.credential == new else replace(old, credential=new, successor=b"")
+            return old if old.credential == new else replace(old, credential=new, rotating=False)
 
         await self._change(name, change)
 
     async def _read(self, name: str) -> Grants:
-        return _existing(name, _merge_siblings((await self._kv.get(_key(name))).values))
+        """Return the record of a user who has a valid credential. Raises `NotFound`."""
+        grants = _existing(name, _merge_siblings((await self._kv.get(_key(name))).values))
+        if not grants.credential:
+            raise NotFound(f"user {name} has no valid credential: run `dfs user rotate {name}`")
+        return grants
 
     async def reissue(self, name: str) -> bytes:
         """Return another file for a user's current credential. Nothing is revoked."""
         grants = await self._read(name)
-        if not grants.credential:
-            raise NotFound(f"user {name} has no valid credential: run `dfs user rotate {name}`")
-        return await self._file(name, grants.successor or grants.credential)
+        return await self._file(name, grants.newest_credential)
 
     async def move_grants(self, name: str, new_ids: dict[bytes, bytes]) -> None:
         """Make a user's grants follow volumes that were restored under new IDs."""
@@ -325,7 +328,7 @@ def _merge_siblings(values: tuple[bytes, ...]) -> Grants | None:
     """Merge the siblings of a record. If they have different credentials, neither is valid."""
     found = [Grants.decode(value) for value in values]
     if len({grants.credential for grants in found}) > 1:
-        values = tuple(replace(grants, credential=b"", successor=b"").encode() for grants in found)
+        values = tuple(replace(grants, credential=b"", rotating=False).encode() for grants in found)
     return merge_siblings(values)
 
 

@@ -137,6 +137,20 @@ def test_a_planned_rotation_has_two_credentials_until_it_ends(cluster, monkeypat
     assert [record(cluster).accepts(each) for each in (old, new, "")] == [False, not leaks, False]
 
 
+@pytest.mark.parametrize("revokes", [False, True])
+def test_an_older_command_revokes_both_credentials_or_neither(cluster, monkeypatch, revokes):
+    monkeypatch.setattr(user_admin, "require_support", AsyncMock())
+    run("add", "alice", "--keys", "a/")
+    run("rotate", "--keep-old", "alice")
+    begun = record(cluster)
+    by_older_release = Grants(b"another!" if revokes else begun.credential, keys=(b"b/",))
+    cluster.registers[ALICE] = (by_older_release.encode(),)
+    for credential in (begun.credential, begun.successor):
+        assert record(cluster).accepts(credential.hex()) != revokes
+    run("rotate", "--keep-old", "alice")
+    assert (record(cluster).successor == begun.successor) != revokes
+
+
 def test_a_user_with_two_concurrent_credentials_can_be_repaired(cluster):
     run("add", "alice", "--keys", "a/")
     Other(cluster, Grants(b"another!", keys=(b"a/",)))
