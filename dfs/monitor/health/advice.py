@@ -16,6 +16,7 @@ from dfs.daemon.datadir import PROGRAMS
 from dfs.daemon.workers import PAUSED
 from dfs.monitor.health.kubernetes_advice import pod_of, revive_pod
 from dfs.monitor.health.protection_checks import proposed_weights
+from dfs.monitor.health.rotation_checks import finish_rotation_advice
 from dfs.monitor.observation import ClusterObservation
 from dfs.monitor.report import Advice
 
@@ -37,6 +38,8 @@ def advise(seen: ClusterObservation, code: str, subjects: list[str]) -> Iterator
         yield from _reweigh(seen)
     if code in ("HISTORY_NO_BUDGET", "HISTORY_LARGE", "HISTORY_SHORT"):
         yield from _fit_history(seen, code, set(subjects))
+    if code == "ROTATION_UNFINISHED":
+        yield from map(finish_rotation_advice, subjects)
     if code == "VOLUME_LEFT_BEHIND":
         for name in subjects:
             yield Advice("delete-volume", name, ("dfs", "volume", "delete", name))

@@ -12,6 +12,7 @@ from dfs.monitor.health.kubernetes_advice import remedies_for
 from dfs.monitor.health.limit_checks import check_limits
 from dfs.monitor.health.node_checks import check_nodes
 from dfs.monitor.health.protection_checks import check_protection
+from dfs.monitor.health.rotation_checks import check_rotations
 from dfs.monitor.health.volume_checks import check_volumes
 from dfs.monitor.mutes import ALL
 from dfs.monitor.observation import ClusterObservation, Finding
@@ -38,6 +39,7 @@ def evaluate(seen: ClusterObservation) -> list[Check]:
     findings += check_keyspaces(seen)
     findings += check_protection(seen)
     findings += check_claims(seen)
+    findings += check_rotations(seen)
     findings += _failed_reads(seen, {code for code, _, _ in findings})
     texts: dict[str, dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
     for code, subject, text in dict.fromkeys(findings):

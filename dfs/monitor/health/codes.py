@@ -420,6 +420,14 @@ _TYPES = (
         "security.md",
     ),
     CheckType(
+        "ROTATION_UNFINISHED",
+        WARNING,
+        "An old credential is still valid",
+        "A rotation of the operator credential was begun with --keep-old or was interrupted.",
+        "Distribute the new file, and finish the rotation. If that file is lost, rotate again.",
+        "security.md",
+    ),
+    CheckType(
         "VERSION_MIXED",
         WARNING,
         "Daemons run different versions",

@@ -185,6 +185,8 @@ CASES = [
     ("DATA_UNAVAILABLE node4; NODE_DOWN node4", {"c4": DOWN, "c1": {"unavailable": (1, (4,))}}),
     ("", {"volume": {"quota_bytes": 2 * GIB}}),
     ("", {"volume": {"quota_bytes": 1000, "bytes": 0}}),
+    ("ROTATION_UNFINISHED cluster", {"node_map": MAP.with_operators({*MAP.operators, b"n" * 16})}),
+    ("", {"node_map": MAP.with_operators({b"n" * 16})}),
     ("VOLUME_LEFT_BEHIND v", {"volume": {"left_behind": True}}),
     ("CLAIMS_EXCEED_DISKS cluster v", {"volume": {"claim": "a/b", "quota_bytes": 70 * GIB}}),
     ("", {"volume": {"claim": "a/b", "quota_bytes": 70 * GIB, "copies": 2}}),
@@ -271,6 +273,11 @@ def test_a_user_with_a_grant_sees_its_fenced_mount_even_if_the_path_is_long():
     (check,) = evaluate(observe(granted_sessions=[("own", session)]))
     assert check.code == "MOUNT_FENCED"
     assert check.details["own"].endswith(f"x/end on {session.host} (process 7)")
+
+
+def test_an_unfinished_rotation_has_its_command():
+    (check,) = evaluate(observe(MAP.with_operators({b"o" * 16, b"n" * 16})))
+    assert [" ".join(a.argv) for a in check.commands] == ["dfs cluster credential finish FILE"]
 
 
 def test_every_code_is_raised_and_the_most_severe_come_first():
