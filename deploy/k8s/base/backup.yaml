@@ -30,8 +30,7 @@ spec:
           args: [sh, -c, "while :; do dfs backup run; sleep 300; done"]
           env:
             - {name: DFS_CLUSTER, value: /etc/dfs/cluster.json}
-          envFrom:
-            - secretRef: {name: dfs-backup, optional: true}  # the AWS_* variables
+            - {name: DFS_BACKUP_ENV_DIR, value: /etc/dfs-backup-env}  # the AWS_* variables
           resources:
             requests: {cpu: "0", memory: "0"}
             limits: {memory: 1536Mi}
@@ -41,9 +40,12 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: cluster, mountPath: /etc/dfs, readOnly: true}
+            - {name: dfs-env, mountPath: /etc/dfs-backup-env, readOnly: true}
             - {name: dfs-scratch, mountPath: /var/tmp}
       volumes:
         - name: cluster
           configMap: {name: dfs-cluster}
+        - name: dfs-env
+          secret: {secretName: dfs-backup, optional: true, defaultMode: 0400}
         - name: dfs-scratch
           emptyDir: {}

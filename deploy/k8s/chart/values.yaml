@@ -88,7 +88,7 @@ backup:  # runs the policies of `dfs backup add`; see docs/backup.md
   enabled: false
   replicas: 1  # a second pod runs the other policies during a long backup
   interval: 300  # seconds between the checks for policies that are due
-  envSecret: dfs-backup  # a Secret with the AWS_* variables, which is read when the pod starts, if it exists
+  envSecret: dfs-backup  # a Secret with the AWS_* variables, which each command reads anew, if it exists
   serviceAccountName: ""  # for an IAM role
   volumes: []  # for directory targets, such as [{name: nas, persistentVolumeClaim: {claimName: nas}}]
   volumeMounts: []  # such as [{name: nas, mountPath: /mnt/backup}]

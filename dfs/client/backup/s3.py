@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 import trio
 
 from dfs.client.backup.decayed import DecayedObject, ObjectRange
+from dfs.client.backup.environment import load_variables
 from dfs.client.backup.stores import PAGE, TIMEOUT, StoreListing, VisitPage, run_blocking
 from dfs.errors import (
     AlreadyExists,
@@ -57,6 +58,7 @@ class BucketStore:
         """Raises `ConfigError` or `InvalidArgument`. It sends no request."""
         bucket, prefix = split_url(url)
         self.location = url.rstrip("/")
+        load_variables()
         config = _config(self.location)
         self._server = config.get("endpoint", "Amazon S3")
         try:

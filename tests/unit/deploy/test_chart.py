@@ -167,6 +167,12 @@ def test_the_chart_runs_the_same_containers_as_the_manifests():
             assert container == expected, name
 
 
+def test_no_pod_takes_a_secret_or_config_map_in_a_way_that_kubelet_never_updates():
+    for file in (*K8S.glob("base/*.yaml"), *K8S.glob("chart/templates/*.*")):
+        for field in ("envFrom", "secretKeyRef", "configMapKeyRef", "subPath"):
+            assert field not in file.read_text(), file
+
+
 def test_the_values_reach_every_pod():
     placement = {
         "nodeSelector": {"a": "1"},
@@ -370,7 +376,7 @@ def test_pods_that_read_volumes_have_a_temporary_directory_on_disk():
             assert {"name": first, "emptyDir": {}} in pod["volumes"], name
     own = {"name": "own", "mountPath": "/var/tmp"}
     pod = pods(render({"backup": {"enabled": True, "volumeMounts": [own]}}))["Deployment/backup"]
-    assert pod["containers"][0]["volumeMounts"][1:] == [own]
+    assert pod["containers"][0]["volumeMounts"][2:] == [own]
 
 
 def test_the_backup_pod_has_its_keys_and_targets_and_continues_after_a_failed_run():
@@ -380,10 +386,11 @@ def test_the_backup_pod_has_its_keys_and_targets_and_continues_after_a_failed_ru
     pod = pods(objects)["Deployment/backup"]
     (container,) = pod["containers"]
     assert (pod["volumes"][-1], container["volumeMounts"][-1]) == (disk, where)
-    assert (pod["serviceAccountName"], container["envFrom"][0]["secretRef"]["name"]) == (
-        "iam",
-        "123",
-    )
+    assert pod["serviceAccountName"] == "iam"
+    (keys,) = (volume for volume in pod["volumes"] if "secret" in volume)
+    assert keys["secret"] == {"secretName": "123", "optional": True, "defaultMode": 0o400}
+    (mount,) = (each for each in container["volumeMounts"] if each["name"] == keys["name"])
+    assert {"name": "DFS_BACKUP_ENV_DIR", "value": mount["mountPath"]} in container["env"]
     *shell, script = container["args"]
     fakes = 'dfs() { echo "$@"; false; }; sleep() { echo $1; [ $((n += 1)) = 1 ] || exit 0; }; '
     assert subprocess.check_output([*shell, fakes + script]) == b"backup run\n1000000\n" * 2

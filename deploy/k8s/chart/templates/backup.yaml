@@ -19,14 +19,16 @@ spec:
         - name: backup
           {{- include "dfs.container" (list . $backup) | nindent 10 }}
             - {name: DFS_CLUSTER, value: /etc/dfs/cluster.json}
-          {{- with $backup.envSecret }}
-          envFrom:
-            - secretRef: {name: {{ quote . }}, optional: true}
-          {{- end }}
+            {{- if $backup.envSecret }}
+            - {name: DFS_BACKUP_ENV_DIR, value: /etc/dfs-backup-env}
+            {{- end }}
           {{- include "dfs.lockedContainer" . | nindent 10 }}
           args: [sh, -c, "while :; do dfs backup run; sleep {{ int $backup.interval }}; done"]
           volumeMounts:
             - {name: cluster, mountPath: /etc/dfs, readOnly: true}
+            {{- if $backup.envSecret }}
+            - {name: dfs-env, mountPath: /etc/dfs-backup-env, readOnly: true}
+            {{- end }}
             {{- if not (toJson $backup.volumeMounts | regexMatch `"mountPath":"/var/tmp/?"`) }}
             - {name: dfs-scratch, mountPath: /var/tmp}
             {{- end }}
@@ -35,6 +37,10 @@ spec:
             {{- end }}
       volumes:
         {{- include "dfs.clusterVolume" . | nindent 8 }}
+        {{- with $backup.envSecret }}
+        - name: dfs-env
+          secret: {secretName: {{ quote . }}, optional: true, defaultMode: 0400}
+        {{- end }}
         - name: dfs-scratch
           emptyDir: {}
         {{- range $backup.volumes }}

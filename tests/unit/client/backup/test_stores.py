@@ -2,16 +2,18 @@
 
 import errno
 import os
+import shutil
 import sys
 import threading
 from unittest.mock import Mock
 
 import pytest
 
-from dfs.client.backup import stores
+from dfs.client.backup import environment, stores
 from dfs.client.backup.s3 import INSTANCE_CREDENTIALS, BucketStore
 from dfs.client.backup.stores import DirectoryStore
 from dfs.errors import ConfigError, DeadlineExceeded, DiskFull, NotFound
+from dfs.system import usertext
 from dfs.testing.simulator.object_store import MemoryStore
 from tests.support.services.objectstores import check_store_contract
 
@@ -69,3 +71,40 @@ def test_no_s3_client_exists_without_keys_unless_the_role_is_requested(monkeypat
     monkeypatch.setitem(sys.modules, "obstore.store", None)
     with pytest.raises(ConfigError, match="the extra `s3`"):
         BucketStore("s3://bucket")
+
+
+def deliver(secret, version, **variables):
+    """Replace the files of a mounted Secret, and delete the earlier ones, as kubelet does."""
+    files = secret / f"..{version}"
+    files.mkdir()
+    for name, value in variables.items():
+        (files / name).write_text(value)
+    if (link := secret / "..data").exists():
+        shutil.rmtree(link.resolve())
+        link.unlink()
+    link.symlink_to(files.name)
+
+
+def test_each_command_uses_one_current_version_of_a_mounted_secret(monkeypatch, tmp_path):
+    def keys_of_a_command(**own):
+        monkeypatch.setattr(os, "environ", {environment.DIRECTORY: str(tmp_path), **own})
+        BucketStore("s3://bucket")
+        return [client.call_args.kwargs[name] for name in ("access_key_id", "secret_access_key")]
+
+    def read_before_a_change(file):
+        text = file.read_text()
+        if text.startswith("old"):
+            deliver(tmp_path, 3, AWS_ACCESS_KEY_ID="new", AWS_SECRET_ACCESS_KEY="new-secret")
+        return text
+
+    monkeypatch.setattr("obstore.store.S3Store", client := Mock())
+    deliver(tmp_path, 1)  # The Secret does not exist yet.
+    with pytest.raises(ConfigError, match="needs credentials"):
+        keys_of_a_command()
+    deliver(tmp_path, 2, AWS_ACCESS_KEY_ID="old\r\n", AWS_SECRET_ACCESS_KEY="old-secret")
+    assert keys_of_a_command() == ["old", "old-secret"]
+    assert keys_of_a_command(AWS_ACCESS_KEY_ID="own") == ["own", "old-secret"]
+    monkeypatch.setattr(usertext, "read_text", read_before_a_change)
+    assert keys_of_a_command() == ["new", "new-secret"]
+    with pytest.raises(ConfigError, match=environment.DIRECTORY):
+        keys_of_a_command(DFS_BACKUP_ENV_DIR=str(tmp_path / "missing"))
