@@ -92,6 +92,12 @@ class DiskOutlook(NamedTuple):
             return cls(space, room, lasting_margin=0, margin=0, has_grown=False)
         return cls(space, room, lasting, margin, has_grown=True)
 
+    def beyond_near(self, level: DiskLevel) -> int:
+        """Return the bytes between `near` and this level."""
+        limits = limits_of(self.space)
+        total = self.space["disk_total"]
+        return limits.free_to_leave(DiskLevel.NEAR, total) - limits.free_to_leave(level, total)
+
     @property
     def alarm(self) -> int:
         """The free bytes below which the next cycle must not wait for its time."""

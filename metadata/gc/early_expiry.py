@@ -4,7 +4,8 @@ The newest trees, the snapshots and each volume's *minimum* are no candidates. A
 it has reached a usage threshold, its *level*, or its margin below the first (`disk_survey.py`).
 History then gives way in this order:
 
-1. The *writers*, which have written most in this cycle, give at once what they can. Volumes that
+1. The *writers*, which have written most in this cycle, give at once what they can. If they cannot
+   take the disk out of its level, they still keep the margin below the next one. Volumes that
    have lately written more than each writer, and hold more history, give before them.
 2. The other volumes give only if that takes the disk out of a level or a margin. They wait until it
    is clear that garbage does not free enough. Those that have written least lately are spared
@@ -105,6 +106,7 @@ class _DiskNeed(NamedTuple):
     level: DiskLevel
     goals: list[int]  # the bytes that take the disk out of each level, and its lasting margin
     margin: int  # the same for its whole margin, or 0
+    next_margin: int  # the same for the margin below the level that the disk would reach next
 
 
 class _Expiry(NamedTuple):
@@ -234,7 +236,9 @@ class EarlyExpiry:
         goals = [goal(0), goal(outlook.lasting_margin)]
         if shortage and shortage.least > coming:
             goals += [shortage.least - coming, shortage.wanted - coming]
-        need = _DiskNeed(level, sorted(filter(None, goals)), goal(outlook.margin))
+        next_level = DiskLevel(min(level + 1, DiskLevel.FULL))
+        next_margin = goal(outlook.margin - outlook.beyond_near(next_level))
+        need = _DiskNeed(level, sorted(filter(None, goals)), goal(outlook.margin), next_margin)
         return need if need.goals or need.margin else None
 
     def _portion(self, disk: GcDisk) -> int:
@@ -254,6 +258,8 @@ class EarlyExpiry:
                 part = self._portion(disk)
                 first = part if need.level is DiskLevel.OK else min(need.goals, default=part)
                 goals[disk] = [*need.goals, *range(first, last, part), last]
+                if is_growing and need.next_margin:  # Live data may keep the disk at its level.
+                    goals[disk] += [*range(part, need.next_margin, part), need.next_margin]
         return goals
 
     def _freed_now(self, disk: GcDisk) -> int:

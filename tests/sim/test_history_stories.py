@@ -402,3 +402,15 @@ async def test_a_history_that_is_smaller_than_one_cycles_garbage_outlasts_its_wr
         monkeypatch.setattr(s.node, "usage", lambda: in_margin)
         await trio.sleep(300)
         assert len(await s.roots()) == 4
+
+
+async def test_a_writers_history_does_not_take_a_nearly_full_disk_to_the_next_level(monkeypatch):
+    async with story(monkeypatch) as s:
+        await s.rewrite_daily(4, 100 * KIB)
+        await create_volume(s.node.cluster, "busy", {"history": "1s:1h", "quota_bytes": 20 * MIB})
+        await s.fill_slowly(86)
+        for _ in range(40):
+            await s.put("table", 200 * KIB, "busy")
+            await trio.sleep(15)
+            assert s.percent < 89.5  # At 90 %, it would refuse repairs and moves.
+        assert len(await s.roots()) == 4
