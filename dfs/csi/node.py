@@ -10,8 +10,7 @@ another `fsGroup` (`group_mounts.py`).
 
 import errno
 import logging
-import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
@@ -51,10 +50,9 @@ STATFS_TIMEOUT = 5.0  # seconds
 POLL = 0.2  # seconds between checks of a mount
 SERVICE_START_TIMEOUT = 30.0  # seconds for a mount service that is also starting
 CLUSTER_START_TIMEOUT = 60.0  # seconds for a cluster that is also starting; kubelet waits for 120
-_REFUSED = os.strerror(errno.EACCES)
 _RESTAGE = (
-    "if the Secret of the class has a new credential, stop all pods of the claim on this node once,"
-    " so that kubelet delivers it"
+    "if the Secret of the class has changed, stop all pods of the claim on this node once, so"
+    " that kubelet delivers it"
 )
 _ONE_NODE = (
     "only one node can use a ReadWriteOnce claim, so stop its pod on the other node; a Deployment"
@@ -221,8 +219,8 @@ class NodeService:
         if not staging:
             raise Refused("FAILED_PRECONDITION", "staging_target_path is missing: stage it first")
         async with self._locks.hold(f"mount of {name}"):
-            if credential := request.secrets.get(CREDENTIAL, "").encode():
-                await self._renew(name, staging, credential)
+            if request.secrets:
+                await self._renew(name, staging, request.secrets)
             source = await self._mount_for_group(name, staging, access)
             await self._wait_staged(name, source)
             fences = _fences(name, await self._mounts.mounts())
@@ -241,14 +239,15 @@ class NodeService:
             )
         return {}
 
-    async def _renew(self, name: str, staging: str, credential: bytes) -> None:
+    async def _renew(self, name: str, staging: str, secrets: Mapping[str, str]) -> None:
         """Pass on the class's Secret, which kubelet reads anew whenever it repeats the call."""
+        credential, key = (secrets.get(entry, "").encode() for entry in (CREDENTIAL, KEY))
         try:
             for target in await self._targets(name):
                 if Path(staging) in (Path(target), group_mounts.staging_of(target)):
-                    await self._mounts.renew(target, credential)
+                    await self._mounts.renew(target, credential, key)
         except UnknownMethod:  # COMPAT(0.5)
-            log.info("volume %s keeps its credential until the mount service is upgraded", name)
+            log.info("volume %s keeps its secrets until the mount service is upgraded", name)
 
     async def _require_staged(self, name: str, path: str) -> MountStatus:
         staged = await self._staged(path)
@@ -299,8 +298,7 @@ class NodeService:
             if staged.healthy:
                 return
             if trio.current_time() > end:
-                advice = f"{_RESTAGE}. " if staged.problem.startswith(_REFUSED) else ""
-                raise Unreachable(f"{advice}volume {name} at {path}: {staged.problem}")
+                raise Unreachable(f"volume {name} at {path}: {staged.problem}; {_RESTAGE}")
             if staged.fenced:  # Kubelet does not stage again while an old pod has the volume.
                 try:
                     await self._mounts.reattach(path, wait=MOUNT_TIMEOUT)

@@ -62,9 +62,16 @@ class MountService:
         """Repeat the `attach` of a target, with its stored secrets.  Raises `NotFound`."""
         await self._ask("POST", "/reattach", {"target": target, "wait": wait}, wait)
 
-    async def renew(self, target: str, credential: bytes) -> None:
-        """Replace the credential of a mount that has one of its own.  Raises `NotFound`."""
-        request = {"target": target, "credential": credential.decode("latin-1")}
+    async def renew(self, target: str, credential: bytes, key: bytes = b"") -> None:
+        """Replace a mount's own credential, and the key for its next start.  Raises `NotFound`.
+
+        An empty value changes nothing.
+        """
+        request = {
+            "target": target,
+            "credential": credential.decode("latin-1"),
+            "key": key.decode("latin-1"),
+        }
         await self._ask("POST", "/renew", request, GRACE)
 
     async def regroup(self, target: str, group: int | None, *, wait: float = WAIT) -> None:

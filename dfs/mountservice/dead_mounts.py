@@ -49,17 +49,23 @@ class DeadMounts:
         """Return a process of each container that uses a dead mount.
 
         `current` is the target's device now. The kernel gives the number of a mount that has ended
-        everywhere to the next one, so numbers that other mounts have `taken` do not count.
+        everywhere to the next one, so numbers that the service's other mounts have `taken` do not
+        count. Neither do those of another volume, which any program may have mounted.
         """
         age, devices = self._read()
         if age < GRACE:
             return []
         dead = {device for device in devices if device != current and device not in taken}
         own = mounts()
+        source = next((mount.source for mount in own if mount.device == current), "")
+
+        def dead_in(table: Sequence[MountEntry]) -> set[str]:
+            return dead & {mount.device for mount in table if source in ("", mount.source)}
+
         return [
             pid
             for _, pid, table in other_namespaces()
-            if any(self._shows(device, own, table) for device in dead)
+            if any(self._shows(device, own, table) for device in dead_in(table))
             or (self._shows(current, own, table) and _has_dead_files(pid, dead))
         ]
 

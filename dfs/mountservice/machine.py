@@ -251,15 +251,14 @@ class LocalMountBackend:
         """
         new = mounts_at(target)[-1]
         before = {mount.device: mount for mount in self._dead.pop(target, [])}
-        last = self._files.path(target, DEVICE)
         with contextlib.suppress(FileNotFoundError):
-            device = last.read_text()
+            device = self._files.path(target, DEVICE).read_text()
             before.setdefault(device, MountedThere(device, target, KIND, new.source))
         fenced = self.fences(target)
         dead = [mount for device, mount in before.items() if device not in fenced]
         self._containers.replace_dead(new, dead)
         self._files.dead(target).add(mount.device for mount in dead)
-        replace_file(last, new.device.encode(), secret=True)
+        self._files.note_device(target, new.device)
 
     def fences(self, target: str) -> dict[str, str]:
         """See `TargetFiles.fences`."""

@@ -205,12 +205,13 @@ class MountManager:
         async with self._locked(target, end):
             await self._ensure_mounted_with_retries(target, self._attached(target).mount, end)
 
-    async def renew(self, target: str, credential: bytes) -> None:
-        """Replace a credential; see `dfs.mountservice.client.MountService.renew`."""
+    async def renew(self, target: str, credential: bytes, key: bytes) -> None:
+        """Replace secrets; see `dfs.mountservice.client.MountService.renew`."""
         target = await self._backend.canonical(target)
         entry = self._attached(target)
-        if entry.secret:
-            self._backend.keep_secret(target, replace(entry.mount, credential=credential))
+        own = credential if entry.secret else b""
+        mount = replace(entry.mount, credential=own or None, key=key or None)
+        self._backend.keep_secret(target, mount)
 
     async def regroup(self, target: str, group: int | None, wait: float) -> None:
         """Mount with another group; see `dfs.mountservice.client.MountService.regroup`."""

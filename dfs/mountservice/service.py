@@ -94,12 +94,13 @@ class MountApi:
         return {}
 
     async def renew(self, value: Any) -> Any:
-        """Replace the credential of a running mount."""
+        """Replace the secrets of a mount."""
         match value:
-            case {"target": str(target), "credential": str(text), **rest} if not rest:
-                await self._manager.renew(target, text.encode("latin-1", errors="replace"))
+            case {"target": str(target), "credential": str(credential), "key": str(key)}:
+                secrets = (text.encode("latin-1", errors="replace") for text in (credential, key))
+                await self._manager.renew(target, *secrets)
                 return {}
-        raise InvalidArgument("the request must contain `target` and `credential`")
+        raise InvalidArgument("the request must contain `target`, `credential` and `key`")
 
     async def regroup(self, value: Any) -> Any:
         """Mount a target again, with another group."""

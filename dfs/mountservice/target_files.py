@@ -8,8 +8,10 @@ import contextlib
 import hashlib
 import os
 import shutil
+import threading
 from pathlib import Path
 
+from dfs.disk.sharedfile import replace_file
 from dfs.mounts import client_note, fence_note
 from dfs.mounts.eviction_note import read_eviction
 from dfs.mountservice import dead_mounts
@@ -27,6 +29,7 @@ class TargetFiles:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
+        self._noting_device = threading.Lock()
 
     def path(self, target: str, kind: str = CREDENTIAL) -> Path:
         """Return the path of a target's file with the suffix `kind` in the secrets directory."""
@@ -79,6 +82,20 @@ class TargetFiles:
         with contextlib.suppress(FileNotFoundError):
             return self.path(target, DEVICE).read_text()
         return ""
+
+    def note_device(self, target: str, device: str) -> None:
+        """Record the number of a target's new mount.
+
+        The kernel reuses a number only when its mount has ended everywhere. A target that could not
+        be mounted again must forget it, or it would seem to own the new mount's containers.
+        """
+        own = self.path(target, DEVICE)
+        with self._noting_device:
+            for file in {*self.directory.glob(f"*{DEVICE}")} - {own}:
+                with contextlib.suppress(FileNotFoundError):  # It has just been detached.
+                    if file.read_text() == device:
+                        file.unlink()
+            replace_file(own, device.encode(), secret=True)
 
     def devices(self) -> set[str]:
         """Return the device numbers of the last mounts of all targets."""

@@ -145,7 +145,8 @@ def list_(cluster_path: str | None, as_json: bool, volume: str) -> None:
     "--force",
     is_flag=True,
     help="Roll back even if the volume is in use. Its mounts switch to the contents of the "
-    "snapshot. Those with unsynced changes or locks lose them, and are fenced.",
+    "snapshot. Those with unsynced changes or locks lose them, and are fenced. Restart the "
+    "programs and pods that use the volume, because their open files may be gone.",
 )
 @click.argument("volume", shell_complete=volume_names)
 @click.argument("name", shell_complete=snapshot_names)

@@ -254,3 +254,24 @@ def test_a_refused_mount_is_reported_until_kubelet_brings_its_new_credential(dri
     wait_until(lambda: not broken(driver) and not container.write(), what=driver.mounts.log)
     container.stop()
     pod.end()
+
+
+def test_a_mount_returns_with_the_key_that_kubelet_has_brought_after_a_rekey(driver, start):
+    old, new = driver.base / "old.key", driver.base / "new.key"
+    for file in (old, new):
+        file.touch(0o600)
+        file.write_text(f"a long passphrase in the file {file.name}")
+    secrets = {"key": old.read_text()}
+    made = driver.create(
+        "keyed", capability=SHARED, parameters={"encrypt": "true"}, secrets=secrets
+    )
+    pod = Pod(driver, made.volume_id, "web", SHARED, secrets=secrets)
+    container = start(pod.stage().publish())
+    rekey = ("volume", "rekey", "keyed", "--new-key-file", new)
+    driver.cluster.dfs(*rekey, variables={"DFS_KEY_FILE": str(old)})
+
+    pod.publish(secrets={"key": new.read_text()})
+    kill_mount(pod.staging)
+    wait_until(lambda: container.write() == "", what=driver.mounts.log)
+    container.stop()
+    pod.end()
