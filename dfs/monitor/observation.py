@@ -88,6 +88,7 @@ class ClusterObservation:
     # (volume, session name), for a user who cannot list `volumes`
     granted_sessions: list[tuple[str, SessionNameParts]] = field(default_factory=list)
     expired_early: dict[str, EarlyExpiryRecord] = field(default_factory=dict)  # by volume
+    rotating_users: list[str] = field(default_factory=list)
 
     def availability(self) -> Availability:
         """The model of what the daemons that work can do."""

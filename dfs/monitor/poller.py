@@ -34,6 +34,7 @@ from dfs.monitor.mutes import Mutes, read_mutes
 from dfs.monitor.observation import ClusterObservation
 from dfs.monitor.replicas import TIMEOUT, best_replicas
 from dfs.monitor.report import BackupSummary, Check, CheckEvent, ClusterReport, VolumeSummary
+from dfs.monitor.rotating_users import RotationWatch
 from dfs.monitor.volume_states import assign_states
 from dfs.monitor.volumes import VolumeTracker
 
@@ -58,6 +59,7 @@ class ClusterMonitor:
         self._directories = DirectoryWatch(cluster)
         self._held_bytes = HeldBytesWatch(cluster)
         self._histories = HistoryWatch(cluster)
+        self._rotations = RotationWatch(cluster)
         self._policies = PolicyWatcher(cluster, timeout=TIMEOUT)
         self._backups: list[BackupSummary] = []
         self._mutes: Mutes = {}
@@ -80,8 +82,10 @@ class ClusterMonitor:
                 nursery.start_soon(_attempt, seen, "backups", self._read_backups)
                 nursery.start_soon(_attempt, seen, "mutes", self._read_mutes)
                 nursery.start_soon(_attempt, seen, "history", self._histories.update)
+                nursery.start_soon(_attempt, seen, "users", self._rotations.update)
             await self.disks.fill_in(seen, has_quorum=has_quorum)
         seen.backups, seen.mutes = self._backups, self._mutes
+        seen.rotating_users = self._rotations.users
         seen.expired_early = self._volumes.expired_early
         policies = defaultdict(list)
         for backup in seen.backups:

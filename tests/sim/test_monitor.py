@@ -7,10 +7,12 @@ from random import Random
 import pytest
 import trio
 
+from dfs.auth.grants import Grants
 from dfs.base.hashing import digest
-from dfs.base.ids import ROOT_INO, SYSTEM_VOLUME
+from dfs.base.ids import CLUSTER_SPACE, ROOT_INO, SYSTEM_VOLUME
 from dfs.chunkserver.store.recovery import SEGMENTS
 from dfs.client.check import losses
+from dfs.client.kv import KV
 from dfs.client.registry import open_registry
 from dfs.client.session.requests.checkpoints import force_checkpoint
 from dfs.cluster.map import CHUNK, METADATA
@@ -209,3 +211,20 @@ async def test_the_collector_learns_of_a_reported_chunk_that_may_be_garbage():
         await call("chunk.report", (gone := digest(b"gone"),))
         (_, arrived), _ = await call("chunk.arrived", (cursor, gc_cycle, limit))
         assert arrived == ((gone, 0),)
+
+
+async def test_the_rotation_of_a_user_is_reported_until_it_is_finished():
+    async def commands():
+        checks = (await monitor.poll()).checks
+        return [a.argv for c in checks if c.code == "ROTATION_UNFINISHED" for a in c.commands]
+
+    async with make_whole_cluster(Random(1)) as world:
+        cluster = world.connect("operator")
+        monitor = ClusterMonitor(cluster)
+        kv = KV(cluster, space=CLUSTER_SPACE)
+        await kv.put(b"user/bob", Grants(b"only").encode())
+        begun = await kv.put(b"user/alice", Grants(b"old", rotating=True).encode())
+        for _ in range(2):
+            assert await commands() == [("dfs", "user", "finish", "alice")]
+        await kv.put(b"user/alice", Grants(b"new").encode(), context=begun.context)
+        assert await commands() == []

@@ -423,7 +423,7 @@ _TYPES = (
         "ROTATION_UNFINISHED",
         WARNING,
         "An old credential is still valid",
-        "A rotation of the operator credential was begun with --keep-old or was interrupted.",
+        "A rotation of a credential was begun with --keep-old or was interrupted.",
         "Distribute the new file, and finish the rotation. If that file is lost, rotate again.",
         "security.md",
     ),
