@@ -17,7 +17,7 @@ from dfs.mounts import client_note
 from dfs.mounts.conflict_sessions import ConflictReport
 from dfs.mounts.fence_note import FenceNote
 from dfs.mounts.mount_users import describe_process, pids
-from dfs.mountservice.dead_mounts import uses_dead_mount
+from dfs.mountservice.targets.dead_mounts import uses_dead_mount
 from dfs.system.systemd import notify, status
 from dfs.system.vfs.mountinfo import mounts_at
 

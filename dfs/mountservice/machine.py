@@ -33,15 +33,20 @@ from dfs.mounts import client_note, fence_note
 from dfs.mounts.eviction_note import NOTE_VARIABLE, read_eviction
 from dfs.mounts.fstab import program_arguments
 from dfs.mounts.mount_users import describe_process, other_namespaces, summarize
-from dfs.mountservice import dead_mounts
 from dfs.mountservice.containers import ContainerMounts
 from dfs.mountservice.forking import ForkServerClient
 from dfs.mountservice.memory import budget_variables
 from dfs.mountservice.mount import MountRequest
 from dfs.mountservice.mount_logs import describe_log
-from dfs.mountservice.mount_process import EXIT_TIMEOUT as EXIT_TIMEOUT
-from dfs.mountservice.mount_process import MountProcess, ProcessHandle, end_fenced, newest_process
-from dfs.mountservice.target_files import CREDENTIAL, DEVICE, EVICTED, KEY, METRICS, TargetFiles
+from dfs.mountservice.targets import dead_mounts
+from dfs.mountservice.targets.files import CREDENTIAL, DEVICE, EVICTED, KEY, METRICS, TargetFiles
+from dfs.mountservice.targets.processes import EXIT_TIMEOUT as EXIT_TIMEOUT
+from dfs.mountservice.targets.processes import (
+    MountProcess,
+    ProcessHandle,
+    end_fenced,
+    newest_process,
+)
 from dfs.system.forks import is_descendant
 from dfs.system.usertext import split_pem, with_cluster
 from dfs.system.vfs.kernel_locks import write_lock_holders

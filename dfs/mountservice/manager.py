@@ -29,7 +29,7 @@ from dfs.errors import AlreadyExists, DeadlineExceeded, DfsError, Forbidden, InU
 from dfs.mountservice.machine import DEAD, GONE, REFUSED
 from dfs.mountservice.mount import SECRETS, MountRequest, MountStatus, describe_fence
 from dfs.mountservice.mount_list import MountList, MountListEntry
-from dfs.mountservice.mount_process import ProcessHandle
+from dfs.mountservice.targets.processes import ProcessHandle
 from dfs.system.progress import SoftTimeout
 
 log = logging.getLogger(__name__)

@@ -2,8 +2,8 @@
 
 import pytest
 
-from dfs.mountservice import dead_mounts
-from dfs.mountservice.target_files import TargetFiles
+from dfs.mountservice.targets import dead_mounts
+from dfs.mountservice.targets.files import TargetFiles
 from dfs.system.vfs.mountinfo import KIND, MountEntry
 
 

@@ -1,4 +1,4 @@
-"""Finds and ends the processes that serve a mount point. `machine.py` defines the terms."""
+"""Finds and ends the processes that serve a mount point. `../machine.py` defines the terms."""
 
 import contextlib
 import os

@@ -1,7 +1,7 @@
 """The files that the service keeps for each mount point, and what they say about its mounts.
 
 Besides the credential and the key, they hold the *notes* in which a mount process records a fence
-or an eviction. `machine.py` defines the other terms.
+or an eviction. `../machine.py` defines the other terms.
 """
 
 import contextlib
@@ -14,8 +14,8 @@ from pathlib import Path
 from dfs.disk.sharedfile import replace_file
 from dfs.mounts import client_note, fence_note
 from dfs.mounts.eviction_note import read_eviction
-from dfs.mountservice import dead_mounts
 from dfs.mountservice.holders import containers_with
+from dfs.mountservice.targets import dead_mounts
 from dfs.system.vfs.mountinfo import mounts_at
 
 CREDENTIAL, KEY = ".dfs", ".key"  # suffixes of the files with secrets
