@@ -30,6 +30,7 @@ pytestmark = [
 DISK = 1200 * MIB
 NEAR = 768 * MIB  # the free space of a small disk at that level
 SPARE = 128 * MIB
+LOGS = 96 * MIB  # what the journal and the metadata store of a new node gain in the long run
 TABLE = 24 * MIB
 RATE = 10 * MIB  # bytes that the claim writes in a second, at most
 CLAIM = ("--exclusive", "--hard")
@@ -101,9 +102,13 @@ def spare_space(small):
 
 
 @pytest.mark.parametrize(
-    "space", [SPARE, pytest.param(NEAR + SPARE, marks=pytest.mark.slow)], ids=["spare", "free"]
+    ("spare", "space"),
+    [(SPARE, SPARE), pytest.param(SPARE + LOGS, NEAR + SPARE + LOGS, marks=pytest.mark.slow)],
+    ids=["spare", "free"],
 )
-def test_a_claim_that_rewrites_ten_times_the_space_harms_no_other_user(small, tmp_path, space):
+def test_a_claim_that_rewrites_ten_times_the_space_harms_no_other_user(
+    small, tmp_path, spare, space
+):
     cluster = small.cluster
     for volume in ("busy", "database", "quiet"):
         # With this quota, the disks limit the history before its budget does.
@@ -112,13 +117,13 @@ def test_a_claim_that_rewrites_ten_times_the_space_harms_no_other_user(small, tm
     versions = {add_version(cluster, "quiet", report): report for report in reports}
     busy = cluster.mount("busy", tmp_path / "busy", *CLAIM)
     shop = cluster.mount("database", tmp_path / "database", *CLAIM)
-    small.fill(SHARED, NEAR + SPARE)
+    small.fill(SHARED, NEAR + spare)
 
     with ThreadPoolExecutor(3) as pool:
         table = pool.submit(rewrite, busy / "table", 10 * space)
         rows = pool.submit(insert_rows, shop / "shop.db", table.done)
         keys = pool.submit(put_keys, cluster, table.done)
-        least = SPARE
+        least = spare
         while not table.done():
             least = min(least, spare_space(small))
             time.sleep(0.1)
