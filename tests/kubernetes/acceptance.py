@@ -5,22 +5,31 @@ cluster, and those that change it for good come last.
 """
 
 import contextlib
-import functools
 import json
-import os
 import re
 import shutil
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
-from datetime import datetime
 
 import pytest
 from kubernetes import daemons, faults, images, monitoring, nodes, services
-from kubernetes.cluster import Kubernetes, require
-from kubernetes.ledger import Ledger, now
-from kubernetes.session import Session
-from kubernetes.watch import PodWatch
+from kubernetes.cluster import require
+from kubernetes.installation import (
+    DAEMONS,
+    OUT_OF_SERVICE,
+    SERVERS,
+    UPGRADE,
+    dfs_images,
+    events,
+    has_three_copies,
+    open_session,
+    wait_for_failover,
+    wait_for_image,
+    wait_for_recovery,
+    work_tree,
+)
+from kubernetes.ledger import now
 from kubernetes.workloads import Claim, Database
 
 RELEASE_0_2 = "7bc1a43"  # COMPAT(0.2): its mount pods cannot hand their mounts over
@@ -28,47 +37,11 @@ RELEASE_0_3 = "c120a5b"
 RELEASE_0_4 = "289427f"
 RELEASE_0_5 = "7cfa7bd"
 INSTALL = f"helm install dfs deploy/k8s/chart --wait --set image=dfs:one,{services.VALUES}"
-UPGRADE = "helm upgrade dfs deploy/k8s/chart --reset-then-reuse-values"
-DAEMONS = ("sts/metadata", "sts/chunkserver")
-SERVERS = (*DAEMONS, "deploy/csi-controller", "ds/csi-node")
-OUT_OF_SERVICE = "node.kubernetes.io/out-of-service=nodeshutdown:NoExecute"
-
-
-@contextlib.contextmanager
-def open_session(node_count, logs):
-    """A session with a Kubernetes that has the work tree as dfs:one.
-
-    The cluster is new, unless DFS_LAB names a running one.
-    """
-    cluster = Kubernetes(os.environ.get("DFS_LAB", "acceptance"))
-    borrowed = "DFS_LAB" in os.environ and cluster.control.pid
-    with (
-        contextlib.nullcontext() if borrowed else cluster.running(node_count),
-        PodWatch(cluster).running() as watch,
-    ):
-        if not is_installed(cluster):
-            cluster.load(work_tree("one"))
-        print()
-        session = Session(cluster, watch)
-        try:
-            yield session
-        finally:
-            session.save_evidence(logs)
 
 
 @pytest.fixture
 def empty(tmp_path):
     with open_session(3, tmp_path) as session:
-        yield session
-
-
-@pytest.fixture(scope="class")
-def session(request, tmp_path_factory):
-    """One installation for all tests of a class, which has NODES and `install`."""
-    directory = tmp_path_factory.mktemp(request.cls.__name__)
-    with open_session(request.cls.NODES, directory) as session:
-        if not is_installed(session.cluster):
-            request.cls.install(session, directory)
         yield session
 
 
@@ -90,6 +63,17 @@ class TestOneNode:
         for claim in claims:
             claim.verify(1)
             claim.stop_pods()
+
+    def test_a_reboot_keeps_what_programs_write_while_they_stop(self, session):
+        claim = Claim(session, accessModes=["ReadWriteOnce"])
+        claim.deploy(1, at_sigterm="sleep 10; seq 300000 >>/data/state")
+        with faults.paused(session, "DNS, which would be on that node", "^coredns "):
+            faults.reboot(session, 1)
+        session.wait("the program", claim.has_working_pod)
+        session.rollout(*SERVERS)
+        assert claim.shell(1, "wc -l </data/state") == "300000\n"
+        claim.undeploy()
+        claim.delete()
 
     def test_the_mounts_pod_has_the_cpu_weight_of_one_core(self, session):
         (pod,) = session.cluster.get("pods", "-n", "dfs", "-l", "app.kubernetes.io/name=mounts")
@@ -318,18 +302,6 @@ class TestExistingSecret:
         session.wait("the space of three copies", lambda: stored() <= full - 3 * 60)
 
 
-@pytest.fixture(scope="class")
-def database(session):
-    made = Database(session)
-    session.run(f"{made.EXEC} psql -c checkpoint")  # A failover should not replay the initial load.
-    return made
-
-
-@pytest.fixture(scope="class")
-def ledger(session, database):
-    return Ledger(session, database)
-
-
 class TestFailover:
     NODES = 3
 
@@ -453,7 +425,7 @@ def test_the_driver_alone_has_encrypted_claims_and_attribute_classes(tmp_path):
         (tmp_path / "key").chmod(0o600)
         with_key = f"env DFS_KEY_FILE={tmp_path}/key {dfs}"
         info = json.loads(session.run(f"{with_key} volume info {claim.volume} --json"))
-        assert info["quota_inodes"] == 1000
+        assert info["quota_files"] == 1000
         claim.delete()
         session.run("helm uninstall dfs")
 
@@ -511,15 +483,6 @@ def test_release_0_2_is_upgraded_with_one_drain(empty, tmp_path, tool):
         services.check(session)
 
 
-@functools.cache
-def work_tree(tag):
-    return images.dfs(f"dfs:{tag}")
-
-
-def is_installed(cluster):
-    return cluster.succeeds("helm", "status", "dfs")
-
-
 def install(session, options=""):
     """Install the chart with all its services, and return Helm's notes."""
     notes = session.run(f"{INSTALL} {options}")
@@ -553,34 +516,6 @@ def gather_controllers(session, node, wanted):
             f"{replicas} controllers", lambda n=replicas: len(session.containers(*selection)) == n
         )
         session.run(f"kubectl uncordon {cordoned}")
-
-
-def wait_for_failover(session, ledger, node):
-    began = now()
-    session.wait("a write on another node", lambda: ledger.first_elsewhere(node, began))
-    conditions = session.cluster.get(f"node/{node}")[0]["status"]["conditions"]
-    (ready,) = (condition for condition in conditions if condition["type"] == "Ready")
-    not_ready = datetime.fromisoformat(ready["lastTransitionTime"]).timestamp()
-    delay = ledger.first_elsewhere(node, began).at - not_ready
-    session.say(f"FAILOVER: NotReady after {not_ready - began:.0f} s, a write {delay:.0f} s later")
-    assert events(session, "NodeFenced", node, after=began)
-    assert events(session, "FailoverDeleted", "postgres-0", after=began)
-
-
-def wait_for_recovery(session, node):
-    began = now()
-    session.wait("the end of the fence", lambda: events(session, "NodeUnfenced", node, after=began))
-    session.rollout(*SERVERS, "ds/mounts", "deploy/failover")
-
-
-def events(session, reason, prefix, after=0.0):
-    found = session.cluster.get("events", "-A", f"--field-selector=reason={reason}")
-    return [
-        event["message"]
-        for event in found
-        if event["involvedObject"]["name"].startswith(prefix)
-        and datetime.fromisoformat(event["lastTimestamp"]).timestamp() >= after - 1
-    ]
 
 
 def files_of(session, volume):
@@ -641,32 +576,3 @@ def drain_for_the_last_time(session, database):
 
     while mount_images(database.node) != {"dfs:one"}:
         drain(database.node)
-
-
-def has_three_copies(session, numbers="123"):
-    """Whether the cluster keeps three copies, and both daemons are up in the zone of each node."""
-    status = session.report("cluster status")
-    up = {
-        (role, node["host"], node["zone"])
-        for node in status["nodes"]
-        for role, daemon in node["roles"].items()
-        if daemon["up"]
-    }
-    wanted = {
-        (role, f"node{n}", f"zone{n}") for role in ("metadata", "chunkserver") for n in numbers
-    }
-    return status["copies"] == 3 and up == wanted
-
-
-def dfs_images(session, *selection):
-    return {
-        container["image"]
-        for pod in session.cluster.get("pods", "-n", "dfs", *selection)
-        for container in pod["spec"]["containers"]
-        if container["image"].startswith("dfs:")
-    }
-
-
-def wait_for_image(session, image):
-    session.rollout(*SERVERS, "ds/mounts")
-    session.wait("the old pods to end", lambda: dfs_images(session) == {image})

@@ -71,6 +71,7 @@ def start_api_server(control):
         "--enable-admission-plugins=NodeRestriction",
         f"--admission-control-config-file={control.write('admission.json', ADMISSION)}",
         "--allow-privileged",
+        "--runtime-config=storage.k8s.io/v1beta1=true",
     )
 
 

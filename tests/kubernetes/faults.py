@@ -1,9 +1,33 @@
-"""Failures of nodes and of the control plane.  Each lasts for the length of a block."""
+"""Failures of pods, of nodes and of the control plane.  Most last for the length of a block."""
 
 import contextlib
 import subprocess
 
 from kubernetes import daemons
+
+
+def kill_pod(session, pod):
+    """Kill all processes of a pod's containers, and wait until kubelet has started new ones."""
+    name, node = pod["metadata"]["name"], session.cluster.node(int(pod["spec"]["nodeName"][4:]))
+    before = set(session.containers("-n", "dfs", name).values())
+    session.say(f"kill {name} on {node.name}")
+    _signal(node, "KILL", _pids_of_containers(node, before))
+
+    def has_restarted():
+        return len(set(session.containers("-n", "dfs", name).values()) - before) == len(before)
+
+    session.wait("its new containers", has_restarted)
+
+
+def reboot(session, number):
+    """Like systemd, stop kubelet, and give all processes of all containers SIGTERM and 90 s."""
+    node = session.cluster.node(number)
+    containers = session.containers("-A", f"--field-selector=spec.nodeName={node.name}").values()
+    session.say(f"reboot {node.name}")
+    _signal(node, "TERM", _pids(node, "^kubelet ") + _pids_of_containers(node, containers))
+    session.wait("the containers to end", lambda: not _pids_of_containers(node, containers), 90)
+    node.kill()
+    session.cluster.add_nodes(number)
 
 
 @contextlib.contextmanager
@@ -63,5 +87,15 @@ def _pids(host, pattern):
     return subprocess.check_output([*host.enter(), "pgrep", "-f", pattern], text=True).split()
 
 
+def _pids_of_containers(node, containers):
+    """The IDs, in the node's PID namespace, of the processes in these containers."""
+    table = subprocess.check_output([*node.enter(), "ps", "-ewwo", "pid=,cgroup="], text=True)
+    groups = [container.removeprefix("containerd://") for container in containers]
+    return [row.split()[0] for row in table.splitlines() if any(group in row for group in groups)]
+
+
 def _signal(host, name, pids):
-    subprocess.run([*host.enter(), "kill", f"-{name}", *pids], check=True)
+    """Signal processes, of which some may have ended meanwhile."""
+    command = [*host.enter(), "env", "LC_ALL=C", "kill", f"-{name}", *pids]
+    errors = subprocess.run(command, capture_output=True, text=True, check=False).stderr
+    assert all("No such process" in line for line in errors.splitlines()), errors

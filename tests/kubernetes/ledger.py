@@ -32,6 +32,7 @@ class Ledger:
         self._database = database
         self._entries = itertools.count()
         self.acknowledged = []
+        self.failures = []  # Unix times
         self._query("drop table if exists ledger; create table ledger (entry bigint primary key)")
 
     def _query(self, text):
@@ -76,6 +77,7 @@ class Ledger:
                     with contextlib.suppress(BrokenPipeError):
                         psql.stdin.write(statement)
                     if psql.stdout.readline() != b"%d\n" % entry:
+                        self.failures.append(now())
                         break
                     self.acknowledged.append(Acknowledgement(entry, *where, now()))
 

@@ -65,6 +65,13 @@ def fully_requested(session, *names):
     session.run("kubectl delete pod -l app=tenant")
 
 
+def mount_empty_disk(session, node, path):
+    """Mount a new file system on a node, until its next boot."""
+    script = 'disk=$(mktemp -p /srv); mkfs.ext4 -q -E lazy_journal_init "$disk" 20G\n'
+    script += 'mount --mkdir -o loop,nobarrier,noinit_itable "$disk" "$0"'
+    session.cluster.run(*node.enter(), "sh", "-ec", script, path)
+
+
 def fill_disk(node, percent):
     disk = os.statvfs(node.path("/var/lib"))
     blocks = disk.f_bavail - disk.f_blocks * (100 - percent) // 100

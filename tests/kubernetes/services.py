@@ -34,8 +34,9 @@ def provide_backup_target(session):
         " --from-literal=AWS_ACCESS_KEY_ID=dummy-key"
         " --from-literal=AWS_SECRET_ACCESS_KEY=dummy-secret"
     )
-    session.run("kubectl -n dfs rollout restart deploy/backup")
-    session.rollout("deploy/backup")
+    session.run("kubectl -n dfs annotate pod -l app.kubernetes.io/name=backup look=now")
+    arrived = "kubectl -n dfs exec deploy/backup -- test -r /etc/dfs-backup-env/AWS_ACCESS_KEY_ID"
+    session.wait("the keys in the pod", lambda: session.cluster.succeeds(*arrived.split()))
 
 
 def check(session):

@@ -20,7 +20,7 @@ class Session:
 
     def __init__(self, cluster, watch):
         self.cluster = cluster
-        self._watch = watch
+        self.watch = watch
         self._started = time.monotonic()
 
     def say(self, text):
@@ -62,13 +62,18 @@ class Session:
             assert process.returncode == status, f"{line}\n{output}{errors}"
         return errors if status else output
 
+    def script(self, commands, directory):
+        """Run several lines of the manual in a directory.  None may fail."""
+        shell = f"env -C {directory} bash -eo pipefail -c {shlex.quote(commands)}"
+        return self.run(shell, timeout=2 * TIMEOUT)
+
     def wait(self, what, condition, timeout=TIMEOUT):
         with self.step(f"wait for {what}"):
             self._poll(what, condition, timeout, interval=2)
 
     def _poll(self, what, condition, timeout, interval):
-        wait_until(lambda: condition() or self._watch.faults, timeout, what, interval=interval)
-        assert not self._watch.faults, self._watch.faults[0]
+        wait_until(lambda: condition() or self.watch.faults, timeout, what, interval=interval)
+        assert not self.watch.faults, self.watch.faults[0]
 
     def rollout(self, *workloads, namespace="dfs"):
         self.run(f"kubectl -n {namespace} rollout status {' '.join(workloads)}")

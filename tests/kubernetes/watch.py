@@ -5,8 +5,15 @@ import json
 import os
 import subprocess
 import threading
+from datetime import datetime
+from typing import NamedTuple
 
-RESTARTS = 4  # a container that has ended this often is in a crash loop
+RESTARTS = 4  # a container that has ended this often since `forget_restarts` is in a crash loop
+
+
+class LogLine(NamedTuple):
+    at: float  # Unix time
+    text: str
 
 
 class PodWatch:
@@ -16,6 +23,7 @@ class PodWatch:
         self._cluster = cluster
         self._kubectl = None
         self._starting = threading.Lock()
+        self._earlier_restarts = {}
         self.faults = []
         self.logs = cluster.directory / "pods"
 
@@ -33,6 +41,19 @@ class PodWatch:
                 if self._kubectl:
                     self._kubectl.kill()
             follower.join()
+
+    def forget_restarts(self):
+        """Count from zero, so that the kills and reboots of several scenarios do not add up."""
+        self._earlier_restarts = {}
+
+    def lines(self, prefix):
+        """All that the pods with this prefix in the namespace `default` have logged, in order."""
+        found = []
+        for log in self.logs.glob(f"default_{prefix}*"):
+            for line in log.read_text().split("\n")[:-1]:  # The last one may be incomplete.
+                at, _stream, _tag, text = line.split(" ", 3)
+                found.append(LogLine(datetime.fromisoformat(at).timestamp(), text))
+        return sorted(found)
 
     def _keep_following(self, stop):
         """A pause of the API server ends a watch.  The next one begins with all pods."""
@@ -54,7 +75,8 @@ class PodWatch:
 
     def _inspect(self, pod):
         name, node = pod["metadata"]["name"], pod["spec"].get("nodeName")
-        self.faults += [f"{name} on {node}: {fault}" for fault in _faults(pod["status"])]
+        earlier = self._earlier_restarts.setdefault(pod["metadata"]["uid"], {})
+        self.faults += [f"{name} on {node}: {fault}" for fault in _faults(pod["status"], earlier)]
         pattern = f"{node}/var/log/pods/*_{pod['metadata']['uid']}/*/*.log"
         with contextlib.suppress(FileNotFoundError):  # kubelet is removing the pod
             for log in self._cluster.directory.glob(pattern):
@@ -62,7 +84,7 @@ class PodWatch:
                     os.link(log, link)
 
 
-def _faults(status):
+def _faults(status, earlier_restarts):
     if status.get("reason") == "Preempting":  # by kubelet, to admit a critical pod
         yield status["message"]
     for condition in status.get("conditions", []):
@@ -71,5 +93,7 @@ def _faults(status):
     for container in status.get("initContainerStatuses", []) + status.get("containerStatuses", []):
         states = [*container["state"].values(), *container["lastState"].values()]
         reasons = {state.get("reason") for state in states}
-        if container["restartCount"] >= RESTARTS or reasons & {"ImagePullBackOff", "OOMKilled"}:
+        restarts = container["restartCount"]
+        restarts -= earlier_restarts.setdefault(container["name"], restarts)
+        if restarts >= RESTARTS or reasons & {"ImagePullBackOff", "OOMKilled"}:
             yield f"container {container['name']} has failed: {states}"

@@ -37,11 +37,11 @@ class Claim:
         self.digests = {}
         example = (images.REPO / "deploy/k8s/example/claim.yaml").read_text()
         self._claim, self._deployment = yaml.safe_load_all(example.replace("shared", self.name))
-        self._claim["spec"] |= spec
         self._spec = self._deployment["spec"]["template"]["spec"]
-        self.create()
+        self.create(**spec)
 
-    def create(self):
+    def create(self, **spec):
+        self._claim["spec"] |= spec
         self._session.cluster.apply(self._claim)
 
     @property
@@ -75,23 +75,34 @@ class Claim:
         """Run a program that writes a file 20 s after SIGTERM, and exits without syncing it."""
         save = f"sleep 20; seq 300000 | sed s/^/{self.name}/ >/data/late"
         text = "".join(f"{self.name}{line + 1}\n" for line in range(300000))
-        self._deployment["spec"]["replicas"] = 1
-        spec = self._on(node, until_stopped(at_sigterm=save))
-        self._deployment["spec"]["template"]["spec"] = spec
-        self._session.cluster.apply(self._deployment)
-        self._session.rollout(f"deploy/{self.name}", namespace="default")
+        self.deploy(node, at_sigterm=save)
         yield
         assert not self._session.containers("-l", f"app={self.name}"), "the program still runs"
         self.undeploy()
         self.digests["late"] = hashlib.sha256(text.encode()).hexdigest()
 
-    def deploy(self, node):
+    def deploy(self, node, at_sigterm=":"):
         """Run a Deployment whose program would never notice that its mount is fenced."""
         self._deployment["spec"]["replicas"] = 1
-        self._deployment["spec"]["template"]["spec"] = self._on(node, until_stopped())
+        spec = self._on(node, until_stopped(at_sigterm=at_sigterm))
+        self._deployment["spec"]["template"]["spec"] = spec
         self._session.cluster.apply(self._deployment)
         self._session.rollout(f"deploy/{self.name}", namespace="default")
         return self
+
+    def deploy_everywhere(self, script):
+        """Run a script on each of three nodes, with the node's name in NODE."""
+        node_name = {"name": "NODE", "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}}
+        program = {"command": until_stopped(script), "env": [node_name]}
+        peers = self._deployment["spec"]["selector"]
+        apart = {"topologyKey": "kubernetes.io/hostname", "labelSelector": peers}
+        rule = {"requiredDuringSchedulingIgnoredDuringExecution": [apart]}
+        self._deployment["spec"]["template"]["spec"] = self._spec | {
+            "affinity": {"podAntiAffinity": rule},
+            "containers": [self._spec["containers"][0] | program],
+        }
+        self._session.cluster.apply(self._deployment)
+        self._session.rollout(f"deploy/{self.name}", namespace="default")
 
     def has_working_pod(self):
         write = ("dd", "if=/etc/hostname", "of=/data/file", "conv=fsync")
