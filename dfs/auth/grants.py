@@ -9,7 +9,7 @@ user learns an ID only from a granted volume.
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from dfs.base.codec import pack, unpack
@@ -263,13 +263,25 @@ def check_name(name: str) -> None:
         )
 
 
+def decode_siblings(values: tuple[bytes, ...]) -> list[Grants]:
+    """Decode the values of a user's KV entry. A rotation that one has finished ends in all."""
+    found = [Grants.decode(value) for value in values]
+    credentials = {grants.credential for grants in found}
+    return [
+        replace(grants, credential=grants.successor, rotating=False)
+        if grants.successor in credentials
+        else grants
+        for grants in found
+    ]
+
+
 def merge_siblings(values: tuple[bytes, ...]) -> Grants | None:
     """The rights that all siblings of a user's KV entry grant; None if there is no such user.
 
     Siblings are values that were written concurrently. If their credentials differ, the result is
     None too.
     """
-    found = [Grants.decode(value) for value in values]
+    found = decode_siblings(values)
     if not found or len({grants.credential for grants in found}) > 1:
         return None
     first, *others = found

@@ -22,7 +22,7 @@ from dfs.admin.access.outdated_clients import require_support, wait_for_clients
 from dfs.admin.restore_marks import prevent_revival
 from dfs.auth.authority import new_key
 from dfs.auth.credentials import USER, PeerIdentity
-from dfs.auth.grants import PREFIX, Grants, check_name, merge_siblings
+from dfs.auth.grants import PREFIX, Grants, check_name, decode_siblings, merge_siblings
 from dfs.base.ids import CLUSTER_SPACE
 from dfs.client.connect import FILE_FORMAT, Cluster
 from dfs.client.diagnosis import reached
@@ -326,7 +326,7 @@ def _with_keys(old: Grants, keys: tuple[str, ...], read_keys: tuple[str, ...]) -
 
 def _merge_siblings(values: tuple[bytes, ...]) -> Grants | None:
     """Merge the siblings of a record. If they have different credentials, neither is valid."""
-    found = [Grants.decode(value) for value in values]
+    found = decode_siblings(values)
     if len({grants.credential for grants in found}) > 1:
         values = tuple(replace(grants, credential=b"", rotating=False).encode() for grants in found)
     return merge_siblings(values)

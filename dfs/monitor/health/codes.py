@@ -424,7 +424,8 @@ _TYPES = (
         WARNING,
         "An old credential is still valid",
         "A rotation of a credential was begun with --keep-old or was interrupted.",
-        "Distribute the new file, and finish the rotation. If that file is lost, rotate again.",
+        "Distribute the new file, and finish the rotation. If it has leaked, rotate without"
+        " --keep-old.",
         "security.md",
     ),
     CheckType(

@@ -151,6 +151,17 @@ def test_an_older_command_revokes_both_credentials_or_neither(cluster, monkeypat
     assert (record(cluster).successor == begun.successor) != revokes
 
 
+def test_a_grant_beside_the_end_of_a_rotation_leaves_the_new_credential(cluster, monkeypatch):
+    for name in ("require_support", "wait_for_clients"):
+        monkeypatch.setattr(user_admin, name, AsyncMock())
+    run("add", "alice", "--keys", "a/")
+    run("rotate", "--keep-old", "alice")
+    begun = record(cluster)
+    Other(cluster, Grants(begun.credential, keys=(b"a/", b"b/"), rotating=True))
+    run("finish", "alice")
+    assert record(cluster) == Grants(begun.successor, keys=(b"a/",))
+
+
 def test_a_user_with_two_concurrent_credentials_can_be_repaired(cluster):
     run("add", "alice", "--keys", "a/")
     Other(cluster, Grants(b"another!", keys=(b"a/",)))
