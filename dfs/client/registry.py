@@ -35,7 +35,7 @@ from dfs.client.session.requests.flushing import flush_sessions
 from dfs.client.session.requests.volume_deletion import mark_volume_deleted
 from dfs.client.session.session import DEADLINE, Session, open_session
 from dfs.client.volumes.links import COPY_OF, VolumeLinks
-from dfs.client.volumes.settings import VolumeSettings
+from dfs.client.volumes.settings import VolumeSettings, read_settings
 from dfs.cluster.map import METADATA
 from dfs.errors import (
     AlreadyExists,
@@ -220,8 +220,21 @@ class Registry:
                 )
             )
             if settings is not None:
-                await session.transact(partial(settings.write, params=session.params))
+                await self._write_first_settings(session, info, settings)
         return await self.session.transact(partial(complete, info=info, settings=settings))
+
+    async def _write_first_settings(
+        self, session: Session, info: VolumeInfo, settings: VolumeSettings
+    ) -> None:
+        """A stalled attempt must not undo what has changed since another one has completed."""
+        before = await read_settings(session)
+        await self.read(partial(_still_creating, info=info))
+
+        def write(txn: Txn) -> None:
+            if VolumeSettings.read(txn, session.params) == before:
+                settings.write(txn, session.params)
+
+        await session.transact(write)
 
     async def set_retention(self, name: str, policy: str) -> VolumeInfo:
         """Set a volume's retention policy. Restore points outside it expire within minutes."""
@@ -451,13 +464,18 @@ def begin_receiving(txn: Txn, new: VolumeInfo) -> VolumeInfo:
     return there
 
 
-def complete(txn: Txn, info: VolumeInfo, settings: VolumeSettings | None = None) -> VolumeInfo:
-    """Mark a volume as created, so that clients can open it, and record its `settings`."""
+def _still_creating(txn: Txn, info: VolumeInfo) -> VolumeInfo:
     there = _get(txn, info.name)
     if there is None or there.volume_id != info.volume_id:
         raise _deleted_meanwhile(info)
     if there.state != CREATING:
         raise _exists(there)  # a concurrent attempt has completed it
+    return there
+
+
+def complete(txn: Txn, info: VolumeInfo, settings: VolumeSettings | None = None) -> VolumeInfo:
+    """Mark a volume as created, so that clients can open it, and record its `settings`."""
+    there = _still_creating(txn, info)
     # What it started from is its own tree now, or was followed by one.
     params = {k: v for k, v in there.params.items() if k not in (ROOT, RECEIVING)}
     done = there._replace(state=CREATED, params=settings.in_params(params) if settings else params)

@@ -274,6 +274,22 @@ async def test_a_stalled_call_does_not_undo_an_expansion(monkeypatch, late, tran
         assert info.params["quota_bytes"] == 3 * MIB
 
 
+@pytest.mark.parametrize("transactions", [1, 2])
+async def test_a_stalled_clone_does_not_undo_later_settings(monkeypatch, transactions):
+    async def repeat_and_modify():
+        await clone()
+        await co.call("ControllerModifyVolume", volume_id="c", mutable_parameters={"files": "900"})
+
+    async with orchestrated(monkeypatch) as co:
+        content = {"volume": {"volume_id": await co.create("v", parameters={"files": "100"})}}
+        clone = partial(co.create, "c", volume_content_source=content)
+        stall(monkeypatch, repeat_and_modify, skip=transactions)
+        await clone()
+        info = await co.volumes.find("c")
+        async with open_session(co.volumes.cluster, info.volume_id) as session:
+            assert (await read_settings(session)).quota_inodes == 900
+
+
 @pytest.mark.realtime
 async def test_a_handler_learns_that_its_caller_has_left(monkeypatch, tmp_path):
     began = trio.Event()
