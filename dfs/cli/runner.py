@@ -18,6 +18,10 @@ def run(argv: list[str] | None = None) -> int:
         import dfs.cli.common.bashcompletion  # noqa: F401 - registers itself
 
     try:
+        if "DFS_BACKUP_ENV_DIR" in os.environ:
+            from dfs.client.backup.environment import load_variables
+
+            load_variables()
         status = cli.main(argv, prog_name="dfs", standalone_mode=False)
         if sys.stdout is not None:
             with writing_stdout():

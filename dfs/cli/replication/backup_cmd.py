@@ -91,9 +91,6 @@ def backup() -> None:
       dfs backup run
       dfs backup restore photos photos-restored --from /mnt/backup
     """
-    from dfs.client.backup.environment import load_variables
-
-    load_variables()  # They may also name a key or a directory for temporary files.
 
 
 @backup.command()

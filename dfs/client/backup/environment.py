@@ -4,6 +4,7 @@ A container's environment is fixed when it starts, whereas kubelet keeps a mount
 """
 
 import os
+import time
 from pathlib import Path
 
 from dfs.errors import ConfigError
@@ -29,6 +30,7 @@ def load_variables() -> None:
             " with one readable text file for each variable"
         ) from e
     del os.environ[DIRECTORY]
+    time.tzset()
 
 
 def _read_one_version(directory: Path) -> dict[str, str]:

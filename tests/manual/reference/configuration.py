@@ -103,7 +103,7 @@ VARIABLES = """
 | `DFS_ROTATED_LOG` | none | Set by dfs for a process whose log file it has opened, so that the process [rotates](counters.md#counters-that-roll-over) that file. |
 | `DFS_KEY_FILE` | none | File that contains the key of an encrypted volume. |
 | `DFS_KEY_COMMAND` | none | Command that prints the key. It runs without a shell. |
-| `DFS_BACKUP_ENV_DIR` | none | A directory with one file for each further variable of `dfs backup` and S3 targets, such as a [mounted Secret](../backup.md#backups-on-kubernetes). The environment takes precedence. |
+| `DFS_BACKUP_ENV_DIR` | none | A directory with one file for each further variable of commands and S3 targets, such as a [mounted Secret](../backup.md#backups-on-kubernetes). The environment takes precedence. |
 | `DFS_S3_INSTANCE_CREDENTIALS` | `0` | `1` lets [backups to S3](../backup.md#backing-up-to-s3) use the IAM role of the machine or pod if no access key is set. |
 | `DFS_REQUIRE_ENCRYPTION` | `0` | `1` makes commands, mounts and the library refuse unencrypted volumes. |
 | `DFS_INDEX_MEMORY` | `128M` | The option `index-memory` of a metadata daemon. On Kubernetes, set it in the chart value `metadata.env`. |

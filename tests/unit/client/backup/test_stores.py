@@ -9,6 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from dfs.cli.runner import run
 from dfs.client.backup import environment, stores
 from dfs.client.backup.s3 import INSTANCE_CREDENTIALS, BucketStore
 from dfs.client.backup.stores import DirectoryStore
@@ -108,3 +109,12 @@ def test_each_command_uses_one_current_version_of_a_mounted_secret(monkeypatch, 
     assert keys_of_a_command() == ["new", "new-secret"]
     with pytest.raises(ConfigError, match=environment.DIRECTORY):
         keys_of_a_command(DFS_BACKUP_ENV_DIR=str(tmp_path / "missing"))
+
+
+def test_the_variables_of_a_secret_reach_the_options_of_every_command(
+    tmp_path, monkeypatch, capsys
+):
+    deliver(tmp_path, 1, DFS_TIMEOUT="no-duration")
+    monkeypatch.setattr(os, "environ", {environment.DIRECTORY: str(tmp_path)})
+    assert run(["volume", "list"]) != 0
+    assert "no-duration" in capsys.readouterr().err
