@@ -305,9 +305,10 @@ class LocalMountBackend:
         return await self._run(run) if self._files.path(target, dead_mounts.SUFFIX).exists() else []
 
     async def end_unused_fenced(self, target: str) -> None:
-        """End and forget the target's replaced mounts that no container has any more."""
+        """End the target's fenced mounts that no container has, and forget the replaced ones."""
 
         def run() -> None:
+            self._uncover(target)
             replaced = self.fences(target).keys() - {self._files.latest_device(target)}
             if not replaced:
                 return
@@ -327,6 +328,20 @@ class LocalMountBackend:
 
         if self.fences(target):
             await self._run(run)
+
+    def _uncover(self, target: str) -> None:
+        """Unmount an unused fenced mount. The target stays fenced until a request replaces it.
+
+        A restarted kubelet stages each volume again, but only if it can `stat` the target. It would
+        never send that request, nor unstage a volume for which a pod waits.
+        """
+        if not (mounts_at(target) and self.fence_reason(target)):
+            return
+        if not self._files.containers_with(self._files.latest_device(target), target):
+            try:
+                self._end(target, lazy=False)
+            except InUse as e:
+                log.debug("a program outside containers has the fenced mount: %s", e)
 
     def _command_line(self, target: str, mount: MountRequest) -> tuple[Path, str, list[str]]:
         """Return the cluster file, the volume name and the flags for the mount process."""

@@ -275,3 +275,24 @@ def test_a_mount_returns_with_the_key_that_kubelet_has_brought_after_a_rekey(dri
     wait_until(lambda: container.write() == "", what=driver.mounts.log)
     container.stop()
     pod.end()
+
+
+@pytest.mark.parametrize("end", ["evicted", "killed"])
+def test_a_restarted_kubelet_can_stage_over_a_fenced_mount(driver, start, end):
+    """Kubelet calls the driver only if it can `stat` the staging path."""
+    cluster, name = driver.cluster, f"restaged-{end}"
+    pod = Pod(driver, driver.create(name, capability=SHARED).volume_id, "web", SHARED)
+    old = start(pod.stage().publish())
+    (client,) = json.loads(cluster.dfs("client", "list", name, "--json").stdout)
+    cluster.dfs("client", "evict", client["id"])
+    wait_until(lambda: "fenced" in problem(pod), what=driver.mounts.log)
+    if end == "killed":
+        kill_mount(pod.staging)
+    assert old.write()
+
+    old.stop()
+    wait_until(lambda: not mounts_at(pod.staging), what=driver.mounts.log)
+    new = start(pod.stage().publish())
+    assert new.write() == ""
+    new.stop()
+    pod.end()
