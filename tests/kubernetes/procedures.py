@@ -322,9 +322,7 @@ class TestUnderLoad:
         session.run(f"kubectl annotate node {node} csi.dfs/failover=false")
         with load.recovering(absent=node):
             with faults.without_kubelet(session, int(node[4:])):
-                session.wait(
-                    "the reason", lambda: events(session, "FailoverWithheld", node, began)
-                )
+                session.wait("the reason", lambda: events(session, "FailoverWithheld", node, began))
                 assert database.node == node
                 session.run(f"kubectl taint node {node} {OUT_OF_SERVICE}")
                 session.wait("a write elsewhere", lambda: ledger.first_elsewhere(node, began))
