@@ -694,7 +694,7 @@ def test_a_disk_joins_in_the_domains_of_its_pod_unless_it_is_unmounted_or_left(t
         (tmp_path / name).write_text(f"#!/bin/sh\n{script}")
         (tmp_path / name).chmod(0o755)
     (tmp_path / "a").touch()
-    env = {variable["name"]: variable.get("value") for variable in container["env"]}
+    env = {variable["name"]: variable.get("value", "") for variable in container["env"]}
     env |= {"POD_NAME": "pod", "NODE_NAME": "a", "PATH": f"{tmp_path}:/bin"}
     env |= {"DATA": tmp_path / "data", "FIRST": tmp_path, "SETUP": tmp_path}
 
