@@ -43,7 +43,7 @@ async def cancel_on_signal(
     async def stop_after_mounts() -> None:
         log.info("SIGTERM: serving until the mounts of %s have ended", machine)
         with trio.move_on_after(MAX_WAIT):
-            while await _has_mounts(endpoint, get_map(), machine):  # noqa: ASYNC110 - other daemons know it
+            while await _has_mounts(endpoint, get_map(), machine):  # noqa: ASYNC110 - other daemons send no event when a mount leaves
                 await trio.sleep(POLL)
         stop(signal.SIGTERM)
 
