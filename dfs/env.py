@@ -12,11 +12,13 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from random import Random
-from typing import Any, Protocol, TypeVar
+from typing import Any, Generic, NewType, Protocol, TypeVar
 
 from dfs.auth.grants import Grants
 from dfs.base.clock import Clock
 from dfs.errors import DfsError
+from dfs.wire.message_format import WireTuple
+from dfs.wire.method import ReplyT, RequestT
 
 T = TypeVar("T")
 Buffer = bytes | bytearray | memoryview
@@ -186,10 +188,14 @@ class RequestContext:
     identity: str = ""  # of the caller, if known: `str` of a `PeerIdentity`, or "uid N"
 
 
-Reply = tuple[Any, Buffers]  # (result, bulk data); `call` always hands the data back as one buffer
+# Another node's reply to the same request, which a handler passes on unchanged.
+Forwarded = NewType("Forwarded", WireTuple)
+# A handler's reply and its payload. The caller always gets the payload as one buffer.
+Answer = tuple[ReplyT | Forwarded, Buffers]
+Reply = tuple[object, Buffers]  # the answer to any method, as a transport sees it
 
 
-class Deferred:
+class Deferred(Generic[ReplyT]):
     """A reply that a handler returns now and that a callback completes later.
 
     It saves the 20 us of a task where the result comes from a callback anyway. The handler must
@@ -199,10 +205,10 @@ class Deferred:
     __slots__ = ("_answer", "_sink")
 
     def __init__(self) -> None:
-        self._sink: Callable[[Reply | Exception], None] | None = None
-        self._answer: Reply | Exception | None = None
+        self._sink: Callable[[Answer[ReplyT] | Exception], None] | None = None
+        self._answer: Answer[ReplyT] | Exception | None = None
 
-    def answer(self, answer: Reply | Exception) -> None:
+    def answer(self, answer: Answer[ReplyT] | Exception) -> None:
         """Answer the request, or refuse it with an error; only the first answer counts."""
         sink = self._sink
         if self._answer is None:
@@ -211,7 +217,7 @@ class Deferred:
                 self._sink = None
                 sink(answer)
 
-    def bind(self, sink: Callable[[Reply | Exception], None]) -> None:
+    def bind(self, sink: Callable[[Answer[ReplyT] | Exception], None]) -> None:
         """Pass the answer to `sink` as soon as it exists; servers call this."""
         if self._answer is None:
             self._sink = sink
@@ -219,8 +225,11 @@ class Deferred:
             sink(self._answer)
 
 
+HandlerResult = Answer[ReplyT] | Deferred[ReplyT] | Awaitable[Answer[ReplyT]]
+MethodHandler = Callable[[RequestContext, RequestT, memoryview], HandlerResult[ReplyT]]
+# What a transport calls. `dfs.rpc.calls.serve` makes one from a `MethodHandler`.
 Handler = Callable[
-    [RequestContext, tuple[Any, ...], memoryview], Reply | Deferred | Awaitable[Reply]
+    [RequestContext, WireTuple, memoryview], Reply | Deferred[Any] | Awaitable[Reply]
 ]
 # A handler that can answer at once is a plain function and runs inline in the reader; one that must
 # wait is a coroutine function and runs in a task of its own, or returns a `Deferred`.  It raises
@@ -229,13 +238,16 @@ Handler = Callable[
 
 
 class Rpc(Protocol):
-    """A client for requests to other nodes, at addresses such as `tcp://127.0.0.1:7401`."""
+    """A client for requests to other nodes, at addresses such as `tcp://127.0.0.1:7401`.
+
+    It takes a method's name and a plain tuple. dfs itself goes through `dfs.rpc.calls`.
+    """
 
     async def call(
         self,
         to: str,
         method: str,
-        args: tuple[Any, ...] = (),
+        args: WireTuple = (),
         data: Buffers = b"",
         *,
         timeout: float,
@@ -252,7 +264,7 @@ class Rpc(Protocol):
         self,
         to: str,
         method: str,
-        args: tuple[Any, ...] = (),
+        args: WireTuple = (),
         data: Buffers = b"",
         *,
         timeout: float,
@@ -270,7 +282,7 @@ class Rpc(Protocol):
         self,
         to: str,
         method: str,
-        args: tuple[Any, ...] = (),
+        args: WireTuple = (),
         data: Buffers = b"",
         *,
         priority: int = Priority.HIGH,

@@ -28,9 +28,21 @@ from dfs.base.clock import Clock
 from dfs.base.hashing import DIGEST_SIZE
 from dfs.cluster.eras import era_of
 from dfs.cluster.map import METADATA, ClusterMap
-from dfs.env import Buffer, Deferred, Handler, Priority, Reply, RequestContext, Rpc
+from dfs.env import (
+    Answer,
+    Buffer,
+    Deferred,
+    Handler,
+    HandlerResult,
+    MethodHandler,
+    Priority,
+    Reply,
+    RequestContext,
+    Rpc,
+)
 from dfs.errors import Busy, DfsError, ForkedMap, StaleEpoch, WrongCluster
 from dfs.system.scheduling.beat import round_to_beat
+from dfs.wire.method import ReplyT, RequestT
 
 log = logging.getLogger(__name__)
 
@@ -377,19 +389,19 @@ class MapKeeper:
 
     def guard(
         self,
-        handler: Handler,
-        partitions_of: Callable[[tuple[Any, ...]], Iterable[int]],
+        handler: MethodHandler[RequestT, ReplyT],
+        partitions_of: Callable[[RequestT], Iterable[int]],
         *,
         role: str = METADATA,
         writes: bool = True,
-    ) -> Handler:
+    ) -> MethodHandler[RequestT, ReplyT]:
         """Wrap `handler` so that it runs only if the caller's map agrees with the current map.
 
         `partitions_of(args)` returns the partitions of a request, and may reject the arguments. A
         plain handler stays synchronous unless a newer map must be fetched.
         """
 
-        def guarded(ctx: RequestContext, args: tuple[Any, ...], data: memoryview) -> Any:
+        def guarded(ctx: RequestContext, args: RequestT, data: memoryview) -> HandlerResult[ReplyT]:
             if ctx.epoch > self.current.epoch:
                 return late(ctx, args, data)
             if self.forked or ctx.epoch < self.current.epoch:
@@ -409,7 +421,7 @@ class MapKeeper:
                 return self._follow(result, epoch)
             return _Admitted(self, result, epoch)
 
-        async def late(ctx: RequestContext, args: tuple[Any, ...], data: memoryview) -> Reply:
+        async def late(ctx: RequestContext, args: RequestT, data: memoryview) -> Answer[ReplyT]:
             await self.catch_up(ctx.epoch)
             return await await_reply(guarded(ctx, args, data))
 
@@ -431,7 +443,7 @@ class MapKeeper:
         return found
 
 
-async def await_reply(result: Any) -> Reply:
+async def await_reply(result: HandlerResult[ReplyT]) -> Answer[ReplyT]:
     """Wait for what a handler returned, whatever it is: a reply, a `Deferred` or an awaitable."""
     if isinstance(result, Deferred):
         done = trio.Event()
