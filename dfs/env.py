@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from random import Random
-from typing import Any, Generic, NewType, Protocol, TypeVar
+from typing import Any, Generic, NewType, Protocol, TypeVar, TypeVarTuple
 
 from dfs.auth.grants import Grants
 from dfs.base.clock import Clock
@@ -21,6 +21,7 @@ from dfs.wire.message_format import WireTuple
 from dfs.wire.method import ReplyT, RequestT
 
 T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
 Buffer = bytes | bytearray | memoryview
 Buffers = Buffer | Sequence[Buffer]
 
@@ -148,7 +149,7 @@ class Disk(Protocol):
         """Real path for messages and for other processes; `sim:...` in the simulator."""
         ...
 
-    async def run(self, fn: Callable[..., T], *args: Any) -> T:
+    async def run(self, fn: Callable[[*Ts], T], *args: *Ts) -> T:
         """Run a blocking function outside the event loop; cancellation does not interrupt it."""
         ...
 
@@ -318,7 +319,7 @@ class Endpoint(Rpc, Protocol):
 class Processes(Protocol):
     """A runner for jobs that would hold the GIL for too long; each runs in another process."""
 
-    async def run(self, function: str, *args: Any) -> Any:
+    async def run(self, function: str, *args: object) -> Any:
         """Run `package.module:function(*args)`; arguments and result are `dfs.base.codec` values.
 
         The function may be a plain function or an async one taking no environment.  Raises what it

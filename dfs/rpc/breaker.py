@@ -12,7 +12,7 @@ gossip and heartbeats detect a peer's return. A reply to one only ends the pause
 
 from collections import deque
 from random import Random
-from typing import Any
+from typing import TypedDict
 
 ERRORS = 10
 WINDOW = 60.0  # seconds
@@ -21,6 +21,15 @@ PROBE = 1.0  # seconds between requests let through while half open
 MIN_COUNTED_TIMEOUT = 0.25  # seconds; a shorter timeout does not count as an error
 
 CLOSED, OPEN, HALF_OPEN = "closed", "open", "half open"
+
+
+class BreakerStatistics(TypedDict):
+    """The state and counters of a circuit breaker."""
+
+    state: str
+    errors: int
+    opened: int
+    refused: int
 
 
 class CircuitBreaker:
@@ -94,7 +103,7 @@ class CircuitBreaker:
         self._pause = min(PAUSE[1], self._pause * 2)
         self._failures.clear()
 
-    def statistics(self) -> dict[str, Any]:
+    def statistics(self) -> BreakerStatistics:
         """State and counts, for status pages."""
         return {
             "state": self.state,

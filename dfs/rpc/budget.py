@@ -7,7 +7,7 @@ so a full server always drains, and servers cannot deadlock by waiting for each 
 
 from collections import deque
 from collections.abc import Callable
-from typing import Any
+from typing import TypedDict
 
 import trio
 from trio.lowlevel import Abort, Task, current_task, reschedule, wait_task_rescheduled
@@ -82,6 +82,15 @@ class RequestBudget:
                 else:
                     kept.append(waiter)
             self._waiters = kept
+
+
+class WriteBudgetStatistics(TypedDict):
+    """The bytes in flight, in total and for each peer, and the peers that hold them up."""
+
+    bytes: int
+    peers: dict[int, int]
+    slow: tuple[int, ...]
+    refused: int
 
 
 class WriteBudget:
@@ -194,7 +203,7 @@ class WriteBudget:
         if self._waiters:
             self._waiters.unpark_all()
 
-    def statistics(self, now: float) -> dict[str, Any]:
+    def statistics(self, now: float) -> WriteBudgetStatistics:
         """Bytes under way, slow peers, refusals."""
         return {
             "bytes": self.used,

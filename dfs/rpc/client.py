@@ -15,7 +15,7 @@ import socket
 from collections import deque
 from collections.abc import Callable
 from random import Random
-from typing import Any
+from typing import TypedDict, TypeVar
 
 import trio
 from outcome import Error, Value
@@ -59,7 +59,8 @@ _MAX_DEADLINE = 0xFFFFFFFF  # milliseconds that fit into a frame
 _JIFFIES = 0.01  # seconds; the resolution of the kernel's figure
 _BACKOFF = (0.05, 1.0)  # seconds: first and longest pause after a failed connect
 
-OnReply = Callable[[tuple[Any, Buffer] | DfsError], None]
+ErrorT = TypeVar("ErrorT", bound=BaseException)
+OnReply = Callable[[tuple[object, Buffer] | DfsError], None]
 
 
 class PendingRequest:
@@ -112,7 +113,7 @@ class PendingRequest:
         self.link.forget(self)
         return Abort.SUCCEEDED
 
-    def finish(self, answer: tuple[Any, Buffer] | DfsError) -> None:
+    def finish(self, answer: tuple[object, Buffer] | DfsError) -> None:
         """Deliver the reply or error to the waiting task or the callback."""
         self.timer = None
         self.data = self.meta = b""
@@ -132,6 +133,21 @@ class PendingRequest:
 INTERRUPTED = "interrupted"  # a detail of `Unreachable`; see `was_interrupted`
 # with at most this many requests in flight, each is sent at once instead of batched
 MAX_UNBATCHED = 3
+
+
+class LinkStatistics(TypedDict):
+    """The state and counters of a link."""
+
+    address: str
+    bulk: bool
+    connected: bool
+    in_flight: int
+    held: int
+    queued_bytes: int
+    failures: int
+    breaker: str
+    answers: int
+    seconds: float
 
 
 class Link:
@@ -186,7 +202,7 @@ class Link:
         self._retry_at = 0.0  # when the back-off after a failed connect ends
         self._last_error: DfsError = Unreachable(f"{address} was not tried")
 
-    def statistics(self) -> dict[str, Any]:
+    def statistics(self) -> LinkStatistics:
         """State of the link, for status pages."""
         channel = self._channel
         return {
@@ -542,9 +558,9 @@ def was_interrupted(error: DfsError) -> bool:
     return isinstance(error, Unreachable) and INTERRUPTED in error.details
 
 
-def first_error(group: BaseExceptionGroup[Any]) -> Any:
+def first_error(group: BaseExceptionGroup[ErrorT]) -> ErrorT:
     """A leaf of an exception group."""
-    error: BaseException = group
+    error = group.exceptions[0]
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return error

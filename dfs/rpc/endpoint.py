@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from random import Random
-from typing import Any
+from typing import Any, TypedDict
 
 import trio
 from trio.lowlevel import current_task, wait_task_rescheduled
@@ -11,11 +11,13 @@ from dfs.auth.audit import AuditLog
 from dfs.auth.credentials import Credential, PeerIdentity, RevocationCheck, never_revoked
 from dfs.auth.local_trust import LocalTrust
 from dfs.base.clock import Clock
+from dfs.base.histogram import LatencyHistogram
 from dfs.cluster.address import is_local
 from dfs.env import Buffer, Buffers, Handler, Priority
 from dfs.errors import ConfigError, LocalProtocolError, Unreachable
+from dfs.rpc.breaker import BreakerStatistics
 from dfs.rpc.budget import RequestBudget
-from dfs.rpc.client import OnReply, PendingRequest
+from dfs.rpc.client import LinkStatistics, OnReply, PendingRequest
 from dfs.rpc.grant_cache import GrantCache
 from dfs.rpc.message_batch import MessageBatch
 from dfs.rpc.pool import LinkPool
@@ -25,6 +27,7 @@ from dfs.rpc.transport import listening
 from dfs.version import VERSION
 from dfs.wire.connection import Connection, ConnectionRole, encode_value
 from dfs.wire.frame import gather
+from dfs.wire.message_format import WireTuple
 
 SERVER_LIMIT = 256 << 20  # bytes of large requests in memory, all connections together
 _CAST_TIMEOUT = 5.0  # seconds a cast may wait for a connection before it is dropped
@@ -32,6 +35,25 @@ _CAST_TIMEOUT = 5.0  # seconds a cast may wait for a connection before it is dro
 
 def _no_epoch() -> int:
     return 0
+
+
+class EndpointStatistics(TypedDict):
+    """The counters of an endpoint, and the state of its links."""
+
+    calls: int
+    connects: int
+    failures: int
+    late: int
+    accepted: int
+    closed: int
+    requests: int
+    refused: int
+    server_bytes: int
+    timers: int
+    methods: dict[str, tuple[float, ...]]  # see `RpcServer`
+    latencies: dict[str, LatencyHistogram]
+    breakers: dict[str, BreakerStatistics]
+    links: list[LinkStatistics]
 
 
 class RpcEndpoint:
@@ -118,10 +140,17 @@ class RpcEndpoint:
     def _connection(self, role: ConnectionRole) -> Connection:
         return Connection(role, self.cluster_id, self.name, self._secret, VERSION)
 
-    def statistics(self) -> dict[str, Any]:
+    def statistics(self) -> EndpointStatistics:
         """Counters and the state of every link, for status pages."""
         return {
-            **self._counts,
+            "calls": self._counts["calls"],
+            "connects": self._counts["connects"],
+            "failures": self._counts["failures"],
+            "late": self._counts["late"],
+            "accepted": self._counts["accepted"],
+            "closed": self._counts["closed"],
+            "requests": self._counts["requests"],
+            "refused": self._counts["refused"],
             "server_bytes": self._budget.used,
             "timers": len(self._timers),
             "methods": {m: tuple(counts) for m, counts in self._methods.items()},
@@ -136,7 +165,7 @@ class RpcEndpoint:
         self,
         to: str,
         method: str,
-        args: tuple[Any, ...],
+        args: WireTuple,
         data: Buffers,
         timeout: float,
         priority: int,
@@ -166,7 +195,7 @@ class RpcEndpoint:
         self,
         to: str,
         method: str,
-        args: tuple[Any, ...] = (),
+        args: WireTuple = (),
         data: Buffers = b"",
         *,
         timeout: float,
@@ -177,14 +206,14 @@ class RpcEndpoint:
         pending = self._submit(
             to, method, args, data, timeout, priority, epoch, current_task(), None
         )
-        answer: tuple[Any, Buffer] = await wait_task_rescheduled(pending.abandon)
+        answer: tuple[object, Buffer] = await wait_task_rescheduled(pending.abandon)
         return answer
 
     def request(
         self,
         to: str,
         method: str,
-        args: tuple[Any, ...] = (),
+        args: WireTuple = (),
         data: Buffers = b"",
         *,
         timeout: float,
@@ -202,7 +231,7 @@ class RpcEndpoint:
         self,
         to: str,
         method: str,
-        args: tuple[Any, ...] = (),
+        args: WireTuple = (),
         data: Buffers = b"",
         *,
         priority: int = Priority.HIGH,

@@ -1,16 +1,16 @@
 """Two links per peer, control and bulk, so that a heartbeat never queues behind megabytes."""
 
 from collections.abc import Callable
+from functools import partial
 from random import Random
-from typing import Any
 
 import trio
 
 from dfs.auth.credentials import Credential, RevocationCheck, never_revoked
 from dfs.auth.local_trust import LocalTrust
 from dfs.env import Priority
-from dfs.rpc.breaker import CircuitBreaker
-from dfs.rpc.client import Link
+from dfs.rpc.breaker import BreakerStatistics, CircuitBreaker
+from dfs.rpc.client import Link, LinkStatistics
 from dfs.rpc.timers import Timers
 from dfs.system.cgroup import usable_cores
 from dfs.system.scheduling.threads import ThreadPool
@@ -36,17 +36,18 @@ class LinkPool:
         credential: Credential | None,
         welcome: RevocationCheck = never_revoked,
     ) -> None:
-        self._shared: dict[str, Any] = {
-            "greet": greet,
-            "timers": timers,
-            "nursery": nursery,
-            "random": random,
-            "counts": counts,
-            "trust": trust,
-            "credential": credential,
-            "welcome": welcome,
-            "send_threads": self._send_threads,
-        }
+        self._new_link = partial(
+            Link,
+            greet=greet,
+            timers=timers,
+            nursery=nursery,
+            random=random,
+            counts=counts,
+            trust=trust,
+            credential=credential,
+            welcome=welcome,
+            send_threads=self._send_threads,
+        )
         self._threads: ThreadPool | None = None
         self._random = random
         self._breakers: dict[str, CircuitBreaker] = {}  # one for both links: the peer is the same
@@ -62,7 +63,7 @@ class LinkPool:
             breaker = self._breakers.get(address)
             if breaker is None:
                 breaker = self._breakers[address] = CircuitBreaker(self._random)
-            links[address] = link = Link(address, bulk=bulk, breaker=breaker, **self._shared)
+            links[address] = link = self._new_link(address, bulk=bulk, breaker=breaker)
         return link
 
     def _send_threads(self) -> ThreadPool:
@@ -80,10 +81,10 @@ class LinkPool:
         for link in (*self._control.values(), *self._bulk.values()):
             link.review()
 
-    def breakers(self) -> dict[str, dict[str, Any]]:
+    def breakers(self) -> dict[str, BreakerStatistics]:
         """State of the circuit breaker of every peer."""
         return {address: b.statistics() for address, b in self._breakers.items()}
 
-    def statistics(self) -> list[dict[str, Any]]:
+    def statistics(self) -> list[LinkStatistics]:
         """State of every link."""
         return [x.statistics() for links in (self._control, self._bulk) for x in links.values()]

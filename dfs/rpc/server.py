@@ -23,7 +23,7 @@ import socket
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -58,12 +58,12 @@ from dfs.rpc.grant_cache import GrantCache
 from dfs.rpc.handler_tasks import HandlerTasks
 from dfs.rpc.message_batch import MessageBatch
 from dfs.rpc.tls import HANDSHAKE, TlsChannel
-from dfs.rpc.traffic import VOLUME_METHODS, ClientTraffic, TrafficTable
+from dfs.rpc.traffic import ClientTraffic, TrafficTable
 from dfs.rpc.transport import Channel, accept, explain, peek
 from dfs.wire.arguments import CallerRole
-from dfs.wire.catalogue import CHECKS, SENDERS
 from dfs.wire.connection import RECONNECT, Connection, ConnectionState, Event, encode_value
 from dfs.wire.frame import ERROR, REPLY, REQUEST
+from dfs.wire.message_format import WireTuple
 
 if TYPE_CHECKING:
     from dfs.auth.grants import Grants
@@ -111,6 +111,15 @@ class RpcServer:
         Without `users`, all users are refused. `methods` collects statistics: method -> [requests,
         requests served by a task, their seconds].
         """
+        # Clients import this module too, and need not load the declarations of all methods.
+        from dfs.wire import catalogue
+
+        self.checks = catalogue.CHECKS
+        self.senders = catalogue.SENDERS
+        # The first field of their requests is the volume.
+        self.volume_methods = {
+            name for name in self.senders if name.startswith(("vol.", "intent."))
+        }
         self.handlers = handlers
         self.greet = greet
         self.budget = budget
@@ -301,12 +310,15 @@ class _ServerConnection:
 
     def _roles_permit(self, method: str) -> bool:
         """Check a method against the peer's roles; flags are slow, so a success is remembered."""
-        if self._senders is not CallerRole.ANYBODY and not SENDERS[method] & self._senders:
+        if (
+            self._senders is not CallerRole.ANYBODY
+            and not self._server.senders[method] & self._senders
+        ):
             return False
         self._permitted.add(method)
         return True
 
-    def _permit(self, grants: "Grants", method: str, args: tuple[Any, ...]) -> None:
+    def _permit(self, grants: "Grants", method: str, args: WireTuple) -> None:
         if why := grants.refuses(method, args):
             raise self._forbidden(method, why)
 
@@ -466,7 +478,7 @@ class _ServerConnection:
             if method not in self._permitted and not self._roles_permit(method):
                 self._refuse(wants_reply, stream, priority, method, self._forbidden(method))
                 continue
-            check = CHECKS.get(method)
+            check = server.checks.get(method)
             try:
                 if check is not None:
                     check(args)
@@ -476,7 +488,7 @@ class _ServerConnection:
                     audit.note(self._identity, self._peer, method, args)
                 traffic.requests += 1
                 traffic.received += len(data)
-                if method in VOLUME_METHODS and args:
+                if method in server.volume_methods and args:
                     traffic.note_volume(args[0])
                 outcome = handler(context, args, data)
             except Exception as e:  # `_refuse` logs an unexpected error

@@ -9,6 +9,7 @@ from enum import Flag, auto
 from typing import Any, NamedTuple
 
 from dfs.errors import InvalidArgument
+from dfs.wire.message_format import WireTuple
 
 Test = Callable[[Any], bool]
 
@@ -94,13 +95,13 @@ class RpcMethod(NamedTuple):
     data: str = ""  # describes the raw data after the arguments
 
 
-def checker(name: str, method: RpcMethod) -> Callable[[tuple[Any, ...]], None]:
+def checker(name: str, method: RpcMethod) -> Callable[[WireTuple], None]:
     """A function that raises `InvalidArgument` for arguments that the method does not take."""
     tests = tuple((kind.least, kind.test) for _, kind in method.takes)
     most = len(tests)
     least = most if method.needed < 0 else method.needed
 
-    def check(args: tuple[Any, ...]) -> None:
+    def check(args: WireTuple) -> None:
         if not least <= len(args) <= most:
             raise InvalidArgument(_wrong(name, method, args))
         for index, value in enumerate(args):
@@ -112,7 +113,7 @@ def checker(name: str, method: RpcMethod) -> Callable[[tuple[Any, ...]], None]:
     return check
 
 
-def _wrong(name: str, method: RpcMethod, args: tuple[Any, ...]) -> str:
+def _wrong(name: str, method: RpcMethod, args: WireTuple) -> str:
     names = ", ".join(field for field, _ in method.takes)
     for (field, kind), value in zip(method.takes, args, strict=False):
         if not kind.test(value):

@@ -268,7 +268,7 @@ class Connection:
             f"{KIND_NAMES[kind]} from the peer of a {self.role.value} while {self.state.value}"
         )
 
-    def _interpret(self, kind: int, value: Any) -> Greeting | DfsError:
+    def _interpret(self, kind: int, value: object) -> Greeting | DfsError:
         """Return the event's value for ERROR or HELLO, and raise the reason of a GOODBYE."""
         if kind == ERROR:
             return _error(value)
@@ -338,7 +338,7 @@ def _error(value: Any) -> DfsError:
         raise RemoteProtocolError(f"an error's details are malformed: {e}") from e
 
 
-def encode_value(value: Any) -> bytes:
+def encode_value(value: object) -> bytes:
     """Meta of a frame; raises `LocalProtocolError` for a value that has no encoding."""
     try:
         return pack(value)
