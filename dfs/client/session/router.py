@@ -4,7 +4,6 @@ import errno
 from collections.abc import Callable
 from functools import partial
 from math import inf
-from typing import Any
 
 import trio
 
@@ -14,7 +13,7 @@ from dfs.client.capacity import stalled_by_disks
 from dfs.client.connect import Cluster
 from dfs.client.diagnosis import VolumeSilent
 from dfs.cluster.map import METADATA, ClusterMap
-from dfs.env import Priority
+from dfs.env import Buffer, Priority
 from dfs.errors import (
     DeadlineExceeded,
     DfsError,
@@ -27,9 +26,11 @@ from dfs.errors import (
     StaleEpoch,
     Unreachable,
 )
+from dfs.rpc import calls
 from dfs.rpc.hedging import HEAD_START
 from dfs.rpc.latency import MARGIN, latencies_of
 from dfs.rpc.unresponsive import unresponsive_nodes_of
+from dfs.wire.method import Method, ReplyT, RequestT, by_name
 
 ATTEMPT_TIMEOUT = 3.0  # seconds for one replica to reply, unless it was recently slow
 # The leader answers these as soon as it can, apart from `waits`, so they show how busy it is.
@@ -140,31 +141,39 @@ class VolumeRouter:
 
     async def ask(
         self,
-        method: str,
-        args: tuple[Any, ...],
+        method: Method[RequestT, ReplyT],
+        args: RequestT,
         *,
         timeout: float,
         waits: float = 0.0,
         priority: int = Priority.NORMAL,
-    ) -> Any:
+    ) -> ReplyT:
         """Make one attempt at one node; after a failure, the next attempt goes to another.
 
         `waits` is the part of `timeout` for which the leader may hold the request on purpose.
         """
+        if isinstance(method, str):  # COMPAT(0.5)
+            method = by_name(method)
         node, address, epoch = self._choose()
         timeout = waits + self._latencies.of(address).stretch(timeout - waits)
-        start = self._latency_start(method, node) + waits
+        start = self._latency_start(method.name, node) + waits
         try:
             # Unlike a wait for a callback, `call` withdraws the request on cancellation.
-            result, _ = await self._cluster.rpc.call(
-                address, method, args, timeout=timeout, priority=priority, epoch=epoch
+            result, _ = await calls.call(
+                self._cluster.rpc,
+                address,
+                method,
+                args,
+                timeout=timeout,
+                priority=priority,
+                epoch=epoch,
             )
         except DfsError as e:
-            self._measure(method, address, start, e)
+            self._measure(method.name, address, start, e)
             self._note_failure(node, e)
             await self._learn(node, e)
             raise
-        self._measure(method, address, start, result)
+        self._measure(method.name, address, start, result)
         self._unresponsive.answered(METADATA, node)
         self._denied_by.clear()
         return result
@@ -184,18 +193,27 @@ class VolumeRouter:
             self._latencies.of(address).note(self._now() - start)
 
     async def ask_any(
-        self, method: str, args: tuple[Any, ...], *, timeout: float, waits: float = 0.0
-    ) -> Any:
+        self,
+        method: Method[RequestT, ReplyT],
+        args: RequestT,
+        *,
+        timeout: float,
+        waits: float = 0.0,
+    ) -> ReplyT:
         """A hedged `ask` for idempotent requests: also ask the next replica after `HEAD_START`.
 
         The first reply counts. A timeout or connection error counts only from the last node asked.
         """
-        replies: list[tuple[int, Any]] = []
+        if isinstance(method, str):  # COMPAT(0.5)
+            method = by_name(method)
+        replies: list[tuple[int, tuple[ReplyT, Buffer] | DfsError]] = []
         arrived = trio.lowlevel.ParkingLot()
         last = -1
 
-        def answered(node: int, at: str, start: float, reply: tuple[Any, Any] | DfsError) -> None:
-            self._measure(method, at, start, reply)
+        def answered(
+            node: int, at: str, start: float, reply: "tuple[ReplyT, Buffer] | DfsError"
+        ) -> None:
+            self._measure(method.name, at, start, reply)
             if node == last or not isinstance(reply, Unreachable | DeadlineExceeded):
                 replies.append((node, reply))
                 arrived.unpark_all()
@@ -207,10 +225,18 @@ class VolumeRouter:
                     break
             last, address, epoch = self._choose()
             latency = self._latencies.of(address)
-            on_reply = partial(answered, last, address, self._latency_start(method, last) + waits)
+            on_reply = partial(
+                answered, last, address, self._latency_start(method.name, last) + waits
+            )
             limit = waits + latency.stretch(timeout - waits)
-            self._cluster.rpc.request(
-                address, method, args, timeout=limit, on_reply=on_reply, epoch=epoch
+            calls.call_with_callback(
+                self._cluster.rpc,
+                address,
+                method,
+                args,
+                timeout=limit,
+                on_reply=on_reply,
+                epoch=epoch,
             )
             with trio.move_on_after(waits + latency.stretch(HEAD_START)):
                 while not replies:
@@ -235,26 +261,39 @@ class VolumeRouter:
         return 2 * len(self._denied_by.intersection(replicas)) >= len(replicas)
 
     def ask_with_callback(
-        self, method: str, args: tuple[Any, ...], *, timeout: float, then: Callable[[Any], None]
+        self,
+        method: Method[RequestT, ReplyT],
+        args: RequestT,
+        *,
+        timeout: float,
+        then: Callable[[ReplyT | DfsError], None],
     ) -> None:
         """`ask` without a task: the event loop later calls `then` with the result or error.
 
         A failure does not update the map. The call may raise `ConfigError` or `Unreachable`.
         """
+        if isinstance(method, str):  # COMPAT(0.5)
+            method = by_name(method)
         node, address, epoch = self._choose()
         latency = self._latencies.of(address)
-        start = self._latency_start(method, node)
+        start = self._latency_start(method.name, node)
 
-        def answered(reply: tuple[Any, Any] | DfsError) -> None:
-            self._measure(method, address, start, reply)
+        def answered(reply: "tuple[ReplyT, Buffer] | DfsError") -> None:
+            self._measure(method.name, address, start, reply)
             if isinstance(reply, DfsError):
                 self._note_failure(node, reply)
                 then(reply)
             else:
                 then(reply[0])
 
-        self._cluster.rpc.request(
-            address, method, args, timeout=latency.stretch(timeout), on_reply=answered, epoch=epoch
+        calls.call_with_callback(
+            self._cluster.rpc,
+            address,
+            method,
+            args,
+            timeout=latency.stretch(timeout),
+            on_reply=answered,
+            epoch=epoch,
         )
 
     def _note_failure(self, node: int, error: DfsError) -> None:

@@ -1,12 +1,12 @@
 """Idempotent requests about a volume that need no session, repeated through failovers."""
 
 import logging
-from typing import Any
 
 import trio
 
 from dfs.client.session.router import ATTEMPT_TIMEOUT, VolumeRouter
 from dfs.errors import DfsError, Forbidden, InvalidArgument, NotFound, UnknownMethod
+from dfs.wire.method import Method, ReplyT, RequestT
 
 log = logging.getLogger(__name__)
 
@@ -15,14 +15,14 @@ TIMEOUT = 2 * ATTEMPT_TIMEOUT  # seconds for one attempt, which may include a co
 
 async def ask_until_answered(
     router: VolumeRouter,
-    method: str,
-    args: tuple[Any, ...],
+    method: Method[RequestT, ReplyT],
+    args: RequestT,
     *,
     deadline: float,
     waits: float,
     writes: bool = False,
     added_in: str = "0.4",
-) -> Any:
+) -> ReplyT:
     """Return the reply, or raise a refusal. Raises `FsError` EIO after `deadline` seconds.
 
     `waits` is the time that a healthy node may take before another one is asked too. A request
