@@ -4,8 +4,9 @@ from typing import Annotated, NamedTuple
 
 from dfs.wire.arguments import many
 from dfs.wire.fields import HASH, INT, Bytes, Count, Flag, Hash, Integer
-from dfs.wire.message_format import NO_FIELDS
+from dfs.wire.message_format import ALWAYS_SENT, NO_FIELDS
 from dfs.wire.method import ANYBODY, NODE, OPERATOR, PROGRAM, Method, Permission
+from dfs.wire.methods.blob_rpc import ArrivedReply, ArrivedRequest
 
 ChunkIds = Annotated[tuple[bytes, ...], many("chunk ids", HASH)]
 
@@ -21,7 +22,7 @@ class ChunkPutRequest(NamedTuple):
 class ChunkPutReply(NamedTuple):
     stored_new: bool
     run: int
-    cycle: int = 0  # COMPAT(0.1)
+    cycle: Annotated[int | None, ALWAYS_SENT] = None  # COMPAT(0.1): None, as it has no GC cycles
 
 
 def _put_needs(request: ChunkPutRequest) -> Permission:
@@ -70,9 +71,27 @@ TOUCH = Method(
     senders=ANYBODY,
     needs=_touch_needs,
     repeatable=True,
-    about="A put without data. True means that the server has the chunk durably and has renewed its"
-    " stamp. Servers pass `stamps`, one per chunk, and get no GC cycle in the reply. Without"
-    " `stamps` the server uses its own time and ignores `stamp`.",
+    about="A put without data. True in `renewed` means that the server has the chunk durably and"
+    " has renewed its stamp. Servers pass `stamps`, one per chunk, and get no GC `cycle` in the"
+    " reply. Without `stamps` the server uses its own time and ignores `stamp`.",
+)
+
+
+class ChunkReuseRequest(NamedTuple):
+    chunk_ids: ChunkIds
+    stamp: Integer
+
+
+REUSE = Method(
+    "chunk.reuse",
+    ChunkReuseRequest,
+    ChunkTouchReply,
+    senders=ANYBODY,
+    needs=Permission.WRITE_ANYWHERE,
+    repeatable=True,
+    about="`chunk.touch` of up to 16 chunks for a client that could send them instead. The server"
+    " first verifies its copies, and quarantines the corrupt ones. `chunk.put` does the same with a"
+    " copy that it has.",
 )
 
 
@@ -91,4 +110,241 @@ SYNC = Method(
     about="Makes all previously acknowledged puts durable. `run` is a random number that changes"
     " when the server restarts. If it differs from the `run` of a put, the client must repeat that"
     " put.",
+)
+
+
+class ChunkGetRequest(NamedTuple):
+    chunk_id: Hash
+    first_block: Count
+    blocks: Integer
+
+
+class ChunkGetReply(NamedTuple):
+    plain_length: int
+    stamp: int
+
+
+GET = Method(
+    "chunk.get",
+    ChunkGetRequest,
+    ChunkGetReply,
+    senders=ANYBODY,
+    needs=Permission.NOTHING,
+    repeatable=True,
+    timed=True,
+    reply_payload="the header with those stored blocks",
+    about="`blocks` = -1 reads to the end of the chunk. Errors: NotFound, Corrupt.",
+)
+
+
+class ChunkDoorReply(NamedTuple):
+    run: int
+    machine: bytes
+    socket: str
+    token: bytes
+
+
+DOOR = Method(
+    "chunk.door",
+    NO_FIELDS,
+    ChunkDoorReply,
+    senders=PROGRAM,
+    needs=Permission.NOTHING,  # Every reader asks, but the reply to a user names no socket.
+    repeatable=True,
+    about="Describes the socket that passes file descriptors to readers on the same host. `machine`"
+    ' identifies the host (`dfs.rpc.descriptors.boot_id`), and is b"" if there is no such socket.'
+    " `socket` is its abstract name, and `token` is the value that a reader must present.",
+)
+
+
+class ChunkLocateRequest(NamedTuple):
+    chunk_ids: ChunkIds
+
+
+class ChunkLocateReply(NamedTuple):
+    run: int
+    places: tuple[tuple[int, int, int, int] | None, ...]
+
+
+LOCATE = Method(
+    "chunk.locate",
+    ChunkLocateRequest,
+    ChunkLocateReply,
+    senders=PROGRAM,
+    repeatable=True,
+    about="Returns the current positions of encoded chunks, for readers that have a descriptor of"
+    " the segment. Each of the `places` is (segment, offset, stored_length, plain_length), or None"
+    " if the chunk is absent.",
+)
+
+
+class ChunkReportRequest(NamedTuple):
+    chunk_id: Hash
+
+
+class ChunkReportReply(NamedTuple):
+    action: str
+
+
+REPORT = Method(
+    "chunk.report",
+    ChunkReportRequest,
+    ChunkReportReply,
+    senders=ANYBODY,
+    needs=Permission.NOTHING,
+    repeatable=True,
+    about='A reader reports a corrupt or missing replica. The `action` is "ok", "quarantined" or'
+    ' "absent".',
+)
+
+
+class ChunkListRequest(NamedTuple):
+    after_id: Bytes
+    limit: Count
+    last_partition: Count | None = None
+
+
+class ChunkListReply(NamedTuple):
+    chunks: tuple[tuple[bytes, int, int, int], ...]
+
+
+LIST = Method(
+    "chunk.list",
+    ChunkListRequest,
+    ChunkListReply,
+    senders=ANYBODY,
+    repeatable=True,
+    about="Each of the `chunks` is (chunk_id, plain_length, stored_length, stamp).",
+)
+
+
+class ChunkSummaryRequest(NamedTuple):
+    copies: Count | None = None
+
+
+class ChunkSummaryReply(NamedTuple):
+    partitions: int
+    classes: tuple[int, ...] = (0,)  # COMPAT(0.1)
+
+
+SUMMARY = Method(
+    "chunk.summary",
+    ChunkSummaryRequest,
+    ChunkSummaryReply,
+    senders=ANYBODY,
+    repeatable=True,
+    reply_payload="(count u32, sum of id[:16] mod 2**128) for each partition",
+    about="Summarizes the chunks of the redundancy class `copies`; 0 means the cluster's default."
+    " `partitions` is 4096, and `classes` lists the classes that occur.",
+)
+
+
+class ChunkSumsRequest(NamedTuple):
+    copies: Count
+
+
+class ChunkSumsReply(NamedTuple):
+    classes: tuple[int, ...]
+
+
+SUMS = Method(
+    "chunk.sums",
+    ChunkSumsRequest,
+    ChunkSumsReply,
+    senders=ANYBODY,
+    repeatable=True,
+    reply_payload="(partition u16, count u32, sum) for each partition that has chunks",
+    about="`chunk.summary` without the empty partitions. Servers of release 0.3 or older reply with"
+    " UnknownMethod.",
+)
+
+
+class ChunkDeleteRequest(NamedTuple):
+    chunk_ids: ChunkIds
+    before: Count | None = None
+
+
+class ChunkDeleteReply(NamedTuple):
+    spared: tuple[bytes, ...] = ()  # COMPAT(0.1)
+
+
+DELETE = Method(
+    "chunk.delete",
+    ChunkDeleteRequest,
+    ChunkDeleteReply,
+    senders=OPERATOR | NODE,
+    repeatable=True,
+    about="Writes tombstones for the collector. Chunks that were put or touched at or after the"
+    " stamp `before` stay, and `spared` has their IDs. `before` = 0 deletes all the listed chunks.",
+)
+
+ARRIVED = Method(
+    "chunk.arrived",
+    ArrivedRequest,
+    ArrivedReply,
+    senders=NODE,
+    repeatable=True,
+    about="Like `blob.arrived`, for chunks. Each of the `objects` is (chunk_id, stored_length).",
+)
+
+
+class ChunkAccountsRequest(NamedTuple):
+    at: Count
+    limit: Count
+    named: ChunkIds
+
+
+class ChunkAccountsReply(NamedTuple):
+    at: int
+    chunks: tuple[tuple[bytes, bool], ...]
+
+
+ACCOUNTS = Method(
+    "chunk.accounts",
+    ChunkAccountsRequest,
+    ChunkAccountsReply,
+    senders=NODE,
+    repeatable=True,
+    about="Lists, for the collector, the chunks that users have stored and that are not known to be"
+    " referenced. `at` is the position to continue from, starting with 0; an unchanged position"
+    " marks the end. `named` reports chunks that are referenced. Each of the `chunks` is (chunk_id,"
+    " hurry), where `hurry` marks a chunk whose user is close to the limit.",
+)
+
+
+class ChunkFenceRequest(NamedTuple):
+    epoch: Count
+
+
+class ChunkFenceReply(NamedTuple):
+    fenced: int
+    partitions: tuple[int, ...]
+
+
+FENCE = Method(
+    "chunk.fence",
+    ChunkFenceRequest,
+    ChunkFenceReply,
+    senders=NODE,
+    repeatable=True,
+    about="The server fetches the map of `epoch`. On return, no write that was validated against a"
+    " map older than `fenced` is in progress. The `partitions` are those with a chunk that awaits"
+    " repair here and that another server may have.",
+)
+
+
+class ChunkProgressReply(NamedTuple):
+    epoch: int
+    complete: bytes
+    fragments: bytes | None = None
+    handed_over: bool | None = None
+
+
+PROGRESS = Method(
+    "chunk.progress",
+    NO_FIELDS,
+    ChunkProgressReply,
+    senders=NODE,
+    repeatable=True,
+    about="Returns the fields of `dfs.cluster.changes.joint_quorum.ChunkProgress`.",
 )
