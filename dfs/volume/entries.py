@@ -29,7 +29,7 @@ read them. The lease epoch grows with each grant, return, revocation and close o
 `stamp_ns` is the leader's wall clock, adjusted to increase strictly along the journal.
 """
 
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple, TypedDict
 
 from dfs.base.codec import Buffer, pack, unpack
 from dfs.base.ids import SessionId
@@ -45,7 +45,7 @@ REPORTS_LOCKS = REPORTS_ORPHANS + b"2"
 # Follows either prefix in sessions that respect shared leases (`metadata/leader/OPLOCKS.md`).
 KNOWS_OPLOCKS = b"clm"
 # A parameter of volumes whose inode numbers may be those of another cluster (`dfs/client/backup`).
-FOREIGN = "foreign"
+FOREIGN: Final = "foreign"
 DATA, CONFIG, SESSION, CLOSE, GENESIS, CHECKPOINT, DELEGATION = range(7)
 MARK = FLUSH = CLOSE
 FLUSH_BODY = ((), -1)
@@ -58,7 +58,7 @@ WATCH_BODY = ((), -6)
 # with a new entry in any case.
 SAME, NEXT, BARRIER = 0, -1, -2
 JOURNALED = -3  # like SAME, but without the synced changes that only the intent log has yet
-TIMELINE = "timeline"  # the parameter that names the entry by which a volume was rolled back last
+TIMELINE: Final = "timeline"  # the parameter that names the entry of the last rollback
 OWNER_SEPARATOR = "\x1f"  # between the name of a session and its user, in the journal
 
 # Positions in the bodies of entries. Another release may have written more fields or fewer.
@@ -69,6 +69,25 @@ CLOSE_SIDS, MARK_CYCLE = 0, 1
 CHECKPOINT_COVERED, CHECKPOINT_ROOT, CHECKPOINT_CONTROL = range(3)
 DELEGATION_EPOCH, DELEGATION_HOLDER, DELEGATION_CLOSED, DELEGATION_SUBTREES = range(4)
 CONTROL_PARAMS, CONTROL_SESSIONS = 1, 2  # in the control state of a CHECKPOINT
+
+
+class JournalParams(TypedDict, total=False):
+    """The parameters of a volume in its GENESIS, which every checkpoint repeats."""
+
+    name: str
+    salt: bytes
+    root: bytes  # the tree with which a clone begins
+    quota_bytes: int
+    quota_inodes: int
+    foreign: bool
+    # The leader maintains the others.
+    round: int  # the GC cycle
+    timeline: int
+    watched: bool
+    exclusive_client: bytes
+    evicted: tuple[tuple[bytes, tuple[SessionId, ...]], ...]  # `grants/evictions.py`
+    fenced_hosts: tuple[tuple[str, int, bool, tuple[SessionId, ...]], ...]  # `HostFence`
+    leases: tuple[int, bool, tuple[tuple[SessionId, int, int, int, int], ...]]  # `LeaseTable.save`
 
 
 class JournalEntry(NamedTuple):

@@ -1,0 +1,61 @@
+"""The fields and messages that several groups of `vol.*` methods share.
+
+`have` is the last journal entry that the caller has. `leader` in a reply is the number of the node
+that has served the request. A client leaves out `hops`, which a forwarding replica sets to 1.
+"""
+
+from typing import Annotated, NamedTuple, Protocol
+
+from dfs.wire.arguments import many, text
+from dfs.wire.fields import COUNT, Count, Id
+
+Label = Annotated[str, text(256)]
+Inodes = Annotated[tuple[int, ...], many("inodes", COUNT)]
+Entries = tuple[tuple[int, bytes], ...]  # (seq, encoded entry)
+
+
+class VolumeRequest(NamedTuple):
+    volume: Id
+    hops: Count | None = None
+
+
+class ReplicaRequest(NamedTuple):
+    """A request that the receiver serves itself."""
+
+    volume: Id
+
+
+class SessionRequest(NamedTuple):
+    volume: Id
+    sid: Count
+    hops: Count | None = None
+
+
+class SeqReply(NamedTuple):
+    seq: int
+    leader: int
+
+
+class LeaderReply(NamedTuple):
+    leader: int
+
+
+class VolumeLeaseState(NamedTuple):
+    """The write lease on `/`."""
+
+    epoch: int
+    holder: int  # 0 if there is none
+    wanted: bool  # The holder must return the lease, and another session must report its locks.
+
+
+class NamesVolume(Protocol):
+    """Any request for one volume."""
+
+    @property
+    def volume(self) -> bytes:
+        """The volume's ID."""
+
+
+def audit_volume(request: NamesVolume) -> dict[str, object]:
+    """Pick only the volume for the audit log."""
+    return {"volume": request.volume.hex()}
