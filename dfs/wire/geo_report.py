@@ -5,8 +5,9 @@ It is both the offer that peers fetch and the status that operators see. Its tim
 conversion only makes a time earlier.
 """
 
-from dataclasses import dataclass, field, fields
-from typing import Any, NamedTuple
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import NamedTuple, NotRequired, TypedDict
 
 from dfs.errors import WrongVersion
 
@@ -28,6 +29,28 @@ class SiteProgress(NamedTuple):
     def shifted(self, by: int) -> "SiteProgress":
         """The same on a clock that is ahead by so many ns."""
         return SiteProgress(self.at + by, self.links, {n: at + by for n, at in self.has.items()})
+
+
+class EncodedGeoReport(TypedDict):
+    """A `GeoReport` on the wire."""
+
+    format: int
+    site: str
+    revision: int
+    group: str
+    paused: bool
+    policy: tuple[int, tuple[tuple[str, str], ...]]
+    shared: bytes
+    checkpoint: bytes
+    checkpoint_time: int
+    lineage: tuple[tuple[str, int], ...]
+    progress: Mapping[str, tuple[int, dict[str, str], dict[str, int]]]
+    conflicts: int
+    pending: int
+    errors: dict[str, str]
+    fetched_bytes: dict[str, int]
+    newest: dict[str, int]
+    actors: NotRequired[int]  # COMPAT(0.3)
 
 
 @dataclass(slots=True)
@@ -76,21 +99,51 @@ class GeoReport:
                     found[other] = role
         return found
 
-    def encode(self) -> dict[str, Any]:
+    def encode(self) -> EncodedGeoReport:
         """The form for `geo.report`."""
-        return {"format": FORMAT} | {f.name: getattr(self, f.name) for f in fields(self)}
+        return {
+            "format": FORMAT,
+            "site": self.site,
+            "revision": self.revision,
+            "group": self.group,
+            "paused": self.paused,
+            "policy": self.policy,
+            "shared": self.shared,
+            "checkpoint": self.checkpoint,
+            "checkpoint_time": self.checkpoint_time,
+            "lineage": self.lineage,
+            "progress": self.progress,
+            "conflicts": self.conflicts,
+            "pending": self.pending,
+            "errors": self.errors,
+            "fetched_bytes": self.fetched_bytes,
+            "newest": self.newest,
+            "actors": self.actors,
+        }
 
     @classmethod
-    def decode(cls, value: dict[str, Any], shift: int = 0) -> "GeoReport":
+    def decode(cls, value: EncodedGeoReport, shift: int = 0) -> "GeoReport":
         """Parse a report from a clock that is behind by `shift` ns; raises `WrongVersion`."""
         if value.get("format") != FORMAT:
             raise WrongVersion(
                 f"the other side replicates in format {value.get('format')}, and this release in"
                 f" format {FORMAT}: upgrade the older one"
             )
-        value = {"actors": 0} | value  # COMPAT(0.3): its reports lack the field.
-        report = cls(**{f.name: value[f.name] for f in fields(cls)})
-        report.progress = {
-            n: SiteProgress(*row).shifted(shift) for n, row in report.progress.items()
-        }
-        return report
+        return cls(
+            site=value["site"],
+            revision=value["revision"],
+            group=value["group"],
+            paused=value["paused"],
+            policy=value["policy"],
+            shared=value["shared"],
+            checkpoint=value["checkpoint"],
+            checkpoint_time=value["checkpoint_time"],
+            lineage=value["lineage"],
+            progress={n: SiteProgress(*row).shifted(shift) for n, row in value["progress"].items()},
+            conflicts=value["conflicts"],
+            pending=value["pending"],
+            errors=value["errors"],
+            fetched_bytes=value["fetched_bytes"],
+            newest=value["newest"],
+            actors=value.get("actors", 0),
+        )

@@ -1,0 +1,1 @@
+"""The status reports that RPC replies carry as maps."""
