@@ -10,7 +10,7 @@ they are used: everything else in here, daemons included, begins with this modul
 """
 
 import sys
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from dfs.compat import MovedModuleImporter
 
@@ -23,7 +23,7 @@ __all__ = ["connect", "open_volume"]
 sys.meta_path.insert(0, MovedModuleImporter())
 
 
-def __getattr__(name: str) -> Any:
+def _load_entry_point(name: str) -> object:
     if name == "open_volume":
         from dfs.client.opening import open_volume
 
@@ -33,3 +33,7 @@ def __getattr__(name: str) -> Any:
 
         return connect
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+if not TYPE_CHECKING:  # A type checker would otherwise accept every misspelt name.
+    __getattr__ = _load_entry_point

@@ -14,13 +14,15 @@ import functools
 import os
 import shutil
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
-from typing import Any, BinaryIO, Concatenate, Generic, ParamSpec, TypeVar
+from typing import BinaryIO, Concatenate, Generic, ParamSpec, TypeVar, Unpack
 
 import trio
 
+from dfs.client import kv
 from dfs.client.fileio import VolumeIO
 from dfs.client.keys import store
 from dfs.client.keys.store import KeyStore
+from dfs.client.opening import OpenOptions
 from dfs.client.opening import open_volume as open_async
 from dfs.client.posix.attributes import Attr
 from dfs.client.volume import BLOCK, Path, Volume
@@ -35,7 +37,7 @@ S = TypeVar("S")
 class _Twin(Generic[S]):
     """Something asynchronous, and the thread that it lives in."""
 
-    def __init__(self, thread: TrioThread[Any], inner: S) -> None:
+    def __init__(self, thread: TrioThread[S], inner: S) -> None:
         self._thread = thread
         self._inner = inner
 
@@ -207,14 +209,19 @@ class BlockingKeys(_Twin[KeyStore]):
 
 
 @contextlib.contextmanager
-def open_volume(cluster: ClusterChoice, volume: str, **options: Any) -> Iterator[BlockingVolume]:
+def open_volume(
+    cluster: ClusterChoice, volume: str, **options: Unpack[OpenOptions]
+) -> Iterator[BlockingVolume]:
     """Open a volume for the duration of a `with` block. Takes the options of `dfs.open_volume`."""
     with contextlib.closing(TrioThread(open_async(cluster, volume, **options))) as thread:
         yield BlockingVolume(thread, thread.value)
 
 
 @contextlib.contextmanager
-def connect(cluster: ClusterChoice = None, **options: Any) -> Iterator[BlockingKeys]:
+def connect(
+    cluster: ClusterChoice = None, *, timeout: float = kv.TIMEOUT, zone: str | None = None
+) -> Iterator[BlockingKeys]:
     """Connect to the key-value store for a `with` block. Takes the options of `dfs.connect`."""
-    with contextlib.closing(TrioThread(store.connect(cluster, **options))) as thread:
+    connecting = store.connect(cluster, timeout=timeout, zone=zone)
+    with contextlib.closing(TrioThread(connecting)) as thread:
         yield BlockingKeys(thread, thread.value)

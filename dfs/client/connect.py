@@ -7,11 +7,12 @@ the newest map and the blob client. The endpoint owns all network connections.
 import contextlib
 import json
 import os
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random, SystemRandom
-from typing import Any, Protocol
+from types import MappingProxyType
+from typing import Protocol
 
 import trio
 
@@ -27,7 +28,7 @@ from dfs.rpc.endpoint import RpcEndpoint
 from dfs.rpc.grant_cache import UNKNOWN
 from dfs.rpc.hedging import first_answer
 from dfs.rpc.mapkeeper import MapKeeper
-from dfs.rpc.unresponsive import UnresponsiveNodes, unresponsive_nodes_of
+from dfs.rpc.unresponsive import AVOIDED, UnresponsiveNodes, unresponsive_nodes_of
 from dfs.system.usertext import split_pem
 
 FILE_FORMAT = 1
@@ -104,11 +105,11 @@ class ClusterRef:
 class BlobSource(Protocol):
     """What a session needs of `dfs.rpc.blobs.BlobClient`."""
 
-    async def get_many(self, hashes: Any, *, timeout: float = 10) -> dict[bytes, bytes]:
+    async def get_many(self, hashes: Sequence[bytes], *, timeout: float = 10) -> dict[bytes, bytes]:
         """Return verified blobs by hash. Raises an error if no replica has one of them."""
         ...
 
-    async def put_many(self, blobs: Any, *, timeout: float = 10) -> list[bytes]:
+    async def put_many(self, blobs: Sequence[bytes], *, timeout: float = 10) -> list[bytes]:
         """Store each blob on W replicas, and return their hashes."""
         ...
 
@@ -141,6 +142,13 @@ class Cluster:
         self.is_here = is_here
         self._seeds = seeds
         self._set_map = set_map
+
+    @property
+    def silent(self) -> Mapping[int, float]:
+        """COMPAT(0.1): the monotonic time until which each unresponsive node is asked last."""
+        nodes = unresponsive_nodes_of(self.rpc, self.clock)
+        avoided = [n.number for n in self.get_map().nodes if nodes.avoids(METADATA, n.number)]
+        return MappingProxyType({n: nodes.failed_at(METADATA, n) + AVOIDED for n in avoided})
 
     def learn(self, error: DfsError) -> bool:
         """Adopt the map in a `StaleEpoch`. Return whether it is newer, so that a retry can work."""

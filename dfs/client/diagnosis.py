@@ -59,7 +59,7 @@ def silent_volume(error: BaseException | None) -> bytes:
 
 
 @contextlib.asynccontextmanager
-async def reached(file: Path, *, name: str = "dfs") -> AsyncIterator[Cluster]:
+async def reached(file: str | Path, *, name: str = "dfs") -> AsyncIterator[Cluster]:
     """Connect to the cluster of a cluster file. Nodes know the client as `name[PID]`."""
     ref = ClusterRef.load(file)
     inside = False
@@ -153,7 +153,7 @@ async def known_forks(cluster: Cluster) -> list[Fork]:
     return sorted(found)
 
 
-async def unreachable(file: Path, ref: ClusterRef, error: DfsError) -> DfsError:
+async def unreachable(file: str | Path, ref: ClusterRef, error: DfsError) -> DfsError:
     """Return the error for a cluster file whose seeds did not answer; `error` if they do now."""
     rpc = RpcEndpoint(
         cluster_id=ref.cluster_id, name="dfs", clock=SystemClock(), random=SystemRandom(),

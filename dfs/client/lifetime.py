@@ -2,7 +2,7 @@
 
 import contextlib
 from collections.abc import AsyncIterator, Callable, Iterator
-from typing import Any
+from typing import Unpack
 
 import trio
 
@@ -10,8 +10,15 @@ from dfs.client.chunks.store import ChunkStore
 from dfs.client.chunks.waiting import WaitingChunkStore
 from dfs.client.connect import Cluster
 from dfs.client.filesystem import FileSystem
+from dfs.client.options import FileSystemOptions
 from dfs.client.session.recovery import SessionRecovery
 from dfs.client.session.session import DEADLINE, Session
+
+
+class StartOptions(FileSystemOptions, total=False):
+    """The options of a `FileSystem`, and the function that creates it from them."""
+
+    make: Callable[..., FileSystem]
 
 
 @contextlib.asynccontextmanager
@@ -26,7 +33,7 @@ async def open_filesystem(
     delegate: bool = True,
     succession: SessionRecovery | None = None,
     warm: bool = False,
-    **options: Any,
+    **options: Unpack[StartOptions],
 ) -> AsyncIterator[FileSystem]:
     """Open a session on a volume, and run a `FileSystem` on it as `filesystem_of` does."""
     session = Session(
@@ -49,7 +56,7 @@ async def filesystem_of(
     *,
     warm: bool = False,
     make: Callable[..., FileSystem] = FileSystem,
-    **options: Any,
+    **options: Unpack[FileSystemOptions],
 ) -> AsyncIterator[FileSystem]:
     """Run a session and its `FileSystem` in a `with` block. Leaving the block commits dirty data.
 

@@ -4,7 +4,7 @@ import contextlib
 from collections.abc import AsyncIterator
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Unpack
 
 from dfs.base.ids import SYSTEM_VOLUME
 from dfs.client.capacity import ClusterWatch, watching
@@ -16,7 +16,7 @@ from dfs.client.diagnosis import answered, explain_silence, reached, silent_volu
 from dfs.client.filesystem import FileSystem
 from dfs.client.history.pins import reading
 from dfs.client.history.restore_points import RestorePoints, When, read_restore_points
-from dfs.client.lifetime import filesystem_of, open_filesystem
+from dfs.client.lifetime import StartOptions, filesystem_of, open_filesystem
 from dfs.client.registry import CREATED, SEALED_KEY, Registry, VolumeInfo, check_name, open_registry
 from dfs.client.session.recovery import SessionRecovery
 from dfs.client.session.session import Session, open_session
@@ -36,6 +36,29 @@ if TYPE_CHECKING:
     from dfs.client.encryption import KeyCache
 
 REQUIRE_ENCRYPTION = "DFS_REQUIRE_ENCRYPTION"
+
+
+class ExtraOptions(StartOptions, total=False):
+    """The options that `open_volume` passes on to `open_filesystem`."""
+
+    delegate: bool
+    warm: bool
+
+
+class OpenOptions(ExtraOptions, total=False):
+    """All keyword arguments of `open_volume`, for functions that wrap it."""
+
+    mode: str
+    timeout: float
+    at: When | None
+    user: str
+    watch: bool | None
+    chunks: type[ChunkClient]
+    succession: SessionRecovery | None
+    require_encryption: bool
+    key_cache: "KeyCache | None"
+    hard: bool
+    session_name: str
 
 
 @contextlib.asynccontextmanager
@@ -141,7 +164,7 @@ async def open_volume(
     key_cache: "KeyCache | None" = None,
     hard: bool = False,
     session_name: str = "",
-    **options: Any,
+    **options: Unpack[ExtraOptions],
 ) -> AsyncIterator[Volume]:
     """Open a volume for the duration of a `with` block. Leaving the block commits all writes.
 
@@ -203,7 +226,8 @@ async def open_volume(
             await stack.enter_async_context(reading(cluster, info, state, by=name))
             version = info.volume_id, info.params, state.root, state.seq
             fixed = FixedSession(cluster, *version, time=state.time, deadline=deadline)
-            fs = await stack.enter_async_context(filesystem_of(fixed, make_client, **options))
+            start: StartOptions = options
+            fs = await stack.enter_async_context(filesystem_of(fixed, make_client, **start))
             await _load_key(fs, clients[0], info, key_cache, required=required)
             yield Volume(fs, clients[0])
             return

@@ -10,7 +10,7 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from functools import partial
 from itertools import islice
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.data.inode_paths import PathSearch
@@ -18,6 +18,7 @@ from dfs.client.filesystem import ROOT, FileSystem
 from dfs.client.lookups import PathWalk, read_current
 from dfs.client.posix.attributes import Attr, fs_error
 from dfs.client.posix.namespace import Caller
+from dfs.env import Buffer
 from dfs.errors import FsError
 from dfs.system.scheduling.pacing import Paced
 from dfs.system.scratch import Scratch, ScratchSet, ScratchSorter
@@ -335,7 +336,7 @@ class Source(Protocol):
 class Sink(Protocol):
     """The output of `get_file`, such as an open binary file."""
 
-    def write(self, data: Any, /) -> Any:
+    def write(self, data: Buffer, /) -> object:
         """Write all of the bytes."""
 
 
@@ -385,3 +386,14 @@ async def path_of(fs: FileSystem, ino: int) -> bytes | None:
     """Return a current path of an inode, or None if it has none."""
     names = await PathSearch(fs.session.read, PAGE).path_of(ino)
     return None if names is None else b"/" + b"/".join(names)
+
+
+if TYPE_CHECKING:  # COMPAT(0.1): `dfs.compat` provides this name at run time.
+
+    async def remove_tree(
+        fs: FileSystem,
+        path: bytes,
+        on_error: OnError | None = None,
+        progress: Callable[[int], None] | None = None,
+    ) -> int:
+        """See `dfs.client.treeremoval.remove_tree`."""

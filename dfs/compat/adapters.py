@@ -2,9 +2,11 @@
 
 import contextlib
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from typing import Any
+from typing import Any, Unpack
 
 from dfs.client import lifetime
+from dfs.client.backup import target
+from dfs.client.chunks.client import ChunkClient
 from dfs.client.chunks.store import ChunkStore
 from dfs.client.connect import Cluster
 from dfs.client.filesystem import FileSystem
@@ -32,7 +34,7 @@ async def open_filesystem(
     deadline: float = DEADLINE,
     delegate: bool = True,
     warm: bool = False,
-    **options: Any,
+    **options: Unpack[lifetime.StartOptions],
 ) -> AsyncIterator[FileSystem]:
     """See `dfs.client.lifetime.open_filesystem`.
 
@@ -120,3 +122,8 @@ def find_secret() -> bytes:
 def truncate_extents(found: Sequence[extents.Extent], size: int) -> list[extents.Extent]:
     """COMPAT(0.4): return the extents as they will be after a truncation to `size`."""
     return [e if e.end <= size else e.part(e.offset, size) for e in found if e.offset < size]
+
+
+def chunk_client(cluster: Cluster, session: Session) -> ChunkClient:
+    """Return a chunk client for a session's volume. It has no encryption key."""
+    return target.chunk_client(cluster, session.params)

@@ -1,9 +1,10 @@
-"""`python -m chunkserver`, short for `python -m dfs.chunkserver`; not a module to import."""
+"""COMPAT(0.1): `chunkserver` is short for `dfs.chunkserver`, in imports and after `python -m`."""
 
-import runpy
+if __name__ == "__main__":
+    import runpy
 
-if __name__ != "__main__":
-    raise ModuleNotFoundError(
-        "no module chunkserver: import dfs.chunkserver instead", name="chunkserver"
-    )
-runpy.run_module("dfs.chunkserver", run_name="__main__", alter_sys=True)
+    runpy.run_module("dfs.chunkserver", run_name="__main__", alter_sys=True)
+elif __name__ == "chunkserver":
+    from dfs.compat.short_names import replace_placeholder
+
+    replace_placeholder(__name__)

@@ -1,7 +1,10 @@
-"""`python -m fuse`, short for `python -m dfs.fuse`; not a module to import."""
+"""COMPAT(0.1): `fuse` is short for `dfs.fuse`, in imports and after `python -m`."""
 
-import runpy
+if __name__ == "__main__":
+    import runpy
 
-if __name__ != "__main__":
-    raise ModuleNotFoundError("no module fuse: import dfs.fuse instead", name="fuse")
-runpy.run_module("dfs.fuse", run_name="__main__", alter_sys=True)
+    runpy.run_module("dfs.fuse", run_name="__main__", alter_sys=True)
+elif __name__ == "fuse":
+    from dfs.compat.short_names import replace_placeholder
+
+    replace_placeholder(__name__)

@@ -1,7 +1,10 @@
-"""`python -m metadata`, short for `python -m dfs.metadata`; not a module to import."""
+"""COMPAT(0.1): `metadata` is short for `dfs.metadata`, in imports and after `python -m`."""
 
-import runpy
+if __name__ == "__main__":
+    import runpy
 
-if __name__ != "__main__":
-    raise ModuleNotFoundError("no module metadata: import dfs.metadata instead", name="metadata")
-runpy.run_module("dfs.metadata", run_name="__main__", alter_sys=True)
+    runpy.run_module("dfs.metadata", run_name="__main__", alter_sys=True)
+elif __name__ == "metadata":
+    from dfs.compat.short_names import replace_placeholder
+
+    replace_placeholder(__name__)

@@ -12,7 +12,7 @@ all others, and refuses changes to these.
 
 import errno
 from collections.abc import Awaitable, Callable, Collection, Sequence
-from typing import Any, TypeVar
+from typing import TypeVar, Unpack
 
 import trio
 
@@ -25,6 +25,7 @@ from dfs.client.data.openfile import OpenFile
 from dfs.client.filesystem import SCAN, Caller, FileSystem
 from dfs.client.history.inode_numbers import HistoryInode, HistoryInodeNumbers
 from dfs.client.history.pool import OpenRestorePoint, RestorePointPool
+from dfs.client.options import FileSystemOptions
 from dfs.client.posix.attributes import Attr, fs_error
 from dfs.client.posix.listing import Entry, Name
 from dfs.client.session.session import Session
@@ -54,7 +55,9 @@ class _Handle:
 class BrowsingFileSystem(FileSystem):
     """A `FileSystem` that adds the directory `.snapshots` to the root."""
 
-    def __init__(self, session: Session, chunks: ChunkStore, **options: Any) -> None:
+    def __init__(
+        self, session: Session, chunks: ChunkStore, **options: Unpack[FileSystemOptions]
+    ) -> None:
         super().__init__(session, chunks, **options)
         self.mount_root = ROOT_INO  # the directory that has `.snapshots`, and that it shows
         self.numbers = HistoryInodeNumbers(self.namespace.salt, errno.ESTALE)
