@@ -1,0 +1,225 @@
+"""The transitions of a file's failure state, as the calls of a program cause them."""
+
+import errno
+
+import pytest
+import trio
+
+from dfs.client.data.filelocks import LockSpec
+from dfs.errors import FsError
+from tests.unit.client.support import filesystem, new_leader, read_file, write_file
+
+LARGE = 20_000  # bytes that need a chunk
+FLOCK = LockSpec(1, flock=True)
+
+
+class Program:
+    """Has one file open, which contains "old". Each coroutine is a step of `STORIES`."""
+
+    def __init__(self, leader, fs, handle, lock_handle):
+        self.leader = leader
+        self.fs = fs
+        self.handle = handle
+        self.lock_handle = lock_handle  # of another file
+        self.file = fs.handles.file(handle).file
+
+    def state(self):
+        failures = self.file
+        words = {
+            "dirty": self.file.buffer,
+            f"base={failures.base_version}": failures.base_version is not None,
+            failures.fate.name: failures.fate.name != "COMMIT",
+            "error": failures.error,
+            "known": failures.failure_known,
+            "doubt": failures.in_doubt,
+            "overdraft": failures.overdraft,
+        }
+        return " ".join(word for word, applies in words.items() if applies)
+
+    async def outage(self):
+        self.leader.chunks.broken = True
+
+    async def disks_fill(self):
+        self.leader.chunks.full = True
+
+    async def replies_get_lost(self):
+        self.fs.rpc.lose_answer = 1.0
+
+    async def requests_get_lost(self):
+        self.fs.rpc.lose_request = 1.0
+
+    async def repair(self):
+        self.leader.chunks.broken = self.leader.chunks.full = False
+        self.fs.rpc.lose_answer = self.fs.rpc.lose_request = 0.0
+
+    async def write(self):
+        await self.fs.write(self.handle, 0, b"w" * LARGE)
+
+    async def write_pages(self):
+        await self.fs.files.writeback.write(self.file, 0, b"w" * LARGE, cached=True)
+
+    async def append(self):
+        await self.fs.append(self.handle, b"a" * LARGE)
+
+    async def write_back(self):
+        await self.fs.files.writeback.try_commit(self.file)
+
+    async def fsync(self):
+        await self.fs.fsync(self.handle)
+
+    async def close(self):
+        await self.fs.flush(self.handle)
+
+    async def release(self):
+        await self.fs.release(self.handle)
+
+    async def shorten(self):
+        await self.fs.setattr(self.file.ino, size=LARGE // 2)
+
+    async def empty(self):
+        await self.fs.setattr(self.file.ino, size=0)
+
+    async def lock(self):
+        await self.fs.lock(self.lock_handle, FLOCK)
+
+    async def unlock(self):
+        await self.fs.unlock(self.lock_handle, FLOCK)
+
+    async def release_lock(self):
+        await self.fs.release(self.lock_handle)
+        await trio.sleep(0.1)  # The lock ends in the background.
+
+    async def replay(self):
+        await self.fs.files.replay_writes(self.file.ino, [(0, b"w" * LARGE)])
+
+    async def replay_guarded(self):
+        await self.fs.files.replay_writes(self.file.ino, [(0, b"w" * LARGE)], guard=1)
+
+    async def rival_writes(self):
+        async with filesystem(self.leader, seed=1) as rival:
+            handle = await rival.open(self.file.ino, writable=True)
+            await rival.write(handle, 0, b"new")
+            await rival.release(handle)
+
+
+WRITTEN = b"w" * LARGE
+APPENDED = b"old" + b"a" * LARGE
+# Each line has steps, and then the error of the last step and the state after it. A story ends with
+# the content that another client finds.
+STORIES = {
+    "a background failure refuses one write and loses nothing": (
+        "outage write -> dirty",
+        "write_back -> dirty base=1 error",
+        "write_pages -> dirty base=1 error",
+        "write -> EIO dirty base=1",
+        "write write_back append -> EIO dirty base=1",
+        "write_back repair rival_writes fsync ->",
+        WRITTEN,
+    ),
+    "reported writes end with the last writer": (
+        "outage write write_back fsync -> EIO dirty base=1 FAILED known",
+        "repair release ->",
+        b"old",
+    ),
+    "a later write saves reported writes": (
+        "outage write close -> EIO dirty base=1 FAILED known",
+        "write -> dirty base=1 GUARDED known",
+        "repair release ->",
+        WRITTEN,
+    ),
+    "reported writes yield to another client": (
+        "outage write fsync -> EIO dirty base=1 FAILED known",
+        "repair rival_writes fsync -> EIO",
+        b"new",
+    ),
+    "writes are not given up for lack of space": (
+        "disks_fill write fsync -> ENOSPC dirty base=1 GUARDED known",
+        "repair release ->",
+        WRITTEN,
+    ),
+    "an exclusive session gives up no writes": (
+        "outage write fsync -> EIO dirty base=1 GUARDED known",
+        "repair release ->",
+        WRITTEN,
+    ),
+    "an own truncation does not supersede writes": (
+        "outage write fsync -> EIO dirty base=1 FAILED known",
+        "shorten -> dirty base=2 FAILED known",
+        "repair fsync ->",
+        WRITTEN[: LARGE // 2],
+    ),
+    "a truncation of all writes ends their failure": (
+        "outage write fsync -> EIO dirty base=1 FAILED known",
+        "empty repair ->",
+        b"",
+    ),
+    "an unlock guards the writes that it overtakes": (
+        "lock outage write unlock -> EIO dirty base=1 GUARDED error known",
+        "repair rival_writes fsync -> EIO",
+        b"new",
+    ),
+    "an unlock does not guard appends": (
+        "lock outage append unlock -> EIO dirty base=1 error known",
+        "repair rival_writes fsync ->",
+        b"new" + b"a" * LARGE,
+    ),
+    "a lock that ends with its handle guards appends too": (
+        "lock disks_fill append release_lock -> dirty base=1 GUARDED error known",
+        "repair fsync -> ENOSPC",
+        APPENDED,
+    ),
+    "a commit without a reply is not repeated": (
+        "append replies_get_lost write_back -> dirty base=1 error doubt",
+        "repair fsync ->",
+        APPENDED,
+    ),
+    "a commit that never arrived is repeated": (
+        "append requests_get_lost write_back -> dirty base=1 error doubt",
+        "repair fsync ->",
+        APPENDED,
+    ),
+    "pages beyond the quota are kept and reported once": (
+        "write_pages -> dirty overdraft",
+        "write_back -> overdraft",
+        "fsync -> EDQUOT",
+        "fsync ->",
+        WRITTEN,
+    ),
+    "replayed writes beyond the quota are not reported": (
+        "replay -> dirty",
+        "fsync ->",
+        WRITTEN,
+    ),
+    "replayed writes keep their guard": (
+        "replay_guarded -> dirty base=1 GUARDED",
+        "rival_writes fsync -> EIO",
+        b"new",
+    ),
+}
+
+
+@pytest.mark.parametrize("story", STORIES)
+async def test_the_failure_state_follows_the_calls(story, monkeypatch):
+    monkeypatch.setattr("dfs.client.data.writing.writeback.MAX_AGE", 3600)
+    # The fake leader has no locks. An unlock must still commit all files.
+    monkeypatch.setattr("dfs.client.session.locking.lock_client.LockClient.is_local", False)
+    *lines, content = STORIES[story]
+    leader = new_leader(quota_bytes=LARGE // 2 if "quota" in story else 0)
+    mode = "rwx" if "exclusive" in story else "rw"
+    async with filesystem(leader, mode=mode, deadline=2.0, flush=False) as fs:
+        ino = await write_file(fs, 1, b"file", b"old")
+        _, lock_handle = await fs.create(1, b"lock", 0o644)
+        program = Program(leader, fs, await fs.open(ino, writable=True), lock_handle)
+        for line in lines:
+            steps, expected = line.split("->")
+            *earlier, last = (getattr(program, step) for step in steps.split())
+            for step in earlier:
+                await step()
+            error = ""
+            try:
+                await last()
+            except FsError as e:
+                error = errno.errorcode[e.errno]
+            assert f"{error} {program.state()}".split() == expected.split(), line
+        async with filesystem(leader, seed=2, mode="ro") as reader:
+            assert await read_file(reader, ino) == content
