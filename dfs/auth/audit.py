@@ -11,76 +11,19 @@ only by the daemon that received it first.
 import datetime as dt
 import json
 import logging
-from collections.abc import Callable
+from collections.abc import Mapping
 from logging.handlers import WatchedFileHandler
 from pathlib import Path
-from typing import Any
 
 from dfs.base.clock import Clock
-from dfs.base.ids import CLUSTER_SPACE
-from dfs.errors import ConfigError, DfsError
-from dfs.volume import entries
-from dfs.wire.catalogue import METHODS
+from dfs.errors import ConfigError
+from dfs.wire.catalogue import DECLARATIONS
+from dfs.wire.message_format import WireTuple
+from dfs.wire.methods import session_rpc
 
-AuditFields = dict[str, Any]  # the logged part of the arguments
-
-
-def _volume(args: tuple[Any, ...]) -> AuditFields:
-    return {"volume": args[0].hex()}
-
-
-def _created(args: tuple[Any, ...]) -> AuditFields:
-    try:
-        genesis = entries.decode(args[1])
-        params = genesis.body[entries.GENESIS_PARAMS]
-    except (DfsError, IndexError):  # the handler refuses it
-        params = {}
-    name = params.get("name", "") if params else ""
-    return {**_volume(args), "name": name}
-
-
-def _nothing(_args: tuple[Any, ...]) -> AuditFields:
-    return {}
-
-
-# For each audited RPC method, a function that picks the logged fields from the request's positional
-# arguments. `dfs.wire.catalogue` lists the arguments of each method.
-_CHANGES: dict[str, Callable[[tuple[Any, ...]], AuditFields]] = {
-    "map.propose": lambda args: {"epoch": args[0] + 1, "note": "".join(args[2:3])},
-    "node.steer": lambda args: {"worker": args[0], "action": args[1]},
-    "node.logging": lambda args: {"level": args[0], "seconds": args[1]},
-    "jrnl.genesis": _created,
-    "vol.delete": _volume,
-    "vol.take": _volume,
-    "vol.evict": lambda args: {**_volume(args), "client": args[1].hex()},
-    "vol.fence": lambda args: {**_volume(args), "host": args[1], "lifted": bool(args[2])},
-    "vol.rollback": _volume,
-    "kv.put": lambda args: {"key": args[1].decode(errors="replace")},
-    "kv.upgrade": _nothing,
-    "gc.run": _nothing,
-    "hints.drop": _nothing,
-    "hints.resolve": lambda args: {"values": len(args[0]), "restored": bool(args[1])},
-    "auth.invite": lambda args: {"node": args[0].hex()},
-    "auth.certify": lambda args: {"user": args[0].partition("/")[0]},
-    "auth.operator": _nothing,
-    "auth.join": _nothing,
-    "auth.adopt": _nothing,
-    "auth.keep": _nothing,
-    "auth.strict": _nothing,
-}
-
-
-def _opened(args: tuple[Any, ...]) -> AuditFields:
-    return {**_volume(args), "mode": args[1], "name": args[3]}
-
-
-_OPENS = {"vol.open": _opened, "vol.succeed": _opened, "vol.resume": _opened}
-_HOPS = {  # the position of the argument that counts how often a request was forwarded
-    name: len(method.takes) - 1
-    for methods in METHODS.values()
-    for name, method in methods.items()
-    if method.takes and method.takes[-1][0] in ("hops", "told")
-}
+AuditFields = Mapping[str, object]  # the logged part of a request
+_OPENS = (session_rpc.OPEN, session_rpc.SUCCEED, session_rpc.RESUME)
+_FORWARDING_FIELDS = ("hops", "told")  # They count how often a request was forwarded.
 
 
 class AuditLog:
@@ -91,7 +34,11 @@ class AuditLog:
 
         With `opens`, requests that open a volume are logged too.
         """
-        self.methods = _CHANGES | _OPENS if opens else _CHANGES
+        self.methods = {
+            name: method.audit
+            for name, method in DECLARATIONS.items()
+            if method.audit is not None and (opens or method not in _OPENS)
+        }
         self._clock = clock
         try:
             path.touch(mode=0o600)
@@ -99,17 +46,14 @@ class AuditLog:
         except OSError as e:
             raise ConfigError(f"the audit log {path} cannot be written: {e.strerror}") from e
 
-    def note(self, who: str, source: str, method: str, args: tuple[Any, ...]) -> None:
+    def note(self, who: str, source: str, method: str, args: WireTuple) -> None:
         """Log a request for one of `methods`; `args` must be validated."""
-        hops_at = _HOPS.get(method)
-        was_forwarded = hops_at is not None and len(args) > hops_at and args[hops_at]
-        if was_forwarded:
+        request = DECLARATIONS[method].request.decode(args)
+        if any(getattr(request, field, 0) for field in _FORWARDING_FIELDS):
             return
-        if method == "kv.put":
-            space = args[0]
-            if space != CLUSTER_SPACE:
-                return
-        self.write(who, source, {"did": method, **self.methods[method](args)})
+        fields = self.methods[method](request)
+        if fields is not None:
+            self.write(who, source, {"did": method, **fields})
 
     def refused(self, who: str, source: str, method: str) -> None:
         """Log a request that was refused as unauthorized."""

@@ -10,74 +10,19 @@ user learns an ID only from a granted volume.
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, assert_never
 
 from dfs.base.codec import pack, unpack
 from dfs.base.hashing import digest
-from dfs.base.ids import SYSTEM_VOLUME, USER_SPACE
+from dfs.base.ids import SYSTEM_VOLUME
 from dfs.errors import Corrupt, InvalidArgument, RemoteProtocolError
+from dfs.wire.message_format import WireTuple
+from dfs.wire.method import Permission
 
 FORMAT = 1
 PREFIX = b"user/"
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 FOR_OPERATORS = "it requires operator access"
-# Every user may send these requests. `Grants.refuses` reserves unlisted ones for operators.
-_UNRESTRICTED = frozenset(
-    [
-        "ping",
-        "map.get",
-        "node.status",
-        "node.space",
-        "node.survey",
-        "gc.wanted",
-        "kv.keyspaces",  # the reply depends on the grants
-        "auth.volumes",
-        "auth.ticket",
-        "blob.get",
-        "chunk.door",  # every reader asks; the reply to a user names no socket
-        "chunk.get",
-        "chunk.report",
-    ]
-)
-# These name no volume, so a write grant for any volume allows them.
-_STORES = frozenset(("chunk.put", "chunk.touch", "chunk.reuse", "chunk.sync"))
-_OPENS = frozenset(("vol.open", "vol.succeed", "vol.resume"))
-# These need a grant for their volume, and `_CHANGES` need a write grant.
-_READS = _OPENS | {
-    "vol.watch",
-    "vol.follow",
-    "vol.tail",
-    "vol.look",
-    "vol.changes",
-    "vol.claim",
-    "vol.omit",
-    "vol.parts",
-    "vol.promised",
-    "vol.lease",
-    "vol.held",
-    "vol.sync",
-    "vol.close",
-    "vol.withdraw",
-    "vol.usage",
-    "sums.get",
-    "sums.wasteful",
-    "vol.flushed",
-    "vol.lock",
-    "vol.granted",
-    "vol.reclaim",
-    "vol.clients",
-    "vol.locks",
-    "vol.surveyed",
-    "geo.status",
-}
-_CHANGES = frozenset(
-    ("vol.commit", "vol.delegate", "vol.return", "vol.lead", "intent.open", "intent.log")
-)
-# These need a grant with `+history`.
-_HISTORY = frozenset(("vol.history", "vol.pin", "vol.mark", "vol.wrote", "gc.history"))
-_NO_GC_CYCLE = (0, -3)  # `entries.SAME` and `entries.JOURNALED`
-_WRITE_LEASES = (2, 4)  # `LeaseStep.WRITE` and `LeaseStep.SHARED`
-_KEYS = frozenset(("kv.get", "kv.put", "kv.scan"))
 _USER_STATUS_FIELDS = frozenset(
     [
         "role",
@@ -101,13 +46,6 @@ _USER_STATUS_FIELDS = frozenset(
         "lenient",
     ]
 )
-_FIRST_SERVER_ARGUMENT = {"chunk.put": 3, "chunk.touch": 2}  # users may not send it
-# Positions in the arguments of requests (`dfs.wire.catalogue`).
-_VOLUME = 0
-_OPEN_MODE = 1
-_MARK_CYCLE = 1
-_LEASE_STEP = 3
-_KV_SPACE, _KV_KEY = 0, 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -189,58 +127,55 @@ class Grants:
         except (TypeError, ValueError, RemoteProtocolError) as e:
             raise Corrupt(f"a user's record is damaged: {e}") from e
 
-    def refuses(self, method: str, args: tuple[Any, ...]) -> str:
+    def refuses(self, method: str, args: WireTuple) -> str:
         """Return why the user may not send this request, or "". `args` must be validated."""
-        if method in _UNRESTRICTED:
-            return ""
-        if method in _STORES:
-            has_server_args = any(args[_FIRST_SERVER_ARGUMENT.get(method, len(args)) :])
-            writes = any(writes for _, writes in self.volumes.values())
-            return (
-                ""
-                if writes and not has_server_args
-                else "the user has no write grant for any volume"
-            )
-        if method == "vol.usages":
-            volumes = args[0]
-            refusals = (self.refuses("vol.usage", (volume,)) for volume in volumes)
-            return next(filter(None, refusals), "")
-        if method in _HISTORY:
-            return self._refuses_history(method, args)
-        if method in _READS or method in _CHANGES:
-            if args[_VOLUME] == SYSTEM_VOLUME:
-                return "the volume registry and its history require operator access"
-            name, writes = self.volumes.get(args[_VOLUME], ("", False))
-            if not name:
-                return "the user has no grant for this volume"
-            changes = (
-                method in _CHANGES
-                or (method in _OPENS and args[_OPEN_MODE] != "ro")
-                or (method == "vol.lease" and args[_LEASE_STEP] in _WRITE_LEASES)
-            )
-            if changes and not writes:
-                return (
-                    f"the user has a read-only grant for volume {name}: ask an operator for write"
-                    f" access (`dfs user grant USER {name}:rw`)"
-                )
-            return ""
-        if method in _KEYS and args[_KV_SPACE] == USER_SPACE:
-            return self.refuses_key(args[_KV_KEY], write=method == "kv.put")
-        return FOR_OPERATORS
+        # Clients import this module too, and need not load the declarations of all methods.
+        from dfs.wire.catalogue import DECLARATIONS
 
-    def _refuses_history(self, method: str, args: tuple[Any, ...]) -> str:
-        if method == "vol.mark" and args[_MARK_CYCLE] not in _NO_GC_CYCLE:
+        declared = DECLARATIONS.get(method)
+        if declared is None or declared.needs is Permission.OPERATOR:
             return FOR_OPERATORS
-        # `vol.usage` stands for any request that needs only a read grant.
-        if why := self.refuses("vol.usage", args[:1]):
-            return why
-        if self.has_history(args[_VOLUME]):
+        if declared.needs is Permission.NOTHING:
             return ""
-        name, writes = self.volumes[args[_VOLUME]]
-        return (
-            f"the user's grant does not include the history of volume {name}: ask an operator for"
-            f" it (`dfs user grant USER {name}:{'rw' if writes else 'ro'}+history`)"
+        request = declared.request.decode(args)
+        needs = (
+            declared.needs if isinstance(declared.needs, Permission) else declared.needs(request)
         )
+        match needs:
+            case Permission.READ | Permission.WRITE | Permission.HISTORY:
+                if hasattr(request, "volume"):
+                    return self._refuses_volume(request.volume, needs)
+                refusals = (self._refuses_volume(volume, needs) for volume in request.volumes)
+                return next(filter(None, refusals), "")
+            case Permission.READ_KEY | Permission.WRITE_KEY:
+                key = request.key if hasattr(request, "key") else request.prefix
+                return self.refuses_key(key, write=needs is Permission.WRITE_KEY)
+            case Permission.WRITE_ANYWHERE:
+                writes = any(writes for _, writes in self.volumes.values())
+                return "" if writes else "the user has no write grant for any volume"
+            case Permission.NOTHING:
+                return ""
+            case Permission.OPERATOR:
+                return FOR_OPERATORS
+        assert_never(needs)
+
+    def _refuses_volume(self, volume: bytes, needs: Permission) -> str:
+        if volume == SYSTEM_VOLUME:
+            return "the volume registry and its history require operator access"
+        name, writes = self.volumes.get(volume, ("", False))
+        if not name:
+            return "the user has no grant for this volume"
+        if needs is Permission.WRITE and not writes:
+            return (
+                f"the user has a read-only grant for volume {name}: ask an operator for write"
+                f" access (`dfs user grant USER {name}:rw`)"
+            )
+        if needs is Permission.HISTORY and not self.has_history(volume):
+            return (
+                f"the user's grant does not include the history of volume {name}: ask an operator"
+                f" for it (`dfs user grant USER {name}:{'rw' if writes else 'ro'}+history`)"
+            )
+        return ""
 
     def refuses_key(self, key: bytes, *, write: bool) -> str:
         """Return why a restricted user may not use a key, or all keys with this prefix, or ""."""

@@ -2,12 +2,11 @@
 
 from collections.abc import Callable
 from random import Random
-from typing import Any, TypedDict
+from typing import TYPE_CHECKING, Any, TypedDict
 
 import trio
 from trio.lowlevel import current_task, wait_task_rescheduled
 
-from dfs.auth.audit import AuditLog
 from dfs.auth.credentials import Credential, PeerIdentity, RevocationCheck, never_revoked
 from dfs.auth.local_trust import LocalTrust
 from dfs.base.clock import Clock
@@ -28,6 +27,9 @@ from dfs.version import VERSION
 from dfs.wire.connection import Connection, ConnectionRole, encode_value
 from dfs.wire.frame import gather
 from dfs.wire.message_format import WireTuple
+
+if TYPE_CHECKING:
+    from dfs.auth.audit import AuditLog
 
 SERVER_LIMIT = 256 << 20  # bytes of large requests in memory, all connections together
 _CAST_TIMEOUT = 5.0  # seconds a cast may wait for a connection before it is dropped
@@ -82,7 +84,7 @@ class RpcEndpoint:
         credential: Credential | None = None,
         welcome: RevocationCheck = never_revoked,
         users: GrantCache | None = None,
-        audit: AuditLog | None = None,
+        audit: "AuditLog | None" = None,
     ) -> None:
         self.cluster_id = cluster_id
         self.name = name

@@ -8,7 +8,7 @@ The constants below bound the memory that a peer can use. A large request that f
 within `ADMIT_WAIT` is discarded and refused with `Busy`. The server stops reading from a peer that
 does not read its replies, and disconnects a peer that stalls for `STALL_TIMEOUT`.
 
-The caller's identity decides which methods it may send (`dfs.wire.catalogue`). The kernel
+The caller's identity decides which methods it may send (`dfs.wire.method`). The kernel
 identifies a local caller, and a certificate identifies a remote one. A server without a credential
 does not authenticate remote callers.
 
@@ -27,7 +27,6 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from dfs.auth.audit import AuditLog
 from dfs.auth.credentials import (
     FILE,
     OPERATOR,
@@ -66,6 +65,7 @@ from dfs.wire.frame import ERROR, REPLY, REQUEST
 from dfs.wire.message_format import WireTuple
 
 if TYPE_CHECKING:
+    from dfs.auth.audit import AuditLog
     from dfs.auth.grants import Grants
 
 log = logging.getLogger(__name__)
@@ -82,8 +82,6 @@ _HOW_TO_GET_CREDENTIAL = (
     " cluster invite`)"
 )
 TASK_LIMIT = 4096  # coroutine handlers running for one connection
-# The methods that have a latency histogram. All of them reply from a task or a `Deferred`.
-TIMED = ("vol.commit", "intent.log", "kv.get", "kv.put", "chunk.get", "chunk.put", "chunk.sync")
 _ENDED = (errno.ECONNRESET, errno.EPIPE)
 
 
@@ -104,7 +102,7 @@ class RpcServer:
         credential: Credential | None,
         welcome: RevocationCheck,
         users: GrantCache | None,
-        audit: AuditLog | None = None,
+        audit: "AuditLog | None" = None,
     ) -> None:
         """`greet` creates the server side of a new connection; see also `RpcEndpoint`.
 
@@ -126,7 +124,11 @@ class RpcServer:
         self.clock = clock
         self.counts = counts
         self.methods = methods
-        self.latencies = {method: LatencyHistogram() for method in TIMED if method in handlers}
+        self.latencies = {
+            name: LatencyHistogram()
+            for name, method in catalogue.DECLARATIONS.items()
+            if method.timed and name in handlers
+        }
         self.turn = turn  # runs callbacks after each batch of requests
         self.trust = trust
         self.credential = credential

@@ -109,7 +109,7 @@ async def test_every_request_is_restricted_as_the_catalogue_declares(
     credential, monkeypatch, kind, senders
 ):
     """This includes casts, whose refusal is not reported to the sender."""
-    monkeypatch.setattr("dfs.rpc.server.CHECKS", {})
+    monkeypatch.setattr("dfs.wire.catalogue.CHECKS", {})
     asked = []
 
     def handler(method):

@@ -1,13 +1,19 @@
 """The catalogue of requests: what it lets through, what it refuses, and that it is complete."""
 
+import functools
+import importlib
+import pkgutil
 import re
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
 from dfs.errors import InvalidArgument
-from dfs.wire import catalogue
-from dfs.wire.catalogue import CHECKS, METHODS
+from dfs.wire import catalogue, methods
+from dfs.wire.catalogue import CHECKS, DECLARATIONS, METHODS
+from dfs.wire.message_format import NO_FIELDS
+from dfs.wire.method import ANYBODY, Method, Permission
 
 ROOT = Path(__file__).parents[3]
 VOLUME, CHUNK = bytes(16), bytes(32)
@@ -64,15 +70,64 @@ def test_invalid_requests_are_refused_with_a_reason(method, args, words):
     assert words in str(caught.value)
 
 
-def test_the_catalogue_has_exactly_the_methods_that_daemons_use():
-    free_space = {name.partition(".")[0] for name in CHECKS if "." in name}
-    named = re.compile(rf'"((?:{"|".join(free_space)})\.[a-z]+)"')
-    found = {"ping", "jrnl"}
-    for folder in ("metadata", "chunkserver", "dfs"):
-        for file in (ROOT / folder).rglob("*.py"):
-            if "testing" not in file.parts and file.name != "catalogue.py":
-                found |= set(named.findall(file.read_text()))
-    assert found == CHECKS.keys()
+@functools.cache
+def sources():
+    """The text of each file of the product, without the simulator and the declarations."""
+    files = (
+        f for top in ("dfs", "metadata", "chunkserver", "fuse") for f in (ROOT / top).rglob("*.py")
+    )
+    names = (str(file.relative_to(ROOT)) for file in files)
+    excluded = ("dfs/testing/", "dfs/wire/methods/")
+    return {name: (ROOT / name).read_text() for name in names if not name.startswith(excluded)}
+
+
+def declared():
+    """Each declaration, by the name under which the product refers to it."""
+    found = {}
+    for module in pkgutil.iter_modules(methods.__path__):
+        for name, value in vars(
+            importlib.import_module(f"{methods.__name__}.{module.name}")
+        ).items():
+            if isinstance(value, Method):
+                found[f"{module.name}.{name}"] = value
+    return found
+
+
+def test_the_catalogue_has_each_declaration_once():
+    assert sorted(method.name for method in declared().values()) == sorted(DECLARATIONS)
+
+
+def test_each_declaration_is_used():
+    used = {
+        name for text in sources().values() for name in re.findall(r"\b[a-z]+_rpc\.[A-Z_]+\b", text)
+    }
+    assert declared().keys() - used == set()
+
+
+def test_the_product_calls_no_method_by_name():
+    """mypy checks neither such a name nor its tuple."""
+    services = {name.partition(".")[0] for name in DECLARATIONS}
+    by_name = re.compile(rf'"(?:{"|".join(services)})\.[a-z]+"|rpc\.(?:call|request|cast)\b')
+    found = {name for name, text in sources().items() if by_name.search(text)}
+    assert found == {"dfs/rpc/calls.py"}
+
+
+def test_each_request_has_the_field_that_its_permission_concerns():
+    for method in DECLARATIONS.values():
+        fields = method.request.hints.keys()
+        if method.needs in (Permission.READ, Permission.WRITE, Permission.HISTORY):
+            assert len(fields & {"volume", "volumes"}) == 1, method
+        if method.needs in (Permission.READ_KEY, Permission.WRITE_KEY):
+            assert len(fields & {"key", "prefix"}) == 1, method
+
+
+def test_a_field_without_a_check_is_refused():
+    class Unchecked(NamedTuple):
+        size: int
+
+    method = Method("node.new", Unchecked, NO_FIELDS, senders=ANYBODY, repeatable=True)
+    with pytest.raises(TypeError, match=r"`size` of node\.new has no check"):
+        method.argument_types()
 
 
 def test_the_reference_page_matches_the_catalogue():

@@ -184,9 +184,11 @@ def test_the_commands_show_a_secret_only_once(site):
         command("key", "add", "alice")
 
 
-@pytest.mark.parametrize("method", ["kv.get", "kv.put", "kv.scan"])
-def test_a_grant_of_all_kv_keys_does_not_cover_access_keys(method):
-    assert GRANTS.refuses(method, (CLUSTER_SPACE, PREFIX))
+@pytest.mark.parametrize(
+    ("method", "rest"), [("kv.get", ({},)), ("kv.put", (b"", None, {})), ("kv.scan", (b"", 1, {}))]
+)
+def test_a_grant_of_all_kv_keys_does_not_cover_access_keys(method, rest):
+    assert GRANTS.refuses(method, (CLUSTER_SPACE, PREFIX, *rest))
 
 
 def test_the_stored_format():
