@@ -30,11 +30,12 @@ from dfs.client.data.contents import find_data
 from dfs.client.data.filelocks import FileLocks, LockSpec
 from dfs.client.data.files import Files
 from dfs.client.data.handles import DirHandle, FileHandle, HandleTable
-from dfs.client.data.openfile import OpenFile, WriteFate
+from dfs.client.data.openfile import OpenFile
 from dfs.client.data.quotas.quota import Quota
 from dfs.client.data.ranges import RangeOperations
 from dfs.client.data.removal import PendingRemoval, PendingRemovals
 from dfs.client.data.writing.earlier_writes import EarlierWrites
+from dfs.client.data.writing.write_failures import WriteFate
 from dfs.client.hard.outage_watch import GAVE_UP, OutageWatch
 from dfs.client.lookups import CurrentNames
 from dfs.client.posix import attributes, listing, namespace, privileges
@@ -896,7 +897,7 @@ class FileSystem:
         h = self.handles.file(handle)
 
         def synced(result: bool | DfsError) -> None:
-            then(result is True and not (self._errors.is_pending(h) or h.file.overdraft))
+            then(result is True and not (self._errors.is_pending(h) or h.file.failures.overdraft))
 
         return self._begin_fsync(h) and self.session.sync_with_callback(synced)
 
@@ -921,7 +922,7 @@ class FileSystem:
         h = self.handles.pop(handle)
         if not isinstance(h, FileHandle):
             return
-        if h.file.fate is WriteFate.FAILED:
+        if h.file.failures.fate is WriteFate.FAILED:
             self._drop_failed_writes(h)
         self._errors.closed(h.ino)
         await (self.locks.close(h) if h.locks else self.files.close(h.file))

@@ -163,7 +163,7 @@ class FileLocks:
                 elif self._must_report(file, handle):
                     # The lock must pass on, because its next owner may be the one to free space.
                     self._files.dirty.guard(file)
-                    file.failure_known = True
+                    file.failures.unlock_failed()
                     why = f"a lock has ended before they could be committed: {error}"
                     self._errors.record(file.ino, why).errno = error.errno
             if files:
@@ -177,7 +177,7 @@ class FileLocks:
         held = (lock for _, lock in self._locks.locks_on(locked.ino))
         if not (file.buffer and any(lock.kind == EXCLUSIVE for lock in held)):
             return False
-        return file.mtime >= locked.locked_since or not file.failure_known
+        return file.mtime >= locked.locked_since or not file.failures.failure_known
 
     async def _wait_for_closing(self, handle: FileHandle) -> None:
         """Wait until the locks of the file's closed handles have ended.
@@ -245,7 +245,7 @@ class FileLocks:
             if error.errno == errno.EIO or self._must_report(file, handle):
                 if handle not in self._closing:  # Otherwise no program receives the error.
                     for each in failures:
-                        each.failure_known = True
+                        each.failures.unlock_failed()
                 raise error
 
 

@@ -17,7 +17,7 @@ from dfs.client.data.contents import FileContents
 from dfs.client.data.file_table import FileTable
 from dfs.client.data.handles import FileHandle, HandleTable
 from dfs.client.data.listener import DataListener
-from dfs.client.data.openfile import OpenFile, WriteFate
+from dfs.client.data.openfile import OpenFile
 from dfs.client.data.orphans import OrphanPurger
 from dfs.client.data.quotas.quota import Quota
 from dfs.client.data.reader import FileReader
@@ -32,6 +32,7 @@ from dfs.client.data.writing.spill import InlineSpiller
 from dfs.client.data.writing.sync_prediction import SyncPredictor
 from dfs.client.data.writing.uploads import ChunkUploader
 from dfs.client.data.writing.write_errors import WriteErrors
+from dfs.client.data.writing.write_failures import WriteFate
 from dfs.client.data.writing.writeback import APPENDED, WriteBack
 from dfs.client.data.zeros import ZeroChunk
 from dfs.client.posix.attributes import MAX_SIZE, Attr, fs_error
@@ -216,7 +217,7 @@ class Files:
             length = max(0, MAX_SIZE - offset)
             offset = min(offset, MAX_SIZE)
         file = handle.file
-        if file.fate is not WriteFate.COMMIT:
+        if file.failures.fate is not WriteFate.COMMIT:
             await self._drop_if_superseded(file)
         # Another client may append first, so appended data has no offset until it is committed. A
         # reader that got it at the provisional one would skip that client's data, and then read
@@ -241,7 +242,7 @@ class Files:
     async def _drop_if_superseded(self, file: OpenFile) -> None:
         """Keep writes whose commit has failed from hiding the newer data of another client."""
         inode = await self._session.read(lambda txn: txn.get(items.inode_key(file.ino)))
-        if inode is not None and items.Inode.decode(inode).dataver != file.base_version:
+        if inode is not None and items.Inode.decode(inode).dataver != file.failures.base_version:
             await self.writeback.try_commit(file)  # It knows whether the change is its own.
 
     async def replay_writes(
@@ -249,12 +250,11 @@ class Files:
     ) -> None:
         """Buffer the (offset, data) that an earlier mount process left uncommitted.
 
-        `guard` is their `OpenFile.base_version` if they were `WriteFate.GUARDED`.
+        `guard` is their `WriteFailures.base_version` if they were `WriteFate.GUARDED`.
         """
         file = self.open(ino)
         if guard is not None:
-            file.base_version = guard
-            file.guard_writes()
+            file.failures.inherit_guard(guard)
         try:
             for offset, data in writes:
                 if offset == APPENDED:
@@ -264,6 +264,6 @@ class Files:
         except FsError as e:
             self.errors.report_losses((ino,), str(e))
         finally:
-            file.overdraft = None  # The earlier process has admitted these writes.
+            file.failures.overdraft_settled()  # The earlier process has admitted these writes.
             file.handles -= 1
             self.table.remove_if_unused(file)

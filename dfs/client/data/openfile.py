@@ -1,48 +1,26 @@
 """The client's state of one regular file that is open or has uncommitted writes."""
 
 from collections.abc import Sequence
-from enum import Enum, auto
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 import trio
 
+from dfs.client.data.writing.write_failures import OldFailureNames, WriteFailures
 from dfs.client.data.writing.writebuffer import DirtySegment, WriteBuffer
-from dfs.client.session.commit.commit_trace import CommitTrace
 
 if TYPE_CHECKING:
-    from dfs.errors import FsError
     from dfs.volume.extents import Extent
 
 
-class WriteFate(Enum):
-    """What may still become of the buffered writes of a file."""
-
-    COMMIT = auto()  # They are committed, like any write that races with another client's.
-    # A call has reported that their commit failed, or an unlock has gone ahead of them. They are
-    # committed only if no other client has changed the file since the first attempt.
-    GUARDED = auto()
-    # As GUARDED, and the failure of every one was reported. They end with the last writer.
-    FAILED = auto()
-
-
-class CommitInDoubt(NamedTuple):
-    """A commit that got no reply, so that its outcome is unknown."""
-
-    trace: CommitTrace
-    segments: list[DirtySegment]
-    has_appends: bool
-
-
-class OpenFile:
+class OpenFile(OldFailureNames):
     """The state that all handles of one file share. `FileTable` owns these objects."""
 
     __slots__ = (
         "_turn",
-        "append_rest", "append_start", "appender", "base_version", "buffer", "cached_extents",
-        "commit_count", "dirty_since", "error", "expected_writes", "failure_known", "fate",
-        "handles", "in_doubt", "ino", "mtime", "orphan", "overdraft", "previous_writes", "queued",
-        "quotas", "removed_elsewhere", "replaced_path", "reserved", "rewritten", "size",
-        "sync_count", "truncating_to", "unnamed", "writes",
+        "append_rest", "append_start", "appender", "buffer", "cached_extents", "commit_count",
+        "dirty_since", "expected_writes", "failures", "handles", "ino", "mtime", "orphan",
+        "previous_writes", "queued", "quotas", "removed_elsewhere", "replaced_path", "reserved",
+        "rewritten", "size", "sync_count", "truncating_to", "unnamed", "writes",
     )  # fmt: skip
 
     def __init__(self, ino: int) -> None:
@@ -63,15 +41,10 @@ class OpenFile:
         self.mtime = 0  # of the newest uncommitted write
         self.dirty_since = 0.0
         self.commit_count = 0
-        self.in_doubt: CommitInDoubt | None = None
-        self.error: FsError | None = None  # of a background commit; it refuses the next write
-        self.failure_known = False  # A call has failed because these writes were not committed.
-        self.fate = WriteFate.COMMIT
-        self.base_version: int | None = None  # `Inode.dataver` when the unfinished commits began
+        self.failures = WriteFailures()
         self.truncating_to = -1  # the size that a running truncation sets; -1: none is running
         self.reserved = 0  # bytes of quota for uncommitted growth
         self.quotas: tuple[int, ...] = ()  # the directories against whose quotas they count
-        self.overdraft: FsError | None = None  # of cached pages that were stored without room
         # Appends; see `dfs.client.data.writing.commits`.
         self.append_start = -1  # provisional offset of the appended data; -1: there is none
         self.appender: object = None  # the `FileHandle` that appended last
@@ -99,23 +72,6 @@ class OpenFile:
     def only_appends(self) -> bool:
         """Whether the buffer has writes, and they overwrite nothing."""
         return bool(self.buffer) and 0 <= self.append_start <= self.buffer.start
-
-    def guard_writes(self) -> None:
-        """Keep the writes of a failed commit from landing on another client's newer data."""
-        if self.base_version is not None and self.fate is WriteFate.COMMIT:
-            self.fate = WriteFate.GUARDED
-
-    def note_own_change(self) -> None:
-        """Record that this client has changed the content, and has left writes buffered."""
-        if self.base_version is not None:
-            self.base_version += 1
-
-    def forget_failures(self) -> None:
-        """Record that the writes of all earlier attempts have left the buffer."""
-        self.error = None
-        self.failure_known = False
-        self.fate = WriteFate.COMMIT
-        self.base_version = None
 
     def place_appended(self, size: int) -> int:
         """Return the offset of the appended data if the committed size is `size`."""

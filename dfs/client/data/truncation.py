@@ -173,6 +173,6 @@ class Truncator:
     def _finish(self, file: OpenFile, size: int, now: int) -> None:
         file.size = size
         file.cached_extents = None
-        file.note_own_change()
+        file.failures.changed_here()
         if file.buffer and not self._kernel_times:
             file.mtime = max(file.mtime, now)  # otherwise the next commit would set the time back

@@ -10,8 +10,8 @@ from dfs.base.formatting import printable
 from dfs.client.chunks.store import ChunkStore
 from dfs.client.data.files import Files
 from dfs.client.data.inode_paths import InodePaths
-from dfs.client.data.openfile import WriteFate
 from dfs.client.data.writing.write_errors import LossAudience
+from dfs.client.data.writing.write_failures import WriteFate
 from dfs.client.posix.namespace import Namespace
 from dfs.client.reintegration import merge
 from dfs.client.reintegration.conflict_copies import ConflictCopies
@@ -206,7 +206,7 @@ class Reintegration:
         foreign = {int.from_bytes(key[:8]) for key in keys}
         for ino in sorted(self._errors.uncommitted()):
             file = self._files.dirty.files.get(ino)
-            if file is None or file.orphan or file.fate is not WriteFate.COMMIT:
+            if file is None or file.orphan or file.failures.fate is not WriteFate.COMMIT:
                 continue  # No other client sees its writes, or their commit checks for itself.
             if self._files.commits.has_landed(file, self._last_commit):
                 continue

@@ -16,8 +16,9 @@ from typing import Any
 import trio
 
 from dfs.base.ids import ROOT_INO
-from dfs.client.data.openfile import OpenFile, WriteFate
+from dfs.client.data.openfile import OpenFile
 from dfs.client.data.writing import commits
+from dfs.client.data.writing.write_failures import WriteFate
 from dfs.client.filesystem import FileSystem
 from dfs.errors import DfsError, FsError
 from dfs.testing.clusters.whole_cluster import WholeCluster, make_whole_cluster
@@ -153,8 +154,8 @@ async def _write(
 @contextmanager
 def _broken(mutant: str | None) -> Iterator[None]:
     async def again(_self: commits.FileCommitter, file: OpenFile, _doubt: object) -> None:
-        file.in_doubt = None
-        file.fate = WriteFate.COMMIT  # Otherwise a failed fsync would prevent the repetition.
+        file.failures.doubt_resolved()
+        file.failures.fate = WriteFate.COMMIT  # A failed fsync would prevent the repetition.
 
     def fixed(_size: int, tail: int, _before: Any) -> int:
         return tail

@@ -31,7 +31,7 @@ from dfs.client.data.contents import (
     split_inline,
 )
 from dfs.client.data.file_table import FileTable
-from dfs.client.data.openfile import CommitInDoubt, OpenFile, WriteFate, append_offset
+from dfs.client.data.openfile import OpenFile, append_offset
 from dfs.client.data.quotas.quota import Quota
 from dfs.client.data.rewriting.compaction import Compactor
 from dfs.client.data.tasks import WaitingCaller
@@ -39,6 +39,7 @@ from dfs.client.data.writing.change_queue import ChangeQueues
 from dfs.client.data.writing.dirty import DirtyFiles
 from dfs.client.data.writing.uploads import ChunkUploader
 from dfs.client.data.writing.write_errors import WriteErrors
+from dfs.client.data.writing.write_failures import CommitInDoubt, WriteFate
 from dfs.client.data.writing.writebuffer import ChunkUpload, DirtySegment, WriteBuffer
 from dfs.client.posix.attributes import FLAG_XATTRS, REPLACED_XATTR, get_inode
 from dfs.client.session.commit.commit_trace import CommitTrace
@@ -123,7 +124,7 @@ class FileCommitter:
             return file.truncating_to < 0
         if (
             not self._session.rights(file.ino).writable
-            or file.in_doubt is not None
+            or file.failures.in_doubt is not None
             or file.orphan
             or file.queued
             or file.append_rest is not None
@@ -199,10 +200,10 @@ class FileCommitter:
 
         `then` runs at the end of the last transaction.
         """
-        if file.buffer and file.base_version is None:
-            file.base_version = self._cached_version(file.ino)
-        if file.in_doubt is not None:
-            await self._resolve_doubt(file, file.in_doubt)
+        if file.buffer and file.failures.base_version is None:
+            file.failures.commit_began(self._cached_version(file.ino))
+        if file.failures.in_doubt is not None:
+            await self._resolve_doubt(file, file.failures.in_doubt)
         if not file.buffer:
             return False
         if file.orphan and not file.handles:
@@ -320,7 +321,7 @@ class FileCommitter:
             if last:
                 return part, done
             self._remove_segments(file, part)
-            file.note_own_change()
+            file.failures.changed_here()
             file.cached_extents, file.size, file.rewritten = None, done[0], True
             self._quota.committed(file)
             if done[1]:
@@ -359,7 +360,8 @@ class FileCommitter:
                 raise _Dropped("the written data was discarded", errno.EIO)
             inode = get_inode(txn, ino)
             placed = new
-            if file.fate is not WriteFate.COMMIT and inode.dataver != file.base_version:
+            failures = file.failures
+            if failures.fate is not WriteFate.COMMIT and inode.dataver != failures.base_version:
                 why = "their commit had failed, and another client has changed the file since"
                 raise _Superseded(why, errno.EIO)
             if not inode.nlink and inode.flags & FLAG_XATTRS:
@@ -377,7 +379,7 @@ class FileCommitter:
     async def _transact(
         self, file: OpenFile, op: Callable[[Txn], _Result], oldest: int, attempt: CommitInDoubt
     ) -> _Result:
-        """Run one transaction. If its outcome stays unknown, keep `attempt` in `file.in_doubt`.
+        """Run one transaction. If its outcome stays unknown, keep `attempt` in `file.failures`.
 
         An append that keeps conflicting takes the file's append lock, so that it is not starved.
         """
@@ -402,7 +404,7 @@ class FileCommitter:
             return await self._session.transact(op, oldest=oldest, kept=True, sent=trace, turn=turn)
         except DfsError:
             if file.buffer is buffer and (trace.in_doubt or trace.committed):
-                file.in_doubt = attempt
+                file.failures.reply_lost(attempt)
             raise
         finally:
             del self._in_flight[file]
@@ -425,7 +427,7 @@ class FileCommitter:
 
         `last_commit` is that of the session that was just lost.
         """
-        attempt = file.in_doubt or self._in_flight.get(file)
+        attempt = file.failures.in_doubt or self._in_flight.get(file)
         if attempt is None or not file.buffer.consists_of(attempt.segments):
             return False
         trace = attempt.trace
@@ -442,16 +444,17 @@ class FileCommitter:
         if file.buffer is not buffer:
             return
         if committed is False or (committed is None and not doubt.has_appends):
-            file.in_doubt = None
+            file.failures.doubt_resolved()
             return
         try:  # The doubt must outlast an outage during this read.
             size = (await self._session.read(lambda txn: get_inode(txn, file.ino))).size
         except FsError as e:
             if e.errno == errno.ESTALE:  # The file was deleted.
-                file.in_doubt = None
+                file.failures.doubt_resolved()
             raise
         if file.buffer is buffer:
-            file.in_doubt, recorder = None, self._dirty.recorder
+            file.failures.doubt_resolved()
+            recorder = self._dirty.recorder
             self._remove_segments(file, doubt.segments)
             if not buffer:
                 recorder.data_committed(file.ino, recorder.position(file.ino))
@@ -479,7 +482,7 @@ class FileCommitter:
         if file.buffer.size:
             file.dirty_since = began
             self._dirty.files[file.ino] = file
-        file.forget_failures()
+        file.failures.writes_left()
         if file.replaced_path:
             why = "the version of another site has replaced the open file; open it again"
             self._errors.record(file.ino, why, self._errors.report.add(file.replaced_path, why))

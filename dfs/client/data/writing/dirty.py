@@ -7,8 +7,9 @@ import trio
 from dfs.base.allowance import MemoryAllowance
 from dfs.base.clock import Clock
 from dfs.client.data.file_table import FileTable
-from dfs.client.data.openfile import OpenFile, WriteFate
+from dfs.client.data.openfile import OpenFile
 from dfs.client.data.quotas.quota import Quota
+from dfs.client.data.writing.write_failures import WriteFate
 from dfs.client.data.writing.writebuffer import WriteBuffer
 from dfs.client.session.commit.change_recorder import ChangeRecorder
 
@@ -54,10 +55,11 @@ class DirtyFiles:
         self._wake = trio.Event()
 
     def guard(self, file: OpenFile) -> None:
-        """`OpenFile.guard_writes`, also for the next process of a `--survive` mount."""
-        file.guard_writes()
-        if file.fate is not WriteFate.COMMIT and file.base_version is not None:
-            self.recorder.data_guarded(file.ino, file.base_version)
+        """`WriteFailures.guard`, also for the next process of a `--survive` mount."""
+        failures = file.failures
+        failures.guard()
+        if failures.fate is not WriteFate.COMMIT and failures.base_version is not None:
+            self.recorder.data_guarded(file.ino, failures.base_version)
 
     def cut(self, file: OpenFile, size: int) -> bool:
         """Drop the file's writes beyond `size`, and return whether there were any."""
@@ -67,7 +69,7 @@ class DirtyFiles:
         self.recorder.data_truncated(file.ino, size)
         if not file.buffer:
             self.files.pop(file.ino, None)
-            file.forget_failures()
+            file.failures.writes_left()
         return file.buffer.size < before
 
     def drop(self, file: OpenFile) -> None:
@@ -79,8 +81,7 @@ class DirtyFiles:
         self._quota.release(file)
         file.buffer = WriteBuffer()
         file.append_start = -1
-        file.in_doubt = None
-        file.forget_failures()
+        file.failures.writes_dropped()
         self.files.pop(file.ino, None)
         self.recorder.data_committed(file.ino, self.recorder.position(file.ino))
         self._table.remove_if_unused(file)

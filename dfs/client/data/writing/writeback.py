@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Sequence
 import trio
 
 from dfs.base.codec import Buffer
-from dfs.client.data.openfile import OpenFile, WriteFate
+from dfs.client.data.openfile import OpenFile
 from dfs.client.data.orphans import OrphanPurger
 from dfs.client.data.quotas.quota import NO_ROOM, Quota
 from dfs.client.data.tasks import BackgroundTasks
@@ -24,6 +24,7 @@ from dfs.client.data.writing.commits import INLINE_LEASED, FileCommitter
 from dfs.client.data.writing.dirty import MAX_DIRTY, DirtyFiles
 from dfs.client.data.writing.sync_prediction import SyncPredictor
 from dfs.client.data.writing.uploads import ChunkUploader
+from dfs.client.data.writing.write_failures import WriteFate
 from dfs.client.data.writing.writebuffer import WINDOW
 from dfs.client.posix.attributes import MAX_SIZE, fs_error, get_inode
 from dfs.client.session.session import Session
@@ -82,8 +83,9 @@ class WriteBack:
         """
         if (gaps := self._session.view.gaps) and gaps.absent(keys := [inode_key(file.ino)]):
             await self._session.fetch(keys)  # Reintegration needs the version that is overwritten.
-        if file.error is not None and not (cached and file.error.errno in (errno.EIO, *NO_ROOM)):
-            _raise_write_back_error(file)
+        error = file.failures.error
+        if error is not None and not (cached and error.errno in (errno.EIO, *NO_ROOM)):
+            file.failures.refuse_write()
         self._session.check()
         length = len(data)
         if offset < 0:
@@ -122,8 +124,8 @@ class WriteBack:
         check: Callable[[], None] = _accept,
     ) -> int:
         """Buffer an append and return its provisional offset; see `FileSystem.append`."""
-        if file.error is not None and not cached:
-            _raise_write_back_error(file)
+        if file.failures.error is not None and not cached:
+            file.failures.refuse_write()
         self._session.check()
         if not cached and self._must_wait(len(data)):
             file.end_append()
@@ -188,14 +190,14 @@ class WriteBack:
             if e.errno in NO_ROOM:
                 quota.overdraw(file, end - start)
             if e.errno == errno.EDQUOT:  # In a full cluster, the commit itself fails.
-                file.overdraft = e
+                file.failures.quota_exceeded(e)
         return end - start  # at most; the next commit corrects the reservation
 
     def report_overdraft(self, file: OpenFile) -> None:
         """Raise EDQUOT once after cached data was stored beyond a quota, so the program stops."""
-        error = file.overdraft
-        file.overdraft = None
+        error = file.failures.overdraft
         if error is not None:
+            file.failures.overdraft_settled()
             raise error
 
     def _buffer(self, file: OpenFile, offset: int, data: Buffer, growth: int) -> None:
@@ -207,8 +209,8 @@ class WriteBack:
         before = buffer.size
         if not before:
             dirty.add(file)
-        elif file.fate is WriteFate.FAILED:
-            file.fate = WriteFate.GUARDED
+        elif file.failures.fate is WriteFate.FAILED:
+            file.failures.written_again()
         buffer.write(offset, data)
         # A client that appends first may arrive only after this process has died.
         may_move = 0 <= file.append_start <= offset and not self._session.exclusive
@@ -262,14 +264,11 @@ class WriteBack:
 
     def note_reported_failure(self, file: OpenFile, error: FsError) -> None:
         """Record that a writer's `fsync` or `close` has failed with this error."""
-        file.error = None
-        file.failure_known = True
-        self._dirty.guard(file)
         # Writes are not given up for lack of space. An exclusive session has no other writer to
         # harm, and its kernel would go on showing the data.
         may_give_up = error.errno == errno.EIO and not self._session.exclusive
-        if may_give_up and file.fate is WriteFate.GUARDED:
-            file.fate = WriteFate.FAILED
+        file.failures.sync_failed(may_give_up=may_give_up)
+        self._dirty.guard(file)
 
     async def try_commit(self, file: OpenFile) -> FsError | None:
         """Commit the file's writes. An error is returned, and kept for the file's next write."""
@@ -277,7 +276,7 @@ class WriteBack:
             await self._commits.commit(file)
         except FsError as e:
             if file.buffer:
-                file.error = file.error or e
+                file.failures.write_back_failed(e)
             file.dirty_since = self._clock.monotonic() + MAX_AGE  # delays the retry
             log.warning("write-back of inode %x: %s", file.ino, e)
             return e
@@ -385,20 +384,12 @@ class WriteBack:
                 await trio.sleep(MAX_AGE / 4)
 
 
-def _raise_write_back_error(file: OpenFile) -> None:
-    """Refuse one write after a failed background commit, so that the program stops in time."""
-    error = file.error
-    file.error = None
-    if error is not None:
-        raise error
-
-
 def _may_pack(file: OpenFile, window: int) -> bool:
     """Whether no unfinished transaction has to recognize its segments in this window.
 
     Packing replaces the segments, so an inline append in flight would be committed a second time.
     """
-    if file.in_doubt is not None:
+    if file.failures.in_doubt is not None:
         return False
     appending = file.append_start >= 0 and file.queued > 0
     return not appending or window * WINDOW >= file.append_start + INLINE_LEASED

@@ -18,6 +18,7 @@ from dfs.client.data.writing.change_queue import ChangeQueues
 from dfs.client.data.writing.commits import FileCommitter
 from dfs.client.data.writing.earlier_writes import EarlierWrites
 from dfs.client.data.writing.write_errors import WriteErrors
+from dfs.client.data.writing.write_failures import WriteFailures
 from dfs.client.reintegration.reintegrator import Reintegration
 from dfs.client.session.locking.lock_client import LockClient
 from dfs.client.session.session import Session
@@ -76,7 +77,7 @@ def _in_callers_task(*, truncations: bool) -> Callable[..., Any]:
 async def _truncate_then_cut(truncator: Truncator, file: OpenFile, size: int, *_: object) -> None:
     """Only a caller that is still there cuts the buffer and updates the cache."""
     now = truncator._clock.time_ns()
-    if file.in_doubt is not None:
+    if file.failures.in_doubt is not None:
         await truncator._commits.commit_in_turn(file)
     buffered = file.buffer.segments()
     await truncator._session.transact(
@@ -115,7 +116,7 @@ _PATCHES: dict[str, list[tuple[object, str, Callable[..., Any]]]] = {
     "early_rename": [(EarlierWrites, "require_committed", _ignore)],
     "narrow_unlock": [(FileLocks, "_files_to_commit", lambda _, handle: [handle.file])],
     "late_write": [
-        (OpenFile, "guard_writes", _ignore),
+        (WriteFailures, "guard", _ignore),
         (Reintegration, "_require_buffers_current", _agree),
     ],
     "provisional": [(FileReader, "read", _read_provisionally)],

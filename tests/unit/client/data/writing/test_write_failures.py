@@ -1,11 +1,16 @@
 """The transitions of a file's failure state, as the calls of a program cause them."""
 
+import ast
 import errno
+import re
+from pathlib import Path
 
 import pytest
 import trio
 
 from dfs.client.data.filelocks import LockSpec
+from dfs.client.data.openfile import OpenFile
+from dfs.client.data.writing.write_failures import WriteFailures, WriteFate
 from dfs.errors import FsError
 from tests.unit.client.support import filesystem, new_leader, read_file, write_file
 
@@ -24,7 +29,7 @@ class Program:
         self.file = fs.handles.file(handle).file
 
     def state(self):
-        failures = self.file
+        failures = self.file.failures
         words = {
             "dirty": self.file.buffer,
             f"base={failures.base_version}": failures.base_version is not None,
@@ -223,3 +228,65 @@ async def test_the_failure_state_follows_the_calls(story, monkeypatch):
             assert f"{error} {program.state()}".split() == expected.split(), line
         async with filesystem(leader, seed=2, mode="ro") as reader:
             assert await read_file(reader, ino) == content
+
+
+def assignments(source):
+    """Return the targets in `source` that may be a file's failure state, or a field of it."""
+    return [
+        ast.unparse(node)
+        for node in ast.walk(ast.parse(source))
+        if isinstance(node, ast.Attribute)
+        and not isinstance(node.ctx, ast.Load)
+        and node.attr in ("failures", *WriteFailures.__slots__)
+        and ast.unparse(node.value) != "self"
+    ]
+
+
+def test_no_other_module_assigns_the_failure_state():
+    root = Path(__file__).parents[5]
+    mentions_field = re.compile(rf"\.(failures|{'|'.join(WriteFailures.__slots__)})\b")
+    found = set()
+    for package in ("dfs/client", "fuse"):  # Other packages use handles, and see no `OpenFile`.
+        for path in (root / package).rglob("*.py"):
+            source = path.read_text()
+            if mentions_field.search(source):
+                found.update(assignments(source))
+    of_other_classes = {"fetch.error", "fetched.error", "request.error", "upload.error"}
+    assert found == of_other_classes
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "file.failures.fate = None",
+        "file.in_doubt, other = None, None",
+        "alias.base_version += 1",
+        "self.failures.error = None",
+        "handle.file.failures = None",
+    ],
+)
+def test_the_check_finds_an_assignment(line):
+    assert assignments(line)
+
+
+def test_the_table_lists_every_transition():
+    listed = re.findall(r"^ *\| `(\w+)`", WriteFailures.__doc__, re.MULTILINE)
+    methods = [name for name, member in vars(WriteFailures).items() if callable(member)]
+    assert methods == ["__init__", *listed]
+
+
+def test_a_failed_sync_gives_up_no_writes_whose_commit_has_not_begun():
+    failures = WriteFailures()
+    failures.sync_failed(may_give_up=True)
+    assert failures.fate is WriteFate.COMMIT
+
+
+def test_the_released_members_of_an_open_file_reach_the_same_state():
+    file = OpenFile(1)
+    file.base_version = 3
+    file.note_own_change()
+    file.guard_writes()
+    assert file.fate is file.failures.fate is WriteFate.GUARDED
+    assert file.failures.base_version == 4
+    file.forget_failures()
+    assert file.base_version is None

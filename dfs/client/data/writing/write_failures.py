@@ -1,0 +1,165 @@
+"""The failure state of one file's buffered writes, which decides whether they are kept."""
+
+from enum import Enum, auto
+from typing import NamedTuple
+
+from dfs.client.data.writing.writebuffer import DirtySegment
+from dfs.client.session.commit.commit_trace import CommitTrace
+from dfs.errors import FsError
+
+
+class WriteFate(Enum):
+    """What may still become of the buffered writes of a file."""
+
+    COMMIT = auto()  # They are committed, like any write that races with another client's.
+    # A call has reported that their commit failed, or an unlock has gone ahead of them. They are
+    # committed only if no other client has changed the file since the first attempt.
+    GUARDED = auto()
+    # As GUARDED, and the failure of every one was reported. They end with the last writer.
+    FAILED = auto()
+
+
+class CommitInDoubt(NamedTuple):
+    """A commit that got no reply, so that its outcome is unknown."""
+
+    trace: CommitTrace
+    segments: list[DirtySegment]
+    has_appends: bool
+
+
+class WriteFailures:
+    """What has gone wrong with a file's writes. Only the methods in this table change the fields.
+
+    | method              | `fate`                 | other fields                                  |
+    |---------------------|------------------------|-----------------------------------------------|
+    | `commit_began`      |                        | sets `base_version`, unless it is set         |
+    | `changed_here`      |                        | advances `base_version`, if it is set         |
+    | `write_back_failed` |                        | sets `error`, unless it is set                |
+    | `refuse_write`      |                        | clears `error`                                |
+    | `guard`             | COMMIT to GUARDED (1)  |                                               |
+    | `inherit_guard`     | COMMIT to GUARDED      | sets `base_version`                           |
+    | `unlock_failed`     |                        | sets `failure_known`                          |
+    | `sync_failed`       | COMMIT to GUARDED (1), | sets `failure_known`, clears `error`          |
+    |                     | GUARDED to FAILED (2)  |                                               |
+    | `written_again`     | FAILED to GUARDED      |                                               |
+    | `reply_lost`        |                        | sets `in_doubt`                               |
+    | `doubt_resolved`    |                        | clears `in_doubt`                             |
+    | `writes_left`       | any to COMMIT          | clears all but `in_doubt` and `overdraft`     |
+    | `writes_dropped`    | any to COMMIT          | clears all but `overdraft`                    |
+    | `quota_exceeded`    |                        | sets `overdraft`                              |
+    | `overdraft_settled` |                        | clears `overdraft`                            |
+
+    1. Only with a `base_version`. Without one, no commit of these writes has failed.
+    2. Only with `may_give_up`. One call can make both steps.
+
+    The fields are plain attributes because every write reads them.
+    """
+
+    __slots__ = ("base_version", "error", "failure_known", "fate", "in_doubt", "overdraft")
+
+    def __init__(self) -> None:
+        self.fate = WriteFate.COMMIT
+        self.base_version: int | None = None  # `Inode.dataver` when the unfinished commits began
+        self.error: FsError | None = None  # of a background commit; it refuses the next write
+        self.failure_known = False  # A call has failed because these writes were not committed.
+        self.in_doubt: CommitInDoubt | None = None
+        self.overdraft: FsError | None = None  # of cached pages that were stored without room
+
+    def commit_began(self, version: int) -> None:
+        """Record an attempt to commit the writes on top of this version of the content."""
+        if self.base_version is None:
+            self.base_version = version
+
+    def changed_here(self) -> None:
+        """Record that this client has changed the content, and has left writes buffered."""
+        if self.base_version is not None:
+            self.base_version += 1
+
+    def write_back_failed(self, error: FsError) -> None:
+        """Record the failure of a commit that no writer of the file was waiting for."""
+        self.error = self.error or error
+
+    def refuse_write(self) -> None:
+        """Raise the error of a background commit once, so that the program stops in time."""
+        error = self.error
+        self.error = None
+        if error is not None:
+            raise error
+
+    def guard(self) -> None:
+        """Keep the writes of a failed commit from landing on another client's newer data."""
+        if self.base_version is not None and self.fate is WriteFate.COMMIT:
+            self.fate = WriteFate.GUARDED
+
+    def inherit_guard(self, base_version: int) -> None:
+        """Restore the guard that an earlier mount process had put on the writes."""
+        self.base_version = base_version
+        self.guard()
+
+    def unlock_failed(self) -> None:
+        """Record that the end of a lock has reported that the writes are not committed."""
+        self.failure_known = True
+
+    def sync_failed(self, *, may_give_up: bool) -> None:
+        """Record that a writer's `fsync` or `close` has reported a failure."""
+        self.error = None
+        self.failure_known = True
+        self.guard()
+        if may_give_up and self.fate is WriteFate.GUARDED:
+            self.fate = WriteFate.FAILED
+
+    def written_again(self) -> None:
+        """Record a new write, which must not be given up with those whose failure was reported."""
+        if self.fate is WriteFate.FAILED:
+            self.fate = WriteFate.GUARDED
+
+    def reply_lost(self, attempt: CommitInDoubt) -> None:
+        """Record a commit that must not be repeated until its outcome is known."""
+        self.in_doubt = attempt
+
+    def doubt_resolved(self) -> None:
+        """Record that the commit in doubt no longer holds up the next one."""
+        self.in_doubt = None
+
+    def writes_left(self) -> None:
+        """Record that the writes of all earlier attempts were committed or truncated away."""
+        self.error = None
+        self.failure_known = False
+        self.fate = WriteFate.COMMIT
+        self.base_version = None
+
+    def writes_dropped(self) -> None:
+        """Record that the whole buffer was discarded."""
+        self.in_doubt = None
+        self.writes_left()
+
+    def quota_exceeded(self, error: FsError) -> None:
+        """Record that cached pages were accepted beyond a quota."""
+        self.overdraft = error
+
+    def overdraft_settled(self) -> None:
+        """Record that the overdraft is reported, or needs no report."""
+        self.overdraft = None
+
+
+def _forwarded(field: str) -> property:
+    return property(
+        lambda file: getattr(file.failures, field),
+        lambda file, value: setattr(file.failures, field, value),
+    )
+
+
+class OldFailureNames:
+    """COMPAT(0.5): the members of `OpenFile` that `failures` replaces; dfs does not use them."""
+
+    __slots__ = ()
+
+    base_version = _forwarded("base_version")
+    error = _forwarded("error")
+    failure_known = _forwarded("failure_known")
+    fate = _forwarded("fate")
+    forget_failures = _forwarded("writes_left")
+    guard_writes = _forwarded("guard")
+    in_doubt = _forwarded("in_doubt")
+    note_own_change = _forwarded("changed_here")
+    overdraft = _forwarded("overdraft")
