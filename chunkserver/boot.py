@@ -10,7 +10,6 @@ The number is stored in the file `boot`, which the gossip also uses.
 """
 
 import logging
-from typing import Any
 
 import trio
 
@@ -18,7 +17,9 @@ from dfs.cluster.map import CHUNK, METADATA, ClusterNode
 from dfs.daemon.gossip_driver import BOOT_FILE
 from dfs.env import Env, Priority
 from dfs.errors import ConfigError, DfsError
+from dfs.rpc import calls
 from dfs.rpc.mapkeeper import MapKeeper
+from dfs.wire.methods import node_rpc
 
 log = logging.getLogger(__name__)
 
@@ -90,16 +91,25 @@ class ChunkBoot:
         return True
 
     async def _register_with(self, node: ClusterNode, seen: list[tuple[int, bytes, str]]) -> None:
-        args: tuple[Any, ...] = (
-            self._node.number, self._node.node_id, self.boot, self.nonce, CHUNK,
-        )  # fmt: skip
+        request = node_rpc.NodeBootRequest(
+            number=self._node.number,
+            node_id=self._node.node_id,
+            boot=self.boot,
+            nonce=self.nonce,
+            role=CHUNK,
+        )
         try:
-            (boot, nonce), _ = await self._env.rpc.call(
-                node.address(METADATA), "node.boot", args, timeout=TIMEOUT, priority=Priority.HIGH
+            reply, _ = await calls.call(
+                self._env.rpc,
+                node.address(METADATA),
+                node_rpc.BOOT,
+                request,
+                timeout=TIMEOUT,
+                priority=Priority.HIGH,
             )
         except ConfigError:  # this server was removed from the cluster
             raise
         except DfsError as e:
             log.debug("node %s did not record the boot number: %s", node.name, e)
         else:
-            seen.append((boot, nonce, node.name))
+            seen.append((reply.boot, reply.nonce, node.name))

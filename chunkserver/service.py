@@ -5,11 +5,10 @@ reports the state.
 """
 
 import logging
-from typing import Any
 
 import trio
 
-from dfs.auth.grants import status_for
+from dfs.auth.user_status import status_for
 from dfs.chunkserver.accounts import UserAccounts
 from dfs.chunkserver.boot import ChunkBoot
 from dfs.chunkserver.handlers import ChunkHandlers
@@ -37,9 +36,12 @@ from dfs.daemon.gossip_driver import next_boot
 from dfs.daemon.health import Health, failing_workers, watch_disk, watch_map
 from dfs.daemon.metrics import MetricsPage
 from dfs.daemon.workers import handlers as worker_handlers
-from dfs.env import Env, Handler, Priority, Reply, RequestContext
+from dfs.env import Answer, Env, Handler, Priority, RequestContext
 from dfs.errors import DfsError, StoreFailed
+from dfs.rpc import calls
 from dfs.rpc.mapkeeper import MapKeeper
+from dfs.wire.methods import gc_rpc, map_rpc, node_rpc
+from dfs.wire.reports.node_status import NodeStatus
 
 log = logging.getLogger(__name__)
 
@@ -164,12 +166,15 @@ class ChunkNode:
 
     def handlers(self) -> dict[str, Handler]:
         """Return the handlers of all requests, by RPC name."""
+        own = [
+            calls.serve(node_rpc.PING, self._ping),
+            calls.serve(map_rpc.GET, self._get_map),
+            calls.serve(node_rpc.STATUS, self._get_status),
+            calls.serve(node_rpc.SPACE, self._get_space),
+            calls.serve(gc_rpc.COMPACT, self._compact),
+        ]
         return {
-            "ping": self._ping,
-            "map.get": self._get_map,
-            "node.status": self._get_status,
-            "node.space": self._get_space,
-            "gc.compact": self._compact,
+            **dict(own),
             **self.chunk_handlers.table(),
             **self.short_circuit.handlers(),
             **self.cycles.handlers(),
@@ -178,7 +183,7 @@ class ChunkNode:
             **({} if self.presence is None else self.presence.handlers()),
         }
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> NodeStatus:
         """Return the fields of `node.status`."""
         unreachable = () if self.presence is None else self.presence.gossip.unreachable()
         return self._status.fields(self.metrics_address) | {
@@ -187,7 +192,7 @@ class ChunkNode:
             "run": self.run_id,
             "repair_rate": self.settings.current.repair_rate,
             "out_after": self.settings.current.out_after,
-            "corruptions": tuple(map(tuple, self.corruptions.recent())),
+            "corruptions": tuple(self.corruptions.recent()),
         }
 
     def backlogs(self) -> dict[str, int]:
@@ -272,7 +277,7 @@ class ChunkNode:
 
     def _request_gc(self) -> None:
         for address in self._metadata_nodes():
-            self._env.rpc.cast(address, "gc.wanted", priority=Priority.BACKGROUND)
+            calls.notify(self._env.rpc, address, gc_rpc.WANTED, (), priority=Priority.BACKGROUND)
 
     def _gc_candidates(self, after: bytes, limit: int) -> list[bytes]:
         """List the stored chunks, and those awaiting repair, which may be garbage by now."""
@@ -280,22 +285,35 @@ class ChunkNode:
         missing = (i for i in self.repair.queue if i > after and not self.store.has(i))
         return sorted((*held, *missing))[:limit]
 
-    def _ping(self, _ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def _ping(
+        self, _ctx: RequestContext, _request: tuple[()], _data: memoryview
+    ) -> Answer[node_rpc.PingReply]:
         node_map = self._keeper()
-        return (ROLE, self._number, node_map.node(self._number).node_id, node_map.epoch), b""
+        node_id = node_map.node(self._number).node_id
+        reply = node_rpc.PingReply(
+            role=ROLE, number=self._number, node_id=node_id, map_epoch=node_map.epoch
+        )
+        return reply, b""
 
-    def _get_map(self, _ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
-        return (self._keeper().encode(),), b""
+    def _get_map(
+        self, _ctx: RequestContext, _request: map_rpc.MapGetRequest, _data: memoryview
+    ) -> Answer[map_rpc.MapGetReply]:
+        return map_rpc.MapGetReply(map=self._keeper().encode()), b""
 
-    def _get_status(self, ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
-        return (status_for(ctx.grants, self.status()),), b""
+    def _get_status(
+        self, ctx: RequestContext, _request: tuple[()], _data: memoryview
+    ) -> Answer[node_rpc.NodeStatusReply]:
+        return node_rpc.NodeStatusReply(status=status_for(ctx.grants, self.status())), b""
 
-    def _get_space(self, ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
-        return (status_for(ctx.grants, self._status.space()),), b""
+    def _get_space(
+        self, ctx: RequestContext, _request: tuple[()], _data: memoryview
+    ) -> Answer[node_rpc.NodeSpaceReply]:
+        return node_rpc.NodeSpaceReply(space=status_for(ctx.grants, self._status.space())), b""
 
-    def _compact(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
-        (size,) = args
-        self.compaction.reclaim(size)
+    def _compact(
+        self, _ctx: RequestContext, request: gc_rpc.GcCompactRequest, _data: memoryview
+    ) -> Answer[tuple[()]]:
+        self.compaction.reclaim(request.size)
         return (), b""
 
     async def _gossip_while_writable(self, presence: ChunkPresence) -> None:

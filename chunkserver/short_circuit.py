@@ -10,13 +10,14 @@ allocated until it resumes or exits.
 
 import contextlib
 import os
-from typing import Any
 
 from dfs.chunkserver.store.open_segments import segment_name
 from dfs.disk.real import RealDisk, translate
-from dfs.env import Env, Handler, Reply, RequestContext
+from dfs.env import Answer, Env, Handler, RequestContext
+from dfs.rpc import calls
 from dfs.rpc.descriptors import DescriptorServer, boot_id
 from dfs.rpc.endpoint import RpcEndpoint
+from dfs.wire.methods import chunk_rpc
 
 
 class ShortCircuitServer:
@@ -38,7 +39,7 @@ class ShortCircuitServer:
 
     def handlers(self) -> dict[str, Handler]:
         """Return the handler of `chunk.door`."""
-        return {"chunk.door": self._door}
+        return dict([calls.serve(chunk_rpc.DOOR, self._door)])
 
     async def run(self) -> None:
         """Serve the socket until cancelled."""
@@ -56,8 +57,15 @@ class ShortCircuitServer:
             fds.append(os.open(path, flags | os.O_DIRECT))
         return fds
 
-    def _door(self, ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def _door(
+        self, ctx: RequestContext, _request: tuple[()], _data: memoryview
+    ) -> Answer[chunk_rpc.ChunkDoorReply]:
         server = self.server
         if server is None or ctx.grants is not None:  # segments hold the chunks of all volumes
-            return (self._run_id, b"", "", b""), b""
-        return (self._run_id, boot_id(), server.name, server.token), b""
+            return chunk_rpc.ChunkDoorReply(
+                run=self._run_id, machine=b"", socket="", token=b""
+            ), b""
+        reply = chunk_rpc.ChunkDoorReply(
+            run=self._run_id, machine=boot_id(), socket=server.name, token=server.token
+        )
+        return reply, b""

@@ -2,7 +2,6 @@
 
 from collections import Counter
 from dataclasses import astuple, dataclass
-from typing import Any
 
 from dfs.base.ids import whole_id
 from dfs.chunkserver.accounts import UserAccounts
@@ -20,6 +19,7 @@ from dfs.daemon.workers import Worker, lines
 from dfs.env import Env
 from dfs.system.git_commit import COMMIT
 from dfs.version import VERSION
+from dfs.wire.reports.node_status import NodeSpace, NodeStatus
 
 ROLE = "chunkserver"
 MAX_LOST_IDS = 1000  # in one status
@@ -46,7 +46,7 @@ class ChunkserverStatus:
         """Count the chunks that this server has yet to hand over or to pull."""
         return self.hand_over.foreign() + self.catch_up.waiting
 
-    def space(self) -> dict[str, Any]:
+    def space(self) -> NodeSpace:
         """Return the fields of `node.space`."""
         total, free = self.env.disk.usage()
         return {
@@ -60,7 +60,7 @@ class ChunkserverStatus:
             "compacting": any(isinstance(w, Compaction) and w.is_reclaiming for w in self.workers),
         }
 
-    def fields(self, metrics_address: str) -> dict[str, Any]:
+    def fields(self, metrics_address: str) -> NodeStatus:
         """Return the fields of `node.status`."""
         node_map = self.peers.map()
         store = self.store

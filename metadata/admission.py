@@ -7,16 +7,17 @@ and needs no agreement. A restart discards it, and the operator simply creates a
 import logging
 import secrets
 from collections.abc import Callable
-from typing import Any
 
 import trio
 
 from dfs.auth.authority import FILE, CertificateAuthority
 from dfs.auth.credentials import NODE, OPERATOR, USER, PeerIdentity
 from dfs.auth.tickets import LoginTickets
-from dfs.cluster.map import ClusterMap
-from dfs.env import Env, Handler, Reply, RequestContext
+from dfs.cluster.map import ClusterMap, ClusterNode
+from dfs.env import Answer, Env, Handler, RequestContext
 from dfs.errors import ConfigError, Forbidden, InvalidArgument
+from dfs.rpc import calls
+from dfs.wire.methods import auth_rpc
 
 log = logging.getLogger(__name__)
 
@@ -68,7 +69,7 @@ class Admission:
         self._invited[token] = node_id, now + min(seconds, MAX_LIFETIME)
         return token
 
-    def _node(self, node_id: bytes) -> Any:
+    def _node(self, node_id: bytes) -> ClusterNode:
         node = next((node for node in self._get_map().nodes if node.node_id == node_id), None)
         if node is None:
             raise InvalidArgument(f"the cluster has no node with id {node_id.hex()}")
@@ -92,55 +93,79 @@ class Admission:
         log.info("%s has joined with an invitation", node.name)
         return certificates, authority if node.metadata_addr else b""
 
+    async def _issue(
+        self, identity: PeerIdentity, public_key: bytes
+    ) -> auth_rpc.AuthCertificatesReply:
+        uri = identity.uri()
+        authority = self._read_or_refuse()
+        certificates = await trio.to_thread.run_sync(_certify, authority, public_key, uri)
+        return auth_rpc.AuthCertificatesReply(certificates)
+
     def handlers(self) -> dict[str, Handler]:
         """All of `auth.*`."""
 
         async def authority(
-            _ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview
-        ) -> Reply:
+            _ctx: RequestContext, _request: tuple[()], _data: memoryview
+        ) -> Answer[auth_rpc.AuthAuthorityReply]:
             pem = self._read()
-            return (await trio.to_thread.run_sync(_certificate, pem) if pem else b"",), b""
+            certificate = await trio.to_thread.run_sync(_certificate, pem) if pem else b""
+            return auth_rpc.AuthAuthorityReply(certificate), b""
 
-        def invite(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
-            return (self.invite(*args),), b""
+        def invite(
+            _ctx: RequestContext, request: auth_rpc.AuthInviteRequest, _data: memoryview
+        ) -> Answer[auth_rpc.AuthTokenReply]:
+            return auth_rpc.AuthTokenReply(token=self.invite(request.node_id, request.seconds)), b""
 
-        async def certify(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
-            name, public_key = args
-            uri = PeerIdentity(USER, name).uri()
-            authority = self._read_or_refuse()
-            return (await trio.to_thread.run_sync(_certify, authority, public_key, uri),), b""
+        async def certify(
+            _ctx: RequestContext, request: auth_rpc.AuthCertifyRequest, _data: memoryview
+        ) -> Answer[auth_rpc.AuthCertificatesReply]:
+            return await self._issue(PeerIdentity(USER, request.name), request.public_key), b""
 
-        async def operator(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
-            id_, public_key = args
-            uri = PeerIdentity(OPERATOR, id_.hex()).uri()
-            authority = self._read_or_refuse()
-            return (await trio.to_thread.run_sync(_certify, authority, public_key, uri),), b""
+        async def operator(
+            _ctx: RequestContext, request: auth_rpc.AuthOperatorRequest, _data: memoryview
+        ) -> Answer[auth_rpc.AuthCertificatesReply]:
+            identity = PeerIdentity(OPERATOR, request.id.hex())
+            return await self._issue(identity, request.public_key), b""
 
-        def volumes(ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+        def volumes(
+            ctx: RequestContext, _request: tuple[()], _data: memoryview
+        ) -> Answer[auth_rpc.AuthVolumesReply]:
             if ctx.grants is None:
-                return (None,), b""
-            granted = ctx.grants.volumes.items()
-            return (tuple((name, volume, writes) for volume, (name, writes) in granted),), b""
+                return auth_rpc.AuthVolumesReply(volumes=None), b""
+            granted = tuple(
+                auth_rpc.AuthVolumeGrant(name, volume, writes)
+                for volume, (name, writes) in ctx.grants.volumes.items()
+            )
+            return auth_rpc.AuthVolumesReply(volumes=granted), b""
 
-        async def join(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
-            return await self.join(*args), b""
+        async def join(
+            _ctx: RequestContext, request: auth_rpc.AuthJoinRequest, _data: memoryview
+        ) -> Answer[auth_rpc.AuthJoinReply]:
+            certificates, authority = await self.join(request.token, request.public_key)
+            return auth_rpc.AuthJoinReply(certificates, authority), b""
 
-        def ticket(ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
-            return (self._tickets.issue(ctx.identity),), b""
+        def ticket(
+            ctx: RequestContext, _request: tuple[()], _data: memoryview
+        ) -> Answer[auth_rpc.AuthTokenReply]:
+            return auth_rpc.AuthTokenReply(token=self._tickets.issue(ctx.identity)), b""
 
-        def redeem(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
-            return (self._tickets.redeem(*args),), b""
+        def redeem(
+            _ctx: RequestContext, request: auth_rpc.AuthRedeemRequest, _data: memoryview
+        ) -> Answer[auth_rpc.AuthRedeemReply]:
+            return auth_rpc.AuthRedeemReply(identity=self._tickets.redeem(request.token)), b""
 
-        return {
-            "auth.authority": authority,
-            "auth.invite": invite,
-            "auth.join": join,
-            "auth.certify": certify,
-            "auth.operator": operator,
-            "auth.volumes": volumes,
-            "auth.ticket": ticket,
-            "auth.redeem": redeem,
-        }
+        return dict(
+            [
+                calls.serve(auth_rpc.AUTHORITY, authority),
+                calls.serve(auth_rpc.INVITE, invite),
+                calls.serve(auth_rpc.JOIN, join),
+                calls.serve(auth_rpc.CERTIFY, certify),
+                calls.serve(auth_rpc.CERTIFY_OPERATOR, operator),
+                calls.serve(auth_rpc.VOLUMES, volumes),
+                calls.serve(auth_rpc.TICKET, ticket),
+                calls.serve(auth_rpc.REDEEM, redeem),
+            ]
+        )
 
 
 def _certificate(pem: bytes) -> bytes:

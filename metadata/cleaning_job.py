@@ -10,6 +10,8 @@ from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import DfsError
 from dfs.metadata.leader.clients.exclusion import YIELDING_SESSION
 from dfs.metadata.recode_job import require_yielding_sessions
+from dfs.rpc import calls
+from dfs.wire.methods import gc_rpc
 
 log = logging.getLogger(__name__)
 
@@ -45,6 +47,8 @@ async def _request_gc(cluster: Cluster) -> None:
     for node in current.nodes:
         if node.metadata_addr:
             try:
-                await cluster.rpc.call(node.address(METADATA), "gc.wanted", timeout=TIMEOUT)
+                await calls.call(
+                    cluster.rpc, node.address(METADATA), gc_rpc.WANTED, (), timeout=TIMEOUT
+                )
             except DfsError as e:  # The next regular cycle frees the chunks.
                 log.debug("node %s did not take the request for a GC cycle: %s", node.name, e)

@@ -11,7 +11,6 @@ garbage. A cycle is *held up* if its report gives a reason why something was not
 import contextlib
 from collections.abc import Awaitable, Callable
 from math import inf
-from typing import Any
 
 import trio
 
@@ -20,12 +19,15 @@ from dfs.base.formatting import count, human_size
 from dfs.base.ids import SYSTEM_VOLUME
 from dfs.cluster.map import ROLES, ClusterMap
 from dfs.daemon.workers import PAUSED, RUNNING, Worker
-from dfs.env import Env, Handler, Priority, Reply, RequestContext
+from dfs.env import Answer, Env, Handler, Priority, RequestContext
 from dfs.errors import DfsError, DiskFull
 from dfs.metadata.gc_database import FILE, MIN_FREE, DatabasePlace
 from dfs.metadata.leader.routing import VolumeDispatcher
+from dfs.rpc import calls
 from dfs.system.scheduling.beat import round_to_beat
 from dfs.volume.history_budget import HistoryUsage
+from dfs.wire.methods import gc_rpc, node_rpc
+from dfs.wire.reports.gc_status import GcCycleResult, GcCycleStatus
 
 CYCLE_INTERVAL = 60.0  # seconds between cycles
 NEED = (
@@ -43,17 +45,17 @@ URGENT_CYCLES = 4  # cycles after which all current garbage is deleted
 USEFUL_BYTES = 1 << 20  # Cycles and small commits leave less garbage than this all the time.
 JOB = "dfs.metadata.gc.job"
 
-Collect = Callable[[bool, bool], Awaitable[dict[str, Any]]]  # urgent, dry -> the round's report
+Collect = Callable[[bool, bool], Awaitable[GcCycleResult]]  # urgent, dry -> the round's report
 
 
 def in_process(env: Env, get_map: Callable[[], ClusterMap]) -> Collect:
     """Return a `Collect` that runs in a worker process."""
     place = DatabasePlace(env.disk)
 
-    async def collect(urgent: bool, dry: bool) -> dict[str, Any]:
+    async def collect(urgent: bool, dry: bool) -> GcCycleResult:
         args = get_map().encode(), place.choose(), urgent, dry
         try:
-            report: dict[str, Any] = await env.processes.run(f"{JOB}:collect", *args)
+            report: GcCycleResult = await env.processes.run(f"{JOB}:collect", *args)
         except DiskFull:
             place.leave_disk()
             raise
@@ -92,7 +94,7 @@ class Collector(Worker):
         self._in_vain = 0  # the last of them if it found nothing to free, otherwise 0
         self.freed_in = 0  # the last of them that made progress; see `_makes_progress`
         self._held_since = inf  # since when every cycle was held up; `inf` if the last was not
-        self.report: dict[str, Any] = {}  # of the last cycle; empty if another node runs the GC
+        self.report: GcCycleStatus = {}  # of the last cycle; empty if another node runs the GC
         self._families: dict[bytes, int] = {}  # of that cycle; see `RefCounts.families`
         self.history: dict[bytes, HistoryUsage] = {}  # of that cycle, by volume ID
         self._history_share = 0.0  # of that cycle
@@ -139,7 +141,8 @@ class Collector(Worker):
             if urgent:
                 self._interval = self._retry = min(self._usual, 2 * self._retry)
             raise
-        self.report = report = {**report, "held_up": [*holds, *report["held_up"]]}
+        report = {**report, "held_up": [*holds, *report["held_up"]]}
+        self.report = report
         self._families = dict(report.pop("families", ()))
         usages = map(HistoryUsage._make, report.pop("history", ()))
         self.history = {usage.volume_id: usage for usage in usages}
@@ -165,7 +168,7 @@ class Collector(Worker):
             f" {human_size(report['deleted_bytes'])}{held}"
         )
         self.did(report["deleted"], report["deleted_bytes"])
-        return int(report["deleted"])
+        return report["deleted"]
 
     async def watch_disks(self) -> None:
         """Start a cycle as soon as a disk fills up, because writers may be fast."""
@@ -184,12 +187,15 @@ class Collector(Worker):
                 if not node.address(role):
                     continue
                 with contextlib.suppress(DfsError):  # the next cycle reports unresponsive nodes
-                    (space,), _ = await self._env.rpc.call(
+                    reply, _ = await calls.call(
+                        self._env.rpc,
                         node.address(role),
-                        "node.space",
+                        node_rpc.SPACE,
+                        (),
                         timeout=POLL_TIMEOUT,
                         priority=Priority.BACKGROUND,
                     )
+                    space = reply.space
                     # Before the first cycle, the first reply stands in for its survey.
                     first_alarm = space["disk_free"] - space["disk_room"] // FIRST_ALARM
                     alarm = self._alarms.setdefault((role, node.number), first_alarm)
@@ -223,7 +229,8 @@ class Collector(Worker):
         """Return (reclaimable, total) uncompressed chunk bytes; zeros on other nodes."""
         if not self.report:
             return 0, 0
-        waiting, used = (self.report["totals"][k] for k in ("waiting_bytes", "chunk_bytes"))
+        waiting = self.report["totals"]["waiting_bytes"]
+        used = self.report["totals"]["chunk_bytes"]
         # Callers apply the ratio to stored bytes, and history may compress better than other data.
         history = min(self.report["reclaimable"], round(self._history_share * (used + waiting)))
         return history + waiting, used + waiting
@@ -238,7 +245,7 @@ class Collector(Worker):
         reasons = self.report.get("held_up")
         return (self._ended - self._held_since, reasons[0]) if reasons else (0.0, "")
 
-    def statistics(self) -> dict[str, Any]:
+    def statistics(self) -> dict[str, object]:
         """The numbers of the last cycle; empty if another node runs the GC."""
         last = self.report
         return {**last, **last["totals"], "held": len(last["held_up"])} if last else {}
@@ -246,43 +253,60 @@ class Collector(Worker):
     def handlers(self) -> dict[str, Handler]:
         """`gc.status`, `gc.run`, `gc.wanted`, `gc.why`, `gc.family` and `gc.history`."""
 
-        def status(_ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
-            return (self._volumes.leads(SYSTEM_VOLUME), self.report, self.status()), b""
+        def status(
+            _ctx: RequestContext, _request: tuple[()], _data: memoryview
+        ) -> Answer[gc_rpc.GcStatusReply]:
+            collects = self._volumes.leads(SYSTEM_VOLUME)
+            return gc_rpc.GcStatusReply(collects, report=self.report, worker=self.status()), b""
 
-        def run(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
-            self.run_urgently(dry=bool(args and args[0]))
+        def run(
+            _ctx: RequestContext, request: gc_rpc.GcRunRequest, _data: memoryview
+        ) -> Answer[tuple[()]]:
+            self.run_urgently(dry=bool(request.dry))
             return (), b""
 
-        def wanted(_ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+        def wanted(
+            _ctx: RequestContext, _request: tuple[()], _data: memoryview
+        ) -> Answer[tuple[()]]:
             self.request_space()
             return (), b""
 
-        async def why(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        async def why(
+            _ctx: RequestContext, request: gc_rpc.GcWhyRequest, _data: memoryview
+        ) -> Answer[gc_rpc.GcWhyReply]:
             if not self.report:
-                return (None,), b""
+                return gc_rpc.GcWhyReply(chunks=None), b""
             path = self._env.disk.path(FILE)
-            return (tuple(await self._env.processes.run(f"{JOB}:about", path, args[0])),), b""
+            chunks = await self._env.processes.run(f"{JOB}:about", path, request.prefix)
+            return gc_rpc.GcWhyReply(tuple(chunks)), b""
 
-        def family(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
-            return (self._families.get(args[0], 0) if self.report else None,), b""
+        def family(
+            _ctx: RequestContext, request: gc_rpc.GcFamilyRequest, _data: memoryview
+        ) -> Answer[gc_rpc.GcFamilyReply]:
+            size = self._families.get(request.salt, 0) if self.report else None
+            return gc_rpc.GcFamilyReply(size), b""
 
-        def history(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
-            (volume,) = args
+        def history(
+            _ctx: RequestContext, request: gc_rpc.GcHistoryRequest, _data: memoryview
+        ) -> Answer[gc_rpc.GcHistoryReply]:
             known = {} if self.history_counted is None else self.history
-            wanted = [volume] if volume else list(known)
-            return (tuple(tuple(known[key]) for key in wanted if key in known),), b""
+            wanted = [request.volume] if request.volume else list(known)
+            usages = tuple(known[key] for key in wanted if key in known)
+            return gc_rpc.GcHistoryReply(usages), b""
 
-        return {
-            "gc.status": status,
-            "gc.run": run,
-            "gc.wanted": wanted,
-            "gc.why": why,
-            "gc.family": family,
-            "gc.history": history,
-        }
+        return dict(
+            [
+                calls.serve(gc_rpc.STATUS, status),
+                calls.serve(gc_rpc.RUN, run),
+                calls.serve(gc_rpc.WANTED, wanted),
+                calls.serve(gc_rpc.WHY, why),
+                calls.serve(gc_rpc.FAMILY, family),
+                calls.serve(gc_rpc.HISTORY, history),
+            ]
+        )
 
 
-def _may_free_space(report: dict[str, Any]) -> bool:
+def _may_free_space(report: GcCycleStatus) -> bool:
     """Whether this cycle has freed space, or later cycles could."""
     if not report["swept"] or report.get("unfinished"):
         return True
@@ -290,7 +314,7 @@ def _may_free_space(report: dict[str, Any]) -> bool:
     return any(found) or bool(report.get("expiring"))
 
 
-def _makes_progress(report: dict[str, Any]) -> bool:
+def _makes_progress(report: GcCycleStatus) -> bool:
     """Whether this cycle justifies a wait without a time limit.
 
     `_may_free_space` does not. It stays true while deletion is held up, and while any volume

@@ -6,18 +6,19 @@ mirrors or sites. `dfs/geo/README.md` has the design.
 
 from collections.abc import Callable
 from math import inf
-from typing import Any
 
 from dfs.base.formatting import count
 from dfs.base.ids import SYSTEM_VOLUME
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.daemon.job_host import JobHost
 from dfs.daemon.metrics import MetricsPage
-from dfs.env import Env, Handler, Reply, RequestContext
+from dfs.env import Answer, Env, Handler, RequestContext
 from dfs.errors import DfsError, NotFound
 from dfs.metadata.leader.routing import VolumeDispatcher
+from dfs.rpc import calls
 from dfs.rpc.cluster_keys import read_or_stale
-from dfs.wire.geo_report import IN_USE_KEY, MIRROR, SOURCE, GeoReport
+from dfs.wire.geo_report import IN_USE_KEY, MIRROR, SOURCE, EncodedGeoReport, GeoReport
+from dfs.wire.methods import geo_rpc
 
 JOB = "dfs.metadata.geo_job:replicate"
 CHECK, CHECK_UNUSED = 2.0, 60.0  # seconds between checks whether this node must run the process
@@ -37,7 +38,7 @@ class GeoHost(JobHost):
         self._number = number
         self._volumes = volumes
         self._get_map = get_map
-        self._reports: dict[bytes, dict[str, Any]] = {}
+        self._reports: dict[bytes, EncodedGeoReport] = {}
         self._reported_at = -inf
         self._ahead = 0  # ns by which this process's clock is at least ahead of the worker's
 
@@ -78,22 +79,34 @@ class GeoHost(JobHost):
         """`geo.report`, `geo.status` and `geo.wake`."""
         clock = self._env.clock
 
-        def report(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
-            self._reports, self._ahead = args
+        def report(
+            _ctx: RequestContext, request: geo_rpc.GeoReportRequest, _data: memoryview
+        ) -> Answer[geo_rpc.GeoReportReply]:
+            self._reports = request.reports
+            self._ahead = request.ahead
             self._reported_at = clock.monotonic()
-            return (clock.elapsed_ns(),), b""
+            return geo_rpc.GeoReportReply(elapsed_ns=clock.elapsed_ns()), b""
 
-        def status(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
-            found = self._reports.get(args[0])
+        def status(
+            _ctx: RequestContext, request: geo_rpc.GeoStatusRequest, _data: memoryview
+        ) -> Answer[geo_rpc.GeoStatusReply]:
+            found = self._reports.get(request.volume)
             if found is None or clock.monotonic() > self._reported_at + REPORT_LIFETIME:
                 raise NotFound("this node does not replicate the volume")
-            return (found, clock.elapsed_ns() - self._ahead), b""
+            elapsed_ns = clock.elapsed_ns() - self._ahead
+            return geo_rpc.GeoStatusReply(report=found, elapsed_ns=elapsed_ns), b""
 
-        def wake(_ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+        def wake(_ctx: RequestContext, _request: tuple[()], _data: memoryview) -> Answer[tuple[()]]:
             self.wake()
             return (), b""
 
-        return {"geo.report": report, "geo.status": status, "geo.wake": wake}
+        return dict(
+            [
+                calls.serve(geo_rpc.REPORT, report),
+                calls.serve(geo_rpc.STATUS, status),
+                calls.serve(geo_rpc.WAKE, wake),
+            ]
+        )
 
     def measure(self, page: MetricsPage) -> None:
         """Add the metrics of the replicated volumes. Metrics are public, so they name no volume."""

@@ -5,11 +5,12 @@ quorum, so a lost quorum is logged too, and each side of a network partition kee
 """
 
 from collections.abc import Callable
-from typing import Any
 
 from dfs.cluster.map import ClusterMap
 from dfs.daemon.job_host import JobHost
-from dfs.env import Env, Reply, RequestContext
+from dfs.env import Answer, Env, RequestContext
+from dfs.wire.message_format import WireTuple
+from dfs.wire.methods import node_rpc
 
 JOB = "dfs.metadata.health_job:watch"
 FIRST = 60.0  # seconds in which the other daemons of a starting cluster can come up
@@ -49,11 +50,17 @@ class HealthHost(JobHost):
         self.progress = f"health checks are logged by {current.name_of(first)}"
         return first == self._number
 
-    def on_report(self, _ctx: RequestContext, args: tuple[Any, ...], data: memoryview) -> Reply:
+    def on_report(
+        self, _ctx: RequestContext, args: WireTuple, data: memoryview
+    ) -> Answer[tuple[()]]:
         """Serve `health.report`."""
-        self.since, self.audits, self.failures = args[0], bytes(data), 0
+        self.since = node_rpc.HEALTH_REPORT.request.decode(args).since
+        self.audits = bytes(data)
+        self.failures = 0
         return (), b""
 
-    def on_audits(self, _ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def on_audits(
+        self, _ctx: RequestContext, _args: WireTuple, _data: memoryview
+    ) -> Answer[tuple[()]]:
         """Serve `health.audits`."""
         return (), self.audits

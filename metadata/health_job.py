@@ -11,8 +11,10 @@ from dfs.errors import DfsError
 from dfs.monitor.loss_audit import LossAudit
 from dfs.monitor.poller import ClusterMonitor
 from dfs.monitor.report import VolumeSummary
+from dfs.rpc import calls
 from dfs.system.log_level import configure_log_level
 from dfs.system.memory.python_gc import freeze_startup_objects
+from dfs.wire.methods import node_rpc
 
 log = logging.getLogger(__name__)
 
@@ -40,8 +42,13 @@ async def watch(map_bytes: bytes, number: int) -> None:
             try:
                 if shared != (since, audits):
                     shared = None  # A call that fails may still have arrived.
-                    await cluster.rpc.call(
-                        address, "health.report", (since,), audits, timeout=INTERVAL
+                    await calls.call(
+                        cluster.rpc,
+                        address,
+                        node_rpc.HEALTH_REPORT,
+                        node_rpc.HealthReportRequest(since),
+                        audits,
+                        timeout=INTERVAL,
                     )
                     shared = since, audits
                 if report.volumes_known:

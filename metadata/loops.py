@@ -3,10 +3,8 @@
 These loops run on demand and cannot be paused, because that would only fill the disk.
 """
 
-from typing import Any
-
 from dfs.base.clock import Clock
-from dfs.daemon.workers import ListedWorker, ObservedLoop
+from dfs.daemon.workers import ListedWorker, LoopObservation, ObservedLoop
 from dfs.metadata.journal.host import JournalHost
 from dfs.metadata.leader.routing import VolumeDispatcher
 from dfs.metadata.maps.membership import NodeMembership
@@ -18,7 +16,7 @@ def loops(
 ) -> tuple[ListedWorker, ...]:
     """The loops of the store, the journal log and the checkpoints."""
 
-    def flush() -> dict[str, Any]:
+    def flush() -> LoopObservation:
         s = store.statistics()
         return {
             "state": "running" if s["frozen"] else "waiting",
@@ -26,7 +24,7 @@ def loops(
             "progress": f"{s['frozen']} full memtables, {s['memtable_bytes']} bytes in memory",
         }
 
-    def merge() -> dict[str, Any]:
+    def merge() -> LoopObservation:
         s = store.statistics()
         return {
             "items": s["merges"],
@@ -34,7 +32,7 @@ def loops(
             "last_error": store.errors[-1] if store.errors else "",
         }
 
-    def tidy() -> dict[str, Any]:
+    def tidy() -> LoopObservation:
         s = journals.statistics()
         return {
             "items": s.get("batches", 0),
@@ -42,7 +40,7 @@ def loops(
             f"{s.get('segments', 0)} segments are live",
         }
 
-    def checkpoint() -> dict[str, Any]:
+    def checkpoint() -> LoopObservation:
         s = homes.statistics()
         return {"progress": f"this node leads {s['owned']} of {s['volumes']} volumes"}
 
@@ -57,7 +55,7 @@ def loops(
 def life_loops(clock: Clock, life: NodeMembership) -> tuple[ListedWorker, ...]:
     """The loops that follow the cluster map."""
 
-    def rebalance() -> dict[str, Any]:
+    def rebalance() -> LoopObservation:
         s = life.rebalance.statistics()
         return {
             "progress": f"{s['left']} partitions to push, {s['sent']} bytes sent",
@@ -65,11 +63,11 @@ def life_loops(clock: Clock, life: NodeMembership) -> tuple[ListedWorker, ...]:
             "last_error": "; ".join(map(str, s["failing"])),
         }
 
-    def moves() -> dict[str, Any]:
+    def moves() -> LoopObservation:
         s = life.moves.statistics()
         return {"items": s["moved"], "progress": f"{s['moving']} moving, {s['waiting']} waiting"}
 
-    def driver() -> dict[str, Any]:
+    def driver() -> LoopObservation:
         return {"progress": "; ".join(life.driver.waiting)}
 
     return (

@@ -4,10 +4,10 @@ The values come from each part's `statistics()`. A part that is not running has 
 """
 
 from collections.abc import Iterable, Mapping
-from typing import Any
 
 from dfs.cluster.map import METADATA, ROLES, ClusterMap
 from dfs.daemon.metrics import COUNTER, GAUGE, MetricsPage, MetricSpec
+from dfs.wire.reports.node_status import KeyspaceStatus
 
 STORE = (
     MetricSpec("bytes", GAUGE, "lsm_bytes", "Size of the metadata store's tables"),
@@ -168,12 +168,12 @@ def measure(
     m: ClusterMap,
     number: int,
     *,
-    store: Mapping[str, Any],
-    journals: Mapping[str, Any],
-    homes: Mapping[str, Any],
-    intents: Mapping[str, Any] | None = None,
-    kv: Mapping[str, Any] | None = None,
-    collector: Mapping[str, Any] | None = None,
+    store: Mapping[str, object],
+    journals: Mapping[str, object],
+    homes: Mapping[str, object],
+    intents: Mapping[str, object] | None = None,
+    kv: Mapping[str, object] | None = None,
+    collector: Mapping[str, object] | None = None,
     waits: int = 0,
 ) -> None:
     """Everything a running metadata node counts."""
@@ -199,7 +199,7 @@ def measure(
     page.table(COLLECTOR, collector or {})
 
 
-def measure_keyspaces(page: MetricsPage, keyspaces: Iterable[Mapping[str, Any]]) -> None:
+def measure_keyspaces(page: MetricsPage, keyspaces: Iterable[KeyspaceStatus]) -> None:
     """This node's estimate of the usage of each keyspace that is not strict."""
     for row in keyspaces:
         if "bytes" in row:

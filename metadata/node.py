@@ -13,7 +13,7 @@ from typing import Any
 
 import trio
 
-from dfs.auth.grants import status_for
+from dfs.auth.user_status import status_for
 from dfs.base.disk_limits import DiskLevel, DiskLimits, DiskWatch
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.daemon import credential_rollout
@@ -23,7 +23,7 @@ from dfs.daemon.job_pool import WorkerProcesses, run_dedicated
 from dfs.daemon.metrics import MetricsPage, measure_disk_level, measure_members
 from dfs.daemon.workers import ListedWorker, lines
 from dfs.daemon.workers import handlers as worker_handlers
-from dfs.env import Env, Handler, Reply, RequestContext
+from dfs.env import Answer, Env, Handler, RequestContext
 from dfs.errors import DfsError, DiskFull
 from dfs.metadata.admission import Admission
 from dfs.metadata.blobs import MAX_HINTS
@@ -67,18 +67,29 @@ from dfs.metadata.sync.workers import AntiEntropyWorker
 from dfs.metadata.sync.workers import workers as sync_workers
 from dfs.metadata.sync.zones import ZoneSettlement
 from dfs.metadata.user_history import UserHistoryService
+from dfs.rpc import calls
 from dfs.rpc.blobs import BlobClient
 from dfs.rpc.budget import WriteBudget
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.system.git_commit import COMMIT
 from dfs.version import VERSION
+from dfs.wire.methods import auth_rpc, gc_rpc, lsm_rpc, map_rpc, node_rpc
+from dfs.wire.reports.node_status import LimitUse, NodeSpace, NodeStatus, RedundancyStatus
 
 # Served before a majority has recorded this start, because the other nodes may still have to join.
 EARLY = (
-    "ping", "map.get", "node.status", "node.space", "node.survey", "node.boot", "node.lineage",
-    "auth.authority", "auth.invite", "auth.join",
-)  # fmt: skip
+    node_rpc.PING,
+    map_rpc.GET,
+    node_rpc.STATUS,
+    node_rpc.SPACE,
+    node_rpc.SURVEY,
+    node_rpc.BOOT,
+    node_rpc.LINEAGE,
+    auth_rpc.AUTHORITY,
+    auth_rpc.INVITE,
+    auth_rpc.JOIN,
+)
 LEAST_RESERVE = 8 << 20  # bytes
 MOST_RESERVE = 5 * (32 << 20)  # one table of each input of a merge, and of its output
 
@@ -213,13 +224,7 @@ class MetadataNode:
         if self._zones is not None:
             self.health.advise(self._zones.warning, code="QUORUM_PARTIAL")
         handlers: dict[str, Handler] = {
-            "ping": self._ping,
-            "map.get": self._map_get,
-            "node.status": self._status,
-            "node.space": self._space,
-            "node.survey": SpaceSurvey(env.rpc, self._get_map).on_space,
-            "node.lsm": self._lsm,
-            "gc.compact": self._compact,
+            **self._own_handlers(),
             **worker_handlers(lambda: self.workers),
             **credential_rollout.handlers(env.disk, env.rpc),
             **rounds.handlers(),
@@ -231,8 +236,6 @@ class MetadataNode:
             **collector.handlers(),
             **sums.handlers(),
             **self.geo.handlers(),
-            "health.report": self._health_host.on_report,
-            "health.audits": self._health_host.on_audits,
             **Admission(env, self._get_map).handlers(),
             **kv.handlers(),
             **sync.handlers(),
@@ -255,6 +258,22 @@ class MetadataNode:
                 self._start_keyspaces(nursery)
                 self.health.starting = ""
                 await env.rpc.serve(address, handlers, started=task_status.started)
+
+    def _own_handlers(self) -> dict[str, Handler]:
+        survey = SpaceSurvey(self._env.rpc, self._get_map)
+        return dict(
+            [
+                calls.serve(node_rpc.PING, self._ping),
+                calls.serve(map_rpc.GET, self._map_get),
+                calls.serve(node_rpc.STATUS, self._status),
+                calls.serve(node_rpc.SPACE, self._space),
+                calls.serve(node_rpc.SURVEY, survey.on_space),
+                calls.serve(lsm_rpc.REPORT, self._lsm),
+                calls.serve(gc_rpc.COMPACT, self._compact),
+                calls.serve(node_rpc.HEALTH_REPORT, self._health_host.on_report),
+                calls.serve(node_rpc.HEALTH_AUDITS, self._health_host.on_audits),
+            ]
+        )
 
     def _sums_service(self, blobs: BlobClient, processes: WorkerProcesses) -> SumsService:
         env = self._env
@@ -321,7 +340,7 @@ class MetadataNode:
         self.workers += (redundancy,)
         handlers |= life.handlers() | presence.handlers()
         real = life.guarded(handlers) | boot.handlers()
-        early = {name: real[name] for name in EARLY}
+        early = {method.name: real[method.name] for method in EARLY}
         real = recovery.fenced(real) | early
         serving = boot.gate(real) | early
         nursery.start_soon(partial(env.rpc.serve, address, serving, started=task_status.started))
@@ -447,7 +466,7 @@ class MetadataNode:
         """Return the number of partitions that this node has yet to send to new replicas."""
         return {} if self.life is None else {"rebalance": self.life.rebalance.left}
 
-    def _redundancy(self) -> dict[str, Any]:
+    def _redundancy(self) -> RedundancyStatus:
         return self.redundancy.report() if self.redundancy is not None else {}
 
     def _watch_health(self) -> None:
@@ -474,16 +493,25 @@ class MetadataNode:
         if isinstance(keeper, MapKeeper):
             watch_map(health, keeper)
 
-    def _lsm(self, _ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
-        return (self.store.lsm(),), b""
+    def _lsm(
+        self, _ctx: RequestContext, _request: tuple[()], _data: memoryview
+    ) -> Answer[lsm_rpc.LsmReply]:
+        return lsm_rpc.LsmReply(report=self.store.lsm()), b""
 
-    def _ping(self, _ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def _ping(
+        self, _ctx: RequestContext, _request: tuple[()], _data: memoryview
+    ) -> Answer[node_rpc.PingReply]:
         node_map = self._get_map()
         node_id = node_map.node(self._number).node_id
-        return (METADATA, self._number, node_id, node_map.epoch), b""
+        reply = node_rpc.PingReply(
+            role=METADATA, number=self._number, node_id=node_id, map_epoch=node_map.epoch
+        )
+        return reply, b""
 
-    def _map_get(self, _ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
-        return (self._get_map().encode(),), b""
+    def _map_get(
+        self, _ctx: RequestContext, _request: map_rpc.MapGetRequest, _data: memoryview
+    ) -> Answer[map_rpc.MapGetReply]:
+        return map_rpc.MapGetReply(map=self._get_map().encode()), b""
 
     def _journals_full(self) -> bool:
         try:
@@ -492,7 +520,7 @@ class MetadataNode:
             return isinstance(e, DiskFull)
         return False
 
-    def _space_fields(self) -> dict[str, Any]:
+    def _space_fields(self) -> NodeSpace:
         """The fields of `node.space`. They are polled often, so none may visit all volumes."""
         total, free = self._env.disk.usage()
         return {
@@ -512,17 +540,18 @@ class MetadataNode:
             "reclaimable": self.collector.reclaimable,
         }
 
-    def _space(self, ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
-        return (status_for(ctx.grants, self._space_fields()),), b""
+    def _space(
+        self, ctx: RequestContext, _request: tuple[()], _data: memoryview
+    ) -> Answer[node_rpc.NodeSpaceReply]:
+        return node_rpc.NodeSpaceReply(space=status_for(ctx.grants, self._space_fields())), b""
 
     async def _compact(
-        self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
-    ) -> Reply:
-        (size,) = args
-        await self.store.reclaim(size)
+        self, _ctx: RequestContext, request: gc_rpc.GcCompactRequest, _data: memoryview
+    ) -> Answer[tuple[()]]:
+        await self.store.reclaim(request.size)
         return (), b""
 
-    def _limits(self, store: dict[str, Any]) -> tuple[tuple[str, int, int], ...]:
+    def _limits(self, store: dict[str, Any]) -> tuple[LimitUse, ...]:
         """Return (what, used, limit) of each limit that `LIMIT_NEAR` watches on this node."""
         needed = store["index_needed"] >> 20
         budget = max(1, store["index_budget"] >> 20)
@@ -532,7 +561,9 @@ class MetadataNode:
             ("tree nodes held for other nodes", len(self.blobs.hints), MAX_HINTS),
         )
 
-    def _status(self, ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def _status(
+        self, ctx: RequestContext, _request: tuple[()], _data: memoryview
+    ) -> Answer[node_rpc.NodeStatusReply]:
         node_map = self._get_map()
         rpc = self._env.rpc
         errors = [(self.health.exit_reason, 1)] if self.health.exit_reason else []
@@ -544,7 +575,7 @@ class MetadataNode:
         statistics = self.store.statistics()
         used = statistics["bytes"] + statistics["memtable_bytes"]  # of which the log has a copy
         used += self.journals.statistics().get("bytes", 0)
-        status = {
+        status: NodeStatus = {
             "role": METADATA,
             "number": self._number,
             "name": node_map.node(self._number).name,
@@ -568,7 +599,7 @@ class MetadataNode:
             "has_audits": bool(self._health_host.audits),
             "workers": lines(self.workers),
             "metrics": self.metrics_address,
-            "forks": tuple(map(tuple, self.journals.forks.open())),
+            "forks": tuple(self.journals.forks.open()),
             "lenient": credential_rollout.is_lenient(self._env.rpc),
             "volumes": tuple(self.homes.status()),
             "limits": self._limits(statistics),
@@ -581,4 +612,4 @@ class MetadataNode:
         }
         if self.boot is not None and not self.boot.admitted.is_set():
             status["needs_nodes"] = self.boot.needed(node_map)
-        return (status_for(ctx.grants, status),), b""
+        return node_rpc.NodeStatusReply(status=status_for(ctx.grants, status)), b""

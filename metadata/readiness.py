@@ -16,6 +16,8 @@ from dfs.metadata.digests import TABLES
 from dfs.metadata.journal.host import JournalHost
 from dfs.metadata.sync.synchronise import Synchroniser
 from dfs.metadata.sync.workers import AntiEntropyWorker
+from dfs.rpc import calls
+from dfs.wire.methods import node_rpc
 
 MIN_PAUSE, MAX_PAUSE = 0.5, 10.0  # seconds between attempts
 TIMEOUT = 10.0  # seconds for a peer's status, and for its journal entries in one attempt
@@ -76,7 +78,8 @@ class MetadataReadiness:
 
     async def _fetch_journals(self, peer: int) -> None:
         address = self._sync.get_map().address(METADATA, peer)
-        (status,), _ = await self._rpc.call(address, "node.status", timeout=TIMEOUT)
+        reply, _ = await calls.call(self._rpc, address, node_rpc.STATUS, (), timeout=TIMEOUT)
+        status = reply.status
         if "needs_nodes" in status:
             raise Busy("it is starting")
         # A journal with only its first entry may be left from a failed creation.

@@ -22,7 +22,9 @@ from dfs.client.volumes.links import is_mirror
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import Busy, DeadlineExceeded, DfsError, InUse, Unreachable
 from dfs.metadata.leader.clients.exclusion import YIELDING_SESSION
+from dfs.rpc import calls
 from dfs.volume.entries import JOURNALED
+from dfs.wire.methods import node_rpc
 
 log = logging.getLogger(__name__)
 
@@ -75,9 +77,10 @@ async def require_yielding_sessions(cluster: Cluster, volume: bytes) -> None:
     for number in current.volume_replicas(volume):
         address = current.address(METADATA, number)
         try:
-            (status,), _ = await cluster.rpc.call(address, "node.status", timeout=5)
+            reply, _ = await calls.call(cluster.rpc, address, node_rpc.STATUS, (), timeout=5)
         except (Unreachable, DeadlineExceeded):
             continue  # It cannot serve our session either.
+        status = reply.status
         if "disk_fault" not in status:
             raise Busy(f"{status['name']} runs version {status['version']}: upgrade it")
 

@@ -9,15 +9,19 @@ import logging
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from math import inf
-from typing import Any
+from typing import Final
 
 import trio
 
-from dfs.auth.grants import status_for
+from dfs.auth.user_status import status_for
 from dfs.base.disk_limits import DiskLevel
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap
-from dfs.env import Priority, Reply, RequestContext, Rpc
+from dfs.env import Answer, Priority, RequestContext, Rpc
 from dfs.errors import DfsError
+from dfs.rpc import calls
+from dfs.wire.message_format import WireTuple
+from dfs.wire.methods import node_rpc
+from dfs.wire.reports.node_status import NodeSpace
 
 log = logging.getLogger(__name__)
 
@@ -26,7 +30,7 @@ TIMEOUT = 5.0  # seconds; longer, so that an abandoned request does not count ag
 RATE = 1000  # requests a second that all surveys together may send
 AMPLE = 64 << 20  # free bytes with which a chunkserver is only a part of the sums
 SUMS = -1  # in place of a node number
-_ADDED = ("disk_total", "disk_free", "disk_room", "used")
+_ADDED: Final = ("disk_total", "disk_free", "disk_room", "used")
 
 
 @dataclass(slots=True)
@@ -37,10 +41,10 @@ class _SpaceRound:
     begins: float
     silent: dict[tuple[str, int], str]  # (role, node number) -> address
     ended: float = inf
-    found: dict[tuple[str, int], dict[str, Any]] = field(default_factory=dict)
+    found: dict[tuple[str, int], NodeSpace] = field(default_factory=dict)
     done: trio.Event = field(default_factory=trio.Event)
 
-    def add(self, role: str, number: int, space: dict[str, Any]) -> None:
+    def add(self, role: str, number: int, space: NodeSpace) -> None:
         """Record a daemon's reply."""
         del self.silent[role, number]
         level = space["disk_level"]
@@ -63,13 +67,14 @@ class SpaceSurvey:
         self._newest = _SpaceRound(-1, -inf, {})
 
     async def on_space(
-        self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
-    ) -> Reply:
+        self, ctx: RequestContext, args: WireTuple, _data: memoryview
+    ) -> Answer[node_rpc.NodeSurveyReply]:
         """Reply with a survey that began at most `max_age_ms` before this request."""
+        request = node_rpc.SURVEY.request.decode(args)
         survey = self._newest
         known = self._get_map()
         now = trio.current_time()
-        if survey.epoch == known.epoch and survey.begins > now - args[0] / 1000:
+        if survey.epoch == known.epoch and survey.begins > now - request.max_age_ms / 1000:
             await survey.done.wait()
         else:
             daemons = {
@@ -83,7 +88,10 @@ class SpaceSurvey:
             await self._run(survey)
         found = tuple((*key, status_for(ctx.grants, space)) for key, space in survey.found.items())
         age = trio.current_time() - survey.ended
-        return (survey.epoch, age, found, tuple(survey.silent)), b""
+        reply = node_rpc.NodeSurveyReply(
+            map_epoch=survey.epoch, age=age, spaces=found, unresponsive=tuple(survey.silent)
+        )
+        return reply, b""
 
     async def _run(self, survey: _SpaceRound) -> None:
         """If the request is cancelled, the other clients see the remaining daemons as silent."""
@@ -99,10 +107,15 @@ class SpaceSurvey:
 
     async def _ask(self, survey: _SpaceRound, role: str, number: int, address: str) -> None:
         try:
-            (space,), _ = await self._rpc.call(
-                address, "node.space", timeout=TIMEOUT, priority=Priority.BACKGROUND
+            reply, _ = await calls.call(
+                self._rpc,
+                address,
+                node_rpc.SPACE,
+                (),
+                timeout=TIMEOUT,
+                priority=Priority.BACKGROUND,
             )
         except DfsError as e:
             log.debug("%s did not report its free space: %s", address, e)
         else:
-            survey.add(role, number, space)
+            survey.add(role, number, reply.space)

@@ -20,7 +20,7 @@ An *ordered* keyspace is one with a separator; see `Keyspace.group_of`.
 
 import math
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 from dfs.base.codec import pack, unpack
@@ -62,6 +62,9 @@ FREE_TOMBSTONES = 1 << 30  # bytes that do not count towards a quota, or as many
 MERGED_ROOM = 4  # times its limit that an import accepts for a counter or a set
 
 
+KeyspaceRecord = tuple[bytes, int, bytes, str, str, float, int, str, tuple[int, ...]]
+
+
 class Keyspace(NamedTuple):
     """The definition of a keyspace.
 
@@ -84,7 +87,7 @@ class Keyspace(NamedTuple):
     revisions: tuple[int, ...] = (0,) * len(SETTINGS)
     separator: bytes = b""
 
-    def record(self) -> tuple[Any, ...]:
+    def record(self) -> KeyspaceRecord:
         """The fields for messages and files. The first is the ID followed by the separator.
 
         Both are permanent. Clients of release 0.4 treat that field as an opaque ID, so they can use
@@ -93,7 +96,7 @@ class Keyspace(NamedTuple):
         return (self.id + self.separator, *self[1:-1])
 
     @classmethod
-    def from_record(cls, record: Sequence[Any]) -> "Keyspace":
+    def from_record(cls, record: KeyspaceRecord) -> "Keyspace":
         """The reverse of `record`."""
         keyspace = cls(*record)
         return keyspace._replace(id=keyspace.id[:ID_SIZE], separator=keyspace.id[ID_SIZE:])
@@ -186,7 +189,7 @@ class Keyspace(NamedTuple):
         return ttl
 
 
-def check_ttl(ttl: Any) -> None:
+def check_ttl(ttl: object) -> None:
     """Raise `InvalidArgument` unless `ttl` is a valid number of seconds."""
     if isinstance(ttl, bool) or not isinstance(ttl, int | float) or not 0 < ttl <= MAX_TTL:
         raise InvalidArgument(
@@ -194,7 +197,7 @@ def check_ttl(ttl: Any) -> None:
         )
 
 
-def check_members(members: Any) -> None:
+def check_members(members: object) -> None:
     """Raise `InvalidArgument` unless one call may add or remove this tuple of members."""
     if type(members) is not tuple or not 0 < len(members) <= MEMBERS_PER_CALL:
         raise InvalidArgument(f"one call can add or remove 1 to {MEMBERS_PER_CALL} members")
@@ -202,13 +205,13 @@ def check_members(members: Any) -> None:
         raise InvalidArgument(f"a member of a set must be at most {MAX_MEMBER} bytes")
 
 
-def check_increment(amount: Any) -> None:
+def check_increment(amount: object) -> None:
     """Raise `InvalidArgument` unless a counter can change by `amount`."""
     if type(amount) is not int or abs(amount) > MAX_INCREMENT:
         raise InvalidArgument(f"an increment must be an integer within ±{MAX_INCREMENT}")
 
 
-def check_request_id(request_id: Any) -> None:
+def check_request_id(request_id: object) -> None:
     """Raise `InvalidArgument` unless this is a request ID. All of them fit into an HTTP header."""
     if type(request_id) is not str or not re.fullmatch(REQUEST_ID_PATTERN, request_id):
         raise InvalidArgument(

@@ -24,7 +24,7 @@ only while an erasure coding scheme is enabled.
 from collections.abc import Sequence
 from dataclasses import astuple, dataclass, field
 from struct import iter_unpack, pack, unpack
-from typing import Any
+from typing import TypedDict
 
 from dfs.base import codec
 from dfs.base.hashing import DIGEST_SIZE, PARTITIONS, digest
@@ -51,6 +51,8 @@ MAX_VOTERS = 7
 _MAGIC = b"dfsmap"
 _PADDING = 0xFFFF
 _HEADER = len(_MAGIC) + 2
+_PackedTransition = tuple[int, bytes | None, bytes | None, tuple[int, ...]]
+_PackedStripes = tuple[int, int, bytes, bytes | None, bytes]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -74,13 +76,30 @@ class MapContent:
     stripes: tuple[StripeTable, ...] = field(default=(), repr=False)  # one per enabled scheme
 
 
+class MapFields(TypedDict):
+    """The arguments of `MapContent`."""
+
+    epoch: int
+    prev_hash: bytes
+    cluster_id: bytes
+    params: ReplicationParams
+    nodes: tuple[ClusterNode, ...]
+    voters: tuple[int, ...]
+    banned: tuple[tuple[int, bytes], ...]
+    tables: tuple[Table, Table]
+    changes: tuple[tuple[int, ...], tuple[int, ...]]
+    transition: Transition | None
+    calibrated: tuple[Calibrated, Calibrated]
+    stripes: tuple[StripeTable, ...]
+
+
 def encode(m: MapContent) -> bytes:
     """The canonical bytes of a valid map; the last 32 are its digest."""
     tables = tuple(
         (_pack_rows(rows, m.params.n), _pack_changes(changes))
         for rows, changes in zip(m.tables, m.changes, strict=True)
     )
-    body: tuple[Any, ...] = (
+    body: tuple[object, ...] = (
         m.epoch,
         m.prev_hash,
         m.cluster_id,
@@ -102,7 +121,7 @@ def encode(m: MapContent) -> bytes:
     return head + digest(head)
 
 
-def decode(data: bytes) -> dict[str, Any]:
+def decode(data: bytes) -> MapFields:
     """The fields of `MapContent`, not yet validated; `Corrupt`, or `WrongVersion` if newer.
 
     Malformed bodies may also raise TypeError, ValueError or IndexError.
@@ -124,7 +143,7 @@ def decode(data: bytes) -> dict[str, Any]:
     if version == 1:
         # Format 1 has neither a transition nor calibrated weights.
         body = (*body, None, ((), ()))
-    stripes: Any = ()
+    stripes: tuple[_PackedStripes, ...] = ()
     if version >= STRIPE_FORMAT:
         *body, stripes = body
     epoch, prev_hash, cluster_id, params, nodes, voters, banned, tables, transition, weights = body
@@ -154,14 +173,15 @@ def _has_narrow_rows(m: MapContent) -> bool:
     return any(min(map(len, rows)) < m.params.n for rows in (*m.tables, *old) if rows)
 
 
-def _pack_transition(transition: Transition | None, width: int) -> tuple[Any, ...] | None:
+def _pack_transition(transition: Transition | None, width: int) -> _PackedTransition | None:
     if transition is None:
         return None
-    old = [None if rows is None else _pack_rows(rows, width) for rows in map(transition.old, ROLES)]
-    return (transition.phase, *old, transition.leaving)
+    old = map(transition.old, ROLES)
+    metadata, chunk = (None if rows is None else _pack_rows(rows, width) for rows in old)
+    return (transition.phase, metadata, chunk, transition.leaving)
 
 
-def _unpack_transition(fields: tuple[Any, ...] | None, width: int) -> Transition | None:
+def _unpack_transition(fields: _PackedTransition | None, width: int) -> Transition | None:
     if fields is None:
         return None
     phase, metadata, chunk, leaving = fields
@@ -173,7 +193,7 @@ def _unpack_transition(fields: tuple[Any, ...] | None, width: int) -> Transition
     )
 
 
-def _pack_stripes(table: StripeTable) -> tuple[Any, ...]:
+def _pack_stripes(table: StripeTable) -> _PackedStripes:
     k, m = table.scheme
     old = None if table.old is None else _pack_rows(table.old, k + m)
     return k, m, _pack_rows(table.rows, k + m), old, _pack_rows(table.earmarks, 3)

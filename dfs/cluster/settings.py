@@ -7,7 +7,6 @@ because older nodes and mounts must be able to read every map.
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any
 
 from dfs.base import codec
 from dfs.cluster.changes.mark_out import OUT_AFTER
@@ -26,7 +25,7 @@ class ClusterSettings:
     """The current values of the cluster-wide settings."""
 
     out_after: float = OUT_AFTER  # seconds of downtime before a node is marked out; 0: never
-    others: dict[str, Any] = field(default_factory=dict)  # of newer versions
+    others: dict[str, object] = field(default_factory=dict)  # of newer versions
     gc_rate: float = 0.0  # the most objects that GC deletes per second; 0: no limit
     repair_rate: float = 0.0  # bytes per second that each chunkserver may move; 0: automatic
     scrub_period: float = SCRUB_PERIOD  # seconds from one scrub of a disk to the next; 0: never

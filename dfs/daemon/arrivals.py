@@ -9,7 +9,6 @@ answers that question. After a restart, every blob counts as written in the cycl
 """
 
 from collections.abc import Callable
-from typing import Any
 
 from dfs.base.codec import pack, unpack
 from dfs.errors import DfsError, InvalidArgument
@@ -88,7 +87,7 @@ class ArrivalLog:
                     del self._last[name]
 
 
-def _parse(cursor: bytes) -> tuple[Any, ...]:
+def _parse(cursor: bytes) -> tuple[int, bytes | None, int, int]:
     try:
         run, last, number, at = unpack(cursor)
     except (DfsError, TypeError, ValueError) as e:

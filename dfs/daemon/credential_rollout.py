@@ -6,15 +6,15 @@ connections (`Credential.lenient`) until it receives `auth.strict`.
 `auth.outdated` belongs to planned rotations (`dfs.admin.access.outdated_clients`).
 """
 
-from typing import Any
-
 import trio
 
 from dfs.auth import authority
 from dfs.auth.credentials import FILE, LENIENT, PeerIdentity
-from dfs.env import Disk, Handler, Reply, RequestContext, Rpc
+from dfs.env import Answer, Disk, Handler, RequestContext, Rpc
 from dfs.errors import AlreadyExists, ConfigError
+from dfs.rpc import calls
 from dfs.rpc.endpoint import RpcEndpoint
+from dfs.wire.methods import auth_rpc
 
 _KEY = "credential.key"  # until its certificate comes
 
@@ -22,14 +22,18 @@ _KEY = "credential.key"  # until its certificate comes
 def handlers(disk: Disk, rpc: Rpc) -> dict[str, Handler]:
     """The RPC handlers for a daemon with this data directory."""
 
-    async def key(_ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def key(
+        _ctx: RequestContext, _request: tuple[()], _data: memoryview
+    ) -> Answer[auth_rpc.AuthKeyReply]:
         if disk.exists(FILE):
             raise AlreadyExists("this daemon already has a credential")
         private, public = await trio.to_thread.run_sync(authority.new_key)
         disk.write_atomic(_KEY, private)
-        return (public,), b""
+        return auth_rpc.AuthKeyReply(public_key=public), b""
 
-    def adopt(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def adopt(
+        _ctx: RequestContext, request: auth_rpc.AuthAdoptRequest, _data: memoryview
+    ) -> Answer[tuple[()]]:
         if disk.exists(FILE) or not disk.exists(_KEY):
             raise AlreadyExists(
                 "this daemon already has a credential, or no key was requested from it"
@@ -38,39 +42,48 @@ def handlers(disk: Disk, rpc: Rpc) -> dict[str, Handler]:
         private = bytes(file.pread(file.size(), 0))
         file.close()
         disk.write_atomic(LENIENT, b"Plain connections are taken as long as this file is here.\n")
-        disk.write_atomic(FILE, private + args[0])  # the daemon starts again when it sees this
+        # The daemon restarts when it sees this file.
+        disk.write_atomic(FILE, private + request.certificates)
         disk.unlink(_KEY)
         return (), b""
 
-    def keep(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def keep(
+        _ctx: RequestContext, request: auth_rpc.AuthKeepRequest, _data: memoryview
+    ) -> Answer[tuple[()]]:
         if not disk.exists(FILE):
             raise ConfigError(
                 "a daemon without a credential cannot store the certificate authority"
             )
-        disk.write_atomic(authority.FILE, args[0])
+        disk.write_atomic(authority.FILE, request.authority)
         return (), b""
 
-    def plain(_ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
-        return (tuple(sorted(getattr(rpc, "plain", set)())),), b""
+    def plain(
+        _ctx: RequestContext, _request: tuple[()], _data: memoryview
+    ) -> Answer[auth_rpc.AuthPeersReply]:
+        return auth_rpc.AuthPeersReply(peers=tuple(sorted(getattr(rpc, "plain", set)()))), b""
 
-    def outdated(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
-        new = PeerIdentity(*args[:2])
+    def outdated(
+        _ctx: RequestContext, request: auth_rpc.AuthOutdatedRequest, _data: memoryview
+    ) -> Answer[auth_rpc.AuthPeersReply]:
+        new = PeerIdentity(request.kind, request.name)
         names = rpc.disconnect_outdated(new) if isinstance(rpc, RpcEndpoint) else ()
-        return (tuple(sorted(names)),), b""
+        return auth_rpc.AuthPeersReply(peers=tuple(sorted(names))), b""
 
-    def strict(_ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def strict(_ctx: RequestContext, _request: tuple[()], _data: memoryview) -> Answer[tuple[()]]:
         if disk.exists(LENIENT):
             disk.unlink(LENIENT)
         return (), b""
 
-    return {
-        "auth.key": key,
-        "auth.adopt": adopt,
-        "auth.keep": keep,
-        "auth.plain": plain,
-        "auth.outdated": outdated,
-        "auth.strict": strict,
-    }
+    return dict(
+        [
+            calls.serve(auth_rpc.KEY, key),
+            calls.serve(auth_rpc.ADOPT, adopt),
+            calls.serve(auth_rpc.KEEP, keep),
+            calls.serve(auth_rpc.PLAIN, plain),
+            calls.serve(auth_rpc.OUTDATED, outdated),
+            calls.serve(auth_rpc.STRICT, strict),
+        ]
+    )
 
 
 def is_lenient(rpc: Rpc) -> bool | None:

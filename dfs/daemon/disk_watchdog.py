@@ -18,7 +18,9 @@ from dfs.daemon.disk_probe import DiskProbe
 from dfs.daemon.health import Health
 from dfs.disk.real import RealDisk
 from dfs.errors import DfsError, StoreFailed, leaves
+from dfs.rpc import calls
 from dfs.rpc.endpoint import RpcEndpoint
+from dfs.wire.methods import node_rpc
 
 log = logging.getLogger(__name__)
 
@@ -75,9 +77,11 @@ class DiskWatchdog:
         endpoint = self.make_endpoint()
 
         async def tell(address: str) -> None:
-            args = self.number, self.role, fault[:MAX_TEXT]
+            request = node_rpc.NodeFaultRequest(
+                number=self.number, role=self.role, fault=fault[:MAX_TEXT]
+            )
             try:
-                await endpoint.call(address, "node.fault", args, timeout=TIMEOUT)
+                await calls.call(endpoint, address, node_rpc.FAULT, request, timeout=TIMEOUT)
             except DfsError as e:
                 log.debug("cannot report the disk fault to %s: %s", address, e)
 

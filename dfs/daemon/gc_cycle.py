@@ -9,14 +9,15 @@ assigned too low an epoch before it caught up.
 """
 
 import logging
-from collections.abc import Awaitable, Callable, Collection
-from typing import Any
+from collections.abc import Callable, Collection
 
 import trio
 
 from dfs.base.codec import pack, unpack
-from dfs.env import Disk, Handler, Priority, Reply, RequestContext, Rpc
+from dfs.env import Answer, Disk, Handler, HandlerResult, Priority, RequestContext, Rpc
 from dfs.errors import Corrupt, DfsError, NotFound, UnknownMethod
+from dfs.rpc import calls
+from dfs.wire.methods import gc_rpc
 
 log = logging.getLogger(__name__)
 
@@ -93,13 +94,15 @@ class GcCycleKeeper:
             answers = 0
             for address in addresses:
                 try:
-                    (number, _), _ = await rpc.call(
+                    reply, _ = await calls.call(
+                        rpc,
                         address,
-                        "gc.round",
-                        (0,),
+                        gc_rpc.ROUND,
+                        gc_rpc.GcRoundRequest(round=0),
                         timeout=REPLY_TIMEOUT,
                         priority=Priority.BACKGROUND,
                     )
+                    number = reply.previous_cycle
                 except UnknownMethod:
                     number = 0  # a release without GC cycles
                 except DfsError as e:
@@ -121,16 +124,19 @@ class GcCycleKeeper:
     def handlers(self) -> dict[str, Handler]:
         """The handler for `gc.round`, with which the collector announces a cycle."""
 
-        async def hear(number: int) -> Reply:
-            return (await self.hear(number), int(self._level())), b""
+        def answer(previous_cycle: int) -> Answer[gc_rpc.GcRoundReply]:
+            return gc_rpc.GcRoundReply(previous_cycle, level=int(self._level())), b""
+
+        async def hear(number: int) -> Answer[gc_rpc.GcRoundReply]:
+            return answer(await self.hear(number))
 
         def on_round(
-            _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
-        ) -> Reply | Awaitable[Reply]:
-            (number,) = args
+            _ctx: RequestContext, request: gc_rpc.GcRoundRequest, _data: memoryview
+        ) -> HandlerResult[gc_rpc.GcRoundReply]:
+            number = request.round
             if number > self._announced or self._lock.locked():
                 return hear(number)
             # The collector's frequent polls of the disk level store nothing, and need no task.
-            return (self._answer_to(number), int(self._level())), b""
+            return answer(self._answer_to(number))
 
-        return {"gc.round": on_round}
+        return dict([calls.serve(gc_rpc.ROUND, on_round)])

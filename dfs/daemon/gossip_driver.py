@@ -8,26 +8,31 @@ on it, so no lock is needed.
 import logging
 from collections.abc import Callable
 from math import inf
-from typing import Any, NamedTuple
+from typing import NamedTuple, TypeVarTuple
 
 import trio
 
 from dfs.cluster.map import ROLES, ClusterMap
-from dfs.env import Disk, Env, Handler, Priority, Reply, RequestContext
+from dfs.env import Answer, Disk, Env, Handler, Priority, RequestContext
 from dfs.errors import ConfigError, Corrupt, LocalProtocolError, RemoteProtocolError
 from dfs.gossip import effects
 from dfs.gossip.effects import Effect, MemberChanged, MemberSnapshot, OtherMapSeen, SendGossip
 from dfs.gossip.messages import member_key
 from dfs.gossip.swim import Swim
+from dfs.rpc import calls
 from dfs.system.scheduling.beat import set_beat
+from dfs.wire.message_format import WireTuple
+from dfs.wire.methods import node_rpc
+from dfs.wire.reports.node_status import MemberStatus
 
 log = logging.getLogger(__name__)
 
-METHOD = "swim"
+METHOD = node_rpc.SWIM.name
 ISOLATION_WARNING_AFTER = 30.0  # seconds without any answer after which that is logged
 BOOT_FILE = "boot"  # in the data directory
-_DONE: Reply = ((), b"")
+_DONE: Answer[tuple[()]] = ((), b"")
 
+ArgsT = TypeVarTuple("ArgsT")
 OnStatus = Callable[[MemberSnapshot, str, str], None]
 OnEpoch = Callable[[str, int, bytes], None]
 
@@ -114,7 +119,12 @@ class GossipDriver:
 
     def handlers(self) -> dict[str, Handler]:
         """What to serve at this daemon's address."""
-        return {METHOD: self._handle, "node.members": self._on_members}
+        return dict(
+            [
+                calls.serve(node_rpc.SWIM, self._handle),
+                calls.serve(node_rpc.MEMBERS, self._on_members),
+            ]
+        )
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Take part in gossip until cancelled, and then announce the departure.
@@ -172,12 +182,14 @@ class GossipDriver:
             self._alarm = due
             self._scope.deadline = trio.current_time() + max(0.0, due - self._now())
 
-    def _handle(self, _context: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def _handle(
+        self, _context: RequestContext, request: WireTuple, _data: memoryview
+    ) -> Answer[tuple[()]]:
         if not self._running or self._silent():
             return _DONE
         self._counts["received"] += 1
         try:
-            effects = self.core.handle(args, self._now())
+            effects = self.core.handle(request, self._now())
         except RemoteProtocolError as e:
             self._counts["malformed"] += 1
             log.debug("dropped gossip: %s", e)
@@ -190,7 +202,13 @@ class GossipDriver:
         for effect in effects:
             if isinstance(effect, SendGossip):
                 self._counts["sent"] += 1
-                self._env.rpc.cast(effect.address, METHOD, effect.message, priority=Priority.HIGH)
+                calls.notify(
+                    self._env.rpc,
+                    effect.address,
+                    node_rpc.SWIM,
+                    effect.message,
+                    priority=Priority.HIGH,
+                )
             elif isinstance(effect, MemberChanged):
                 member, old, new = effect
                 log.info("%s %d at %s: %s -> %s", member.role, member.number, member.address,
@@ -204,7 +222,7 @@ class GossipDriver:
                 log.error("%s", effect.reason)
                 self._duplicate = effect.reason
 
-    def _call(self, fn: Callable[..., None], *args: Any) -> None:
+    def _call(self, fn: Callable[[*ArgsT], None], *args: *ArgsT) -> None:
         try:
             fn(*args)
         except Exception:  # one bad subscriber must not end the membership of the whole daemon
@@ -250,19 +268,21 @@ class GossipDriver:
 
     # -------------------------------------------------------------------------------------- views
 
-    def _on_members(self, _ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def _on_members(
+        self, _ctx: RequestContext, _request: tuple[()], _data: memoryview
+    ) -> Answer[node_rpc.NodeMembersReply]:
         """Serve `node.members`: all other members as this daemon sees them."""
         now = self._now()
         found = []
         for member in self.members():
-            row: dict[str, Any] = {
-                "number": member.number,
-                "role": member.role,
-                "status": member.status,
-                "since": now - member.since,
-                "boot": member.boot,
-                "incarnation": member.incarnation,
-            }
+            row = MemberStatus(
+                number=member.number,
+                role=member.role,
+                status=member.status,
+                since=now - member.since,
+                boot=member.boot,
+                incarnation=member.incarnation,
+            )
             if member.vitals is not None:
                 row |= {
                     "heartbeat": member.vitals.heartbeat,
@@ -272,7 +292,7 @@ class GossipDriver:
                     "load": member.vitals.load,
                 }
             found.append(row)
-        return (tuple(found),), b""
+        return node_rpc.NodeMembersReply(members=tuple(found)), b""
 
     def status(self, number: int, role: str) -> str:
         """Of a member: "alive", "suspect", "dead" (also: has left), "unknown" (never heard of)."""

@@ -6,7 +6,6 @@ restart cures ends the process instead. The process saves the reason, and its su
 
 import logging
 from collections.abc import Callable, Iterable
-from typing import Any
 
 from dfs.base.clock import Clock
 from dfs.base.codec import pack, unpack
@@ -16,6 +15,7 @@ from dfs.daemon.workers import ListedWorker, Worker
 from dfs.env import Disk
 from dfs.errors import DfsError
 from dfs.rpc.mapkeeper import MapKeeper
+from dfs.wire.reports.node_status import LimitUse, NodeStatus
 
 log = logging.getLogger(__name__)
 
@@ -43,7 +43,8 @@ class Health:
         self.disk_fault = ""  # the verdict of the `DiskProbe`, which runs on another thread
         self.trends = Trends()
         self.catching_up: HealthCheck = lambda: ""  # why a healthy daemon is not ready yet
-        self.resources: Callable[[], object] = tuple  # `ProcessResources.measure` in a real daemon
+        # A real daemon sets this to `ProcessResources.measure`.
+        self.resources: Callable[[], tuple[LimitUse, ...]] = tuple
 
     def add(self, check: HealthCheck, *, after: float = 0.0, code: str = "DAEMON_FAILING") -> None:
         """Register a cheap check that returns a description of a problem, or "".
@@ -82,7 +83,7 @@ class Health:
                 found.append((code, text))
         return found
 
-    def fields(self) -> dict[str, Any]:
+    def fields(self) -> NodeStatus:
         """The fields of `node.status` from which `dfs.monitor` computes health checks."""
         return {
             "time_ns": self._clock.time_ns(),

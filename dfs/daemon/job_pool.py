@@ -44,7 +44,7 @@ class WorkerProcesses:
         self._jobs = 0
         self._started = 0
 
-    async def run(self, function: str, *args: Any) -> Any:
+    async def run(self, function: str, *args: object) -> Any:
         """See `dfs.env.Processes.run`; raises `DfsError` when the child dies."""
         job = pack((function, args))
         if len(job) > MAX_SIZE:
@@ -112,7 +112,7 @@ class WorkerProcesses:
         return {"jobs": self._jobs, "started": self._started, "idle": len(self._idle)}
 
 
-async def run_dedicated(until: Callable[[], Awaitable[None]], function: str, *args: Any) -> None:
+async def run_dedicated(until: Callable[[], Awaitable[None]], function: str, *args: object) -> None:
     """Run a long-lived job until it ends or `until` returns. Raises the job's `DfsError`.
 
     The job gets a process of its own, because checkpoints need all slots of the shared pool.

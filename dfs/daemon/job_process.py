@@ -14,7 +14,7 @@ import signal
 import struct
 import sys
 import traceback
-from typing import Any, BinaryIO
+from typing import BinaryIO
 
 import trio
 
@@ -49,7 +49,7 @@ def serve(jobs: BinaryIO, answers: BinaryIO) -> None:
         trim_heap()  # until the next job, which may be far away
 
 
-def _answer(job: list[bytes]) -> tuple[bool, Any]:
+def _answer(job: list[bytes]) -> tuple[bool, object]:
     """Run the job, which is popped from the list so that its bytes are freed after decoding."""
     try:
         function, args = unpack(job.pop())
@@ -62,12 +62,12 @@ def _answer(job: list[bytes]) -> tuple[bool, Any]:
     return True, result
 
 
-def _call(function: str, args: tuple[Any, ...]) -> Any:
+def _call(function: str, args: tuple[object, ...]) -> object:
     module, _, name = function.partition(":")
     target = getattr(importlib.import_module(module), name)
     if inspect.iscoroutinefunction(target):
 
-        async def run() -> Any:
+        async def run() -> object:
             trio.lowlevel.spawn_system_task(trim_heap_periodically)  # Some jobs run for months.
             return await target(*args)
 

@@ -61,8 +61,9 @@ from dfs.daemon.resources import ProcessResources
 from dfs.daemon.stopping import cancel_on_signal
 from dfs.disk.real import RealDisk
 from dfs.disk.reserving import ReservingDisk
-from dfs.env import Disk, Env
+from dfs.env import Answer, Disk, Env, RequestContext
 from dfs.errors import Busy, ConfigError, DfsError, StoreFailed, leaves
+from dfs.rpc import calls
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.rpc.grant_cache import GrantCache
 from dfs.rpc.mapkeeper import MapKeeper
@@ -76,6 +77,7 @@ from dfs.system.scheduling.beat import round_to_beat
 from dfs.system.scheduling.poller import current_poller
 from dfs.system.systemd import ALIVE, READY, SOCKET, notify, status, watchdog
 from dfs.system.usertext import trim_environment
+from dfs.wire.methods import node_rpc
 
 log = logging.getLogger("dfs.daemon")  # scripts wait for "dfs.daemon: serving"
 
@@ -326,12 +328,9 @@ class _Daemon:
             measure_disk(page, disk.usage(), disk.statistics())
             measure_rpc(page, endpoint.statistics())
 
-        endpoint.add_handler("node.metrics", metrics_handler(measure, env.clock))
-        endpoint.add_handler("node.logging", set_log_level)
-        endpoint.add_handler("node.clients", lambda *_: ((endpoint.clients(),), b""))
-        endpoint.add_handler(
-            "node.mounted", lambda _ctx, args, _data: ((endpoint.has_mounts_of(args[0]),), b"")
-        )
+        endpoint.add_handler(node_rpc.METRICS.name, metrics_handler(measure, env.clock))
+        endpoint.add_handler(node_rpc.LOGGING.name, set_log_level)
+        _add_client_handlers(endpoint)
         async with trio.open_nursery() as nursery:
             if self.metrics is not None:  # start it first, so that it reports a slow start-up
                 server = MetricsServer(
@@ -357,6 +356,23 @@ class _Daemon:
             freeze_startup_objects()
             log.info("serving %s", bound)
             notify(READY)
+
+
+def _add_client_handlers(endpoint: RpcEndpoint) -> None:
+    """Serve the methods that describe the endpoint's clients."""
+
+    def clients(
+        _ctx: RequestContext, _request: tuple[()], _data: memoryview
+    ) -> Answer[node_rpc.NodeClientsReply]:
+        return node_rpc.NodeClientsReply(clients=endpoint.clients()), b""
+
+    def mounted(
+        _ctx: RequestContext, request: node_rpc.NodeMountedRequest, _data: memoryview
+    ) -> Answer[node_rpc.NodeMountedReply]:
+        return node_rpc.NodeMountedReply(connected=endpoint.has_mounts_of(request.machine)), b""
+
+    endpoint.add_handler(*calls.serve(node_rpc.CLIENTS, clients))
+    endpoint.add_handler(*calls.serve(node_rpc.MOUNTED, mounted))
 
 
 async def _notify_systemd(service: DaemonService) -> None:

@@ -2,16 +2,17 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import Any
 
 import trio
 
 from dfs.cluster.map import ClusterMap
 from dfs.daemon.gossip_driver import AnnouncedLoad, GossipDriver
-from dfs.env import Env, Handler, Reply, RequestContext
+from dfs.env import Answer, Env, Handler, RequestContext
 from dfs.errors import DfsError
 from dfs.gossip.effects import MemberSnapshot
+from dfs.rpc import calls
 from dfs.rpc.mapkeeper import MapKeeper
+from dfs.wire.methods import node_rpc
 
 
 class DaemonMembership(ABC):
@@ -53,18 +54,18 @@ class DaemonMembership(ABC):
 
     def handlers(self) -> dict[str, Handler]:
         """The handlers of the gossip and of `node.fault`."""
-        return {**self.gossip.handlers(), "node.fault": self._on_disk_fault}
+        return self.gossip.handlers() | dict([calls.serve(node_rpc.FAULT, self._on_disk_fault)])
 
     def disk_faults(self) -> tuple[tuple[int, str, str], ...]:
         """Return (number, role, text) of the faults that peers have reported about their disks."""
         return tuple((*member, text) for member, text in self._disk_faults.items())
 
     def _on_disk_fault(
-        self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
-    ) -> Reply:
-        number, role, text = args
-        if any((m.number, m.role) == (number, role) for m in self.gossip.members()):
-            self._disk_faults[number, role] = text
+        self, _ctx: RequestContext, request: node_rpc.NodeFaultRequest, _data: memoryview
+    ) -> Answer[tuple[()]]:
+        member = request.number, request.role
+        if any((m.number, m.role) == member for m in self.gossip.members()):
+            self._disk_faults[member] = request.fault
         return (), b""
 
     def _forget_disk_fault(self, member: MemberSnapshot, _old: str, new: str) -> None:

@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from itertools import accumulate
 from math import inf
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import trio
 
@@ -24,10 +24,13 @@ from dfs.base.histogram import BOUNDS, LatencyHistogram
 from dfs.cluster.map import ROLES, ClusterMap
 from dfs.daemon.listening import open_listeners
 from dfs.daemon.workers import ListedWorker
-from dfs.env import Handler, Reply, RequestContext
+from dfs.env import Answer, Handler, RequestContext
 from dfs.errors import ConfigError
+from dfs.rpc import calls
+from dfs.rpc.endpoint import EndpointStatistics
 from dfs.system.git_commit import COMMIT
 from dfs.version import VERSION
+from dfs.wire.methods import node_rpc
 
 if TYPE_CHECKING:
     from dfs.system.network.http_server import HttpRequest
@@ -64,19 +67,19 @@ class MetricsPage:
     def __init__(self) -> None:
         self.families: dict[str, MetricFamily] = {}
 
-    def gauge(self, name: str, text: str, value: float, **labels: Any) -> None:
+    def gauge(self, name: str, text: str, value: float, **labels: object) -> None:
         """Add a value that can go up and down."""
         self._add(GAUGE, name, text, [("", value)], labels)
 
-    def counter(self, name: str, text: str, value: float, **labels: Any) -> None:
+    def counter(self, name: str, text: str, value: float, **labels: object) -> None:
         """Add a value that only grows while the process runs."""
         self._add(COUNTER, name, text, [("_total", value)], labels)
 
-    def summary(self, name: str, text: str, count: float, total: float, **labels: Any) -> None:
+    def summary(self, name: str, text: str, count: float, total: float, **labels: object) -> None:
         """Add the number of events and the sum of their values."""
         self._add(SUMMARY, name, text, [("_count", count), ("_sum", total)], labels)
 
-    def histogram(self, name: str, text: str, latency: LatencyHistogram, **labels: Any) -> None:
+    def histogram(self, name: str, text: str, latency: LatencyHistogram, **labels: object) -> None:
         """Add the series of a summary, and the number of events up to each bound."""
         counts = list(accumulate(latency.counts))
         for bound, count in zip(_BOUND_LABELS, counts, strict=True):
@@ -85,7 +88,9 @@ class MetricsPage:
             HISTOGRAM, name, text, [("_count", counts[-1]), ("_sum", latency.seconds)], labels
         )
 
-    def table(self, rows: Iterable[MetricSpec], numbers: Mapping[str, Any], **labels: Any) -> None:
+    def table(
+        self, rows: Iterable[MetricSpec], numbers: Mapping[str, object], **labels: object
+    ) -> None:
         """Add the `rows` whose keys are in `numbers`; other versions and roles lack some."""
         for key, kind, name, text in rows:
             value = numbers.get(key)
@@ -148,7 +153,7 @@ class MetricsPage:
         name: str,
         text: str,
         values: Sequence[tuple[str, float]],
-        labels: dict[str, Any],
+        labels: dict[str, object],
     ) -> None:
         family = self.families.get(name)
         if family is None:
@@ -189,17 +194,22 @@ def metrics_handler(fill: Callable[[MetricsPage], None], clock: Clock) -> Handle
     started = clock.monotonic()
     cpu_before = time.process_time()
 
-    def handle(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def handle(
+        _ctx: RequestContext, request: node_rpc.NodeMetricsRequest, _data: memoryview
+    ) -> Answer[node_rpc.NodeMetricsReply]:
         page = MetricsPage()
         fill(page)
         families = {
             name: (kind, text, tuple(samples))
             for name, (kind, text, samples) in page.families.items()
-            if not args or name in args[0]
+            if request.names is None or name in request.names
         }
-        return (run, clock.monotonic() - started, time.process_time() - cpu_before, families), b""
+        uptime = clock.monotonic() - started
+        cpu_seconds = time.process_time() - cpu_before
+        return node_rpc.NodeMetricsReply(run, uptime, cpu_seconds, families), b""
 
-    return handle
+    _, handler = calls.serve(node_rpc.METRICS, handle)
+    return handler
 
 
 def parse_listen(text: str) -> tuple[str, int]:
@@ -303,7 +313,7 @@ def measure_members(
             page.gauge("members", text, counts[state], role=role, state=state)
 
 
-def measure_rpc(page: MetricsPage, statistics: Mapping[str, Any]) -> None:
+def measure_rpc(page: MetricsPage, statistics: EndpointStatistics) -> None:
     """Add the metrics for `RpcEndpoint.statistics()`."""
     page.table(RPC, statistics)
     for method, (requests, tasks, seconds) in sorted(statistics["methods"].items()):
@@ -350,13 +360,15 @@ def measure_rpc(page: MetricsPage, statistics: Mapping[str, Any]) -> None:
         )
 
 
-def measure_disk(page: MetricsPage, usage: tuple[int, int], statistics: Mapping[str, Any]) -> None:
+def measure_disk(
+    page: MetricsPage, usage: tuple[int, int], statistics: Mapping[str, object]
+) -> None:
     """Add the metrics for `Disk.usage()` and the real disk's statistics."""
     total, free = usage
     page.gauge("disk_total_bytes", "Size of the file system of the data directory", total)
     page.gauge("disk_free_bytes", "Free space in the file system of the data directory", free)
-    if "sync_latency" in statistics:
-        page.histogram("fsync_seconds", "Latency of fdatasync", statistics["sync_latency"])
+    if isinstance(latency := statistics.get("sync_latency"), LatencyHistogram):
+        page.histogram("fsync_seconds", "Latency of fdatasync", latency)
 
 
 def measure_disk_level(page: MetricsPage, level: str) -> None:

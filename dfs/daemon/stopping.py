@@ -15,8 +15,10 @@ import trio
 
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import DfsError
+from dfs.rpc import calls
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.system.systemd import STOPPING, notify
+from dfs.wire.methods import node_rpc
 
 log = logging.getLogger("dfs.daemon")
 
@@ -72,8 +74,11 @@ async def _has_mounts(endpoint: RpcEndpoint, cluster: ClusterMap, machine: str) 
 
     async def ask(address: str) -> None:
         try:
-            (answer,), _ = await endpoint.call(address, "node.mounted", (machine,), timeout=TIMEOUT)
-            answers.append(answer)
+            request = node_rpc.NodeMountedRequest(machine)
+            reply, _ = await calls.call(
+                endpoint, address, node_rpc.MOUNTED, request, timeout=TIMEOUT
+            )
+            answers.append(reply.connected)
         except DfsError as e:
             log.debug("%s does not report its mounts: %s", address, e)
 

@@ -8,7 +8,8 @@ from collections import deque
 from collections.abc import Mapping
 from itertools import pairwise
 from math import inf, prod
-from typing import Any
+
+from dfs.wire.reports.node_status import NodeStatus
 
 INTERVAL = 3.0  # seconds between samples
 LATENCY_WINDOW = 15.0
@@ -80,7 +81,7 @@ class Trends:
             else:
                 self._backlogs[name] = Backlog(now, left)
 
-    def fields(self) -> dict[str, Any]:
+    def fields(self) -> NodeStatus:
         """The fields of `node.status`; empty before the first sample."""
         if not self._syncs:
             return {}

@@ -9,13 +9,13 @@ import logging
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
-from typing import Any, Protocol
+from typing import Protocol, TypedDict
 
 import trio
 
 from dfs.base.clock import Clock
 from dfs.base.throttle import BandwidthLimit, RateMeter, Tranquility
-from dfs.env import Env, Handler, Reply, RequestContext
+from dfs.env import Answer, Env, Handler, RequestContext
 from dfs.errors import (
     Busy,
     DeadlineExceeded,
@@ -27,7 +27,10 @@ from dfs.errors import (
     StaleEpoch,
     Unreachable,
 )
+from dfs.rpc import calls
 from dfs.system.scheduling.beat import round_to_beat
+from dfs.wire.methods import node_rpc
+from dfs.wire.reports.worker_status import WorkerStatus
 
 log = logging.getLogger(__name__)
 
@@ -49,7 +52,7 @@ class ListedWorker(Protocol):
         """Unique in its daemon."""
         ...
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> WorkerStatus:
         """The fields of `STATUS`."""
         ...
 
@@ -189,7 +192,7 @@ class Worker(ABC):
             self.fraction = None
         self.rounds += 1
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> WorkerStatus:
         """The fields of `STATUS`."""
         now = self._env.clock.monotonic()
         items, size = self.meter.rates(now)
@@ -214,13 +217,23 @@ class Worker(ABC):
             await resumed.wait()
 
 
+class LoopObservation(TypedDict, total=False):
+    """The keys of `WorkerStatus` that an observed loop reports."""
+
+    state: str
+    progress: str
+    items: int
+    bytes: int
+    last_error: str
+
+
 class ObservedLoop:
     """Lists a loop that is not a `Worker`, from the status that the loop reports.
 
-    `look` returns any fields of `STATUS`. Rates are computed from successive `items` and `bytes`.
+    Rates are computed from successive `items` and `bytes`.
     """
 
-    def __init__(self, name: str, clock: Clock, look: Callable[[], dict[str, Any]]) -> None:
+    def __init__(self, name: str, clock: Clock, look: Callable[[], LoopObservation]) -> None:
         """`look` must be cheap and must not wait."""
         self.name = name
         self._clock = clock
@@ -228,7 +241,7 @@ class ObservedLoop:
         self._meter = RateMeter()
         self._seen: tuple[int, int] | None = None  # items and bytes at the last look
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> WorkerStatus:
         """The fields of `STATUS`."""
         found = self._look()
         now = self._clock.monotonic()
@@ -266,11 +279,15 @@ def lines(workers: Iterable[ListedWorker]) -> tuple[tuple[str, str, str, str], .
 def handlers(workers: Callable[[], Iterable[ListedWorker]]) -> dict[str, Handler]:
     """`node.workers` and `node.steer` for the workers a daemon has now."""
 
-    def listed(_ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
-        return (tuple(w.status() for w in workers()),), b""
+    def listed(
+        _ctx: RequestContext, _request: tuple[()], _data: memoryview
+    ) -> Answer[node_rpc.NodeWorkersReply]:
+        return node_rpc.NodeWorkersReply(workers=tuple(w.status() for w in workers())), b""
 
-    def steer(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
-        name, action = args
+    def steer(
+        _ctx: RequestContext, request: node_rpc.NodeSteerRequest, _data: memoryview
+    ) -> Answer[node_rpc.NodeSteerReply]:
+        name = request.worker
         every = {w.name: w for w in workers()}
         worker = every.get(name)
         if worker is None:
@@ -281,13 +298,13 @@ def handlers(workers: Callable[[], Iterable[ListedWorker]]) -> dict[str, Handler
             raise InvalidArgument(
                 f"{name} runs automatically and cannot be started, paused or resumed"
             )
-        if action == "run":
+        if request.action == "run":
             worker.resume()
             worker.wake()
-        elif action == "pause":
+        elif request.action == "pause":
             worker.pause()
         else:
             worker.resume()
-        return (worker.status(),), b""
+        return node_rpc.NodeSteerReply(worker=worker.status()), b""
 
-    return {"node.workers": listed, "node.steer": steer}
+    return dict([calls.serve(node_rpc.WORKERS, listed), calls.serve(node_rpc.STEER, steer)])

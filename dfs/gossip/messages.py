@@ -24,7 +24,7 @@ Sources: Das, Gupta, Motivala, "SWIM" (2002); Dadgar, Phillips, Currey, "Lifegua
 """
 
 from functools import lru_cache
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeGuard, TypeVar
 
 from dfs.base import codec
 from dfs.base.ids import NODE_BITS
@@ -43,7 +43,8 @@ BUCKET_BYTES = 8
 MAX_KEY = 2 << NODE_BITS
 MAX_UPDATES = 4096  # in one message; the largest that is sent has some hundreds
 
-Message = tuple[Any, ...]
+# The type of the subject depends on the kind.
+Message = tuple[int, int, bytes, bytes, int, Any, tuple[bytes, ...], tuple[bytes, ...]]
 
 
 class MemberBelief(NamedTuple):
@@ -71,6 +72,9 @@ class Vitals(NamedTuple):
     load: float  # any unit that all members share
 
 
+UpdateT = TypeVar("UpdateT", MemberBelief, Vitals)
+
+
 def member_key(number: int, role: str) -> int:
     """The identity of a daemon as one integer: node number and role."""
     return number * 2 + (role == CHUNK)
@@ -96,22 +100,22 @@ def encode(value: MemberBelief | Vitals) -> bytes:
     return codec.pack(value)
 
 
-def _natural(value: object, limit: int = 1 << 63) -> bool:
+def _natural(value: object, limit: int = 1 << 63) -> TypeGuard[int]:
     return type(value) is int and 0 <= value < limit
 
 
-def _fields(raw: bytes, count: int, what: str) -> tuple[Any, ...]:
+def _decode(raw: bytes, kind: type[UpdateT], what: str) -> UpdateT:
     value = codec.unpack(raw)
-    if type(value) is not tuple or len(value) != count:
+    if type(value) is not tuple or len(value) != len(kind._fields):
         raise RemoteProtocolError(f"{what} of another form: {value!r:.200}")
-    return value
+    return kind(*value)
 
 
 # Pure functions of bytes: the same statement arrives many times, so its parse is remembered.
 @lru_cache(maxsize=1 << 14)
 def decode_belief(raw: bytes) -> MemberBelief:
     """Decode and validate; raises `RemoteProtocolError`."""
-    belief = MemberBelief(*_fields(raw, 7, "a belief"))
+    belief = _decode(raw, MemberBelief, "a belief")
     if not (
         _natural(belief.key, MAX_KEY)
         and type(belief.node_id) is bytes
@@ -131,7 +135,7 @@ def decode_belief(raw: bytes) -> MemberBelief:
 @lru_cache(maxsize=1 << 14)
 def decode_vitals(raw: bytes) -> Vitals:
     """Decode and validate; raises `RemoteProtocolError`."""
-    vitals = Vitals(*_fields(raw, 8, "vitals"))
+    vitals = _decode(raw, Vitals, "vitals")
     if not (
         _natural(vitals.key, MAX_KEY)
         and _natural(vitals.boot)
@@ -147,8 +151,8 @@ def decode_vitals(raw: bytes) -> Vitals:
     return vitals
 
 
-def check_message(message: Message) -> None:
-    """Raise `RemoteProtocolError` unless the message has the form of its kind."""
+def check_message(message: tuple[object, ...]) -> Message:
+    """Return the message if it has the form of its kind, or raise `RemoteProtocolError`."""
     if len(message) != 8 or message[0] != VERSION:
         version = message[0] if message else None
         raise RemoteProtocolError(
@@ -164,11 +168,11 @@ def check_message(message: Message) -> None:
         and _natural(kind, len(KINDS))
         and _fits(kind, subject)
     ):
-        return
+        return VERSION, kind, belief, vitals, serial, subject, beliefs, others
     raise RemoteProtocolError(f"malformed gossip of kind {kind!r}")
 
 
-def _is_updates(value: object) -> bool:
+def _is_updates(value: object) -> TypeGuard[tuple[bytes, ...]]:
     return (
         type(value) is tuple
         and len(value) <= MAX_UPDATES
@@ -176,7 +180,7 @@ def _is_updates(value: object) -> bool:
     )
 
 
-def _fits(kind: int, subject: Any) -> bool:
+def _fits(kind: int, subject: object) -> bool:
     if kind == PING:
         return _natural(subject, MAX_KEY)
     if kind == SYNC:

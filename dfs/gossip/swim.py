@@ -173,13 +173,13 @@ class Swim(Disseminator):
         if (info.epoch, info.digest) != (old.epoch, old.digest):
             self._announce_self()
 
-    def handle(self, message: Message, now: float) -> list[Effect]:
+    def handle(self, message: tuple[object, ...], now: float) -> list[Effect]:
         """Process a message; raises `RemoteProtocolError` if it is malformed."""
         out: list[Effect] = []
         self._out = out
         if self.stopped:
             return out
-        check_message(message)
+        message = check_message(message)
         _, kind, raw, vitals_raw, _, _, beliefs, others = message
         belief = decode_belief(raw)
         key = belief.key

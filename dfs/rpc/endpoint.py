@@ -27,6 +27,8 @@ from dfs.version import VERSION
 from dfs.wire.connection import Connection, ConnectionRole, encode_value
 from dfs.wire.frame import gather
 from dfs.wire.message_format import WireTuple
+from dfs.wire.methods.node_rpc import ClientTotals
+from dfs.wire.reports.node_status import OldClient
 
 if TYPE_CHECKING:
     from dfs.auth.audit import AuditLog
@@ -291,7 +293,7 @@ class RpcEndpoint:
         """The users that are connected, as NAME/ID."""
         return set().union(*(server.connected() for server in self._servers))
 
-    def clients(self) -> tuple[tuple[Any, ...], ...]:
+    def clients(self) -> tuple[ClientTotals, ...]:
         """The traffic of each client, as `node.clients` returns it."""
         return tuple(row for server in self._servers for row in server.traffic.rows())
 
@@ -299,7 +301,7 @@ class RpcEndpoint:
         """Whether a mount process of this machine is connected."""
         return any(server.traffic.has_mounts_of(machine) for server in self._servers)
 
-    def older_clients(self) -> tuple[tuple[Any, ...], ...]:
+    def older_clients(self) -> tuple[OldClient, ...]:
         """The connected peers of an older release; see `TrafficTable.older`."""
         return tuple(row for server in self._servers for row in server.traffic.older())
 

@@ -3,12 +3,11 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Any
 
 from dfs.volume.grants.host_fences import session_host
-from dfs.wire.catalogue import SENDERS
+from dfs.wire.methods.node_rpc import ClientTotals
+from dfs.wire.reports.node_status import OldClient
 
-VOLUME_METHODS = frozenset(name for name in SENDERS if name.startswith(("vol.", "intent.")))
 MAX_DEPARTED = 256  # disconnected clients that are remembered, so that short commands show up
 MAX_VOLUMES = 64  # for each client
 MAX_NAME = 200  # characters
@@ -30,7 +29,7 @@ class ClientTraffic:
     connections: int = 0
     release: str = ""  # empty up to release 0.2
 
-    def note_volume(self, volume: Any) -> None:
+    def note_volume(self, volume: object) -> None:
         """Count a request whose first argument is `volume`."""
         volumes = self.volumes
         if type(volume) is bytes and (volume in volumes or len(volumes) < MAX_VOLUMES):
@@ -67,7 +66,7 @@ class TrafficTable:
         names = (name for (name, _), traffic in self._clients.items() if traffic.connections)
         return any(name.startswith(prefix) for name in names)
 
-    def older(self) -> list[tuple[str, str, tuple[bytes, ...]]]:
+    def older(self) -> list[OldClient]:
         """Return (name, host, volumes) of the connected clients of release 0.2 or older."""
         return [
             (*key, tuple(traffic.volumes))
@@ -75,9 +74,16 @@ class TrafficTable:
             if traffic.connections and not traffic.release
         ]
 
-    def rows(self) -> list[tuple[Any, ...]]:
+    def rows(self) -> list[ClientTotals]:
         """The rows of `node.clients`."""
         return [
-            (*key, traffic.requests, traffic.received, traffic.sent, tuple(traffic.volumes.items()))
-            for key, traffic in self._clients.items()
+            ClientTotals(
+                name,
+                host,
+                traffic.requests,
+                traffic.received,
+                traffic.sent,
+                volumes=tuple(traffic.volumes.items()),
+            )
+            for (name, host), traffic in self._clients.items()
         ]

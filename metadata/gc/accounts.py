@@ -4,15 +4,16 @@ See "Accounts of users" in `chunkserver/README.md`.
 """
 
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any
 
 from dfs.base.ids import whole_id
 from dfs.errors import DfsError, UnknownMethod
 from dfs.metadata.gc.refcounts import CHUNK, RefCounts
+from dfs.wire.methods import chunk_rpc
 
 PAGE = 1000  # chunks in one answer
 
-Ask = Callable[[int, tuple[Any, ...]], Awaitable[tuple[int, tuple[tuple[bytes, bool], ...]]]]
+AccountsPage = tuple[int, tuple[tuple[bytes, bool], ...]]  # the next position, (chunk, urgent)
+Ask = Callable[[int, chunk_rpc.ChunkAccountsRequest], Awaitable[AccountsPage]]
 
 
 async def settle(
@@ -29,7 +30,8 @@ async def settle(
         named = tuple[bytes, ...]()
         try:
             while True:
-                after, page = await ask(number, (at, PAGE, named))
+                request = chunk_rpc.ChunkAccountsRequest(at=at, limit=PAGE, named=named)
+                after, page = await ask(number, request)
                 known = (
                     {i for i, _ in page}
                     if believe

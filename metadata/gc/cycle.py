@@ -20,7 +20,7 @@ from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import trio
 
@@ -64,10 +64,13 @@ from dfs.metadata.gc.refcounts import AT_REPLICAS, Garbage, RefCounts
 from dfs.metadata.gc.report import GcReport
 from dfs.metadata.gc.retentionclock import CycleTime
 from dfs.metadata.leader.clients.exclusion import COLLECTOR_SESSION
+from dfs.rpc import calls
 from dfs.volume.dates import TOLERANCE, next_date
 from dfs.volume.entries import BARRIER, NEXT
 from dfs.volume.retention import policy_of, surplus
 from dfs.volume.watching import KEPT_FOR_WATCHES
+from dfs.wire.method import Method, ReplyT, RequestT
+from dfs.wire.methods import blob_rpc, chunk_rpc, gc_rpc, watch_rpc
 
 log = logging.getLogger(__name__)
 
@@ -95,7 +98,7 @@ MEASURING = "checking quotas"
 LISTING = "checking the objects on servers"
 DELETING = "deleting garbage"
 
-_METHODS = {table.CHUNK: "chunk", table.NODE: "blob"}
+_ARRIVED = {table.CHUNK: chunk_rpc.ARRIVED, table.NODE: blob_rpc.ARRIVED}
 
 
 class GcServer(NamedTuple):
@@ -260,8 +263,12 @@ class GcCycle:
         async def announce_to(kind: int, node: ClusterNode) -> None:
             name = f"{ROLES[kind]} daemon of {node.name}"
             try:
-                (known_cycle, level), _ = await self._call(
-                    kind, node.number, "gc.round", (number,), ANNOUNCE_TIMEOUT
+                reply = await self._call(
+                    kind,
+                    node.number,
+                    gc_rpc.ROUND,
+                    gc_rpc.GcRoundRequest(round=number),
+                    ANNOUNCE_TIMEOUT,
                 )
             except UnknownMethod:
                 self._hold(f"the {name} runs a version without garbage collection: upgrade it")
@@ -269,13 +276,13 @@ class GcCycle:
                 self.report.held_up.append(f"the {name} is skipped: {e}")
                 self._counts.put_cursor(kind, node.number, b"")
             else:
-                if level:
+                if reply.level:
                     self.report.need = True
                 self._answered.add(GcDisk(kind, node.number))
-                if kind == table.NODE and level >= DiskLevel.BACKFILL:
+                if kind == table.NODE and reply.level >= DiskLevel.BACKFILL:
                     self._may_keep_trees = False
-                self.report.level = max(self.report.level, level)
-                if known_cycle >= number - self.KNOWN:
+                self.report.level = max(self.report.level, reply.level)
+                if reply.previous_cycle >= number - self.KNOWN:
                     ready.add(GcServer(kind, node.number))
 
         async with trio.open_nursery() as nursery:
@@ -543,9 +550,11 @@ class GcCycle:
         # one more check follows after the last user is gone
         self._counts.put_note(USERS, len(users))
 
-        async def ask(number: int, args: tuple[Any, ...]) -> Any:
-            answer, _ = await self._call(table.CHUNK, number, "chunk.accounts", args)
-            return answer
+        async def ask(
+            number: int, request: chunk_rpc.ChunkAccountsRequest
+        ) -> accounts.AccountsPage:
+            reply = await self._call(table.CHUNK, number, chunk_rpc.ACCOUNTS, request)
+            return reply.at, reply.chunks
 
         servers = [node.number for node in self._cluster.get_map().nodes if node.chunk_addr]
         counting = COUNTING in self.report.unfinished
@@ -578,21 +587,23 @@ class GcCycle:
 
     async def _check_page(self, server: GcServer, number: int) -> bool:
         """Check about `PAGE` of a server's new objects, and return whether it may have more."""
-        method = f"{_METHODS[server.kind]}.arrived"
+        method = _ARRIVED[server.kind]
         checked = 0
         while checked < PAGE:
-            args = (self._counts.cursor(*server), max(0, number - self.JUDGED), PAGE)
+            request = blob_rpc.ArrivedRequest(
+                cursor=self._counts.cursor(*server), round=max(0, number - self.JUDGED), limit=PAGE
+            )
             try:
-                (cursor, found), _ = await self._call(server.kind, server.number, method, args)
+                reply = await self._call(server.kind, server.number, method, request)
             except DfsError as e:
                 self.report.held_up.append(f"arrivals at node {server.number}: {e}")
                 return False
             with self._counts.transaction():
-                self._note(server, found)
-                self._counts.put_cursor(*server, cursor)
-            if not found:
+                self._note(server, reply.objects)
+                self._counts.put_cursor(*server, reply.cursor)
+            if not reply.objects:
                 return False
-            checked += len(found)
+            checked += len(reply.objects)
         return True
 
     def _note(self, server: GcServer, found: Sequence[tuple[bytes, int]]) -> None:
@@ -679,8 +690,8 @@ class GcCycle:
         # The other replicas of a volume answer for a node that is down or of an older release.
         for server in sorted(server for server in ready if server.kind == table.NODE):
             with suppress(DfsError):
-                (watched,), _ = await self._call(*server, "vol.watched", (), ANNOUNCE_TIMEOUT)
-                if watched:
+                reply = await self._call(*server, watch_rpc.WATCHED, (), ANNOUNCE_TIMEOUT)
+                if reply.watched:
                     return True
         return False
 
@@ -716,15 +727,24 @@ class GcCycle:
                 self._counts.put_cursor(kind, node, b"")  # it is checked again when it returns
                 continue
             try:
-                method = f"{_METHODS[kind]}.delete"
                 for start in range(0, len(names), PAGE):  # a row may have become many fragments
-                    args = tuple(names[start : start + PAGE]), before
-                    (left, *_), _ = await self._call(kind, node, method, args)
+                    page = tuple(names[start : start + PAGE])
+                    left = await self._delete_page(GcServer(kind, node), page, before)
                     stayed.update(left, map(whole_id, left))
             except DfsError as e:
                 self.report.held_up.append(f"garbage at node {node}: {e}")
                 self._counts.put_cursor(kind, node, b"")
         return stayed
+
+    async def _delete_page(
+        self, server: GcServer, names: tuple[bytes, ...], before: int
+    ) -> tuple[bytes, ...]:
+        """Send one request for deletion, and return the objects that the server has spared."""
+        if server.kind == table.CHUNK:
+            chunks = chunk_rpc.ChunkDeleteRequest(chunk_ids=names, before=before)
+            return (await self._call(*server, chunk_rpc.DELETE, chunks)).spared
+        blobs = blob_rpc.BlobDeleteRequest(hashes=names, before=before)
+        return (await self._call(*server, blob_rpc.DELETE, blobs)).spared
 
     def _stand_ins(self, name: bytes, ready: set[GcServer]) -> list[int]:
         """The other nodes that may hold a tree node, while too many of its replicas are down."""
@@ -750,14 +770,21 @@ class GcCycle:
         return nodes
 
     async def _call(
-        self, kind: int, number: int, method: str, args: tuple[Any, ...], timeout: float = REQUEST
-    ) -> Any:
+        self,
+        kind: int,
+        number: int,
+        method: Method[RequestT, ReplyT],
+        request: RequestT,
+        timeout: float = REQUEST,
+    ) -> ReplyT:
         cluster = self._cluster.get_map()
-        return await self._cluster.rpc.call(
+        reply, _ = await calls.call(
+            self._cluster.rpc,
             cluster.address(ROLES[kind], number),
             method,
-            args,
+            request,
             timeout=timeout,
             priority=Priority.BACKGROUND,
             epoch=cluster.epoch,
         )
+        return reply

@@ -16,7 +16,10 @@ from dfs.client.volumes.links import is_mirror
 from dfs.cluster.map import METADATA
 from dfs.env import Priority
 from dfs.errors import DfsError
+from dfs.rpc import calls
 from dfs.volume.dead_space import ALLOWANCE
+from dfs.wire.methods import sums_rpc
+from dfs.wire.volume_fields import ReplicaRequest
 
 log = logging.getLogger(__name__)
 
@@ -63,8 +66,13 @@ async def request_cleaning(cluster: Cluster, volumes: Sequence[bytes]) -> None:
     async def is_accepted(node: int, volume: bytes) -> bool:
         address = current.address(METADATA, node)
         try:
-            await cluster.rpc.call(
-                address, "sums.clean", (volume,), timeout=TIMEOUT, priority=Priority.BACKGROUND
+            await calls.call(
+                cluster.rpc,
+                address,
+                sums_rpc.CLEAN,
+                ReplicaRequest(volume),
+                timeout=TIMEOUT,
+                priority=Priority.BACKGROUND,
             )
         except DfsError as e:
             log.info("node %s does not look for dead space: %s", current.name_of(node), e)

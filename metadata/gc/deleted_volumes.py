@@ -14,7 +14,7 @@ this feature responds.
 
 import logging
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any, Protocol
+from typing import Protocol
 
 import trio
 
@@ -25,6 +25,10 @@ from dfs.client.registry import VolumeInfo
 from dfs.cluster.map import METADATA
 from dfs.env import Priority
 from dfs.errors import DfsError, UnknownMethod
+from dfs.rpc import calls
+from dfs.wire.method import Method, ReplyT, RequestT
+from dfs.wire.methods import journal_rpc, session_rpc, volume_rpc
+from dfs.wire.volume_fields import VolumeRequest
 
 log = logging.getLogger(__name__)
 
@@ -44,17 +48,19 @@ class Names(Protocol):
 async def forget(cluster: Cluster, names: Names) -> int:
     """Remove the journals of deleted, nameless volumes on all nodes, and return their number."""
     nodes = [node.number for node in cluster.get_map().nodes if node.metadata_addr]
-    held = await _ask_all(cluster, "jrnl.volumes", dict.fromkeys(nodes, ()))
-    if held is None:
+    listed = await _ask_all(cluster, journal_rpc.VOLUMES, dict.fromkeys(nodes, ()))
+    if listed is None:
         log.info("journals of deleted volumes are kept: a node runs a version that needs them")
         return 0
+    held = {node: frozenset(reply.volumes) for node, reply in listed.items()}
     named = {SYSTEM_VOLUME, *(info.volume_id for info in await names.list())}
     gone = sorted(set().union(*held.values()) - named)
     forgotten = 0
     for start in range(0, len(gone), PAGE):
         page = tuple(gone[start : start + PAGE])
-        answers = await _ask_all(cluster, "vol.ended", dict.fromkeys(nodes, (page,))) or {}
-        ended = set().union(*answers.values())
+        request = volume_rpc.VolumesRequest(volumes=page)
+        answers = await _ask_all(cluster, volume_rpc.ENDED, dict.fromkeys(nodes, request)) or {}
+        ended = {volume for reply in answers.values() for volume in reply.volumes}
         await _decide_last_entries(cluster, [volume for volume in page if volume not in ended])
         requests = {}
         for node in nodes:
@@ -62,8 +68,8 @@ async def forget(cluster: Cluster, names: Names) -> int:
             if found := tuple(
                 v for v in sorted(ended) if v in mine or _is_replica(cluster, node, v)
             ):
-                requests[node] = (found,)
-        await _ask_all(cluster, "jrnl.forget", requests)
+                requests[node] = journal_rpc.JournalVolumes(volumes=found)
+        await _ask_all(cluster, journal_rpc.FORGET, requests)
         forgotten += len(ended)
     return forgotten
 
@@ -76,7 +82,7 @@ async def _decide_last_entries(cluster: Cluster, volumes: Collection[bytes]) -> 
         async with slots:
             for replica in cluster.get_map().volume_replicas(volume):
                 try:
-                    await _call(cluster, replica, "vol.sync", (volume,), SETTLING)
+                    await _call(cluster, replica, session_rpc.SYNC, VolumeRequest(volume), SETTLING)
                 except DfsError as e:
                     log.debug("volume %s at node %d: %s", volume.hex(), replica, e)
                 else:
@@ -95,36 +101,35 @@ def _is_replica(cluster: Cluster, node: int, volume: bytes) -> bool:
 
 
 async def _ask_all(
-    cluster: Cluster, method: str, args: Mapping[int, tuple[Any, ...]]
-) -> dict[int, frozenset[bytes]] | None:
-    """Return the volumes in each responding node's reply, or None if a node lacks the method."""
-    found: dict[int, frozenset[bytes]] = {}
+    cluster: Cluster, method: Method[RequestT, ReplyT], requests: Mapping[int, RequestT]
+) -> dict[int, ReplyT] | None:
+    """Return each responding node's reply, or None if a node lacks the method."""
+    found: dict[int, ReplyT] = {}
     older: list[int] = []
 
     async def ask(node: int) -> None:
         try:
-            answer = await _call(cluster, node, method, args[node], REQUEST)
+            found[node] = await _call(cluster, node, method, requests[node], REQUEST)
         except UnknownMethod:
             older.append(node)
         except DfsError as e:
-            log.info("%s at node %d: %s", method, node, e)
-        else:
-            found[node] = frozenset(answer[0] if answer else ())
+            log.info("%s at node %d: %s", method.name, node, e)
 
     async with trio.open_nursery() as nursery:
-        for node in args:
+        for node in requests:
             nursery.start_soon(ask, node)
     return None if older else found
 
 
 async def _call(
-    cluster: Cluster, node: int, method: str, args: tuple[Any, ...], timeout: float
-) -> Any:
+    cluster: Cluster, node: int, method: Method[RequestT, ReplyT], request: RequestT, timeout: float
+) -> ReplyT:
     current = cluster.get_map()
-    answer, _ = await cluster.rpc.call(
+    answer, _ = await calls.call(
+        cluster.rpc,
         current.address(METADATA, node),
         method,
-        args,
+        request,
         timeout=timeout,
         priority=Priority.BACKGROUND,
         epoch=current.epoch,

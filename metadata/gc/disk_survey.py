@@ -9,8 +9,8 @@ alone expires nothing.
 
 import logging
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
-from typing import Any, NamedTuple
+from collections.abc import Collection, Iterator, Mapping
+from typing import NamedTuple, Protocol
 
 import trio
 
@@ -23,6 +23,9 @@ from dfs.cluster.map import CHUNK, METADATA
 from dfs.errors import DfsError
 from dfs.metadata.gc import object_ids
 from dfs.metadata.gc.refcounts import RefCounts
+from dfs.wire.method import Method, ReplyT, RequestT
+from dfs.wire.methods import chunk_rpc, gc_rpc, node_rpc
+from dfs.wire.reports.node_status import NodeSpace
 
 log = logging.getLogger(__name__)
 
@@ -41,8 +44,19 @@ TIMEOUT = 5.0  # seconds
 LOCATE_LIMIT = 1000  # chunks in one request
 ROLES = {object_ids.CHUNK: CHUNK, object_ids.NODE: METADATA}
 
-# Takes a kind, a node's number, a method, its arguments and a timeout.
-Call = Callable[[int, int, str, tuple[Any, ...], float], Awaitable[Any]]
+
+class GcCall(Protocol):
+    """Sends a request to the daemon of a node that stores this kind of objects."""
+
+    async def __call__(
+        self,
+        kind: int,
+        number: int,
+        method: Method[RequestT, ReplyT],
+        request: RequestT,
+        timeout: float,
+    ) -> ReplyT:
+        """Return the reply, or raise `DfsError`."""
 
 
 class GcDisk(NamedTuple):
@@ -74,14 +88,14 @@ class DiskTrend(NamedTuple):
 class DiskOutlook(NamedTuple):
     """One disk in this cycle, in bytes."""
 
-    space: Mapping[str, Any]  # the reply to `node.space`
+    space: NodeSpace  # the reply to `node.space`
     room: int  # until `near`; negative beyond it
     lasting_margin: int
     margin: int
     has_grown: bool  # since this collector first saw it
 
     @classmethod
-    def of(cls, space: Mapping[str, Any], trend: DiskTrend, cycle_seconds: int) -> "DiskOutlook":
+    def of(cls, space: NodeSpace, trend: DiskTrend, cycle_seconds: int) -> "DiskOutlook":
         """Judge a disk, whose `trend` includes the reply `space`."""
         grown = trend.most_free - trend.free
         lasting = min(grown, int(trend.total * LASTING_MARGIN))
@@ -102,16 +116,16 @@ class DiskOutlook(NamedTuple):
     def alarm(self) -> int:
         """The free bytes below which the next cycle must not wait for its time."""
         step = max((self.room - self.margin) // 4, int(self.space["disk_total"] * NOISE))
-        return int(self.space["disk_free"]) - step
+        return self.space["disk_free"] - step
 
 
-def limits_of(space: Mapping[str, Any]) -> DiskLimits:
+def limits_of(space: NodeSpace) -> DiskLimits:
     """Return the thresholds in a reply to `node.space`."""
     return DiskLimits(*space.get("disk_limits", ()))  # COMPAT(0.4): the defaults
 
 
 def shared_pairs(
-    spaces: Mapping[GcDisk, Mapping[str, Any]], hosts: Mapping[int, str]
+    spaces: Mapping[GcDisk, NodeSpace], hosts: Mapping[int, str]
 ) -> Iterator[list[GcDisk]]:
     """Yield each chunkserver and metadata daemon that seem to use one file system.
 
@@ -127,15 +141,15 @@ def shared_pairs(
             yield [alike[0], disk]
 
 
-def _is_alike(one: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
+def _is_alike(one: NodeSpace, other: NodeSpace) -> bool:
     is_as_full = abs(one["disk_free"] - other["disk_free"]) <= one["disk_total"] * NOISE
-    return bool(one["disk_total"] == other["disk_total"] and is_as_full)
+    return one["disk_total"] == other["disk_total"] and is_as_full
 
 
 class DiskSurvey:
     """The disks that have answered in one GC cycle."""
 
-    def __init__(self, cluster: Cluster, counts: RefCounts, call: Call) -> None:
+    def __init__(self, cluster: Cluster, counts: RefCounts, call: GcCall) -> None:
         """`counts` keeps the trends between cycles."""
         self._cluster = cluster
         self._counts = counts
@@ -153,11 +167,12 @@ class DiskSurvey:
 
         `afresh` forgets the growth so far.
         """
-        replies: dict[GcDisk, Mapping[str, Any]] = {}
+        replies: dict[GcDisk, NodeSpace] = {}
 
         async def ask(disk: GcDisk) -> None:
             try:
-                (replies[disk],), _ = await self._call(*disk, "node.space", (), TIMEOUT)
+                reply = await self._call(*disk, node_rpc.SPACE, (), TIMEOUT)
+                replies[disk] = reply.space
             except DfsError as e:
                 log.info("node %d does not report its free space: %s", disk.number, e)
 
@@ -209,7 +224,7 @@ class DiskSurvey:
     async def request_compaction(self, disk: GcDisk, size: int) -> None:
         """Have a daemon free this many dead bytes, even if it would tolerate them."""
         try:
-            await self._call(*disk, "gc.compact", (size,), TIMEOUT)
+            await self._call(*disk, gc_rpc.COMPACT, gc_rpc.GcCompactRequest(size), TIMEOUT)
         except DfsError as e:  # COMPAT(0.5): also `UnknownMethod`
             log.warning("node %d does not compact the space of expired history: %s", disk.number, e)
 
@@ -262,12 +277,13 @@ class DiskSurvey:
                 break
             page = tuple(ids[start : start + LOCATE_LIMIT])
             try:
-                (_, places), _ = await self._call(*disk, "chunk.locate", (page,), TIMEOUT)
+                request = chunk_rpc.ChunkLocateRequest(chunk_ids=page)
+                reply = await self._call(*disk, chunk_rpc.LOCATE, request, TIMEOUT)
             except DfsError as e:
                 log.info("node %d does not report the sizes of chunks: %s", number, e)
                 self._silent.add(number)
                 break
-            for stored_id, place in zip(page, places, strict=True):
+            for stored_id, place in zip(page, reply.places, strict=True):
                 if place is not None:
                     _segment, _offset, sizes[stored_id], _plain = place
         return sizes

@@ -29,7 +29,7 @@ from dataclasses import dataclass
 from functools import cached_property, partial
 from itertools import accumulate
 from math import ceil, inf
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from dfs.base.disk_limits import DiskLevel
 from dfs.base.formatting import count, human_size, local_time
@@ -52,6 +52,7 @@ from dfs.volume import retention
 from dfs.volume.history_budget import BUDGET
 from dfs.volume.retention import EarlyExpiryRecord, ThinnedPeriod
 from dfs.volume.view import Txn
+from dfs.wire.reports.node_status import NodeSpace
 
 log = logging.getLogger(__name__)
 
@@ -80,7 +81,7 @@ class DiskShortage(NamedTuple):
     wanted: int  # what the collector tries to free: `least`, or 1 % of the disk if that is more
 
     @classmethod
-    def of(cls, role: str, space: Mapping[str, Any]) -> "DiskShortage | None":
+    def of(cls, role: str, space: NodeSpace) -> "DiskShortage | None":
         """Judge the reply to `node.space`."""
         limits = limits_of(space)
         total = space["disk_total"]
@@ -91,7 +92,7 @@ class DiskShortage(NamedTuple):
         if limits.move_room(total, free) < MIN_FREE_BYTES:  # Moves stop just before their level.
             level = max(level, DiskLevel.BACKFILL)
         least = limits.free_to_leave(level, total) - free
-        if is_full(role, dict(space)):  # A chunkserver refuses writes just before that level.
+        if is_full(role, space):  # A chunkserver refuses writes just before that level.
             for_a_chunk = total - limits.room(total, total) + MIN_FREE_BYTES - free
             least = max(least if level is DiskLevel.FULL else 0, for_a_chunk * (role == CHUNK))
             level = DiskLevel.FULL
@@ -429,7 +430,7 @@ class EarlyExpiry:
         self.report.dropped += len(gone)
 
     def _commit(self, change: HistoryChange, thinned: ThinnedPeriod, cause: str, txn: Txn) -> None:
-        def noted(params: dict[str, Any]) -> dict[str, Any]:
+        def noted(params: dict[str, object]) -> dict[str, object]:
             if any(params.get(key) != change.info.params.get(key) for key in _SETTINGS):
                 raise InvalidArgument(f"a setting of volume {change.info.name} has just changed")
             params = {**params, retention.THINNED: tuple(thinned)}

@@ -1,7 +1,7 @@
 """The changes that a GC cycle makes to the volumes' lists of restore points."""
 
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from dfs.client import states
 from dfs.client.registry import VolumeInfo
@@ -81,13 +81,13 @@ def history_transaction(
     gone: Sequence[State],
     pins: Sequence[str],
     in_round: Callable[[], bool],
-) -> Callable[[Any], None]:
+) -> Callable[[Txn], None]:
     """Return the transaction that adds `new`, and removes `gone` and the snapshots `pins`.
 
     `in_round` returns False once another collector has begun a cycle.
     """
 
-    def op(txn: Any) -> None:
+    def op(txn: Txn) -> None:
         txn.reads(ROUND_KEY)  # conflicts with a cycle that begins before the commit
         # A concurrent purge wins: its removals stay, and no restore point older than a listed one
         # is added (`dfs.client.history.purge`).

@@ -1,7 +1,6 @@
 """The entry points of the collector's worker process."""
 
 from random import SystemRandom
-from typing import Any
 
 import trio
 
@@ -20,15 +19,16 @@ from dfs.rpc.blobs import BlobClient
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.volume.dates import MARGIN
+from dfs.wire.reports.gc_status import GcChunkStatus, GcCycleResult
 
 
-def about(path: str, prefix: bytes) -> list[dict[str, Any]]:
+def about(path: str, prefix: bytes) -> list[GcChunkStatus]:
     """See `RefCounts.about`."""
     with opened(path) as counts:
         return counts.about(prefix)
 
 
-async def collect(map_bytes: bytes, path: str, urgent: bool, dry: bool) -> dict[str, Any]:
+async def collect(map_bytes: bytes, path: str, urgent: bool, dry: bool) -> GcCycleResult:
     """Run a GC cycle with the database at `path`, and return its report as a codec value.
 
     The further field `families` has the pairs of `RefCounts.families`.

@@ -33,12 +33,14 @@ from dfs.metadata.gc.budget import PhaseBudget, unlimited
 from dfs.metadata.gc.refcounts import OVER, RELEASE, RefCounts
 from dfs.metadata.gc.sizes import Size, measure
 from dfs.metadata.leader.clients.exclusion import COLLECTOR_SESSION
+from dfs.rpc import calls
 from dfs.volume import items
 from dfs.volume.effects import ADD, INT_MIN
 from dfs.volume.trees import tree
 from dfs.volume.trees.node import Missing
 from dfs.volume.trees.nodecache import NodeCache
 from dfs.volume.view import Txn
+from dfs.wire.methods import volume_rpc
 
 log = logging.getLogger(__name__)
 
@@ -216,10 +218,11 @@ class QuotaEnforcer:
 
         async def notify(address: str) -> None:
             try:
-                await self._cluster.rpc.call(
+                await calls.call(
+                    self._cluster.rpc,
                     address,
-                    "vol.closed",
-                    (tuple(closed.items()),),
+                    volume_rpc.CLOSED,
+                    volume_rpc.ClosedRequest(volumes=tuple(closed.items())),
                     timeout=TIMEOUT,
                     priority=Priority.BACKGROUND,
                 )

@@ -10,7 +10,7 @@ import contextlib
 import sqlite3
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from blake3 import blake3
 
@@ -20,6 +20,7 @@ from dfs.metadata.gc import ledger, object_ids
 from dfs.metadata.gc.ledger import FamilyLedger
 from dfs.metadata.gc.object_ids import SHORT, short_pages
 from dfs.system.sqlite import open_database
+from dfs.wire.reports.gc_status import GcChunkStatus, GcTotals
 
 FORMAT = 3  # Earlier formats lack the ledger.
 CACHE = 32 << 10  # KiB
@@ -238,12 +239,8 @@ class RefCounts:
             dead += [full[row[0]] for row in rows.fetchall()]
         return dead
 
-    def about(self, prefix: bytes, limit: int = 20) -> list[dict[str, Any]]:
-        """Describe the chunks whose IDs begin with `prefix`.
-
-        The keys are `id`, `size`, `references` (0 for garbage), `family` (the salt of the volumes
-        that use or used it), `inode` (one that uses it) and `since` (see `Garbage`).
-        """
+    def about(self, prefix: bytes, limit: int = 20) -> list[GcChunkStatus]:
+        """Describe the chunks whose IDs begin with `prefix`."""
         end = prefix + b"\xff" * (33 - len(prefix))
         named = self._db.execute(
             "SELECT id, size, n, family, ino, 0 FROM chunk WHERE id >= ? AND id < ? LIMIT ?",
@@ -254,8 +251,12 @@ class RefCounts:
             " WHERE kind = ? AND id >= ? AND id < ? LIMIT ?",
             (CHUNK, prefix, end, limit),
         ).fetchall()
-        keys = ("id", "size", "references", "family", "inode", "since")
-        return [dict(zip(keys, row, strict=True)) for row in (*named, *waiting)]
+        return [
+            GcChunkStatus(
+                id=name, size=size, references=references, family=family, inode=inode, since=since
+            )
+            for name, size, references, family, inode, since in (*named, *waiting)
+        ]
 
     # -- queues
 
@@ -388,7 +389,7 @@ class RefCounts:
         """Store a number for `note`."""
         self._db.execute("INSERT OR REPLACE INTO note VALUES (?, ?)", (name, value))
 
-    def totals(self) -> dict[str, int]:
+    def totals(self) -> GcTotals:
         """Return the totals of all counted objects."""
         chunks, size = self._db.execute(
             "SELECT coalesce(sum(chunks), 0), coalesce(sum(size), 0) FROM family"

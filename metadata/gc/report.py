@@ -1,9 +1,9 @@
 """The report of a GC cycle."""
 
 from dataclasses import dataclass, field
-from typing import Any
 
 from dfs.volume.history_budget import HistoryUsage
+from dfs.wire.reports.gc_status import GcCycleResult, GcTotals
 
 
 @dataclass(slots=True)
@@ -31,7 +31,7 @@ class GcReport:
     held_up: list[str] = field(default_factory=list)  # why something is not collected
     closed: list[str] = field(default_factory=list)  # which volumes users may not add to, and why
     reclaimable: int = 0  # uncompressed bytes that only the history references
-    totals: dict[str, int] = field(default_factory=dict)
+    totals: GcTotals = field(default_factory=GcTotals)
     unfinished: list[str] = field(default_factory=list)  # work that the next cycle continues
     expiring: bool = False  # expiring history early is about to free space
     at_risk: list[tuple[str, str]] = field(default_factory=list)  # volume, what is about to expire
@@ -43,8 +43,37 @@ class GcReport:
     # (role, node number, free bytes below which the next cycle must begin)
     alarms: list[tuple[str, int, int]] = field(default_factory=list)
 
-    def as_dict(self) -> dict[str, Any]:
+    def as_dict(self) -> GcCycleResult:
         """As a codec value."""
-        found = {name: getattr(self, name) for name in self.__slots__}
-        found["history"] = [*map(tuple, self.history)]
-        return {name: tuple(x) if isinstance(x, list) else x for name, x in found.items()}
+        return {
+            "round": self.round,
+            "began": self.began,
+            "took": self.took,
+            "need": self.need,
+            "level": self.level,
+            "volumes": self.volumes,
+            "states": self.states,
+            "dropped": self.dropped,
+            "read": self.read,
+            "read_bytes": self.read_bytes,
+            "purged": self.purged,
+            "forgotten": self.forgotten,
+            "judged": self.judged,
+            "swept": self.swept,
+            "deleted": self.deleted,
+            "deleted_bytes": self.deleted_bytes,
+            "young": self.young,
+            "rate": self.rate,
+            "held_up": tuple(self.held_up),
+            "closed": tuple(self.closed),
+            "reclaimable": self.reclaimable,
+            "totals": self.totals,
+            "unfinished": tuple(self.unfinished),
+            "expiring": self.expiring,
+            "at_risk": tuple(self.at_risk),
+            "clocks_behind": self.clocks_behind,
+            "pressing": self.pressing,
+            "history_share": self.history_share,
+            "history": tuple(self.history),
+            "alarms": tuple(self.alarms),
+        }

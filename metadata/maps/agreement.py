@@ -13,7 +13,6 @@ are updated before any further map is proposed, so the maps never run ahead of t
 
 import logging
 from collections.abc import Callable
-from typing import Any
 
 import trio
 
@@ -21,7 +20,7 @@ from dfs.base.codec import pack, unpack
 from dfs.base.ids import MAP_JOURNAL
 from dfs.cluster.eras import era_of
 from dfs.cluster.map import METADATA, ClusterMap
-from dfs.env import Env, Handler, Priority, Reply, RequestContext
+from dfs.env import Answer, Env, Handler, Priority, RequestContext
 from dfs.errors import (
     Busy,
     DeadlineExceeded,
@@ -40,9 +39,12 @@ from dfs.metadata.journal.host import JournalHost
 from dfs.metadata.journal.records import config_of
 from dfs.metadata.maps.departures import DepartureCheck
 from dfs.metadata.maps.steps import check_step
+from dfs.rpc import calls
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.system.scheduling.beat import round_to_beat
 from dfs.volume import entries
+from dfs.wire.methods import map_rpc
+from dfs.wire.reports.node_status import MapJournalStatus
 
 log = logging.getLogger(__name__)
 
@@ -128,7 +130,7 @@ class MapService:
             age = max(0.0, (self._env.clock.time_ns() - stamp) / 1e9)
         return age
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> MapJournalStatus:
         """For `node.status`."""
         journal = self._journal
         if journal is None:
@@ -359,10 +361,13 @@ class MapService:
             if left <= 0:
                 break
             try:
-                (epoch,), _ = await self._env.rpc.call(
+                reply, _ = await calls.call(
+                    self._env.rpc,
                     current.address(METADATA, target),
-                    "map.propose",
-                    (new.epoch - 1, new.encode(), note, 1),  # The 1 marks it as forwarded.
+                    map_rpc.PROPOSE,
+                    map_rpc.MapProposeRequest(
+                        epoch=new.epoch - 1, map=new.encode(), note=note, told=1
+                    ),
                     timeout=min(left, 2 * ATTEMPT_TIMEOUT),
                     priority=Priority.HIGH,
                 )
@@ -372,43 +377,50 @@ class MapService:
                 self.keeper.learn(e)
                 raise
             else:
-                return int(epoch)
+                return reply.epoch
         return error
 
     # ------------------------------------------------------------------------------------ handlers
 
     def handlers(self) -> dict[str, Handler]:
-        """`map.*`; see `dfs.wire.catalogue`."""
-        return {
-            "map.get": self._on_get,
-            "map.propose": self._on_propose,
-            "map.history": self._on_history,
-        }
+        """`map.*`; see `dfs.wire.methods.map_rpc`."""
+        return dict(
+            [
+                calls.serve(map_rpc.GET, self._on_get),
+                calls.serve(map_rpc.PROPOSE, self._on_propose),
+                calls.serve(map_rpc.HISTORY, self._on_history),
+            ]
+        )
 
-    def _on_get(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
-        epoch = args[0] if args else 0  # 0 asks for the current map.
+    def _on_get(
+        self, _ctx: RequestContext, request: map_rpc.MapGetRequest, _data: memoryview
+    ) -> Answer[map_rpc.MapGetReply]:
+        epoch = request.epoch
         current = self.keeper()
         if not epoch or epoch == current.epoch:
-            return (current.encode(),), b""
+            return map_rpc.MapGetReply(map=current.encode()), b""
         for _, _, _, found in self._counted:
             if found.epoch == epoch:
-                return (found.encode(),), b""
+                return map_rpc.MapGetReply(map=found.encode()), b""
         raise NotFound(
             f"the map of epoch {epoch!r} is not kept here; the newest is {current.epoch}"
         )
 
     async def _on_propose(
-        self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
-    ) -> Reply:
-        expected, data, *more = args
-        # Both arguments are optional, with the defaults "" and 0.
-        note, forwarded = (*more, "", 0)[:2] if len(more) != 1 else (more[0], 0)
-        new = ClusterMap.decode(data)
-        if new.epoch != expected + 1:
-            raise InvalidArgument(f"the map of epoch {new.epoch} cannot follow {expected}")
+        self, ctx: RequestContext, request: map_rpc.MapProposeRequest, _data: memoryview
+    ) -> Answer[map_rpc.MapProposeReply]:
+        new = ClusterMap.decode(request.map)
+        if new.epoch != request.epoch + 1:
+            raise InvalidArgument(f"the map of epoch {new.epoch} cannot follow {request.epoch}")
         deadline = min(ctx.deadline, self._env.clock.monotonic() + MAX_HANDLING)
-        return (await self._propose(new, note, bool(forwarded), deadline),), b""
+        epoch = await self._propose(new, request.note or "", bool(request.told), deadline)
+        return map_rpc.MapProposeReply(epoch), b""
 
-    def _on_history(self, _ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
-        found = tuple((m.epoch, m.digest, stamp, note) for _, stamp, note, m in self._counted)
-        return (found,), b""
+    def _on_history(
+        self, _ctx: RequestContext, _request: tuple[()], _data: memoryview
+    ) -> Answer[map_rpc.MapHistoryReply]:
+        found = tuple(
+            map_rpc.MapHistoryEntry(m.epoch, m.digest, stamp_ns=stamp, note=note)
+            for _, stamp, note, m in self._counted
+        )
+        return map_rpc.MapHistoryReply(entries=found), b""

@@ -24,20 +24,22 @@ number in the cluster map. The `rule_*` methods are separate so that a test can 
 
 import contextlib
 import logging
-from typing import Any
 
 import trio
 
 from dfs.base.codec import pack, unpack
 from dfs.cluster.forks import GUIDE
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap, ClusterNode
-from dfs.env import Env, Handler, Priority, Reply, RequestContext
+from dfs.env import Answer, Env, Handler, Priority, Reply, RequestContext
 from dfs.errors import Busy, ConfigError, Corrupt, DfsError, Forbidden
 from dfs.metadata.journal.host import JournalHost
 from dfs.metadata.maps.lineage import ORIGIN, DirectoryLineage
 from dfs.metadata.store.engine import Store
+from dfs.rpc import calls
 from dfs.rpc.mapkeeper import MapKeeper, await_reply, stale_epoch_error
 from dfs.system.scheduling.beat import round_to_beat
+from dfs.wire.message_format import WireTuple
+from dfs.wire.methods import node_rpc
 
 log = logging.getLogger(__name__)
 
@@ -244,17 +246,22 @@ class BootGuard:
 
         Raises `ConfigError` if the peer knows a later start of this node.
         """
-        (boot, nonce), _ = await self._env.rpc.call(
+        boot, nonce = life
+        request = node_rpc.NodeBootRequest(
+            number=self._number, node_id=self._node.node_id, boot=boot, nonce=nonce
+        )
+        reply, _ = await calls.call(
+            self._env.rpc,
             current.address(METADATA, number),
-            "node.boot",
-            (self._number, self._node.node_id, *life),
+            node_rpc.BOOT,
+            request,
             timeout=REPLY_TIMEOUT,
             priority=Priority.HIGH,
             epoch=current.epoch,
         )
-        if self.rule_later((boot, nonce), life):
-            raise ConfigError(self._refusal_text(current.node(number).name, boot, life[0]))
-        return bool(nonce == self.nonce)
+        if self.rule_later((reply.boot, reply.nonce), life):
+            raise ConfigError(self._refusal_text(current.node(number).name, reply.boot, boot))
+        return reply.nonce == self.nonce
 
     def _refusal_text(self, witness: str, boot: int, here: int) -> str:
         return (
@@ -298,17 +305,20 @@ class BootGuard:
     # ---------------------------------------------------------------------------------- others
 
     def handlers(self) -> dict[str, Handler]:
-        """`node.boot` and `node.lineage`; see `dfs.wire.catalogue`."""
-        return {"node.boot": self._on_boot, **self.lineage.handlers()}
+        """`node.boot` and `node.lineage`; see `dfs.wire.methods.node_rpc`."""
+        return dict([calls.serve(node_rpc.BOOT, self._on_boot)]) | self.lineage.handlers()
 
     async def _on_boot(
-        self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
-    ) -> Reply:
+        self, ctx: RequestContext, request: node_rpc.NodeBootRequest, _data: memoryview
+    ) -> Answer[node_rpc.NodeBootReply]:
         """Record a daemon's boot number, and return the highest known one with its nonce."""
-        number, node_id, boot, nonce, role = (*args, METADATA)[:5]  # The role is optional.
+        node_id = request.node_id
+        boot = request.boot
+        nonce = request.nonce
+        role = request.role or METADATA
         current = self._keeper()
         if banned(current, node_id):
-            raise _removed(number, node_id)
+            raise _removed(request.number, node_id)
         if role == METADATA and self.rule_outdated(ctx.epoch, current.epoch):
             raise stale_epoch_error(current, ctx.epoch, current.epoch)
         if node_id == self._node.node_id and role == METADATA:
@@ -317,7 +327,7 @@ class BootGuard:
                 self.on_superseded(
                     self._refusal_text("a process that just contacted it", boot, self.boot)
                 )
-            return seen, b""
+            return node_rpc.NodeBootReply(*seen), b""
         async with self._noting:
             key = ROW + node_id + (b"/chunk" if role == CHUNK else b"")
             stored = self._store.get(key)
@@ -327,7 +337,7 @@ class BootGuard:
                 await self._store.batch([(key, pack((FORMAT, *seen)))], essential=True)
             else:
                 await self._store.sync()
-        return seen, b""
+        return node_rpc.NodeBootReply(*seen), b""
 
     # ------------------------------------------------------------------------------------ gate
 
@@ -340,7 +350,7 @@ class BootGuard:
         # A KV client gives each node little time, and must get the reason before its timeout.
         share = 0.5 if name.startswith("kv.") else 1.0
 
-        async def wait(ctx: RequestContext, args: tuple[Any, ...], data: memoryview) -> Reply:
+        async def wait(ctx: RequestContext, args: WireTuple, data: memoryview) -> Reply:
             left = ctx.deadline - self._env.clock.monotonic()
             with trio.move_on_after(min(ADMISSION_TIMEOUT, share * left)):
                 await self.admitted.wait()

@@ -15,7 +15,9 @@ from dfs.cluster.map import METADATA, ClusterMap
 from dfs.env import Env, Priority
 from dfs.errors import DfsError, UnknownMethod
 from dfs.metadata.journal.host import JournalHost
+from dfs.rpc import calls
 from dfs.rpc.mapkeeper import MapKeeper
+from dfs.wire.methods import journal_rpc
 
 log = logging.getLogger(__name__)
 
@@ -96,10 +98,11 @@ class DeletedVolumeMoves:
         while page := tuple(share.volumes[share.sent[replica] :][:PAGE]):
             try:
                 if replica != self._number:
-                    await self._env.rpc.call(
+                    await calls.call(
+                        self._env.rpc,
                         current.address(METADATA, replica),
-                        "jrnl.forget",
-                        (page,),
+                        journal_rpc.FORGET,
+                        journal_rpc.JournalVolumes(volumes=page),
                         timeout=TIMEOUT,
                         priority=Priority.BACKGROUND,
                         epoch=current.epoch,

@@ -17,8 +17,10 @@ from dfs.cluster.address import is_nowhere
 from dfs.cluster.map import METADATA, ClusterMap, ClusterNode
 from dfs.env import Env, Priority
 from dfs.errors import DfsError, UnknownMethod
+from dfs.rpc import calls
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.rpc.transport import REFUSED
+from dfs.wire.methods import hints_rpc
 
 log = logging.getLogger(__name__)
 
@@ -63,10 +65,11 @@ class DepartureCheck:
     async def _seal(self, node: ClusterNode, epoch: int) -> str:
         """Return why the node must stay, or ""."""
         try:
-            (number, *remaining), _ = await self._env.rpc.call(
+            reply, _ = await calls.call(
+                self._env.rpc,
                 node.metadata_addr,
-                "hints.seal",
-                (node.number,),
+                hints_rpc.SEAL,
+                hints_rpc.HintsSealRequest(node=node.number),
                 timeout=REPLY_TIMEOUT if self._is_up(node.number) else DOWN_TIMEOUT,
                 priority=Priority.HIGH,
                 epoch=epoch,
@@ -77,7 +80,8 @@ class DepartureCheck:
             if REFUSED in e.details or not self._is_up(node.number):
                 return ""
             return f"{node.name} is running, but has not confirmed its removal ({e}): see its log"
-        if number != node.number or not any(remaining):  # Its replacement may have the address.
+        has_copies = reply.partitions or reply.hints or reply.has_doubtful
+        if reply.node != node.number or not has_copies:  # Its replacement may have the address.
             return ""
         return (
             f"KV entries on {node.name} are not handed over to their replicas yet: if this lasts,"

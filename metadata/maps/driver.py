@@ -16,7 +16,8 @@ pseudo-journal in its report, whose name begins with `KEYS_VETO`.
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from typing import Any
+from dataclasses import dataclass
+from typing import Generic, TypeVar
 
 import trio
 
@@ -32,10 +33,14 @@ from dfs.cluster.changes.lost_nodes import LostNodes
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
 from dfs.cluster.node import ClusterNode
 from dfs.cluster.stand_ins import KEYS_VETO
-from dfs.env import Env, Handler, Priority, Reply, RequestContext
+from dfs.env import Answer, Env, Handler, Priority, RequestContext
 from dfs.errors import Busy, DeadlineExceeded, DfsError, RemoteProtocolError
 from dfs.metadata.maps.agreement import MapService
+from dfs.rpc import calls
 from dfs.rpc.mapkeeper import MapKeeper
+from dfs.wire.message_format import WireTuple
+from dfs.wire.method import Method, ReplyT
+from dfs.wire.methods import chunk_rpc, map_rpc
 
 log = logging.getLogger(__name__)
 
@@ -49,6 +54,20 @@ RESTART_PATIENCE = 600.0  # most seconds that a removal waits for a silent node 
 SEEN_LATE = 2.0  # seconds of a removal after which a voter that is new to it has missed reports
 
 Report = Callable[[], Awaitable[MetadataProgress]]
+ProgressT = TypeVar("ProgressT")
+
+
+@dataclass(frozen=True)
+class _ProgressQuery(Generic[ReplyT, ProgressT]):
+    """How the daemons of one role report their progress."""
+
+    role: str
+    method: Method[tuple[()], ReplyT]
+    validate: Callable[[WireTuple], ProgressT]  # takes the fields that were sent
+
+
+_METADATA_QUERY = _ProgressQuery(METADATA, map_rpc.PROGRESS, MetadataProgress.from_fields)
+_CHUNK_QUERY = _ProgressQuery(CHUNK, chunk_rpc.PROGRESS, ChunkProgress.from_fields)
 
 
 class MapDriver:
@@ -89,27 +108,38 @@ class MapDriver:
         self._leaving_since: dict[int, float] = {}  # by node, in monotonic seconds
 
     def handlers(self) -> dict[str, Handler]:
-        """`map.progress() -> MetadataProgress`, `map.waiting() -> (epoch, phases, reasons)`."""
-        return {"map.progress": self._on_progress, "map.waiting": self._on_waiting}
+        """`map.progress` and `map.waiting`."""
+        return dict(
+            [
+                calls.serve(map_rpc.PROGRESS, self._on_progress),
+                calls.serve(map_rpc.WAITING, self._on_waiting),
+            ]
+        )
 
     async def _on_progress(
-        self, ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview
-    ) -> Reply:
+        self, ctx: RequestContext, _request: tuple[()], _data: memoryview
+    ) -> Answer[map_rpc.MapProgressReply]:
         # The request may be this node's first news of a map. If the node cannot fetch that map in
         # time, it reports its progress under the map that it has.
         if ctx.epoch > self._keeper().epoch:
             with contextlib.suppress(Busy):
                 await self._keeper.catch_up(ctx.epoch, self._voters(), timeout=FOLLOW)
-        return (await self._report()).fields(), b""
+        progress = await self._report()
+        return map_rpc.PROGRESS.reply.decode(progress.fields()), b""
 
     def _voters(self) -> list[str]:
         current = self._keeper()
         return [current.address(METADATA, v) for v in current.voters if v != self._number]
 
-    def _on_waiting(self, _ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def _on_waiting(
+        self, _ctx: RequestContext, _request: tuple[()], _data: memoryview
+    ) -> Answer[map_rpc.MapWaitingReply]:
         current = self._keeper()
-        phases = (current.phase(METADATA), current.phase(CHUNK))
-        return (current.epoch, phases, self.waiting, self._maps.is_leader), b""
+        phases = map_rpc.MapPhases(metadata=current.phase(METADATA), chunk=current.phase(CHUNK))
+        reply = map_rpc.MapWaitingReply(
+            epoch=current.epoch, phases=phases, reasons=self.waiting, drives=self._maps.is_leader
+        )
+        return reply, b""
 
     async def run(self) -> None:
         """Drive transitions until cancelled."""
@@ -156,14 +186,17 @@ class MapDriver:
         for role in (METADATA, CHUNK):
             if not current.phase(role):  # In phase 0, the role's replicas do not move.
                 continue
-            reports = await self._ask_all(current, role)
+            reports: Mapping[int, MetadataProgress] | Mapping[int, ChunkProgress]
+            delays: list[str] = []
+            if role == METADATA:
+                reports = await self._ask_all(current, _METADATA_QUERY)
+                self._note_keys(reports)
+                delays = self._restarting(current, reports) + self._unaware(current, reports)
+            else:
+                reports = await self._ask_all(current, _CHUNK_QUERY)
             gone = frozenset(node.number for node in current.nodes if self.is_gone(node.number))
             lost = self._silence.lost(current, CHUNK, self._env.clock.monotonic())
             blockers = blockers_of(current, role, reports, self.rules, gone, lost)
-            delays: list[str] = []
-            if role == METADATA:
-                self._note_keys(reports)
-                delays = self._restarting(current, reports) + self._unaware(current, reports)
             if blockers or delays:
                 reasons += (*blockers.reasons, *delays)
                 continue
@@ -190,7 +223,7 @@ class MapDriver:
         reports: dict[int, MetadataProgress] = {}
         for node in map(current.node, current.leaving):
             if node.metadata_addr and self._is_up(node.number):
-                await self._ask(node, METADATA, current.epoch, reports)
+                await self._ask(node, _METADATA_QUERY, current.epoch, reports)
         self._note_keys(reports)
 
     def _note_removals(self, current: ClusterMap) -> None:
@@ -264,24 +297,36 @@ class MapDriver:
             self._logged_at = now
             log.info("the transition is waiting: %s", text)
 
-    async def _ask_all(self, current: ClusterMap, role: str) -> Mapping[int, Any]:
-        found: dict[int, Any] = {}
+    async def _ask_all(
+        self, current: ClusterMap, query: _ProgressQuery[ReplyT, ProgressT]
+    ) -> Mapping[int, ProgressT]:
+        found: dict[int, ProgressT] = {}
         async with trio.open_nursery() as nursery:
             for node in current.nodes:
-                if node.address(role):
-                    nursery.start_soon(self._ask, node, role, current.epoch, found)
+                if node.address(query.role):
+                    nursery.start_soon(self._ask, node, query, current.epoch, found)
         return found
 
-    async def _ask(self, node: ClusterNode, role: str, epoch: int, found: dict[int, Any]) -> None:
+    async def _ask(
+        self,
+        node: ClusterNode,
+        query: _ProgressQuery[ReplyT, ProgressT],
+        epoch: int,
+        found: dict[int, ProgressT],
+    ) -> None:
         """Add the node's progress to `found` if it answers. Only a timeout is retried."""
-        method = "map.progress" if role == METADATA else "chunk.progress"
-        decode = MetadataProgress.from_fields if role == METADATA else ChunkProgress.from_fields
         for timeout in REPLY_TIMEOUT:
             try:
-                answer, _ = await self._env.rpc.call(
-                    node.address(role), method, timeout=timeout, priority=Priority.HIGH, epoch=epoch
+                reply, _ = await calls.call(
+                    self._env.rpc,
+                    node.address(query.role),
+                    query.method,
+                    (),
+                    timeout=timeout,
+                    priority=Priority.HIGH,
+                    epoch=epoch,
                 )
-                found[node.number] = decode(answer)
+                found[node.number] = query.validate(query.method.reply.encode(reply))
             except DeadlineExceeded as e:
                 log.debug("node %d reports nothing: %s", node.number, e)
                 continue

@@ -23,7 +23,6 @@ or whose move is unfinished (`VolumeSchedule`).
 import logging
 import operator
 from collections.abc import Callable
-from typing import Any
 
 import trio
 
@@ -35,7 +34,10 @@ from dfs.errors import ConfigError, DfsError, NoQuorum
 from dfs.metadata.journal.host import JournalHost
 from dfs.metadata.journal.schedule import VolumeSchedule
 from dfs.metadata.leader.routing import VolumeDispatcher
+from dfs.rpc import calls
 from dfs.rpc.mapkeeper import MapKeeper
+from dfs.wire.methods import node_rpc
+from dfs.wire.reports.node_status import JournalMoveCounts
 
 log = logging.getLogger(__name__)
 
@@ -205,11 +207,16 @@ class JournalMoves:
 
         async def ask(number: int) -> None:
             try:
-                (_, _, node_id, epoch), _ = await self._env.rpc.call(
-                    current.address(METADATA, number), "ping", timeout=PING, priority=Priority.HIGH
+                reply, _ = await calls.call(
+                    self._env.rpc,
+                    current.address(METADATA, number),
+                    node_rpc.PING,
+                    (),
+                    timeout=PING,
+                    priority=Priority.HIGH,
                 )
-                if node_id == current.node(number).node_id:
-                    epochs[number] = epoch
+                if reply.node_id == current.node(number).node_id:
+                    epochs[number] = reply.map_epoch
                 if not others():
                     nursery.cancel_scope.cancel()
             except (DfsError, ConfigError) as e:
@@ -239,6 +246,6 @@ class JournalMoves:
         await self._journals.sync()
         return tuple(found)
 
-    def statistics(self) -> dict[str, Any]:
+    def statistics(self) -> JournalMoveCounts:
         """For status lines."""
         return {"moved": self.moved, "waiting": len(self.waiting), "moving": len(self._moving)}

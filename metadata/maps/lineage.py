@@ -23,7 +23,7 @@ fails every start. One that has voted reports a *fork* instead (`dfs.cluster.for
 import contextlib
 import logging
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import trio
 
@@ -32,11 +32,13 @@ from dfs.cluster.eras import era_of
 from dfs.cluster.forks import ANY_JOURNAL, GUIDE, Fork
 from dfs.cluster.map import METADATA
 from dfs.disk.statefile import read_state, write_state
-from dfs.env import Disk, Env, Handler, Priority, Reply, RequestContext
+from dfs.env import Answer, Disk, Env, Handler, Priority, RequestContext
 from dfs.errors import ConfigError, DfsError, UnknownMethod
 from dfs.metadata.journal.host import JournalHost
 from dfs.metadata.store.engine import Store
+from dfs.rpc import calls
 from dfs.rpc.mapkeeper import MapKeeper
+from dfs.wire.methods import node_rpc
 
 log = logging.getLogger(__name__)
 
@@ -59,6 +61,7 @@ class Point(NamedTuple):
 
 
 NOTHING = Point(0, b"", 0)  # No position is known. Real runs are numbered from 1.
+_NO_EVIDENCE = node_rpc.NodeLineageReply(point=NOTHING, forks=())
 
 
 class DirectoryLineage:
@@ -164,20 +167,28 @@ class DirectoryLineage:
             mine = NOTHING
             if self._voting:
                 mine = self._runs[-1]._replace(position=self._journals.log.position)
-            points = map(tuple, (mine, checked, self._stored(peer)))
+            request = node_rpc.NodeLineageRequest(
+                from_node=self._number,
+                to_node=peer,
+                point=mine,
+                checked=checked,
+                yours=self._stored(peer),
+                forks=self._open_forks(),
+            )
             try:
-                (stored, forks), _ = await self._env.rpc.call(
+                reply, _ = await calls.call(
+                    self._env.rpc,
                     self._keeper().address(METADATA, peer),
-                    "node.lineage",
-                    (self._number, peer, *points, self._open_forks()),
+                    node_rpc.LINEAGE,
+                    request,
                     timeout=TIMEOUT,
                     priority=Priority.HIGH,
                     epoch=self._first_epoch,
                 )
             except UnknownMethod:  # release 0.2 and older store no positions
                 return True
-            self._journals.forks.add(Fork(*fork) for fork in forks)
-            seen = Point(*stored)
+            self._journals.forks.add(Fork(*fork) for fork in reply.forks)
+            seen = Point(*reply.point)
             consistent = self._check_point(peer, seen)
             self.check()
             if not consistent or mine == NOTHING or seen[:2] == mine[:2] or seen == checked:
@@ -216,14 +227,14 @@ class DirectoryLineage:
         except ConfigError as e:
             self._stop(str(e))
 
-    def _open_forks(self) -> tuple[tuple[Any, ...], ...]:
-        return tuple(map(tuple, self._journals.forks.open()))
+    def _open_forks(self) -> tuple[Fork, ...]:
+        return tuple(self._journals.forks.open())
 
     # ----------------------------------------------------------------------------------- peers
 
     def handlers(self) -> dict[str, Handler]:
-        """`node.lineage`; see `dfs.wire.catalogue`."""
-        return {"node.lineage": self._on_exchange}
+        """`node.lineage`; see `dfs.wire.methods.node_rpc`."""
+        return dict([calls.serve(node_rpc.LINEAGE, self._on_exchange)])
 
     def _row(self, peer: int) -> bytes:
         return ROW + peer.to_bytes(2, "big")
@@ -233,17 +244,18 @@ class DirectoryLineage:
         return NOTHING if row is None else Point(*unpack(row))
 
     async def _on_exchange(
-        self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
-    ) -> Reply:
-        peer, callee, *points, forks = args
-        theirs, checked, about_me = (Point(*point) for point in points)
+        self, ctx: RequestContext, request: node_rpc.NodeLineageRequest, _data: memoryview
+    ) -> Answer[node_rpc.NodeLineageReply]:
+        peer = request.from_node
+        theirs = Point(*request.point)
+        checked = Point(*request.checked)
         current = self._keeper()
-        if callee != self._number or any(peer == number for number, _ in current.removed):
-            return (tuple(NOTHING), ()), b""  # the caller's map is old; `node.boot` says so
+        if request.to_node != self._number or any(peer == number for number, _ in current.removed):
+            return _NO_EVIDENCE, b""  # the caller's map is old; `node.boot` says so
         if era_of(ctx.epoch) != era_of(self._first_epoch):
-            return (tuple(NOTHING), ()), b""  # one of the two knows forks that a recovery settled
-        self._journals.forks.add(Fork(*fork) for fork in forks)
-        self._check_point(peer, about_me)
+            return _NO_EVIDENCE, b""  # one of the two knows forks that a recovery settled
+        self._journals.forks.add(Fork(*fork) for fork in request.forks)
+        self._check_point(peer, Point(*request.yours))
         self._stop_if_refused()
         async with self._storing:
             stored = self._stored(peer)
@@ -252,7 +264,7 @@ class DirectoryLineage:
             if may_replace and theirs != NOTHING:
                 await self._store.batch([(self._row(peer), pack(tuple(theirs)))], essential=True)
                 stored = theirs
-        return (tuple(stored), self._open_forks()), b""
+        return node_rpc.NodeLineageReply(point=stored, forks=self._open_forks()), b""
 
 
 def forget_refusal(disk: Disk) -> None:
@@ -261,6 +273,6 @@ def forget_refusal(disk: Disk) -> None:
         write_state(disk, FILE, (tuple(map(tuple, found[0])), ""))
 
 
-def _parse(value: Any) -> tuple[list[Point], str]:
+def _parse(value: tuple[tuple[node_rpc.LogPoint, ...], str]) -> tuple[list[Point], str]:
     runs, refusal = value
     return [Point(*run) for run in runs], str(refusal)

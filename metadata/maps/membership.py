@@ -4,8 +4,7 @@ These are `agreement`, `journalmoves`, `deleted_moves`, `rebalance`, `driver` an
 README.md explains how they work together.
 """
 
-from collections.abc import Callable, Iterable, Sized
-from typing import Any
+from collections.abc import Callable, Iterable, Sequence, Sized
 
 import trio
 
@@ -13,7 +12,7 @@ from dfs.base.hashing import DIGEST_SIZE, digest, partition_of
 from dfs.cluster.changes.joint_quorum import MetadataProgress
 from dfs.cluster.map import METADATA
 from dfs.cluster.stand_ins import KEYS_VETO, handoff_veto
-from dfs.env import Env, Handler, Reply, RequestContext
+from dfs.env import Env, Handler, HandlerResult, Reply, RequestContext
 from dfs.errors import Busy, InvalidArgument
 from dfs.metadata.journal.host import JournalHost
 from dfs.metadata.leader.routing import VolumeDispatcher
@@ -25,6 +24,9 @@ from dfs.metadata.maps.journalmoves import JournalMoves
 from dfs.metadata.maps.rebalance import Push, Rebalance
 from dfs.metadata.store.engine import Store
 from dfs.rpc.mapkeeper import MapKeeper, await_reply, stale_epoch_error
+from dfs.wire.message_format import WireTuple
+from dfs.wire.methods import blob_rpc, journal_rpc
+from dfs.wire.reports.node_status import MembershipStatus
 
 
 class NodeMembership:
@@ -120,18 +122,23 @@ class NodeMembership:
         """Wrap the blob and journal handlers that depend on placement in a check of the epoch."""
         guard = self.keeper.guard
         found = dict(handlers)
-        found["blob.put"] = guard(handlers["blob.put"], _of_blobs)
-        found["blob.hold"] = guard(self._with_current_map(handlers["blob.hold"]), _of_blobs)
+        put = blob_rpc.PUT.name
+        found[put] = guard(handlers[put], _of_blobs)
+        hold = blob_rpc.HOLD.name
+        found[hold] = guard(self._with_current_map(handlers[hold]), _of_blobs)
         # A blob verifies itself, but "absent" would mislead a reader that has an outdated map.
-        for name in ("blob.get", "blob.has"):
+        for name in (blob_rpc.GET.name, blob_rpc.HAS.name):
             found[name] = guard(handlers[name], _of_names, writes=False)
-        found["jrnl.genesis"] = guard(self._birth(handlers["jrnl.genesis"]), _of_volume)
+        genesis = journal_rpc.GENESIS.name
+        found[genesis] = guard(self._birth(handlers[genesis]), _of_volume)
         return found
 
     def _with_current_map(self, handler: Handler) -> Handler:
         """Refuse every older map, because its caller may count a holder that is leaving."""
 
-        def checked(ctx: RequestContext, args: tuple[Any, ...], data: memoryview) -> Any:
+        def checked(
+            ctx: RequestContext, args: WireTuple, data: memoryview
+        ) -> HandlerResult[WireTuple]:
             current = self.keeper()
             if ctx.epoch < current.epoch:
                 raise stale_epoch_error(current, ctx.epoch, current.epoch)
@@ -142,8 +149,8 @@ class NodeMembership:
     def _birth(self, genesis: Handler) -> Handler:
         """Refuse to create a journal while its replicas move, because no report would list it."""
 
-        async def birth(ctx: RequestContext, args: tuple[Any, ...], data: memoryview) -> Reply:
-            volume = args[0]
+        async def birth(ctx: RequestContext, args: WireTuple, data: memoryview) -> Reply:
+            volume = journal_rpc.GENESIS.request.decode(args).volume
             (partition,) = _of_volume(args)
             current = self.keeper()
             moving = current.old_replicas(METADATA, partition)
@@ -161,7 +168,7 @@ class NodeMembership:
 
         return birth
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> MembershipStatus:
         """For `node.status`."""
         return {
             "maps": self.maps.status(),
@@ -171,18 +178,22 @@ class NodeMembership:
         }
 
 
-def _of_volume(args: tuple[Any, ...]) -> tuple[int]:
-    if not args or type(args[0]) is not bytes:
+def _of_volume(args: WireTuple) -> tuple[int]:
+    volume = journal_rpc.GENESIS.request.decode(args).volume
+    if type(volume) is not bytes:
         raise InvalidArgument("no volume id")
-    return (partition_of(digest(args[0])),)
+    return (partition_of(digest(volume)),)
 
 
-def _of_blobs(args: tuple[Any, ...]) -> Iterable[int]:
-    return _of_names((tuple(item[0] for item in args[0]),))
+def _of_blobs(args: WireTuple) -> Iterable[int]:
+    return _partitions([name for name, *_ in blob_rpc.PUT.request.decode(args).blobs])
 
 
-def _of_names(args: tuple[Any, ...]) -> Iterable[int]:
-    names = args[0]
+def _of_names(args: WireTuple) -> Iterable[int]:
+    return _partitions(blob_rpc.GET.request.decode(args).hashes)
+
+
+def _partitions(names: Sequence[bytes]) -> Iterable[int]:
     if any(type(name) is not bytes or len(name) != DIGEST_SIZE for name in names):
         raise InvalidArgument("a blob's name has 32 bytes")
     return map(partition_of, names)

@@ -19,7 +19,6 @@ import logging
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import chain
-from typing import Any
 
 import trio
 
@@ -32,6 +31,7 @@ from dfs.metadata.store.engine import Store
 from dfs.metadata.sync.exchange import ExchangeResult
 from dfs.metadata.sync.synchronise import Resting
 from dfs.rpc.mapkeeper import MapKeeper
+from dfs.wire.reports.node_status import RebalanceStatus
 
 log = logging.getLogger(__name__)
 
@@ -238,7 +238,7 @@ class Rebalance:
             value = pack((FORMAT, self._epoch, tuple(sorted(self.pushed.items()))))
             await self._store.batch([(KEY, value)], essential=True)
 
-    def statistics(self) -> dict[str, Any]:
+    def statistics(self) -> RebalanceStatus:
         """For status lines."""
         return {"left": self.left, "sent": self.sent, "failing": tuple(self.errors.values())}
 

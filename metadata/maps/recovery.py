@@ -13,14 +13,13 @@ failover.
 """
 
 import logging
-from typing import Any
 
 from dfs.base.hashing import digest, partition_of
 from dfs.base.ids import MAP_JOURNAL
 from dfs.cluster.eras import ERA, era_of
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.disk.statefile import read_state, write_state
-from dfs.env import Env, Handler, RequestContext
+from dfs.env import Env, Handler, HandlerResult, RequestContext
 from dfs.errors import StaleEpoch
 from dfs.metadata.journal import forks
 from dfs.metadata.journal.host import JournalHandle, JournalHost
@@ -29,6 +28,7 @@ from dfs.metadata.maps import lineage
 from dfs.metadata.maps.agreement import encode_entry
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.volume import entries
+from dfs.wire.message_format import WireTuple
 
 log = logging.getLogger(__name__)
 
@@ -119,7 +119,9 @@ class ForcedRecoverySteps:
     def _fence(self, handler: Handler) -> Handler:
         first = self._era * ERA
 
-        def fenced(ctx: RequestContext, args: tuple[Any, ...], data: memoryview) -> Any:
+        def fenced(
+            ctx: RequestContext, args: WireTuple, data: memoryview
+        ) -> HandlerResult[WireTuple]:
             if 0 < ctx.epoch < first:
                 raise StaleEpoch(
                     "the cluster went through a forced recovery after this program connected:"

@@ -17,7 +17,6 @@ import logging
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import replace
-from typing import Any
 
 import trio
 
@@ -44,9 +43,12 @@ from dfs.env import Env, Priority
 from dfs.errors import DfsError
 from dfs.gossip.effects import MemberSnapshot
 from dfs.metadata.maps.agreement import MapService
+from dfs.rpc import calls
 from dfs.rpc.amendment_support import require_amendments
 from dfs.rpc.cluster_keys import read_or_stale
 from dfs.rpc.mapkeeper import MapKeeper
+from dfs.wire.methods import node_rpc
+from dfs.wire.reports.node_status import NodeStatus, RedundancyStatus
 
 log = logging.getLogger(__name__)
 
@@ -82,14 +84,14 @@ class Redundancy(Worker):
         self._past = OutageHistory(self.rules)
         self._known = ClusterSettings()  # as they were last read
         self._idle: tuple[int, MarkOutDecision] | None = None  # epoch, what changes nothing there
-        self._report: dict[str, Any] = {}
+        self._report: RedundancyStatus = {}
         self.steps = 0
 
     def map_changed(self, old: ClusterMap, new: ClusterMap) -> None:
         """For `MapKeeper.subscribe`."""
         self._past.follow(old, new, self._env.clock.monotonic())
 
-    def report(self) -> dict[str, Any]:
+    def report(self) -> RedundancyStatus:
         """The section of `node.status`; empty if another node is responsible."""
         return self._report
 
@@ -174,14 +176,19 @@ class Redundancy(Worker):
 
         async def ask(number: int) -> None:
             try:
-                (rows,), _ = await self._env.rpc.call(
+                reply, _ = await calls.call(
+                    self._env.rpc,
                     current.address(METADATA, number),
-                    "node.members",
+                    node_rpc.MEMBERS,
+                    (),
                     timeout=REPLY_TIMEOUT,
                     priority=Priority.HIGH,
                 )
                 found.append(
-                    {(x["number"], x["role"]): Observation(x["status"], x["since"]) for x in rows}
+                    {
+                        (x["number"], x["role"]): Observation(x["status"], x["since"])
+                        for x in reply.members
+                    }
                 )
             except DfsError as e:
                 log.debug("voter %d did not report which nodes it sees: %s", number, e)
@@ -257,15 +264,19 @@ class Redundancy(Worker):
             f"{', '.join(full)} would be too full after re-replication: delete data or add a node"
         )
 
-    async def _statuses(self, current: ClusterMap) -> DaemonStatuses:
-        found: dict[tuple[str, int], dict[str, Any]] = {}
+    async def _statuses(self, current: ClusterMap) -> DaemonStatuses[NodeStatus]:
+        found: dict[tuple[str, int], NodeStatus] = {}
 
         async def ask(role: str, number: int) -> None:
             try:
-                (answer,), _ = await self._env.rpc.call(
-                    current.address(role, number), "node.status", timeout=REPLY_TIMEOUT
+                reply, _ = await calls.call(
+                    self._env.rpc,
+                    current.address(role, number),
+                    node_rpc.STATUS,
+                    (),
+                    timeout=REPLY_TIMEOUT,
                 )
-                found[role, number] = answer
+                found[role, number] = reply.status
             except DfsError as e:
                 log.debug("%s node %d did not report its disk usage: %s", role, number, e)
 

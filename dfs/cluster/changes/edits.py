@@ -137,7 +137,7 @@ _VERBS: dict[str, type[Edit]] = {
 _NAMES = {verb: name for name, verb in _VERBS.items()}
 
 
-def edit_fields(edit: Edit) -> tuple[Any, ...]:
+def edit_fields(edit: Edit) -> tuple[object, ...]:
     """The edit as a `dfs.base.codec` value."""
     verb = _NAMES[type(edit)]
     fields = astuple(edit)
@@ -374,8 +374,11 @@ class _Draft:
         if "" in (edit.zone, edit.host):
             raise ConfigError(f"the zone and the host of node {edit.name} cannot be empty")
         at = self._find(edit.name)
-        labels: dict[str, Any] = edit.labels()
-        self.nodes[at] = replace(self.nodes[at], **labels)
+        node = self.nodes[at]
+        rack = node.rack if edit.rack is None else edit.rack
+        self.nodes[at] = replace(
+            node, zone=edit.zone or node.zone, rack=rack, host=edit.host or node.host
+        )
 
     def _set_weight(self, name: str, role: str, weight: float) -> None:
         at = self._find(name)
@@ -408,5 +411,5 @@ def _new_node(fields: Any) -> NewNode:
     return new
 
 
-def _malformed(fields: Any) -> NoReturn:
+def _malformed(fields: object) -> NoReturn:
     raise RemoteProtocolError(f"malformed node: {fields!r}")

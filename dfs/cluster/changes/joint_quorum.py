@@ -90,7 +90,7 @@ class MetadataProgress:
     # only after an amendment: the volumes for which this node has since had a config chosen
     confirmed: tuple[bytes, ...] | None = None
 
-    def fields(self) -> tuple[Any, ...]:
+    def fields(self) -> tuple[object, ...]:
         """As a `dfs.base.codec` value."""
         more = () if self.confirmed is None else (self.confirmed,)
         return (self.epoch, tuple(sorted(self.pushed.items())), self.journals, self.complete, *more)
@@ -142,14 +142,14 @@ class ChunkProgress:
     # only after an amendment: the server is fenced, and has nothing left to hand over
     handed_over: bool | None = None
 
-    def fields(self) -> tuple[Any, ...]:
+    def fields(self) -> tuple[object, ...]:
         """As a `dfs.base.codec` value."""
         if self.handed_over is not None:
             return (self.epoch, self.complete, self.fragments or bitmap(()), self.handed_over)
         return (self.epoch, self.complete, *filter(None, [self.fragments]))
 
     @classmethod
-    def from_fields(cls, value: Any) -> "ChunkProgress":
+    def from_fields(cls, value: object) -> "ChunkProgress":
         """From a decoded value; raises `RemoteProtocolError` if it is not one."""
         if not (
             type(value) is tuple
@@ -515,7 +515,9 @@ class _Waits:
         self._partitions: dict[int, None] = {}
         self._waiting: dict[str, set[int]] = {}  # reason -> partitions
 
-    def fence(self, p: int, nodes: Iterable[int], reports: Mapping[int, Any]) -> None:
+    def fence(
+        self, p: int, nodes: Iterable[int], reports: Mapping[int, MetadataProgress | ChunkProgress]
+    ) -> None:
         for a in nodes:
             report = reports.get(a)
             progress = "has not reported" if report is None else f"is still at epoch {report.epoch}"

@@ -5,37 +5,55 @@ collector reports their share of all chunks, and each chunkserver is taken to ha
 """
 
 from collections.abc import Mapping
-from typing import Any
+from copy import copy
+from typing import TypedDict, TypeVar
 
 from dfs.base.disk_limits import DiskLimits
 from dfs.cluster.map import CHUNK, METADATA
 
-DaemonStatuses = Mapping[tuple[str, int], Mapping[str, Any]]  # (role, node number) -> `node.status`
+
+class ReportedUsage(TypedDict, total=False):
+    """The keys of `node.status` that the estimate uses."""
+
+    used: int
+    disk_total: int
+    disk_free: int
+    disk_move_room: int
+    disk_limits: tuple[float, float, float, int, float]
+    reclaimable: tuple[int, int]
 
 
-def without_reclaimable(statuses: DaemonStatuses) -> DaemonStatuses:
+UsageT = TypeVar("UsageT", bound=ReportedUsage)
+DaemonStatuses = Mapping[tuple[str, int], UsageT]  # by role and node number
+
+
+def without_reclaimable(statuses: DaemonStatuses[UsageT]) -> DaemonStatuses[UsageT]:
     """Return the statuses with the `used`, `disk_free` and `disk_move_room` that would remain."""
     reports = (status.get("reclaimable", (0, 0)) for status in statuses.values())
     share = max((part / whole for part, whole in reports if whole), default=0.0)
     lasting = dict(statuses)
     for (role, number), status in statuses.items():
         if role == CHUNK and (freed := round(status.get("used", 0) * share)):
-            used = status["used"] - freed
-            lasting[CHUNK, number] = _with_more_free(status, freed) | {"used": used}
-            if _share_disk(status, metadata := statuses.get((METADATA, number), {})):
+            lasting[CHUNK, number] = _with_more_free(status, freed)
+            lasting[CHUNK, number]["used"] -= freed
+            metadata = statuses.get((METADATA, number))
+            if metadata is not None and _share_disk(status, metadata):
                 lasting[METADATA, number] = _with_more_free(metadata, freed)
     return lasting
 
 
-def _with_more_free(status: Mapping[str, Any], freed: int) -> dict[str, Any]:
+def _with_more_free(status: UsageT, freed: int) -> UsageT:
     free = status["disk_free"] + freed
     room = DiskLimits(*status.get("disk_limits", ())).move_room(status["disk_total"], free)
-    return {**status, "disk_free": free, "disk_move_room": room}
+    changed = copy(status)
+    changed["disk_free"] = free
+    changed["disk_move_room"] = room
+    return changed
 
 
-def _share_disk(chunkserver: Mapping[str, Any], metadata: Mapping[str, Any]) -> bool:
+def _share_disk(chunkserver: ReportedUsage, metadata: ReportedUsage) -> bool:
     """Whether two daemons of a node report the same disk, which they measured a moment apart."""
     total = chunkserver["disk_total"]
     if metadata.get("disk_total") != total:
         return False
-    return bool(abs(metadata["disk_free"] - chunkserver["disk_free"]) <= total // 100)
+    return abs(metadata["disk_free"] - chunkserver["disk_free"]) <= total // 100

@@ -28,6 +28,7 @@ from dfs.testing.clusters.fixed_map import FixedMapKeeper
 from dfs.testing.gc.fast_loop import Event, Loop, Task, at_once, sleep
 from dfs.testing.gc.model_machines import BlobRows, QuickDisk, WrongClock
 from dfs.testing.sync.small_maps import member
+from dfs.wire.methods import node_rpc
 
 if TYPE_CHECKING:
     from dfs.metadata.store.engine import Store
@@ -319,7 +320,8 @@ class SweepCluster:
             reply(Unreachable(f"{to} is down"))
             return
         if method == "ping":
-            reply(((), b""))
+            node_id = maps()[0].node(server.number).node_id
+            reply((node_rpc.PingReply(server.role, server.number, node_id, self.map.epoch), b""))
             return
         ctx = RequestContext("", epoch, self.loop.now + 60, 0)
         whole = memoryview(data if isinstance(data, bytes) else _joined(data))

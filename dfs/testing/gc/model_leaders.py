@@ -40,6 +40,8 @@ from dfs.volume.trees.checkpoint import build_checkpoint
 from dfs.volume.trees.node import Missing, decode
 from dfs.volume.trees.nodecache import NodeCache
 from dfs.volume.view import Txn, View
+from dfs.wire.methods import journal_rpc
+from dfs.wire.volume_fields import SeqReply
 
 T = TypeVar("T")
 NODE = 400  # bytes of a tree node: a small volume has a tree of several levels
@@ -297,7 +299,7 @@ class SweepLeaders:
             volume, entry = args
             if volume not in self.volumes:
                 self.volumes[volume] = SweepVolume(self, volume, entry)
-            return (), b""
+            return journal_rpc.JournalGenesisReply(seq=1), b""
 
         async def commit(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Any:
             volume, sid, no, base, _, txns, oldest, epoch = args
@@ -310,7 +312,7 @@ class SweepLeaders:
         async def rollback(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Any:
             volume, sid, root, _ = args
             self.find(volume).roll_back(sid, root)
-            return (), b""
+            return SeqReply(seq=self.find(volume).core.seq, leader=-1), b""
 
         async def delete(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Any:
             self.find(args[0]).delete("somebody")

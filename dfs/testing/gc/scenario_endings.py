@@ -37,6 +37,7 @@ from dfs.testing.simulator.seeded import run_seeded
 from dfs.volume import entries
 from dfs.volume.items import DIR, Inode, inode_key
 from dfs.volume.view import Txn
+from dfs.wire.methods import journal_rpc, volume_rpc
 
 NAME = "endings"
 SECONDS = 60.0  # virtual, with faults
@@ -293,11 +294,14 @@ async def _always(_self: VolumeReplica) -> bool:
     return True
 
 
-async def _own_eyes(cluster: Cluster, method: str, args: Any) -> Any:
+async def _own_eyes(cluster: Cluster, method: object, args: Any) -> Any:
     """Report a deletion only to the nodes whose own journal shows it."""
-    if method == "jrnl.forget":
-        known = await _ASK_ALL(cluster, "vol.ended", args) or {}
-        args = {node: (tuple(known.get(node, ())),) for node in args}
+    if method is journal_rpc.FORGET:
+        known = await _ASK_ALL(cluster, volume_rpc.ENDED, args) or {}
+        args = {
+            node: journal_rpc.JournalVolumes(known[node].volumes if node in known else ())
+            for node in args
+        }
     return await _ASK_ALL(cluster, method, args)
 
 
