@@ -16,7 +16,7 @@ import builtins
 import errno
 from collections.abc import Callable, Collection, Container
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, TypedDict, TypeVar
 
 import trio
 
@@ -28,7 +28,7 @@ from dfs.client.chunks.store import ChunkStore, using_reserve
 from dfs.client.data.cache import BUDGET
 from dfs.client.data.contents import find_data
 from dfs.client.data.filelocks import FileLocks, LockSpec
-from dfs.client.data.files import Files
+from dfs.client.data.files import Files, FilesStatistics
 from dfs.client.data.handles import DirHandle, FileHandle, HandleTable
 from dfs.client.data.openfile import OpenFile
 from dfs.client.data.quotas.quota import Quota
@@ -46,7 +46,7 @@ from dfs.client.posix.namespace import Caller, Namespace
 from dfs.client.reintegration.crash import AfterConflict, ClientCrashes
 from dfs.client.reintegration.reintegrator import Reintegrator
 from dfs.client.session.commit.change_recorder import ChangeRecorder
-from dfs.client.session.session import Session
+from dfs.client.session.session import Session, SessionStatistics
 from dfs.errors import DfsError, FsError
 from dfs.volume import items
 from dfs.volume.grants.locks import RangeLock
@@ -73,6 +73,14 @@ class FsStats(NamedTuple):
     used: int
     inodes: int
     free_inodes: int
+
+
+class FileSystemStatistics(TypedDict):
+    """The result of `FileSystem.statistics`."""
+
+    session: SessionStatistics
+    files: FilesStatistics
+    handles: int
 
 
 class FileSystem:
@@ -241,7 +249,7 @@ class FileSystem:
             await self.session.sync()
         self._errors.raise_unreported()
 
-    def statistics(self) -> dict[str, Any]:
+    def statistics(self) -> FileSystemStatistics:
         """Return counters for metrics and tests."""
         return {
             "session": self.session.statistics(),

@@ -13,6 +13,7 @@ from dfs.client.session.view.freshness import FRESH_SECONDS
 from dfs.errors import FsError
 from dfs.metadata.leader.leases.write_lease import SESSION_TIMEOUT
 from dfs.volume import entries
+from dfs.wire.methods import watch_rpc
 from tests.sim.lease_stories import (
     deaf,
     leader_of,
@@ -111,15 +112,23 @@ async def grant_of_a_deposed_leader():
     async with sharing() as (world, a, _b, first, second):
         await first.find(a, b"earns trust")
         node, router = leader_of(world, first).homes._number, first.session._state.router
-        args = (first.session.volume, first.session.sid, first.session.view.seq, ())
+        request = watch_rpc.ClaimRequest(
+            first.session.volume,
+            first.session.sid,
+            have=first.session.view.seq,
+            held=(),
+            serial=0,
+            keys=(),
+            confirm=False,
+        )
         # A leader that is cut off gives this reply until it notices.
-        *reply, _, leadership = await router.ask("vol.claim", (*args, 0, (), False), timeout=1)
+        reply = await router.ask(watch_rpc.CLAIM, request, timeout=1)
         crash_leader(world, first)
         assert await creates(second, a)
-        replies, ask = [(*reply, True, leadership)], router.ask
+        replies, ask = [reply._replace(granted=True)], router.ask
 
         async def stale(method, *args, **options):
-            if method == "vol.claim" and replies:
+            if method is watch_rpc.CLAIM and replies:
                 return replies.pop()
             return await ask(method, *args, **options)
 

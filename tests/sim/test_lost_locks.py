@@ -13,6 +13,7 @@ from dfs.client.session.router import VolumeRouter
 from dfs.errors import FsError
 from dfs.metadata.leader.locking import lock_history
 from dfs.volume.items import inode_key
+from dfs.wire.methods import lock_rpc
 from tests.sim.client_scene import FLOCK, lease_whole_volume, locked_file, play
 from tests.unit.client.support import read_file, write_file
 
@@ -146,7 +147,7 @@ def test_a_lock_has_one_owner_if_it_is_requested_before_the_reply_to_a_reclaim(
     async def story(scene):
         async def ask_and_compete(self, method, *args, **options):
             reply = await ask(self, method, *args, **options)
-            if method == "vol.reclaim" and not taken:
+            if method is lock_rpc.RECLAIM and not taken:
                 if failover:  # The next leader gets a report that lacks the lock.
                     scene.leader().crash()
                 taken.append(await try_lock(other, ino))

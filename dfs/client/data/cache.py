@@ -8,7 +8,7 @@ fetches adjacent parts at once, because the overhead of a fetch exceeds the cost
 
 from collections import deque
 from collections.abc import Iterable
-from typing import Any, Protocol
+from typing import Protocol, TypedDict
 
 import trio
 
@@ -49,6 +49,17 @@ def _shutdown_error() -> DfsError:
     return DfsError("the client has shut down")
 
 
+class ChunkCacheStatistics(TypedDict):
+    """The result of `ChunkCache.statistics`."""
+
+    parts: int
+    used: int
+    budget: int
+    hits: int
+    misses: int
+    fetching: int
+
+
 class ChunkCache:
     """An LRU cache of chunk parts that holds up to `budget` bytes."""
 
@@ -65,7 +76,7 @@ class ChunkCache:
         self._hits = 0
         self._misses = 0
 
-    def statistics(self) -> dict[str, Any]:
+    def statistics(self) -> ChunkCacheStatistics:
         """Return counters for metrics and tests."""
         return {
             "parts": len(self._parts),

@@ -6,13 +6,13 @@ README.md in this package lists the components and states their concurrency cont
 import errno
 import logging
 from collections.abc import Sequence
-from typing import Any
+from typing import TypedDict
 
 import trio
 
 from dfs.base.codec import Buffer
 from dfs.client.chunks.store import ChunkStore
-from dfs.client.data.cache import ChunkCache
+from dfs.client.data.cache import ChunkCache, ChunkCacheStatistics
 from dfs.client.data.contents import FileContents
 from dfs.client.data.file_table import FileTable
 from dfs.client.data.handles import FileHandle, HandleTable
@@ -45,6 +45,20 @@ from dfs.volume.grants.sharing import time_after
 from dfs.volume.items import DIR
 
 log = logging.getLogger(__name__)
+
+
+class FilesStatistics(TypedDict):
+    """The result of `Files.statistics`."""
+
+    open: int
+    dirty: int
+    uncommitted: int
+    uploading: int
+    commits: int
+    compacted: int
+    cleaned: int
+    spilled: int
+    cache: ChunkCacheStatistics
 
 
 class Files:
@@ -104,7 +118,7 @@ class Files:
             task_status.started()
             await self.writeback.run()
 
-    def statistics(self) -> dict[str, Any]:
+    def statistics(self) -> FilesStatistics:
         """Return counters for metrics and tests."""
         return {
             "open": sum(1 for f in self.table.files.values() if f.handles),

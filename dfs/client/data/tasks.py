@@ -3,7 +3,7 @@
 import errno
 import logging
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar, cast
+from typing import TypeVar, TypeVarTuple, cast
 
 import trio
 
@@ -13,6 +13,7 @@ from dfs.system.scheduling.future import ResultWaiter
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
+Args = TypeVarTuple("Args")
 _STOPPED = "the file system has stopped"
 
 
@@ -40,7 +41,7 @@ class BackgroundTasks:
         """Start all further tasks in this nursery."""
         self._nursery = nursery
 
-    def start_soon(self, function: Callable[..., Awaitable[None]], *args: Any) -> None:
+    def start_soon(self, function: Callable[[*Args], Awaitable[None]], *args: *Args) -> None:
         """Start a task that outlives the request that needs it."""
         if self._nursery is None:
             raise RuntimeError("Files.run is not running")
@@ -65,7 +66,9 @@ class BackgroundTasks:
         return cast("T", result)
 
 
-async def _serve(work: Work[Any], caller: WaitingCaller, then: Callable[[], None] | None) -> None:
+async def _serve(
+    work: Work[object], caller: WaitingCaller, then: Callable[[], None] | None
+) -> None:
     try:
         caller.resolve((await work(caller), None))
     except trio.Cancelled:

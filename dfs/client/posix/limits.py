@@ -9,8 +9,7 @@ The same check raises ENOSPC when the cluster is full (`dfs.client.capacity`).
 """
 
 import errno
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Mapping
 
 from dfs.base.formatting import human_size
 from dfs.client.posix.attributes import fs_error
@@ -41,7 +40,7 @@ class VolumeLimits:
         "space_coming",
     )
 
-    def __init__(self, params: dict[str, Any]) -> None:
+    def __init__(self, params: Mapping[str, object]) -> None:
         self._params = params
         self.reserved = 0  # bytes of accepted writes that are not committed
         self.limited = True  # False only if no limit is known to apply; callers then skip the check
@@ -144,7 +143,7 @@ class VolumeLimits:
         """Hook for `Quota`, called for each deletion. Nothing in this class waits for space."""
 
 
-def limits_of(params: dict[str, Any], value: bytes | None) -> tuple[int, int]:
+def limits_of(params: Mapping[str, object], value: bytes | None) -> tuple[int, int]:
     """Return (bytes, inodes) from the QUOTA item `value`, or else from the genesis parameters."""
     if value is not None:
         return items.decode_quota(value)

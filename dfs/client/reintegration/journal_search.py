@@ -8,8 +8,9 @@ from dfs.client.session.router import ATTEMPT_TIMEOUT, VolumeRouter
 from dfs.client.session.session import Session
 from dfs.volume import entries
 from dfs.volume.effects import Effect
+from dfs.wire.methods import session_rpc, watch_rpc
 
-NO_COMMIT: LastCommit = (0, 0, ())
+NO_COMMIT = session_rpc.LastCommit(no=0, seq=0, verdicts=())
 
 
 class JournaledCommit(NamedTuple):
@@ -43,12 +44,12 @@ async def read_commits(session: Session, router: VolumeRouter, since: int) -> Re
     found = RecentCommits(since, [])
     wanted = session.view.seq
     while since < wanted:
-        args = (session.volume, session.sid, since, 0.0)
-        _, received, reset, *_ = await router.ask_any("vol.watch", args, timeout=ATTEMPT_TIMEOUT)
-        if reset is not None:
-            since = reset[0]
+        request = watch_rpc.WatchRequest(session.volume, session.sid, have=since, wait=0.0)
+        reply = await router.ask_any(watch_rpc.WATCH, request, timeout=ATTEMPT_TIMEOUT)
+        if reply.reset is not None:
+            since = reply.reset.covered
             found = RecentCommits(since, [])
-        for since, data in received:
+        for since, data in reply.entries:
             entry = entries.decode(data)
             if entry.kind == entries.DATA:
                 found.commits.extend(JournaledCommit(since, *part) for part in entry.body[0])
@@ -62,5 +63,5 @@ def last_commit_of(sid: int, since: int, recent: RecentCommits) -> LastCommit:
     """
     for commit in reversed(recent.commits):
         if commit.sid == sid and commit.seq > since:
-            return commit.number, commit.seq, commit.results
+            return session_rpc.LastCommit(no=commit.number, seq=commit.seq, verdicts=commit.results)
     return NO_COMMIT if recent.since <= since else ()

@@ -22,6 +22,11 @@ from dfs.client.session.router import ATTEMPT_TIMEOUT, VolumeRouter
 from dfs.client.session.state import SessionPhase, SessionState
 from dfs.errors import DfsError, Fenced, FsError, NotFound
 from dfs.volume import entries
+from dfs.wire.method import Method, ReplyT, RequestT
+from dfs.wire.methods import session_rpc
+from dfs.wire.volume_fields import (
+    SessionRequest,
+)
 
 log = logging.getLogger(__name__)
 
@@ -126,34 +131,38 @@ class InodeAllocator:
             self._nursery.start_soon(self._reserve, state.generation)
 
     async def _reserve(self, generation: int) -> None:
+        volume = self._state.volume
+        request = session_rpc.OpenRequest(volume, mode="ro", nonce=self._nonce, name=SESSION_NAME)
         try:
-            sid, *_ = await self._ask("vol.open", "ro", self._nonce, SESSION_NAME)
+            opened = await self._ask(session_rpc.OPEN, request)
             if self._state.is_current(generation):
-                self._spare = sid
+                self._spare = opened.sid
                 self._wake()
-            await self._ask("vol.close", sid)
+            await self._ask(session_rpc.CLOSE, SessionRequest(volume, opened.sid))
         except (Fenced, NotFound) as e:  # `close` has withdrawn the request, or the volume is gone.
             self._failure = e
             await trio.sleep(ATTEMPT_TIMEOUT)
         self._nonce = b""
         self._wake()
 
-    async def _ask(self, method: str, *args: object) -> tuple[int, ...]:
+    async def _ask(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         """Retry until the outcome is known, so that no read-only session stays open."""
         volume = self._state.volume
-        attempt = 0
-        while True:
-            try:
-                reply: tuple[int, ...] = await self._router.ask_any(
-                    method, (volume, *args), timeout=2 * ATTEMPT_TIMEOUT
-                )
-            except (Fenced, NotFound):
-                raise
-            except DfsError as e:
-                if not attempt:
-                    log.info("reserving inode numbers of volume %s: %s; retrying", volume.hex(), e)
-                self._failure, attempt = e, attempt + 1
-                await self._router.back_off(attempt)
-            else:
-                self._failure = None
-                return reply
+        logged = False
+
+        def note(error: DfsError) -> None:
+            nonlocal logged
+            if not logged:
+                log.info("reserving inode numbers of volume %s: %s; retrying", volume.hex(), error)
+            logged = True
+            self._failure = error
+
+        reply = await self._router.ask_until(
+            method,
+            lambda: request,
+            timeout=2 * ATTEMPT_TIMEOUT,
+            final=(Fenced, NotFound),
+            check=note,
+        )
+        self._failure = None
+        return reply

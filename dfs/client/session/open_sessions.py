@@ -1,8 +1,5 @@
 """The sessions that are open on a volume, according to its journal."""
 
-from collections.abc import Sequence
-from typing import Any
-
 from dfs.base.ids import SessionId
 from dfs.volume import entries
 
@@ -30,7 +27,8 @@ class OpenSessions:
         """Process the next journal entry."""
         kind, _, body = entry
         if kind == entries.SESSION:
-            self._add(body)
+            sid, mode, nonce, *_ = body
+            self._add(sid, mode, nonce)
         elif ended := entries.closed(entry):
             self._writers.difference_update(ended)
             self._reporters.difference_update(ended)
@@ -38,12 +36,11 @@ class OpenSessions:
             self._known = True
         elif kind == entries.CHECKPOINT and not self._known:
             # The leader's control state: (version, params, ((sid, mode, nonce, ...), ...), ...)
-            for session in body[2][2]:
-                self._add(session)
+            for sid, mode, nonce, *_ in body[2][2]:
+                self._add(sid, mode, nonce)
             self._known = True
 
-    def _add(self, session: Sequence[Any]) -> None:
-        sid, mode, nonce, *_ = session
+    def _add(self, sid: SessionId, mode: str, nonce: bytes) -> None:
         if mode != "ro":
             self._writers.add(sid)
         if nonce.startswith(entries.REPORTS_ORPHANS):

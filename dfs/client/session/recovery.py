@@ -5,12 +5,12 @@ their nonces, and the leader ends them at once (`metadata/leader/README.md`).
 """
 
 from collections.abc import Sequence
-from typing import Any
 
 from dfs.client.session.naming import make_session_name
+from dfs.wire.methods import session_rpc
 
-# A session's last commit in the journal: (request number, seq, results), or () if it is unknown.
-LastCommit = tuple[Any, ...]
+# A session's last commit in the journal, or () if it is unknown.
+LastCommit = session_rpc.LastCommit | tuple[()]
 
 
 class SessionRecovery:

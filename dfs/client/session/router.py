@@ -1,8 +1,9 @@
 """Routing a client's requests to the leader of a volume, with failover to the other replicas."""
 
 import errno
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
+from itertools import count
 from math import inf
 
 import trio
@@ -31,12 +32,22 @@ from dfs.rpc.hedging import HEAD_START
 from dfs.rpc.latency import MARGIN, latencies_of
 from dfs.rpc.unresponsive import unresponsive_nodes_of
 from dfs.wire.method import Method, ReplyT, RequestT, by_name
+from dfs.wire.methods import session_rpc, watch_rpc
 
 ATTEMPT_TIMEOUT = 3.0  # seconds for one replica to reply, unless it was recently slow
 # The leader answers these as soon as it can, apart from `waits`, so they show how busy it is.
-MEASURED = frozenset(("vol.commit", "vol.watch", "vol.follow", "vol.tail", "vol.look"))
+MEASURED = frozenset(
+    method.name
+    for method in (
+        session_rpc.COMMIT,
+        watch_rpc.WATCH,
+        watch_rpc.FOLLOW,
+        watch_rpc.TAIL,
+        watch_rpc.LOOK,
+    )
+)
 # A timeout of these is followed by a ping.
-PROBED = MEASURED | {"vol.open", "vol.succeed", "vol.resume"}
+PROBED = MEASURED | {session_rpc.OPEN.name, session_rpc.SUCCEED.name, session_rpc.RESUME.name}
 PING_INTERVAL = 5.0  # seconds between pings to a replica whose requests time out
 BUSY = 0.75  # seconds of latency; the estimate for a hung node is still lower at the timeout
 ALIVE_MARGIN = 1.0  # seconds; see `blocker_is_alive`
@@ -49,6 +60,11 @@ def blocker_is_alive(e: InUse, began: float, now: float) -> bool:
     """
     silence = e.details[1] if len(e.details) > 1 else None
     return silence is not None and now - silence > began + ALIVE_MARGIN
+
+
+def _not_repeatable(name: str) -> ValueError:
+    """The error for a caller's bug. It is no `DfsError`, which callers would retry."""
+    return ValueError(f"{name} is not declared repeatable: send it once with `VolumeRouter.ask`")
 
 
 class VolumeRouter:
@@ -200,12 +216,14 @@ class VolumeRouter:
         timeout: float,
         waits: float = 0.0,
     ) -> ReplyT:
-        """A hedged `ask` for idempotent requests: also ask the next replica after `HEAD_START`.
+        """A hedged `ask` for a repeatable method: also ask the next replica after `HEAD_START`.
 
         The first reply counts. A timeout or connection error counts only from the last node asked.
         """
         if isinstance(method, str):  # COMPAT(0.5)
             method = by_name(method)
+        if not method.repeatable:
+            raise _not_repeatable(method.name)
         replies: list[tuple[int, tuple[ReplyT, Buffer] | DfsError]] = []
         arrived = trio.lowlevel.ParkingLot()
         last = -1
@@ -253,6 +271,48 @@ class VolumeRouter:
         self._unresponsive.answered(METADATA, node)
         self._denied_by.clear()
         return reply[0]
+
+    async def ask_until(
+        self,
+        method: Method[RequestT, ReplyT],
+        make_request: Callable[[], RequestT],
+        *,
+        timeout: float,
+        waits: float = 0.0,
+        hedged: bool = True,
+        final: tuple[type[DfsError], ...] = (),
+        check: Callable[[DfsError], Awaitable[None] | None] | None = None,
+        deadline: float = inf,
+        attempts: Iterator[int] | None = None,
+    ) -> ReplyT:
+        """Send a repeatable method until it gets a reply, and back off after each failure.
+
+        `make_request` runs for each attempt, because a session's ID can change between two. An
+        attempt is an `ask_any`, or an `ask` unless it is `hedged`. A failure ends the call if:
+
+        1. its class is `final`;
+        2. `check`, which sees all other failures, raises an error; or
+        3. `deadline` seconds have passed, which raises `no_quorum`.
+
+        Calls that share an `itertools.count(1)` as their `attempts` continue one backoff.
+        """
+        if not method.repeatable:
+            raise _not_repeatable(method.name)
+        ask = self.ask_any if hedged else self.ask
+        give_up = self._now() + deadline
+        attempts = attempts or count(1)
+        while True:
+            request = make_request()
+            try:
+                return await ask(method, request, timeout=timeout, waits=waits)
+            except final:
+                raise
+            except DfsError as e:
+                if check is not None and (checking := check(e)) is not None:
+                    await checking
+                if self._now() > give_up:
+                    raise self.no_quorum(deadline, e) from e
+            await self.back_off(next(attempts))
 
     @property
     def access_denied(self) -> bool:

@@ -17,7 +17,7 @@ from dfs.client.connect import Cluster
 from dfs.client.hard import outages
 from dfs.client.session.commit.change_recorder import ChangeRecorder, Ranges
 from dfs.client.session.commit.commit_trace import CommitTrace
-from dfs.client.session.commit.committer import Committer
+from dfs.client.session.commit.committer import CommitCounts, Committer
 from dfs.client.session.commit.stranded import StrandedChanges
 from dfs.client.session.commit.transactions import Change, TransactionRunner
 from dfs.client.session.commit.write_lease import LEASE_SECONDS
@@ -56,6 +56,26 @@ from dfs.volume.view import NodeCache, Txn, View
 T = TypeVar("T")
 DEADLINE = outages.DEADLINE
 STALLED_REQUEST = 3.0  # seconds after which an unanswered request suggests an outage
+
+
+class SessionStatistics(CommitCounts):
+    """The result of `Session.statistics`."""
+
+    batches: int
+    intents: int
+    opens: int
+    delegation: int
+    subtree_leases: int
+    shared_leases: int
+    oplocks: int
+    claims: int
+    pending: int
+    fetched: int
+    warmed: int
+    sid: int
+    seq: int
+    owner: int | None  # the leader
+    age: float
 
 
 class Session(OldSessionNames):
@@ -697,7 +717,7 @@ class Session(OldSessionNames):
         """Call the `on_fenced` callbacks with `(dirty, inos)` for a predecessor that was lost."""
         self._state.hooks.notify_fenced(dirty, inos)
 
-    def statistics(self) -> dict[str, Any]:
+    def statistics(self) -> SessionStatistics:
         """Counters and the current state, for diagnostics."""
         return {
             **self._committer.counts,

@@ -14,7 +14,9 @@ its CPU time from busy ones. A session then sends fewer and longer watches and r
 import errno
 import logging
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, NamedTuple, NoReturn
+from contextlib import suppress
+from itertools import count
+from typing import NamedTuple, NoReturn
 
 import trio
 
@@ -22,7 +24,7 @@ from dfs.base.ids import ROOT_INO, Ino
 from dfs.client.hard.outages import DEADLINE
 from dfs.client.session.commit.stall import wait_until_disks_full
 from dfs.client.session.commit.stranded import ReintegrationResult
-from dfs.client.session.leases.lease_holder import NO_LEASE, LeaseHolder, LeaseStatus
+from dfs.client.session.leases.lease_holder import NO_LEASE, LeaseHolder
 from dfs.client.session.requests import closing
 from dfs.client.session.router import ATTEMPT_TIMEOUT, blocker_is_alive
 from dfs.client.session.state import SessionPhase, SessionState
@@ -46,6 +48,8 @@ from dfs.errors import (
 from dfs.rpc.latency import SLOW
 from dfs.volume import entries
 from dfs.volume.grants.leases import LeaseNeed
+from dfs.wire.method import Method, ReplyT, RequestT
+from dfs.wire.methods import session_rpc, watch_rpc
 
 log = logging.getLogger(__name__)
 
@@ -59,7 +63,11 @@ HOLDER_WAIT = 1.0  # seconds for which the leader may hold a look, until lease h
 REDUNDANT_WATCH_DELAY = 0.05  # seconds between watches whose entries the view already had
 MAX_LAST_COMMITS = 1000  # ended sessions; a commit of an older one has an unknown outcome
 
-Need = tuple[Ino, Ino, int]  # see `vol.tail`
+Need = watch_rpc.Need
+_OpenReply = session_rpc.OpenReply | session_rpc.SucceedReply
+_JournalReply = (
+    watch_rpc.WatchReply | watch_rpc.TailReply | watch_rpc.LookReply | watch_rpc.ClaimReply
+)
 _FLUSH_WHOLE = (ROOT_INO, 0, int(LeaseNeed.FLUSH))
 
 
@@ -92,7 +100,9 @@ class Watcher:
         self._clock = state.clock
         self._nonce = b""  # of an open request whose outcome is still unknown
         self._failing_since: float | None = None  # with errors that no outage explains
-        self._unknown_until = dict.fromkeys(("vol.tail", "vol.follow"), float("-inf"))
+        self._unknown_until = dict.fromkeys(
+            (watch_rpc.TAIL.name, watch_rpc.FOLLOW.name), float("-inf")
+        )
 
     # ------------------------------------------------------------------ opening
 
@@ -100,7 +110,7 @@ class Watcher:
         """Open a session. Full disks are reported early instead of at the deadline."""
         state = self._state
         give_up = self._clock.monotonic() + state.deadline
-        reply: tuple[float, Any] | DfsError
+        reply: tuple[float, _OpenReply] | DfsError
 
         async def ask(scope: trio.CancelScope) -> None:
             nonlocal reply
@@ -122,12 +132,12 @@ class Watcher:
             self._nonce = b""  # The request was refused, so it opened no session.
         if isinstance(reply, DfsError):
             raise reply
-        asked_at, (sid, seq, base, root, tail, leader, params, *extra) = reply
-        commits = extra[0] if extra else ()  # `vol.open` returns none.
+        asked_at, session = reply
+        commits = session.last_commits if isinstance(session, session_rpc.SucceedReply) else ()
         last_commits = dict(zip(state.recovery.predecessors, commits, strict=False))
         if reintegrated is not None:
             if reintegrated.lock_keeper and not last_commits.get(reintegrated.lock_keeper):
-                await self._abandon_without_locks(sid)
+                await self._abandon_without_locks(session.sid)
             state.check()
             state.end_reintegration(reintegrated)
         state.last_commits.update(last_commits)
@@ -135,20 +145,20 @@ class Watcher:
         state.nonce = self._nonce
         state.traced_nonce = b""
         self._nonce = b""
-        state.recovery.note_admitted(seq)
+        state.recovery.note_admitted(session.seq)
         state.recovery.after_open(commits)
         self._subtrees.renew(asked_at)  # for those that it inherits
-        self.follower.begin(sid, root, base, dict(params))
+        self.follower.begin(session.sid, session.root, session.covered, dict(session.params))
         # Notify before the next await: the session is open even if its tree is unreadable.
         for opened in state.hooks.opened:
             opened()
         if state.generation > 1:
             state.hooks.notify_changed(None)
-        await self.follower.absorb(tail)
-        if state.view.seq >= seq:
-            self._holder.note_reply(asked_at, leader, NO_LEASE)
+        await self.follower.absorb(session.entries)
+        if state.view.seq >= session.seq:
+            self._holder.note_reply(asked_at, session.leader, NO_LEASE)
         else:  # A long tail arrives in parts, and `watch` fetches the rest.
-            state.router.note_leader(leader)
+            state.router.note_leader(session.leader)
 
     async def _abandon_without_locks(self, sid: int) -> NoReturn:
         """Close a new session that has not inherited the locks, and raise `FsError`.
@@ -172,10 +182,9 @@ class Watcher:
         if self._nonce and (state.generation or not state.recovery.predecessors):
             await closing.withdraw(state.router, state.volume, self._mode, self._nonce)
 
-    async def _ask_open(self, give_up: float) -> tuple[float, Any]:
+    async def _ask_open(self, give_up: float) -> tuple[float, _OpenReply]:
         """Retry the open request; returns the send time of the answered attempt, and the reply."""
         state = self._state
-        router = self._state.router
         if not self._nonce:  # Otherwise reuse it, to find a session that the last request opened.
             prefix = entries.REPORTS_LOCKS + entries.KNOWS_OPLOCKS
             self._nonce = prefix + state.cluster.random.randbytes(16 - len(prefix))
@@ -185,44 +194,23 @@ class Watcher:
         if state.traced_nonce and not state.active and not state.recovery.predecessors:
             # Succeeding the lost session is the way to learn the result of its last commit.
             state.recovery.predecessors = (state.traced_nonce,)
-        args: tuple[Any, ...]
-        method = "vol.open"
-        args = (state.volume, mode, nonce, self._name)
+        volume = state.volume
+        name = self._name
+        before = state.recovery.predecessors
+        since = state.recovery.since
+        retries = _OpenRetries(state, give_up)
         if self._force:
-            method = "vol.take"
-            args = (state.volume, nonce, self._name)
-        elif since := state.recovery.since:
-            method, args = "vol.resume", (*args, state.recovery.predecessors, since)
-        elif predecessors := state.recovery.predecessors:
-            method, args = "vol.succeed", (*args, predecessors)
-        attempt = 0
-        began = self._clock.monotonic()
-        while True:
-            asked_at = self._clock.monotonic()
-            try:
-                return asked_at, await router.ask_any(method, args, timeout=2 * ATTEMPT_TIMEOUT)
-            except (NotFound, InvalidArgument, Fenced):
-                raise
-            except DfsError as e:
-                state.check()
-                if isinstance(e, UnknownMethod) and method == "vol.resume":  # COMPAT(0.4)
-                    method, args = "vol.succeed", args[:-1]
-                    continue
-                if isinstance(e, UnknownMethod) and method == "vol.succeed":
-                    method, args = "vol.open", args[:-1]  # It waits for the predecessors to expire.
-                    continue
-                if self._force and isinstance(e, UnknownMethod):
-                    raise
-                if isinstance(e, Forbidden) and router.access_denied:
-                    raise
-                now = self._clock.monotonic()
-                late = now > give_up
-                if isinstance(e, InUse) and (late or blocker_is_alive(e, began, now)):
-                    raise
-                if late:
-                    raise router.no_quorum(state.deadline, e) from e
-                attempt += 1
-                await router.back_off(attempt)
+            return await retries.ask(session_rpc.TAKE, session_rpc.TakeRequest(volume, nonce, name))
+        if since:
+            with suppress(UnknownMethod):  # COMPAT(0.4)
+                resume = session_rpc.ResumeRequest(volume, mode, nonce, name, before, since)
+                return await retries.ask(session_rpc.RESUME, resume)
+        if since or before:
+            with suppress(UnknownMethod):  # A plain open waits for the predecessors to expire.
+                succeed = session_rpc.SucceedRequest(volume, mode, nonce, name, before)
+                return await retries.ask(session_rpc.SUCCEED, succeed)
+        request = session_rpc.OpenRequest(volume, mode, nonce, name)
+        return await retries.ask(session_rpc.OPEN, request, may_be_unknown=False)
 
     # ------------------------------------------------------------------ following
 
@@ -415,7 +403,7 @@ class Watcher:
 
     async def _poll(
         self, wait: float, *, timeout: float, needs: Sequence[Need] = ()
-    ) -> "_WatchReply | None":
+    ) -> "_AppliedReply | None":
         """Send a watch and apply its reply; returns None if the session has ended meanwhile."""
         state = self._state
         generation = state.generation
@@ -426,30 +414,32 @@ class Watcher:
 
     async def apply_reply(
         self,
-        reply: Sequence[Any],
+        reply: _JournalReply,
         generation: int,
         asked_at: float | None,
         *,
         flushed: bool = False,
-    ) -> "_WatchReply | None":
+    ) -> "_AppliedReply | None":
         """The second half of `_poll`. An unconfirmed reply has no `asked_at` and renews nothing."""
         state = self._state
-        seq, received, reset, leader, lease_status, *notice = reply
+        seq = reply.seq
+        reset = reply.reset
+        notice = None if isinstance(reply, watch_rpc.WatchReply) else reply.notice
         if not state.is_current(generation):
             return None
         known = state.view.seq
-        if reset is not None and reset[0] > known:
-            self.follower.jump(reset[1], reset[0])
-        await self.follower.absorb(received)
+        if reset is not None and reset.covered > known:
+            self.follower.jump(reset.root, reset.covered)
+        await self.follower.absorb(reply.entries)
         if asked_at is not None and state.view.seq >= seq and state.is_current(generation):
-            self._holder.note_reply(asked_at, leader, LeaseStatus(*lease_status), flushed=flushed)
-            if notice and state.active:
-                self._subtrees.note_reply(asked_at, notice[0], self._holder.release)
-        return _WatchReply(seq, known, received, bool(notice))
+            self._holder.note_reply(asked_at, reply.leader, reply.lease, flushed=flushed)
+            if notice is not None and state.active:
+                self._subtrees.note_reply(asked_at, notice, self._holder.release)
+        return _AppliedReply(seq, known, received=reply.entries, passive=notice is not None)
 
     async def _send_watch(
         self, wait: float, timeout: float, needs: Sequence[Need], *, flush: bool
-    ) -> Any:
+    ) -> _JournalReply:
         """Request new entries, and report the open orphans if the session has peers.
 
         The orphans must match the `seq` in the request, so there is no await between the two.
@@ -460,37 +450,44 @@ class Watcher:
         shared = state.open_sessions.has_peers(state.sid)
         # A lone reader waits passively too, or it would keep the lease on `/` from a new writer.
         passive = shared or state.leases.partitioned or (wait and state.mode == "ro")
-        if passive and self._is_known("vol.tail"):
+        if passive and self._is_known(watch_rpc.TAIL.name):
             if not (wait or needs) and (reply := await self.quick_look.send(self.open_orphans())):
                 return reply
             if flush and all(root != ROOT_INO for root, _, _ in needs):
                 needs = (*needs, _FLUSH_WHOLE)
             waits = wait or (HOLDER_WAIT if needs != (_FLUSH_WHOLE,) else 0.0)
-            args = (
-                *self._watch_args(wait),
-                self.open_orphans(),
-                self._subtrees.answer(),
-                (*needs,),
+            tail = watch_rpc.TailRequest(
+                volume=state.volume,
+                sid=state.sid,
+                have=state.view.seq,
+                wait=wait,
+                held=self.open_orphans(),
+                echo=self._subtrees.answer(),
+                needs=(*needs,),
             )
             try:
                 send = router.ask if waits else router.ask_any
-                return await send("vol.tail", args, timeout=timeout + waits - wait, waits=waits)
+                return await send(watch_rpc.TAIL, tail, timeout=timeout + waits - wait, waits=waits)
             except UnknownMethod:  # COMPAT(0.1), COMPAT(0.2)
-                self._note_unknown("vol.tail")
+                self._note_unknown(watch_rpc.TAIL.name)
             except InvalidArgument:  # COMPAT(0.3): the node does not accept a release of oplocks.
                 if state.sid in state.leases.sharers:
                     state.lose("a replica was downgraded to a release without shared leases")
                 raise
-        if shared and self._is_known("vol.follow"):
+        if shared and self._is_known(watch_rpc.FOLLOW.name):
             try:
-                args = (*self._watch_args(wait), self.open_orphans())
-                return await ask("vol.follow", args, timeout=timeout, waits=wait)
+                follow = watch_rpc.FollowRequest(
+                    volume=state.volume,
+                    sid=state.sid,
+                    have=state.view.seq,
+                    wait=wait,
+                    held=self.open_orphans(),
+                )
+                return await ask(watch_rpc.FOLLOW, follow, timeout=timeout, waits=wait)
             except UnknownMethod:  # COMPAT(0.1)
-                self._note_unknown("vol.follow")
-        return await ask("vol.watch", self._watch_args(wait), timeout=timeout, waits=wait)
-
-    def _watch_args(self, wait: float) -> tuple[Any, ...]:
-        return self._state.volume, self._state.sid, self._state.view.seq, wait
+                self._note_unknown(watch_rpc.FOLLOW.name)
+        watch = watch_rpc.WatchRequest(state.volume, state.sid, have=state.view.seq, wait=wait)
+        return await ask(watch_rpc.WATCH, watch, timeout=timeout, waits=wait)
 
     def _is_known(self, method: str) -> bool:
         return self._clock.monotonic() >= self._unknown_until[method]
@@ -509,6 +506,55 @@ class Watcher:
         return () if source is None else source()
 
 
+class _OpenRetries:
+    """The attempts of one open, which share a deadline and a backoff across their methods."""
+
+    def __init__(self, state: SessionState, give_up: float) -> None:
+        self._state = state
+        self._give_up = give_up
+        self._began = state.clock.monotonic()
+        self._attempts = count(1)
+
+    async def ask(
+        self, method: Method[RequestT, ReplyT], request: RequestT, *, may_be_unknown: bool = True
+    ) -> tuple[float, ReplyT]:
+        """Return the send time of the answered attempt, and the reply.
+
+        If the method `may_be_unknown` to an older leader, `UnknownMethod` is raised at once.
+        """
+        state = self._state
+        router = state.router
+        asked_at = self._began
+
+        def make_request() -> RequestT:
+            nonlocal asked_at
+            asked_at = state.clock.monotonic()
+            return request
+
+        def check(error: DfsError) -> None:
+            state.check()
+            if isinstance(error, UnknownMethod) and may_be_unknown:
+                raise error
+            if isinstance(error, Forbidden) and router.access_denied:
+                raise error
+            now = state.clock.monotonic()
+            late = now > self._give_up
+            if isinstance(error, InUse) and (late or blocker_is_alive(error, self._began, now)):
+                raise error
+            if late:
+                raise router.no_quorum(state.deadline, error) from error
+
+        reply = await router.ask_until(
+            method,
+            make_request,
+            timeout=2 * ATTEMPT_TIMEOUT,
+            final=(NotFound, InvalidArgument, Fenced),
+            check=check,
+            attempts=self._attempts,
+        )
+        return asked_at, reply
+
+
 class _Look:
     """A request of `Watcher.look` that other callers can wait for."""
 
@@ -517,7 +563,7 @@ class _Look:
         self.succeeded = False
 
 
-class _WatchReply(NamedTuple):
+class _AppliedReply(NamedTuple):
     """`seq` is the volume's newest entry, and `known` was the view's before the reply."""
 
     seq: int

@@ -46,6 +46,7 @@ from dfs.testing.client.lease_audit import JournalAudit
 from dfs.testing.clusters.whole_cluster import WholeCluster, make_whole_cluster
 from dfs.testing.simulator.seeded import run_seeded
 from dfs.volume import entries
+from dfs.wire.methods import volume_rpc
 
 NAME = "reintegration"
 MUTANTS = {
@@ -299,8 +300,8 @@ class _Run:
             self.may_conflict = True
             await fs.setattr(ROOT_INO, mtime=step)
             await fs.session.commit_pending()
-            args = (fs.session.volume, entries.SAME)
-            await fs.session._state.router.ask("vol.mark", args, timeout=5)
+            request = volume_rpc.MarkRequest(fs.session.volume, entries.SAME)
+            await fs.session._state.router.ask(volume_rpc.MARK, request, timeout=5)
             await trio.sleep(1)
 
     def _judge(self, final: _Tree, saved: _Tree) -> Iterator[str]:

@@ -46,6 +46,7 @@ from dfs.testing.clusters.whole_cluster import WholeCluster, make_whole_cluster
 from dfs.testing.simulator.seeded import run_seeded
 from dfs.volume import entries, items
 from dfs.volume.view import Txn
+from dfs.wire.methods import volume_rpc
 
 __all__ = ["MUTANTS", "NAME", "run", "trace"]
 
@@ -475,8 +476,10 @@ async def _mark(run: _Run) -> None:
         await trio.sleep(cluster.random.uniform(0.5, 5))
         began = trio.current_time()
         with suppress(DfsError):  # no leader
-            args = (info.volume_id, entries.BARRIER)
-            run.marks.append((began, (await router.ask("vol.mark", args, timeout=3))[1]))
+            request = volume_rpc.MarkRequest(info.volume_id, entries.BARRIER)
+            run.marks.append(
+                (began, (await router.ask(volume_rpc.MARK, request, timeout=3)).marked)
+            )
 
 
 async def _faults(run: _Run) -> None:

@@ -1,7 +1,6 @@
 """Locks of a client's open files: among its programs, and what they promise about data."""
 
 import errno
-from collections import namedtuple
 
 import pytest
 import trio
@@ -13,23 +12,19 @@ from dfs.client.session.locking.lock_client import LockMode
 from dfs.errors import FsError
 from dfs.volume.grants.lock_requests import DONE, FREE, QUEUED, TAKE, WAIT, make_request
 from dfs.volume.grants.locks import EXCLUSIVE, LockTarget, RangeLock
-from tests.support.protocol.vol import GrantedReply, LockAsk, LockReply
+from dfs.wire.methods import lock_rpc
+from tests.support.protocol.vol import LockAsk
 from tests.unit.client.support import filesystem, new_leader
-
-# The arguments of `vol.lock`. With `whole`, the client resends all of its locks.
-LockArgs = namedtuple("LockArgs", "volume sid no have whole asks")
-# The arguments of `vol.granted`, which polls for the queued requests with these tickets.
-GrantedArgs = namedtuple("GrantedArgs", "volume sid have tickets wait")
 
 
 def lock_reply(outcomes, *, seq, lease_epoch=0):
     """A `lease_epoch` above 0 grants the write lease, whose holder may handle locks locally."""
-    return LockReply(outcomes, lease_epoch, seq, entries=(), leader=1)
+    return lock_rpc.LockReply(outcomes, lease_epoch, seq, entries=(), leader=1)
 
 
 def granted_reply(tickets, *, seq):
     decided = tuple((ticket, True) for ticket in tickets)
-    return GrantedReply(decided, seq, entries=(), leader=1)
+    return lock_rpc.GrantedReply(decided, seq, entries=(), leader=1)
 
 
 async def opened(fs, name=b"file"):
@@ -105,15 +100,13 @@ async def test_a_grant_that_arrives_while_the_locks_are_being_resent_is_ignored(
         resend_answered = trio.Event()
         real_ask = router.ask
 
-        async def ask(method, args, **kw):
-            if method == "vol.granted":
+        async def ask(method, request, **kw):
+            if method is lock_rpc.GRANTED:
                 await trio.sleep(0.1)
-                poll = GrantedArgs(*args)
-                tickets = poll.tickets if resending.is_set() else ()
-                return granted_reply(tickets, seq=poll.have)
-            if method != "vol.lock":
-                return await real_ask(method, args, **kw)
-            request = LockArgs(*args)
+                tickets = request.tickets if resending.is_set() else ()
+                return granted_reply(tickets, seq=request.have)
+            if method is not lock_rpc.LOCK:
+                return await real_ask(method, request, **kw)
             if request.whole:
                 resending.set()
                 await resend_answered.wait()
@@ -144,13 +137,13 @@ async def test_the_lock_table_is_not_local_while_a_grant_is_undelivered():
         router = fs.session._state.router
         real_ask = router.ask
 
-        async def ask(method, args, **kw):
-            if method == "vol.granted":
+        async def ask(method, request, **kw):
+            if method is lock_rpc.GRANTED:
                 await trio.sleep(0.4)
-                return granted_reply(tickets=(), seq=GrantedArgs(*args).have)
-            if method != "vol.lock":
-                return await real_ask(method, args, **kw)
-            asks = [LockAsk(*fields) for fields in LockArgs(*args).asks]
+                return granted_reply(tickets=(), seq=request.have)
+            if method is not lock_rpc.LOCK:
+                return await real_ask(method, request, **kw)
+            asks = [LockAsk(*fields) for fields in request.asks]
             if any(each.ino == fs.handles.file(one).file.ino for each in asks):
                 return lock_reply((QUEUED,) * len(asks), seq=0)
             return lock_reply((DONE,) * len(asks), seq=0, lease_epoch=9)

@@ -10,9 +10,8 @@ exact except for commits in flight and the pending operations of other lease hol
 
 import contextlib
 import errno
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from math import inf
-from typing import Any
 
 import trio
 
@@ -60,7 +59,7 @@ class Quota(VolumeLimits):
         "overdraft",
     )
 
-    def __init__(self, params: dict[str, Any], session: Session) -> None:
+    def __init__(self, params: Mapping[str, object], session: Session) -> None:
         super().__init__(params)
         self._session = session
         self._watch: ClusterWatch | None = None

@@ -3,6 +3,7 @@
 from collections.abc import Callable
 
 from dfs.client.session.recovery import LastCommit
+from dfs.wire.methods import session_rpc
 
 
 class CommitTrace:
@@ -40,10 +41,9 @@ class CommitTrace:
 
     def result_from(self, last: LastCommit) -> bool | None:
         """Derive the result from the last commit of the ended session; None if it is unknown."""
-        if not last or last[0] > self._number:
+        if not last or last.no > self._number:
             return None
-        number, _, results = last
-        return number == self._number and bool(results[self._index])
+        return last.no == self._number and bool(last.verdicts[self._index])
 
 
 def was_committed(last: LastCommit, number: int, index: int) -> bool:
@@ -51,4 +51,7 @@ def was_committed(last: LastCommit, number: int, index: int) -> bool:
 
     The caller must have dropped refused transactions before the session sent its next request.
     """
-    return bool(last) and (last[0] > number or (last[0] == number and bool(last[2][index])))
+    if not last:
+        return False
+    last = session_rpc.LastCommit(*last)  # COMPAT(0.5): a caller may pass a plain tuple.
+    return last.no > number or (last.no == number and bool(last.verdicts[index]))

@@ -16,7 +16,7 @@ import logging
 from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any
+from typing import TypedDict
 
 import trio
 
@@ -26,7 +26,7 @@ from dfs.client.session.commit.intents import IntentSender
 from dfs.client.session.commit.stall import STALLED, StallMonitor
 from dfs.client.session.commit.submission import Submission, select_for_request
 from dfs.client.session.commit.write_lease import LINGER, LeaseBatch
-from dfs.client.session.leases.lease_holder import LeaseHolder, LeaseStatus
+from dfs.client.session.leases.lease_holder import LeaseHolder
 from dfs.client.session.leases.own_leases import OwnLease
 from dfs.client.session.leases.own_oplocks import HeldOplocks
 from dfs.client.session.router import ATTEMPT_TIMEOUT
@@ -34,6 +34,8 @@ from dfs.client.session.state import SessionState
 from dfs.client.session.view.follower import JournalFollower
 from dfs.errors import DfsError, Fenced, Forbidden, FsError, InvalidArgument, NotFound, Outdated
 from dfs.system.scheduling.future import ResultCallback, ResultWaiter, SyncCallback
+from dfs.wire.methods import session_rpc
+from dfs.wire.methods.session_rpc import CommitReply, CommitRequest, WireTxn
 
 log = logging.getLogger(__name__)
 
@@ -48,12 +50,22 @@ class ResultLost(FsError):
         super().__init__(f"the outcome of the operation is unknown: {why}", errno.EIO)
 
 
+class CommitCounts(TypedDict):
+    """The counters of a `Committer`."""
+
+    commits: int
+    transactions: int
+    conflicts: int
+    local_conflicts: int
+    resends: int
+
+
 class Committer:
     """Sends a session's changes to the leader, and lets callers wait until they are durable."""
 
     def __init__(self, state: SessionState, follower: JournalFollower, holder: LeaseHolder) -> None:
-        self.counts = dict.fromkeys(
-            ("commits", "transactions", "conflicts", "local_conflicts", "resends"), 0
+        self.counts = CommitCounts(
+            commits=0, transactions=0, conflicts=0, local_conflicts=0, resends=0
         )
         self.synced_at = float("-inf")  # when a caller last had to wait for durability
         self.stall = StallMonitor(state, self._fail_waiters)
@@ -251,34 +263,36 @@ class Committer:
         token = self._direct_request = object()
         asked_at = self._clock.monotonic()
 
-        def on_reply(reply: Any) -> None:
+        def on_reply(reply: "CommitReply | DfsError") -> None:
             if token is self._direct_request:  # Otherwise the session has ended in the meantime.
                 self._direct_request = None
                 self._on_direct_reply(batch, asked_at, reply)
 
         try:
             state.router.ask_with_callback(
-                "vol.commit", request, timeout=ATTEMPT_TIMEOUT, then=on_reply
+                session_rpc.COMMIT, request, timeout=ATTEMPT_TIMEOUT, then=on_reply
             )
         except DfsError:
             self._direct_request = None
             return False
         return True
 
-    def _on_direct_reply(self, batch: LeaseBatch, asked_at: float, reply: Any) -> None:
+    def _on_direct_reply(
+        self, batch: LeaseBatch, asked_at: float, reply: CommitReply | DfsError
+    ) -> None:
         """Handle a plain success, and leave every other case to the task, which resends."""
         view = self._state.view
         lease = self._lease
         if not isinstance(reply, DfsError):
-            _, seq, results, received, leader, lease_status = reply
+            seq = reply.seq
             unconfirmed = batch is lease.in_flight  # Otherwise a watch has brought its entry.
             in_order = view.seq == seq - 1 if unconfirmed else view.seq >= seq
-            if results == (True,) and in_order and all(at == seq for at, _ in received):
+            if reply.verdicts == (True,) and in_order and all(at == seq for at, _ in reply.entries):
                 if unconfirmed:
                     lease.confirm(view, batch.last_op, seq)
                 self.stall.note_result()
                 self.counts["commits"] += 1
-                self._holder.note_reply(asked_at, leader, LeaseStatus(*lease_status))
+                self._holder.note_reply(asked_at, reply.leader, reply.lease)
                 if any(b.waiters for b in lease.batches) and self._send_nowait():
                     return
                 if lease.batches or self._leases.is_stopping:
@@ -450,7 +464,7 @@ class Committer:
             why = "the leader found a conflict in changes made under the write lease"
             state.lose(why, generation)
 
-    def _batch_request(self, batch: LeaseBatch) -> tuple[Any, ...]:
+    def _batch_request(self, batch: LeaseBatch) -> CommitRequest:
         """Build the request for a batch, which has no reads to validate, and mark it as sent."""
         lease = self._lease
         txns = (((), (), batch.effects),)
@@ -459,12 +473,23 @@ class Committer:
         lease.recorder.batch_sending(batch.number, batch.last_op)
         return batch.request
 
-    def _request(self, no: int, txns: tuple[Any, ...], oldest: int, epoch: int) -> tuple[Any, ...]:
-        """The arguments of `vol.commit`; `epoch` is that of the write lease, or 0."""
+    def _request(
+        self, no: int, txns: tuple[WireTxn, ...], oldest: int, epoch: int
+    ) -> CommitRequest:
+        """Build a request; `epoch` is that of the write lease, or 0."""
         state = self._state
         self.stall.note_request(self._clock.monotonic())
         seq = state.view.seq  # All reads were just checked up to here, so it is also their base.
-        return (state.volume, state.sid, no, seq, seq, txns, self._chunk_age(oldest), epoch)
+        return CommitRequest(
+            volume=state.volume,
+            sid=state.sid,
+            no=no,
+            base=seq,
+            have=seq,
+            txns=txns,
+            oldest=self._chunk_age(oldest),
+            epoch=epoch,
+        )
 
     def _chunk_age(self, oldest: int) -> int:
         """Encode a GC epoch; a clock time from before the first cycle becomes a negative age.
@@ -475,15 +500,17 @@ class Committer:
             return oldest
         return -max(1, self._clock.elapsed_ns() - oldest)
 
-    async def _renew_chunks(self, batch: LeaseBatch) -> tuple[Any, ...]:
+    async def _renew_chunks(self, batch: LeaseBatch) -> CommitRequest:
         """Renew the chunks of all pending batches, and return the updated request of `batch`.
 
         Raises `FsError` EIO if a chunk is gone, because the changes can then never be committed.
         """
         state = self._state
         renew = self._state.hooks.renew_chunks
-        pending = {each: each.chunks(state.view) for each in self._lease.batches}
-        sizes = {chunk_id: size for chunks in pending.values() for chunk_id, size in chunks.items()}
+        by_batch = {each: each.chunks(state.view) for each in self._lease.batches}
+        sizes = {
+            chunk_id: size for chunks in by_batch.values() for chunk_id, size in chunks.items()
+        }
         if renew is not None and sizes:
             try:
                 gc_epoch = await renew(sizes)
@@ -492,14 +519,14 @@ class Committer:
             except DfsError as e:
                 log.debug("volume %s: chunks are not renewed yet: %s", state.volume.hex(), e)
                 return batch.request
-            for each, chunks in pending.items():
+            for each, chunks in by_batch.items():
                 if chunks:
                     each.oldest = gc_epoch
-        batch.request = (*batch.request[:6], self._chunk_age(batch.oldest), *batch.request[7:])
+        batch.request = batch.request._replace(oldest=self._chunk_age(batch.oldest))
         return batch.request
 
     async def _send(
-        self, request: tuple[Any, ...], batch: LeaseBatch | None = None
+        self, request: CommitRequest, batch: LeaseBatch | None = None
     ) -> tuple[bool, ...]:
         """Resend one request until it has a result; raises `FsError` if it never will."""
         state = self._state
@@ -517,9 +544,8 @@ class Committer:
                 request = await self._renew_chunks(batch)
                 renew_at = self._clock.monotonic() + RENEW_AFTER
             try:
-                _, seq, results, received, leader, lease_status = await state.router.ask(
-                    "vol.commit", request, timeout=ATTEMPT_TIMEOUT
-                )
+                reply = await state.router.ask(session_rpc.COMMIT, request, timeout=ATTEMPT_TIMEOUT)
+                seq = reply.seq
                 if generation != state.generation:
                     continue
                 if (
@@ -529,7 +555,7 @@ class Committer:
                     and self._leases.volume is not None
                 ):
                     lease.confirm(view, batch.last_op, seq)
-                await self._follower.absorb(received)
+                await self._follower.absorb(reply.entries)
             except Fenced as e:
                 state.lose(str(e), generation)
                 raise ResultLost(str(e)) from e
@@ -562,11 +588,11 @@ class Committer:
             while view.seq < seq and state.is_current(generation):
                 await state.freshness.wait_news()  # Entries were missing; the watch task gets them.
             # Only a successful commit of the current session confirms that the view is fresh.
-            if True in results and generation == state.generation:
+            if True in reply.verdicts and generation == state.generation:
                 if batch is not None and batch is lease.in_flight:
                     lease.confirm(view, batch.last_op, seq)
-                self._holder.note_reply(asked_at, leader, LeaseStatus(*lease_status))
-            return tuple(map(bool, results))
+                self._holder.note_reply(asked_at, reply.leader, reply.lease)
+            return tuple(map(bool, reply.verdicts))
 
 
 def _unknown(why: str) -> FsError:

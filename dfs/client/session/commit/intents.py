@@ -8,7 +8,6 @@ never resent: the journal is the fallback. `metadata/intents/README.md` describe
 import logging
 from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 from dfs.base.codec import pack
 from dfs.base.gc_epochs import CYCLE_BASE
@@ -17,9 +16,12 @@ from dfs.client.session.commit.write_lease import READY_BYTES, WriteLease
 from dfs.client.session.router import ATTEMPT_TIMEOUT
 from dfs.client.session.state import SessionState
 from dfs.cluster.map import METADATA
+from dfs.env import Buffer
 from dfs.errors import DeadlineExceeded, DfsError, InvalidArgument
+from dfs.rpc import calls
 from dfs.volume.effects import Effect
 from dfs.volume.validation import validate
+from dfs.wire.methods import intent_rpc
 
 log = logging.getLogger(__name__)
 
@@ -53,13 +55,18 @@ class _WitnessGroup:
 class _Intent:
     """An intent in flight."""
 
-    __slots__ = ("acks", "args", "candidates", "group", "last_op", "position", "sent_at", "spare")
+    __slots__ = (
+        "acks", "after", "candidates", "effects", "group", "journaled", "last_op", "position",
+        "sent_at", "spare",
+    )  # fmt: skip
 
     def __init__(self, group: _WitnessGroup, lease: WriteLease, effects: bytes, now: float) -> None:
         self.group = group
         self.last_op = lease.batches[-1].last_op
         self.position = lease.recorder.position()
-        self.args = group.number, lease.last_durable, self.last_op, lease.last_journaled, effects
+        self.after = lease.last_durable
+        self.journaled = lease.last_journaled
+        self.effects = effects
         self.sent_at = now
         self.acks = 0
         self.candidates = len(group.witnesses)  # witnesses that have not failed
@@ -151,20 +158,32 @@ class IntentSender:
 
     def _send(self, intent: _Intent, witness: int) -> None:
         group = intent.group
-        self._rpc.request(
+        request = intent_rpc.IntentLogRequest(
+            volume=self._state.volume,
+            node=witness,
+            generation=group.number,
+            after=intent.after,
+            upto=intent.last_op,
+            journaled=intent.journaled,
+            effects=intent.effects,
+        )
+        calls.call_with_callback(
+            self._rpc,
             group.addresses[witness],
-            "intent.log",
-            (self._state.volume, witness, *intent.args),
+            intent_rpc.LOG,
+            request,
             timeout=self._timeout,
             on_reply=partial(self._on_reply, intent, witness),
         )
 
-    def _on_reply(self, intent: _Intent, witness: int, reply: Any) -> None:
+    def _on_reply(
+        self, intent: _Intent, witness: int, reply: tuple[tuple[()], Buffer] | DfsError
+    ) -> None:
         lease = self._lease
         group = intent.group
         if intent is not self._in_flight or lease.epoch != self._epoch:
             return
-        if type(reply) is not tuple:
+        if isinstance(reply, DfsError):
             self._on_failure(intent, witness, reply)
             return
         if not intent.spare:  # All witnesses were asked, so the order of replies ranks them.
@@ -217,15 +236,22 @@ class IntentSender:
             if node not in self._group.witnesses and node not in self._recruiting:
                 self._recruiting.add(node)
                 address = current.address(METADATA, node)
-                self._rpc.request(
+                calls.call_with_callback(
+                    self._rpc,
                     address,
-                    "intent.open",
-                    (state.volume, self._epoch),
+                    intent_rpc.OPEN,
+                    intent_rpc.IntentOpenRequest(state.volume, epoch=self._epoch),
                     timeout=ATTEMPT_TIMEOUT,
                     on_reply=partial(self._on_recruited, self._epoch, node, address),
                 )
 
-    def _on_recruited(self, epoch: int, node: int, address: str, reply: Any) -> None:
+    def _on_recruited(
+        self,
+        epoch: int,
+        node: int,
+        address: str,
+        reply: tuple[intent_rpc.PermitReply, Buffer] | DfsError,
+    ) -> None:
         if epoch != self._epoch:
             return
         self._recruiting.discard(node)
@@ -234,10 +260,11 @@ class IntentSender:
                 "volume %s: node %d is not a witness: %s", self._state.volume.hex(), node, reply
             )
             return
-        number, members, gc_cycle = reply[0]
-        self._state.note_gc_cycle(gc_cycle)
+        permit, _ = reply
+        number = permit.generation
+        self._state.note_gc_cycle(permit.cycle)
         if number > self._group.number:  # The older witnesses must be recruited again.
-            self._group = _WitnessGroup(number, len(members))
+            self._group = _WitnessGroup(number, len(permit.members))
             self._recruit_at = float("-inf")
             self._pause = MIN_PAUSE
         group = self._group

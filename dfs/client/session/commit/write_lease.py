@@ -17,7 +17,7 @@ batch or intent spans such a point, because other sessions may change the same i
 from collections import deque
 from collections.abc import Iterable
 from itertools import takewhile
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -30,9 +30,11 @@ from dfs.volume.effects import (
     CHARGE_NUMBER,
     DELETE,
     DELETE_RANGE,
+    KEY,
     OP,
     PUT,
     TYPE_BYTE,
+    VALUE,
     Charge,
     Effect,
     patched,
@@ -45,6 +47,7 @@ from dfs.volume.view import Tally, View
 
 if TYPE_CHECKING:
     from dfs.system.scheduling.future import ResultCallback, ResultWaiter, SyncCallback
+    from dfs.wire.methods.session_rpc import CommitRequest
 
 LEASE_SECONDS = 12.0  # The leader revokes the lease after 15 s.
 LINGER = 0.05  # seconds that an operation stays volatile if no caller waits for it
@@ -96,7 +99,7 @@ class LeaseBatch:
         self.ready = False  # it is large enough to be sent without further delay
         self.oldest = 0  # the lowest GC epoch of the chunks that it references, or 0
         self.waiters: list[ResultWaiter | ResultCallback] = []  # until it is in the journal
-        self.request: tuple[Any, ...]  # the arguments of its `vol.commit`, once it is sent
+        self.request: CommitRequest  # once it is sent
 
     def close(self, view: View) -> None:
         """Capture the current values of its keys; later operations go into another batch."""
@@ -112,14 +115,13 @@ class LeaseBatch:
 
     def chunks(self, view: View) -> dict[bytes, int]:
         """The IDs and lengths of the chunks that the batch references."""
-        effects: Iterable[tuple[Any, ...]] = self.effects
-        if not self.effects:  # The batch is still open.
-            effects = ((PUT, key, view.changed(key)) for key in self.keys)
+        values: Iterable[tuple[bytes, bytes | None]]
+        if self.effects:
+            values = ((effect[KEY], effect[VALUE]) for effect in self.effects if effect[OP] == PUT)
+        else:  # The batch is still open.
+            values = ((key, view.changed(key)) for key in self.keys)
         lengths = {}
-        for effect in effects:
-            if effect[OP] != PUT:
-                continue
-            _, key, value = effect
+        for key, value in values:
             if key[TYPE_BYTE] != EXTENT or value is None:
                 continue
             extent = decode_extent(value)

@@ -6,14 +6,21 @@ Only a lease holder asks for the move, because without a lease the writers may b
 """
 
 import logging
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from dfs.client.cluster.locality import nearness
 from dfs.client.connect import Cluster
 from dfs.client.session.router import ATTEMPT_TIMEOUT, VolumeRouter
 from dfs.cluster.map import METADATA, ClusterMap
+from dfs.env import Buffer
 from dfs.errors import DfsError, Forbidden, UnknownMethod
+from dfs.rpc import calls
 from dfs.rpc.unresponsive import unresponsive_nodes_of
+from dfs.wire.methods import lease_rpc
+from dfs.wire.volume_fields import (
+    LeaderReply,
+    ReplicaRequest,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -68,7 +75,7 @@ class LeaderLocality:
         self._ask_at = now + self._pause
         self._pause = min(2 * self._pause, PAUSE_MAX)
 
-        def on_reply(reply: tuple[Any, Any] | DfsError) -> None:
+        def on_reply(reply: tuple[LeaderReply, Buffer] | DfsError) -> None:
             if isinstance(reply, DfsError):
                 log.debug("volume %s keeps its leader: %s: %s", self._volume.hex(), name, reply)
                 if isinstance(reply, Forbidden | UnknownMethod):  # The node is an older version.
@@ -82,10 +89,11 @@ class LeaderLocality:
             self._router.note_leader(node)
 
         try:
-            cluster.rpc.request(
+            calls.call_with_callback(
+                cluster.rpc,
                 current.address(METADATA, node),
-                "vol.lead",
-                (self._volume,),
+                lease_rpc.LEAD,
+                ReplicaRequest(self._volume),
                 timeout=ATTEMPT_TIMEOUT,
                 on_reply=on_reply,
                 epoch=current.epoch,

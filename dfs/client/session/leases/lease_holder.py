@@ -7,11 +7,10 @@ renews the lease.
 """
 
 import logging
-from typing import NamedTuple
 
 import trio
 
-from dfs.base.ids import ROOT_INO, SessionId
+from dfs.base.ids import ROOT_INO
 from dfs.client.session.leases.leader_locality import LeaderLocality
 from dfs.client.session.leases.own_leases import LeasePhase, OwnLease
 from dfs.client.session.leases.subtree_leases import WHOLE_VOLUME, SubtreeLeases
@@ -20,22 +19,19 @@ from dfs.client.session.state import SessionState
 from dfs.client.session.view.follower import JournalFollower
 from dfs.errors import DfsError, Fenced
 from dfs.volume.grants.leases import Lease
+from dfs.wire.methods import lease_rpc
+from dfs.wire.volume_fields import (
+    SessionRequest,
+    VolumeLeaseState,
+)
 
 log = logging.getLogger(__name__)
 
 REACQUIRE_DELAY = 1.0  # seconds from returning the lease until it may be requested again
 ASK_AFTER = 3  # round trips after which the lease is requested
+NO_LEASE = VolumeLeaseState(epoch=0, holder=0, wanted=False)
 
-
-class LeaseStatus(NamedTuple):
-    """What a confirmed reply says about the write lease on `/`."""
-
-    epoch: int
-    holder: SessionId  # 0 if no session has the lease
-    wanted: bool  # For the holder, a recall. For another session, a request for a lock report.
-
-
-NO_LEASE = LeaseStatus(epoch=0, holder=0, wanted=False)
+LeaseStatus = VolumeLeaseState  # COMPAT(0.5)
 
 
 class LeaseHolder:
@@ -62,7 +58,12 @@ class LeaseHolder:
     # ------------------------------------------------------------------ renewal and recall
 
     def note_reply(
-        self, asked_at: float, leader: int | None, status: LeaseStatus, *, flushed: bool = False
+        self,
+        asked_at: float,
+        leader: int | None,
+        status: VolumeLeaseState,
+        *,
+        flushed: bool = False,
     ) -> None:
         """Process a confirmed reply to a request that was sent at the monotonic time `asked_at`.
 
@@ -81,7 +82,9 @@ class LeaseHolder:
         else:
             self._note_under_lease(own, asked_at, status)
 
-    def _note_without_lease(self, asked_at: float, status: LeaseStatus, *, flushed: bool) -> None:
+    def _note_without_lease(
+        self, asked_at: float, status: VolumeLeaseState, *, flushed: bool
+    ) -> None:
         state = self._state
         if self._is_recall(status) and not self.lost_grant_epoch:
             # The reply to `vol.delegate` was lost or is late, and another session waits.
@@ -92,7 +95,7 @@ class LeaseHolder:
         else:
             state.freshness.follow(asked_at)
 
-    def _note_under_lease(self, own: OwnLease, asked_at: float, status: LeaseStatus) -> None:
+    def _note_under_lease(self, own: OwnLease, asked_at: float, status: VolumeLeaseState) -> None:
         state = self._state
         if status.epoch < own.row.epoch:
             return  # The leader sent this reply before the grant.
@@ -107,7 +110,7 @@ class LeaseHolder:
             self.release()
         self._renew(asked_at)
 
-    def _is_recall(self, status: LeaseStatus) -> bool:
+    def _is_recall(self, status: VolumeLeaseState) -> bool:
         """Whether to return the lease. A successor first redoes the changes of its predecessor."""
         state = self._state
         return status.wanted and status.holder == state.sid and state.recovery.redone
@@ -177,17 +180,17 @@ class LeaseHolder:
         generation = state.generation
         asked_at = state.clock.monotonic()
         try:
-            epoch, seq, wait, leader = await state.router.ask(
-                "vol.delegate", (state.volume, state.sid), timeout=ATTEMPT_TIMEOUT
+            reply = await state.router.ask(
+                lease_rpc.DELEGATE, SessionRequest(state.volume, state.sid), timeout=ATTEMPT_TIMEOUT
             )
             if not state.is_current(generation):
                 return
-            if not epoch:
-                self._postpone(state.clock.monotonic() + wait)
+            if not reply.epoch:
+                self._postpone(state.clock.monotonic() + reply.wait)
                 return
             # Other sessions may have committed just before the grant. Operations under the lease
             # are not validated, so the lease begins only when the view has those commits.
-            while state.view.seq < seq and generation == state.generation:
+            while state.view.seq < reply.seq and generation == state.generation:
                 await self.refresh()
         except Fenced as e:
             state.lose(str(e), generation)
@@ -198,8 +201,8 @@ class LeaseHolder:
             self._request_at = state.clock.monotonic() + ATTEMPT_TIMEOUT
             return
         if state.is_current(generation):
-            state.router.note_leader(leader)
-            self._begin(epoch, asked_at)
+            state.router.note_leader(reply.leader)
+            self._begin(reply.epoch, asked_at)
 
     def _begin(self, epoch: int, asked_at: float) -> None:
         state = self._state
@@ -218,20 +221,27 @@ class LeaseHolder:
         generation = state.generation
         if self._leases.volume is not None:  # Otherwise it is the `lost_grant_epoch`.
             self._leases.volume.enter(LeasePhase.RETURNING)
-        attempt = 0
-        while state.is_current(generation):
-            try:
-                args = (state.volume, state.sid, epoch)
-                await state.router.ask("vol.return", args, timeout=ATTEMPT_TIMEOUT)
-            except Fenced as e:
-                state.lose(str(e), generation)
-                return
-            except DfsError as e:
-                log.debug("returning the write lease of volume %s: %s", state.volume.hex(), e)
-                attempt += 1
-                await state.router.back_off(attempt)
-            else:
-                break
+
+        def make_request() -> lease_rpc.ReturnRequest:
+            if not state.is_current(generation):
+                raise Fenced("the lease has ended with its session")
+            return lease_rpc.ReturnRequest(state.volume, state.sid, epoch)
+
+        def note(error: DfsError) -> None:
+            log.debug("returning the write lease of volume %s: %s", state.volume.hex(), error)
+
+        try:
+            await state.router.ask_until(
+                lease_rpc.RETURN,
+                make_request,
+                timeout=ATTEMPT_TIMEOUT,
+                hedged=False,
+                final=(Fenced,),
+                check=note,
+            )
+        except Fenced as e:
+            state.lose(str(e), generation)
+            return
         if state.is_current(generation):
             self._leases.volume = None
             state.freshness.invalidate()  # Other sessions may already have changed the volume.

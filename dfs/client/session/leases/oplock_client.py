@@ -7,7 +7,6 @@ negated number of each file or shared directory whose oplocks it has had flushed
 from collections.abc import Awaitable, Collection, Iterable, Sequence
 from functools import partial
 from math import inf
-from typing import Any
 
 from dfs.base.ids import Ino
 from dfs.client.session.leases.own_oplocks import OplockGrant
@@ -21,6 +20,7 @@ from dfs.volume.grants.leases import LeaseNeed
 from dfs.volume.grants.sharing import EVERYTHING, MAX_KEYS, covering_directory, footprint
 from dfs.volume.items import ENTRY, entry_key, inode_key, split_key, suffix_u64
 from dfs.volume.trees.tree import Missing
+from dfs.wire.methods import watch_rpc
 
 # An operation that collects oplocks keeps them for this many round trips, within these seconds.
 KEEP_TRIPS, KEEP_MIN, KEEP_MAX = 4, 0.05, 0.5
@@ -210,18 +210,18 @@ class OplockClient:
         serial, trusted = (own.begin_request(), own.trusted_ballot) if acquire else (0, None)
         try:
             send = self._send_confirmed if trusted is None else self._send
-            *reply, granted, leadership = await send(serial, keys)
-            ballot = leadership and leadership[0]
+            reply = await send(serial, keys)
+            ballot = None if reply.leadership is None else reply.leadership.ballot
             if trusted is None or ballot is None:
                 await watcher.apply_reply(reply, generation, asked_at, flushed=True)
-            elif granted and ballot == trusted:
+            elif reply.granted and ballot == trusted:
                 await watcher.apply_reply(reply, generation, None)
             else:
                 own.distrust()
                 return False
-            if not state.is_current(generation) or state.view.seq < reply[0]:
+            if not state.is_current(generation) or state.view.seq < reply.seq:
                 return False
-            if granted:
+            if reply.granted:
                 self.granted += 1
                 now = keep_until = self._now()
                 if keep:
@@ -234,17 +234,25 @@ class OplockClient:
             own.end_request(serial)
         return True
 
-    def _send(self, serial: int, keys: tuple[bytes, ...], confirm: bool = False) -> Awaitable[Any]:
+    def _send(
+        self, serial: int, keys: tuple[bytes, ...], confirm: bool = False
+    ) -> Awaitable[watch_rpc.ClaimReply]:
         state = self._state
         orphans = self._watcher.open_orphans()
+        request = watch_rpc.ClaimRequest(
+            volume=state.volume,
+            sid=state.sid,
+            have=state.view.seq,
+            held=orphans,
+            serial=serial,
+            keys=keys,
+            confirm=confirm,
+        )
         return state.router.ask(
-            "vol.claim",
-            (state.volume, state.sid, state.view.seq, orphans, serial, keys, confirm),
-            timeout=ATTEMPT_TIMEOUT + HOLDER_WAIT,
-            waits=HOLDER_WAIT,
+            watch_rpc.CLAIM, request, timeout=ATTEMPT_TIMEOUT + HOLDER_WAIT, waits=HOLDER_WAIT
         )
 
-    async def _send_confirmed(self, serial: int, keys: tuple[bytes, ...]) -> Any:
+    async def _send_confirmed(self, serial: int, keys: tuple[bytes, ...]) -> watch_rpc.ClaimReply:
         """Return a reply whose leader a majority has confirmed."""
         send = partial(self._send, serial, keys)
         return await self._watcher.quick_look.confirm(send) or await send(confirm=True)

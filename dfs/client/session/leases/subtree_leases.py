@@ -32,6 +32,7 @@ from dfs.volume.grants.coverage import ancestry
 from dfs.volume.grants.leases import MAX_LEASES, Lease, LeaseNeed, LeaseStep
 from dfs.volume.items import inode_key
 from dfs.volume.trees.tree import Missing
+from dfs.wire.methods import lease_rpc, watch_rpc
 
 log = logging.getLogger(__name__)
 
@@ -40,8 +41,6 @@ SHARED_IDLE_TIMEOUT = 3.0  # the same for a shared lease, which keeps others fro
 UNSUPPORTED = 10.0  # seconds until a leader of an older release is asked again
 SLOW_READS = 40  # round trips in which a busy reader gets through `READ_AFTER` reads
 WHOLE_VOLUME = Wish(ROOT_INO, True)
-
-Notice = tuple[int, tuple[tuple[Ino, Ino, int], ...]]  # see `vol.tail`
 
 
 class SubtreeLeases:
@@ -135,12 +134,14 @@ class SubtreeLeases:
         if self._leases.volume is None:  # Only a reply that names the holder of `/` renews that.
             self._leases.renew(asked_at)
 
-    def note_reply(self, asked_at: float, notice: Notice, give_up: Callable[[], None]) -> None:
+    def note_reply(
+        self, asked_at: float, notice: watch_rpc.LeaseNotice, give_up: Callable[[], None]
+    ) -> None:
         """Act on a reply to `vol.tail`. `give_up` returns the write lease on `/` voluntarily."""
         state = self._state
         now = self._now()
-        ticket, needs = notice
-        if all(need != LeaseNeed.RECALL for _, _, need in needs):
+        ticket = notice.ticket
+        if all(need != LeaseNeed.RECALL for _, _, need in notice.needs):
             self.renew(asked_at)
         if not state.recovery.redone:
             return  # The predecessor's acknowledged changes are not in the view yet.
@@ -148,7 +149,7 @@ class SubtreeLeases:
             state.oplocks.note_ticket(now)
             self.echo = ticket, state.lease.hurry()
             self._wake()
-        for root, want, need in needs:
+        for root, want, need in notice.needs:
             own = self.own.get(root)
             whole = root == ROOT_INO and self._leases.volume is not None
             if not (whole or (own is not None and own.held)):
@@ -412,23 +413,30 @@ class SubtreeLeases:
             read.update(dict.fromkeys(other[1:]))
         return tuple(map(inode_key, read))
 
-    async def _send(self, step: LeaseStep, roots: tuple[Ino, ...], proof: object) -> float:
+    async def _send(
+        self, step: LeaseStep, roots: tuple[Ino, ...], proof: tuple[bytes | int, ...]
+    ) -> float:
         """Send `vol.lease` and advance the view to its outcome; returns the reply's `wait`."""
         state = self._state
         generation = self._state.generation
-        args = (state.volume, state.sid, state.view.seq, int(step), roots, proof)
+        request = lease_rpc.LeaseRequest(
+            volume=state.volume,
+            sid=state.sid,
+            have=state.view.seq,
+            step=int(step),
+            roots=roots,
+            proof=proof,
+        )
         try:
-            wait, seq, received, leader = await state.router.ask(
-                "vol.lease", args, timeout=ATTEMPT_TIMEOUT
-            )
+            reply = await state.router.ask(lease_rpc.LEASE, request, timeout=ATTEMPT_TIMEOUT)
         except Fenced as e:
             state.lose(str(e), generation)
             raise
-        state.router.note_leader(leader)
+        state.router.note_leader(reply.leader)
         if state.is_current(generation):
-            await self._follower.absorb(received)
+            await self._follower.absorb(reply.entries)
         if state.is_current(generation) and (
-            state.view.seq < seq or self._now() > self._leases.valid_until
+            state.view.seq < reply.seq or self._now() > self._leases.valid_until
         ):
             await state.freshness.request_refresh().wait()
-        return float(wait)
+        return float(reply.wait)

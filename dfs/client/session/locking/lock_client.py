@@ -47,6 +47,7 @@ from dfs.volume.grants.lock_requests import (
     parts,
 )
 from dfs.volume.grants.locks import APPEND_LOCK_BIT, SHARED, LockTarget, RangeLock
+from dfs.wire.methods import lock_rpc
 
 log = logging.getLogger(__name__)
 
@@ -233,12 +234,12 @@ class LockClient:
         state = self._state
         await self.request(TEST, *held[0])  # Its reply follows all reports that are due or sent.
         asks = tuple(make_request(HAVE, 0, target, lock) for target, lock in held)
-        args = (state.volume, state.sid, lost, asks)
+        request = lock_rpc.ReclaimRequest(state.volume, state.sid, lost, asks)
         try:
-            uncontested, _ = await state.router.ask("vol.reclaim", args, timeout=ATTEMPT_TIMEOUT)
+            reply = await state.router.ask(lock_rpc.RECLAIM, request, timeout=ATTEMPT_TIMEOUT)
         except UnknownMethod:  # COMPAT(0.4): that leader remembers no grants.
             return False
-        return bool(uncontested)
+        return bool(reply.uncontested)
 
     def forfeit(self, error: FsError) -> None:
         """Give up all locks, and fail all requests."""
@@ -421,14 +422,19 @@ class LockClient:
                     await self._guard.recall_writers(wanted)
                 if not state.is_current(generation):
                     return
-                args = (state.volume, state.sid, self._last_number, state.view.seq, table_id, items)
+                request = lock_rpc.LockRequest(
+                    volume=state.volume,
+                    sid=state.sid,
+                    no=self._last_number,
+                    have=state.view.seq,
+                    whole=table_id,
+                    asks=items,
+                )
                 # A lease that is granted after this request is not part of the loan in its reply.
                 rows = [own.row for own in self._leases.subtrees.values()]
-                results, loan, seq, received, leader = await state.router.ask(
-                    "vol.lock", args, timeout=ATTEMPT_TIMEOUT
-                )
-                state.router.note_leader(leader)
-                if not await self._catch_up(seq, received, generation):
+                reply = await state.router.ask(lock_rpc.LOCK, request, timeout=ATTEMPT_TIMEOUT)
+                state.router.note_leader(reply.leader)
+                if not await self._catch_up(reply.seq, reply.entries, generation):
                     return
             except Fenced as e:
                 state.lose(str(e), generation)
@@ -444,12 +450,14 @@ class LockClient:
                 attempt += 1
                 await state.router.back_off(attempt)
             else:
-                if results is None:  # The leader needs a report first, and names its table.
+                loan = reply.loan
+                if reply.outcomes is None:  # The leader needs a report first, and names its table.
+                    assert isinstance(loan, int)  # noqa: S101 - only outcomes come with inodes
                     self._on_report_needed(table_id=loan)
                 elif is_report:
                     self._on_report_accepted()
                 else:
-                    self._on_results(results)
+                    self._on_results(reply.outcomes)
                     if isinstance(loan, tuple):
                         self._borrow_subtrees(rows, wanted, excluded=loan)
                     elif loan:
@@ -575,15 +583,22 @@ class LockClient:
         state = self._state
         generation = self._state.generation
         reports = self._reports_sent
-        args = (state.volume, state.sid, state.view.seq, tuple(self._blocked), POLL_WAIT)
-        decided, seq, received, leader = await state.router.ask(
-            "vol.granted", args, timeout=POLL_WAIT + ATTEMPT_TIMEOUT
+        request = lock_rpc.GrantedRequest(
+            volume=state.volume,
+            sid=state.sid,
+            have=state.view.seq,
+            tickets=tuple(self._blocked),
+            wait=POLL_WAIT,
         )
-        state.router.note_leader(leader)
+        reply = await state.router.ask(
+            lock_rpc.GRANTED, request, timeout=POLL_WAIT + ATTEMPT_TIMEOUT
+        )
+        state.router.note_leader(reply.leader)
+        decided = reply.decided
         if decided is None and reports == self._reports_sent:  # The leader needs a report.
             self._report_now()
             await state.router.back_off(8)
-        if not decided or not await self._catch_up(seq, received, generation):
+        if not decided or not await self._catch_up(reply.seq, reply.entries, generation):
             return
         if state.leases.shared:
             waited = [self._blocked[ticket] for ticket, _ in decided if ticket in self._blocked]

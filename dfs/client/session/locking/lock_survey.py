@@ -9,6 +9,7 @@ from dfs.client.session.router import ATTEMPT_TIMEOUT
 from dfs.client.session.state import SessionState
 from dfs.errors import DfsError
 from dfs.volume.grants.lock_requests import MAX_SURVEYED, surveyed
+from dfs.wire.methods import lock_rpc
 
 log = logging.getLogger(__name__)
 
@@ -44,8 +45,10 @@ class LockSurvey:
         )
         if len(rows) > MAX_SURVEYED:
             gap = f"it has more than the {MAX_SURVEYED} locks that a client reports"
-        args = state.volume, state.sid, number, rows[:MAX_SURVEYED], gap
+        request = lock_rpc.SurveyedRequest(
+            volume=state.volume, sid=state.sid, seq=number, locks=rows[:MAX_SURVEYED], gap=gap
+        )
         try:
-            await state.router.ask_any("vol.surveyed", args, timeout=ATTEMPT_TIMEOUT)
+            await state.router.ask_any(lock_rpc.SURVEYED, request, timeout=ATTEMPT_TIMEOUT)
         except DfsError as e:
             log.info("the locks on volume %s were not reported: %s", state.volume.hex(), e)

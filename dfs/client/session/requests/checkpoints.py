@@ -12,6 +12,10 @@ from dfs.client.session.router import ATTEMPT_TIMEOUT, VolumeRouter
 from dfs.client.session.session import DEADLINE
 from dfs.errors import DfsError, InvalidArgument, UnknownMethod, VolumeDeleted, VolumeNotFound
 from dfs.volume.entries import BARRIER, NEXT, SAME
+from dfs.wire.methods import volume_rpc
+from dfs.wire.volume_fields import (
+    VolumeRequest,
+)
 
 LEADER_WAIT = 0.5  # seconds that the leader waits for the checkpoint before it replies
 
@@ -48,9 +52,10 @@ async def force_checkpoint(
     wanted = -1
     last: DfsError | None = None
     while True:
+        request = volume_rpc.MarkRequest(volume, round=number)
         try:
-            answer = await router.ask_any(
-                "vol.mark", (volume, number), timeout=2 * ATTEMPT_TIMEOUT, waits=LEADER_WAIT
+            reply = await router.ask_any(
+                volume_rpc.MARK, request, timeout=2 * ATTEMPT_TIMEOUT, waits=LEADER_WAIT
             )
         except (InvalidArgument, UnknownMethod, VolumeDeleted, VolumeNotFound):
             raise
@@ -59,12 +64,17 @@ async def force_checkpoint(
         else:
             heard = clock.monotonic()
             last = None
-            gc_cycle, marked, covered, root, time_ns, writers, _ = answer
-            wanted = marked if wanted < 0 else wanted
-            if covered >= wanted:
-                return ForcedCheckpoint(gc_cycle, covered, root, time_ns, writers)
+            wanted = reply.marked if wanted < 0 else wanted
+            if reply.covered >= wanted:
+                return ForcedCheckpoint(
+                    gc_cycle=reply.cycle,
+                    seq=reply.covered,
+                    root=reply.root,
+                    time_ns=reply.stamp,
+                    writers=reply.writers,
+                )
             if number in (NEXT, BARRIER):
-                number = gc_cycle  # The cycle has begun; further requests only wait for the tree.
+                number = reply.cycle  # The cycle has begun; later requests only wait for the tree.
         now = clock.monotonic()
         for limit, since in ((deadline, began), (patience, heard)):
             if now > since + limit:
@@ -86,8 +96,8 @@ async def recent_writers(
     with trio.move_on_after(patience):
         for _ in cluster.get_map().volume_replicas(volume):  # one may be down
             with contextlib.suppress(DfsError):
-                before, since, _ = await router.ask_any(
-                    "vol.wrote", (volume,), timeout=ATTEMPT_TIMEOUT
+                reply = await router.ask_any(
+                    volume_rpc.WROTE, VolumeRequest(volume), timeout=ATTEMPT_TIMEOUT
                 )
-                return before, since
+                return reply.previous, reply.current
     return (), ()

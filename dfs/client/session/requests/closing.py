@@ -5,12 +5,16 @@ and it expires only after minutes. Closing is best effort and never blocks the c
 """
 
 import logging
-from typing import Any
 
 import trio
 
 from dfs.client.session.router import ATTEMPT_TIMEOUT, VolumeRouter
 from dfs.errors import DeadlineExceeded, DfsError, NotFound, UnknownMethod
+from dfs.wire.method import Method, ReplyT, RequestT
+from dfs.wire.methods import session_rpc
+from dfs.wire.volume_fields import (
+    SessionRequest,
+)
 
 log = logging.getLogger(__name__)
 
@@ -28,28 +32,33 @@ async def close(router: VolumeRouter, volume: bytes, sid: int) -> None:
 
 async def fence(router: VolumeRouter, volume: bytes, sid: int) -> None:
     """End a session unless it has ended. Raises `DfsError` if it may still commit."""
-    await _ask(router, "vol.close", (volume, sid), ATTEMPT_TIMEOUT + WITHDRAWAL_TIMEOUT)
+    request = SessionRequest(volume, sid)
+    await _ask(router, session_rpc.CLOSE, request, ATTEMPT_TIMEOUT + WITHDRAWAL_TIMEOUT)
 
 
 async def withdraw(router: VolumeRouter, volume: bytes, mode: str, nonce: bytes) -> None:
     """End the session that an open request with this nonce has created or may still create."""
     try:
         try:
-            await _ask(router, "vol.withdraw", (volume, nonce), WITHDRAWAL_TIMEOUT)
+            request = session_rpc.WithdrawRequest(volume, nonce)
+            await _ask(router, session_rpc.WITHDRAW, request, WITHDRAWAL_TIMEOUT)
         except UnknownMethod:  # An older leader reveals the session ID if the open is repeated.
-            sid, *_ = await _ask(router, "vol.open", (volume, mode, nonce, ""), ATTEMPT_TIMEOUT)
-            await close(router, volume, sid)
+            repeated = session_rpc.OpenRequest(volume, mode, nonce, name="")
+            opened = await _ask(router, session_rpc.OPEN, repeated, ATTEMPT_TIMEOUT)
+            await close(router, volume, opened.sid)
     except DfsError as e:
         log.debug("a session at volume %s may stay open: %s", volume.hex(), e)
 
 
-async def _ask(router: VolumeRouter, method: str, args: tuple[Any, ...], seconds: float) -> Any:
+async def _ask(
+    router: VolumeRouter, method: Method[RequestT, ReplyT], request: RequestT, seconds: float
+) -> ReplyT:
     """Try each replica once within a time limit; raises the last failure."""
-    error: DfsError = DeadlineExceeded(f"no replica answered {method} in time")
+    error: DfsError = DeadlineExceeded(f"no replica answered {method.name} in time")
     with trio.move_on_after(router.stretch(seconds)):
         for _ in router.replicas():
             try:
-                return await router.ask_any(method, args, timeout=2 * ATTEMPT_TIMEOUT)
+                return await router.ask_any(method, request, timeout=2 * ATTEMPT_TIMEOUT)
             except (UnknownMethod, NotFound):
                 raise
             except DfsError as e:

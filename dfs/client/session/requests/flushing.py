@@ -5,6 +5,7 @@ client reads the entry as the closing of no session, and is reported as unrespon
 """
 
 import logging
+from itertools import count
 
 import trio
 
@@ -13,6 +14,7 @@ from dfs.client.session.commit.committer import Committer
 from dfs.client.session.router import ATTEMPT_TIMEOUT, VolumeRouter
 from dfs.client.session.state import SessionState
 from dfs.errors import DfsError, Fenced, InvalidArgument, UnknownMethod, VolumeDeleted
+from dfs.wire.methods import session_rpc
 
 log = logging.getLogger(__name__)
 
@@ -31,26 +33,31 @@ async def flush_sessions(
     router = VolumeRouter(cluster, volume)
     clock = cluster.clock
     give_up = clock.monotonic() + deadline
-    attempt = 0
+    attempts = count(1)
     seq = 0
     until = 0.0
     waiting: dict[int, str] = {}
+
+    def make_request() -> session_rpc.FlushRequest:
+        return session_rpc.FlushRequest(volume, call=seq)
+
+    def check(error: DfsError) -> None:
+        if clock.monotonic() > give_up:
+            raise router.no_quorum(deadline, error) from error
+
     while True:
-        try:
-            number, left, _ = await router.ask_any(
-                "vol.flush", (volume, seq), timeout=2 * ATTEMPT_TIMEOUT, waits=LEADER_WAIT
-            )
-        except (InvalidArgument, UnknownMethod, VolumeDeleted):
-            raise
-        except DfsError as e:
-            if clock.monotonic() > give_up:
-                raise router.no_quorum(deadline, e) from e
-            attempt += 1
-            await router.back_off(attempt)
-            continue
-        unconfirmed = dict(left)
+        reply = await router.ask_until(
+            session_rpc.FLUSH,
+            make_request,
+            timeout=2 * ATTEMPT_TIMEOUT,
+            waits=LEADER_WAIT,
+            final=(InvalidArgument, UnknownMethod, VolumeDeleted),
+            check=check,
+            attempts=attempts,
+        )
+        unconfirmed = dict(reply.unflushed)
         if not seq:
-            seq = number
+            seq = reply.call
             until = clock.monotonic() + patience
             waiting = unconfirmed
             give_up = max(give_up, until)
@@ -92,15 +99,17 @@ class FlushResponder:
 
     async def _confirm(self, seq: int) -> None:
         state = self._state
-        for attempt in range(1, CONFIRM_ATTEMPTS + 1):
-            try:
-                request = (state.volume, state.sid, seq)
-                await state.router.ask("vol.flushed", request, timeout=ATTEMPT_TIMEOUT)
-            except (Fenced, InvalidArgument, UnknownMethod):
-                raise
-            except DfsError:
-                if attempt == CONFIRM_ATTEMPTS:
-                    raise
-                await state.router.back_off(attempt)
-            else:
-                return
+        failures = count(1)
+
+        def check(error: DfsError) -> None:
+            if next(failures) == CONFIRM_ATTEMPTS:
+                raise error
+
+        await state.router.ask_until(
+            session_rpc.FLUSHED,
+            lambda: session_rpc.FlushedRequest(volume=state.volume, sid=state.sid, call=seq),
+            timeout=ATTEMPT_TIMEOUT,
+            hedged=False,
+            final=(Fenced, InvalidArgument, UnknownMethod),
+            check=check,
+        )

@@ -4,7 +4,8 @@ from typing import NamedTuple
 
 from dfs.client.session.router import ATTEMPT_TIMEOUT
 from dfs.client.session.state import SessionState
-from dfs.errors import DfsError, UnknownMethod
+from dfs.errors import UnknownMethod
+from dfs.wire.methods import session_rpc
 
 
 class OpenOrphans(NamedTuple):
@@ -21,22 +22,18 @@ class OpenOrphans(NamedTuple):
 
 async def query_open_orphans(state: SessionState, seq: int) -> OpenOrphans | None:
     """See `Session.query_open_orphans`."""
-    router = state.router
-    give_up = state.clock.monotonic() + state.deadline
-    attempt = 0
-    while True:
-        try:
-            request = (state.volume, state.sid, seq)
-            caught_up, all_report, inos, _ = await router.ask(
-                "vol.held", request, timeout=ATTEMPT_TIMEOUT
-            )
-        except UnknownMethod:
-            return None
-        except DfsError as e:
-            state.check_may_wait()
-            if state.clock.monotonic() > give_up:
-                raise router.no_quorum(state.deadline, e) from e
-            attempt += 1
-            await router.back_off(attempt)
-        else:
-            return OpenOrphans(caught_up, all_report, frozenset(inos))
+    try:
+        reply = await state.router.ask_until(
+            session_rpc.HELD,
+            lambda: session_rpc.HeldRequest(volume=state.volume, sid=state.sid, seq=seq),
+            timeout=ATTEMPT_TIMEOUT,
+            hedged=False,
+            final=(UnknownMethod,),
+            check=lambda _error: state.check_may_wait(),
+            deadline=state.deadline,
+        )
+    except UnknownMethod:
+        return None
+    return OpenOrphans(
+        caught_up=reply.all_read, all_writers_report=reply.all_report, inos=frozenset(reply.inos)
+    )

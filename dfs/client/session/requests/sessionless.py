@@ -6,7 +6,7 @@ import trio
 
 from dfs.client.session.router import ATTEMPT_TIMEOUT, VolumeRouter
 from dfs.errors import DfsError, Forbidden, InvalidArgument, NotFound, UnknownMethod
-from dfs.wire.method import Method, ReplyT, RequestT
+from dfs.wire.method import Method, ReplyT, RequestT, by_name
 
 log = logging.getLogger(__name__)
 
@@ -29,27 +29,34 @@ async def ask_until_answered(
     that `writes` to the journal fails with `FsError` ENOSPC if the disks are full. `added_in` is
     the first release that has the method.
     """
+    if isinstance(method, str):  # COMPAT(0.5)
+        method = by_name(method)
     give_up = trio.current_time() + deadline
-    attempt = 0
     outdated = 0
-    while True:
-        try:
-            return await router.ask_any(method, args, timeout=waits + TIMEOUT, waits=waits)
-        except (NotFound, InvalidArgument):
-            raise
-        except UnknownMethod as e:
-            if (outdated := outdated + 1) >= len(router.replicas()):
+
+    async def check(error: DfsError) -> None:
+        nonlocal outdated
+        if isinstance(error, UnknownMethod):
+            outdated += 1
+            if outdated >= len(router.replicas()):
                 raise UnknownMethod(
-                    f"a metadata node runs a release before {added_in}, which lacks {method}:"
+                    f"a metadata node runs a release before {added_in}, which lacks {method.name}:"
                     " upgrade all nodes"
-                ) from e
-        except DfsError as e:
-            if isinstance(e, Forbidden) and router.access_denied:
-                raise
-            if writes:
-                await router.check_disks()
-            if trio.current_time() > give_up:
-                raise router.no_quorum(deadline, e) from e
-            log.info("%s will be sent again: %s", method, e)
-        attempt += 1
-        await router.back_off(attempt)
+                ) from error
+            return
+        if isinstance(error, Forbidden) and router.access_denied:
+            raise error
+        if writes:
+            await router.check_disks()
+        if trio.current_time() > give_up:
+            raise router.no_quorum(deadline, error) from error
+        log.info("%s will be sent again: %s", method.name, error)
+
+    return await router.ask_until(
+        method,
+        lambda: args,
+        timeout=waits + TIMEOUT,
+        waits=waits,
+        final=(NotFound, InvalidArgument),
+        check=check,
+    )

@@ -5,6 +5,7 @@ import logging
 from dfs.client.session.router import ATTEMPT_TIMEOUT, VolumeRouter, blocker_is_alive
 from dfs.client.session.session import Session
 from dfs.errors import DfsError, Fenced, InUse, InvalidArgument, VolumeDeleted
+from dfs.wire.methods import volume_rpc
 
 log = logging.getLogger(__name__)
 
@@ -18,22 +19,21 @@ async def replace_tree(session: Session, root: bytes, *, force: bool = False) ->
     router = VolumeRouter(session.cluster, session.volume)
     clock = session.cluster.clock
     began = clock.monotonic()
-    attempt = 0
-    while True:
-        try:
-            request = (session.volume, session.sid, root, force)
-            await router.ask("vol.rollback", request, timeout=2 * ATTEMPT_TIMEOUT)
-        except (Fenced, InvalidArgument, VolumeDeleted):
-            raise
-        except DfsError as e:
-            now = clock.monotonic()
-            late = now > began + session.deadline
-            if isinstance(e, InUse) and (late or blocker_is_alive(e, began, now)):
-                raise
-            if late:
-                raise router.no_quorum(session.deadline, e) from e
-            log.debug("rollback of volume %s: %s", session.volume.hex(), e)
-            attempt += 1
-            await router.back_off(attempt)
-        else:
-            return
+
+    def check(error: DfsError) -> None:
+        now = clock.monotonic()
+        late = now > began + session.deadline
+        if isinstance(error, InUse) and (late or blocker_is_alive(error, began, now)):
+            raise error
+        if late:
+            raise router.no_quorum(session.deadline, error) from error
+        log.debug("rollback of volume %s: %s", session.volume.hex(), error)
+
+    await router.ask_until(
+        volume_rpc.ROLLBACK,
+        lambda: volume_rpc.RollbackRequest(session.volume, session.sid, root, force),
+        timeout=2 * ATTEMPT_TIMEOUT,
+        hedged=False,
+        final=(Fenced, InvalidArgument, VolumeDeleted),
+        check=check,
+    )

@@ -3,9 +3,11 @@
 import logging
 
 from dfs.client.connect import Cluster
+from dfs.client.diagnosis import VolumeSilent
 from dfs.client.session.router import ATTEMPT_TIMEOUT, VolumeRouter, blocker_is_alive
 from dfs.client.session.session import open_session
 from dfs.errors import DfsError, InUse, InvalidArgument, UnknownMethod, VolumeNotFound
+from dfs.wire.methods import volume_rpc
 
 log = logging.getLogger(__name__)
 
@@ -24,37 +26,35 @@ async def mark_volume_deleted(
     router = VolumeRouter(cluster, volume)
     clock = cluster.clock
     began = clock.monotonic()
-    attempt = 0
     seen: dict[int, float] = {}  # when each blocking session was first reported
-    while True:
-        try:
-            await router.ask_any("vol.delete", (volume, force, by), timeout=2 * ATTEMPT_TIMEOUT)
-        except VolumeNotFound:
-            return  # Its creation stopped before it had a journal.
-        except UnknownMethod:
-            await _check_no_writers(cluster, volume, by, force, deadline)
-            return
-        except InvalidArgument:
+
+    def check(error: DfsError) -> None:
+        now = clock.monotonic()
+        if isinstance(error, InUse):
+            first = seen.setdefault(error.details[0] if error.details else 0, now)
+            if now > began + max(deadline, SESSION_EXPIRY) or blocker_is_alive(error, first, now):
+                raise error
+        elif now > began + deadline:
+            raise router.no_quorum(deadline, error) from error
+
+    try:
+        await router.ask_until(
+            volume_rpc.DELETE,
+            lambda: volume_rpc.VolumeDeleteRequest(volume, force, name=by),
+            timeout=2 * ATTEMPT_TIMEOUT,
+            final=(VolumeNotFound, UnknownMethod, InvalidArgument),
+            check=check,
+        )
+    except VolumeNotFound:
+        return  # Its creation stopped before it had a journal.
+    except UnknownMethod:
+        await _check_no_writers(cluster, volume, by, force, deadline)
+    except VolumeSilent:
+        if not force:
             raise
-        except DfsError as e:
-            now = clock.monotonic()
-            late = now > began + deadline
-            if isinstance(e, InUse):
-                first = seen.setdefault(e.details[0] if e.details else 0, now)
-                if now > began + max(deadline, SESSION_EXPIRY) or blocker_is_alive(e, first, now):
-                    raise
-            elif late and force:
-                log.warning(
-                    "%s; clients that have the volume open were not notified",
-                    router.no_quorum(deadline),
-                )
-                return
-            elif late:
-                raise router.no_quorum(deadline, e) from e
-            attempt += 1
-            await router.back_off(attempt)
-        else:
-            return
+        log.warning(
+            "%s; clients that have the volume open were not notified", router.no_quorum(deadline)
+        )
 
 
 async def _check_no_writers(

@@ -1,12 +1,11 @@
 """Reading all journal entries that the leader still has, including those before the view's tree."""
 
-from typing import Any
-
 from dfs.client.session.router import ATTEMPT_TIMEOUT, VolumeRouter
 from dfs.client.session.session import Session
-from dfs.errors import DfsError, Fenced, VolumeDeleted
+from dfs.errors import Fenced, VolumeDeleted
 from dfs.volume import entries
 from dfs.volume.entries import JournalEntry
+from dfs.wire.methods import watch_rpc
 
 
 async def read_backlog(session: Session) -> tuple[int, list[tuple[int, JournalEntry]]]:
@@ -19,40 +18,33 @@ async def read_backlog(session: Session) -> tuple[int, list[tuple[int, JournalEn
     floor = session.view.root_seq
     while floor - dropped > 1:
         middle = (dropped + floor) // 2
-        _, _, reset, *_ = await _watch(session, middle)
-        if reset is None:
+        reply = await _watch(session, middle)
+        if reply.reset is None:
             floor = middle
         else:
             dropped = middle
     found: list[tuple[int, JournalEntry]] = []
     have = floor
     while True:
-        seq, received, reset, *_ = await _watch(session, have)
-        if reset is not None:  # The leader has just truncated the journal.
+        reply = await _watch(session, have)
+        if reply.reset is not None:  # The leader has just truncated the journal.
             found = []
-            have = reset[0]
+            have = reply.reset.covered
             floor = have
             continue
-        found += [(at, entries.decode(entry)) for at, entry in received]
-        have = found[-1][0] if received else seq
-        if have >= seq:
+        found += [(at, entries.decode(entry)) for at, entry in reply.entries]
+        have = found[-1][0] if reply.entries else reply.seq
+        if have >= reply.seq:
             return floor, found
 
 
-async def _watch(session: Session, have: int) -> Any:
+async def _watch(session: Session, have: int) -> watch_rpc.WatchReply:
     """The leader's reply to a request for the entries after `have`."""
     router = VolumeRouter(session.cluster, session.volume)
-    clock = session.cluster.clock
-    give_up = clock.monotonic() + session.deadline
-    attempt = 0
-    while True:
-        try:
-            request = (session.volume, session.sid, have, 0.0)
-            return await router.ask_any("vol.watch", request, timeout=2 * ATTEMPT_TIMEOUT)
-        except (Fenced, VolumeDeleted):
-            raise
-        except DfsError as e:
-            if clock.monotonic() > give_up:
-                raise router.no_quorum(session.deadline, e) from e
-            attempt += 1
-            await router.back_off(attempt)
+    return await router.ask_until(
+        watch_rpc.WATCH,
+        lambda: watch_rpc.WatchRequest(session.volume, session.sid, have, wait=0.0),
+        timeout=2 * ATTEMPT_TIMEOUT,
+        final=(Fenced, VolumeDeleted),
+        deadline=session.deadline,
+    )

@@ -103,6 +103,6 @@ class FixedSession(Session):
             )
         return super().unreadable(what, error)
 
-    async def transact(self, op: Callable[[Txn], T], **_options: Any) -> NoReturn:
+    async def transact(self, op: Callable[[Txn], T], **_options: object) -> NoReturn:
         """Raise `FsError` EROFS."""
         raise fs_error(errno.EROFS, "a restore point of the volume")

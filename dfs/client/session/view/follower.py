@@ -19,6 +19,7 @@ from dfs.volume import entries
 from dfs.volume.gaps import is_gap
 from dfs.volume.thin import changed_keys, is_private
 from dfs.volume.view import Missing, NodeCache
+from dfs.wire.methods import session_rpc, volume_rpc
 
 log = logging.getLogger(__name__)
 
@@ -122,18 +123,17 @@ class JournalFollower:
             return True  # Another task has moved the view.
         # SAME would wait for this session's flush, which may in turn need the new tree.
         number = entries.JOURNALED if state.leases.shared else entries.SAME
+        request = volume_rpc.MarkRequest(state.volume, round=number)
         try:
-            _, _, covered, newest, *_ = await state.router.ask_any(
-                "vol.mark", (state.volume, number), timeout=ATTEMPT_TIMEOUT
-            )
+            newest = await state.router.ask_any(volume_rpc.MARK, request, timeout=ATTEMPT_TIMEOUT)
         except UnknownMethod:  # Servers of that version delete no trees.
             return False
-        if covered <= view.root_seq:
+        if newest.covered <= view.root_seq:
             return view.root != root
-        if covered > view.seq:
-            self.jump(newest, covered)
+        if newest.covered > view.seq:
+            self.jump(newest.root, newest.covered)
         else:
-            view.rebase(newest, covered)
+            view.rebase(newest.root, newest.covered)
         return True
 
     async def _leave_unreachable_tree(self, root: bytes) -> bool:
@@ -178,7 +178,7 @@ class JournalFollower:
             keys += changed_keys(effects[0])
         return not all(map(state.view.journaled, keys))
 
-    def _on_data(self, parts: Sequence[tuple[Any, ...]], changed: list[bytes]) -> None:
+    def _on_data(self, parts: Sequence[fx.DataPart], changed: list[bytes]) -> None:
         state = self._state
         lease = self._state.lease
         foreign = False
@@ -193,7 +193,8 @@ class JournalFollower:
             elif lease.is_pending(number):
                 lease.confirm(state.view, number, state.view.seq)
             else:
-                state.commit_in_view = state.nonce, (number, state.view.seq, results)
+                commit = session_rpc.LastCommit(no=number, seq=state.view.seq, verdicts=results)
+                state.commit_in_view = state.nonce, commit
         if changed and foreign:
             state.hooks.notify_changed(changed)
         elif changed:

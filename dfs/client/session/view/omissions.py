@@ -7,7 +7,6 @@ in quick succession read ahead, because a program is then going through the file
 
 import logging
 from collections.abc import Callable, Sequence
-from typing import Any
 
 import trio
 
@@ -15,9 +14,14 @@ from dfs.client.session.router import ATTEMPT_TIMEOUT, VolumeRouter
 from dfs.client.session.state import SessionState
 from dfs.cluster.map import METADATA
 from dfs.errors import DfsError, Fenced, UnknownMethod
+from dfs.rpc import calls
 from dfs.volume import entries
 from dfs.volume.gaps import PartId
 from dfs.volume.grants.leases import LeaseStep
+from dfs.wire.methods import lease_rpc, watch_rpc
+from dfs.wire.volume_fields import (
+    SessionRequest,
+)
 
 log = logging.getLogger(__name__)
 
@@ -49,10 +53,11 @@ class Omissions:
             return
         self._ask_at = self._now() + FOLLOW_SECONDS
         try:
-            state.cluster.rpc.request(
+            calls.call_with_callback(
+                state.cluster.rpc,
                 state.cluster.get_map().address(METADATA, leader),
-                "vol.omit",
-                (state.volume, state.sid),
+                watch_rpc.OMIT,
+                SessionRequest(state.volume, state.sid),
                 timeout=ATTEMPT_TIMEOUT,
                 on_reply=self._log_refusal,
             )
@@ -109,23 +114,27 @@ class Omissions:
             self._switch_tree()
         return bool(found)
 
-    async def _request(self, parts: tuple[PartId, ...]) -> Any:
+    async def _request(self, parts: tuple[PartId, ...]) -> Sequence[watch_rpc.FullPart]:
         return await request_parts(self._state.router, self._state.volume, self._state.sid, parts)
 
 
 async def request_parts(
     router: VolumeRouter, volume: bytes, sid: int, parts: tuple[PartId, ...]
-) -> Any:
+) -> Sequence[watch_rpc.FullPart]:
     """Return (seq, author, effects) for the first parts; nothing if the first one is trimmed."""
-    ask = router.ask_any
-    session = (volume, sid)
+    request = watch_rpc.PartsRequest(volume, sid, parts)
     try:
-        found, _ = await ask("vol.parts", (*session, parts), timeout=ATTEMPT_TIMEOUT)
+        reply = await router.ask_any(watch_rpc.PARTS, request, timeout=ATTEMPT_TIMEOUT)
     except UnknownMethod:
         # COMPAT(0.3): such a leader answers the return of no leases with the full entries.
-        args = (*session, parts[0][0] - 1, int(LeaseStep.RETURN), (), ())
-        _, _, received, _ = await ask("vol.lease", args, timeout=ATTEMPT_TIMEOUT)
+        first_seq, _ = parts[0]
+        no_leases = lease_rpc.LeaseRequest(
+            volume, sid, have=first_seq - 1, step=int(LeaseStep.RETURN), roots=(), proof=()
+        )
+        returned = await router.ask_any(lease_rpc.LEASE, no_leases, timeout=ATTEMPT_TIMEOUT)
         wanted = {seq for seq, _ in parts}
-        bodies = ((seq, entries.decode(full).body) for seq, full in received if seq in wanted)
+        bodies = (
+            (seq, entries.decode(full).body) for seq, full in returned.entries if seq in wanted
+        )
         return [(seq, part[0], part[3]) for seq, body in bodies for part in body[0]]
-    return found
+    return reply.parts

@@ -9,7 +9,7 @@ ballot after the read began, no other leader can have committed anything before 
 import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, TypeVar
 
 import trio
 
@@ -17,12 +17,20 @@ from dfs.client.session.router import ATTEMPT_TIMEOUT
 from dfs.client.session.state import SessionState
 from dfs.cluster.map import METADATA
 from dfs.errors import DfsError, UnknownMethod
+from dfs.rpc import calls
+from dfs.wire.methods import watch_rpc
+
+if TYPE_CHECKING:
+    from dfs.env import Buffer
 
 log = logging.getLogger(__name__)
 
 GRACE = 0.05  # seconds by which the other replicas may at least be slower than the leader
 PAUSE = 2.0  # seconds without quick looks after a failure, times the failures in a row
 MAX_FAILURES = 15
+
+_Ballot = tuple[int, int]
+_ReplyT = TypeVar("_ReplyT", watch_rpc.LookReply, watch_rpc.ClaimReply)
 
 
 class QuickLook:
@@ -35,20 +43,19 @@ class QuickLook:
         self._failures = 0
         self._rotation = 0
 
-    async def send(self, held: tuple[int, ...]) -> Any:
-        """A confirmed reply as of `vol.tail`, or None if the caller must send that request.
+    async def send(self, held: tuple[int, ...]) -> watch_rpc.LookReply | None:
+        """A confirmed reply, or None if the caller must send `vol.tail` instead.
 
         `held` are the open orphans. Raises the errors of the leader.
         """
         state = self._state
-        args = (state.volume, state.sid, state.view.seq, held)
-        reply = await self.confirm(
-            partial(state.router.ask_any, "vol.look", args, timeout=ATTEMPT_TIMEOUT)
+        request = watch_rpc.LookRequest(state.volume, state.sid, have=state.view.seq, held=held)
+        return await self.confirm(
+            partial(state.router.ask_any, watch_rpc.LOOK, request, timeout=ATTEMPT_TIMEOUT)
         )
-        return reply and reply[:-1]
 
-    async def confirm(self, ask: Callable[[], Awaitable[Any]]) -> Any:
-        """The reply of `ask`, which ends like that of `vol.look`; None unless it is confirmed."""
+    async def confirm(self, ask: Callable[[], Awaitable[_ReplyT]]) -> _ReplyT | None:
+        """The reply of `ask`, or None unless a majority confirms its leader."""
         state = self._state
         router = self._state.router
         began = self._now()
@@ -56,11 +63,17 @@ class QuickLook:
         replicas = router.replicas()
         if began < self._not_before or leader not in replicas:
             return None
-        promises: dict[int, Any] = {}
+        promises: dict[int, _Ballot | None] = {}
         arrived = trio.lowlevel.ParkingLot()
 
-        def on_reply(node: int, reply: tuple[Any, Any] | DfsError) -> None:
-            promises[node] = None if isinstance(reply, DfsError) else reply[0][0]
+        def on_reply(
+            node: int, answer: "tuple[watch_rpc.PromisedReply, Buffer] | DfsError"
+        ) -> None:
+            if isinstance(answer, DfsError):
+                promises[node] = None
+            else:
+                promised, _ = answer
+                promises[node] = promised.ballot
             arrived.unpark_all()
 
         current = state.cluster.get_map()
@@ -68,29 +81,32 @@ class QuickLook:
         asked = [others[(self._rotation + n) % len(others)] for n in range(len(replicas) // 2)]
         try:
             for node in asked:
-                state.cluster.rpc.request(
+                calls.call_with_callback(
+                    state.cluster.rpc,
                     current.address(METADATA, node),
-                    "vol.promised",
-                    (state.volume, leader),
+                    watch_rpc.PROMISED,
+                    watch_rpc.PromisedRequest(state.volume, leader),
                     timeout=ATTEMPT_TIMEOUT,
                     on_reply=partial(on_reply, node),
                 )
             reply = await ask()
         except UnknownMethod:  # COMPAT(0.2)
             self._failures = MAX_FAILURES
-            return self._fail()
-        if (leadership := reply[-1]) is not None:
+            self._fail()
+            return None
+        if (leadership := reply.leadership) is not None:
             with trio.move_on_after(max(GRACE, self._now() - began)):
                 while len(promises) < len(asked):
                     await arrived.park()
-            if reply[3] != leader or not is_confirmed(
-                leader, leadership[0], leadership[1], promises
+            if reply.leader != leader or not is_confirmed(
+                leader, leadership.ballot, leadership.members, promises
             ):
-                return self._fail()
+                self._fail()
+                return None
             self._failures = 0
         return reply
 
-    def _fail(self) -> Any:
+    def _fail(self) -> None:
         log.debug("volume %s: the replicas did not confirm a read", self._state.volume.hex())
         self._failures = min(self._failures + 1, MAX_FAILURES)
         self._not_before = self._now() + PAUSE * self._failures
@@ -98,7 +114,7 @@ class QuickLook:
 
 
 def is_confirmed(
-    leader: int, ballot: Any, members: tuple[int, ...], promises: dict[int, Any]
+    leader: int, ballot: _Ballot, members: tuple[int, ...], promises: dict[int, _Ballot | None]
 ) -> bool:
     """Whether the leader and the replicas that promised no higher ballot are a majority."""
     loyal = {node for node, seen in promises.items() if seen is not None and seen <= ballot}

@@ -29,6 +29,7 @@ from dfs.testing.clusters.whole_cluster import WholeCluster, make_whole_cluster
 from dfs.testing.kv.calls.pausing_network import PausingNetwork
 from dfs.testing.simulator.seeded import run_seeded
 from dfs.volume import entries
+from dfs.wire.methods import volume_rpc
 
 __all__ = ["MUTANTS", "NAME", "run", "trace"]
 
@@ -197,7 +198,9 @@ async def _make_restore_points(run: _Run, volume: bytes) -> None:
     while trio.current_time() < run.until:
         await trio.sleep(cluster.random.uniform(0.5, 4))
         with suppress(DfsError):  # There is no leader.
-            await router.ask("vol.mark", (volume, entries.BARRIER), timeout=3)
+            await router.ask(
+                volume_rpc.MARK, volume_rpc.MarkRequest(volume, entries.BARRIER), timeout=3
+            )
 
 
 async def _inject_faults(run: _Run, volume: bytes) -> None:

@@ -5,10 +5,14 @@ from random import Random
 import pytest
 import trio
 
+from dfs.client.diagnosis import VolumeSilent
+from dfs.client.session.requests.sessionless import ask_until_answered
 from dfs.client.session.router import VolumeRouter
 from dfs.cluster.map import METADATA
 from dfs.errors import DeadlineExceeded, DfsError, Fenced, NoQuorum, Unreachable
 from dfs.rpc.unresponsive import AVOIDED, unresponsive_nodes_of
+from dfs.wire.message_format import NO_FIELDS
+from dfs.wire.method import ANYBODY, Method, by_name
 
 NODES = (1, 2, 3)
 
@@ -24,6 +28,7 @@ class Cluster:
     def __init__(self):
         self.clock = Clock()
         self.rpc = self
+        self.random = Random(0)
         self.asked = []
         self.failing = {}
         self.hanging = set()
@@ -40,10 +45,13 @@ class Cluster:
     def old_replicas(self, _role, _partition):
         return ()
 
+    def name_of(self, node):
+        return f"node{node}"
+
     def address(self, _role, node):
         return node
 
-    async def call(self, node, _method, _args, *, timeout, **_kw):
+    async def call(self, node, _method, _args, _data=b"", *, timeout, **_kw):
         await trio.lowlevel.checkpoint()
         self.asked.append(node)
         await trio.sleep(timeout if node in self.hanging else self.slow.get(node, 0.0))
@@ -136,3 +144,51 @@ async def test_a_refusal_counts_as_an_answer_and_a_timeout_does_not():
     with pytest.raises(Fenced):
         await VolumeRouter(cluster, bytes(16)).ask_any("vol.watch", (), timeout=6)
     assert trio.current_time() == pytest.approx(0.9)
+
+
+@pytest.mark.parametrize(
+    "send",
+    [
+        lambda router, method: router.ask_any(method, (), timeout=1),
+        lambda router, method: router.ask_until(method, tuple, timeout=1, hedged=False, deadline=1),
+        lambda router, method: ask_until_answered(router, method, (), deadline=1, waits=0),
+    ],
+    ids=["hedged", "retried", "sessionless"],
+)
+async def test_a_method_that_is_not_repeatable_is_refused_before_it_is_sent(send):
+    cluster = Cluster()
+    method = Method("once", NO_FIELDS, NO_FIELDS, senders=ANYBODY, repeatable=False)
+    with pytest.raises(ValueError, match="once is not declared repeatable"):
+        await send(VolumeRouter(cluster, bytes(16)), method)
+    assert cluster.asked == []
+
+
+async def test_each_retry_builds_its_request_again_and_reports_its_failure():
+    def make_request():
+        events.append("request")
+        return ()
+
+    events = []
+    cluster = Cluster()
+    cluster.failing = {1: Unreachable("down"), 2: NoQuorum("alone")}
+    router = VolumeRouter(cluster, bytes(16))
+    reply = await router.ask_until(by_name("any"), make_request, timeout=1, check=events.append)
+    assert reply == "answer"
+    assert events[:2] == ["request", cluster.failing[1]]
+    assert events.count("request") == len(cluster.asked)
+
+
+@pytest.mark.parametrize(("final", "error"), [((NoQuorum,), NoQuorum), ((), VolumeSilent)])
+async def test_retries_end_with_a_final_error_or_at_the_deadline(final, error):
+    cluster = Cluster()
+    cluster.failing = dict.fromkeys(NODES, NoQuorum("alone"))
+    router = VolumeRouter(cluster, bytes(16))
+    began = trio.current_time()
+    with pytest.raises(error, match="alone"):
+        await router.ask_until(by_name("any"), tuple, timeout=1, final=final, deadline=5)
+    assert int(trio.current_time() - began) == (0 if final else 5)
+
+
+async def test_a_sessionless_request_still_takes_a_name():
+    router = VolumeRouter(Cluster(), bytes(16))
+    assert await ask_until_answered(router, "vol.open", (), deadline=1, waits=0) == "answer"
