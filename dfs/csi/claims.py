@@ -1,7 +1,6 @@
 """The PersistentVolumes with which Kubernetes binds claims to their existing volumes again."""
 
 from collections.abc import Callable, Iterable
-from typing import Any
 
 from dfs.client.registry import CREATED, SEALED_KEY, VolumeInfo
 from dfs.csi.identity import NAME
@@ -21,7 +20,7 @@ _ANY_MODE = ("ReadWriteMany", "ReadWriteOnce", "ReadOnlyMany")
 
 def persistent_volumes(
     volumes: Iterable[VolumeInfo], storage_class: str, key_secret: str, warn: Callable[[str], None]
-) -> list[dict[str, Any]]:
+) -> list[dict[str, object]]:
     """Return a manifest for each claim. `key_secret` names a Secret in the claim's namespace."""
     newest: dict[str, VolumeInfo] = {}
     for info in sorted(volumes, key=lambda info: VolumeLineage.of(info.name, info.params).created):
@@ -36,12 +35,12 @@ def persistent_volumes(
     return [_manifest(newest[claim], storage_class, key_secret) for claim in sorted(newest)]
 
 
-def _manifest(info: VolumeInfo, storage_class: str, key_secret: str) -> dict[str, Any]:
+def _manifest(info: VolumeInfo, storage_class: str, key_secret: str) -> dict[str, object]:
     record = own_record(info.name, info.params)
     namespace, _, claim = record["claim"].partition("/")
     modes = [_MODES.get(mode, "ReadWriteOnce") for mode in record.get(ACCESS_MODES, ())]
     handle = VolumeId(info.name, info.volume_id.hex())
-    csi: dict[str, Any] = {"driver": NAME, "volumeHandle": str(handle)}
+    csi: dict[str, object] = {"driver": NAME, "volumeHandle": str(handle)}
     if record.get("shared"):
         csi["volumeAttributes"] = {"shared": "true"}
     if key_secret and info.params.get(SEALED_KEY):

@@ -13,6 +13,7 @@ later of them sees both changes. Both find the volume by its ID, so a repeated c
 
 import contextlib
 from functools import partial
+from typing import Final
 
 import trio
 
@@ -22,12 +23,12 @@ from dfs.client.registry import Registry, VolumeInfo
 from dfs.client.session.requests.volume_deletion import SESSION_EXPIRY
 from dfs.client.session.router import ALIVE_MARGIN
 from dfs.client.states import State
-from dfs.csi.names import RECORD, deleted_name
+from dfs.csi.names import RECORD, deleted_name, stored_record
 from dfs.errors import InUse, NotFound, UnknownMethod, VolumeNotFound
 from dfs.volume import items
 from dfs.volume.view import Txn
 
-FORMER_NAME = "was"  # a key of `RECORD` in a hidden volume
+FORMER_NAME: Final = "was"  # a key of `RECORD` in a hidden volume
 CLIENT_POLL = 0.25  # seconds between the checks whether a volume's clients have left
 
 
@@ -41,7 +42,7 @@ def is_deleted(info: VolumeInfo) -> bool:
 
 def original_name(info: VolumeInfo) -> str:
     """The name that a volume has, or had before it was hidden."""
-    record = info.params.get(RECORD, {}) if is_deleted(info) else {}
+    record = stored_record(info.params) if is_deleted(info) else {}
     return str(record.get(FORMER_NAME, info.name))
 
 
@@ -110,7 +111,7 @@ def _hide(txn: Txn, info: VolumeInfo) -> bool:
     hidden = items.volume_key(deleted_name(volume_id).encode())
     if txn.get(hidden) is not None:
         return False
-    record = {**params.get(RECORD, {}), FORMER_NAME: info.name}
+    record = {**stored_record(params), FORMER_NAME: info.name}
     txn.delete(key)
     txn.put(hidden, items.encode_volume(volume_id, state, {**params, RECORD: record}))
     return True

@@ -51,7 +51,7 @@ class _GuardedSession:
         self._key = key
         self._since = session.view.seq
 
-    def __getattr__(self, name: str) -> Any:
+    def __getattr__(self, name: str) -> object:
         return getattr(self._session, name)
 
     async def transact(self, op: Callable[[Txn], T], **options: Any) -> T:

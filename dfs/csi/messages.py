@@ -1,101 +1,477 @@
 """The messages that the driver uses from version 1.12 of the CSI specification.
 
-Each line has the name of a message or an enum, and then its fields or values in numerical order.
-The numbers have no gaps: fields start at 1 and enum values at 0.  A field is `type name`.  `*`
-marks a repeated field, and `map` maps strings to strings.  Fields marked with `|` form a oneof,
-whose name is in parentheses.  `dfs.csi.protocol` builds the protobuf classes from these tables.
+`dfs.csi.protocol` builds the protobuf classes from these declarations, and mypy checks the handlers
+against them. A handler receives a protobuf object, which a subclass of `ReceivedMessage` describes.
+It returns the fields of its response as a `TypedDict`.
+
+The order is part of the protocol: fields are numbered from 1 and enum values from 0, without gaps.
+An `int` is an int64, a `Sequence` a repeated field, and a `Literal` an enum.
 """
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Annotated, Literal, TypedDict
+
+from dfs.csi.schema import (
+    BoolValue,
+    Int32,
+    Int64Value,
+    OneOf,
+    ProtobufTimestamp,
+    ReceivedAs,
+    ReceivedMessage,
+    spec_name,
+)
 
 PACKAGE = "csi.v1"
 
-MESSAGES = """
-GetPluginInfoRequest:
-GetPluginInfoResponse: string name, string vendor_version, map manifest
-GetPluginCapabilitiesRequest:
-GetPluginCapabilitiesResponse: *PluginCapability capabilities
-PluginCapability: (type) |PluginCapability.Service service, |PluginCapability.VolumeExpansion volume_expansion
-PluginCapability.Service: PluginCapability.Service.Type type
-PluginCapability.VolumeExpansion: PluginCapability.VolumeExpansion.Type type
-ProbeRequest:
-ProbeResponse: google.protobuf.BoolValue ready
+PluginServiceType = Literal["UNKNOWN", "CONTROLLER_SERVICE", "VOLUME_ACCESSIBILITY_CONSTRAINTS"]
+ExpansionType = Literal["UNKNOWN", "ONLINE", "OFFLINE"]
+AccessModeName = Literal[
+    "UNKNOWN",
+    "SINGLE_NODE_WRITER",
+    "SINGLE_NODE_READER_ONLY",
+    "MULTI_NODE_READER_ONLY",
+    "MULTI_NODE_SINGLE_WRITER",
+    "MULTI_NODE_MULTI_WRITER",
+    "SINGLE_NODE_SINGLE_WRITER",
+    "SINGLE_NODE_MULTI_WRITER",
+]
+ControllerRpcType = Literal[
+    "UNKNOWN",
+    "CREATE_DELETE_VOLUME",
+    "PUBLISH_UNPUBLISH_VOLUME",
+    "LIST_VOLUMES",
+    "GET_CAPACITY",
+    "CREATE_DELETE_SNAPSHOT",
+    "LIST_SNAPSHOTS",
+    "CLONE_VOLUME",
+    "PUBLISH_READONLY",
+    "EXPAND_VOLUME",
+    "LIST_VOLUMES_PUBLISHED_NODES",
+    "VOLUME_CONDITION",
+    "GET_VOLUME",
+    "SINGLE_NODE_MULTI_WRITER",
+    "MODIFY_VOLUME",
+    "GET_SNAPSHOT",
+]
+NodeRpcType = Literal[
+    "UNKNOWN",
+    "STAGE_UNSTAGE_VOLUME",
+    "GET_VOLUME_STATS",
+    "EXPAND_VOLUME",
+    "VOLUME_CONDITION",
+    "SINGLE_NODE_MULTI_WRITER",
+    "VOLUME_MOUNT_GROUP",
+]
+UsageUnit = Literal["UNKNOWN", "BYTES", "INODES"]
 
-CreateVolumeRequest: string name, CapacityRange capacity_range, *VolumeCapability volume_capabilities, map parameters, map secrets, VolumeContentSource volume_content_source, TopologyRequirement accessibility_requirements, map mutable_parameters
-CreateVolumeResponse: Volume volume
-VolumeContentSource: (type) |VolumeContentSource.SnapshotSource snapshot, |VolumeContentSource.VolumeSource volume
-VolumeContentSource.SnapshotSource: string snapshot_id
-VolumeContentSource.VolumeSource: string volume_id
-VolumeCapability: (access_type) |VolumeCapability.BlockVolume block, |VolumeCapability.MountVolume mount, VolumeCapability.AccessMode access_mode
-VolumeCapability.BlockVolume:
-VolumeCapability.MountVolume: string fs_type, *string mount_flags, string volume_mount_group
-VolumeCapability.AccessMode: VolumeCapability.AccessMode.Mode mode
-CapacityRange: int64 required_bytes, int64 limit_bytes
-Volume: int64 capacity_bytes, string volume_id, map volume_context, VolumeContentSource content_source, *Topology accessible_topology
-TopologyRequirement: *Topology requisite, *Topology preferred
-Topology: map segments
-DeleteVolumeRequest: string volume_id, map secrets
-DeleteVolumeResponse:
-ValidateVolumeCapabilitiesRequest: string volume_id, map volume_context, *VolumeCapability volume_capabilities, map parameters, map secrets, map mutable_parameters
-ValidateVolumeCapabilitiesResponse: ValidateVolumeCapabilitiesResponse.Confirmed confirmed, string message
-ValidateVolumeCapabilitiesResponse.Confirmed: map volume_context, *VolumeCapability volume_capabilities, map parameters, map mutable_parameters
-ListVolumesRequest: int32 max_entries, string starting_token
-ListVolumesResponse: *ListVolumesResponse.Entry entries, string next_token
-ListVolumesResponse.VolumeStatus: *string published_node_ids, VolumeCondition volume_condition
-ListVolumesResponse.Entry: Volume volume, ListVolumesResponse.VolumeStatus status
-ControllerGetVolumeRequest: string volume_id
-ControllerGetVolumeResponse: Volume volume, ControllerGetVolumeResponse.VolumeStatus status
-ControllerGetVolumeResponse.VolumeStatus: *string published_node_ids, VolumeCondition volume_condition
-ControllerModifyVolumeRequest: string volume_id, map secrets, map mutable_parameters
-ControllerModifyVolumeResponse:
-GetCapacityRequest: *VolumeCapability volume_capabilities, map parameters, Topology accessible_topology
-GetCapacityResponse: int64 available_capacity, google.protobuf.Int64Value maximum_volume_size, google.protobuf.Int64Value minimum_volume_size
-ControllerGetCapabilitiesRequest:
-ControllerGetCapabilitiesResponse: *ControllerServiceCapability capabilities
-ControllerServiceCapability: (type) |ControllerServiceCapability.RPC rpc
-ControllerServiceCapability.RPC: ControllerServiceCapability.RPC.Type type
-ControllerExpandVolumeRequest: string volume_id, CapacityRange capacity_range, map secrets, VolumeCapability volume_capability
-ControllerExpandVolumeResponse: int64 capacity_bytes, bool node_expansion_required
 
-CreateSnapshotRequest: string source_volume_id, string name, map secrets, map parameters
-CreateSnapshotResponse: Snapshot snapshot
-Snapshot: int64 size_bytes, string snapshot_id, string source_volume_id, google.protobuf.Timestamp creation_time, bool ready_to_use, string group_snapshot_id
-DeleteSnapshotRequest: string snapshot_id, map secrets
-DeleteSnapshotResponse:
-ListSnapshotsRequest: int32 max_entries, string starting_token, string source_volume_id, string snapshot_id, map secrets
-ListSnapshotsResponse: *ListSnapshotsResponse.Entry entries, string next_token
-ListSnapshotsResponse.Entry: Snapshot snapshot
-GetSnapshotRequest: string snapshot_id, map secrets
-GetSnapshotResponse: Snapshot snapshot
+class GetPluginInfoRequest(ReceivedMessage):
+    pass
 
-NodeStageVolumeRequest: string volume_id, map publish_context, string staging_target_path, VolumeCapability volume_capability, map secrets, map volume_context
-NodeStageVolumeResponse:
-NodeUnstageVolumeRequest: string volume_id, string staging_target_path
-NodeUnstageVolumeResponse:
-NodePublishVolumeRequest: string volume_id, map publish_context, string staging_target_path, string target_path, VolumeCapability volume_capability, bool readonly, map secrets, map volume_context
-NodePublishVolumeResponse:
-NodeUnpublishVolumeRequest: string volume_id, string target_path
-NodeUnpublishVolumeResponse:
-NodeGetVolumeStatsRequest: string volume_id, string volume_path, string staging_target_path
-NodeGetVolumeStatsResponse: *VolumeUsage usage, VolumeCondition volume_condition
-VolumeUsage: int64 available, int64 total, int64 used, VolumeUsage.Unit unit
-VolumeCondition: bool abnormal, string message
-NodeExpandVolumeRequest: string volume_id, string volume_path, CapacityRange capacity_range, string staging_target_path, VolumeCapability volume_capability, map secrets
-NodeExpandVolumeResponse: int64 capacity_bytes
-NodeGetCapabilitiesRequest:
-NodeGetCapabilitiesResponse: *NodeServiceCapability capabilities
-NodeServiceCapability: (type) |NodeServiceCapability.RPC rpc
-NodeServiceCapability.RPC: NodeServiceCapability.RPC.Type type
-NodeGetInfoRequest:
-NodeGetInfoResponse: string node_id, int64 max_volumes_per_node, Topology accessible_topology
-"""
 
-ENUMS = """
-PluginCapability.Service.Type: UNKNOWN CONTROLLER_SERVICE VOLUME_ACCESSIBILITY_CONSTRAINTS
-PluginCapability.VolumeExpansion.Type: UNKNOWN ONLINE OFFLINE
-VolumeCapability.AccessMode.Mode: UNKNOWN SINGLE_NODE_WRITER SINGLE_NODE_READER_ONLY MULTI_NODE_READER_ONLY MULTI_NODE_SINGLE_WRITER MULTI_NODE_MULTI_WRITER SINGLE_NODE_SINGLE_WRITER SINGLE_NODE_MULTI_WRITER
-ControllerServiceCapability.RPC.Type: UNKNOWN CREATE_DELETE_VOLUME PUBLISH_UNPUBLISH_VOLUME LIST_VOLUMES GET_CAPACITY CREATE_DELETE_SNAPSHOT LIST_SNAPSHOTS CLONE_VOLUME PUBLISH_READONLY EXPAND_VOLUME LIST_VOLUMES_PUBLISHED_NODES VOLUME_CONDITION GET_VOLUME SINGLE_NODE_MULTI_WRITER MODIFY_VOLUME GET_SNAPSHOT
-NodeServiceCapability.RPC.Type: UNKNOWN STAGE_UNSTAGE_VOLUME GET_VOLUME_STATS EXPAND_VOLUME VOLUME_CONDITION SINGLE_NODE_MULTI_WRITER VOLUME_MOUNT_GROUP
-VolumeUsage.Unit: UNKNOWN BYTES INODES
-"""
+class GetPluginInfoResponse(TypedDict, total=False):
+    name: str
+    vendor_version: str
+    manifest: Mapping[str, str]
+
+
+class GetPluginCapabilitiesRequest(ReceivedMessage):
+    pass
+
+
+class GetPluginCapabilitiesResponse(TypedDict, total=False):
+    capabilities: Sequence[PluginCapability]
+
+
+class PluginCapability(TypedDict, total=False):
+    service: Annotated[PluginService, OneOf("type")]
+    volume_expansion: Annotated[VolumeExpansion, OneOf("type")]
+
+
+@spec_name("PluginCapability.Service")
+class PluginService(TypedDict, total=False):
+    type: PluginServiceType
+
+
+@spec_name("PluginCapability.VolumeExpansion")
+class VolumeExpansion(TypedDict, total=False):
+    type: ExpansionType
+
+
+class ProbeRequest(ReceivedMessage):
+    pass
+
+
+class ProbeResponse(TypedDict, total=False):
+    ready: BoolValue
+
+
+class CreateVolumeRequest(ReceivedMessage):
+    name: str
+    capacity_range: CapacityRange
+    volume_capabilities: Sequence[VolumeCapability]
+    parameters: Mapping[str, str]
+    secrets: Mapping[str, str]
+    volume_content_source: ReceivedAs[VolumeContentSource]
+    accessibility_requirements: TopologyRequirement
+    mutable_parameters: Mapping[str, str]
+
+
+class CreateVolumeResponse(TypedDict, total=False):
+    volume: CsiVolume
+
+
+class VolumeContentSource(TypedDict, total=False):
+    snapshot: Annotated[ContentSnapshot, OneOf("type")]
+    volume: Annotated[ContentVolume, OneOf("type")]
+
+
+@spec_name("VolumeContentSource.SnapshotSource")
+class ContentSnapshot(TypedDict, total=False):
+    snapshot_id: str
+
+
+@spec_name("VolumeContentSource.VolumeSource")
+class ContentVolume(TypedDict, total=False):
+    volume_id: str
+
+
+class VolumeCapability(ReceivedMessage):
+    block: Annotated[BlockVolume, OneOf("access_type")]
+    mount: Annotated[MountVolume, OneOf("access_type")]
+    access_mode: CsiAccessMode
+
+
+@spec_name("VolumeCapability.BlockVolume")
+class BlockVolume(ReceivedMessage):
+    pass
+
+
+@spec_name("VolumeCapability.MountVolume")
+class MountVolume(ReceivedMessage):
+    fs_type: str
+    mount_flags: Sequence[str]
+    volume_mount_group: str
+
+
+@spec_name("VolumeCapability.AccessMode")
+class CsiAccessMode(ReceivedMessage):
+    mode: Annotated[int, AccessModeName]  # `dfs.csi.protocol.label` gives the name.
+
+
+class CapacityRange(ReceivedMessage):
+    required_bytes: int
+    limit_bytes: int
+
+
+@spec_name("Volume")
+class CsiVolume(TypedDict, total=False):
+    capacity_bytes: int
+    volume_id: str
+    volume_context: Mapping[str, str]
+    content_source: VolumeContentSource
+    accessible_topology: Sequence[CsiTopology]
+
+
+class TopologyRequirement(ReceivedMessage):
+    requisite: Sequence[ReceivedAs[CsiTopology]]
+    preferred: Sequence[ReceivedAs[CsiTopology]]
+
+
+@spec_name("Topology")
+class CsiTopology(TypedDict, total=False):
+    segments: Mapping[str, str]
+
+
+class DeleteVolumeRequest(ReceivedMessage):
+    volume_id: str
+    secrets: Mapping[str, str]
+
+
+class DeleteVolumeResponse(TypedDict):
+    pass
+
+
+class ValidateVolumeCapabilitiesRequest(ReceivedMessage):
+    volume_id: str
+    volume_context: Mapping[str, str]
+    volume_capabilities: Sequence[VolumeCapability]
+    parameters: Mapping[str, str]
+    secrets: Mapping[str, str]
+    mutable_parameters: Mapping[str, str]
+
+
+class ValidateVolumeCapabilitiesResponse(TypedDict, total=False):
+    confirmed: ConfirmedCapabilities
+    message: str
+
+
+@spec_name("ValidateVolumeCapabilitiesResponse.Confirmed")
+class ConfirmedCapabilities(TypedDict, total=False):
+    volume_context: Mapping[str, str]
+    volume_capabilities: Sequence[VolumeCapability]
+    parameters: Mapping[str, str]
+    mutable_parameters: Mapping[str, str]
+
+
+class ListVolumesRequest(ReceivedMessage):
+    max_entries: Int32
+    starting_token: str
+
+
+class ListVolumesResponse(TypedDict, total=False):
+    entries: Sequence[ListVolumesEntry]
+    next_token: str
+
+
+@spec_name("ListVolumesResponse.VolumeStatus")
+class ListVolumesStatus(TypedDict, total=False):
+    published_node_ids: Sequence[str]
+    volume_condition: CsiVolumeCondition
+
+
+@spec_name("ListVolumesResponse.Entry")
+class ListVolumesEntry(TypedDict, total=False):
+    volume: CsiVolume
+    status: ListVolumesStatus
+
+
+class ControllerGetVolumeRequest(ReceivedMessage):
+    volume_id: str
+
+
+class ControllerGetVolumeResponse(TypedDict, total=False):
+    volume: CsiVolume
+    status: GetVolumeStatus
+
+
+@spec_name("ControllerGetVolumeResponse.VolumeStatus")
+class GetVolumeStatus(TypedDict, total=False):
+    published_node_ids: Sequence[str]
+    volume_condition: CsiVolumeCondition
+
+
+class ControllerModifyVolumeRequest(ReceivedMessage):
+    volume_id: str
+    secrets: Mapping[str, str]
+    mutable_parameters: Mapping[str, str]
+
+
+class ControllerModifyVolumeResponse(TypedDict):
+    pass
+
+
+class GetCapacityRequest(ReceivedMessage):
+    volume_capabilities: Sequence[VolumeCapability]
+    parameters: Mapping[str, str]
+    accessible_topology: ReceivedAs[CsiTopology]
+
+
+class GetCapacityResponse(TypedDict, total=False):
+    available_capacity: int
+    maximum_volume_size: Int64Value
+    minimum_volume_size: Int64Value
+
+
+class ControllerGetCapabilitiesRequest(ReceivedMessage):
+    pass
+
+
+class ControllerGetCapabilitiesResponse(TypedDict, total=False):
+    capabilities: Sequence[ControllerServiceCapability]
+
+
+class ControllerServiceCapability(TypedDict, total=False):
+    rpc: Annotated[ControllerRpc, OneOf("type")]
+
+
+@spec_name("ControllerServiceCapability.RPC")
+class ControllerRpc(TypedDict, total=False):
+    type: ControllerRpcType
+
+
+class ControllerExpandVolumeRequest(ReceivedMessage):
+    volume_id: str
+    capacity_range: CapacityRange
+    secrets: Mapping[str, str]
+    volume_capability: VolumeCapability
+
+
+class ControllerExpandVolumeResponse(TypedDict, total=False):
+    capacity_bytes: int
+    node_expansion_required: bool
+
+
+class CreateSnapshotRequest(ReceivedMessage):
+    source_volume_id: str
+    name: str
+    secrets: Mapping[str, str]
+    parameters: Mapping[str, str]
+
+
+class CreateSnapshotResponse(TypedDict, total=False):
+    snapshot: CsiSnapshot
+
+
+@spec_name("Snapshot")
+class CsiSnapshot(TypedDict, total=False):
+    size_bytes: int
+    snapshot_id: str
+    source_volume_id: str
+    creation_time: ProtobufTimestamp
+    ready_to_use: bool
+    group_snapshot_id: str
+
+
+class DeleteSnapshotRequest(ReceivedMessage):
+    snapshot_id: str
+    secrets: Mapping[str, str]
+
+
+class DeleteSnapshotResponse(TypedDict):
+    pass
+
+
+class ListSnapshotsRequest(ReceivedMessage):
+    max_entries: Int32
+    starting_token: str
+    source_volume_id: str
+    snapshot_id: str
+    secrets: Mapping[str, str]
+
+
+class ListSnapshotsResponse(TypedDict, total=False):
+    entries: Sequence[ListSnapshotsEntry]
+    next_token: str
+
+
+@spec_name("ListSnapshotsResponse.Entry")
+class ListSnapshotsEntry(TypedDict, total=False):
+    snapshot: CsiSnapshot
+
+
+class GetSnapshotRequest(ReceivedMessage):
+    snapshot_id: str
+    secrets: Mapping[str, str]
+
+
+class GetSnapshotResponse(TypedDict, total=False):
+    snapshot: CsiSnapshot
+
+
+class NodeStageVolumeRequest(ReceivedMessage):
+    volume_id: str
+    publish_context: Mapping[str, str]
+    staging_target_path: str
+    volume_capability: VolumeCapability
+    secrets: Mapping[str, str]
+    volume_context: Mapping[str, str]
+
+
+class NodeStageVolumeResponse(TypedDict):
+    pass
+
+
+class NodeUnstageVolumeRequest(ReceivedMessage):
+    volume_id: str
+    staging_target_path: str
+
+
+class NodeUnstageVolumeResponse(TypedDict):
+    pass
+
+
+class NodePublishVolumeRequest(ReceivedMessage):
+    volume_id: str
+    publish_context: Mapping[str, str]
+    staging_target_path: str
+    target_path: str
+    volume_capability: VolumeCapability
+    readonly: bool
+    secrets: Mapping[str, str]
+    volume_context: Mapping[str, str]
+
+
+class NodePublishVolumeResponse(TypedDict):
+    pass
+
+
+class NodeUnpublishVolumeRequest(ReceivedMessage):
+    volume_id: str
+    target_path: str
+
+
+class NodeUnpublishVolumeResponse(TypedDict):
+    pass
+
+
+class NodeGetVolumeStatsRequest(ReceivedMessage):
+    volume_id: str
+    volume_path: str
+    staging_target_path: str
+
+
+class NodeGetVolumeStatsResponse(TypedDict, total=False):
+    usage: Sequence[CsiVolumeUsage]
+    volume_condition: CsiVolumeCondition
+
+
+@spec_name("VolumeUsage")
+class CsiVolumeUsage(TypedDict, total=False):
+    available: int
+    total: int
+    used: int
+    unit: UsageUnit
+
+
+@spec_name("VolumeCondition")
+class CsiVolumeCondition(TypedDict, total=False):
+    abnormal: bool
+    message: str
+
+
+class NodeExpandVolumeRequest(ReceivedMessage):
+    volume_id: str
+    volume_path: str
+    capacity_range: CapacityRange
+    staging_target_path: str
+    volume_capability: VolumeCapability
+    secrets: Mapping[str, str]
+
+
+class NodeExpandVolumeResponse(TypedDict, total=False):
+    capacity_bytes: int
+
+
+class NodeGetCapabilitiesRequest(ReceivedMessage):
+    pass
+
+
+class NodeGetCapabilitiesResponse(TypedDict, total=False):
+    capabilities: Sequence[NodeServiceCapability]
+
+
+class NodeServiceCapability(TypedDict, total=False):
+    rpc: Annotated[NodeRpc, OneOf("type")]
+
+
+@spec_name("NodeServiceCapability.RPC")
+class NodeRpc(TypedDict, total=False):
+    type: NodeRpcType
+
+
+class NodeGetInfoRequest(ReceivedMessage):
+    pass
+
+
+class NodeGetInfoResponse(TypedDict, total=False):
+    node_id: str
+    max_volumes_per_node: int
+    accessible_topology: CsiTopology
+
 
 SERVICES = {
     "Identity": ("GetPluginInfo", "GetPluginCapabilities", "Probe"),

@@ -8,21 +8,41 @@ A bare volume name is also accepted as an ID, for manifests that are written man
 """
 
 import re
-from collections.abc import Mapping
-from typing import Any, NamedTuple
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, NamedTuple, TypedDict
 
 from dfs.base.hashing import digest
 from dfs.errors import VolumeNotFound
 from dfs.volume.lineage import VolumeLineage
 
 RECORD = "csi"  # the volume parameter that records the CreateVolume request
-LINKS = "links"  # a key of `RECORD`: the `RequestedLinks`
-ACCESS_MODES = "modes"  # a key of `RECORD`: the names of the requested CSI access modes
+LINKS: Final = "links"  # a key of `RECORD`: the `RequestedLinks`
+ACCESS_MODES: Final = "modes"  # a key of `RECORD`: the names of the requested CSI access modes
 CREATOR = "the CSI driver"  # the author of a snapshot, as `dfs snapshot list` shows
 DELETED_PREFIX = "csi-deleted-"  # for deleted volumes that still have snapshots
 _PLAIN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")  # valid for both volumes and snapshots
 _VOLUME = re.compile(rf"({_PLAIN.pattern})(?:@([0-9a-f]{{32}}))?")
 _SNAPSHOT = re.compile(r"([A-Za-z0-9][A-Za-z0-9._-]{0,126})@([0-9a-f]{32})")
+
+
+class CsiRecord(TypedDict, total=False):
+    """The value of `RECORD`."""
+
+    name: str  # the orchestrator's name
+    source: str  # "volume ID", "snapshot ID", or ""
+    claim: str  # NAMESPACE/NAME, or ""
+    modes: Sequence[str]
+    shared: bool
+    links: Mapping[str, str]
+    linked: bool
+    sizes: Sequence[Sequence[int]]  # see `dfs.csi.sizes`
+    was: str  # see `dfs.csi.deletion`
+
+
+def stored_record(params: Mapping[str, Any]) -> CsiRecord:
+    """Return the `RECORD` in a volume's parameters, or {}."""
+    record: CsiRecord = params.get(RECORD, {})
+    return record
 
 
 def dfs_name(given: str) -> str:
@@ -37,12 +57,12 @@ def linked_name(claim: str) -> str:
     return dfs_name(claim.replace("/", "."))
 
 
-def own_record(name: str, params: Mapping[str, Any]) -> Mapping[str, Any]:
+def own_record(name: str, params: Mapping[str, object]) -> CsiRecord:
     """Return a volume's `RECORD`, or {} unless the driver created the volume under this name.
 
     A deleted volume keeps its record, and clones that 0.2 makes inherit that of their source.
     """
-    record: Mapping[str, Any] = params.get(RECORD, {})
+    record = stored_record(params)
     if "name" not in record:
         return {}
     created = linked_name(record["claim"]) if LINKS in record else dfs_name(record["name"])
@@ -68,7 +88,7 @@ class VolumeId(NamedTuple):
             raise VolumeNotFound(f"no volume has the id {text!r}")
         return cls(found[1], found[2] or "")
 
-    def matches(self, volume_id: bytes, params: Mapping[str, Any]) -> bool:
+    def matches(self, volume_id: bytes, params: Mapping[str, object]) -> bool:
         """Whether the volume of this name is the one that is meant, or was restored from it."""
         former = VolumeLineage.of(self.name, params).former_ids
         return not self.id or bytes.fromhex(self.id) in (volume_id, *former)

@@ -13,14 +13,14 @@ import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import trio
 
 from dfs.admin.status import ask_daemons
 from dfs.client.opening import find_volume
 from dfs.client.volumes.links import check_mode
-from dfs.csi import binds, group_mounts
+from dfs.csi import binds, group_mounts, messages
 from dfs.csi.connection import CREDENTIAL, KEY, connect_as_caller
 from dfs.csi.identity import NAME
 from dfs.csi.named_locks import NamedLocks
@@ -87,7 +87,9 @@ class NodeService:
         # By target path: the devices of its replaced fenced mounts, which containers may have.
         self._replaced: dict[str, set[str]] = {}
 
-    async def node_get_info(self, _request: Any) -> dict[str, Any]:
+    async def node_get_info(
+        self, _request: messages.NodeGetInfoRequest
+    ) -> messages.NodeGetInfoResponse:
         """Report the node's name, zone and volume limit."""
         zone = self._location.zone or await self._first_zone()
         return {
@@ -150,7 +152,9 @@ class NodeService:
                     (n.zone for n in nodes if self._location.node in (n.host, n.name)), "none"
                 )
 
-    async def node_stage_volume(self, request: Any) -> dict[str, Any]:
+    async def node_stage_volume(
+        self, request: messages.NodeStageVolumeRequest
+    ) -> messages.NodeStageVolumeResponse:
         """Mount a volume once for all pods of the node, and return when the mount responds.
 
         The call waits for the exclusive session of a partitioned node to expire.
@@ -192,7 +196,9 @@ class NodeService:
                 raise InUse(f"{_ONE_NODE}. dfs says: {e}", *e.details) from e
         return {}
 
-    async def node_unstage_volume(self, request: Any) -> dict[str, Any]:
+    async def node_unstage_volume(
+        self, request: messages.NodeUnstageVolumeRequest
+    ) -> messages.NodeUnstageVolumeResponse:
         """Unmount a staged volume, and return when all its writes are committed."""
         require_fields(request, "volume_id", "staging_target_path")
         name = _name(request)
@@ -210,7 +216,9 @@ class NodeService:
     async def _staged(self, path: str) -> MountStatus | None:
         return next((one for one in await self._mounts.mounts() if one.target == path), None)
 
-    async def node_publish_volume(self, request: Any) -> dict[str, Any]:
+    async def node_publish_volume(
+        self, request: messages.NodePublishVolumeRequest
+    ) -> messages.NodePublishVolumeResponse:
         """Bind-mount a staged volume for a pod, and return when it responds there."""
         require_fields(request, "volume_id", "target_path", "volume_capability")
         access = VolumeAccess.of(request.volume_capability)
@@ -306,7 +314,9 @@ class NodeService:
                     raise Forbidden(f"{e}; {_RESTAGE}", *e.details) from e
             await trio.sleep(POLL)
 
-    async def node_unpublish_volume(self, request: Any) -> dict[str, Any]:
+    async def node_unpublish_volume(
+        self, request: messages.NodeUnpublishVolumeRequest
+    ) -> messages.NodeUnpublishVolumeResponse:
         """Make a pod's writes durable, and remove its bind mount and its target directory.
 
         Kubelet deletes the pod before it unstages, and a drained machine may be switched off then.
@@ -349,7 +359,9 @@ class NodeService:
         for target in await _in_thread(lambda: group_mounts.unused(name, targets), MOUNT_TIMEOUT):
             await self._mounts.detach(target)
 
-    async def node_get_volume_stats(self, request: Any) -> dict[str, Any]:
+    async def node_get_volume_stats(
+        self, request: messages.NodeGetVolumeStatsRequest
+    ) -> messages.NodeGetVolumeStatsResponse:
         """Report the usage of a volume, and whether its mount responds."""
         require_fields(request, "volume_id", "volume_path")
         name = VolumeId.parse(request.volume_id).name
@@ -365,14 +377,20 @@ class NodeService:
                 "usage": [{"unit": "BYTES"}],
                 "volume_condition": {"abnormal": True, "message": problem},
             }
-        inodes = {
+        inodes: messages.CsiVolumeUsage = {
+            "unit": "INODES",
             "total": found.inodes,
             "available": found.inodes_free,
             "used": found.inodes - found.inodes_free,
         }
-        size = {"total": found.total, "available": found.available, "used": found.used}
+        size: messages.CsiVolumeUsage = {
+            "unit": "BYTES",
+            "total": found.total,
+            "available": found.available,
+            "used": found.used,
+        }
         return {
-            "usage": [{"unit": "BYTES", **size}, {"unit": "INODES", **inodes}],
+            "usage": [size, inodes],
             "volume_condition": {"abnormal": False, "message": "the mount responds"},
         }
 
@@ -400,7 +418,9 @@ class NodeService:
         problems = (one.problem for one in staged if one.volume == name and not one.fenced)
         return next(filter(None, problems), "")
 
-    async def node_expand_volume(self, request: Any) -> dict[str, Any]:
+    async def node_expand_volume(
+        self, request: messages.NodeExpandVolumeRequest
+    ) -> messages.NodeExpandVolumeResponse:
         """Wait briefly until the mount has noticed its new quota; nothing else is needed."""
         require_fields(request, "volume_id", "volume_path")
         where = self._published(VolumeId.parse(request.volume_id).name, request.volume_path)
@@ -418,7 +438,7 @@ def _fences(name: str, staged: list[MountStatus]) -> dict[str, str]:
     return {device: reason for one in ours for device, reason in one.fences.items()}
 
 
-def _name(request: Any) -> str:
+def _name(request: messages.NodeUnstageVolumeRequest | messages.NodeUnpublishVolumeRequest) -> str:
     """Return the volume name in a request, or "" if the ID is invalid."""
     try:
         return VolumeId.parse(request.volume_id).name

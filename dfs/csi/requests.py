@@ -3,18 +3,22 @@
 import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import NamedTuple, TypeVar
 
 from dfs.base.idmap import LAST
 from dfs.client.volumes.site_names import check_site_name
+from dfs.csi import messages
 from dfs.csi.protocol import label
 from dfs.csi.refusal import Refused, invalid
+from dfs.csi.schema import ReceivedMessage
 from dfs.errors import InvalidArgument
 from dfs.geo.linking import FIRST_NAME
 from dfs.mounts.fstab import program_arguments
 from dfs.volume.parameters import PARAMETERS, parse_params
 
 log = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 KINDS = ("", "dfs", "fuse.dfs")  # the accepted values of fs_type
 # The mount for each access mode: (exclusive, read-only).
@@ -34,7 +38,7 @@ DATABASE = "x-dfs.database"
 DATABASE_POLICY = "10m:1h 4h:1d 1d:3d"
 
 
-def require_fields(request: Any, *fields: str) -> None:
+def require_fields(request: ReceivedMessage, *fields: str) -> None:
     """Raise `Refused` for fields that are missing."""
     for field in fields:
         given = getattr(request, field)
@@ -60,7 +64,7 @@ class VolumeAccess:
         return not self.read_only and "--read-only" not in program_arguments(self.options)
 
     @classmethod
-    def of(cls, capability: Any) -> "VolumeAccess":
+    def of(cls, capability: messages.VolumeCapability) -> "VolumeAccess":
         """Parse a VolumeCapability."""
         if capability.WhichOneof("access_type") != "mount":
             raise invalid("dfs volumes are file systems: ask for access_type mount, not block")
@@ -91,12 +95,12 @@ class VolumeAccess:
         )
 
 
-def access_modes(capabilities: Sequence[Any]) -> tuple[str, ...]:
+def access_modes(capabilities: Sequence[messages.VolumeCapability]) -> tuple[str, ...]:
     """Return the names of the requested access modes."""
     return tuple(map(_mode, capabilities))
 
 
-def needs_sharing(capabilities: Sequence[Any]) -> bool:
+def needs_sharing(capabilities: Sequence[messages.VolumeCapability]) -> bool:
     """Whether a new volume must be mounted shared although its access mode says one node.
 
     Kubelet stages a claim with the first of its access modes only.  For [ReadWriteOnce,
@@ -112,12 +116,12 @@ def needs_sharing(capabilities: Sequence[Any]) -> bool:
     return many and any(access.exclusive for access in accesses)
 
 
-def is_for_database(capabilities: Sequence[Any]) -> bool:
+def is_for_database(capabilities: Sequence[messages.VolumeCapability]) -> bool:
     """Whether the class asks for `DATABASE_POLICY` as the default of its new volumes."""
     return any(DATABASE in VolumeAccess.of(capability).options for capability in capabilities)
 
 
-def check_site_access(capabilities: Sequence[Any]) -> None:
+def check_site_access(capabilities: Sequence[messages.VolumeCapability]) -> None:
     """Raise `Refused` for access that promises a single writer, which a site cannot provide."""
     for capability in capabilities:
         exclusive = "--exclusive" in program_arguments(VolumeAccess.of(capability).options)
@@ -128,7 +132,7 @@ def check_site_access(capabilities: Sequence[Any]) -> None:
             )
 
 
-def _mode(capability: Any) -> str:
+def _mode(capability: messages.VolumeCapability) -> str:
     return label("VolumeCapability.AccessMode.Mode", capability.access_mode.mode)
 
 
@@ -140,7 +144,9 @@ class RequestedSize:
     most: int = 0
 
     @classmethod
-    def of(cls, request: Any) -> "RequestedSize":
+    def of(
+        cls, request: messages.CreateVolumeRequest | messages.ControllerExpandVolumeRequest
+    ) -> "RequestedSize":
         """Parse the optional capacity_range of a request."""
         given = request.capacity_range
         if given.required_bytes < 0 or given.limit_bytes < 0:
@@ -198,7 +204,7 @@ class RequestedLinks(NamedTuple):
         return links
 
 
-def parameters(given: Mapping[str, str], *, mutable: bool = False) -> dict[str, Any]:
+def parameters(given: Mapping[str, str], *, mutable: bool = False) -> dict[str, object]:
     """Translate class parameters into volume parameters; `mutable` allows only mutable ones."""
     names = _MUTABLE if mutable else [*_SETTINGS, *RequestedLinks._fields]
     for name in given:
@@ -218,7 +224,9 @@ def claim(given: Mapping[str, str]) -> str:
 PAGE_PREFIX = "after:"  # distinguishes the driver's page tokens from arbitrary text
 
 
-def page(items: list[tuple[str, Any]], request: Any) -> tuple[list[Any], str]:
+def page(
+    items: list[tuple[str, T]], request: messages.ListVolumesRequest | messages.ListSnapshotsRequest
+) -> tuple[list[T], str]:
     """Return the requested page of a sorted list of (key, value), and the next token."""
     token = request.starting_token
     most = request.max_entries

@@ -5,11 +5,10 @@ The log names only the subject of a request, because requests may contain secret
 
 import logging
 import os
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from time import monotonic
-from typing import Any
 
 import grpc
 import trio
@@ -18,6 +17,7 @@ from dfs.csi.late_calls import CALLER_WAITS
 from dfs.csi.messages import PACKAGE, SERVICES
 from dfs.csi.protocol import CLASSES
 from dfs.csi.refusal import Refused, as_refusal
+from dfs.csi.schema import ReceivedMessage
 from dfs.errors import ConfigError
 
 log = logging.getLogger(__name__)
@@ -26,7 +26,7 @@ THREADS = 64  # calls at once; others wait
 GRACE = 20.0  # seconds for running calls to finish at shutdown
 _ABOUT = ("volume_id", "name", "snapshot_id", "source_volume_id", "target_path")
 
-CallHandler = Callable[[Any], Awaitable[dict[str, Any]]]
+CallHandler = Callable[[ReceivedMessage], Awaitable[Mapping[str, object]]]
 
 
 def socket_of(endpoint: str) -> str:
@@ -99,7 +99,9 @@ async def serve(
             await trio.to_thread.run_sync(server.stop(GRACE).wait)
 
 
-async def _call(method: CallHandler, request: Any, context: Any) -> dict[str, Any]:
+async def _call(
+    method: CallHandler, request: ReceivedMessage, context: grpc.ServicerContext
+) -> Mapping[str, object]:
     def caller_waits() -> bool:
         # After a pause of the process, gRPC may not yet have noticed that the deadline has passed.
         return bool(context.is_active() and context.time_remaining() != 0)
@@ -109,8 +111,12 @@ async def _call(method: CallHandler, request: Any, context: Any) -> dict[str, An
 
 
 def _handle(
-    token: trio.lowlevel.TrioToken, call: str, method: CallHandler, request: Any, context: Any
-) -> Any:
+    token: trio.lowlevel.TrioToken,
+    call: str,
+    method: CallHandler,
+    request: ReceivedMessage,
+    context: grpc.ServicerContext,
+) -> object:
     began = monotonic()
     about = next((found for name in _ABOUT if (found := getattr(request, name, ""))), "")
     try:

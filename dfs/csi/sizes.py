@@ -7,7 +7,7 @@ Snapshots that were taken in another way have no such entry, and their size is 0
 
 import errno
 from functools import partial
-from typing import Any
+from typing import Final
 
 from dfs.client.data.quotas.quota import read_usage
 from dfs.client.posix.limits import limits_of
@@ -17,7 +17,7 @@ from dfs.client.session.view.fixed import FixedSession
 from dfs.client.snapshots import list_snapshots, mark_now
 from dfs.client.states import State
 from dfs.client.volumes.links import check_mode
-from dfs.csi.names import CREATOR, RECORD
+from dfs.csi.names import CREATOR, RECORD, stored_record
 from dfs.csi.refusal import Refused
 from dfs.csi.requests import RequestedSize
 from dfs.errors import FsError
@@ -25,12 +25,12 @@ from dfs.volume import items
 from dfs.volume.parameters import stored_limit
 from dfs.volume.view import Txn
 
-SIZES = "sizes"  # in a volume's record: [since (ns), bytes], the oldest first
+SIZES: Final = "sizes"  # in a volume's record: [since (ns), bytes], the oldest first
 
 
 def snapshot_size(info: VolumeInfo, state: State) -> int:
     """The size of a snapshot in bytes; 0 if it is unknown or the volume had no quota."""
-    sizes = info.params.get(RECORD, {}).get(SIZES, ()) if state.made_by == (CREATOR,) else ()
+    sizes = stored_record(info.params).get(SIZES, ()) if state.made_by == (CREATOR,) else ()
     return next((size for since, size in reversed(sizes) if since <= state.time), 0)
 
 
@@ -40,8 +40,8 @@ async def record_size(volumes: Registry, info: VolumeInfo) -> VolumeInfo:
     taken = [state.time + 1 for state in await list_snapshots(volumes, info.name)]
     since = max([volumes.cluster.clock.time_ns(), *taken])
 
-    def change(params: dict[str, Any]) -> dict[str, Any]:
-        record = params.get(RECORD, {})
+    def change(params: dict[str, object]) -> dict[str, object]:
+        record = stored_record(params)
         size = stored_limit(params.get("quota_bytes"))
         sizes = record.get(SIZES, ())
         if size == (sizes[-1][1] if sizes else 0):
@@ -100,7 +100,7 @@ async def grow(volumes: Registry, info: VolumeInfo, least: int) -> int:
             raise
         size = await _raise_quota(volumes, info, least, "rw")  # An older leader requires a writer.
 
-    def change(params: dict[str, Any]) -> dict[str, Any]:
+    def change(params: dict[str, object]) -> dict[str, object]:
         return {**params, "quota_bytes": max(size, stored_limit(params.get("quota_bytes")))}
 
     await volumes.session.transact(partial(change_params, info=info, change=change))
@@ -108,7 +108,7 @@ async def grow(volumes: Registry, info: VolumeInfo, least: int) -> int:
 
 
 async def _raise_quota(volumes: Registry, info: VolumeInfo, least: int, mode: str) -> int:
-    def change(txn: Txn, params: dict[str, Any]) -> int:
+    def change(txn: Txn, params: dict[str, object]) -> int:
         size, inodes = limits_of(params, txn.get(items.QUOTA_KEY))
         if size < least:
             txn.put(items.QUOTA_KEY, items.encode_quota(least, inodes))

@@ -7,12 +7,12 @@ snapshots that the driver made (`CREATOR`).
 
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 from dfs.client import states
 from dfs.client.registry import CREATED, Registry, VolumeInfo
 from dfs.client.snapshots import MAX_SNAPSHOTS, check_there, dated_state, list_found
 from dfs.client.states import State
+from dfs.csi import messages
 from dfs.csi.connection import registry_as_caller as registry
 from dfs.csi.deletion import is_deleted, is_lasting, original_name, remove_if_unneeded
 from dfs.csi.late_calls import check_not_late
@@ -41,7 +41,7 @@ def _former(info: VolumeInfo) -> list[str]:
     return [str(VolumeId(info.name, old.hex())) for old in former]
 
 
-def snapshot_message(info: VolumeInfo, state: State) -> dict[str, Any]:
+def snapshot_message(info: VolumeInfo, state: State) -> messages.CsiSnapshot:
     """Return the fields of the CSI message Snapshot."""
     seconds, nanos = divmod(state.time, 10**9)
     return {
@@ -128,7 +128,9 @@ class SnapshotController:
         self._file = file
         self._locks = locks
 
-    async def create_snapshot(self, request: Any) -> dict[str, Any]:
+    async def create_snapshot(
+        self, request: messages.CreateSnapshotRequest
+    ) -> messages.CreateSnapshotResponse:
         """Create a snapshot that includes all earlier writes, or return the existing one."""
         require_fields(request, "name", "source_volume_id")
         if request.parameters:
@@ -149,7 +151,9 @@ class SnapshotController:
                 raise AlreadyExists(f"snapshot {request.name} exists, of volume {info.name}")
             return {"snapshot": snapshot_message(info, state)}
 
-    async def delete_snapshot(self, request: Any) -> dict[str, Any]:
+    async def delete_snapshot(
+        self, request: messages.DeleteSnapshotRequest
+    ) -> messages.DeleteSnapshotResponse:
         """Delete a snapshot.  The last snapshot of a deleted volume takes the volume with it."""
         require_fields(request, "snapshot_id")
         wanted = SnapshotId.parse(request.snapshot_id)
@@ -165,12 +169,14 @@ class SnapshotController:
             await remove_if_unneeded(volumes, volume_id, CREATOR)
         return {}
 
-    async def list_snapshots(self, request: Any) -> dict[str, Any]:
+    async def list_snapshots(
+        self, request: messages.ListSnapshotsRequest
+    ) -> messages.ListSnapshotsResponse:
         """List the snapshots that match the request, including those made outside the driver."""
         page([], request)
         async with registry(self._file, request.secrets) as volumes:
             found = sorted(
-                (one["snapshot_id"], {"snapshot": one})
+                (one["snapshot_id"], messages.ListSnapshotsEntry(snapshot=one))
                 for one in (snapshot_message(*each) for each in await find_snapshots(volumes))
                 if request.snapshot_id in ("", one["snapshot_id"])
                 and request.source_volume_id in ("", one["source_volume_id"])
@@ -178,7 +184,9 @@ class SnapshotController:
         entries, token = page(found, request)
         return {"entries": entries, "next_token": token}
 
-    async def get_snapshot(self, request: Any) -> dict[str, Any]:
+    async def get_snapshot(
+        self, request: messages.GetSnapshotRequest
+    ) -> messages.GetSnapshotResponse:
         """Describe one snapshot."""
         require_fields(request, "snapshot_id")
         async with registry(self._file, request.secrets) as volumes:

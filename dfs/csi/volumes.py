@@ -13,7 +13,7 @@ import logging
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import trio
 
@@ -27,6 +27,7 @@ from dfs.client.volumes.links import VolumeLinks
 from dfs.client.volumes.reconfigure import change_volume
 from dfs.client.volumes.settings import VolumeSettings, read_settings
 from dfs.client.volumes.usage import change_limits
+from dfs.csi import messages
 from dfs.csi.connection import KEY, connect_as_caller
 from dfs.csi.connection import registry_as_caller as registry
 from dfs.csi.deletion import delete_claimed, is_deleted, lasting_snapshots, original_name
@@ -37,13 +38,16 @@ from dfs.csi.names import (
     ACCESS_MODES,
     LINKS,
     RECORD,
+    CsiRecord,
     SnapshotId,
     VolumeId,
     dfs_name,
     linked_name,
     own_record,
+    stored_record,
 )
 from dfs.csi.oversized import ALLOW_OVERSIZE, OversizePolicy
+from dfs.csi.protocol import text_fields
 from dfs.csi.refusal import Refused, invalid
 from dfs.csi.requests import (
     DATABASE_POLICY,
@@ -60,6 +64,7 @@ from dfs.csi.requests import (
     parameters,
     require_fields,
 )
+from dfs.csi.schema import ReceivedAs
 from dfs.csi.sizes import clone_size, grow
 from dfs.errors import AlreadyExists, NotFound, VolumeNotFound
 from dfs.volume import items, retention
@@ -68,8 +73,8 @@ from dfs.volume.redundancy import stored_params
 
 log = logging.getLogger(__name__)
 
-SHARED = "shared"  # a key of `RECORD` and of the volume context; see `needs_sharing`
-LINKED = "linked"  # a key of `RECORD`, set once its `LINKS` have been made
+SHARED: Final = "shared"  # a key of `RECORD` and of the volume context; see `needs_sharing`
+LINKED: Final = "linked"  # a key of `RECORD`, set once its `LINKS` have been made
 CAPACITY_TIMEOUT = 5.0  # seconds for the servers to report their free space
 
 
@@ -89,7 +94,7 @@ class CsiVolumeSpec:
     is_database: bool = False
 
     @classmethod
-    def of(cls, request: Any) -> "CsiVolumeSpec":
+    def of(cls, request: messages.CreateVolumeRequest) -> "CsiVolumeSpec":
         """Parse a request; raises `Refused`."""
         require_fields(request, "name", "volume_capabilities")
         shared = needs_sharing(request.volume_capabilities)
@@ -138,7 +143,7 @@ class CsiVolumeSpec:
 
     def check(self, there: VolumeInfo) -> None:
         """Raise `AlreadyExists` unless the existing volume matches this request."""
-        record = there.params.get(RECORD, {})
+        record = stored_record(there.params)
         params = there.params
         why = ""
         if record.get("name") != self.given:
@@ -165,9 +170,9 @@ class CsiVolumeSpec:
         if why:
             raise AlreadyExists(f"volume {there.name} exists, and {why}")
 
-    def registered(self) -> dict[str, Any]:
+    def registered(self) -> dict[str, object]:
         """Return the parameters to store in the volume registry."""
-        record: dict[str, Any] = {"name": self.given, "source": self.source, "claim": self.claim}
+        record: CsiRecord = {"name": self.given, "source": self.source, "claim": self.claim}
         if self.claim and self.modes:
             record[ACCESS_MODES] = self.modes
         if self.shared:
@@ -178,27 +183,30 @@ class CsiVolumeSpec:
         return {**self.params, **size, RECORD: record}
 
 
-def _source_of(content: Any) -> str:
+def _source_of(content: ReceivedAs[messages.VolumeContentSource]) -> str:
+    fields = text_fields(content)
     if content.WhichOneof("type") == "snapshot":
-        found = content.snapshot.snapshot_id
+        found = fields["snapshot"].get("snapshot_id")
     else:
-        found = content.volume.volume_id
+        found = fields.get("volume", {}).get("volume_id")
     if not found:
         raise invalid("volume_content_source names nothing")
-    return str(found)
+    return found
 
 
-def volume_message(info: VolumeInfo) -> dict[str, Any]:
+def volume_message(info: VolumeInfo) -> messages.CsiVolume:
     """Return the fields of the CSI message Volume."""
-    found: dict[str, Any] = {
+    found: messages.CsiVolume = {
         "volume_id": str(VolumeId(info.name, info.volume_id.hex())),
         "capacity_bytes": stored_limit(info.params.get("quota_bytes")),
     }
     if is_shared(info):
         found["volume_context"] = {SHARED: "true"}
-    kind, _, source = info.params.get(RECORD, {}).get("source", "").partition(" ")
-    if kind:
-        found["content_source"] = {kind: {f"{kind}_id": source}}
+    kind, _, source = stored_record(info.params).get("source", "").partition(" ")
+    if kind == "snapshot":
+        found["content_source"] = {"snapshot": {"snapshot_id": source}}
+    elif kind:
+        found["content_source"] = {"volume": {"volume_id": source}}
     return found
 
 
@@ -245,7 +253,9 @@ class VolumeController:
         self._locks = locks
         self._oversize = oversize
 
-    async def create_volume(self, request: Any) -> dict[str, Any]:
+    async def create_volume(
+        self, request: messages.CreateVolumeRequest
+    ) -> messages.CreateVolumeResponse:
         """Create an empty volume or a clone, or return the result of an earlier identical call."""
         wanted = CsiVolumeSpec.of(request)
         async with self._locks.hold(wanted.name), registry(self._file, request.secrets) as opened:
@@ -276,7 +286,7 @@ class VolumeController:
     async def _create(
         self, volumes: Registry, wanted: CsiVolumeSpec, there: VolumeInfo | None
     ) -> VolumeInfo:
-        if there is not None and ACCESS_MODES not in there.params.get(RECORD, {}):
+        if there is not None and ACCESS_MODES not in stored_record(there.params):
             wanted = replace(wanted, modes=())  # COMPAT(0.3): resume its interrupted call
         if there is not None and there.state == CREATED:
             wanted.check(there)
@@ -353,7 +363,9 @@ class VolumeController:
             await _find_source(volumes, wanted)  # A snapshot outlives the name of its volume.
             raise Refused("ABORTED", f"another call came between ({e}): retry") from e
 
-    async def delete_volume(self, request: Any) -> dict[str, Any]:
+    async def delete_volume(
+        self, request: messages.DeleteVolumeRequest
+    ) -> messages.DeleteVolumeResponse:
         """Delete a volume in this cluster only.  An unknown or deleted volume is not an error."""
         require_fields(request, "volume_id")
         try:
@@ -371,25 +383,31 @@ class VolumeController:
                     await delete_claimed(volumes, info, by)
         return {}
 
-    async def list_volumes(self, request: Any) -> dict[str, Any]:
+    async def list_volumes(
+        self, request: messages.ListVolumesRequest
+    ) -> messages.ListVolumesResponse:
         """List the usable volumes by name, including those made outside the driver."""
         page([], request)  # This refuses invalid paging arguments before connecting.
         async with registry(self._file, {}) as volumes:
             found = [
-                (info.name, {"volume": volume_message(info)})
+                (info.name, messages.ListVolumesEntry(volume=volume_message(info)))
                 for info in await volumes.list()
                 if info.state == CREATED and not is_deleted(info)
             ]
         entries, token = page(found, request)
         return {"entries": entries, "next_token": token}
 
-    async def controller_get_volume(self, request: Any) -> dict[str, Any]:
+    async def controller_get_volume(
+        self, request: messages.ControllerGetVolumeRequest
+    ) -> messages.ControllerGetVolumeResponse:
         """Describe one volume."""
         require_fields(request, "volume_id")
         async with registry(self._file, {}) as volumes:
             return {"volume": volume_message(await find(volumes, request.volume_id)), "status": {}}
 
-    async def validate_volume_capabilities(self, request: Any) -> dict[str, Any]:
+    async def validate_volume_capabilities(
+        self, request: messages.ValidateVolumeCapabilitiesRequest
+    ) -> messages.ValidateVolumeCapabilitiesResponse:
         """Confirm that a volume supports the given capabilities and parameters."""
         require_fields(request, "volume_id", "volume_capabilities")
         async with registry(self._file, request.secrets) as volumes:
@@ -403,21 +421,32 @@ class VolumeController:
             parameters(request.mutable_parameters, mutable=True)
         except Refused as e:
             return {"message": str(e)}
-        names = ("volume_context", "volume_capabilities", "parameters", "mutable_parameters")
-        return {"confirmed": {name: getattr(request, name) for name in names}}
+        return {
+            "confirmed": {
+                "volume_context": request.volume_context,
+                "volume_capabilities": request.volume_capabilities,
+                "parameters": request.parameters,
+                "mutable_parameters": request.mutable_parameters,
+            }
+        }
 
-    async def get_capacity(self, request: Any) -> dict[str, Any]:
+    async def get_capacity(
+        self, request: messages.GetCapacityRequest
+    ) -> messages.GetCapacityResponse:
         """Report the free space of the whole cluster, regardless of the zone."""
         for capability in request.volume_capabilities:
             VolumeAccess.of(capability)
-        copies = stored_params(parameters(request.parameters)).get("copies", 0)
+        params: Mapping[str, Any] = stored_params(parameters(request.parameters))
+        copies: int = params.get("copies", 0)
         async with connect_as_caller(self._file, {}) as cluster, watching(cluster) as watch:
             watch.use_copies(lambda: copies)
             with trio.move_on_after(CAPACITY_TIMEOUT):
                 await watch.wait_looked()
             return {"available_capacity": watch.capacity()[1]}
 
-    async def controller_expand_volume(self, request: Any) -> dict[str, Any]:
+    async def controller_expand_volume(
+        self, request: messages.ControllerExpandVolumeRequest
+    ) -> messages.ControllerExpandVolumeResponse:
         """Raise the quota of a volume, even while it is in use.  Mounts notice the change."""
         require_fields(request, "volume_id", "capacity_range")
         requested = RequestedSize.of(request)
@@ -434,7 +463,9 @@ class VolumeController:
                 size = await grow(volumes, info, requested.least)
             return {"capacity_bytes": size or requested.size}
 
-    async def controller_modify_volume(self, request: Any) -> dict[str, Any]:
+    async def controller_modify_volume(
+        self, request: messages.ControllerModifyVolumeRequest
+    ) -> messages.ControllerModifyVolumeResponse:
         """Change the mutable parameters of a volume."""
         require_fields(request, "volume_id")
         name = VolumeId.parse(request.volume_id).name
