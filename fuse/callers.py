@@ -8,9 +8,29 @@ A caller that /proc does not show then counts as unprivileged.
 import os
 from collections.abc import Container
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 UNKNOWN = (1 << 32) - 1  # FUSE_INVALID_UIDGID
+
+
+class FuseCaller(Protocol):
+    """The caller of a request, from either transport."""
+
+    @property
+    def uid(self) -> int:
+        """The file system user ID, or `UNKNOWN`."""
+
+    @property
+    def gid(self) -> int:
+        """The file system group ID, or `UNKNOWN`."""
+
+    @property
+    def pid(self) -> int:
+        """The thread ID, or 0 outside this PID namespace."""
+
+    @property
+    def umask(self) -> int:
+        """The umask, if the request creates an inode."""
 
 
 class Requester(NamedTuple):
@@ -41,7 +61,7 @@ def status_field(status: bytes, name: bytes) -> list[bytes]:
     return status.partition(b"\n" + name + b":")[2].partition(b"\n")[0].split()
 
 
-def uid_of(ctx: Requester) -> int:
+def uid_of(ctx: FuseCaller) -> int:
     """Return a caller's file system UID, or `UNKNOWN` if neither request nor /proc has it."""
     if ctx.uid != UNKNOWN:
         return int(ctx.uid)
@@ -49,7 +69,7 @@ def uid_of(ctx: Requester) -> int:
     return int(ids[-1]) if ids else UNKNOWN
 
 
-def groups_of(ctx: Requester) -> Container[int]:
+def groups_of(ctx: FuseCaller) -> Container[int]:
     """Return a caller's groups; only the primary group if /proc does not show the caller."""
     status = read_proc(ctx.pid, "status") or b""
     first = status_field(status, b"Gid")[-1:] if ctx.gid == UNKNOWN else [ctx.gid]

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from dfs.client.posix import acl
 from dfs.client.posix.permissions import FilePermissions
-from dfs.fuse.callers import UNKNOWN, Requester, read_proc, status_field
+from dfs.fuse.callers import UNKNOWN, FuseCaller, read_proc, status_field
 from dfs.system.vfs.idmapped_mounts import KernelIdMap, KernelIdMaps
 
 READS_ALL = 1 << 1 | 1 << 2  # CAP_DAC_OVERRIDE and CAP_DAC_READ_SEARCH
@@ -53,7 +53,7 @@ class CallerCredentials(NamedTuple):
         return all(any(grants(user, group) for group in groups) for user in users)
 
 
-def credentials_of(ctx: Requester) -> CallerCredentials:
+def credentials_of(ctx: FuseCaller) -> CallerCredentials:
     """Return what the request and /proc say about a caller."""
     status = read_proc(ctx.pid, "status") or b""
     # A kernel thread, which has no memory, acts for other users. The NFS server is one.

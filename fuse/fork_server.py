@@ -17,6 +17,7 @@ from pathlib import Path
 
 from dfs.errors import DfsError
 from dfs.fuse import program
+from dfs.fuse.arguments import parse
 from dfs.fuse.survive.forked_supervisor import ForkedSupervisor
 from dfs.system.command_line import set_command_line
 from dfs.system.forks import fork
@@ -29,7 +30,7 @@ def _warm_up() -> None:
     """Build what libraries build at their first use, so that the mounts share that too."""
     codecs.lookup("idna")
     ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    program.parse(["--cluster", "file", "--volume=name", "--survive", "--exclusive", "/"])
+    parse(["--cluster", "file", "--volume=name", "--survive", "--exclusive", "/"])
 
 
 def _supervise(message: bytes, log: int, ready: int, reply: int) -> int:

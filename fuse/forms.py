@@ -5,10 +5,42 @@ object that it can encode most cheaply.
 """
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 # Arguments: page, name, inode, the inode's `S_IFMT >> 12`, cookie. False if the page is full.
 AddName = Callable[[Any, bytes, int, int, int], bool]
+
+
+class SetattrSelection(Protocol):
+    """The attributes that a SETATTR changes, from either transport."""
+
+    @property
+    def update_mode(self) -> bool:
+        """Whether it sets the mode."""
+
+    @property
+    def update_uid(self) -> bool:
+        """Whether it sets the owner."""
+
+    @property
+    def update_gid(self) -> bool:
+        """Whether it sets the group."""
+
+    @property
+    def update_size(self) -> bool:
+        """Whether it sets the size."""
+
+    @property
+    def update_atime(self) -> bool:
+        """Whether it sets the access time."""
+
+    @property
+    def update_mtime(self) -> bool:
+        """Whether it sets the modification time."""
+
+    @property
+    def update_ctime(self) -> bool:
+        """Whether it sets the change time."""
 
 
 class ReplyForms(NamedTuple):

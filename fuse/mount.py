@@ -15,7 +15,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mappin
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any
 from urllib.parse import quote
 
 import trio
@@ -33,6 +32,7 @@ from dfs.errors import ConfigError, DfsError, leaves
 from dfs.fuse import ending
 from dfs.fuse.cache.coherence import KernelCache
 from dfs.fuse.cache.eviction import evict_by_remounting
+from dfs.fuse.cache.invalidator import Invalidator
 from dfs.fuse.conflicts import ConflictReporter
 from dfs.fuse.handlers.operations import Operations
 from dfs.fuse.ids.grouped import GroupedOperations
@@ -95,7 +95,7 @@ class MountOptions:
     metrics: tuple[str, int] | None = None  # host and port of the metrics endpoint
     metrics_socket: str = ""  # the path at which the mount service collects the metrics
 
-    def sets_acls(self, volume_params: Mapping[str, Any]) -> bool:
+    def sets_acls(self, volume_params: Mapping[str, object]) -> bool:
         """Whether programs can set ACLs. The option `acls` overrides `xattrs` and the volume."""
         if self.acls is not None:
             return self.acls
@@ -162,13 +162,22 @@ def make_transport(name: str) -> FuseTransport:
 
 def _handler_factory(options: MountOptions, root: int) -> Callable[..., Operations]:
     """Choose the class of the handlers, so that a mount pays only for the options that it uses."""
-    maps = {"uids": options.uids, "gids": options.gids}
     if options.anonymous is not None:
-        return partial(rooted(SquashedOperations, root), anonymous=options.anonymous, **maps)
+        return partial(
+            rooted(SquashedOperations, root),
+            anonymous=options.anonymous,
+            uids=options.uids,
+            gids=options.gids,
+        )
     if options.group is not None:
-        return partial(rooted(GroupedOperations, root), group=options.group, **maps)
+        return partial(
+            rooted(GroupedOperations, root),
+            group=options.group,
+            uids=options.uids,
+            gids=options.gids,
+        )
     if options.uids or options.gids:
-        return partial(rooted(MappedOperations, root), **maps)
+        return partial(rooted(MappedOperations, root), uids=options.uids, gids=options.gids)
     return rooted(Operations, root)
 
 
@@ -194,7 +203,7 @@ class RunningMount:
     conflicts: ConflictReporter
     has_predecessor: bool  # It continues the mount of another process, or replaces a fenced one.
 
-    def __iter__(self) -> Iterator[Any]:
+    def __iter__(self) -> Iterator[FuseTransport | KernelCache]:
         """COMPAT(0.4): `mounted` yielded this pair."""
         return iter((self.transport, self.cache))
 
@@ -212,9 +221,61 @@ async def mounted(
     transport = make_transport(options.transport) if recovery is None else recovery.transport
     invalidator = rooted_invalidator(transport, root)
     atimes = AccessTimes(fs.session) if options.relatime and not options.read_only else None
-    squashed = options.anonymous is not None
     cache_prober = StatProber(options.mountpoint)
-    cache = KernelCache(
+    cache = _make_cache(fs, options, recovery, root, transport, invalidator, cache_prober)
+    lock_prober = StatProber(options.mountpoint)
+    locks = _make_locks(fs, options, recovery, cache, lock_prober)
+    operations = _make_handlers(fs, options, recovery, root, transport, cache, locks, atimes)
+    if isinstance(fs, BrowsingFileSystem):
+        fs.numbers.held = cache.inodes.__contains__
+        fs.mount_root = root
+    try:
+        attachment = await _attach(fs, options, recovery, transport, operations)
+    except BaseException:
+        invalidator.stop()
+        raise
+    where = attachment.device
+    invalidator.device = transport.device
+    operations.history_access.device = where
+    conflicts = ConflictReporter(fs, options.mountpoint, where)
+    if not options.exclusive:  # An exclusive mount ends instead.
+        fs.crashes.listeners.append(partial(_drop_revoked_pages, cache))
+    try:
+        with guarded(where) if recovery is None else recovery.guarded(where):
+            async with trio.open_nursery() as nursery:
+                _start_tasks(nursery, fs, operations, atimes, options.mountpoint, where)
+                try:
+                    yield RunningMount(transport, cache, conflicts, attachment.has_predecessor)
+                except BaseException as e:
+                    if recovery is not None and not all(
+                        isinstance(leaf, DfsError) for leaf in leaves(e)
+                    ):
+                        # This call kills the process, because unwinding would unmount.
+                        recovery.crashed()
+                    raise
+                nursery.cancel_scope.cancel()
+        await _tidy(cache, atimes)
+        invalidator.stop()
+        if invalidator.is_running() and not is_disconnected(transport.device):
+            abort_connection(where)  # The thread would keep the device open, and wait for ever.
+    finally:
+        invalidator.stop()
+        _detach(transport, options.mountpoint, attachment)
+        conflicts.close()
+        lock_prober.close()
+        cache_prober.close()
+
+
+def _make_cache(
+    fs: FileSystem,
+    options: MountOptions,
+    recovery: MountRecovery | None,
+    root: int,
+    transport: FuseTransport,
+    invalidator: Invalidator,
+    prober: StatProber,
+) -> KernelCache:
+    return KernelCache(
         fs,
         invalidator,
         root=root,
@@ -222,21 +283,42 @@ async def mounted(
         store=transport.store,
         # A successor would not know which names to expire, so `--survive` gives no long validity.
         can_expire=transport.can_expire if recovery is None else None,
-        brief=squashed,  # the kernel shows its cache to root without asking
+        brief=options.anonymous is not None,  # The kernel shows its cache to root without asking.
         hooks=None if recovery is None else recovery.hooks(),
-        prober=cache_prober,
+        prober=prober,
     )
-    prober = StatProber(options.mountpoint)
-    locks = None
-    if options.transport == KERNEL and not fs.session.exclusive:
-        barrier = LockBarrier(fs, invalidator, cache.sizes, cache.inodes, prober)
-        locks = MountLocks(fs, barrier) if recovery is None else recovery.locks(fs, barrier)
-    else:
+
+
+def _make_locks(
+    fs: FileSystem,
+    options: MountOptions,
+    recovery: MountRecovery | None,
+    cache: KernelCache,
+    prober: StatProber,
+) -> MountLocks | None:
+    """Return the locks that other mounts see, or None if the kernel keeps this mount's locks."""
+    if options.transport != KERNEL or fs.session.exclusive:
         fs.session.lock_survey.gap = "its kernel keeps the locks: run `lslocks` on its host"
+        return None
+    barrier = LockBarrier(fs, cache.invalidator, cache.sizes, cache.inodes, prober)
+    return MountLocks(fs, barrier) if recovery is None else recovery.locks(fs, barrier)
+
+
+def _make_handlers(
+    fs: FileSystem,
+    options: MountOptions,
+    recovery: MountRecovery | None,
+    root: int,
+    transport: FuseTransport,
+    cache: KernelCache,
+    locks: MountLocks | None,
+    atimes: AccessTimes | None,
+) -> Operations:
     # COMPAT(0.3): INIT is not repeated for an upgrade, so a mount keeps the features that it has.
     inherited = recovery and recovery.requests.agreement
     features = inherited.features if inherited else ~InitFeature(0)  # or else all features
-    operations = _handler_factory(options, root)(
+    squashed = options.anonymous is not None
+    return _handler_factory(options, root)(
         fs,
         cache,
         transport.forms,
@@ -248,87 +330,94 @@ async def mounted(
         # Root squashing awaits its permission checks first, so it would log the target too late.
         on_target=None if recovery is None or squashed else recovery.requests.note_inode,
     )
-    if isinstance(fs, BrowsingFileSystem):
-        fs.numbers.held = cache.inodes.__contains__
-        fs.mount_root = root
-    # `where` becomes the device number of the mount, as /proc/self/mountinfo shows it.
-    adopted = replaces_fenced = False
-    try:
-        if recovery is not None and recovery.device >= 0:  # -1 means that nothing is mounted yet.
-            where = recovery.adopt(operations, options.mountpoint)
-            adopted = True
-        else:
-            where, replaces_fenced = await mount_at(
-                options.mountpoint,
-                lambda directory: transport.mount(operations, directory, options.fuse_options()),
-            )
-            if recovery is not None:
-                recovery.mounted(where)
+
+
+@dataclass(frozen=True, slots=True)
+class _Attachment:
+    """How this process came to serve the mount point."""
+
+    device: str  # the device number of the mount, as /proc/self/mountinfo shows it
+    adopted: bool = False
+    replaces_fenced: bool = False
+
+    @property
+    def has_predecessor(self) -> bool:
+        return self.adopted or self.replaces_fenced
+
+
+async def _attach(
+    fs: FileSystem,
+    options: MountOptions,
+    recovery: MountRecovery | None,
+    transport: FuseTransport,
+    operations: Operations,
+) -> _Attachment:
+    """Mount, or adopt the mount of the previous process and restore its state."""
+    if recovery is not None and recovery.device >= 0:  # -1 means that nothing is mounted yet.
+        attachment = _Attachment(recovery.adopt(operations, options.mountpoint), adopted=True)
+    else:
+        where, replaces_fenced = await mount_at(
+            options.mountpoint,
+            lambda directory: transport.mount(operations, directory, options.fuse_options()),
+        )
+        attachment = _Attachment(where, replaces_fenced=replaces_fenced)
         if recovery is not None:
-            await recovery.restore(fs, operations)
-    except BaseException:
-        invalidator.stop()
-        raise
-    invalidator.device = transport.device
-    operations.history_access.device = where
-    conflicts = ConflictReporter(fs, options.mountpoint, where)
-    if not options.exclusive:  # An exclusive mount ends instead.
-        fs.crashes.listeners.append(partial(_drop_revoked_pages, cache))
-    try:
-        with guarded(where) if recovery is None else recovery.guarded(where):
-            async with trio.open_nursery() as nursery:
-                if not fs.read_only and (fs.session.exclusive or fs.chunk_store.encrypts):
-                    nursery.start_soon(fs.files.cleaner.look_later)
-                nursery.start_soon(cache.pins.run)
-                nursery.start_soon(cache.lingering.run)
-                nursery.start_soon(cache.validity.run)
-                nursery.start_soon(cache.grown.run)
-                nursery.start_soon(cache.kept.run, StatProber(options.mountpoint), where)
-                nursery.start_soon(operations.idle_commits.run)
-                nursery.start_soon(
-                    evict_by_remounting, cache.inodes, invalidator, options.mountpoint, where
-                )
-                if operations.killed_callers is not None:
-                    nursery.start_soon(operations.killed_callers.run)
-                if atimes is not None:
-                    nursery.start_soon(atimes.run)
-                try:
-                    yield RunningMount(transport, cache, conflicts, adopted or replaces_fenced)
-                except BaseException as e:
-                    if recovery is not None and not all(
-                        isinstance(leaf, DfsError) for leaf in leaves(e)
-                    ):
-                        # This call kills the process, because unwinding would unmount.
-                        recovery.crashed()
-                    raise
-                nursery.cancel_scope.cancel()
-        # Committing dirty data follows and matters more, so this cleanup has a short limit.
-        with trio.move_on_after(TIDY_TIMEOUT) as limit:
-            await cache.pins.unpin_all()
-            await cache.lingering.release_all()
-            if atimes is not None:
-                try:
-                    await atimes.commit()
-                except DfsError as e:
-                    log.warning("access times are not committed: %s", e)
-        if limit.cancelled_caught:
-            log.warning(
-                "gave up releasing open inodes and committing access times after %g s", TIDY_TIMEOUT
-            )
-        invalidator.stop()
-        if invalidator.is_running() and not is_disconnected(transport.device):
-            abort_connection(where)  # The thread would keep the device open, and wait for ever.
-    finally:
-        invalidator.stop()
-        # Another mount may be at this path if ours was lazily detached; leave that one alone.
-        mounts_at_path = mounts_at(options.mountpoint)
-        attached = bool(mounts_at_path) and mounts_at_path[-1].device == where
-        transport.close(unmount=attached and not replaces_fenced)
-        if attached and replaces_fenced:  # The transport may know only a temporary directory.
-            unmount(options.mountpoint)
-        conflicts.close()
-        prober.close()
-        cache_prober.close()
+            recovery.mounted(where)
+    if recovery is not None:
+        await recovery.restore(fs, operations)
+    return attachment
+
+
+def _start_tasks(
+    nursery: trio.Nursery,
+    fs: FileSystem,
+    operations: Operations,
+    atimes: AccessTimes | None,
+    mountpoint: str,
+    where: str,
+) -> None:
+    """Start the background tasks of the mount with the device number `where`."""
+    cache = operations.cache
+    if not fs.read_only and (fs.session.exclusive or fs.chunk_store.encrypts):
+        nursery.start_soon(fs.files.cleaner.look_later)
+    nursery.start_soon(cache.pins.run)
+    nursery.start_soon(cache.lingering.run)
+    nursery.start_soon(cache.validity.run)
+    nursery.start_soon(cache.grown.run)
+    nursery.start_soon(cache.kept.run, StatProber(mountpoint), where)
+    nursery.start_soon(operations.idle_commits.run)
+    nursery.start_soon(evict_by_remounting, cache.inodes, cache.invalidator, mountpoint, where)
+    if operations.killed_callers is not None:
+        nursery.start_soon(operations.killed_callers.run)
+    if atimes is not None:
+        nursery.start_soon(atimes.run)
+
+
+async def _tidy(cache: KernelCache, atimes: AccessTimes | None) -> None:
+    """Release the open inodes, and commit the access times."""
+    # Committing dirty data follows and matters more, so this cleanup has a short limit.
+    with trio.move_on_after(TIDY_TIMEOUT) as limit:
+        await cache.pins.unpin_all()
+        await cache.lingering.release_all()
+        if atimes is not None:
+            try:
+                await atimes.commit()
+            except DfsError as e:
+                log.warning("access times are not committed: %s", e)
+    if limit.cancelled_caught:
+        log.warning(
+            "gave up releasing open inodes and committing access times after %g s", TIDY_TIMEOUT
+        )
+
+
+def _detach(transport: FuseTransport, mountpoint: str, attachment: _Attachment) -> None:
+    """Close the device, and unmount if the mount is still at its path."""
+    # Another mount may be at this path if ours was lazily detached; leave that one alone.
+    mounts_at_path = mounts_at(mountpoint)
+    attached = bool(mounts_at_path) and mounts_at_path[-1].device == attachment.device
+    transport.close(unmount=attached and not attachment.replaces_fenced)
+    if attached and attachment.replaces_fenced:
+        unmount(mountpoint)  # The transport may know only a temporary directory.
 
 
 async def _resume_metrics(server: MetricsServer, host: str, port: int) -> None:

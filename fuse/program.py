@@ -8,20 +8,21 @@ exists already, and this process is the *successor* of the one that served it. I
 The `outcome` is a message for the command that unmounts. It is empty if no change was lost.
 """
 
-import argparse
 import contextlib
 import logging
 import os
 import sys
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Literal
 
 import trio
 
 from dfs.auth.credentials import lasting_path
 from dfs.base.idmap import IdMap, parse_anonymous
 from dfs.client.cluster.locality import machine_name
+from dfs.client.connect import Cluster
 from dfs.client.data.rewriting.recode import recoding
 from dfs.client.diagnosis import reached
 from dfs.client.diskcache.directory import CacheDirectory
@@ -30,10 +31,13 @@ from dfs.client.hard.outages import OUTAGE_ERRORS
 from dfs.client.history.browsing import BrowsingFileSystem
 from dfs.client.opening import open_volume
 from dfs.client.reintegration.crash import AfterConflict
+from dfs.client.session.recovery import SessionRecovery
 from dfs.client.session.session import DEADLINE
+from dfs.client.volume import Volume
 from dfs.daemon.metrics import parse_listen
 from dfs.daemon.metrics_socket import SOCKET_VARIABLE
 from dfs.errors import ConfigError, DfsError, VolumeDeleted, leaves, to_wire
+from dfs.fuse.arguments import MountArguments, parse
 from dfs.fuse.ending import describe_losses, eviction_of
 from dfs.fuse.memory.governor import memory_governor, prepare_for_budget
 from dfs.fuse.mount import MountOptions, serve
@@ -45,11 +49,11 @@ from dfs.fuse.survive.recovery import MountRecovery
 from dfs.fuse.survive.spares import SupervisorHandoff, wait_until_called
 from dfs.fuse.survive.supervisor import EVICTED, UNAVAILABLE
 from dfs.fuse.survive.takeover import check_volume, request_release
-from dfs.fuse.transport import KERNEL, default_transport
+from dfs.fuse.transport import KERNEL
 from dfs.mounts.client_note import continue_noted_client, keep_client_note
 from dfs.mounts.eviction_note import note_eviction
 from dfs.mounts.local_waits import entered_under_load
-from dfs.mounts.mount_options import MOUNT_OPTIONS, find_conflict, parse_cache_size
+from dfs.mounts.mount_options import find_conflict, parse_cache_size
 from dfs.mounts.mount_outcome import UNFINISHED, MountOutcome
 from dfs.rpc.traffic import mount_client_name
 from dfs.system.interrupt import is_interrupt
@@ -64,69 +68,6 @@ from dfs.system.vfs.fuse_support import check_system
 from dfs.volume.grants.evictions import eviction_behind
 
 log = logging.getLogger("fuse")
-
-
-def _add_mount_options(parser: argparse.ArgumentParser) -> None:
-    # A second access mode is a usage error (status 2).  `mount` reports the other conflicts.
-    access_modes = parser.add_mutually_exclusive_group()
-    for option in MOUNT_OPTIONS:
-        settings: dict[str, Any] = {"action": "store_true"}
-        if option.passes_negative:
-            settings = {"action": argparse.BooleanOptionalAction}
-        elif not option.is_switch:
-            settings = {
-                "action": "append" if option.multiple else "store",
-                "default": [] if option.multiple else option.default,
-                "type": int if option.bounds else str,
-                "choices": option.choices or None,
-                "metavar": option.metavar or None,
-            }
-        group = access_modes if option.name in ("read-only", "at", "exclusive") else parser
-        group.add_argument(f"--{option.name}", help=option.help_with_default, **settings)
-    parser.set_defaults(transport=default_transport())
-
-
-def parse(argv: list[str] | None = None) -> argparse.Namespace:
-    """Parse the command line."""
-    parser = argparse.ArgumentParser(prog="python -m fuse", description="Mount a dfs volume.")
-    parser.add_argument(
-        "--cluster",
-        default=os.environ.get("DFS_CLUSTER", "cluster.json"),
-        metavar="FILE",
-        help="cluster file (default: $DFS_CLUSTER or cluster.json)",
-    )
-    parser.add_argument("--volume", required=True, metavar="NAME")
-    parser.add_argument(
-        "--folder",
-        default="/",
-        metavar="PATH",
-        help="mount only this directory of the volume (default: /)",
-    )
-    _add_mount_options(parser)
-    parser.add_argument(
-        "--log", metavar="FILE", help="write the log to this file instead of stderr"
-    )
-    parser.add_argument(
-        "--sessions",
-        metavar="DIR",
-        help=(
-            "record the session in this directory, so that a mount after a crash can take it over"
-            " at once"
-        ),
-    )
-    parser.add_argument("--held", help=argparse.SUPPRESS)  # by `dfs.fuse.survive.supervisor`
-    parser.add_argument("--verbose", action="store_true")
-    parser.add_argument(
-        "--ready-fd",
-        type=int,
-        metavar="N",
-        help="write one line to this file descriptor when the volume is mounted",
-    )
-    group = parser.add_mutually_exclusive_group()
-    group.add_argument("--foreground", action="store_true", help="stay in the foreground (default)")
-    group.add_argument("--daemon", action="store_true", help="go to the background once mounted")
-    parser.add_argument("mountpoint", metavar="MOUNTPOINT")
-    return parser.parse_args(argv)
 
 
 class ReadyNotifier:
@@ -155,12 +96,47 @@ class ReadyNotifier:
 
 
 async def mount(
-    arguments: argparse.Namespace,
+    arguments: MountArguments,
     ready: ReadyNotifier,
     handoff: SupervisorHandoff | None = None,
     outcome: MountOutcome | None = None,
 ) -> None:
     """Mount the volume and serve it.  With `--survive`, `handoff` comes from the supervisor."""
+    options = _checked_options(arguments)
+    cache_size = parse_cache_size(arguments.cache_size)
+    check_system()
+    await current_poller().enable()
+    is_successor = _is_successor(handoff)
+    if not is_successor:
+        check_mountpoint(options.mountpoint)
+    name = mount_client_name(machine_name(), _shown_path(options))
+    cluster_file = Path(arguments.cluster)
+    async with (
+        entered_under_load(cluster_file, partial(reached, cluster_file, name=name)) as cluster,
+        trio.open_nursery() as nursery,
+    ):
+        nursery.start_soon(trim_heap_periodically)
+        recovery = None if handoff is None else await _begin_recovery(cluster, options, handoff)
+        with _session_files(arguments, recovery) as succession:
+            if not is_successor:  # A successor finds its client in the handoff log.
+                continue_noted_client(succession)
+            opening = _volume_opener(cluster, arguments, options, succession, recovery)
+            # A successor's attempt consumes the state of its predecessor, so only the supervisor
+            # can repeat that attempt, with a new process.
+            async with (
+                opening() if is_successor else entered_under_load(cluster_file, opening) as volume
+            ):
+                _keep_notes(volume.fs, options)
+                if outcome is not None:
+                    _publish_losses(volume.fs, outcome, has_successor=recovery is not None)
+                await _serve_volume(
+                    volume, options, ready, recovery, outcome, arguments.cache_dir, cache_size
+                )
+        nursery.cancel_scope.cancel()
+
+
+def _checked_options(arguments: MountArguments) -> MountOptions:
+    """Return the settings of the mount; raises `ConfigError`."""
     read_only = arguments.read_only or arguments.at is not None
     options = MountOptions(
         mountpoint=arguments.mountpoint,
@@ -187,92 +163,120 @@ async def mount(
         raise ConfigError(conflict)
     if (options.dev or options.suid) and os.geteuid():
         raise ConfigError("only root can mount with --dev or --suid: omit them, or mount as root")
-    cache_size = parse_cache_size(arguments.cache_size)
-    check_system()
-    await current_poller().enable()
-    if handoff is None or handoff.device < 0:
-        check_mountpoint(options.mountpoint)
+    return options
+
+
+def _is_successor(handoff: SupervisorHandoff | None) -> bool:
+    return handoff is not None and handoff.device >= 0
+
+
+def _shown_path(options: MountOptions) -> str:
+    """Return the mount point as valid text. Its name may have any bytes."""
+    return os.fsencode(options.mountpoint).decode(errors="replace")
+
+
+def _session_mode(options: MountOptions) -> Literal["ro", "rw", "rwx"]:
+    if options.read_only:
+        return "ro"
+    return "rwx" if options.exclusive else "rw"
+
+
+async def _begin_recovery(
+    cluster: Cluster, options: MountOptions, handoff: SupervisorHandoff
+) -> MountRecovery:
+    """Return the state that the supervisor keeps, once this process may open the volume."""
+    if handoff.predecessor >= 0:
+        await check_volume(cluster, options.volume, writable=not options.read_only)
+        await request_release(handoff.predecessor)
+    recovery = MountRecovery(handoff)
+    await recovery.cache_timeout.wait()
+    return recovery
+
+
+def _session_files(
+    arguments: MountArguments, recovery: MountRecovery | None
+) -> contextlib.AbstractContextManager[SessionRecovery]:
+    directory = arguments.sessions if arguments.at is None else None
+    inherited = None if recovery is None else recovery.session_file
+    return session_files(directory, arguments.volume, inherited)
+
+
+def _volume_opener(
+    cluster: Cluster,
+    arguments: MountArguments,
+    options: MountOptions,
+    succession: SessionRecovery,
+    recovery: MountRecovery | None,
+) -> Callable[[], contextlib.AbstractAsyncContextManager[Volume]]:
+    """Return a function that makes one attempt to open the volume."""
     fs_class = FileSystem if arguments.at or arguments.hide_snapshots else BrowsingFileSystem
-    where = os.fsencode(options.mountpoint).decode(errors="replace")  # names are any bytes
-    name = mount_client_name(machine_name(), where)
-    mode = "ro" if read_only else "rwx" if arguments.exclusive else "rw"  # "x" means exclusive.
-    sessions_dir = arguments.sessions if arguments.at is None else None
-    cluster_file = Path(arguments.cluster)
+    return partial(
+        open_volume,
+        cluster,
+        arguments.volume,
+        mode=_session_mode(options),
+        timeout=DEADLINE,
+        hard=arguments.hard,
+        at=arguments.at,
+        user=f"mount {_shown_path(options)}",
+        succession=succession if recovery is None else recovery.succession(succession),
+        watch=True,
+        require_encryption=arguments.require_encryption,
+        key_cache=None if recovery is None else LoggedKey(recovery.log),
+        cache_bytes=arguments.cache << 20,
+        clear_privileges=False,
+        kernel_times=_has_writeback_cache(arguments, recovery),
+        copy_writes=False,  # the transport never reuses the buffer of a write
+        durable_close=arguments.durable_close,
+        after_conflict=AfterConflict(arguments.after_conflict),
+        warm=True,
+        make=fs_class if recovery is None else recovery.wrap_factory(fs_class),
+    )
+
+
+def _keep_notes(fs: FileSystem, options: MountOptions) -> None:
+    """Record the mount's client, and its eviction when that happens, for later mounts."""
+    session = fs.session
+    session.on_fenced(lambda _discard, _inos: note_eviction(eviction_of(session)))
+    keep_client_note(session, read_only=options.read_only)
+
+
+async def _serve_volume(
+    volume: Volume,
+    options: MountOptions,
+    ready: ReadyNotifier,
+    recovery: MountRecovery | None,
+    outcome: MountOutcome | None,
+    cache_dir: str | None,
+    cache_size: int | None,
+) -> None:
+    """Serve an open volume, together with its background work, until it is unmounted."""
+    governor = memory_governor(volume, recovery)
+    disk_cache = None
+    if cache_dir:
+        directory = CacheDirectory(Path(cache_dir), cache_size)
+        disk_cache = volume.chunks.use_disk_cache(directory)
+    converting = recoding(volume.fs.session, volume.fs.files, volume.chunks)
     async with (
-        entered_under_load(cluster_file, partial(reached, cluster_file, name=name)) as cluster,
-        trio.open_nursery() as nursery,
+        disk_cache.filling() if disk_cache else contextlib.nullcontext(),
+        converting if _session_mode(options) == "rwx" else contextlib.nullcontext(),
     ):
-        nursery.start_soon(trim_heap_periodically)
-        if handoff is not None and handoff.predecessor >= 0:
-            await check_volume(cluster, arguments.volume, writable=not read_only)
-            await request_release(handoff.predecessor)
-        recovery = None if handoff is None else MountRecovery(handoff)
-        if recovery is not None:
-            await recovery.cache_timeout.wait()
-        session_file = None if recovery is None else recovery.session_file
-        with session_files(sessions_dir, arguments.volume, session_file) as succession:
-            is_successor = handoff is not None and handoff.device >= 0
-            if not is_successor:  # A successor finds its client in the handoff log.
-                continue_noted_client(succession)
-            opening = partial(
-                open_volume,
-                cluster,
-                arguments.volume,
-                mode=mode,
-                timeout=DEADLINE,
-                hard=arguments.hard,
-                at=arguments.at,
-                user=f"mount {where}",
-                succession=succession if recovery is None else recovery.succession(succession),
-                watch=True,
-                require_encryption=arguments.require_encryption,
-                key_cache=None if recovery is None else LoggedKey(recovery.log),
-                cache_bytes=arguments.cache << 20,
-                clear_privileges=False,
-                kernel_times=_has_writeback_cache(arguments, recovery),
-                copy_writes=False,  # the transport never reuses the buffer of a write
-                durable_close=arguments.durable_close,
-                after_conflict=AfterConflict(arguments.after_conflict),
-                warm=True,
-                make=fs_class if recovery is None else recovery.wrap_factory(fs_class),
-            )
-            # A successor's attempt consumes the state of its predecessor, so only the supervisor
-            # can repeat that attempt, with a new process.
-            async with (
-                opening() if is_successor else entered_under_load(cluster_file, opening) as volume
-            ):
-                session = volume.fs.session
-                session.on_fenced(lambda _discard, _inos: note_eviction(eviction_of(session)))
-                keep_client_note(session, read_only=read_only)
-                if outcome is not None:
-                    _publish_losses(volume.fs, outcome, has_successor=recovery is not None)
-                governor = memory_governor(volume, recovery)
-                disk_cache = None
-                if arguments.cache_dir:
-                    directory = CacheDirectory(Path(arguments.cache_dir), cache_size)
-                    disk_cache = volume.chunks.use_disk_cache(directory)
-                converting = recoding(volume.fs.session, volume.fs.files, volume.chunks)
-                async with (
-                    disk_cache.filling() if disk_cache else contextlib.nullcontext(),
-                    converting if mode == "rwx" else contextlib.nullcontext(),
-                ):
-                    on_ready = partial(ready.report, "ready")
-                    await serve(
-                        volume.fs,
-                        options,
-                        on_ready,
-                        recovery,
-                        governor,
-                        disk_cache,
-                        then_exits=True,
-                    )
-                    if outcome is not None:
-                        outcome.set("")
-                log.info("unmounted %s", options.mountpoint)
-        nursery.cancel_scope.cancel()
+        on_ready = partial(ready.report, "ready")
+        await serve(
+            volume.fs,
+            options,
+            on_ready,
+            recovery,
+            governor,
+            disk_cache,
+            then_exits=True,
+        )
+        if outcome is not None:
+            outcome.set("")
+    log.info("unmounted %s", options.mountpoint)
 
 
-def _has_writeback_cache(arguments: argparse.Namespace, recovery: MountRecovery | None) -> bool:
+def _has_writeback_cache(arguments: MountArguments, recovery: MountRecovery | None) -> bool:
     """COMPAT(0.4): its exclusive mounts have the cache, and the kernel keeps it in an upgrade."""
     agreement = recovery.requests.agreement if recovery is not None else None
     if agreement is not None:
@@ -311,6 +315,21 @@ def _detach() -> ReadyNotifier:
     return ReadyNotifier(write)
 
 
+def _resolve_paths(arguments: MountArguments, *, is_supervised: bool) -> None:
+    """Make the paths absolute, because `--daemon` changes the working directory."""
+    if arguments.log:
+        arguments.log = os.path.realpath(arguments.log)
+    # A supervisor has resolved the mount point, and an access would wait for this very process.
+    if arguments.mountpoint and not is_supervised:
+        arguments.mountpoint = os.path.realpath(arguments.mountpoint)
+    if arguments.sessions:
+        arguments.sessions = os.path.realpath(arguments.sessions)
+    if arguments.cluster:
+        arguments.cluster = str(lasting_path(Path(arguments.cluster)))
+    if arguments.cache_dir:  # without an access to its disk, which may hang
+        arguments.cache_dir = str(Path(arguments.cache_dir).absolute())
+
+
 def main(argv: list[str] | None = None, handoff: SupervisorHandoff | None = None) -> int:
     """Exit status 0 after a clean unmount, 1 after an error, 2 for a wrong command line.
 
@@ -319,15 +338,7 @@ def main(argv: list[str] | None = None, handoff: SupervisorHandoff | None = None
     """
     trim_environment()
     arguments = parse(argv)
-    # Resolve paths now, because `--daemon` changes the working directory.  A supervisor has already
-    # resolved the mount point, and accessing it here would wait for this very process.
-    for name in ("log", "mountpoint", "sessions"):
-        if getattr(arguments, name) and not ((handoff or arguments.held) and name == "mountpoint"):
-            setattr(arguments, name, os.path.realpath(getattr(arguments, name)))
-    if arguments.cluster:
-        arguments.cluster = str(lasting_path(Path(arguments.cluster)))
-    if arguments.cache_dir:  # without an access to its disk, which may hang
-        arguments.cache_dir = str(Path(arguments.cache_dir).absolute())
+    _resolve_paths(arguments, is_supervised=bool(handoff or arguments.held))
     ready = ReadyNotifier(arguments.ready_fd)
     # A spare process waits here until the supervisor needs it.
     if arguments.held and (handoff := wait_until_called(arguments.held, ready.close)) is None:
@@ -362,9 +373,8 @@ def main(argv: list[str] | None = None, handoff: SupervisorHandoff | None = None
         outcome.set(message)
         if refusal:
             return EVICTED
-        is_successor = handoff is not None and handoff.device >= 0
         unavailable = all(isinstance(cause, OUTAGE_ERRORS) for cause in causes)
-        return UNAVAILABLE if arguments.hard and is_successor and unavailable else 1
+        return UNAVAILABLE if arguments.hard and _is_successor(handoff) and unavailable else 1
     finally:
         outcome.close()
     return 0

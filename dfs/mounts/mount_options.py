@@ -2,7 +2,7 @@
 
 Every way to mount a volume is derived from this table:
 
-- `python -m fuse` (`dfs.fuse.program`) and `dfs mount` (`dfs.cli.volumes.mount_cmd`) have a flag
+- `python -m fuse` (`dfs.fuse.arguments`) and `dfs mount` (`dfs.cli.volumes.mount_cmd`) have a flag
   for each option.  /etc/fstab (`dfs.cli.mount_helper`) accepts the flags that `dfs mount --help`
   lists.
 - `dfs.toml` (`dfs.cli.volumes.mount_config`) accepts the options with `in_config`.
@@ -84,8 +84,22 @@ def parse_cache_size(text: str | None) -> int | None:
     return size
 
 
-def _switch(name: str, text: str, **more: Any) -> MountOptionSpec:
-    return MountOptionSpec(name, text, in_containers=True, **more)
+def _switch(
+    name: str,
+    text: str,
+    *,
+    negative: str = "",
+    passes_negative: bool = False,
+    variable: str | None = None,
+) -> MountOptionSpec:
+    return MountOptionSpec(
+        name,
+        text,
+        in_containers=True,
+        negative=negative,
+        passes_negative=passes_negative,
+        variable=variable,
+    )
 
 
 def _id_map(name: str, kind: str) -> MountOptionSpec:

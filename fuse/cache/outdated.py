@@ -17,7 +17,6 @@ this mount too. They are recognized by `prober.pid`, and must not wait for the h
 
 import logging
 from functools import partial
-from typing import Any
 
 import trio
 
@@ -27,6 +26,7 @@ from dfs.client.filesystem import Attr, FileSystem
 from dfs.errors import NotFound
 from dfs.fuse.cache.inodes import InodeTable, Name
 from dfs.fuse.cache.invalidator import Invalidator
+from dfs.fuse.callers import FuseCaller
 from dfs.fuse.processes.prober import StatProber
 from dfs.volume import items
 from dfs.volume.grants.coverage import is_directory
@@ -129,7 +129,7 @@ class OutdatedInodes:
                 self._old_names.pop(moved, None)
         return True
 
-    async def correct(self, ino: int, ctx: Any) -> None:
+    async def correct(self, ino: int, ctx: FuseCaller) -> None:
         """Return when the kernel has the permissions and the parent that the view has."""
         prober = self._prober
         peek = self._fs.session.peek

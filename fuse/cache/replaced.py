@@ -8,12 +8,13 @@ program came by a path, a descriptor or its working directory.
 import errno
 from collections import deque
 from collections.abc import Awaitable
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from dfs.client.filesystem import Attr, FileSystem
 from dfs.errors import FsError
 from dfs.fuse.cache.inodes import InodeTable
 from dfs.fuse.cache.removed import RemovedInodes
+from dfs.fuse.callers import FuseCaller
 from dfs.volume.view import Txn
 
 T = TypeVar("T")
@@ -46,7 +47,7 @@ class ReplacedDirectories:
                         await self._check(ino)
             raise
 
-    async def check_absent(self, directory: int, name: bytes, ctx: Any) -> None:
+    async def check_absent(self, directory: int, name: bytes, ctx: FuseCaller) -> None:
         """Raise ESTALE if another directory has taken this one's place and has the name.
 
         That can happen during a path walk, whose steps are round trips. A retry that arrives here

@@ -22,7 +22,7 @@ from dfs.client.posix.attributes import fs_error
 from dfs.client.posix.permissions import FilePermissions
 from dfs.errors import FsError
 from dfs.fuse.cache.inodes import InodeTable
-from dfs.fuse.callers import UNKNOWN, Requester
+from dfs.fuse.callers import UNKNOWN, FuseCaller
 from dfs.fuse.credentials import CallerCredentials, translated
 from dfs.system.vfs.idmapped_mounts import KernelIdMap, KernelIdMaps, mount_mappings
 
@@ -34,7 +34,7 @@ class HistoryAccess:
         self,
         fs: FileSystem,
         inodes: InodeTable,
-        credentials: Callable[[Requester], CallerCredentials],
+        credentials: Callable[[FuseCaller], CallerCredentials],
         shown: Callable[[FilePermissions], FilePermissions],
     ) -> None:
         """`shown` translates stored permissions into those that the kernel would see."""
@@ -44,12 +44,12 @@ class HistoryAccess:
         self._credentials = credentials
         self._shown = shown
 
-    async def require(self, ino: int, wanted: int, ctx: Requester) -> None:
+    async def require(self, ino: int, wanted: int, ctx: FuseCaller) -> None:
         """Raise EACCES unless `allows`."""
         if not await self.allows(ino, wanted, ctx):
             raise fs_error(errno.EACCES)
 
-    async def allows(self, ino: int, wanted: int, ctx: Requester) -> bool:
+    async def allows(self, ino: int, wanted: int, ctx: FuseCaller) -> bool:
         """Whether today's permissions allow the access that the kernel has granted by the old."""
         caller = self._credentials(ctx)
         if caller.reads_all:
@@ -82,7 +82,7 @@ class HistoryAccess:
         except FsError:  # The kernel holds a file by another link, and has dropped this directory.
             return None
 
-    def _mappings(self, caller: CallerCredentials, ctx: Requester) -> set[KernelIdMaps | None]:
+    def _mappings(self, caller: CallerCredentials, ctx: FuseCaller) -> set[KernelIdMaps | None]:
         """Return the mappings of the mounts that a request may have come through.
 
         The request does not name its mount. Any of them counts that has an ID for the caller,

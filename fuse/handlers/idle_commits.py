@@ -110,7 +110,7 @@ class IdleCommits:
 
     async def _commit_data(self) -> bool:
         # A removed file does not outlive a crash, and a failed commit has its own schedule.
-        files = [f for f in self._dirty.files.values() if not f.orphan and f.error is None]
+        files = [f for f in self._dirty.files.values() if not f.orphan and f.failures.error is None]
         if not files:
             return False
         await self._fs.files.writeback.commit_each(files)

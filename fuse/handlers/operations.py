@@ -18,7 +18,7 @@ import stat
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from math import inf
-from typing import Any
+from typing import Any, TypedDict
 
 import trio
 
@@ -40,9 +40,9 @@ from dfs.fuse.cache.failed_lookups import LOOKUP_FAILURES
 from dfs.fuse.cache.inodes import Name
 from dfs.fuse.cache.pages.kept_pages import is_delivery
 from dfs.fuse.cache.validity import SHORT, ListingCache
-from dfs.fuse.callers import Requester, groups_of
+from dfs.fuse.callers import FuseCaller, groups_of
 from dfs.fuse.credentials import CallerCredentials, credentials_of
-from dfs.fuse.forms import ReplyForms
+from dfs.fuse.forms import ReplyForms, SetattrSelection
 from dfs.fuse.handlers.blocks import extra_blocks, fetch_extra_blocks
 from dfs.fuse.handlers.file_handles import DOTS, find_by_handle
 from dfs.fuse.handlers.history_access import HistoryAccess
@@ -69,8 +69,19 @@ KEEP_SET_GID = 1 << 16  # in the flags of `setxattr`: the kernel lets the caller
 _ENOSYS = FUSEError(errno.ENOSYS)
 
 
-def _sets_only_times(fields: Any) -> bool:
+def _sets_only_times(fields: SetattrSelection) -> bool:
     return not (fields.update_mode or fields.update_uid or fields.update_gid or fields.update_size)
+
+
+class HandlerOptions(TypedDict, total=False):
+    """The keyword arguments that the subclasses of `Operations` pass on."""
+
+    locks: MountLocks | None
+    xattrs: bool
+    acls: bool
+    enforce_acls: bool
+    atimes: AccessTimes | None
+    on_target: Callable[[int], None] | None
 
 
 class Operations(binding.Operations):
@@ -162,7 +173,7 @@ class Operations(binding.Operations):
         """Whether every request that removes a name first calls `on_target`."""
         return self._on_target is not None
 
-    def _credentials(self, ctx: Any) -> CallerCredentials:
+    def _credentials(self, ctx: FuseCaller) -> CallerCredentials:
         """Return the credentials with which a request is checked."""
         return credentials_of(ctx)
 
@@ -245,10 +256,10 @@ class Operations(binding.Operations):
         return entry
 
     def _failed_entry(
-        self, parent: int, name: bytes, ctx: Any, error: BaseException
+        self, parent: int, name: bytes, ctx: FuseCaller, error: BaseException
     ) -> EntryAttributes:
         """Return the reply to a failed LOOKUP, or raise; see `dfs.fuse.cache.failed_lookups`."""
-        attr = self._failed_lookups.defer(ctx.pid if ctx else 0, parent, name, error)
+        attr = self._failed_lookups.defer(ctx.pid if ctx is not None else 0, parent, name, error)
         entry = self._uncached_entry(parent, name, attr)
         entry.attr_timeout = 0.0
         return entry
@@ -263,16 +274,16 @@ class Operations(binding.Operations):
 
     # ------------------------------------------------------------------ names
 
-    def _note_estale(self, error: FsError, ctx: Any) -> None:
+    def _note_estale(self, error: FsError, ctx: FuseCaller) -> None:
         if error.errno == errno.ESTALE:
             self._sizes.expect_retry(ctx.pid)
 
     @fuse_handler
-    async def lookup(self, parent: int, name: bytes, ctx: Any) -> EntryAttributes:
+    async def lookup(self, parent: int, name: bytes, ctx: FuseCaller) -> EntryAttributes:
         """LOOKUP."""
         if name in DOTS:
             return await self._by_handle(parent, name)
-        if self._failed_lookups.deferred and ctx:
+        if self._failed_lookups.deferred and ctx is not None:
             self._failed_lookups.raise_repeated(ctx.pid, parent, name)
         # Pin the file for a retry, which would get a second ESTALE if it were removed before OPEN.
         pin = self.cache.pins.active or (self._sizes and self._sizes.expects(ctx.pid))
@@ -308,7 +319,11 @@ class Operations(binding.Operations):
             if self._sizes:
                 self._sizes.looked_up(ctx.pid, 0)
             return self._absent(parent, name)
-        if attr.is_dir and ctx and self.cache.outdated.found_directory(ctx.pid, parent, attr.ino):
+        if (
+            attr.is_dir
+            and ctx is not None
+            and self.cache.outdated.found_directory(ctx.pid, parent, attr.ino)
+        ):
             self._races.stop_caching(parent)
         if self._directories.listings:
             self._directories.listings.looked_up(parent, name)
@@ -343,7 +358,7 @@ class Operations(binding.Operations):
 
     @fuse_handler
     async def mknod(
-        self, parent: int, name: bytes, mode: int, rdev: int, ctx: Any
+        self, parent: int, name: bytes, mode: int, rdev: int, ctx: FuseCaller
     ) -> EntryAttributes:
         """MKNOD."""
         work = self._fs.mknod(
@@ -353,7 +368,7 @@ class Operations(binding.Operations):
         return self._entry(parent, name, attr)
 
     @fuse_handler
-    async def mkdir(self, parent: int, name: bytes, mode: int, ctx: Any) -> EntryAttributes:
+    async def mkdir(self, parent: int, name: bytes, mode: int, ctx: FuseCaller) -> EntryAttributes:
         """MKDIR."""
         work = self._fs.mkdir(
             parent, name, mode & 0o7777, Caller(ctx.uid, ctx.gid), umask=self._umask(ctx)
@@ -362,14 +377,16 @@ class Operations(binding.Operations):
         return self._entry(parent, name, attr)
 
     @fuse_handler
-    async def symlink(self, parent: int, name: bytes, target: bytes, ctx: Any) -> EntryAttributes:
+    async def symlink(
+        self, parent: int, name: bytes, target: bytes, ctx: FuseCaller
+    ) -> EntryAttributes:
         """SYMLINK."""
         work = self._fs.symlink(parent, name, target, Caller(ctx.uid, ctx.gid))
         attr = await self._inside(work, parent)
         return self._entry(parent, name, attr)
 
     @fuse_handler
-    async def link(self, ino: int, parent: int, name: bytes, _ctx: Any) -> EntryAttributes:
+    async def link(self, ino: int, parent: int, name: bytes, _ctx: FuseCaller) -> EntryAttributes:
         """LINK."""
         await self.cache.dirty_pages.before_link(ino)
         attr = await self._inside(self._fs.link(ino, parent, name), parent)
@@ -385,7 +402,7 @@ class Operations(binding.Operations):
         return self._uncached_entry(parent, name, await self._fs.getattr(ino))
 
     @fuse_handler
-    async def readlink(self, ino: int, ctx: Any) -> bytes:
+    async def readlink(self, ino: int, ctx: FuseCaller) -> bytes:
         """READLINK."""
         try:
             if ino > TOP:
@@ -398,7 +415,7 @@ class Operations(binding.Operations):
             raise
 
     @fuse_handler
-    async def unlink(self, parent: int, name: bytes, _ctx: Any) -> None:
+    async def unlink(self, parent: int, name: bytes, _ctx: FuseCaller) -> None:
         """UNLINK."""
         ino = self._note_target(parent, name) or await self.cache.find_inherited(parent, name)
         self.cache.lingering.pin(ino)
@@ -408,7 +425,7 @@ class Operations(binding.Operations):
             self.cache.lingering.release_if_linked(ino)
 
     @fuse_handler
-    async def rmdir(self, parent: int, name: bytes, _ctx: Any) -> None:
+    async def rmdir(self, parent: int, name: bytes, _ctx: FuseCaller) -> None:
         """RMDIR."""
         self._note_target(parent, name)
         self._keep_removed(await self._inside(self._fs.rmdir(parent, name), parent))
@@ -420,11 +437,11 @@ class Operations(binding.Operations):
             self._on_target(ino)
         return ino
 
-    def _umask(self, ctx: Any) -> int:
+    def _umask(self, ctx: FuseCaller) -> int:
         """Return the umask that remains to be applied; without ACLs the kernel has applied it."""
         return int(ctx.umask) if self.enable_acl else 0
 
-    def _creator(self, ctx: Any) -> Caller:
+    def _creator(self, ctx: FuseCaller) -> Caller:
         """Return the owner of a whiteout, with the volume's IDs."""
         return Caller(ctx.uid, ctx.gid)
 
@@ -441,7 +458,7 @@ class Operations(binding.Operations):
         new_parent: int,
         new_name: bytes,
         flags: int,
-        ctx: Any,
+        ctx: FuseCaller,
     ) -> None:
         """RENAME and RENAME2.
 
@@ -500,21 +517,24 @@ class Operations(binding.Operations):
     # ------------------------------------------------------------------ attributes
 
     @fuse_handler
-    async def getattr(self, ino: int, ctx: Any, opened: bool | None = None) -> EntryAttributes:
+    async def getattr(
+        self, ino: int, ctx: FuseCaller, opened: bool | None = None
+    ) -> EntryAttributes:
         """GETATTR; `opened` means that it came through a handle, so the kernel will not retry.
 
         pyfuse3 does not say that, and passes None.
         """
         reader = None if opened is False or ctx is None else ctx.pid
-        if self._failed_lookups.deferred and ctx and not opened:
+        if self._failed_lookups.deferred and ctx is not None and not opened:
             self._failed_lookups.raise_deferred(ctx.pid, ino)
         try:
             if ino in self._direct_reads.files:
                 await self.cache.refresh_direct(ino, reader)
             if not opened:
-                if ctx and await self.cache.outdated.before_retry(ctx.pid, ino):
+                if ctx is not None and await self.cache.outdated.before_retry(ctx.pid, ino):
                     self._sizes.expect_retry(ctx.pid)
-                is_permission_check = await self.cache.walks.before_attributes(ino, ctx and ctx.pid)
+                pid = None if ctx is None else ctx.pid
+                is_permission_check = await self.cache.walks.before_attributes(ino, pid)
                 await self.cache.outdated.correct(ino, ctx)
                 if is_permission_check and self._fs.session.oplocks.is_shared(ino):
                     return await self._permissions(ino)
@@ -529,7 +549,7 @@ class Operations(binding.Operations):
             if ctx is not None and not self._exclusive:
                 self._races.begin_walk(ctx.pid)
         if ino in self._kept.files:
-            self._kept.asked(ino, ctx.pid if ctx else 0)
+            self._kept.asked(ino, ctx.pid if ctx is not None else 0)
         return self._attributes(attr)
 
     @fuse_handler
@@ -552,9 +572,9 @@ class Operations(binding.Operations):
         return self._fill(entry, await self._fs.session.peek(lambda txn: get_attr(txn, ino)))
 
     @fuse_handler
-    async def statx(self, ino: int, ctx: Any) -> tuple[Any, int]:
+    async def statx(self, ino: int, ctx: FuseCaller) -> tuple[EntryAttributes, int]:
         """STATX: the attributes and the birth time."""
-        if self._failed_lookups.deferred and ctx:
+        if self._failed_lookups.deferred and ctx is not None:
             self._failed_lookups.raise_deferred(ctx.pid, ino)
         if ino in self._direct_reads.files:
             await self.cache.refresh_direct(ino)
@@ -566,10 +586,15 @@ class Operations(binding.Operations):
 
     @fuse_handler
     async def setattr(
-        self, ino: int, attr: EntryAttributes, fields: Any, fh: Any, ctx: Any
+        self,
+        ino: int,
+        attr: EntryAttributes,
+        fields: SetattrSelection,
+        fh: int | None,
+        ctx: FuseCaller,
     ) -> EntryAttributes:
         """SETATTR: chmod, chown, truncate, utimens."""
-        if self._failed_lookups.deferred and ctx and fh is None:
+        if self._failed_lookups.deferred and ctx is not None and fh is None:
             self._failed_lookups.raise_deferred(ctx.pid, ino)
         if is_delivery(attr, fields):
             return await self._delivered_attributes(ino)
@@ -623,7 +648,7 @@ class Operations(binding.Operations):
         return self._fill(entry, attr)
 
     @fuse_handler
-    async def statfs(self, _ctx: Any, ino: int = ROOT_INO) -> StatvfsData:
+    async def statfs(self, _ctx: FuseCaller, ino: int = ROOT_INO) -> StatvfsData:
         """STATFS, with the quota that applies to an inode; pyfuse3 passes none."""
         await self.cache.lingering.catch_up()
         is_root = ino == ROOT_INO or ino >= HISTORY_INO
@@ -640,12 +665,12 @@ class Operations(binding.Operations):
         return found
 
     @fuse_handler
-    async def access(self, _ino: int, _mode: int, _ctx: Any) -> bool:
+    async def access(self, _ino: int, _mode: int, _ctx: FuseCaller) -> bool:
         """ACCESS; the kernel checks permissions itself (`default_permissions`)."""
         return True
 
     @fuse_handler
-    async def getxattr(self, ino: int, name: bytes, ctx: Any) -> bytes:
+    async def getxattr(self, ino: int, name: bytes, ctx: FuseCaller) -> bytes:
         """GETXATTR, with which an open also reads the ACLs on its path."""
         if name == CAPABILITY:
             self._overdraft.note_capability_check(ino)
@@ -660,7 +685,7 @@ class Operations(binding.Operations):
         return value
 
     @fuse_handler
-    async def listxattr(self, ino: int, ctx: Any) -> Sequence[bytes]:
+    async def listxattr(self, ino: int, ctx: FuseCaller) -> Sequence[bytes]:
         """LISTXATTR. It hides names instead of failing, because `ls -l` would report an error."""
         names = await self._xattrs.names(ino)
         if ino > TOP and names and not await self.history_access.allows(ino, REACH, ctx):
@@ -672,7 +697,9 @@ class Operations(binding.Operations):
         await self._xattrs.admit_acl(ino, name, value)
 
     @fuse_handler
-    async def setxattr(self, ino: int, name: bytes, value: bytes, ctx: Any, flags: int = 0) -> None:
+    async def setxattr(
+        self, ino: int, name: bytes, value: bytes, ctx: FuseCaller, flags: int = 0
+    ) -> None:
         """SETXATTR; pyfuse3 passes no `flags`, and checks them with a GETXATTR of its own."""
         self._xattrs.require_served(name)
         if name.startswith(b"system.") and not self._xattrs.sets_acls:
@@ -687,7 +714,7 @@ class Operations(binding.Operations):
         self._privileges.unprivileged.discard(ino)
 
     @fuse_handler
-    async def removexattr(self, ino: int, name: bytes, _ctx: Any) -> None:
+    async def removexattr(self, ino: int, name: bytes, _ctx: FuseCaller) -> None:
         """REMOVEXATTR."""
         self._xattrs.require_served(name)
         if self._on_target:
@@ -698,7 +725,7 @@ class Operations(binding.Operations):
     # ------------------------------------------------------------------ files
 
     @fuse_handler
-    async def open(self, ino: int, flags: int, ctx: Any) -> FileInfo:
+    async def open(self, ino: int, flags: int, ctx: FuseCaller) -> FileInfo:
         """OPEN, which includes O_TRUNC; this is where close-to-open consistency is enforced."""
         mode = flags & os.O_ACCMODE
         if self.cache.inodes.partial:
@@ -767,7 +794,7 @@ class Operations(binding.Operations):
 
     @fuse_handler
     async def create(
-        self, parent: int, name: bytes, mode: int, flags: int, ctx: Any
+        self, parent: int, name: bytes, mode: int, flags: int, ctx: FuseCaller
     ) -> tuple[FileInfo, EntryAttributes]:
         """CREATE: create and open a file.
 
@@ -801,7 +828,9 @@ class Operations(binding.Operations):
                 return info, self._entry(parent, name, found)
 
     @fuse_handler
-    async def tmpfile(self, parent: int, mode: int, flags: int, ctx: Any) -> tuple[FileInfo, Any]:
+    async def tmpfile(
+        self, parent: int, mode: int, flags: int, ctx: FuseCaller
+    ) -> tuple[FileInfo, EntryAttributes]:
         """TMPFILE: a file without a name; LINK may give it one."""
         work = self._fs.create_unnamed(
             parent, stat.S_IMODE(mode), Caller(ctx.uid, ctx.gid), umask=self._umask(ctx)
@@ -819,7 +848,7 @@ class Operations(binding.Operations):
         self._kept.opened(handle, attr.ino, attr.size)
         return FileInfo(fh=handle, keep_cache=True), entry
 
-    async def _may_open(self, attr: Attr, flags: int, ctx: Any) -> bool:
+    async def _may_open(self, attr: Attr, flags: int, ctx: FuseCaller) -> bool:
         """Return True only if the mode bits certainly allow the open, and no ACL could forbid it.
 
         The caller's groups may be incomplete, so the bits must allow it with and without the file's
@@ -855,7 +884,7 @@ class Operations(binding.Operations):
         fh: int,
         offset: int,
         data: bytes,
-        ctx: Requester | None = None,
+        ctx: FuseCaller | None = None,
         kill_privileges: bool = False,
         flags: int | None = None,
     ) -> int:
@@ -891,7 +920,7 @@ class Operations(binding.Operations):
         return written
 
     @fuse_handler
-    async def fallocate(self, fh: int, mode: int, start: int, length: int, ctx: Any) -> None:
+    async def fallocate(self, fh: int, mode: int, start: int, length: int, ctx: FuseCaller) -> None:
         """FALLOCATE, which reserves quota. The cluster allocates space when data is written."""
         end = start + length
         if not mode & PUNCH_HOLE:
@@ -928,7 +957,7 @@ class Operations(binding.Operations):
 
     @fuse_handler
     async def copy_file_range(
-        self, source: int, start: int, fh: int, at: int, length: int, ctx: Any
+        self, source: int, start: int, fh: int, at: int, length: int, ctx: FuseCaller
     ) -> int:
         """COPY_FILE_RANGE; the two files share the chunks afterwards."""
         ino = self.cache.open_inodes.inode(fh)
@@ -980,7 +1009,7 @@ class Operations(binding.Operations):
             await self._appends.drop_misplaced_pages(fh)
 
     @fuse_handler
-    async def syncfs(self, ctx: Any) -> None:
+    async def syncfs(self, ctx: FuseCaller) -> None:
         """SYNCFS: make all acknowledged changes durable, or fail within `SYNC_WAIT`."""
         self.idle_commits.disable()
         if self._fs.read_only or is_visitor(ctx.pid):  # A visitor only collects dirty pages.
@@ -1000,7 +1029,7 @@ class Operations(binding.Operations):
     # ------------------------------------------------------------------ directories
 
     @fuse_handler
-    async def opendir(self, ino: int, ctx: Any) -> int:
+    async def opendir(self, ino: int, ctx: FuseCaller) -> int:
         """OPENDIR."""
         try:
             if ino > TOP:
@@ -1021,7 +1050,7 @@ class Operations(binding.Operations):
         return self.cache.validity.listing_cache(self.cache.open_inodes.inode(handle))
 
     @fuse_handler
-    async def readdir(self, fh: int, start: int, token: Any) -> None:
+    async def readdir(self, fh: int, start: int, token: object) -> None:
         """READDIRPLUS, from the cookie `start` until the kernel's buffer is full."""
         await self._directories.read(fh, self.cache.open_inodes.inode(fh), start, token)
 

@@ -23,13 +23,13 @@ from dfs.client.filesystem import FileSystem
 from dfs.client.posix import privileges
 from dfs.errors import FsError
 from dfs.fuse.cache.invalidator import Invalidator
-from dfs.fuse.callers import Requester, read_proc, status_field, uid_of
+from dfs.fuse.callers import FuseCaller, read_proc, status_field, uid_of
 from dfs.volume import items
 
 CAP_FOWNER, CAP_FSETID = 3, 4  # bit numbers in a capability set of Linux
 
 
-def has_capability(ctx: Requester, capability: int) -> bool:
+def has_capability(ctx: FuseCaller, capability: int) -> bool:
     """Whether a caller has a capability in the user namespace of this process.
 
     A caller in a PID namespace that is not visible from here has it if it is known to be root.
@@ -52,8 +52,8 @@ class PrivilegeDropper:
         self,
         fs: FileSystem,
         invalidator: Invalidator,
-        capable: Callable[[Requester, int], bool],
-        groups_of: Callable[[Requester], Container[int]],
+        capable: Callable[[FuseCaller, int], bool],
+        groups_of: Callable[[FuseCaller], Container[int]],
         *,
         xattrs: bool,
     ) -> None:
@@ -78,7 +78,7 @@ class PrivilegeDropper:
                     self.unprivileged.discard(ino)
 
     async def drop(
-        self, ino: int, ctx: Requester | None, *, forced: bool = False, capability: bool = True
+        self, ino: int, ctx: FuseCaller | None, *, forced: bool = False, capability: bool = True
     ) -> bool:
         """Clear what a change by this caller must clear; return whether the file had privileges.
 
@@ -118,7 +118,7 @@ class PrivilegeDropper:
         self.unprivileged.add(ino)
         return True
 
-    async def before_write(self, ino: int, ctx: Requester | None, *, forced: bool) -> None:
+    async def before_write(self, ino: int, ctx: FuseCaller | None, *, forced: bool) -> None:
         """Call `drop` for a write; `ctx` is None for pages that the kernel writes back.
 
         Such pages may be older than capabilities that were set on this mount, so those stay. A
@@ -146,7 +146,7 @@ class PrivilegeDropper:
             if had_privileges:
                 self.unprivileged.discard(ino)
 
-    async def empty_setattr(self, ino: int, ctx: Requester, owner: int) -> None:
+    async def empty_setattr(self, ino: int, ctx: FuseCaller, owner: int) -> None:
         """Handle a SETATTR without fields, for a file of the user `owner`.
 
         The kernel sends one for `chown(-1, -1)`, and before a change of content that must clear

@@ -6,7 +6,6 @@ reply counts as a lookup, except `.` and `..`.
 """
 
 from collections.abc import Callable, Sequence
-from typing import Any
 
 from dfs.base.ids import HISTORY_INO
 from dfs.client.data.atimes import AccessTimes
@@ -51,7 +50,7 @@ class DirectoryReader:
         self._page = PAGE_FIRST  # entries that fit in the kernel's buffer, as seen last
         self.listings = LargeListings()
 
-    async def read(self, fh: int, ino: int, start: int, token: Any) -> None:
+    async def read(self, fh: int, ino: int, start: int, token: object) -> None:
         """Fill the buffer behind `token` from the cookie `start` on."""
         if not start and ino < HISTORY_INO:
             await self._fs.session.refresh(ino)  # The handle may be old, or have been rewound.
@@ -75,7 +74,7 @@ class DirectoryReader:
         else:
             await self._names(fh, start, token, self._add_name)
 
-    async def _cacheable(self, fh: int, ino: int, start: int, token: Any) -> None:
+    async def _cacheable(self, fh: int, ino: int, start: int, token: object) -> None:
         listing = self.listings.get(fh)
         if listing is None or self._add_name is None:
             await self._entries(fh, ino, start, token, None)
@@ -89,7 +88,7 @@ class DirectoryReader:
         fh: int,
         ino: int,
         start: int,
-        token: Any,
+        token: object,
         add_first: AddName | None,
         *,
         cacheable: bool = True,
@@ -131,7 +130,7 @@ class DirectoryReader:
             total += taken
             limit = max(PAGE_MIN, limit - taken)
 
-    async def _names(self, fh: int, start: int, token: Any, add_name: AddName) -> int:
+    async def _names(self, fh: int, start: int, token: object, add_name: AddName) -> int:
         """Entries without attributes; returns how many."""
         limit = self._page
         total = 0
@@ -149,7 +148,13 @@ class DirectoryReader:
                 return total
             limit = PAGE_MIN
 
-    def _done(self, fh: int, found: Sequence[tuple[Any, ...]], taken: int, before: int) -> bool:
+    def _done(
+        self,
+        fh: int,
+        found: Sequence[tuple[bytes, int, *tuple[object, ...]]],
+        taken: int,
+        before: int,
+    ) -> bool:
         """Record that `taken` entries of `found` fitted into the reply, after `before` others.
 
         Return whether the reply is full or the directory has ended.

@@ -11,9 +11,9 @@ import errno
 import functools
 import logging
 import types
-from collections.abc import Callable, Coroutine, Generator, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, TypeVar, cast
+from typing import TypeVar, cast
 
 import trio
 
@@ -22,7 +22,8 @@ from dfs.fuse.binding import FUSEError
 
 log = logging.getLogger(__name__)
 
-H = TypeVar("H", bound=Callable[..., Coroutine[Any, Any, Any]])
+T = TypeVar("T")
+H = TypeVar("H", bound=Callable[..., Awaitable[object]])
 # The handlers whose requests name an open file.
 HANDLE_OPERATIONS = frozenset(
     ("read", "write", "flush", "fsync", "fallocate", "lseek", "copy_file_range"),
@@ -49,20 +50,24 @@ def through_handle() -> Iterator[None]:
 
 @types.coroutine
 def first_wait(
-    coroutine: Coroutine[Any, Any, Any], before_wait: Callable[[], None]
-) -> Generator[Any, Any, Any]:
+    coroutine: Coroutine[object, object, T], before_wait: Callable[[], None]
+) -> Generator[object, object, T]:
     """COMPAT(0.4): await a coroutine, and call `before_wait` when it first blocks."""
     try:
         message = coroutine.send(None)
     except StopIteration as e:
-        return e.value
+        result: T = e.value
+        return result
     before_wait()
     return (yield from resume(coroutine, message))
 
 
 @types.coroutine
-def resume(coroutine: Coroutine[Any, Any, Any], message: Any) -> Generator[Any, Any, Any]:
+def resume(
+    coroutine: Coroutine[object, object, T], message: object
+) -> Generator[object, object, T]:
     """Await a coroutine that has already yielded `message` for the event loop (PEP 380)."""
+    result: T
     while True:
         try:
             answer = yield message
@@ -70,12 +75,14 @@ def resume(coroutine: Coroutine[Any, Any, Any], message: Any) -> Generator[Any, 
             try:
                 message = coroutine.throw(error)
             except StopIteration as e:
-                return e.value
+                result = e.value
+                return result
         else:
             try:
                 message = coroutine.send(answer)
             except StopIteration as e:
-                return e.value
+                result = e.value
+                return result
 
 
 def fuse_handler(handler: H) -> H:
@@ -83,7 +90,7 @@ def fuse_handler(handler: H) -> H:
     opened = handler.__name__ in HANDLE_OPERATIONS
 
     @functools.wraps(handler)
-    async def answer(*args: Any) -> Any:
+    async def answer(*args: object) -> object:
         try:
             return await handler(*args)
         except FUSEError:
@@ -102,5 +109,5 @@ def fuse_handler(handler: H) -> H:
     return cast("H", answer)
 
 
-def _short(args: Sequence[Any]) -> tuple[Any, ...]:
+def _short(args: Sequence[object]) -> tuple[object, ...]:
     return tuple(a if not isinstance(a, bytes) or len(a) < 300 else f"{len(a)} bytes" for a in args)

@@ -10,16 +10,18 @@ The mount cannot set new ACLs. Those that exist are shown so that only this grou
 """
 
 import stat
-from typing import Any
+from typing import Unpack
 
-from dfs.client.filesystem import Attr, Caller
+from dfs.client.filesystem import Attr, Caller, FileSystem
 from dfs.client.posix import acl
 from dfs.client.posix.attributes import without_privileges
 from dfs.client.posix.permissions import FilePermissions
 from dfs.fuse.binding import EntryAttributes, FileInfo
-from dfs.fuse.callers import Requester
+from dfs.fuse.cache.coherence import KernelCache
+from dfs.fuse.callers import FuseCaller, Requester
+from dfs.fuse.forms import ReplyForms, SetattrSelection
 from dfs.fuse.handlers.wrapper import fuse_handler
-from dfs.fuse.ids.mapped import MappedOperations
+from dfs.fuse.ids.mapped import MappedOperations, MappedOptions
 from dfs.volume import items
 
 OWNER, GROUP = 0o700, 0o070
@@ -67,20 +69,29 @@ class _WithGroupAndMode:
 
     update_mode = update_gid = True
 
-    def __init__(self, fields: Any) -> None:
+    def __init__(self, fields: SetattrSelection) -> None:
         self._fields = fields
         self.only_chmod = not (fields.update_uid or fields.update_gid)
 
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._fields, name)
+    def __getattr__(self, name: str) -> bool:
+        is_set: bool = getattr(self._fields, name)
+        return is_set
 
 
 class GroupedOperations(MappedOperations):
     """Handlers that show one group for all files."""
 
-    def __init__(self, *args: Any, group: int, **more: Any) -> None:
+    def __init__(
+        self,
+        fs: FileSystem,
+        cache: KernelCache,
+        forms: ReplyForms,
+        *,
+        group: int,
+        **more: Unpack[MappedOptions],
+    ) -> None:
         """Show `group` for all files; the other arguments are those of `MappedOperations`."""
-        super().__init__(*args, **more)
+        super().__init__(fs, cache, forms, **more)
         self.group = group
 
     def _fill(self, entry: EntryAttributes, attr: Attr) -> EntryAttributes:
@@ -98,10 +109,10 @@ class GroupedOperations(MappedOperations):
             uid, self.group, shared(mode), listed and _shared_acl(listed, mode, gid)
         )
 
-    def _member(self, ctx: Any, umask: int = 0) -> Requester:
+    def _member(self, ctx: FuseCaller, umask: int = 0) -> Requester:
         return Requester(ctx.uid, self.group, ctx.pid, umask)
 
-    async def _new(self, parent: int, mode: int, ctx: Any) -> tuple[int, Requester]:
+    async def _new(self, parent: int, mode: int, ctx: FuseCaller) -> tuple[int, Requester]:
         """Return the mode and the creator for a new inode."""
         key = items.xattr_key(parent, acl.DEFAULT)
         if await self._fs.session.peek(lambda txn: txn.get(key)) is not None:
@@ -110,11 +121,11 @@ class GroupedOperations(MappedOperations):
         mode &= ~self._umask(ctx)  # first, because it must not take the shared permissions away
         return shared(mode) if mode & GROUP else mode, self._member(ctx)
 
-    def _creator(self, ctx: Any) -> Caller:
+    def _creator(self, ctx: FuseCaller) -> Caller:
         return super()._creator(self._member(ctx))
 
     @fuse_handler
-    async def getxattr(self, ino: int, name: bytes, ctx: Any) -> bytes:
+    async def getxattr(self, ino: int, name: bytes, ctx: FuseCaller) -> bytes:
         """GETXATTR; an ACL gives the group the owner's permissions, as the mode does."""
         value = await super().getxattr(ino, name, ctx)
         if name != acl.ACCESS:
@@ -134,25 +145,27 @@ class GroupedOperations(MappedOperations):
 
     @fuse_handler
     async def mknod(
-        self, parent: int, name: bytes, mode: int, rdev: int, ctx: Any
+        self, parent: int, name: bytes, mode: int, rdev: int, ctx: FuseCaller
     ) -> EntryAttributes:
         """MKNOD."""
         mode, caller = await self._new(parent, mode, ctx)
         return await super().mknod(parent, name, mode, rdev, caller)
 
     @fuse_handler
-    async def mkdir(self, parent: int, name: bytes, mode: int, ctx: Any) -> EntryAttributes:
+    async def mkdir(self, parent: int, name: bytes, mode: int, ctx: FuseCaller) -> EntryAttributes:
         """MKDIR."""
         return await super().mkdir(parent, name, *await self._new(parent, mode, ctx))
 
     @fuse_handler
-    async def symlink(self, parent: int, name: bytes, target: bytes, ctx: Any) -> EntryAttributes:
+    async def symlink(
+        self, parent: int, name: bytes, target: bytes, ctx: FuseCaller
+    ) -> EntryAttributes:
         """SYMLINK."""
         return await super().symlink(parent, name, target, self._member(ctx))
 
     @fuse_handler
     async def create(
-        self, parent: int, name: bytes, mode: int, flags: int, ctx: Any
+        self, parent: int, name: bytes, mode: int, flags: int, ctx: FuseCaller
     ) -> tuple[FileInfo, EntryAttributes]:
         """CREATE."""
         mode, caller = await self._new(parent, mode, ctx)
@@ -160,7 +173,7 @@ class GroupedOperations(MappedOperations):
 
     @fuse_handler
     async def tmpfile(
-        self, parent: int, mode: int, flags: int, ctx: Any
+        self, parent: int, mode: int, flags: int, ctx: FuseCaller
     ) -> tuple[FileInfo, EntryAttributes]:
         """TMPFILE."""
         mode, caller = await self._new(parent, mode, ctx)
@@ -168,7 +181,12 @@ class GroupedOperations(MappedOperations):
 
     @fuse_handler
     async def setattr(
-        self, ino: int, attr: EntryAttributes, fields: Any, fh: Any, ctx: Any
+        self,
+        ino: int,
+        attr: EntryAttributes,
+        fields: SetattrSelection,
+        fh: int | None,
+        ctx: FuseCaller,
     ) -> EntryAttributes:
         """SETATTR."""
         if fields.update_mode or fields.update_uid or fields.update_gid:

@@ -6,16 +6,18 @@ requests.
 """
 
 from collections.abc import Callable, Container
-from typing import Any
+from typing import Unpack
 
 from dfs.base.idmap import IDENTITY, IdMap
-from dfs.client.filesystem import Attr, Caller
+from dfs.client.filesystem import Attr, Caller, FileSystem
 from dfs.client.posix import acl
 from dfs.client.posix.permissions import FilePermissions
 from dfs.fuse.binding import EntryAttributes, FileInfo
-from dfs.fuse.callers import Requester
+from dfs.fuse.cache.coherence import KernelCache
+from dfs.fuse.callers import FuseCaller, Requester
 from dfs.fuse.credentials import translated
-from dfs.fuse.handlers.operations import Operations
+from dfs.fuse.forms import ReplyForms, SetattrSelection
+from dfs.fuse.handlers.operations import HandlerOptions, Operations
 from dfs.fuse.handlers.wrapper import fuse_handler
 
 
@@ -30,21 +32,35 @@ class _Members:
         return isinstance(gid, int) and self._outward(gid) in self._groups
 
 
+class MappedOptions(HandlerOptions, total=False):
+    """The keyword arguments that the subclasses of `MappedOperations` pass on."""
+
+    uids: IdMap
+    gids: IdMap
+
+
 class MappedOperations(Operations):
     """Handlers that translate user and group IDs."""
 
     def __init__(
-        self, *args: Any, uids: IdMap = IDENTITY, gids: IdMap = IDENTITY, **more: Any
+        self,
+        fs: FileSystem,
+        cache: KernelCache,
+        forms: ReplyForms,
+        *,
+        uids: IdMap = IDENTITY,
+        gids: IdMap = IDENTITY,
+        **more: Unpack[HandlerOptions],
     ) -> None:
         """Translate with `uids` and `gids`; the other arguments are those of `Operations`."""
-        super().__init__(*args, **more)
+        super().__init__(fs, cache, forms, **more)
         self.uids = uids
         self.gids = gids
 
-    def _map_caller(self, ctx: Any) -> Requester:
+    def _map_caller(self, ctx: FuseCaller) -> Requester:
         return Requester(self.uids.inward(ctx.uid), self.gids.inward(ctx.gid), ctx.pid, ctx.umask)
 
-    def _creator(self, ctx: Any) -> Caller:
+    def _creator(self, ctx: FuseCaller) -> Caller:
         return super()._creator(self._map_caller(ctx))
 
     def _fill(self, entry: EntryAttributes, attr: Attr) -> EntryAttributes:
@@ -56,43 +72,50 @@ class MappedOperations(Operations):
     def _shown(self, permissions: FilePermissions) -> FilePermissions:
         return translated(permissions, self.uids.outward, self.gids.outward)
 
-    def _groups_of(self, ctx: Any) -> Container[int]:
+    def _groups_of(self, ctx: FuseCaller) -> Container[int]:
         return _Members(super()._groups_of(ctx), self.gids.outward)
 
     @fuse_handler
     async def mknod(
-        self, parent: int, name: bytes, mode: int, rdev: int, ctx: Any
+        self, parent: int, name: bytes, mode: int, rdev: int, ctx: FuseCaller
     ) -> EntryAttributes:
         """MKNOD."""
         return await super().mknod(parent, name, mode, rdev, self._map_caller(ctx))
 
     @fuse_handler
-    async def mkdir(self, parent: int, name: bytes, mode: int, ctx: Any) -> EntryAttributes:
+    async def mkdir(self, parent: int, name: bytes, mode: int, ctx: FuseCaller) -> EntryAttributes:
         """MKDIR."""
         return await super().mkdir(parent, name, mode, self._map_caller(ctx))
 
     @fuse_handler
-    async def symlink(self, parent: int, name: bytes, target: bytes, ctx: Any) -> EntryAttributes:
+    async def symlink(
+        self, parent: int, name: bytes, target: bytes, ctx: FuseCaller
+    ) -> EntryAttributes:
         """SYMLINK."""
         return await super().symlink(parent, name, target, self._map_caller(ctx))
 
     @fuse_handler
     async def create(
-        self, parent: int, name: bytes, mode: int, flags: int, ctx: Any
+        self, parent: int, name: bytes, mode: int, flags: int, ctx: FuseCaller
     ) -> tuple[FileInfo, EntryAttributes]:
         """CREATE."""
         return await super().create(parent, name, mode, flags, self._map_caller(ctx))
 
     @fuse_handler
     async def tmpfile(
-        self, parent: int, mode: int, flags: int, ctx: Any
+        self, parent: int, mode: int, flags: int, ctx: FuseCaller
     ) -> tuple[FileInfo, EntryAttributes]:
         """TMPFILE."""
         return await super().tmpfile(parent, mode, flags, self._map_caller(ctx))
 
     @fuse_handler
     async def setattr(
-        self, ino: int, attr: EntryAttributes, fields: Any, fh: Any, ctx: Any
+        self,
+        ino: int,
+        attr: EntryAttributes,
+        fields: SetattrSelection,
+        fh: int | None,
+        ctx: FuseCaller,
     ) -> EntryAttributes:
         """SETATTR; `chown` passes the machine's IDs."""
         if fields.update_uid:
@@ -102,7 +125,7 @@ class MappedOperations(Operations):
         return await super().setattr(ino, attr, fields, fh, ctx)
 
     @fuse_handler
-    async def getxattr(self, ino: int, name: bytes, ctx: Any) -> bytes:
+    async def getxattr(self, ino: int, name: bytes, ctx: FuseCaller) -> bytes:
         """GETXATTR."""
         value = await super().getxattr(ino, name, ctx)
         if name in (acl.ACCESS, acl.DEFAULT):
@@ -116,7 +139,9 @@ class MappedOperations(Operations):
             self.cache.shown_acls.add(acl.with_ids(value, self.uids.inward, self.gids.inward))
 
     @fuse_handler
-    async def setxattr(self, ino: int, name: bytes, value: bytes, ctx: Any, flags: int = 0) -> None:
+    async def setxattr(
+        self, ino: int, name: bytes, value: bytes, ctx: FuseCaller, flags: int = 0
+    ) -> None:
         """SETXATTR."""
         if self.enable_acl and name in (acl.ACCESS, acl.DEFAULT):
             value = acl.with_ids(value, self.uids.inward, self.gids.inward)

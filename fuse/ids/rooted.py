@@ -9,8 +9,8 @@ deleted, all requests get ESTALE, even if a new directory has the same name.
 """
 
 import errno
-from collections.abc import Callable, Coroutine
-from typing import Any, cast
+from collections.abc import Awaitable, Callable
+from typing import cast
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.filesystem import Attr, FileSystem
@@ -56,16 +56,16 @@ def rooted(kind: type[Operations], folder: int) -> Callable[..., Operations]:
             entry.st_ino = ROOT_INO
         return entry
 
-    def translated(name: str) -> Callable[..., Coroutine[Any, Any, Any]]:
-        handler = getattr(kind, name)
+    def translated(name: str) -> Callable[..., Awaitable[object]]:
+        handler: Callable[..., Awaitable[object]] = getattr(kind, name)
         places = _INODES[name]
 
-        def handle(self: Operations, *args: Any) -> Coroutine[Any, Any, Any]:
+        def handle(self: Operations, *args: object) -> Awaitable[object]:
             inside = list(args)
             for place in places:
                 if inside[place] == ROOT_INO:
                     inside[place] = folder
-            return cast("Coroutine[Any, Any, Any]", handler(self, *inside))
+            return handler(self, *inside)
 
         return handle
 

@@ -13,22 +13,24 @@ machine's IDs, whereas an `Attr` has the volume's IDs. `inward` maps the former 
 import errno
 import os
 import stat
-from typing import Any
+from typing import Unpack
 
-from dfs.client.filesystem import Attr, Caller
+from dfs.client.filesystem import Attr, Caller, FileSystem
 from dfs.client.posix import acl
 from dfs.client.posix.attributes import S_ISGID, fs_error
 from dfs.client.posix.namespace import RENAME_EXCHANGE
 from dfs.errors import FsError
 from dfs.fuse.binding import EntryAttributes, FileInfo
+from dfs.fuse.cache.coherence import KernelCache
 from dfs.fuse.cache.failed_lookups import LOOKUP_FAILURES, errno_of
 from dfs.fuse.cache.pages.kept_pages import is_delivery
-from dfs.fuse.callers import Requester
+from dfs.fuse.callers import FuseCaller, Requester
 from dfs.fuse.credentials import CallerCredentials
+from dfs.fuse.forms import ReplyForms, SetattrSelection
 from dfs.fuse.handlers.file_handles import DOTS
 from dfs.fuse.handlers.operations import EXEC, KEEP_SET_GID
 from dfs.fuse.handlers.wrapper import fuse_handler
-from dfs.fuse.ids.mapped import MappedOperations
+from dfs.fuse.ids.mapped import MappedOperations, MappedOptions
 from dfs.fuse.processes.visitor import is_visitor
 
 R, W, X = 4, 2, 1  # the permission bits for read, write, and execute or search
@@ -41,9 +43,17 @@ class SquashedOperations(MappedOperations):
 
     idmappable = False  # each request must say whether it is root's
 
-    def __init__(self, *args: Any, anonymous: Caller, **more: Any) -> None:
+    def __init__(
+        self,
+        fs: FileSystem,
+        cache: KernelCache,
+        forms: ReplyForms,
+        *,
+        anonymous: Caller,
+        **more: Unpack[MappedOptions],
+    ) -> None:
         """Map root to `anonymous`, which has the machine's IDs."""
-        super().__init__(*args, **more)
+        super().__init__(fs, cache, forms, **more)
         self.anonymous = anonymous
         self._refused: dict[int, int] = {}  # thread of root -> inode whose name it may not see
 
@@ -55,13 +65,13 @@ class SquashedOperations(MappedOperations):
         uid, gid = self.anonymous
         return Caller(self.uids.inward(uid), self.gids.inward(gid))
 
-    def _squashed(self, ctx: Any) -> Requester:
+    def _squashed(self, ctx: FuseCaller) -> Requester:
         return Requester(*self.anonymous, ctx.pid, ctx.umask)
 
-    def _capable(self, ctx: Any, capability: int) -> bool:
+    def _capable(self, ctx: FuseCaller, capability: int) -> bool:
         return ctx.uid != 0 and super()._capable(ctx, capability)
 
-    def _credentials(self, ctx: Any) -> CallerCredentials:
+    def _credentials(self, ctx: FuseCaller) -> CallerCredentials:
         if ctx.uid and (ctx.uid, ctx.gid) != self.anonymous:  # Some handlers have squashed `ctx`.
             return super()._credentials(ctx)
         return CallerCredentials(self.anonymous.uid, frozenset({self.anonymous.gid}))
@@ -113,7 +123,7 @@ class SquashedOperations(MappedOperations):
     # ------------------------------------------------------------------ names
 
     @fuse_handler
-    async def lookup(self, parent: int, name: bytes, ctx: Any) -> EntryAttributes:
+    async def lookup(self, parent: int, name: bytes, ctx: FuseCaller) -> EntryAttributes:
         """LOOKUP.
 
         If a lookup fails, the kernel drops the cached name, and other users see their open file or
@@ -145,7 +155,7 @@ class SquashedOperations(MappedOperations):
 
     @fuse_handler
     async def mknod(
-        self, parent: int, name: bytes, mode: int, rdev: int, ctx: Any
+        self, parent: int, name: bytes, mode: int, rdev: int, ctx: FuseCaller
     ) -> EntryAttributes:
         """MKNOD."""
         if not ctx.uid:
@@ -156,7 +166,7 @@ class SquashedOperations(MappedOperations):
         return await super().mknod(parent, name, mode, rdev, ctx)
 
     @fuse_handler
-    async def mkdir(self, parent: int, name: bytes, mode: int, ctx: Any) -> EntryAttributes:
+    async def mkdir(self, parent: int, name: bytes, mode: int, ctx: FuseCaller) -> EntryAttributes:
         """MKDIR."""
         if not ctx.uid:
             await self._check(parent, W | X)
@@ -164,7 +174,9 @@ class SquashedOperations(MappedOperations):
         return await super().mkdir(parent, name, mode, ctx)
 
     @fuse_handler
-    async def symlink(self, parent: int, name: bytes, target: bytes, ctx: Any) -> EntryAttributes:
+    async def symlink(
+        self, parent: int, name: bytes, target: bytes, ctx: FuseCaller
+    ) -> EntryAttributes:
         """SYMLINK."""
         if not ctx.uid:
             await self._check(parent, W | X)
@@ -172,7 +184,7 @@ class SquashedOperations(MappedOperations):
         return await super().symlink(parent, name, target, ctx)
 
     @fuse_handler
-    async def link(self, ino: int, parent: int, name: bytes, ctx: Any) -> EntryAttributes:
+    async def link(self, ino: int, parent: int, name: bytes, ctx: FuseCaller) -> EntryAttributes:
         """LINK."""
         if not ctx.uid:
             await self._check_path(ino)
@@ -180,21 +192,21 @@ class SquashedOperations(MappedOperations):
         return await super().link(ino, parent, name, ctx)
 
     @fuse_handler
-    async def readlink(self, ino: int, ctx: Any) -> bytes:
+    async def readlink(self, ino: int, ctx: FuseCaller) -> bytes:
         """READLINK."""
         if not ctx.uid:
             await self._check_path(ino)
         return await super().readlink(ino, ctx)
 
     @fuse_handler
-    async def unlink(self, parent: int, name: bytes, ctx: Any) -> None:
+    async def unlink(self, parent: int, name: bytes, ctx: FuseCaller) -> None:
         """UNLINK."""
         if not ctx.uid:
             await self._check_removal(parent, name)
         await super().unlink(parent, name, ctx)
 
     @fuse_handler
-    async def rmdir(self, parent: int, name: bytes, ctx: Any) -> None:
+    async def rmdir(self, parent: int, name: bytes, ctx: FuseCaller) -> None:
         """RMDIR."""
         if not ctx.uid:
             await self._check_removal(parent, name)
@@ -202,7 +214,13 @@ class SquashedOperations(MappedOperations):
 
     @fuse_handler
     async def rename(
-        self, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int, ctx: Any
+        self,
+        parent: int,
+        name: bytes,
+        new_parent: int,
+        new_name: bytes,
+        flags: int,
+        ctx: FuseCaller,
     ) -> None:
         """RENAME and RENAME2."""
         if not ctx.uid:
@@ -218,7 +236,9 @@ class SquashedOperations(MappedOperations):
     # ------------------------------------------------------------------ attributes
 
     @fuse_handler
-    async def getattr(self, ino: int, ctx: Any, opened: bool | None = None) -> EntryAttributes:
+    async def getattr(
+        self, ino: int, ctx: FuseCaller, opened: bool | None = None
+    ) -> EntryAttributes:
         """GETATTR; it fails once after a lookup that root was not allowed to make."""
         if self._refused and self._refused.pop(ctx.pid, 0) == ino:
             raise fs_error(errno.EACCES)
@@ -226,7 +246,12 @@ class SquashedOperations(MappedOperations):
 
     @fuse_handler
     async def setattr(
-        self, ino: int, attr: EntryAttributes, fields: Any, fh: Any, ctx: Any
+        self,
+        ino: int,
+        attr: EntryAttributes,
+        fields: SetattrSelection,
+        fh: int | None,
+        ctx: FuseCaller,
     ) -> EntryAttributes:
         """SETATTR."""
         if not ctx.uid and not is_delivery(attr, fields):
@@ -238,7 +263,9 @@ class SquashedOperations(MappedOperations):
                 await self._check_times(ino, attr, fields)
         return await super().setattr(ino, attr, fields, fh, ctx)
 
-    async def _check_new_owner(self, now: Attr, attr: EntryAttributes, fields: Any) -> None:
+    async def _check_new_owner(
+        self, now: Attr, attr: EntryAttributes, fields: SetattrSelection
+    ) -> None:
         """Raise EPERM for a forbidden `chown`; drop set-group-ID if the file has another group.
 
         `now` has the file's current attributes, and `attr` has the requested ones.
@@ -250,7 +277,7 @@ class SquashedOperations(MappedOperations):
         if fields.update_mode and not now.is_dir and now.gid != self._me.gid:
             attr.st_mode &= ~S_ISGID
 
-    async def _check_times(self, ino: int, attr: EntryAttributes, fields: Any) -> None:
+    async def _check_times(self, ino: int, attr: EntryAttributes, fields: SetattrSelection) -> None:
         """Check a change of times; write access suffices for "now", which arrives as a time."""
         times = [attr.st_atime_ns] if fields.update_atime else []
         times += [attr.st_mtime_ns] if fields.update_mtime else []
@@ -263,7 +290,7 @@ class SquashedOperations(MappedOperations):
             await self._check_owner(ino)
 
     @fuse_handler
-    async def getxattr(self, ino: int, name: bytes, ctx: Any) -> bytes:
+    async def getxattr(self, ino: int, name: bytes, ctx: FuseCaller) -> bytes:
         """GETXATTR; system attributes are not checked, since the kernel reads those for itself."""
         if self.xattrs and not ctx.uid and name.startswith((b"user.", b"trusted.")):
             await self._check(ino, R)
@@ -280,7 +307,9 @@ class SquashedOperations(MappedOperations):
             raise fs_error(errno.EPERM)
 
     @fuse_handler
-    async def setxattr(self, ino: int, name: bytes, value: bytes, ctx: Any, flags: int = 0) -> None:
+    async def setxattr(
+        self, ino: int, name: bytes, value: bytes, ctx: FuseCaller, flags: int = 0
+    ) -> None:
         """SETXATTR."""
         self._xattrs.require_served(name)
         if not ctx.uid:
@@ -291,7 +320,7 @@ class SquashedOperations(MappedOperations):
         await super().setxattr(ino, name, value, ctx, flags)
 
     @fuse_handler
-    async def removexattr(self, ino: int, name: bytes, ctx: Any) -> None:
+    async def removexattr(self, ino: int, name: bytes, ctx: FuseCaller) -> None:
         """REMOVEXATTR."""
         self._xattrs.require_served(name)
         if not ctx.uid:
@@ -301,7 +330,7 @@ class SquashedOperations(MappedOperations):
     # ------------------------------------------------------------------ files and directories
 
     @fuse_handler
-    async def open(self, ino: int, flags: int, ctx: Any) -> FileInfo:
+    async def open(self, ino: int, flags: int, ctx: FuseCaller) -> FileInfo:
         """OPEN."""
         self._refused.pop(ctx.pid, None)
         if not ctx.uid and not await self._is_gone(ino):
@@ -326,7 +355,7 @@ class SquashedOperations(MappedOperations):
 
     @fuse_handler
     async def create(
-        self, parent: int, name: bytes, mode: int, flags: int, ctx: Any
+        self, parent: int, name: bytes, mode: int, flags: int, ctx: FuseCaller
     ) -> tuple[FileInfo, EntryAttributes]:
         """CREATE."""
         if not ctx.uid:
@@ -336,7 +365,7 @@ class SquashedOperations(MappedOperations):
 
     @fuse_handler
     async def tmpfile(
-        self, parent: int, mode: int, flags: int, ctx: Any
+        self, parent: int, mode: int, flags: int, ctx: FuseCaller
     ) -> tuple[FileInfo, EntryAttributes]:
         """TMPFILE."""
         if not ctx.uid:
@@ -345,7 +374,7 @@ class SquashedOperations(MappedOperations):
         return await super().tmpfile(parent, mode, flags, ctx)
 
     @fuse_handler
-    async def opendir(self, ino: int, ctx: Any) -> int:
+    async def opendir(self, ino: int, ctx: FuseCaller) -> int:
         """OPENDIR; the mount's own helper may open the root, to call syncfs(2)."""
         self._refused.pop(ctx.pid, None)
         if not ctx.uid:

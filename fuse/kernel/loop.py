@@ -36,7 +36,6 @@ from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from time import perf_counter
-from typing import Any
 
 import trio
 
@@ -359,7 +358,7 @@ class RequestLoop:
     async def _wait_for_turn(self, me: trio.lowlevel.Task) -> None:
         """Sleep until `_hand_over_listener` makes this worker the listener, or the loop ends."""
 
-        def abort(_: Any) -> trio.lowlevel.Abort:
+        def abort(_: object) -> trio.lowlevel.Abort:
             self._idle_workers.remove(me)
             return trio.lowlevel.Abort.SUCCEEDED
 

@@ -2,9 +2,9 @@
 
 import os
 from functools import lru_cache
-from typing import Any
 
 from dfs.fuse import protocol as wire
+from dfs.fuse.binding import EntryAttributes, FileInfo, StatvfsData
 from dfs.fuse.forms import ReplyForms
 
 NS = 1_000_000_000
@@ -58,7 +58,7 @@ def _valid(seconds: float) -> tuple[int, int]:
     return whole, int((seconds - whole) * NS) if seconds != whole else 0
 
 
-def entry(of: Any) -> bytes:
+def entry(of: EntryAttributes | ReplyAttributes) -> bytes:
     """Encode `fuse_entry_out`, which gives the kernel a reference unless the inode is 0."""
     ino = of.st_ino
     if not ino:
@@ -75,7 +75,7 @@ def entry(of: Any) -> bytes:
     )  # fmt: skip
 
 
-def attributes(of: Any) -> bytes:
+def attributes(of: EntryAttributes | ReplyAttributes) -> bytes:
     """`fuse_attr_out`."""
     valid, valid_ns = _valid(of.attr_timeout)
     atime, atime_ns = divmod(of.st_atime_ns, NS)
@@ -88,7 +88,7 @@ def attributes(of: Any) -> bytes:
     )  # fmt: skip
 
 
-def statx(of: Any, birth: int) -> bytes:
+def statx(of: EntryAttributes | ReplyAttributes, birth: int) -> bytes:
     """`fuse_statx_out`: attributes, and the time at which the inode was made."""
     valid, valid_ns = _valid(of.attr_timeout)
     times = (of.st_atime_ns, birth, of.st_ctime_ns, of.st_mtime_ns)
@@ -100,7 +100,9 @@ def statx(of: Any, birth: int) -> bytes:
     )  # fmt: skip
 
 
-def add_entry(page: DirectoryPage, name: bytes, of: Any, cookie: int) -> bool:
+def add_entry(
+    page: DirectoryPage, name: bytes, of: EntryAttributes | ReplyAttributes, cookie: int
+) -> bool:
     """Add an entry with attributes to a page; return False if it does not fit."""
     length = len(name)
     remaining = page.room - _ENTRY_SIZE - (length + 7 & ~7)
@@ -142,7 +144,7 @@ def add_name(page: DirectoryPage, name: bytes, ino: int, kind: int, cookie: int)
     return True
 
 
-def opened(info: Any) -> bytes:
+def opened(info: FileInfo) -> bytes:
     """`fuse_open_out` of a pyfuse3 `FileInfo`."""
     flags = wire.OPEN_KEEP_CACHE if info.keep_cache else 0
     if info.direct_io:
@@ -152,7 +154,7 @@ def opened(info: Any) -> bytes:
     return wire.OPEN_OUT.pack(info.fh, flags)
 
 
-def statfs(of: Any) -> bytes:
+def statfs(of: StatvfsData) -> bytes:
     """`fuse_statfs_out` of a pyfuse3 `StatvfsData`."""
     return wire.STATFS_OUT.pack(
         of.f_blocks, of.f_bfree, of.f_bavail, of.f_files, of.f_ffree,

@@ -7,7 +7,7 @@ memory. Each method therefore decodes and copies all that it needs before its fi
 import errno
 import fcntl
 import logging
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from functools import lru_cache
 from typing import Any, TypeVar
@@ -427,7 +427,7 @@ class RequestDecoder:
 
     # ------------------------------------------------------------------ locks
 
-    async def _call_locks(self, work: Coroutine[Any, Any, T]) -> T:
+    async def _call_locks(self, work: Awaitable[T]) -> T:
         """Await a method of `MountLocks`, with the error mapping of a handler."""
         try:
             return await work
@@ -458,7 +458,7 @@ class RequestDecoder:
             raise FUSEError(errno.ENOSYS)
         flock = bool(flags & wire.LOCK_FLOCK)
 
-        def attempt() -> Coroutine[Any, Any, None]:
+        def attempt() -> Awaitable[None]:
             return locks.set(head[NODE], handle, owner, KernelLock(*lock), flock=flock, wait=wait)
 
         await self._call_locks(wait_for_lock(attempt, head[PID]) if wait else attempt())

@@ -4,7 +4,6 @@ import inspect
 import select
 from collections.abc import Awaitable, Callable, Collection
 from pathlib import Path
-from typing import Any
 
 import pyfuse3
 import trio
@@ -60,8 +59,8 @@ class LibfuseTransport(FuseTransport):
         """Return a proxy for the handlers that counts the running ones; pyfuse3 does not say."""
         callers = operations.killed_callers
 
-        def counting(handler: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
-            async def run(*args: Any) -> Any:
+        def counting(handler: Callable[..., Awaitable[object]]) -> Callable[..., Awaitable[object]]:
+            async def run(*args: object) -> object:
                 self._running += 1
                 try:
                     # Requests on an open handle, such as READ, do not name their caller here.

@@ -22,7 +22,6 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from itertools import takewhile
 from struct import Struct
-from typing import Any
 
 from dfs.base.codec import Buffer, pack, unpack
 from dfs.client.data.writing.write_errors import LossAudience
@@ -37,6 +36,9 @@ from dfs.fuse.survive.record_kinds import RecordKind
 from dfs.volume.items import ENTRY, inode_key
 
 log = logging.getLogger(__name__)
+
+# A logged operation: its `oldest`, the ranges that it has read, and the items that it changes.
+_Operation = tuple[int, object, Sequence[tuple[bytes, bytes | None]]]
 
 _WRITE, _OPERATION, _BATCH_SENT = RecordKind.WRITE, RecordKind.OPERATION, RecordKind.BATCH_SENT
 _APPEND_COMMIT, _DATA_COMMIT = RecordKind.APPEND_COMMIT, RecordKind.DATA_COMMIT
@@ -289,7 +291,7 @@ class LoggedChanges(ChangeRecorder):
 
 
 def _report_losses(
-    fs: FileSystem, operations: Sequence[tuple[int, Any]], durable: int, written: set[int]
+    fs: FileSystem, operations: Sequence[tuple[int, _Operation]], durable: int, written: set[int]
 ) -> bool:
     """Report the operations after number `durable` and these files; False if there are none."""
     errors = fs.files.errors

@@ -20,7 +20,6 @@ import sys
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from struct import Struct
-from typing import Any
 
 import trio
 
@@ -90,7 +89,7 @@ class MountRecovery:
     def wrap_factory(self, make: Callable[..., FileSystem]) -> Callable[..., FileSystem]:
         """A factory whose `FileSystem` records its changes and has the inherited files open."""
 
-        def make_recorded(*args: Any, **options: Any) -> FileSystem:
+        def make_recorded(*args: object, **options: object) -> FileSystem:
             fs = make(*args, recorder=self._changes, purge_after=self._restored, **options)
             LoggedLosses(self.log, fs.files.errors)
             self._crashes = LoggedCrashes(self.log, fs)

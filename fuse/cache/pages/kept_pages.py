@@ -24,7 +24,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import Any
 
 import trio
 
@@ -33,6 +32,7 @@ from dfs.errors import DfsError
 from dfs.fuse.binding import EntryAttributes, FUSEError
 from dfs.fuse.cache.invalidator import Invalidator
 from dfs.fuse.cache.outdated import OutdatedInodes, Permissions
+from dfs.fuse.forms import SetattrSelection
 from dfs.fuse.processes.prober import StatProber
 
 log = logging.getLogger(__name__)
@@ -48,7 +48,7 @@ MAX_CLOSED = 1000  # files whose pages are kept although they have no writer
 HELPER_IDLE = 60.0  # seconds after which an unused helper ends
 
 
-def is_delivery(attr: EntryAttributes, fields: Any) -> bool:
+def is_delivery(attr: EntryAttributes, fields: SetattrSelection) -> bool:
     """Return whether a SETATTR comes from the helper of `KeptPages`."""
     return bool(
         fields.update_atime and not fields.update_mtime and attr.st_atime_ns == DELIVERY_ATIME

@@ -4,6 +4,7 @@ import json
 import subprocess
 import sys
 from argparse import Namespace
+from typing import get_type_hints
 
 import pytest
 import trio
@@ -16,6 +17,7 @@ from dfs.csi.refusal import Refused
 from dfs.csi.requests import VolumeAccess
 from dfs.errors import ConfigError, InvalidArgument
 from dfs.fuse import program
+from dfs.fuse.arguments import MountArguments
 from dfs.mounts.fstab import program_arguments
 from dfs.mounts.mount_options import CONFLICTS, MOUNT_OPTIONS
 from dfs.mountservice import dockervolume
@@ -221,3 +223,16 @@ def test_an_empty_cache_dir_overrides_the_file(started, tmp_path):
 def test_the_table_is_cheap_to_import():
     code = "import sys, dfs.mounts.fstab; print({'click', 'trio'} & {*sys.modules})"
     assert subprocess.check_output([sys.executable, "-c", code], text=True) == "set()\n"
+
+
+def test_the_parsed_arguments_have_the_type_of_each_option():
+    def kind(option):
+        if option.is_switch:
+            return bool | None if option.passes_negative else bool
+        value = int if option.bounds else str
+        if option.multiple:
+            return list[value]
+        return value | None if option.default is None else value
+
+    declared = get_type_hints(MountArguments)
+    assert {key: declared.get(key) for key in BY_KEY} == {o.key: kind(o) for o in MOUNT_OPTIONS}

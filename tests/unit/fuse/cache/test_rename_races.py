@@ -143,7 +143,7 @@ async def test_a_rename_starts_again_if_its_old_name_was_cached_under_a_lease_th
         for name in (b"a", b"b", b"c", b"d", b"job"):
             await write_file(fs, 1, name, b"x")
         with trio.fail_after(5):
-            while not fs.session.commits_locally:
+            while not fs.session.rights().writable:
                 await fs.session.refresh()
         operations = handlers(fs, RecordingInvalidator())
         assert (await operations.lookup(*OLD, CALLER)).entry_timeout

@@ -41,7 +41,7 @@ async def delegated(expire, expires=True, may_notify=None):
         for n in range(5):
             await write_file(fs, ROOT_INO, b"f%d" % n, b"x")
         with trio.fail_after(5):
-            while not fs.session.commits_locally:
+            while not fs.session.rights().writable:
                 await fs.session.refresh()
         known = CacheValidity(fs.session, expire, lambda: expires, may_notify=may_notify)
         nursery.start_soon(known.run)
@@ -55,7 +55,7 @@ async def test_a_recall_expires_attributes_before_the_return_and_then_the_names(
     async with delegated(lambda names: sent.append((set(names), held()))) as (leader, fs, known):
 
         def held():
-            return fs.session.commits_locally
+            return fs.session.rights().writable
 
         assert LEASE_SECONDS - 2 < known.for_entry(ROOT_INO, b"f1", 7) <= LEASE_SECONDS
         assert LEASE_SECONDS - 2 < known.for_entry(ROOT_INO, b"none", 0) <= LEASE_SECONDS

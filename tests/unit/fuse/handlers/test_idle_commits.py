@@ -23,7 +23,7 @@ async def leased_mount(*, idle_commits=True):
         for n in range(5):
             await write_file(fs, 1, b"f%d" % n, b"x")
         with trio.fail_after(5):
-            while not fs.session.commits_locally:
+            while not fs.session.rights().writable:
                 await fs.session.refresh()
         await fs.sync()
         operations = handlers(fs, RecordingInvalidator())

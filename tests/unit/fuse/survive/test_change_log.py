@@ -166,7 +166,7 @@ async def test_an_append_contained_in_a_logged_operation_is_not_repeated(
             await fs.append(handle, line)
         leader.volumes[VOLUME].close(other.session.sid)
         with trio.fail_after(1):
-            while not fs.session.commits_locally:
+            while not fs.session.rights().writable:
                 await fs.session.refresh()
         assert fs.files.is_dirty(ino)
 

@@ -26,7 +26,7 @@ async def leased_file(mode, flags):
         for n in range(5):
             ino = await write_file(fs, 1, b"f%d" % n, b"old")
         with trio.fail_after(5):
-            while not fs.session.commits_locally:
+            while not fs.session.rights().writable:
                 await fs.session.refresh()
         operations = handlers(fs, RecordingInvalidator())
         handle = (await operations.open(ino, flags, CALLER)).fh

@@ -65,7 +65,9 @@ async def test_dirty_pages_are_committed_before_their_file_gets_a_new_name(how, 
 
 
 def refuse_next_write(fs, ino):
-    fs.files.table.files[ino].error = FsError("a background commit has failed", errno.ESTALE)
+    fs.files.table.files[ino].failures.write_back_failed(
+        FsError("a background commit has failed", errno.ESTALE)
+    )
 
 
 @pytest.mark.parametrize("earlier", [False, True])

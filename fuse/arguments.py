@@ -1,0 +1,119 @@
+"""The command line of `python -m fuse`."""
+
+import argparse
+import os
+from dataclasses import dataclass
+from functools import partial
+
+from dfs.fuse.transport import default_transport
+from dfs.mounts.mount_options import MOUNT_OPTIONS
+
+
+@dataclass(kw_only=True)
+class MountArguments:
+    """The parsed command line. `python -m fuse --help` explains the fields."""
+
+    cluster: str
+    volume: str
+    folder: str
+    mountpoint: str
+    log: str | None
+    sessions: str | None
+    held: str | None
+    verbose: bool
+    ready_fd: int | None
+    foreground: bool
+    daemon: bool
+
+    # These are the `MOUNT_OPTIONS`. A test compares their names and types with that table.
+    read_only: bool
+    at: str | None
+    exclusive: bool
+    writeback_cache: bool
+    durable_close: bool
+    hard: bool
+    after_conflict: str
+    xattrs: bool | None
+    acls: bool | None
+    relatime: bool
+    survive: bool
+    noexec: bool
+    dev: bool
+    suid: bool
+    hide_snapshots: bool
+    require_encryption: bool
+    root_squash: bool
+    anon: str
+    map_uid: list[str]
+    map_gid: list[str]
+    gid: int | None
+    transport: str
+    metrics: str | None
+    cache: int
+    cache_dir: str | None
+    cache_size: str | None
+    source: str | None
+
+
+def _add_mount_options(parser: argparse.ArgumentParser) -> None:
+    # A second access mode is a usage error (status 2).  `mount` reports the other conflicts.
+    access_modes = parser.add_mutually_exclusive_group()
+    for option in MOUNT_OPTIONS:
+        group = access_modes if option.name in ("read-only", "at", "exclusive") else parser
+        add = partial(group.add_argument, f"--{option.name}", help=option.help_with_default)
+        if option.passes_negative:
+            add(action=argparse.BooleanOptionalAction)
+        elif option.is_switch:
+            add(action="store_true")
+        else:
+            add(
+                action="append" if option.multiple else "store",
+                default=[] if option.multiple else option.default,
+                type=int if option.bounds else str,
+                choices=option.choices or None,
+                metavar=option.metavar or None,
+            )
+    parser.set_defaults(transport=default_transport())
+
+
+def parse(argv: list[str] | None = None) -> MountArguments:
+    """Parse the command line."""
+    parser = argparse.ArgumentParser(prog="python -m fuse", description="Mount a dfs volume.")
+    parser.add_argument(
+        "--cluster",
+        default=os.environ.get("DFS_CLUSTER", "cluster.json"),
+        metavar="FILE",
+        help="cluster file (default: $DFS_CLUSTER or cluster.json)",
+    )
+    parser.add_argument("--volume", required=True, metavar="NAME")
+    parser.add_argument(
+        "--folder",
+        default="/",
+        metavar="PATH",
+        help="mount only this directory of the volume (default: /)",
+    )
+    _add_mount_options(parser)
+    parser.add_argument(
+        "--log", metavar="FILE", help="write the log to this file instead of stderr"
+    )
+    parser.add_argument(
+        "--sessions",
+        metavar="DIR",
+        help=(
+            "record the session in this directory, so that a mount after a crash can take it over"
+            " at once"
+        ),
+    )
+    parser.add_argument("--held", help=argparse.SUPPRESS)  # by `dfs.fuse.survive.supervisor`
+    parser.add_argument("--verbose", action="store_true")
+    parser.add_argument(
+        "--ready-fd",
+        type=int,
+        metavar="N",
+        help="write one line to this file descriptor when the volume is mounted",
+    )
+    group = parser.add_mutually_exclusive_group()
+    group.add_argument("--foreground", action="store_true", help="stay in the foreground (default)")
+    group.add_argument("--daemon", action="store_true", help="go to the background once mounted")
+    parser.add_argument("mountpoint", metavar="MOUNTPOINT")
+    return MountArguments(**vars(parser.parse_args(argv)))
