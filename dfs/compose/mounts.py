@@ -14,6 +14,8 @@ from dfs.compose.coordinator import PartialFlush
 from dfs.errors import DfsError, NoQuorum, from_wire
 from dfs.monitor.replicas import TIMEOUT
 from dfs.monitor.volumes import SESSION_TIMEOUT
+from dfs.rpc import calls
+from dfs.wire.methods import session_rpc, volume_rpc
 
 PARALLEL = 16  # volumes
 
@@ -51,19 +53,25 @@ async def _flush_volume(cluster: Cluster, volume: bytes) -> dict[str, bool]:
     router = VolumeRouter(cluster, volume)
 
     async def find_leader() -> int:  # A question about an old flush names it.
-        reply = await router.ask_any("vol.flush", (volume, 1), timeout=TIMEOUT, waits=LEADER_WAIT)
-        return int(reply[-1])
+        request = session_rpc.FlushRequest(volume=volume, call=1)
+        reply = await router.ask_any(session_rpc.FLUSH, request, timeout=TIMEOUT, waits=LEADER_WAIT)
+        return reply.leader
 
     leader = await find_leader()  # Only the leader knows the sessions. Other replicas report none.
     address = cluster.get_map().node(leader).metadata_addr
-    (rows,), _ = await cluster.rpc.call(address, "vol.summaries", ((volume,),), timeout=TIMEOUT)
-    ((_, sessions, error),) = rows
-    if error:
-        raise from_wire(*error)
-    if not sessions and await find_leader() != leader:
+    request = volume_rpc.VolumesRequest(volumes=(volume,))
+    reply, _ = await calls.call(
+        cluster.rpc, address, volume_rpc.SUMMARIES, request, timeout=TIMEOUT
+    )
+    (summary,) = reply.volumes
+    if summary.error:
+        raise from_wire(*summary.error)
+    if not summary.sessions and await find_leader() != leader:
         raise NoQuorum(f"the leader of volume {volume.hex()} has just changed")
     return {
-        name: name not in unconfirmed
-        for _, name, _, silent, *_ in sessions
-        if name.startswith("mount ") and silent is not None and silent <= SESSION_TIMEOUT
+        session.name: session.name not in unconfirmed
+        for session in summary.sessions
+        if session.name.startswith("mount ")
+        and session.idle is not None
+        and session.idle <= SESSION_TIMEOUT
     }

@@ -9,21 +9,46 @@ import json
 import os
 import ssl
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from http import HTTPStatus
 from http.client import HTTPException, HTTPResponse, HTTPSConnection
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Generic, Literal, Protocol, overload
 from urllib.parse import urlencode
 
 from dfs.errors import Busy, ConfigError, Unreachable
+from dfs.kubernetes.resources import (
+    BudgetResource,
+    ClaimResource,
+    DataResource,
+    EventResource,
+    KubernetesObject,
+    NodeResource,
+    PodResource,
+    ResourceChange,
+    ResourceT,
+    StatefulSetResource,
+)
 
-Resource = dict[str, Any]
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 LABELS = {"app.kubernetes.io/part-of": "dfs"}
 TIMEOUT = 20.0  # seconds
 MAX_RETRY_AFTER = 300  # seconds
 PAGE = 100  # objects in one reply
+
+
+class ApiPath(str, Generic[ResourceT]):
+    """The URL path of a collection or an object, with the type of what it holds."""
+
+    __slots__ = ()
+
+    def member(self, name: str) -> "ApiPath[ResourceT]":
+        """Return the path of one object of this collection."""
+        return ApiPath(f"{self}/{name}")
+
+
+NODES: ApiPath[NodeResource] = ApiPath("/api/v1/nodes")
+PODS: ApiPath[PodResource] = ApiPath("/api/v1/pods")  # of all namespaces
 
 
 class WriteConflict(Exception):
@@ -33,32 +58,52 @@ class WriteConflict(Exception):
 class KubernetesApi(Protocol):
     """Objects by their URL paths. Every method can raise `DfsError`."""
 
-    def get(self, path: str) -> Resource | None:
+    def get(self, path: ApiPath[ResourceT]) -> ResourceT | None:
         """Return an object, or None if it does not exist."""
 
-    def items(self, path: str, selector: str = "", *, field: str = "") -> Iterator[Resource]:
+    def items(
+        self, path: ApiPath[ResourceT], selector: str = "", *, field: str = ""
+    ) -> Iterator[ResourceT]:
         """Yield the objects of a collection. Each filter is `KEY=VALUE`, for a label or a field."""
 
     def version(self, path: str) -> str:
         """Return the current version of a collection. The read is consistent, and cheap."""
 
-    def watch(self, path: str, version: str, seconds: int) -> Iterator[Resource]:
+    def watch(
+        self, path: ApiPath[ResourceT], version: str, seconds: int
+    ) -> Iterator[ResourceChange[ResourceT]]:
         """Yield the events of a collection after `version`, for at most this long."""
 
-    def create(self, path: str, resource: Resource) -> None:
+    def create(self, path: str, resource: Mapping[str, object]) -> None:
         """Add an object to a collection. Raises `WriteConflict` if its name is taken."""
 
-    def patch(self, path: str, seen: Resource, changes: Resource) -> None:
+    def patch(self, path: str, seen: KubernetesObject, changes: Mapping[str, object]) -> None:
         """Apply a merge patch. Raises `WriteConflict` if the object is no longer as `seen`."""
 
     def delete(self, path: str, uid: str, *, force: bool) -> None:
         """Delete an object, unless it is gone or replaced. `force` omits its grace period."""
 
 
+@overload
+def collection(namespace: str, kind: Literal["configmaps", "secrets"]) -> ApiPath[DataResource]: ...
+@overload
+def collection(namespace: str, kind: Literal["events"]) -> ApiPath[EventResource]: ...
+@overload
+def collection(
+    namespace: str, kind: Literal["persistentvolumeclaims"]
+) -> ApiPath[ClaimResource]: ...
+@overload
+def collection(
+    namespace: str, kind: Literal["poddisruptionbudgets"]
+) -> ApiPath[BudgetResource]: ...
+@overload
+def collection(namespace: str, kind: Literal["pods"]) -> ApiPath[PodResource]: ...
+@overload
+def collection(namespace: str, kind: Literal["statefulsets"]) -> ApiPath[StatefulSetResource]: ...
 def collection(namespace: str, kind: str) -> str:
     """Return the path of a namespace's objects of one kind, such as `secrets`."""
     group = {"statefulsets": "apis/apps", "poddisruptionbudgets": "apis/policy"}.get(kind, "api")
-    return f"/{group}/v1/namespaces/{namespace}/{kind}"
+    return ApiPath(f"/{group}/v1/namespaces/{namespace}/{kind}")
 
 
 class ApiServerClient:
@@ -82,11 +127,13 @@ class ApiServerClient:
             )
         return cls(host, int(port), ACCOUNT)
 
-    def get(self, path: str) -> Resource | None:
+    def get(self, path: ApiPath[ResourceT]) -> ResourceT | None:
         """See `KubernetesApi`."""
         return self._request("GET", path, optional=True) or None
 
-    def items(self, path: str, selector: str = "", *, field: str = "") -> Iterator[Resource]:
+    def items(
+        self, path: ApiPath[ResourceT], selector: str = "", *, field: str = ""
+    ) -> Iterator[ResourceT]:
         """See `KubernetesApi`."""
         query = {"labelSelector": selector, "fieldSelector": field, "limit": PAGE}
         while True:
@@ -102,7 +149,9 @@ class ApiServerClient:
         page = self._request("GET", f"{path}?{urlencode(query)}")
         return str(page["metadata"].get("resourceVersion", ""))
 
-    def watch(self, path: str, version: str, seconds: int) -> Iterator[Resource]:
+    def watch(
+        self, path: ApiPath[ResourceT], version: str, seconds: int
+    ) -> Iterator[ResourceChange[ResourceT]]:
         """See `KubernetesApi`."""
         query = {
             "watch": "true",
@@ -115,29 +164,35 @@ class ApiServerClient:
                 raise _refusal("WATCH", path, response.status, json.load(response))
             yield from map(json.loads, response)
 
-    def create(self, path: str, resource: Resource) -> None:
+    def create(self, path: str, resource: Mapping[str, object]) -> None:
         """See `KubernetesApi`."""
         self._request("POST", path, resource)
 
-    def patch(self, path: str, seen: Resource, changes: Resource) -> None:
+    def patch(self, path: str, seen: KubernetesObject, changes: Mapping[str, object]) -> None:
         """See `KubernetesApi`."""
         version = {"resourceVersion": seen["metadata"]["resourceVersion"]}
-        self._request("PATCH", path, changes | {"metadata": version})
+        self._request("PATCH", path, {**changes, "metadata": version})
 
     def delete(self, path: str, uid: str, *, force: bool) -> None:
         """See `KubernetesApi`."""
-        options: Resource = {"preconditions": {"uid": uid}}
+        options: dict[str, object] = {"preconditions": {"uid": uid}}
         if force:
             options["gracePeriodSeconds"] = 0
         with contextlib.suppress(WriteConflict):  # The name belongs to a successor.
             self._request("DELETE", path, options, optional=True)
 
     def _request(
-        self, method: str, path: str, body: Resource | None = None, *, optional: bool = False
-    ) -> Resource:
+        self,
+        method: str,
+        path: str,
+        body: Mapping[str, object] | None = None,
+        *,
+        optional: bool = False,
+    ) -> Any:
+        """Return the decoded reply, to which the public methods give the type of their path."""
         with self._response(method, path, body) as response:
             status = response.status
-            reply: Resource = json.load(response)
+            reply = json.load(response)
         if status == HTTPStatus.NOT_FOUND and optional:
             return {}
         if status == HTTPStatus.CONFLICT:
@@ -148,7 +203,7 @@ class ApiServerClient:
 
     @contextlib.contextmanager
     def _response(
-        self, method: str, path: str, body: Resource | None = None
+        self, method: str, path: str, body: Mapping[str, object] | None = None
     ) -> Iterator[HTTPResponse]:
         """Send a request when the server allows it. `Retry-After` delays all requests."""
         deadline = time.monotonic() + TIMEOUT
@@ -168,7 +223,9 @@ class ApiServerClient:
         raise Busy(f"the Kubernetes API server is overloaded, and asks to delay {method} {path}")
 
     @contextlib.contextmanager
-    def _exchange(self, method: str, path: str, body: Resource | None) -> Iterator[HTTPResponse]:
+    def _exchange(
+        self, method: str, path: str, body: Mapping[str, object] | None
+    ) -> Iterator[HTTPResponse]:
         # Kubelet rotates both files, so they are read for every request.
         tls = ssl.create_default_context(cafile=self._account / "ca.crt")
         headers = {
@@ -193,7 +250,7 @@ def _retry_after(response: HTTPResponse) -> int:
     return min(max(1, int(header)), MAX_RETRY_AFTER)
 
 
-def _refusal(method: str, path: str, status: int, reply: Resource) -> ConfigError:
+def _refusal(method: str, path: str, status: int, reply: Mapping[str, object]) -> ConfigError:
     return ConfigError(
         f"Kubernetes refused {method} {path} with status {status}: {reply.get('message')}"
     )

@@ -11,9 +11,12 @@ import logging
 from collections.abc import Callable, Collection, Sequence
 
 from dfs.errors import DfsError
-from dfs.kubernetes.api import KubernetesApi, Resource, collection
+from dfs.kubernetes.api import KubernetesApi, collection
 from dfs.kubernetes.exposure import EvictionExposure
 from dfs.kubernetes.nodes import KubernetesNode
+from dfs.kubernetes.resources import (
+    PodSpec,
+)
 from dfs.kubernetes.workloads import APP, pod_names, workload_pods
 
 log = logging.getLogger(__name__)
@@ -98,7 +101,7 @@ class DisruptionBudgets:
         # The DaemonSet `mount-default` stays mounted during a drain, so its writes are flushed.
         return exposure(True).obstacle
 
-    def _specs(self, *components: str) -> list[Resource]:
+    def _specs(self, *components: str) -> list[PodSpec]:
         return [
             p["spec"] for p in self._pods if p["metadata"].get("labels", {}).get(APP) in components
         ]

@@ -10,6 +10,9 @@ from dfs.base.clock import Clock
 from dfs.errors import DfsError
 from dfs.kubernetes.api import KubernetesApi, WriteConflict, collection
 from dfs.kubernetes.classes import DRIVER
+from dfs.kubernetes.resources import (
+    EventResource,
+)
 
 log = logging.getLogger(__name__)
 
@@ -29,25 +32,25 @@ async def warn_oversized(api: KubernetesApi, clock: Clock, claim: str, message: 
 
 def _record(api: KubernetesApi, claim: str, message: str, now: int) -> None:
     namespace, _, name = claim.partition("/")
-    found = api.get(f"{collection(namespace, 'persistentvolumeclaims')}/{name}")
+    found = api.get(collection(namespace, "persistentvolumeclaims").member(name))
     if found is None:
         return
     stamp = datetime.fromtimestamp(now // 10**9, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-    event = {
-        "metadata": {"name": f"dfs-claim.{now:x}", "namespace": namespace},
-        "involvedObject": {
+    event = EventResource(
+        metadata={"name": f"dfs-claim.{now:x}", "namespace": namespace},
+        involvedObject={
             "apiVersion": "v1",
             "kind": "PersistentVolumeClaim",
             "namespace": namespace,
             "name": name,
             "uid": found["metadata"]["uid"],  # `kubectl describe` selects the events by it.
         },
-        "type": "Warning",
-        "reason": REASON,
-        "message": message,
-        "source": {"component": DRIVER},
-        "firstTimestamp": stamp,
-        "lastTimestamp": stamp,
-        "count": 1,
-    }
+        type="Warning",
+        reason=REASON,
+        message=message,
+        source={"component": DRIVER},
+        firstTimestamp=stamp,
+        lastTimestamp=stamp,
+        count=1,
+    )
     api.create(collection(namespace, "events"), event)

@@ -2,9 +2,12 @@
 
 from typing import NamedTuple
 
-from dfs.kubernetes.api import KubernetesApi
+from dfs.kubernetes.api import ApiPath, KubernetesApi
+from dfs.kubernetes.resources import (
+    StorageClassResource,
+)
 
-CLASSES = "/apis/storage.k8s.io/v1/storageclasses"
+CLASSES: ApiPath[StorageClassResource] = ApiPath("/apis/storage.k8s.io/v1/storageclasses")
 DRIVER = "csi.dfs"
 DEFAULT = "storageclass.kubernetes.io/is-default-class"
 _DEFAULT_MARKS = {(DEFAULT, "true"), ("storageclass.beta.kubernetes.io/is-default-class", "true")}

@@ -11,7 +11,7 @@ The cluster's *identity* is its certificate authority, operator credential and f
 import logging
 import secrets
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -24,12 +24,21 @@ from dfs.base.clock import Clock, SystemClock
 from dfs.base.formatting import count
 from dfs.cluster.map import ClusterMap, ClusterNode
 from dfs.errors import ConfigError, DfsError
-from dfs.kubernetes.api import LABELS, KubernetesApi, Resource, WriteConflict, collection
+from dfs.kubernetes.api import (
+    LABELS,
+    NODES,
+    KubernetesApi,
+    WriteConflict,
+    collection,
+)
 from dfs.kubernetes.budgets import DisruptionBudgets
 from dfs.kubernetes.daemons import COPIES, DaemonGroup
 from dfs.kubernetes.exposure import read_exposure
 from dfs.kubernetes.identity import MAP, RESTORE, Files, IdentityStore, cluster_file_of
 from dfs.kubernetes.nodes import KubernetesNode
+from dfs.kubernetes.resources import (
+    DataResource,
+)
 from dfs.kubernetes.workloads import claim_volumes
 
 log = logging.getLogger(__name__)
@@ -115,7 +124,7 @@ class SetupController:
         """Take every step that is possible now. Raises `DfsError` or `WriteConflict`."""
         api = self._api
         options = self._options
-        nodes = [KubernetesNode.parse(n, options.zone_label) for n in api.items("/api/v1/nodes")]
+        nodes = [KubernetesNode.parse(n, options.zone_label) for n in api.items(NODES)]
         in_use = self._publish_zones(nodes).get(IN_USE, "")
         groups = [DaemonGroup(api, options.namespace, name, nodes, PORTS) for name in PORTS]
         identity = self._store.load()
@@ -187,10 +196,10 @@ class SetupController:
             self._update_state(state, changes)
         return data
 
-    def _read_state(self) -> Resource | None:
-        return self._api.get(f"{self._configmaps}/{STATE}")
+    def _read_state(self) -> DataResource | None:
+        return self._api.get(self._configmaps.member(STATE))
 
-    def _update_state(self, state: Resource | None, changes: Resource) -> None:
+    def _update_state(self, state: DataResource | None, changes: Mapping[str, str | None]) -> None:
         if state is None:
             metadata = {"name": STATE, "labels": LABELS}
             self._api.create(self._configmaps, {"metadata": metadata, "data": changes})

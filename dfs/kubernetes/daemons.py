@@ -10,22 +10,30 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 
 from dfs.errors import ConfigError
-from dfs.kubernetes.api import LABELS, KubernetesApi, Resource, collection
+from dfs.kubernetes.api import LABELS, ApiPath, KubernetesApi, collection
 from dfs.kubernetes.classes import StorageClasses
 from dfs.kubernetes.nodes import DISK_PRESSURE, HOSTNAME, KubernetesNode
+from dfs.kubernetes.resources import (
+    ClaimReference,
+    ClaimResource,
+    NodeSelectorRequirement,
+    ResourceT,
+    StatefulSetResource,
+    VolumeResource,
+)
 
 log = logging.getLogger(__name__)
 
 WANTED = "csi.dfs/replicas"  # the annotation of a StatefulSet that grows with the nodes
 GROW_AFTER = "csi.dfs/grow-after-minutes"  # its annotation for the age at which a node counts
-VOLUMES = "/api/v1/persistentvolumes"
+VOLUMES: ApiPath[VolumeResource] = ApiPath("/api/v1/persistentvolumes")
 COPIES = 3  # the pods that a role needs to survive the loss of a node
 _NAME = "app.kubernetes.io/name"
 
 
-def _read_stateful_set(api: KubernetesApi, namespace: str, name: str) -> Resource:
+def _read_stateful_set(api: KubernetesApi, namespace: str, name: str) -> StatefulSetResource:
     """Return the StatefulSet of a role. Raises `ConfigError` if it is missing."""
-    found = api.get(f"{collection(namespace, 'statefulsets')}/{name}")
+    found = api.get(collection(namespace, "statefulsets").member(name))
     if found is None:
         raise ConfigError(f"the StatefulSet {name} is missing: install the whole chart")
     return found
@@ -63,7 +71,7 @@ class DaemonGroup:
             if (problem := node.pinning_problem(pods[name], list(pods.values())))
         }
         self.eligible = [n for n in admitting if self._class or n.name not in self._problems]
-        self._claims = self._by_name("persistentvolumeclaims")
+        self._claims = self._by_name(collection(self._namespace, "persistentvolumeclaims"))
         self._volumes = {  # by the name of the claim
             volume["metadata"]["name"].removeprefix(f"{namespace}."): volume
             for volume in api.items(VOLUMES, f"{_NAME}={name}")
@@ -142,7 +150,7 @@ class DaemonGroup:
     def orphaned_volumes(self) -> list[str]:
         """Return the names of the host volumes that have outlived their claims."""
         # Another controller may have served a claim that is newer than the first list.
-        claims = self._by_name("persistentvolumeclaims")
+        claims = self._by_name(collection(self._namespace, "persistentvolumeclaims"))
         volumes = self._volumes.items()
         return [v["metadata"]["name"] for c, v in volumes if not self._reserved(c, claims)]
 
@@ -157,7 +165,11 @@ class DaemonGroup:
                 break
             if claim["spec"].get("storageClassName") or claim["spec"].get("volumeName"):
                 continue
-            owner = {"namespace": self._namespace, "name": name, "uid": claim["metadata"]["uid"]}
+            owner: ClaimReference = {
+                "namespace": self._namespace,
+                "name": name,
+                "uid": claim["metadata"]["uid"],
+            }
             if volume := self._volumes.get(name):
                 if not self._reserved(name, self._claims):
                     path = f"{VOLUMES}/{volume['metadata']['name']}"
@@ -178,18 +190,19 @@ class DaemonGroup:
     def placement(self) -> dict[str, KubernetesNode | None]:
         """Return the node of each pod, or None for a pod that is not scheduled."""
         nodes = {node.name: node for node in self._nodes}
-        hosts = {name: pod["spec"].get("nodeName") for name, pod in self._by_name("pods").items()}
+        pods = self._by_name(collection(self._namespace, "pods"))
+        hosts = {name: pod["spec"].get("nodeName", "") for name, pod in pods.items()}
         names = (f"{self.name}-{ordinal}" for ordinal in range(self.replicas))
         return {name: nodes.get(hosts.get(name, "")) for name in names}
 
-    def _by_name(self, kind: str) -> dict[str, Resource]:
-        found = self._api.items(collection(self._namespace, kind), f"{_NAME}={self.name}")
+    def _by_name(self, path: ApiPath[ResourceT]) -> dict[str, ResourceT]:
+        found = self._api.items(path, f"{_NAME}={self.name}")
         return {item["metadata"]["name"]: item for item in found}
 
     def _claim_name(self, ordinal: int) -> str:
         return f"data-{self.name}-{ordinal}"
 
-    def _reserved(self, claim: str, claims: dict[str, Resource]) -> bool:
+    def _reserved(self, claim: str, claims: dict[str, ClaimResource]) -> bool:
         """Whether the claim's volume refers to this claim, not to an earlier one of its name."""
         uid = self._volumes[claim]["spec"].get("claimRef", {}).get("uid")
         return claim in claims and uid == claims[claim]["metadata"]["uid"]
@@ -216,9 +229,13 @@ class DaemonGroup:
         return min(free, key=lambda n: (n.unneeded, used[n.zone], n.created, n.name), default=None)
 
     def _host_volume(
-        self, claim: Resource, owner: Resource, node: KubernetesNode, directory: str
-    ) -> Resource:
-        pin = {"key": HOSTNAME, "operator": "In", "values": [node.hostname]}
+        self, claim: ClaimResource, owner: ClaimReference, node: KubernetesNode, directory: str
+    ) -> VolumeResource:
+        pin: NodeSelectorRequirement = {
+            "key": HOSTNAME,
+            "operator": "In",
+            "values": [node.hostname],
+        }
         # The path has no ordinal, so a pod finds and refuses any other member's data on its node.
         path = f"{directory.rstrip('/')}/{self._namespace}/{self.name}"
         return {
@@ -237,6 +254,6 @@ class DaemonGroup:
         }
 
 
-def _hostname(volume: Resource) -> str:
+def _hostname(volume: VolumeResource) -> str:
     term = volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"][0]
     return str(term["matchExpressions"][0]["values"][0])

@@ -7,6 +7,7 @@ from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Literal
 
 from dfs.admin.access.node_credentials import operator
 from dfs.auth.authority import FILE as AUTHORITY
@@ -22,7 +23,11 @@ Files = dict[str, bytes]
 MAP, CLUSTER_FILE = "map", "cluster.json"
 RESTORE = 'see "Restoring the identity" in docs/kubernetes.md'
 _CLUSTER_ID = "cluster-id"
-_BINARY_FIELD = {"secrets": "data", "configmaps": "binaryData"}
+_Kind = Literal["secrets", "configmaps"]
+_BINARY_FIELD: dict[_Kind, Literal["data", "binaryData"]] = {
+    "secrets": "data",
+    "configmaps": "binaryData",
+}
 
 
 @contextmanager
@@ -83,15 +88,15 @@ class IdentityStore:
         """Create the token with which Prometheus scrapes the dashboard, unless it exists."""
         self._ensure("secrets", "dfs-metrics", lambda: {"token": secrets.token_hex(24).encode()})
 
-    def _read(self, kind: str, name: str) -> Files | None:
-        found = self._api.get(f"{collection(self._namespace, kind)}/{name}")
+    def _read(self, kind: _Kind, name: str) -> Files | None:
+        found = self._api.get(collection(self._namespace, kind).member(name))
         if found is None:
             return None
         text = found.get("data", {}) if kind == "configmaps" else {}
         binary = found.get(_BINARY_FIELD[kind], {})
         return {k: v.encode() for k, v in text.items()} | {k: b64decode(binary[k]) for k in binary}
 
-    def _require(self, kind: str, name: str, *keys: str) -> Files:
+    def _require(self, kind: _Kind, name: str, *keys: str) -> Files:
         files = self._read(kind, name)
         if files is None:
             raise ConfigError(f"the namespace {self._namespace} has no {kind}/{name}: {RESTORE}")
@@ -99,7 +104,7 @@ class IdentityStore:
             raise ConfigError(f"{kind}/{name} lacks {', '.join(missing)}: {RESTORE}")
         return {key: files[key] for key in keys}
 
-    def _ensure(self, kind: str, name: str, make: Callable[[], Files]) -> Files:
+    def _ensure(self, kind: _Kind, name: str, make: Callable[[], Files]) -> Files:
         files = self._read(kind, name)
         if files is None:
             files = make()

@@ -5,7 +5,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 
-from dfs.kubernetes.api import Resource
+from dfs.kubernetes.resources import (
+    NodeResource,
+    PodSpec,
+    Taint,
+    Toleration,
+)
 
 HOSTNAME = "kubernetes.io/hostname"
 _SPOT_LABELS = {
@@ -45,14 +50,14 @@ class KubernetesNode:
     name: str
     zone: str  # "" without a zone label
     labels: dict[str, str]
-    taints: list[Resource]
+    taints: list[Taint]
     schedulable: bool
     created: float = 0.0  # seconds since the epoch
     allocatable: dict[str, str] = field(default_factory=dict)
     cordoned: bool = False
 
     @classmethod
-    def parse(cls, node: Resource, zone_label: str) -> "KubernetesNode":
+    def parse(cls, node: NodeResource, zone_label: str) -> "KubernetesNode":
         """Extract the fields from a Node object."""
         labels = node["metadata"].get("labels", {})
         spec = node.get("spec", {})
@@ -89,7 +94,7 @@ class KubernetesNode:
         """Whether the node has a taint with this key."""
         return any(taint["key"] == key for taint in self.taints)
 
-    def admits(self, pod: Resource) -> bool:
+    def admits(self, pod: PodSpec) -> bool:
         """Whether a new daemon with this pod spec may start here, disregarding its resources."""
         tolerations = pod.get("tolerations", ())
         binding = [taint for taint in self.taints if taint["effect"] != "PreferNoSchedule"]
@@ -100,7 +105,7 @@ class KubernetesNode:
             and not any(map(self.has_taint, _UNFIT_TAINTS))
         )
 
-    def pinning_problem(self, pod: Resource, daemons: Sequence[Resource]) -> str:
+    def pinning_problem(self, pod: PodSpec, daemons: Sequence[PodSpec]) -> str:
         """Return why a pod must not get a host directory here, or "".
 
         `daemons` has the pod specs of all roles. Applications do not count, because daemons
@@ -127,7 +132,7 @@ def _quantity(text: str) -> float:
     return float(number) * _UNITS[text.removeprefix(number)]
 
 
-def tolerates(toleration: Resource, taint: Resource) -> bool:
+def tolerates(toleration: Toleration, taint: Taint) -> bool:
     """Whether a toleration matches a taint."""
     if any(toleration.get(part, "") not in ("", taint[part]) for part in ("key", "effect")):
         return False

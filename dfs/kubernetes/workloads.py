@@ -4,8 +4,12 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from pathlib import PurePosixPath
 
-from dfs.kubernetes.api import KubernetesApi, Resource
+from dfs.kubernetes.api import PODS, KubernetesApi
 from dfs.kubernetes.daemons import VOLUMES
+from dfs.kubernetes.resources import (
+    PodResource,
+    PodVolume,
+)
 
 DRIVER = "csi.dfs"
 DEFAULT_MOUNTS = "/var/lib/dfs/mnt"  # where `mount-default` mounts the volume `default`
@@ -32,7 +36,7 @@ def workload_pods(
 ) -> Iterator[WorkloadPod]:
     """Yield the pods of all namespaces, except the `ignored` components in dfs's `namespace`."""
     claims = claim_volumes(api)
-    for pod in api.items("/api/v1/pods"):
+    for pod in api.items(PODS):
         metadata = pod["metadata"]
         node = pod["spec"].get("nodeName")
         component = metadata["namespace"] == namespace and metadata.get("labels", {}).get(APP)
@@ -63,7 +67,7 @@ def claim_volumes(api: KubernetesApi) -> ClaimVolumes:
     return found
 
 
-def claim_of(pod: Resource, volume: Resource) -> ClaimName | None:
+def claim_of(pod: PodResource, volume: PodVolume) -> ClaimName | None:
     """Return the claim behind a volume in a pod's spec, if it has one."""
     metadata = pod["metadata"]
     if "ephemeral" in volume:
@@ -73,7 +77,7 @@ def claim_of(pod: Resource, volume: Resource) -> ClaimName | None:
     return None
 
 
-def _volumes(pod: Resource, claims: ClaimVolumes) -> Iterator[str]:
+def _volumes(pod: PodResource, claims: ClaimVolumes) -> Iterator[str]:
     for volume in pod["spec"].get("volumes", ()):
         if (claim := claim_of(pod, volume)) in claims:
             yield claims[claim]
@@ -81,7 +85,7 @@ def _volumes(pod: Resource, claims: ClaimVolumes) -> Iterator[str]:
             yield "default"
 
 
-def _stays(pod: Resource) -> bool:
+def _stays(pod: PodResource) -> bool:
     """Whether a drain skips the pod, or its successor may return to the cordoned node."""
     owners = {owner["kind"] for owner in pod["metadata"].get("ownerReferences", ())}
     return bool(owners & {"DaemonSet", "Node"}) or any(

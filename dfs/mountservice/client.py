@@ -16,6 +16,15 @@ import trio
 
 from dfs.errors import DeadlineExceeded, RemoteProtocolError, Unreachable, from_wire
 from dfs.mountservice.http_client import request_json
+from dfs.mountservice.messages import (
+    AttachCopyBody,
+    CapacityBody,
+    FailureBody,
+    MountStatusBody,
+    RegroupBody,
+    RenewBody,
+    TargetBody,
+)
 from dfs.mountservice.mount import MountRequest, MountStatus
 
 __all__ = ["SOCKET", "MountRequest", "MountService", "MountStatus"]
@@ -55,19 +64,19 @@ class MountService:
         The new mount shows `group`, and is independent of the source from then on.  Raises
         `NotFound` if `source` has no mount, and `InUse` if that mount is exclusive.
         """
-        request = {"source": source, "target": target, "group": group, "wait": wait}
+        request: AttachCopyBody = {"source": source, "target": target, "group": group, "wait": wait}
         await self._ask("POST", "/attach-copy", request, wait)
 
     async def reattach(self, target: str, *, wait: float = WAIT) -> None:
         """Repeat the `attach` of a target, with its stored secrets.  Raises `NotFound`."""
-        await self._ask("POST", "/reattach", {"target": target, "wait": wait}, wait)
+        await self._ask("POST", "/reattach", TargetBody(target=target, wait=wait), wait)
 
     async def renew(self, target: str, credential: bytes, key: bytes = b"") -> None:
         """Replace a mount's own credential, and the key for its next start.  Raises `NotFound`.
 
         An empty value changes nothing.
         """
-        request = {
+        request: RenewBody = {
             "target": target,
             "credential": credential.decode("latin-1"),
             "key": key.decode("latin-1"),
@@ -79,27 +88,27 @@ class MountService:
 
         Raises `NotFound`, and `InUse` if the mount is busy.
         """
-        await self._ask("POST", "/regroup", {"target": target, "group": group, "wait": wait}, wait)
+        request = RegroupBody(target=target, group=group, wait=wait)
+        await self._ask("POST", "/regroup", request, wait)
 
     async def detach(self, target: str, *, wait: float = 60.0) -> None:
         """Unmount a target, and return when all its writes are committed.
 
         Does nothing if the target has no mount.  Raises `InUse`, which names the mount's users.
         """
-        await self._ask("POST", "/detach", {"target": target, "wait": wait}, wait)
+        await self._ask("POST", "/detach", TargetBody(target=target, wait=wait), wait)
 
     async def mounts(self) -> list[MountStatus]:
         """List the service's mounts, sorted by target, without waiting for any of them."""
-        return [
-            MountStatus.from_json(one) for one in await self._ask("GET", "/mounts", None, GRACE)
-        ]
+        found: list[MountStatusBody] = await self._ask("GET", "/mounts", None, GRACE)
+        return [MountStatus.from_json(one) for one in found]
 
     async def max_volumes(self) -> int:
         """Return how many mounts fit into the service's memory limit."""
-        return int((await self._ask("GET", "/capacity", None, GRACE))["max_volumes"])
+        capacity: CapacityBody = await self._ask("GET", "/capacity", None, GRACE)
+        return int(capacity["max_volumes"])
 
-    async def _ask(self, method: str, path: str, value: Any, wait: float) -> Any:
-        answer: Any = None
+    async def _ask(self, method: str, path: str, value: object, wait: float) -> Any:
         with trio.move_on_after(wait + GRACE) as scope:
             try:
                 status, answer = await request_json(self._socket, method, path, value)
@@ -109,8 +118,9 @@ class MountService:
             raise DeadlineExceeded(f"the mount service has not answered in {wait + GRACE:g} s")
         if status == 200:
             return answer
+        failure: FailureBody = answer
         try:
-            error = from_wire(answer["code"], answer["error"], tuple(answer["details"]))
+            error = from_wire(failure["code"], failure["error"], tuple(failure["details"]))
         except (KeyError, TypeError):
             raise RemoteProtocolError(f"{path} was answered with status {status}") from None
         raise error

@@ -23,7 +23,7 @@ from contextlib import asynccontextmanager
 from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
+from typing import TypeGuard
 from weakref import WeakValueDictionary
 
 import trio
@@ -42,6 +42,12 @@ from dfs.errors import (
 from dfs.errors import NotFound as NoSuchVolume
 from dfs.mountservice.dockervolume import DockerVolumeSpec, parse
 from dfs.mountservice.manager import MountManager
+from dfs.mountservice.messages import (
+    DockerReply,
+    DockerRequest,
+    DockerVolumeDescription,
+    DockerVolumeStatus,
+)
 from dfs.mountservice.mount import MountRequest, describe_fence
 from dfs.mountservice.mount_list import BOOT_ID, write_json
 from dfs.mountservice.server import JsonHandler, Routes
@@ -151,7 +157,7 @@ class DockerPlugin:
 
     def routes(self) -> Routes:
         """Return the handler of each request."""
-        calls = {
+        calls: dict[str, Callable[[object], Awaitable[DockerReply]]] = {
             "Create": self.create,
             "Remove": self.remove,
             "Mount": self.mount,
@@ -169,7 +175,7 @@ class DockerPlugin:
 
     # ------------------------------------------------------------------------------ engines
 
-    async def activate(self, _: Any) -> Any:
+    async def activate(self, _: object) -> DockerReply:
         """Called when an engine starts, or first uses the plugin."""
         self._volumes.earlier = {name: set(known.ids) for name, known in self._volumes.items()}
         self._started.set()
@@ -214,16 +220,17 @@ class DockerPlugin:
             except DfsError as e:
                 log.warning("volume %s, which no container uses, is not unmounted: %s", name, e)
 
-    async def capabilities(self, _: Any) -> Any:
+    async def capabilities(self, _: object) -> DockerReply:
         """Names and options are local: each machine needs its own `docker volume create`."""
         return {"Capabilities": {"Scope": "local"}}
 
     # ------------------------------------------------------------------------------ volumes
 
-    async def create(self, value: Any) -> Any:
+    async def create(self, value: object) -> DockerReply:
         """Create the volume in the cluster if necessary, and store its options."""
-        name = _name(value)
-        options = value.get("Opts") or {}
+        request = _checked(value)
+        name = request["Name"]
+        options = request.get("Opts") or {}
         spec = parse(name, options)
         async with self._locked(name):
             record = self._volumes.get(name)
@@ -241,9 +248,9 @@ class DockerPlugin:
             self._volumes.write()
             return {}
 
-    async def remove(self, value: Any) -> Any:
+    async def remove(self, value: object) -> DockerReply:
         """Forget a name; a volume that was created here is deleted with its last name here."""
-        name = _name(value)
+        name = _checked(value)["Name"]
         async with self._locked(name):
             record = self._record(name)
             if self._is_mounted(name):
@@ -280,23 +287,26 @@ class DockerPlugin:
                 return other
         return None
 
-    async def path(self, value: Any) -> Any:
+    async def path(self, value: object) -> DockerReply:
         """Return the mount point of a volume, or "" if it is not mounted."""
-        return {"Mountpoint": self._mountpoint(_name(value))}
+        return {"Mountpoint": self._mountpoint(_checked(value)["Name"])}
 
-    async def get(self, value: Any) -> Any:
+    async def get(self, value: object) -> DockerReply:
         """Describe one volume."""
-        return {"Volume": self._describe(_name(value))}
+        return {"Volume": self._describe(_checked(value)["Name"])}
 
-    async def list(self, _: Any) -> Any:
+    async def list(self, _: object) -> DockerReply:
         """Describe all volumes."""
         return {"Volumes": [self._describe(name) for name in sorted(self._volumes)]}
 
-    def _describe(self, name: str) -> dict[str, Any]:
+    def _describe(self, name: str) -> DockerVolumeDescription:
         record = self._record(name)
         spec = parse(name, record.options)
-        status: dict[str, Any] = {"volume": spec.volume, "mode": spec.mode}
-        status["containers"] = len(set(record.ids))
+        status: DockerVolumeStatus = {
+            "volume": spec.volume,
+            "mode": spec.mode,
+            "containers": len(set(record.ids)),
+        }
         for mounted in self._manager.mounts() if self._is_mounted(name) else ():
             problems = [mounted.problem, *map(describe_fence, mounted.fences.values())]
             if mounted.target == self._target(name) and any(problems):
@@ -308,10 +318,11 @@ class DockerPlugin:
 
     # ------------------------------------------------------------------------------ mounts
 
-    async def mount(self, value: Any) -> Any:
+    async def mount(self, value: object) -> DockerReply:
         """Mount a volume for a container that is about to start."""
-        name = _name(value)
-        mount_id = str(value.get("ID", ""))
+        request = _checked(value)
+        name = request["Name"]
+        mount_id = str(request.get("ID", ""))
         deadline = trio.current_time() + WAIT  # containers that queue for the lock wait together
         async with self._locked(name):
             record = self._record(name)
@@ -355,10 +366,11 @@ class DockerPlugin:
                     raise
             await trio.sleep(RETRY_DELAY)
 
-    async def unmount(self, value: Any) -> Any:
+    async def unmount(self, value: object) -> DockerReply:
         """Release a container's mount.  The engine does not retry, even after an error."""
-        name = _name(value)
-        mount_id = str(value.get("ID", ""))
+        request = _checked(value)
+        name = request["Name"]
+        mount_id = str(request.get("ID", ""))
         async with self._locked(name):
             record = self._record(name)
             try:
@@ -413,21 +425,25 @@ def _remove_mount_point(target: str) -> None:
         Path(target).rmdir()
 
 
-def _name(value: Any) -> str:
+def _names_volume(value: object) -> TypeGuard[DockerRequest]:
     name = value.get("Name") if isinstance(value, dict) else None
-    if not isinstance(name, str) or not name:
+    return isinstance(name, str) and bool(name)
+
+
+def _checked(value: object) -> DockerRequest:
+    if not _names_volume(value):
         raise InvalidArgument("the request names no volume")
-    return name
+    return value
 
 
 def _format_options(options: dict[str, str]) -> str:
     return " ".join(f"-o {key}={value}" for key, value in options.items()) or "no options"
 
 
-def _with_error_field(call: JsonHandler) -> JsonHandler:
+def _with_error_field(call: Callable[[object], Awaitable[DockerReply]]) -> JsonHandler:
     """Wrap a handler so that it returns errors in the field `Err`, as the engine expects."""
 
-    async def answer(value: Any) -> Any:
+    async def answer(value: object) -> DockerReply:
         try:
             return {"Err": "", **await call(value)}
         except DfsError as e:

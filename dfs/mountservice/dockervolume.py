@@ -5,7 +5,7 @@ import os
 import re
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from dfs.errors import AlreadyExists, Forbidden, InvalidArgument, VolumeNotFound
 from dfs.mounts.fstab import NEGATIVES, check_conflicts, program_arguments
@@ -22,7 +22,7 @@ class DockerVolumeSpec(NamedTuple):
     """The parsed options of a Docker volume."""
 
     volume: str  # NAME or NAME:/FOLDER in the cluster
-    params: dict[str, Any]  # used if the volume must be created
+    params: dict[str, object]  # used if the volume must be created
     mode: str  # one of `MODES`
     options: tuple[str, ...]  # of the mount, as in /etc/fstab
     cluster: str | None  # a cluster file to use instead of the service's

@@ -13,7 +13,9 @@ PART = 1 << 16  # bytes that are read at once
 MAX_RESPONSE_BYTES = 16 << 20
 
 
-async def request_json(socket: Path, method: str, path: str, value: Any = None) -> tuple[int, Any]:
+async def request_json(
+    socket: Path, method: str, path: str, value: object = None
+) -> tuple[int, Any]:
     """Return the status and the decoded body; raises `Unreachable` or `RemoteProtocolError`."""
     body = b"" if value is None else json.dumps(value).encode()
     headers = [("Host", "dfs"), ("Connection", "close"), ("Content-Length", str(len(body)))]

@@ -3,10 +3,12 @@
 import logging
 import os
 from pathlib import Path
-from typing import Any
 
 from dfs.base.formatting import human_size
 from dfs.mounts.memory_ledger import VARIABLE, MemoryLedger, max_volumes
+from dfs.mountservice.messages import (
+    CapacityBody,
+)
 from dfs.mountservice.server import Routes
 
 log = logging.getLogger(__name__)
@@ -33,7 +35,7 @@ def start_budget(secrets: Path, limit: int | None) -> Routes:
     ledger.set_limit(limit)
     log.info("the mounts share %s of memory", human_size(ledger.limit()))
 
-    async def capacity(_: Any) -> Any:
+    async def capacity(_: object) -> CapacityBody:
         memory = ledger.limit()
         return {"memory": memory, "max_volumes": max_volumes(memory)}
 

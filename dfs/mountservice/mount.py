@@ -2,11 +2,13 @@
 
 from dataclasses import dataclass, field, fields, replace
 from pathlib import PurePath
-from typing import Any
 
 from dfs.base.idmap import LAST
 from dfs.errors import InvalidArgument
 from dfs.mounts.mount_options import find_conflict
+from dfs.mountservice.messages import (
+    MountStatusBody,
+)
 
 SECRETS = ("credential", "key")  # fields that must not appear in logs or in the mount list
 
@@ -53,7 +55,7 @@ class MountRequest:
         mode = ["exclusive"] * self.exclusive + ["ro"] * self.read_only
         return (*mode, *self.options, *([] if self.group is None else [f"gid={self.group}"]))
 
-    def _given(self) -> dict[str, Any]:
+    def _given(self) -> dict[str, object]:
         """The fields that differ from their defaults."""
         values = ((f, getattr(self, f.name)) for f in fields(self))
         return {f.name: value for f, value in values if value != f.default}
@@ -62,15 +64,15 @@ class MountRequest:
         """Return a copy that is safe to store and to show."""
         return replace(self, credential=None, key=None)
 
-    def to_json(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, object]:
         """Return the fields that differ from their defaults, with secrets as Latin-1 text."""
         return {
-            name: value.decode("latin-1") if name in SECRETS else value
+            name: value.decode("latin-1") if isinstance(value, bytes) else value
             for name, value in self._given().items()
         }
 
     @classmethod
-    def from_json(cls, value: Any) -> "MountRequest":
+    def from_json(cls, value: object) -> "MountRequest":
         """Validate and decode a request; raises `InvalidArgument`."""
         kinds = {
             "volume": str,
@@ -127,12 +129,30 @@ class MountStatus:
         """Whether the mount responds."""
         return not self.problem
 
-    def to_json(self) -> dict[str, Any]:
+    def to_json(self) -> MountStatusBody:
         """Return all fields, and `healthy`."""
-        return {f.name: getattr(self, f.name) for f in fields(self)} | {"healthy": self.healthy}
+        return {
+            "volume": self.volume,
+            "target": self.target,
+            "options": self.options,
+            "problem": self.problem,
+            "since": self.since,
+            "fenced": self.fenced,
+            "fences": self.fences,
+            "broken": self.broken,
+            "healthy": self.healthy,
+        }
 
     @classmethod
-    def from_json(cls, value: dict[str, Any]) -> "MountStatus":
+    def from_json(cls, value: MountStatusBody) -> "MountStatus":
         """Decode a status, ignoring the fields that newer services add."""
-        known = {f.name: value[f.name] for f in fields(cls) if f.name in value}
-        return cls(**{**known, "options": tuple(value["options"])})
+        return cls(
+            volume=value["volume"],
+            target=value["target"],
+            options=tuple(value["options"]),
+            problem=value["problem"],
+            since=value["since"],
+            fenced=value.get("fenced", False),
+            fences=value.get("fences", {}),
+            broken=value.get("broken", {}),
+        )

@@ -7,11 +7,13 @@ import socket
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import trio
 
 from dfs.errors import DfsError, InvalidArgument, NotFound, UnknownMethod, to_wire
+from dfs.mountservice.messages import (
+    FailureBody,
+)
 from dfs.system.network.http_server import HttpRequest, HttpServer
 
 log = logging.getLogger(__name__)
@@ -22,7 +24,7 @@ REQUEST_TIMEOUT = 10.0  # seconds for a request to arrive
 BACKLOG = 64
 STATUS = ((InvalidArgument, 400), (NotFound, 404))
 
-JsonHandler = Callable[[Any], Awaitable[Any]]  # takes and returns decoded JSON
+JsonHandler = Callable[[object], Awaitable[object]]  # takes and returns decoded JSON
 Routes = Mapping[tuple[str, str], JsonHandler]  # by method and path
 
 
@@ -94,8 +96,8 @@ async def _dispatch(routes: Routes, request: HttpRequest) -> tuple[int, bytes]:
 def _encode_error(error: Exception) -> bytes:
     code, text, details = to_wire(error)
     plain = [one for one in details if isinstance(one, str | int | float | None)]
-    return _encode({"error": text, "code": code, "details": plain})
+    return _encode(FailureBody(error=text, code=code, details=plain))
 
 
-def _encode(value: Any) -> bytes:
+def _encode(value: object) -> bytes:
     return json.dumps(value, indent=1).encode() + b"\n"

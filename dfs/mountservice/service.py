@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Never
 
 import trio
 
@@ -21,6 +21,9 @@ from dfs.mountservice.fence_reports import FenceReporter
 from dfs.mountservice.machine import LocalMountBackend
 from dfs.mountservice.manager import MountManager
 from dfs.mountservice.memory import start_budget
+from dfs.mountservice.messages import (
+    MountStatusBody,
+)
 from dfs.mountservice.metrics import MountMetrics
 from dfs.mountservice.mount import MountRequest
 from dfs.mountservice.mount_list import MountList
@@ -61,20 +64,20 @@ class MountApi:
             ("GET", "/healthz"): self.health,
         }
 
-    async def mounts(self, _: Any) -> Any:
+    async def mounts(self, _: object) -> list[MountStatusBody]:
         """List all mounts."""
         return [
             replace(mount, broken=self._broken(mount.target)).to_json()
             for mount in self._manager.mounts()
         ]
 
-    async def attach(self, value: Any) -> Any:
+    async def attach(self, value: object) -> dict[str, Never]:
         """Mount a volume."""
         wait = _wait(value, 30.0)
         await self._manager.attach(MountRequest.from_json(value), wait)
         return {}
 
-    async def attach_copy(self, value: Any) -> Any:
+    async def attach_copy(self, value: object) -> dict[str, Never]:
         """Mount the volume of an existing mount again, with another group."""
         wait = _wait(value, 30.0)
         match value:
@@ -87,13 +90,13 @@ class MountApi:
             "the request must contain the paths `source` and `target`, and `group`: a GID or null"
         )
 
-    async def reattach(self, value: Any) -> Any:
+    async def reattach(self, value: object) -> dict[str, Never]:
         """Repeat the request for a target, which replaces a fenced mount."""
         wait = _wait(value, 30.0)
         await self._manager.reattach(_target(value, "attach again"), wait)
         return {}
 
-    async def renew(self, value: Any) -> Any:
+    async def renew(self, value: object) -> dict[str, Never]:
         """Replace the secrets of a mount."""
         match value:
             case {"target": str(target), "credential": str(credential), "key": str(key)}:
@@ -102,7 +105,7 @@ class MountApi:
                 return {}
         raise InvalidArgument("the request must contain `target`, `credential` and `key`")
 
-    async def regroup(self, value: Any) -> Any:
+    async def regroup(self, value: object) -> dict[str, Never]:
         """Mount a target again, with another group."""
         wait = _wait(value, 30.0)
         match value:
@@ -113,18 +116,18 @@ class MountApi:
                 return {}
         raise InvalidArgument("the request must contain `target`, and `group`: a GID or null")
 
-    async def detach(self, value: Any) -> Any:
+    async def detach(self, value: object) -> dict[str, Never]:
         """Unmount a target."""
         wait = _wait(value, 60.0)
         await self._manager.detach(_target(value, "detach"), wait)
         return {}
 
-    async def health(self, _: Any) -> Any:
+    async def health(self, _: object) -> dict[str, str]:
         """Return the problem of each mount that has one."""
         return {m.target: m.problem for m in self._manager.mounts() if m.problem}
 
 
-def _target(value: Any, action: str) -> str:
+def _target(value: object, action: str) -> str:
     """Return the only field of a request; raises `InvalidArgument`."""
     match value:
         case {"target": str(target), **rest} if not rest:
@@ -132,7 +135,7 @@ def _target(value: Any, action: str) -> str:
     raise InvalidArgument(f"the request must contain only the `target` of the mount to {action}")
 
 
-def _wait(value: Any, default: float) -> float:
+def _wait(value: object, default: float) -> float:
     """Remove the timeout from a request and return it; raises `InvalidArgument`."""
     wait = value.pop("wait", default) if isinstance(value, dict) else default
     if isinstance(wait, bool) or not isinstance(wait, int | float) or not 0 < wait <= MAX_WAIT:

@@ -9,7 +9,10 @@ from datetime import datetime
 from enum import Enum, auto
 from math import inf
 
-from dfs.kubernetes.api import Resource
+from dfs.kubernetes.resources import (
+    KubernetesNodeCondition,
+    NodeResource,
+)
 
 ANNOTATION = "csi.dfs/failover"  # of a pod or a node
 OUT_OF_SERVICE = "node.kubernetes.io/out-of-service"
@@ -40,11 +43,13 @@ class NodeHealth:
     exempt: bool  # by its annotation
 
     @classmethod
-    def parse(cls, node: Resource) -> "NodeHealth":
+    def parse(cls, node: NodeResource) -> "NodeHealth":
         """Extract the fields from a Node object."""
         metadata = node["metadata"]
         conditions = node.get("status", {}).get("conditions", ())
-        ready: Resource = next((each for each in conditions if each["type"] == "Ready"), {})
+        ready = next(
+            (each for each in conditions if each["type"] == "Ready"), KubernetesNodeCondition()
+        )
         taints = node.get("spec", {}).get("taints", ())
         return cls(
             name=metadata["name"],

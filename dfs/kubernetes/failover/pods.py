@@ -3,13 +3,18 @@
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from dfs.kubernetes.api import Resource
 from dfs.kubernetes.failover.node_watch import ANNOTATION, NodeHealth, parse_time
 from dfs.kubernetes.nodes import tolerates
+from dfs.kubernetes.resources import (
+    PodResource,
+    PodSpec,
+    PodVolume,
+    Taint,
+)
 from dfs.kubernetes.workloads import ClaimVolumes, claim_of
 
 _STATELESS = {"configMap", "downwardAPI", "emptyDir", "image", "projected", "secret"}
-_UNREACHABLE = {"key": "node.kubernetes.io/unreachable", "effect": "NoExecute"}
+_UNREACHABLE: Taint = {"key": "node.kubernetes.io/unreachable", "effect": "NoExecute"}
 PLACEMENT_DELAY = 10.0  # seconds for which the scheduler may still choose a node that is NotReady
 
 
@@ -30,7 +35,7 @@ class FailoverPod:
     gone: bool  # it has finished, or only a finalizer keeps its object
 
     @classmethod
-    def parse(cls, pod: Resource, claims: ClaimVolumes) -> "FailoverPod":
+    def parse(cls, pod: PodResource, claims: ClaimVolumes) -> "FailoverPod":
         """Extract the fields from a Pod object."""
         metadata = pod["metadata"]
         spec = pod["spec"]
@@ -89,11 +94,12 @@ class FailoverPod:
         return ""
 
 
-def _keeps_state(spec: Resource, volume: Resource) -> bool:
+def _keeps_state(spec: PodSpec, volume: PodVolume) -> bool:
     """Whether the pod can write to a volume that outlives it."""
     # The one key beside the name is the volume's type. Kubernetes defaults to emptyDir.
     (kind,) = volume.keys() - {"name"} or {"emptyDir"}
-    if kind in _STATELESS or volume[kind].get("readOnly"):
+    source = volume.get(kind)
+    if kind in _STATELESS or (isinstance(source, dict) and source.get("readOnly")):
         return False
     containers = (*spec.get("initContainers", ()), *spec.get("containers", ()))
     mounts = (mount for container in containers for mount in container.get("volumeMounts", ()))
