@@ -486,7 +486,7 @@ class Crowd:
             await trio.sleep(2 * INTERVAL)
         await trio.sleep(20)  # compaction has ended too
         assert fs.session.statistics()["opens"] == 1 + self.loses
-        assert fs.session.commits_locally == self.delegates or self.loses or self.rivals
+        assert fs.session.rights().writable == self.delegates or self.loses or self.rivals
         found = fs.files.statistics()
         assert [found[k] for k in ("open", "dirty", "uncommitted", "uploading")] == [0] * 4, found
         assert not fs.files.table.files, "files that nobody has open are kept"

@@ -158,7 +158,7 @@ async def holder(bits, latency, **options):
             await fs.mkdir(ROOT_INO, b"warm%d" % i, 0o700)
             await fs.rmdir(ROOT_INO, b"warm%d" % i)
             await trio.sleep(0.2)
-        assert fs.session.commits_locally
+        assert fs.session.rights().writable
         await fs.session.commit_pending()
         leader.latency = latency
         yield leader, fs

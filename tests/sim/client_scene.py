@@ -91,7 +91,7 @@ async def locked_file(fs, name=b"file", directory=ROOT_INO, spec=FLOCK):
 async def lease_whole_volume(fs):
     for n in range(40):
         await mkdir(fs, b"d%d" % n)
-        if fs.session.commits_locally:
+        if fs.session.rights().writable:
             return
         await trio.sleep(0.1)
     raise AssertionError("the lease was not granted")

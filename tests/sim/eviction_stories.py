@@ -50,7 +50,7 @@ async def start_holder(scene, holds, *, hard):
         await lease_whole_volume(victim)
     locked, _ = await locked_file(victim, b"locked", directory)
     await sync_through_witnesses(victim, directory)
-    assert victim.session.sid in victim.session._state.leases.writers
+    assert victim.session.sid in victim.session._state.lease_table.writers
     return victim, directory, locked
 
 

@@ -262,7 +262,7 @@ async def client_of_release_0_3():
             async with world.filesystem(world.connect("old"), "v") as old:
                 subtrees(first).wish_for(SharedWish(a))
                 await trio.sleep(1)
-                shared = bool(old.session._state.leases.shared)
+                shared = bool(old.session._state.lease_table.shared)
         assert not shared, "still shared"
 
 

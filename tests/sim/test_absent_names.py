@@ -16,11 +16,11 @@ async def test_a_partitioned_client_does_not_miss_the_file_of_a_new_one():
         async with world.filesystem(world.connect("first"), "v") as first:
             await trio.sleep(1)
             assert first.session.is_only_writer
-            assert not first.session.commits_locally
+            assert not first.session.rights().writable
             world.network.isolate("first")
             async with world.filesystem(world.connect("second"), "v") as second:
                 await second.mkdir(ROOT_INO, b"new", 0o755)
-            assert first.session.fresh
+            assert first.session.rights().fresh
             with pytest.raises(FsError, match="no quorum"):
                 await first.find(ROOT_INO, b"new")
             world.network.heal()

@@ -236,7 +236,7 @@ async def test_writers_keep_their_subtree_leases_below_one_quota_and_stop_near_i
         with fails(errno.EDQUOT):
             for n in range(100):
                 await client.write_bytes(f"d/{directory}/{n}", b"")
-                local[directory] += client.fs.session.has_write_lease(inos[directory])
+                local[directory] += client.fs.session.rights(inos[directory]).writable
                 await trio.sleep(0.5)
 
     async with quota_cluster() as cluster, cluster.client() as x, cluster.client("y") as y:
@@ -255,7 +255,7 @@ async def test_growth_under_the_oplocks_of_a_shared_directory_is_counted_once():
     async def create(client, prefix):
         for n in range(30):
             await client.write_bytes(f"d/{prefix}{n}", bytes(10))
-            shared.add(ino in client.fs.session._table.shared)
+            shared.add(ino in client.fs.session._lease_table.shared)
             await trio.sleep(0.1)
 
     async with quota_cluster() as cluster, cluster.client() as x, cluster.client("y") as y:

@@ -51,7 +51,7 @@ def test_an_idle_mount_gets_few_bytes_from_the_holder_of_the_volume():
         async with mounts("rw", "rw") as (world, writer, _idle):
             await trio.sleep(2)
             await write_files(world, writer, ROOT_INO, 10)
-            assert writer.session.commits_locally
+            assert writer.session.rights().writable
             with replies("client1") as seen:
                 await write_files(world, writer, ROOT_INO, 150)
                 await checkpoint(world, writer)

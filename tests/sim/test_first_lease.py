@@ -30,7 +30,7 @@ async def test_the_only_writer_reads_under_a_write_lease_unless_a_reader_is_busy
         if reader_is_busy:
             await look_up(reader)
         assert await round_trips(look_up(writer)) < 20
-        assert writer.session.commits_locally != reader_is_busy
+        assert writer.session.rights().writable != reader_is_busy
         await look_up(reader, 200)
         await look_up(writer, 200)
         assert await round_trips(look_up(reader)) == await round_trips(look_up(writer)) == 0
@@ -42,4 +42,4 @@ async def test_a_reader_that_was_alone_does_not_delay_the_lease_of_a_new_writer(
         async with world.filesystem(world.connect("new"), "v") as new:
             for n in range(8):
                 await new.mknod(ROOT_INO, b"%d" % n, 0o644)
-            assert new.session.commits_locally
+            assert new.session.rights().writable

@@ -55,7 +55,7 @@ async def lease_of(fs):
     """Write until the session has the write lease, and return its epoch."""
     for attempt in range(5):
         await write_for(fs, 1, b"lease%f-%d-" % (trio.current_time(), attempt))
-        if fs.session.commits_locally:
+        if fs.session.rights().writable:
             return fs.session.statistics()["delegation"]
     raise AssertionError("the writer did not get the lease")
 
@@ -163,9 +163,9 @@ async def test_the_kernel_caches_no_reply_once_another_session_has_the_lease():
     async with two_clients() as (_, writer, other):
         validity = CacheValidity(other.session, lambda _names: None)
         assert validity.for_open_file(ROOT_INO) == 1
-        while not other.session.leased_elsewhere:
+        while not other.session.rights().leased_elsewhere:
             await write_for(writer, 0.01, b"%f-" % trio.current_time())
-        assert other.session.fresh
+        assert other.session.rights().fresh
         assert validity.for_open_file(ROOT_INO) == 0
 
 
@@ -202,4 +202,4 @@ async def test_beside_an_older_program_the_writer_commits_without_the_lease(olde
         monkeypatch.setattr(Watcher, "_send_watch", send)
     async with two_clients() as (_, writer, other):
         assert (await write_for(writer, SESSION_TIMEOUT + 5, think=0.5)).keys() == {"remote"}
-        assert other.session.fresh
+        assert other.session.rights().fresh

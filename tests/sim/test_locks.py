@@ -61,7 +61,7 @@ def test_a_lock_has_its_owner_in_the_next_session_until_the_handle_is_revoked():
             assert record.is_owned(shared=True)
             fs.session.lose("the leader has closed it")
             await fs.session.refresh()
-            assert fs.session.fresh
+            assert fs.session.rights().fresh
             assert record.is_owned(shared=True)
             fs.crashes.stop_programs()
             assert not record.is_owned(shared=True)

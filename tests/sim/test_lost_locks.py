@@ -68,7 +68,7 @@ async def use_other_locks(fs):
     for step in range(30):
         await fs.setattr(ino, mtime=step)
         assert await try_lock(fs, ino)
-    assert fs.session.commits_locally
+    assert fs.session.rights().writable
 
 
 def test_a_lock_that_nobody_wanted_is_held_again_and_the_program_notices_nothing():

@@ -96,7 +96,7 @@ async def last_mount_gets_the_write_lease():
             await first.find(a, b"%d" % n)
             await creates(first, a, b"%d" % n)
             await trio.sleep(0.1)
-        assert first.session.commits_locally
+        assert first.session.rights().writable
 
 
 async def absent_name_that_all_mounts_probe_costs_one_round_trip():

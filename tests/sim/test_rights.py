@@ -116,6 +116,10 @@ async def test_the_released_names_of_oplocks_still_work():
         assert counts["claims"] == counts["oplocks"] > 0
         session = reader.session
         assert session.claims is session.oplocks  # COMPAT(0.4)
+        state = session._state
+        assert state.lease is state.pending  # COMPAT(0.5)
+        assert state.leases is state.lease_table
+        assert state.lease.partial
         confirmed = set()
         await session.confirm([directory], confirmed, oplocks=False)
         assert not await session.confirm([directory], confirmed, claims=False)  # COMPAT(0.4)

@@ -28,7 +28,7 @@ async def read(kernel, path):
 
 def has_lease(kernel):
     session = kernel.fs.session
-    return session.commits_locally or session.statistics()["subtree_leases"] > 0
+    return session.rights().writable or session.statistics()["subtree_leases"] > 0
 
 
 @contextlib.asynccontextmanager

@@ -49,7 +49,7 @@ async def test_usage_includes_the_tree_the_journal_and_synced_intents(daemons):
                 found = await survey(operator, [used, empty])
                 assert found[used] == VolumeUsage(size, size // 100 + 1, 1 << 20, 50)
                 assert found[empty] == VolumeUsage(0, 1, 0, 0)
-                assert fs.session.commits_locally or daemons == "older"
+                assert fs.session.rights().writable or daemons == "older"
         assert not leader(world, used).term.core.sessions
         assert leader(world, empty).journal.chosen == chosen or daemons == "older"
 

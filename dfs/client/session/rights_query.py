@@ -23,21 +23,21 @@ class RightsQuery:
 
     def __init__(self, state: SessionState, guard: LeaseGuard) -> None:
         self._state = state
-        self._table = state.leases
-        self._leases = state.own_leases
+        self._lease_table = state.lease_table
+        self._own_leases = state.own_leases
         self._guard = guard
         self._now = state.clock.monotonic
         self._volume = _VolumeRights(state)
 
     def ask(self, inos: Sequence[Ino]) -> InodeRights:
         """See `Session.rights`."""
-        leases = self._leases
-        own = leases.volume
+        own_leases = self._own_leases
+        own = own_leases.volume
         if own is not None:
-            if own.held and self._state.active and self._now() <= leases.valid_until:
-                return _under_lease(True, leases.valid_until)
+            if own.held and self._state.active and self._now() <= own_leases.valid_until:
+                return _under_lease(True, own_leases.valid_until)
             return self._volume
-        if not (inos and self._table.partitioned):
+        if not (inos and self._lease_table.partitioned):
             return self._volume
         try:
             protectors = self._guard.subtree_protectors(inos)
@@ -46,7 +46,7 @@ class RightsQuery:
         if not protectors:
             return _UnleasedRights(self._state, self._guard, inos)
         writable = True
-        until = leases.valid_until
+        until = own_leases.valid_until
         for own in protectors:
             if not own.row.write:
                 writable = False
@@ -89,8 +89,8 @@ class _VolumeRights(InodeRights):
 
     @property
     def writable(self) -> bool:
-        leases = self._state.own_leases
-        return leases.use(leases.volume, self._state.clock.monotonic())
+        own_leases = self._state.own_leases
+        return own_leases.use(own_leases.volume, self._state.clock.monotonic())
 
     @property
     def protected_until(self) -> float:
@@ -110,13 +110,13 @@ class _VolumeRights(InodeRights):
     @property
     def pending_elsewhere(self) -> bool:
         state = self._state
-        return self.leased_elsewhere or any(sid != state.sid for sid in state.leases.writers)
+        return self.leased_elsewhere or any(sid != state.sid for sid in state.lease_table.writers)
 
     @property
     def leased_elsewhere(self) -> bool:
         # A reply may name another holder of `/` before the view has the entry of that grant.
         state = self._state
-        return state.freshness.is_following or state.leases.holder not in (0, state.sid)
+        return state.freshness.is_following or state.lease_table.holder not in (0, state.sid)
 
 
 class _UnleasedRights(_VolumeRights):
@@ -135,7 +135,7 @@ class _UnleasedRights(_VolumeRights):
     def fresh(self) -> bool:
         state = self._state
         now = state.clock.monotonic()
-        without_oplocks = state.leases.shared and not self.writable
+        without_oplocks = state.lease_table.shared and not self.writable
         try:
             if without_oplocks and self._guard.oplocks.unflushed(map(inode_key, self._inos), now):
                 return False
@@ -145,7 +145,7 @@ class _UnleasedRights(_VolumeRights):
 
     @property
     def writable(self) -> bool:
-        if not self._state.leases.shared:
+        if not self._state.lease_table.shared:
             return False
         return all(map(self._guard.oplocks.holds_file, self._inos))
 
@@ -169,7 +169,7 @@ class _UnleasedRights(_VolumeRights):
     def _is_foreign(self, *, oplocks: bool) -> bool:
         guard = self._guard
         try:
-            for ino in self._inos if self._state.leases.shared else ():
+            for ino in self._inos if self._state.lease_table.shared else ():
                 if guard.oplocks.is_foreign(ino, oplocks=oplocks):
                     return True
             return super().leased_elsewhere or bool(guard.foreign_writers(self._inos))

@@ -138,9 +138,9 @@ class Session(OldSessionNames):
         self._clock = cluster.clock
         self._feed = self._follower.feed
         self._freshness = state.freshness
-        self._lease = state.lease
-        self._leases = state.own_leases
-        self._table = state.leases
+        self._pending = state.pending
+        self._own_leases = state.own_leases
+        self._lease_table = state.lease_table
 
     # ------------------------------------------------------------------ life cycle
 
@@ -210,7 +210,7 @@ class Session(OldSessionNames):
     @property
     def has_pending(self) -> bool:
         """Whether `commit_pending` has changes to wait for."""
-        return bool(self._state.lease.batches) or self._state.has_stranded_operations
+        return bool(self._state.pending.batches) or self._state.has_stranded_operations
 
     @property
     def gave_up(self) -> bool:
@@ -326,7 +326,7 @@ class Session(OldSessionNames):
 
     def set_change_recorder(self, unsaved: ChangeRecorder) -> None:
         """Report all acknowledged but uncommitted operations to this recorder."""
-        self._lease.recorder = unsaved
+        self._pending.recorder = unsaved
 
     # ------------------------------------------------------------------ the view
 
@@ -392,18 +392,18 @@ class Session(OldSessionNames):
         With `inos`, only the changes of these inodes count, which needs no request under a lease.
         """
         self._feed.warmup.note_used(inos)
-        if inos and self._table.partitioned:
+        if inos and self._lease_table.partitioned:
             if self.rights(*inos).current:
                 return
-        elif self._leases.excludes_others(self._clock.monotonic()):
+        elif self._own_leases.excludes_others(self._clock.monotonic()):
             return
         if inos:
             self.note_unleased_read(*inos)
-        if inos and self._table.shared:
+        if inos and self._lease_table.shared:
             await self.confirm(inos, set())
             return
         await self._guard.refresh(inos, self._holder.refresh)
-        if self._table.shared:
+        if self._lease_table.shared:
             await (self.oplocks.flush(inos, set()) if inos else self.oplocks.flush_all())
 
     async def confirm(
@@ -454,7 +454,7 @@ class Session(OldSessionNames):
     @property
     def has_read_lease(self) -> bool:
         """Whether the session holds any read lease."""
-        own = self._leases.subtrees
+        own = self._own_leases.subtrees
         return bool(own) and not all(each.row.write for each in own.values())
 
     async def group_by_lease(self, inos: Iterable[int]) -> dict[int, list[int]]:
@@ -466,21 +466,23 @@ class Session(OldSessionNames):
         left.reverse()
         while left:
             try:
-                roots = self._guard.roots(left[-1]) if self._table.partitioned else None
+                roots = self._guard.roots(left[-1]) if self._lease_table.partitioned else None
                 shared = self.oplocks.directory_of(left[-1])
             except Missing as e:
                 await self._follower.fetch(e.hashes)
             else:
-                groups[next(filter(self._table.writer_at, roots or ()), shared)].append(left.pop())
+                groups[next(filter(self._lease_table.writer_at, roots or ()), shared)].append(
+                    left.pop()
+                )
         return groups
 
     @property
     def lease_period(self) -> int | None:
         """A number that changes before a lease protects more; None if a renewal could do that."""
-        leases = self._leases
-        lapsed = leases.subtrees and self._clock.monotonic() > leases.valid_until
-        whole = self.exclusive or leases.volume or self._table.holder == self.sid
-        return None if lapsed or whole else self._table.version
+        own_leases = self._own_leases
+        lapsed = own_leases.subtrees and self._clock.monotonic() > own_leases.valid_until
+        whole = self.exclusive or own_leases.volume or self._lease_table.holder == self.sid
+        return None if lapsed or whole else self._lease_table.version
 
     @property
     def awaits_holder(self) -> bool:
@@ -490,7 +492,7 @@ class Session(OldSessionNames):
     @property
     def added_usage(self) -> tuple[int, int]:
         """The bytes and inodes that local operations have added, but the view's USAGE lacks."""
-        return self._lease.added_usage
+        return self._pending.added_usage
 
     @property
     def is_only_writer(self) -> bool:
@@ -528,11 +530,11 @@ class Session(OldSessionNames):
         """
         began = 0.0
         while True:
-            if not (self._table.partitioned or self._freshness.is_fresh):
+            if not (self._lease_table.partitioned or self._freshness.is_fresh):
                 began = began or self._clock.monotonic()
                 await self._state.wait_fresh(began + self.deadline, began)
             try:
-                if not self._table.partitioned:
+                if not self._lease_table.partitioned:
                     return op(LocalTxn(self._feed.view))
                 began = began or self._clock.monotonic()
                 if done := await self._guard.try_read(op, began):
@@ -641,7 +643,7 @@ class Session(OldSessionNames):
         Other callers get `FsError` EAGAIN in that case.
         """
         ino = self._inodes.allocate()
-        self._lease.recorder.inode_allocated(ino)
+        self._pending.recorder.inode_allocated(ino)
         return ino
 
     @property
@@ -685,13 +687,13 @@ class Session(OldSessionNames):
     @property
     def volatile_operations(self) -> range:
         """The numbers of the local changes that are not durable yet."""
-        volatile = self._lease.volatile
+        volatile = self._pending.volatile
         return range(volatile[0].number, volatile[-1].number + 1) if volatile else range(0)
 
     @property
     def volatile_inodes(self) -> set[int]:
         """The inodes with local changes that are not durable yet."""
-        return self._lease.volatile_inodes()
+        return self._pending.volatile_inodes()
 
     @property
     def seconds_since_sync(self) -> float:
@@ -721,15 +723,15 @@ class Session(OldSessionNames):
         """Counters and the current state, for diagnostics."""
         return {
             **self._committer.counts,
-            "batches": self._lease.committed_batches,
+            "batches": self._pending.committed_batches,
             "intents": self._committer.intents.count,
             "opens": self.generation,
-            "delegation": self._lease.epoch,
-            "subtree_leases": len(self._leases.subtrees),
-            "shared_leases": sum(map(self.oplocks.is_holder, self._table.shared)),
+            "delegation": self._pending.epoch,
+            "subtree_leases": len(self._own_leases.subtrees),
+            "shared_leases": sum(map(self.oplocks.is_holder, self._lease_table.shared)),
             "oplocks": self.oplocks.granted,
             "claims": self.oplocks.granted,  # COMPAT(0.4)
-            "pending": self._lease.pending_bytes,
+            "pending": self._pending.pending_bytes,
             "fetched": self._feed.fetched,
             "warmed": self._feed.warmup.fetched,
             "sid": self.sid,

@@ -13,7 +13,7 @@ from dfs.base.ids import SessionId
 from dfs.client.connect import Cluster
 from dfs.client.hard.outages import OutageRetrier
 from dfs.client.session.commit.stranded import HeldLock, ReintegrationResult, StrandedChanges
-from dfs.client.session.commit.write_lease import WriteLease
+from dfs.client.session.commit.write_lease import WriteLease, WriteLeaseKind
 from dfs.client.session.hooks import SessionHooks
 from dfs.client.session.leases.lease_planner import LeasePlanner
 from dfs.client.session.leases.own_leases import OwnLeases
@@ -81,10 +81,10 @@ class SessionState:
         self.commit_wakeup = trio.lowlevel.ParkingLot()  # where the commit task sleeps
         self.own_leases = OwnLeases(self.hooks, self.commit_wakeup.unpark_all)
         self.freshness = Freshness(cluster.clock, self.own_leases)
-        self.lease = WriteLease()
-        self.oplocks = OwnOplocks(self.lease)
-        self.leases = LeaseTable()  # of all sessions, as of the view; `JournalFollower` writes it
-        self.planner = LeasePlanner(self.leases)
+        self.pending = WriteLease()  # the changes under own write leases that the journal lacks
+        self.oplocks = OwnOplocks(self.pending)
+        self.lease_table = LeaseTable()  # of all sessions; `JournalFollower` keeps it at the view
+        self.planner = LeasePlanner(self.lease_table)
         self.open_sessions = OpenSessions()
         # Written by the methods of this class, which any task may call.
         self._enter(SessionPhase.OPENING)
@@ -104,7 +104,7 @@ class SessionState:
         self.view: View  # one object for all generations; `JournalFollower` advances it
         self.nonce = b""  # identifies the open request, and so the session
         self.last_commits: dict[bytes, LastCommit] = {}  # of ended sessions, by nonce
-        self.leases_known = False  # False while the view has skipped entries that change `leases`
+        self.leases_known = False  # False while the view has skipped changes of `lease_table`
         # Written by `LockClient`: it may have granted locks in subtree leases without the leader.
         self.locks_on_loan = False
         # Reset when a session opens. `InodeAllocator` writes the first, `Committer` the second.
@@ -113,6 +113,16 @@ class SessionState:
         # The last validated commit that the view has, and the `nonce` of its session.
         self.commit_in_view: tuple[bytes, LastCommit] = b"", ()
         self.traced_since: int | None = None  # the view's entry before it, while it is in flight
+
+    @property
+    def lease(self) -> WriteLease:
+        """COMPAT(0.5): `pending`."""
+        return self.pending
+
+    @property
+    def leases(self) -> LeaseTable:
+        """COMPAT(0.5): `lease_table`."""
+        return self.lease_table
 
     def _enter(self, phase: SessionPhase) -> None:
         self.phase = phase
@@ -130,7 +140,7 @@ class SessionState:
         self.view = view
         self.note_gc_cycle(params.get("round", 0))
         self.open_sessions.forget()
-        self.leases.restore(0, {}, 0, 0)
+        self.lease_table.restore(0, {}, 0, 0)
         self.leases_known = False
         self.generation += 1
         self.sid = sid
@@ -171,27 +181,27 @@ class SessionState:
             self._end(f"the session has ended, and its locks were released: {why}")
         self.own_leases.clear()
         self.router.leader = None
-        discard = self.lease.epoch > 0 or self.exclusive
+        discard = self.pending.lease_kind is not WriteLeaseKind.NONE or self.exclusive
         lost = "the session was lost, together with changes that were not yet on stable storage"
         error = FsError(lost if self.eviction is None else why, errno.EIO)
         if reintegrates and not self.end_reason:
             self.stranded = self._strand(locks)
-        self.hooks.notify_fenced(discard, self.lease.lose(None if self.stranded else error))
+        self.hooks.notify_fenced(discard, self.pending.lose(None if self.stranded else error))
 
     def _strand(self, locks: list[HeldLock]) -> StrandedChanges:
         since = self.view.seq
-        if self.lease.batches:
-            since = self.lease.batches[0].seq
+        if self.pending.batches:
+            since = self.pending.batches[0].seq
         if self.traced_since is not None:
             since = min(since, self.traced_since)
         return StrandedChanges(
             sid=self.sid,
             nonce=self.nonce,
             view=self.view.copy(),
-            operations=self.lease.strand(),
-            last_sent=self.lease.last_sent,
+            operations=self.pending.strand(),
+            last_sent=self.pending.last_sent,
             since=since,
-            had_write_lease=self.lease.epoch > 0,
+            had_write_lease=self.pending.lease_kind is not WriteLeaseKind.NONE,
             had_commit_in_flight=self.traced_since is not None,
             locks=locks,
         )
@@ -222,8 +232,8 @@ class SessionState:
 
     def _forget_stranded(self) -> None:
         self.stranded = None
-        self.lease.recorder.batches_lost()
-        self.lease.notify_change()
+        self.pending.recorder.batches_lost()
+        self.pending.notify_change()
 
     def volume_deleted(self, error: VolumeDeleted) -> None:
         """Record that the volume was deleted; all uncommitted changes are discarded."""

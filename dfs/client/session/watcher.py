@@ -24,6 +24,7 @@ from dfs.base.ids import ROOT_INO, Ino
 from dfs.client.hard.outages import DEADLINE
 from dfs.client.session.commit.stall import wait_until_disks_full
 from dfs.client.session.commit.stranded import ReintegrationResult
+from dfs.client.session.commit.write_lease import WriteLeaseKind
 from dfs.client.session.leases.lease_holder import NO_LEASE, LeaseHolder
 from dfs.client.session.requests import closing
 from dfs.client.session.router import ATTEMPT_TIMEOUT, blocker_is_alive
@@ -280,23 +281,26 @@ class Watcher:
         if reply is None:
             return
         # A lease holder keeps watching, because it must renew the lease and hear recalls.
-        idle = not (state.lease.epoch or self._subtrees.own) and state.view.seq >= reply.seq
+        holds_lease = state.pending.lease_kind is not WriteLeaseKind.NONE or self._subtrees.own
+        idle = not holds_lease and state.view.seq >= reply.seq
         if idle and latency > (SLOW if reply.received else VERY_SLOW):
             await self._yield_to_others()
-        elif not state.recovery.redone and state.leases.writers:
+        elif not state.recovery.redone and state.lease_table.writers:
             # The leader repeats its notices until they are answered.
             await trio.sleep(REDUNDANT_WATCH_DELAY)
-        elif reply.received and not (reply.passive and state.leases.writers):  # or the leader paces
+        elif reply.received and not (
+            reply.passive and state.lease_table.writers
+        ):  # or the leader paces
             # Let entries accumulate, for longer if commit replies had already brought them all.
             await trio.sleep(REDUNDANT_WATCH_DELAY if reply.known >= reply.seq else FRAME)
 
     async def _yield_to_others(self) -> None:
         """Pause for at most 5 s to relieve a slow leader, which expires a session after 15 s."""
         state = self._state
-        epoch = state.lease.epoch
+        epoch = state.pending.epoch
         with trio.move_on_after(state.cluster.random.uniform(1, 2) * state.router.latency):
-            while state.lease.epoch <= epoch:  # Other sessions may wait for a new holder.
-                await state.lease.wait_change()
+            while state.pending.epoch <= epoch:  # Other sessions may wait for a new holder.
+                await state.pending.wait_change()
 
     def _note_denial(self, error: DfsError) -> bool:
         """Return whether access to the volume is denied, and if so fail the waiting callers."""
@@ -318,7 +322,7 @@ class Watcher:
             self._failing_since = now
         elif now > self._failing_since + DEADLINE:
             state.freshness.deny(str(error), errno.EIO)
-            state.lease.notify_change()
+            state.pending.notify_change()
 
     async def serve_refreshes(self) -> None:
         """Serve the callers of `Freshness.request_refresh`, until cancelled."""
@@ -449,7 +453,7 @@ class Watcher:
         ask = router.ask if wait else router.ask_any  # A caller waits for a refresh: hedge it.
         shared = state.open_sessions.has_peers(state.sid)
         # A lone reader waits passively too, or it would keep the lease on `/` from a new writer.
-        passive = shared or state.leases.partitioned or (wait and state.mode == "ro")
+        passive = shared or state.lease_table.partitioned or (wait and state.mode == "ro")
         if passive and self._is_known(watch_rpc.TAIL.name):
             if not (wait or needs) and (reply := await self.quick_look.send(self.open_orphans())):
                 return reply
@@ -471,7 +475,7 @@ class Watcher:
             except UnknownMethod:  # COMPAT(0.1), COMPAT(0.2)
                 self._note_unknown(watch_rpc.TAIL.name)
             except InvalidArgument:  # COMPAT(0.3): the node does not accept a release of oplocks.
-                if state.sid in state.leases.sharers:
+                if state.sid in state.lease_table.sharers:
                     state.lose("a replica was downgraded to a release without shared leases")
                 raise
         if shared and self._is_known(watch_rpc.FOLLOW.name):

@@ -47,7 +47,7 @@ def _early_sync() -> list[Patch]:
 def _past_lease() -> list[Patch]:
     def renew(self: LeaseHolder, asked_at: float) -> None:
         real(self, asked_at)
-        self._leases.renew(math.inf)
+        self._own_leases.renew(math.inf)
 
     real = LeaseHolder._renew
     return [(LeaseHolder, "_renew", renew)]
@@ -56,7 +56,7 @@ def _past_lease() -> list[Patch]:
 def _returned_first() -> list[Patch]:
     async def linger(self: Committer) -> None:
         if self._stopped_volume_lease:
-            await self._holder.give_back(self._lease.epoch)
+            await self._holder.give_back(self._pending.epoch)
         await real(self)
 
     real = Committer._linger

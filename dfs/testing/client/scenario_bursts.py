@@ -140,13 +140,13 @@ async def _work(
         await trio.sleep(random.uniform(0, 8))
         with suppress(FsError):  # the session was lost, or no quorum answered
             if random.random() < 0.6:
-                found.recalls += me.fs.session.leased_elsewhere
+                found.recalls += me.fs.session.rights().leased_elsewhere
                 await _observe(me.fs, random.choice(others), opens=random.random() < 0.5)
                 continue
             for _ in range(random.randint(5, 25)):
-                found.local += me.fs.session.commits_locally
+                found.local += me.fs.session.rights().writable
                 await _write(me, sync=random.random() < 0.1)
-                if me.fs.session.commits_locally and random.random() < STRIKE:
+                if me.fs.session.rights().writable and random.random() < STRIKE:
                     await _strike(world, me, random.choice(others), opens=random.random() < 0.5)
                 await trio.sleep(random.uniform(0, 0.3))
 
@@ -198,7 +198,7 @@ async def _observe(fs: FileSystem, owner: _Client, *, opens: bool) -> None:
 
 async def _idle(clients: list[_Client], found: BurstsTrace) -> None:
     writer, *others = clients
-    while not writer.fs.session.commits_locally:  # the backoff may be a minute long
+    while not writer.fs.session.rights().writable:  # the backoff may be a minute long
         await writer.fs.setattr(ROOT_INO, mode=0o755)
         await trio.sleep(0.5)
     epoch = writer.fs.session.statistics()["delegation"]

@@ -71,7 +71,7 @@ class LockedRecord:
         lock again or revoked the handle.
         """
         return any(
-            fs.session.fresh and not handle.revoked and not (shared and theirs)
+            fs.session.rights().fresh and not handle.revoked and not (shared and theirs)
             for _, fs, handle, theirs in self.owners
         )
 
@@ -164,7 +164,7 @@ class LockingProgram:
         fs = self.fs
         random = self.random
         history = self.history
-        if fs.session.fresh and record.is_owned(shared=shared):
+        if fs.session.rights().fresh and record.is_owned(shared=shared):
             history.violations.append(f"{self.name} got a lock that another client holds")
         mine = (self.name, fs, fs.handles.file(handle), shared)
         record.owners.append(mine)

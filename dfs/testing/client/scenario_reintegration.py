@@ -223,7 +223,7 @@ class _Run:
         self.contested = (await fs.mkdir(self.top, b"contested", 0o755)).ino
         elsewhere = (await self.rival.mkdir(ROOT_INO, b"elsewhere", 0o755)).ino if shared else 0
         steps = 0
-        while (steps := steps + 1) < 15 or not fs.session.has_write_lease(self.top):
+        while (steps := steps + 1) < 15 or not fs.session.rights(self.top).writable:
             if steps > 30:  # The writer may have a separate lease on each tree.
                 await fs.setattr(self.top, mtime=steps)
             if shared:
@@ -254,7 +254,7 @@ class _Run:
             await fs.lock(handle, spec)
             await fs.unlock(handle, spec)
             await trio.sleep(0.3)
-        self.trace.subtree_lease = not fs.session.commits_locally
+        self.trace.subtree_lease = not fs.session.rights().writable
         self.cut_off()
         lock_at = random.randrange(50)  # If the loop ends before this step, no lock is taken.
         for step in range(random.randint(5, 40)):

@@ -221,7 +221,7 @@ class _Client:
             took = trio.current_time() - began
             if took > OPERATION_TIMEOUT and not run.faulty:
                 run.found.violations.append(f"S6: {step.__name__} took {took:.1f} s")
-            run.found.local += not took and len(self.fs.session._state.leases.writers) > 1
+            run.found.local += not took and len(self.fs.session._state.lease_table.writers) > 1
             await trio.sleep(random.choice((0, 0.005, 0.05)))
 
     def _directory(self, area: int) -> int:
@@ -420,7 +420,7 @@ def act_as_older_release(session: Session) -> None:
     session._watcher._unknown_until["vol.tail"] = math.inf
     session._holder.subtrees._unsupported_until = math.inf
     session._follower._note_leases = lambda entry: None  # type: ignore[method-assign]
-    state.leases.restore(0, {}, 0, 0)
+    state.lease_table.restore(0, {}, 0, 0)
     state.leases_known = False
     state.freshness.invalidate()
 

@@ -167,7 +167,7 @@ async def _weather(world: WholeCluster, history: _History, turns: bool) -> None:
         fault = random.random()
         if turns and random.random() < 0.6:  # rare enough that clients still get the lease
             holder = next(
-                (n for n, fs in sorted(history.there.items()) if fs.session.commits_locally), None
+                (n for n, fs in sorted(history.there.items()) if fs.session.rights().writable), None
             )
             network.isolate(holder or f"client{random.randrange(RIVALS)}")
             seconds = random.choice((random.uniform(0.1, 3), random.uniform(16, 45)))
@@ -307,7 +307,7 @@ class _Worker:
             *(self.rival.fight,) * 3,
             *(self.rival.look,) * 2,
         )
-        self.history.counts["delegated"] += self.fs.session.commits_locally
+        self.history.counts["delegated"] += self.fs.session.rights().writable
         try:
             await self.random.choice(choices)()
             self.history.done += 1

@@ -90,7 +90,7 @@ async def _checked_once(_real: Any, self: LeaseGuard, inos: Any, refresh: Any) -
 
 def _leased_everywhere(real: Any, self: Session, *inos: int) -> Any:
     rights = real(self, *inos)
-    if inos and self._leases.subtrees:
+    if inos and self._own_leases.subtrees:
         return InodeRights(**asdict(rights) | {"current": True, "keeps_place": True})
     return rights
 
@@ -118,19 +118,19 @@ def _old_coverage(real: Any, self: LeaseCoverage, *args: Any) -> Any:
 
 
 async def _overtakes(_real: Any, self: Committer, step: Any) -> None:
-    lease = self._lease
-    gate = lease.cut(self._state.view)
+    pending = self._pending
+    gate = pending.cut(self._state.view)
     if step == self._send_transactions:
         await step()
-    while lease.batches and lease.batches[0].last_op < gate and self._state.active:
-        await self._send_batch(lease.batches[0])
+    while pending.batches and pending.batches[0].last_op < gate and self._state.active:
+        await self._send_batch(pending.batches[0])
     if step != self._send_transactions:
         await step()
-    lease.gate = 0
+    pending.gate = 0
 
 
 def _past_gate(real: Any, self: IntentSender, now: float) -> Any:
-    with mock.patch.object(self._lease, "gate", 0):
+    with mock.patch.object(self._pending, "gate", 0):
         return real(self, now)
 
 
@@ -185,7 +185,7 @@ _PATCHES: dict[str, list[_Patch]] = {
         (write_lease, "is_still_free", lambda real, r, c: real(replace(r, keys=()), c))
     ],
     "heir_gets_one": [(control, "hand_over", _one_root)],
-    "readers_ignored": [_without(lambda guard, root: guard._table.writer_at(root) > 0)],
+    "readers_ignored": [_without(lambda guard, root: guard._lease_table.writer_at(root) > 0)],
     "own_lease_kept": [_without(lambda guard, root: root not in guard._subtrees.own)],
     "link_moves_unseen": [(Namespace, "_promote_backlink", _promote)],
     "orphans_drift": [(TrackedTxn, "detach", _orphans_drift)],

@@ -25,7 +25,7 @@ from dfs.client.session.commit.commit_trace import CommitTrace
 from dfs.client.session.commit.intents import IntentSender
 from dfs.client.session.commit.stall import STALLED, StallMonitor
 from dfs.client.session.commit.submission import Submission, select_for_request
-from dfs.client.session.commit.write_lease import LINGER, LeaseBatch
+from dfs.client.session.commit.write_lease import LINGER, LeaseBatch, WriteLeaseKind
 from dfs.client.session.leases.lease_holder import LeaseHolder
 from dfs.client.session.leases.own_leases import OwnLease
 from dfs.client.session.leases.own_oplocks import HeldOplocks
@@ -71,8 +71,8 @@ class Committer:
         self.stall = StallMonitor(state, self._fail_waiters)
         self.intents = IntentSender(state, self._fall_back_to_journal)
         self._state = state
-        self._lease = state.lease
-        self._leases = state.own_leases
+        self._pending = state.pending
+        self._own_leases = state.own_leases
         self._follower = follower
         self._holder = holder
         self._subtrees = holder.subtrees
@@ -95,7 +95,7 @@ class Committer:
         return [submission.oplocks for submission in (*self._queue, *self._submitted)]
 
     def _on_opened(self) -> None:
-        self._lease.last_op = self._lease.gate = 0
+        self._pending.last_op = self._pending.gate = 0
         self._direct_request = None
         self.stall.note_result()
         self._wakeup.unpark_all()
@@ -114,24 +114,24 @@ class Committer:
 
         Batches stay pending, queued transactions were never sent, and `kept` ones will be retried.
         """
-        self._lease.resolve_waiters(error)
+        self._pending.resolve_waiters(error)
         self._resolve_queued(error)
         for submission in self._submitted:
             if submission.kept:
                 submission.resolve(error)
-        self._lease.notify_change()
+        self._pending.notify_change()
 
     # ------------------------------------------------------------------ for transactions
 
     def submit(self, submission: Submission) -> None:
         """Queue a transaction for validation by the leader."""
-        submission.after_op = self._lease.last_op
+        submission.after_op = self._pending.last_op
         self._queue.append(submission)
         self._wakeup.unpark_all()
 
     def wake(self) -> None:
         """Wake the task after a local change, unless it already waits for that batch to be due."""
-        batches = self._lease.batches
+        batches = self._pending.batches
         if self._sending:  # It looks at the batches again after the reply.
             return
         if not self._lingering or len(batches) > 1 or batches[0].ready:
@@ -139,18 +139,18 @@ class Committer:
 
     async def wait_unblocked(self, give_up: float) -> None:
         """Wait until a stopped lease on `/` is returned and the backlog of batches has shrunk."""
-        lease = self._lease
+        pending = self._pending
         with trio.move_on_at(give_up):
-            while self._stopped_volume_lease or lease.backlogged:
+            while self._stopped_volume_lease or pending.backlogged:
                 self.stall.check()
-                await lease.wait_change()
+                await pending.wait_change()
             return
         raise self._state.router.no_quorum(self._state.deadline)
 
     @property
     def _stopped_volume_lease(self) -> OwnLease | None:
         """The write lease on `/`, if it waits for its return."""
-        own = self._leases.volume
+        own = self._own_leases.volume
         return own if own is not None and own.stopped else None
 
     async def outcome(self, trace: CommitTrace, deadline: float) -> bool | None:
@@ -183,8 +183,8 @@ class Committer:
         before this returns: with True when the changes are durable, with False if the caller must
         use `sync` after all, or with an error.
         """
-        lease = self._lease
-        if not lease.volatile:
+        pending = self._pending
+        if not pending.volatile:
             if self._state.has_stranded_operations:
                 return False
             then(True)
@@ -192,7 +192,7 @@ class Committer:
         now = self.synced_at = self._clock.monotonic()
         if self.stall.disk_full_reason or not self.intents.send(now):
             return self.commit_pending_with_callback(then)
-        lease.sync_waiters.append((lease.batches[-1].last_op, then))
+        pending.sync_waiters.append((pending.batches[-1].last_op, then))
         if self._linger_until - now < LINGER / 2:
             self._prolong_linger(now)
         self.wake()
@@ -201,14 +201,14 @@ class Committer:
     def _prolong_linger(self, now: float) -> None:
         """Spare the task a wake-up at which it would only find that its batch may wait longer."""
         if self._lingering and self._may_linger():
-            due = self._lease.due(now)
+            due = self._pending.due(now)
             if due > self._linger_until:
                 self._linger_until = due
                 self._linger_scope.relative_deadline = max(due - now, 0)
 
     def start_sync(self) -> None:
         """See `Session.start_sync`."""
-        if not self._lease.volatile:
+        if not self._pending.volatile:
             return
         if not self.stall.disk_full_reason and self.intents.send(self._clock.monotonic()):
             self.wake()
@@ -217,9 +217,9 @@ class Committer:
 
     def _fall_back_to_journal(self) -> None:
         """Let the callers that wait for a failed intent wait for the journal instead."""
-        waiters = self._lease.sync_waiters
-        if not waiters and self._lease.volatile:  # `start_sync` has begun it; see `is_syncing`.
-            self._lease.hurry()
+        waiters = self._pending.sync_waiters
+        if not waiters and self._pending.volatile:  # `start_sync` has begun it; see `is_syncing`.
+            self._pending.hurry()
             self._wakeup.unpark_all()
         while waiters:
             then = waiters.popleft()[1]
@@ -234,14 +234,14 @@ class Committer:
 
     def commit_pending_with_callback(self, then: SyncCallback) -> bool:
         """As `sync_with_callback`, but True is reported when the changes are in the journal."""
-        lease = self._lease
-        if not lease.batches:
+        pending = self._pending
+        if not pending.batches:
             if self._state.has_stranded_operations:
                 return False
             then(True)
             return True
         self.synced_at = self._clock.monotonic()
-        waiters = lease.batches[-1].waiters
+        waiters = pending.batches[-1].waiters
         waiters.append(ResultCallback(then))
         if self._send_nowait():
             return True
@@ -251,14 +251,19 @@ class Committer:
     def _send_nowait(self) -> bool:
         """Fast path: send the oldest batch without waking the task; False if the task must."""
         state = self._state
-        lease = self._lease
+        pending = self._pending
         if self._direct_request is not None:
             return True  # Its reply sends the next batch.
-        if self._sending or lease.in_flight is not None or not state.active or not lease.batches:
+        if (
+            self._sending
+            or pending.in_flight is not None
+            or not state.active
+            or not pending.batches
+        ):
             return False
-        if lease.partial:  # The reply brings entries of other sessions, which may need a fetch.
-            return False
-        batch = lease.close_oldest(state.view)
+        if pending.lease_kind is WriteLeaseKind.SUBTREES:
+            return False  # The reply brings entries of other sessions, which may need a fetch.
+        batch = pending.close_oldest(state.view)
         request = self._batch_request(batch)
         token = self._direct_request = object()
         asked_at = self._clock.monotonic()
@@ -282,23 +287,23 @@ class Committer:
     ) -> None:
         """Handle a plain success, and leave every other case to the task, which resends."""
         view = self._state.view
-        lease = self._lease
+        pending = self._pending
         if not isinstance(reply, DfsError):
             seq = reply.seq
-            unconfirmed = batch is lease.in_flight  # Otherwise a watch has brought its entry.
+            unconfirmed = batch is pending.in_flight  # Otherwise a watch has brought its entry.
             in_order = view.seq == seq - 1 if unconfirmed else view.seq >= seq
             if reply.verdicts == (True,) and in_order and all(at == seq for at, _ in reply.entries):
                 if unconfirmed:
-                    lease.confirm(view, batch.last_op, seq)
+                    pending.confirm(view, batch.last_op, seq)
                 self.stall.note_result()
                 self.counts["commits"] += 1
                 self._holder.note_reply(asked_at, reply.leader, reply.lease)
-                if any(b.waiters for b in lease.batches) and self._send_nowait():
+                if any(b.waiters for b in pending.batches) and self._send_nowait():
                     return
-                if lease.batches or self._leases.is_stopping:
+                if pending.batches or self._own_leases.is_stopping:
                     self._wakeup.unpark_all()
                 return
-        lease.resolve_waiters(False)
+        pending.resolve_waiters(False)
         self._wakeup.unpark_all()
 
     async def _commit_through_task(self) -> None:
@@ -310,15 +315,15 @@ class Committer:
         deadline = self._state.deadline
         incomplete = state.incomplete_reintegrations
         with trio.move_on_after(deadline):
-            while self._lease.batches:
+            while self._pending.batches:
                 waiter = ResultWaiter()
-                self._lease.batches[-1].waiters.append(waiter)
+                self._pending.batches[-1].waiters.append(waiter)
                 self._wakeup.unpark_all()
                 if await waiter.wait():
                     return
             while state.has_stranded_operations:
                 state.check_may_wait()
-                await self._lease.wait_change()
+                await self._pending.wait_change()
             state.check()
             if state.incomplete_reintegrations != incomplete:
                 raise FsError("the session was lost, together with some changes", errno.EIO)
@@ -330,7 +335,7 @@ class Committer:
     async def run(self) -> None:
         """Send commits, and request and return leases, until cancelled."""
         state = self._state
-        lease = self._lease
+        pending = self._pending
         holder = self._holder
         subtrees = self._subtrees
         while True:
@@ -338,19 +343,19 @@ class Committer:
                 await self._wakeup.park()
             elif returns := subtrees.due_returns():
                 await self._after_batches(partial(subtrees.give_back, returns))
-            elif self._leases.volume is None and subtrees.wish_is_due():
+            elif pending.lease_kind is not WriteLeaseKind.VOLUME and subtrees.wish_is_due():
                 await subtrees.request()
-            elif lease.partial and self._queue:
+            elif pending.lease_kind is WriteLeaseKind.SUBTREES and self._queue:
                 await self._after_batches(self._send_transactions)
-            elif lease.batches:
+            elif pending.batches:
                 await self._linger()
-                if lease.batches and state.active and self._direct_request is None:
+                if pending.batches and state.active and self._direct_request is None:
                     self._sending = True
-                    await self._send_batch(lease.close_oldest(state.view))
+                    await self._send_batch(pending.close_oldest(state.view))
                     self._sending = False
             elif stopped := self._stopped_volume_lease:
                 await holder.give_back(stopped.row.epoch)
-            elif self._leases.volume is not None:
+            elif pending.lease_kind is WriteLeaseKind.VOLUME:
                 self._resolve_queued(False)  # They predate the lease and run again under it.
                 await self._wakeup.park()
             elif holder.lost_grant_epoch:
@@ -365,23 +370,27 @@ class Committer:
     async def _after_batches(self, step: Callable[[], Awaitable[None]]) -> None:
         """Commit the batches so far, and then run `step`. Local operations continue meanwhile."""
         state = self._state
-        lease = self._lease
+        pending = self._pending
         generation = self._state.generation
-        gate = lease.cut(state.view)
+        gate = pending.cut(state.view)
         try:
             while (
-                state.is_current(generation) and lease.batches and lease.batches[0].last_op < gate
+                state.is_current(generation)
+                and pending.batches
+                and pending.batches[0].last_op < gate
             ):
-                await self._send_batch(lease.batches[0])
+                await self._send_batch(pending.batches[0])
             if state.is_current(generation):
                 await step()
         finally:
-            lease.gate = 0
+            pending.gate = 0
 
     async def _linger(self) -> None:
         """Delay a batch that has no waiter, so that later operations coalesce into it."""
-        lease = self._lease
-        while self._may_linger() and (left := lease.due(now := self._clock.monotonic()) - now) > 0:
+        pending = self._pending
+        while (
+            self._may_linger() and (left := pending.due(now := self._clock.monotonic()) - now) > 0
+        ):
             self._lingering = True
             self._linger_until = now + left
             try:
@@ -391,21 +400,21 @@ class Committer:
                 self._lingering = False
         before_commit = self._state.hooks.before_commit
         if self._may_linger() and before_commit is not None:
-            batch = lease.batches[0]
+            batch = pending.batches[0]
             if batch.witnessed and not (batch.effects or batch.waiters):
                 with trio.move_on_after(BEFORE_COMMIT_TIMEOUT):
                     await before_commit(batch.keys)
 
     def _may_linger(self) -> bool:
-        lease = self._lease
-        if not (lease.batches and self._state.active):
+        pending = self._pending
+        if not (pending.batches and self._state.active):
             return False
-        blocks_transactions = lease.partial and self._queue
-        return not (blocks_transactions or self._leases.is_stopping or self._direct_request)
+        blocks_transactions = pending.lease_kind is WriteLeaseKind.SUBTREES and self._queue
+        return not (blocks_transactions or self._own_leases.is_stopping or self._direct_request)
 
     async def _send_transactions(self) -> None:
         state = self._state
-        number = self._lease.gate
+        number = self._pending.gate
         group, self._queue, conflicting = select_for_request(self._queue, state.view, number)
         if without_oplocks := [s for s in group if not state.oplocks.are_granted(s.oplocks)]:
             group = [s for s in group if s not in without_oplocks]
@@ -454,7 +463,7 @@ class Committer:
         state = self._state
         generation = self._state.generation
         # A batch that `_send_nowait` has already sent must be resent unchanged.
-        request = batch.request if batch is self._lease.in_flight else self._batch_request(batch)
+        request = batch.request if batch is self._pending.in_flight else self._batch_request(batch)
         try:
             results = await self._send(request, batch)
         except DfsError as e:  # The journal must not skip an acknowledged operation.
@@ -466,11 +475,11 @@ class Committer:
 
     def _batch_request(self, batch: LeaseBatch) -> CommitRequest:
         """Build the request for a batch, which has no reads to validate, and mark it as sent."""
-        lease = self._lease
+        pending = self._pending
         txns = (((), (), batch.effects),)
-        batch.request = self._request(batch.last_op, txns, batch.oldest, lease.epoch)
-        lease.in_flight, lease.last_sent = batch, max(lease.last_sent, batch.last_op)
-        lease.recorder.batch_sending(batch.number, batch.last_op)
+        batch.request = self._request(batch.last_op, txns, batch.oldest, pending.epoch)
+        pending.in_flight, pending.last_sent = batch, max(pending.last_sent, batch.last_op)
+        pending.recorder.batch_sending(batch.number, batch.last_op)
         return batch.request
 
     def _request(
@@ -507,7 +516,7 @@ class Committer:
         """
         state = self._state
         renew = self._state.hooks.renew_chunks
-        by_batch = {each: each.chunks(state.view) for each in self._lease.batches}
+        by_batch = {each: each.chunks(state.view) for each in self._pending.batches}
         sizes = {
             chunk_id: size for chunks in by_batch.values() for chunk_id, size in chunks.items()
         }
@@ -530,7 +539,7 @@ class Committer:
     ) -> tuple[bool, ...]:
         """Resend one request until it has a result; raises `FsError` if it never will."""
         state = self._state
-        lease = self._lease
+        pending = self._pending
         view = state.view
         generation = state.generation
         give_up = self._clock.monotonic() + state.deadline
@@ -550,11 +559,11 @@ class Committer:
                     continue
                 if (
                     batch is not None
-                    and batch is lease.in_flight
+                    and batch is pending.in_flight
                     and view.seq == seq - 1
-                    and self._leases.volume is not None
+                    and pending.lease_kind is WriteLeaseKind.VOLUME
                 ):
-                    lease.confirm(view, batch.last_op, seq)
+                    pending.confirm(view, batch.last_op, seq)
                 await self._follower.absorb(reply.entries)
             except Fenced as e:
                 state.lose(str(e), generation)
@@ -589,8 +598,8 @@ class Committer:
                 await state.freshness.wait_news()  # Entries were missing; the watch task gets them.
             # Only a successful commit of the current session confirms that the view is fresh.
             if True in reply.verdicts and generation == state.generation:
-                if batch is not None and batch is lease.in_flight:
-                    lease.confirm(view, batch.last_op, seq)
+                if batch is not None and batch is pending.in_flight:
+                    pending.confirm(view, batch.last_op, seq)
                 self._holder.note_reply(asked_at, reply.leader, reply.lease)
             return tuple(map(bool, reply.verdicts))
 

@@ -60,12 +60,14 @@ class _Intent:
         "sent_at", "spare",
     )  # fmt: skip
 
-    def __init__(self, group: _WitnessGroup, lease: WriteLease, effects: bytes, now: float) -> None:
+    def __init__(
+        self, group: _WitnessGroup, pending: WriteLease, effects: bytes, now: float
+    ) -> None:
         self.group = group
-        self.last_op = lease.batches[-1].last_op
-        self.position = lease.recorder.position()
-        self.after = lease.last_durable
-        self.journaled = lease.last_journaled
+        self.last_op = pending.batches[-1].last_op
+        self.position = pending.recorder.position()
+        self.after = pending.last_durable
+        self.journaled = pending.last_journaled
         self.effects = effects
         self.sent_at = now
         self.acks = 0
@@ -80,7 +82,7 @@ class IntentSender:
         """`fall_back` is called when `WriteLease.sync_waiters` must wait for the journal."""
         self.count = 0  # intents that became durable
         self._state = state
-        self._lease = state.lease
+        self._pending = state.pending
         self._rpc = state.cluster.rpc
         self._now = state.clock.monotonic
         self._fall_back = fall_back
@@ -101,35 +103,39 @@ class IntentSender:
     def has_room(self) -> bool:
         """Whether witnesses will probably take a large intent, and its batch can still wait."""
         return (
-            self._lease.epoch == self._epoch
+            self._pending.epoch == self._epoch
             and len(self._group.witnesses) >= self._group.needed
-            and self._lease.pending_bytes < READY_BYTES
+            and self._pending.pending_bytes < READY_BYTES
             and self._now() >= self._failed_at + RECOVERY
         )
 
     def covers_all(self) -> bool:
         """Whether the intent in flight has all operations so far."""
         intent = self._in_flight
-        lease = self._lease
-        return intent is not None and intent.last_op == lease.last_op and lease.epoch == self._epoch
+        pending = self._pending
+        return (
+            intent is not None
+            and intent.last_op == pending.last_op
+            and pending.epoch == self._epoch
+        )
 
     def send(self, now: float) -> bool:
         """Start making all volatile operations durable; returns False if witnesses cannot."""
-        lease = self._lease
-        if lease.epoch != self._epoch:
-            self._reset(lease.epoch)
+        pending = self._pending
+        if pending.epoch != self._epoch:
+            self._reset(pending.epoch)
         if now >= self._recruit_at:
             self._recruit(now)
         group = self._group
         witnesses = group.witnesses
         asked = group.needed
-        if len(witnesses) < asked or lease.gate or lease.volatile_bytes > MAX_INTENT_BYTES:
+        if len(witnesses) < asked or pending.gate or pending.volatile_bytes > MAX_INTENT_BYTES:
             return False
-        if lease.volatile_oldest and not self._chunks_are_recent(lease.volatile_oldest):
+        if pending.volatile_oldest and not self._chunks_are_recent(pending.volatile_oldest):
             return False
         if self._in_flight is None:  # Otherwise its reply sends the rest if a caller waits.
-            effects = lease.start_intent()
-            intent = self._in_flight = _Intent(group, lease, pack(effects), now)
+            effects = pending.start_intent()
+            intent = self._in_flight = _Intent(group, pending, pack(effects), now)
             if group.probes:
                 group.probes, asked = group.probes - 1, len(witnesses)
             intent.spare = witnesses[asked:]
@@ -179,9 +185,9 @@ class IntentSender:
     def _on_reply(
         self, intent: _Intent, witness: int, reply: tuple[tuple[()], Buffer] | DfsError
     ) -> None:
-        lease = self._lease
+        pending = self._pending
         group = intent.group
-        if intent is not self._in_flight or lease.epoch != self._epoch:
+        if intent is not self._in_flight or pending.epoch != self._epoch:
             return
         if isinstance(reply, DfsError):
             self._on_failure(intent, witness, reply)
@@ -192,14 +198,14 @@ class IntentSender:
         if intent.acks < group.needed:
             return
         self._in_flight = None
-        lease.note_durable(intent.last_op)
-        lease.recorder.operations_witnessed(intent.position)
+        pending.note_durable(intent.last_op)
+        pending.recorder.operations_witnessed(intent.position)
         self.count += 1
         now = self._now()
         wanted = TIMEOUT_FACTOR * (now - intent.sent_at)
         if wanted > MIN_TIMEOUT or self._timeout > MIN_TIMEOUT:
             self._timeout = min(max(MIN_TIMEOUT, wanted, 0.9 * self._timeout), MAX_TIMEOUT)
-        if lease.sync_waiters and not self.send(now):
+        if pending.sync_waiters and not self.send(now):
             self._fall_back()
 
     def _on_failure(self, intent: _Intent, witness: int, error: DfsError) -> None:

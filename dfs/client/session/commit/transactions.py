@@ -11,6 +11,7 @@ from dfs.client.session.commit.change_recorder import Ranges
 from dfs.client.session.commit.commit_trace import CommitTrace
 from dfs.client.session.commit.committer import Committer, ResultLost
 from dfs.client.session.commit.submission import Submission
+from dfs.client.session.commit.write_lease import WriteLeaseKind
 from dfs.client.session.leases.lease_guard import LeaseGuard
 from dfs.client.session.leases.lease_holder import LeaseHolder
 from dfs.client.session.leases.own_oplocks import HeldOplocks
@@ -47,8 +48,8 @@ class TransactionRunner:
         self._committer = committer
         self._clock = state.clock
         self._freshness = state.freshness
-        self._lease = state.lease
-        self._leases = state.own_leases
+        self._pending = state.pending
+        self._own_leases = state.own_leases
 
     async def run(
         self,
@@ -60,16 +61,16 @@ class TransactionRunner:
         kept: bool = False,
     ) -> T:
         """See `Session.transact`."""
-        lease = self._lease
-        leases = self._leases
+        pending = self._pending
+        own_leases = self._own_leases
         began = self._clock.monotonic()
         give_up = began + self._state.deadline
         stale_at = 0.0
         conflicts = 0
         while True:
-            if leases.subtrees or leases.use(leases.volume, self._clock.monotonic()):
+            if own_leases.subtrees or own_leases.use(own_leases.volume, self._clock.monotonic()):
                 self._require_recent_chunks(oldest)
-                if lease.backlogged:
+                if pending.backlogged:
                     await self._committer.wait_unblocked(give_up)
                     continue
                 try:
@@ -82,11 +83,15 @@ class TransactionRunner:
                 # The leader validates reads of an older view, but a lease must be valid right now.
                 stale_at = stale_at or self._clock.monotonic()
                 since = stale_at if self._state.hard else began
-                await self._state.wait_fresh(give_up, None if leases.volume else since)
-                if leases.volume or (leases.subtrees and self._freshness.age <= FRESH_SECONDS):
+                has_volume = pending.lease_kind is WriteLeaseKind.VOLUME
+                await self._state.wait_fresh(give_up, None if has_volume else since)
+                if pending.lease_kind is WriteLeaseKind.VOLUME or (
+                    own_leases.subtrees and self._freshness.age <= FRESH_SECONDS
+                ):
                     continue  # The reply may have renewed the leases.
             self._require_recent_chunks(oldest)
-            if leases.volume:  # It has stopped, and no validated commit may precede its return.
+            if pending.lease_kind is WriteLeaseKind.VOLUME:
+                # The lease has stopped, and no validated commit may precede its return.
                 await self._committer.wait_unblocked(give_up)
                 continue
             # Without a lease, the leader validates the transaction.
@@ -106,7 +111,7 @@ class TransactionRunner:
                 continue
             trace = sent
             if trace is None and txn.effects:
-                trace = lease.recorder.trace_next_commit() or CommitTrace()
+                trace = pending.recorder.trace_next_commit() or CommitTrace()
             submission = Submission(txn, oldest, kept=kept, trace=trace, oplocks=oplocks)
             self._committer.submit(submission)
             if await self._wait_for_result(submission, give_up):
@@ -162,9 +167,9 @@ class TransactionRunner:
         self, op: Callable[[Txn], T], oldest: int, *, wake: bool = True
     ) -> tuple[T] | None:
         """`LeaseGuard.try_locally`, and `wake` the commit task if that has changed anything."""
-        last_op = self._lease.last_op
+        last_op = self._pending.last_op
         done = self._guard.try_locally(op, oldest)
-        if wake and self._lease.last_op != last_op:
+        if wake and self._pending.last_op != last_op:
             self._committer.wake()
         return done
 
@@ -172,7 +177,7 @@ class TransactionRunner:
         """The oplocks with which to submit `txn`. None: this has waited, so it runs again."""
         state = self._state
         if not state.leases_known:
-            if outdated := self._state.leases.partitioned:
+            if outdated := self._state.lease_table.partitioned:
                 await self._holder.refresh()
             return None if outdated else {}
         try:
@@ -181,7 +186,7 @@ class TransactionRunner:
                     raise state.router.no_quorum(self._state.deadline)
                 await self._guard.clear(obstacles, give_up, self._committer.stall.check)
                 return None
-            oplocks = await self._guard.shared.oplocks_for(txn) if state.leases.shared else {}
+            oplocks = await self._guard.shared.oplocks_for(txn) if state.lease_table.shared else {}
         except Missing as e:
             await self._follower.fetch(e.hashes)
             return None
@@ -192,11 +197,13 @@ class TransactionRunner:
 
     def run_nowait(self, op: Callable[[Txn], T], oldest: int, *, settling: bool) -> tuple[T] | None:
         """See `Session.transact_nowait`."""
-        lease = self._lease
-        if not lease.epoch or lease.backlogged:
+        pending = self._pending
+        if pending.lease_kind is WriteLeaseKind.NONE or pending.backlogged:
             return None
         try:  # Under subtree leases, a sync cannot send a batch without the commit task.
-            return self._try_locally(op, oldest, wake=lease.partial or not settling)
+            return self._try_locally(
+                op, oldest, wake=pending.lease_kind is WriteLeaseKind.SUBTREES or not settling
+            )
         except Missing:
             return None
 
@@ -214,7 +221,7 @@ class TransactionRunner:
 
         if done:
             await self._holder.inherit(self._clock.monotonic() + INHERIT)
-        in_subtrees = self._lease.partial
+        in_subtrees = self._pending.lease_kind is WriteLeaseKind.SUBTREES
         generation = self._state.generation
         for oldest, ranges, changes in done:
             op = partial(replay, ranges, changes)

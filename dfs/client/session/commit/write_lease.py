@@ -16,6 +16,7 @@ batch or intent spans such a point, because other sessions may change the same i
 
 from collections import deque
 from collections.abc import Iterable
+from enum import Enum, auto
 from itertools import takewhile
 from typing import TYPE_CHECKING
 
@@ -70,6 +71,14 @@ PER_ITEM = 48  # estimated bytes of a range, or of an item without its value
 def inodes_of(keys: Iterable[bytes]) -> set[int]:
     """The inodes that these keys change. A change of extents alone leaves the content the same."""
     return {int.from_bytes(key[:8], "big") for key in keys if key[TYPE_BYTE] != EXTENT}
+
+
+class WriteLeaseKind(Enum):
+    """The kind of write lease that a session holds, even if that lease has stopped or expired."""
+
+    NONE = auto()  # The session may still have read leases.
+    VOLUME = auto()  # The lease on `/`, under which no other session commits.
+    SUBTREES = auto()  # Write leases or shared leases below `/`. Other sessions commit meanwhile.
 
 
 class LeaseBatch:
@@ -138,13 +147,13 @@ class WriteLease:
     __slots__ = (
         "_changed", "_charges", "_committed", "_last_batch", "_last_op_with_chunk", "_open",
         "added_usage", "batches", "committed_batches", "epoch", "gate", "in_flight",
-        "last_durable", "last_journaled", "last_op", "last_sent", "partial", "pending_bytes",
+        "last_durable", "last_journaled", "last_op", "last_sent", "lease_kind", "pending_bytes",
         "recorder", "slack", "sync_waiters", "volatile", "volatile_bytes", "volatile_oldest",
     )  # fmt: skip
 
     def __init__(self) -> None:
         self.epoch = 0
-        self.partial = False  # The epoch is that of subtree leases, so others commit meanwhile.
+        self.lease_kind = WriteLeaseKind.NONE
         self.slack = 1  # the factor for `LINGER`; `SubtreeLeases` sets it
         self.gate = 0  # the number that `cut` has reserved, until its request is decided
         self.added_usage = (0, 0)  # the bytes and inodes of `_charges`, which the view lacks
@@ -171,17 +180,22 @@ class WriteLease:
         """Whether so much is pending that new operations must wait."""
         return self.pending_bytes > MAX_PENDING
 
+    @property
+    def partial(self) -> bool:
+        """COMPAT(0.5): whether `lease_kind` is SUBTREES."""
+        return self.lease_kind is WriteLeaseKind.SUBTREES
+
     def grant(self, epoch: int, *, partial: bool = False) -> None:
-        """Record that the session has become a holder."""
+        """Record that the session has become a holder, of subtree leases if `partial`."""
         self.epoch = epoch
-        self.partial = partial
+        self.lease_kind = WriteLeaseKind.SUBTREES if partial else WriteLeaseKind.VOLUME
         self.last_sent = self.last_journaled = self.last_durable = self._last_op_with_chunk = 0
         self._changed.unpark_all()
 
     def end(self) -> None:
         """Record that the last write lease was returned."""
         self.epoch = 0
-        self.partial = False
+        self.lease_kind = WriteLeaseKind.NONE
         self._committed.clear()
         self._changed.unpark_all()
 
@@ -408,7 +422,7 @@ class WriteLease:
         effects: list[Effect] = []
         for operation in self.volatile:
             effects += operation.txn.final_effects()
-        if self.partial:
+        if self.lease_kind is WriteLeaseKind.SUBTREES:
             for batch in self.batches:
                 if batch.last_op > self.last_durable:
                     batch.repeated_until = self._last_batch

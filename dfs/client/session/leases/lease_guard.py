@@ -59,14 +59,14 @@ class LeaseGuard:
 
     def __init__(self, state: SessionState, subtrees: SubtreeLeases, watcher: Watcher) -> None:
         self._state = state
-        self._table = state.leases
-        self._leases = state.own_leases
+        self._lease_table = state.lease_table
+        self._own_leases = state.own_leases
         self._subtrees = subtrees
         self._watcher = watcher
         self.leases_below = subtrees.below
         self.oplocks = OplockClient(state, subtrees, watcher)
         self.shared = SharedChanges(state, subtrees, self.oplocks)
-        self._coverage = LeaseCoverage(state.leases)
+        self._coverage = LeaseCoverage(state.lease_table)
         self._now = state.clock.monotonic
         # Root -> a time before which the view has all that was acknowledged under leases on it.
         self._flushed: dict[Ino, float] = {}
@@ -79,16 +79,18 @@ class LeaseGuard:
 
     def subtree_protectors(self, inos: Iterable[Ino]) -> list[OwnLease]:
         """A usable subtree lease for each inode that exists; empty if one of them has none."""
-        leases = self._leases
-        if not (leases.subtrees and self._table.by_root):  # Shared leases protect nothing.
+        own_leases = self._own_leases
+        if not (
+            own_leases.subtrees and self._lease_table.by_root
+        ):  # Shared leases protect nothing.
             return []
         now = self._now()
         found = []
         for ino in inos:
             roots = self._coverage.roots(self._state.view, ino)
             for root in roots or ():
-                own = leases.subtrees.get(root)
-                if own is not None and leases.use(own, now):
+                own = own_leases.subtrees.get(root)
+                if own is not None and own_leases.use(own, now):
                     found.append(own)
                     break
             else:
@@ -98,9 +100,9 @@ class LeaseGuard:
 
     def protectors(self, inos: Iterable[Ino]) -> list[OwnLease]:
         """Like `subtree_protectors`, but with the lease on `/`, and empty instead of `Missing`."""
-        leases = self._leases
-        if leases.volume is not None:
-            return [leases.volume] if leases.use(leases.volume, self._now()) else []
+        own_leases = self._own_leases
+        if own_leases.volume is not None:
+            return [own_leases.volume] if own_leases.use(own_leases.volume, self._now()) else []
         try:
             return self.subtree_protectors(inos)
         except Missing:
@@ -110,12 +112,12 @@ class LeaseGuard:
         """Until when an own lease below a directory protects its place. Raises nothing."""
         for own in self.leases_below(directory):
             if own.held:
-                return self._leases.valid_until
+                return self._own_leases.valid_until
         return -inf
 
     def foreign_writers(self, inos: Iterable[Ino]) -> dict[Ino, Ino]:
         """The roots of other sessions' write leases on these inodes, each with one such inode."""
-        table = self._table
+        table = self._lease_table
         sid = self._state.sid
         if not table.by_root or len(table.writers) == (sid in table.writers):
             return {}
@@ -147,7 +149,7 @@ class LeaseGuard:
             if state.active and (stale := self.unflushed(inos, began)):
                 await self._flush(stale)
                 return None
-            if self._table.shared and (unflushed := self.oplocks.unflushed(txn.read, began)):
+            if self._lease_table.shared and (unflushed := self.oplocks.unflushed(txn.read, began)):
                 await self.oplocks.flush(unflushed, set())
                 return None
             if not state.freshness.covers(began):
@@ -192,12 +194,14 @@ class LeaseGuard:
     ) -> bool:
         """`confirm`, and flush other sessions' oplocks on these files and in these directories."""
         asked = False
-        if self._table.shared:
+        if self._lease_table.shared:
             if not (inos := [ino for ino in inos if not self.oplocks.holds_file(ino)]):
                 return False
             asked = await self.oplocks.flush(inos, confirmed)
         asked = await self.confirm(inos, confirmed, refresh) or asked
-        if asked and self._table.shared:  # A reply may have revealed the leases, or moved a file.
+        if (
+            asked and self._lease_table.shared
+        ):  # A reply may have revealed the leases, or moved a file.
             await self.oplocks.flush(inos, confirmed)
         return asked
 
@@ -208,7 +212,7 @@ class LeaseGuard:
         return planner.last_path if busy else ()
 
     async def _find_writers(self, inos: Collection[Ino]) -> dict[Ino, Ino]:
-        table = self._table
+        table = self._lease_table
         state = self._state
         if not state.active:
             return {}
@@ -227,7 +231,9 @@ class LeaseGuard:
         await self._watcher.look(
             [(r, wanted[0], share) if r in wanted else (r, ino, flush) for r, ino in roots.items()]
         )
-        known = {root: at for root, at in self._flushed.items() if root in self._table.by_root}
+        known = {
+            root: at for root, at in self._flushed.items() if root in self._lease_table.by_root
+        }
         self._flushed = known | {root: max(asked_at, known.get(root, asked_at)) for root in roots}
 
     # ------------------------------------------------------------------ changes
@@ -235,17 +241,17 @@ class LeaseGuard:
     def try_locally(self, op: Callable[[Txn], T], oldest: int) -> tuple[T] | None:
         """Run an operation under the own leases, and apply it; None if they do not suffice."""
         state = self._state
-        leases = self._leases
-        if leases.volume is not None:
+        own_leases = self._own_leases
+        if own_leases.volume is not None:
             # This lease covers every item, so nothing is tracked. Its batches also carry USAGE as
             # an item and not as a sum, which is the form that leaders before 0.3 know.
             now = self._now()
-            if not leases.use(leases.volume, now):
+            if not own_leases.use(own_leases.volume, now):
                 return None
             untracked = LocalTxn(state.view)
             value = op(untracked)
             if untracked.changes or untracked.ranges:
-                state.lease.apply(state.view, untracked, oldest, now)
+                state.pending.apply(state.view, untracked, oldest, now)
             return (value,)
         txn = TrackedTxn(state.view)
         result, error = attempt(op, txn)
@@ -261,14 +267,16 @@ class LeaseGuard:
             if key[:8] == _ADMIN and key[8] not in _SHARED:
                 return None
         if not found:
-            if not (self._table.shared and self.shared.apply_locally(txn, written, inos, oldest)):
+            if not (
+                self._lease_table.shared and self.shared.apply_locally(txn, written, inos, oldest)
+            ):
                 return None
         elif written:
             lease = found[0]
             if not lease.row.write or found.count(lease) < len(found):
                 return None
             charge = txn.detach(lease.row.root)
-            state.lease.apply(state.view, txn, oldest, self._now(), charge)
+            state.pending.apply(state.view, txn, oldest, self._now(), charge)
         if error is not None:
             raise error
         return result
@@ -284,8 +292,8 @@ class LeaseGuard:
             op(txn)
             try:
                 usage, time = txn.usage_of_inodes(), state.clock.time_ns()
-                sums = {key: (n, time) for key, n in entries_added(self._table, txn).items()}
-                state.lease.apply(state.view, txn, oldest, self._now(), usage, sums)
+                sums = {key: (n, time) for key, n in entries_added(self._lease_table, txn).items()}
+                state.pending.apply(state.view, txn, oldest, self._now(), usage, sums)
             except Missing as e:
                 await self._watcher.follower.fetch(e.hashes)
             else:
@@ -297,7 +305,7 @@ class LeaseGuard:
 
         Also records the transaction for the planner if there are none.
         """
-        table = self._table
+        table = self._lease_table
         keys = [effect[1] for effect in txn.effects]
         if not (table.partitioned or self._subtrees.plans):
             return {}
@@ -326,7 +334,7 @@ class LeaseGuard:
         """The roots of the leases whose path the transaction changes."""
         view = self._state.view
         displaced = displaced_directories(view, txn.effects)
-        roots = (*self._table.by_root, *self._table.shared) if displaced else ()
+        roots = (*self._lease_table.by_root, *self._lease_table.shared) if displaced else ()
         return {root: ino for root in roots for ino in ancestry(view, root) if ino in displaced}
 
     async def clear(
@@ -340,12 +348,12 @@ class LeaseGuard:
         needs: list[Need] = [
             (root, want, int(LeaseNeed.RECALL))
             for root, want in obstacles.items()
-            if len(self._table.at(root)) > (root in subtrees.own)
+            if len(self._lease_table.at(root)) > (root in subtrees.own)
         ]
-        leased = [root for root in obstacles if self._table.writer_at(root)]
+        leased = [root for root in obstacles if self._lease_table.writer_at(root)]
         state.planner.note_contended(leased, now, True)
         idle = [root for root in own if subtrees.own[root].stopped]
-        shared = [root for root in obstacles if root in self._table.shared]
+        shared = [root for root in obstacles if root in self._lease_table.shared]
         # A shared lease that is being returned may be the only obstacle, so the others stay.
         needs = [need for need in needs if not (need[0] in shared and need[0] in idle)]
         state.planner.pause([SharedWish(r) for r in shared if r not in idle], now)
@@ -356,13 +364,13 @@ class LeaseGuard:
             return
         rows = [subtrees.own[root] for root in own]
         for each in rows:
-            self._leases.release(each)
+            self._own_leases.release(each)
         if needs:
             await self._watcher.look(needs)
         with trio.move_on_at(give_up):
             while any(subtrees.own.get(each.row.root) is each for each in rows):
                 check()
-                await state.lease.wait_change()
+                await state.pending.wait_change()
             return
         raise state.router.no_quorum(state.deadline)
 
@@ -370,9 +378,9 @@ class LeaseGuard:
         """Recall others' subtree write leases on these inodes; no await follows the last check."""
         if not self._state.leases_known:
             await self._watcher.look(())
-        if self._table.shared:
+        if self._lease_table.shared:
             await self._flush_locked(inos)
-        while self._table.partitioned and (found := await self._find_writers(inos)):
+        while self._lease_table.partitioned and (found := await self._find_writers(inos)):
             self._state.planner.note_contended(found, self._now(), True)
             await self._watcher.look(
                 [(r, want, int(LeaseNeed.RECALL)) for r, want in found.items()]

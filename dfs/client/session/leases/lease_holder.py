@@ -11,6 +11,7 @@ import logging
 import trio
 
 from dfs.base.ids import ROOT_INO
+from dfs.client.session.commit.write_lease import WriteLeaseKind
 from dfs.client.session.leases.leader_locality import LeaderLocality
 from dfs.client.session.leases.own_leases import LeasePhase, OwnLease
 from dfs.client.session.leases.subtree_leases import WHOLE_VOLUME, SubtreeLeases
@@ -44,7 +45,7 @@ class LeaseHolder:
         self._wake = state.commit_wakeup.unpark_all
         self.subtrees = SubtreeLeases(state, follower, self._wake, ask=delegate)
         self._state = state
-        self._leases = state.own_leases
+        self._own_leases = state.own_leases
         self._delegate = delegate
         self._request_at = 0.0
         self._locality = LeaderLocality(state.cluster, state.volume, state.router)
@@ -76,7 +77,7 @@ class LeaseHolder:
         if status.wanted and status.holder != state.sid:
             for report_locks in state.hooks.lock_report_wanted:
                 report_locks()
-        own = self._leases.volume
+        own = self._own_leases.volume
         if own is None:
             self._note_without_lease(asked_at, status, flushed=flushed)
         else:
@@ -99,7 +100,7 @@ class LeaseHolder:
         state = self._state
         if status.epoch < own.row.epoch:
             return  # The leader sent this reply before the grant.
-        if own.stopped and not state.lease.batches:
+        if own.stopped and not state.pending.batches:
             # The return may have taken effect, and this reply may have overtaken the reply to it.
             # A newer epoch is then no revocation, and no change is left that could be lost.
             return
@@ -119,24 +120,24 @@ class LeaseHolder:
         """Renew the lease together with the view, so that it never expires while that is fresh."""
         freshness = self._state.freshness
         freshness.confirm(asked_at)
-        self._leases.renew(freshness.confirmed_at)
+        self._own_leases.renew(freshness.confirmed_at)
         self._locality.check()
 
     def release(self) -> None:
         """Start to return the lease."""
         state = self._state
-        own = self._leases.volume
+        own = self._own_leases.volume
         if own is not None and own.held:
             log.info("volume %s: the leader recalled the write lease", state.volume.hex())
             state.planner.note_contended((ROOT_INO,), state.clock.monotonic(), True)
-            self._leases.release(own)
+            self._own_leases.release(own)
 
     # ------------------------------------------------------------------ requests
 
     async def refresh(self) -> None:
         """See `Session.refresh`."""
         state = self._state
-        if self._leases.excludes_others(state.clock.monotonic()):
+        if self._own_leases.excludes_others(state.clock.monotonic()):
             return
         self.round_trips += 1
         if self.should_request():
@@ -153,7 +154,7 @@ class LeaseHolder:
             self._postpone(self._request_at)
             return False
         for own in subtrees.own.values():
-            self._leases.release(own)
+            self._own_leases.release(own)
         return not subtrees.own
 
     def _postpone(self, until: float) -> None:
@@ -164,13 +165,15 @@ class LeaseHolder:
 
     async def inherit(self, give_up: float) -> None:
         """Wait, at most until `give_up`, for the lease that a predecessor left to this session."""
-        lease = self._state.lease
+        pending = self._state.pending
         clock = self._state.clock
-        while not lease.epoch and (left := give_up - clock.monotonic()) > 0:
+        while (
+            pending.lease_kind is WriteLeaseKind.NONE and (left := give_up - clock.monotonic()) > 0
+        ):
             self.round_trips = ASK_AFTER
             self._wake()
             with trio.move_on_after(min(left, REACQUIRE_DELAY)):
-                await lease.wait_change()
+                await pending.wait_change()
 
     async def request(self) -> None:
         """Request the lease once; after a refusal, set the time of the next request."""
@@ -209,9 +212,9 @@ class LeaseHolder:
         self.lost_grant_epoch = 0
         state.planner.forget_demands()
         row = Lease(sid=state.sid, root=ROOT_INO, write=True, epoch=epoch)
-        self._leases.volume = OwnLease(row, state.clock.monotonic())
-        state.lease.grant(epoch)
-        self._leases.expire()  # The renewals of earlier leases do not count for this one.
+        self._own_leases.volume = OwnLease(row, state.clock.monotonic())
+        state.pending.grant(epoch)
+        self._own_leases.expire()  # The renewals of earlier leases do not count for this one.
         self._renew(asked_at)
         log.info("volume %s: acquired the write lease, epoch %d", state.volume.hex(), epoch)
 
@@ -219,8 +222,8 @@ class LeaseHolder:
         """Return the lease of this epoch, retrying until the leader has answered."""
         state = self._state
         generation = state.generation
-        if self._leases.volume is not None:  # Otherwise it is the `lost_grant_epoch`.
-            self._leases.volume.enter(LeasePhase.RETURNING)
+        if self._own_leases.volume is not None:  # Otherwise it is the `lost_grant_epoch`.
+            self._own_leases.volume.enter(LeasePhase.RETURNING)
 
         def make_request() -> lease_rpc.ReturnRequest:
             if not state.is_current(generation):
@@ -243,10 +246,10 @@ class LeaseHolder:
             state.lose(str(e), generation)
             return
         if state.is_current(generation):
-            self._leases.volume = None
+            self._own_leases.volume = None
             state.freshness.invalidate()  # Other sessions may already have changed the volume.
             state.freshness.request_refresh()
             self._request_at = state.clock.monotonic() + REACQUIRE_DELAY
             self.lost_grant_epoch = 0
-            state.lease.end()
+            state.pending.end()
             log.info("volume %s: returned the write lease", state.volume.hex())

@@ -65,7 +65,7 @@ class LeasePlanner:
     """The recent activity of one session and of its peers."""
 
     def __init__(self, table: LeaseTable) -> None:
-        self._table = table
+        self._lease_table = table
         self._demands: deque[_Demand] = deque(maxlen=32)
         self._foreign: deque[tuple[float, Sequence[Effect]]] = deque(maxlen=8)
         self._contended: dict[AnyWish, tuple[float, float]] = {}  # -> (until when, pause)
@@ -142,7 +142,7 @@ class LeasePlanner:
 
         `window` is `BUSY`, or more if the leader is far away. Raises `Missing`.
         """
-        if len(self._demands) < WRITE_AFTER or len(self._table.of(sid)) >= MAX_LEASES:
+        if len(self._demands) < WRITE_AFTER or len(self._lease_table.of(sid)) >= MAX_LEASES:
             return None
         path = self._demands[-1].ancestry
         recent = [
@@ -175,12 +175,12 @@ class LeasePlanner:
         self, view: View, sid: SessionId, path: Sequence[Ino], now: float, *, write: bool
     ) -> Ino:
         """The highest inode of `path` on which a lease would disturb no other session, or 0."""
-        rivals = rival_roots(self._table, sid, write=write)
+        rivals = rival_roots(self._lease_table, sid, write=write)
         if not set(rivals).isdisjoint(path):
             return 0
         if not write:  # Own write leases are worth more.
-            rivals += [row.root for row in self._table.of(sid) if row.write]
-        rivals += [root for root, rows in self._table.shared.items() if rows.keys() != {sid}]
+            rivals += [row.root for row in self._lease_table.of(sid) if row.write]
+        rivals += [root for root, rows in self._lease_table.shared.items() if rows.keys() != {sid}]
         rivals += self.written_by_others(now, FOREIGN if write else FOREIGN_READ)
         used = {ino for root in rivals for ino in ancestry(view, root)}
         best = 0
@@ -188,7 +188,8 @@ class LeasePlanner:
             if ino in used:
                 break
             if not (
-                self.is_paused(Wish(ino, write), now) or is_shared_file(self._table, view, ino)
+                self.is_paused(Wish(ino, write), now)
+                or is_shared_file(self._lease_table, view, ino)
             ):
                 best = ino
         return best

@@ -35,7 +35,7 @@ class OplockClient:
         self.granted = 0  # requests so far
         self.waiting = 0  # requests in flight
         self._state = state
-        self._table = state.leases
+        self._lease_table = state.lease_table
         self._own = state.oplocks
         self._subtrees = subtrees
         self._watcher = watcher
@@ -48,17 +48,20 @@ class OplockClient:
 
     def directory_of(self, ino: Ino) -> Ino:
         """The inode itself if it is shared, or else the shared directory that covers it, or 0."""
-        if ino in self._table.shared:
+        if ino in self._lease_table.shared:
             return ino
-        return (self._table.shared and covering_directory(self._table, self._state.view, ino)) or 0
+        return (
+            self._lease_table.shared
+            and covering_directory(self._lease_table, self._state.view, ino)
+        ) or 0
 
     def is_shared(self, directory: Ino) -> bool:
         """Whether any session has a shared lease on the directory. Raises nothing."""
-        return directory in self._table.shared
+        return directory in self._lease_table.shared
 
     def is_holder(self, directory: Ino) -> bool:
         """Whether this session is one of them. Raises nothing."""
-        return self._state.sid in self._table.shared.get(directory, ())
+        return self._state.sid in self._lease_table.shared.get(directory, ())
 
     def stop_sharing(self, seconds: float) -> None:
         """See `SubtreeLeases.stop_sharing`."""
@@ -66,11 +69,11 @@ class OplockClient:
 
     def pending_sums(self, ino: Ino) -> tuple[int, int] | None:
         """This session's (entries, time) for a directory, which the view lacks. Raises nothing."""
-        if ino not in self._table.shared:
+        if ino not in self._lease_table.shared:
             return None
-        lease = self._state.lease
+        pending = self._state.pending
         key = inode_key(ino)
-        sums = [charge for at, charge in lease.sums_after(lease.last_journaled) if at == key]
+        sums = [charge for at, charge in pending.sums_after(pending.last_journaled) if at == key]
         return (sum([charge[1] for charge in sums]), sums[-1][2]) if sums else None
 
     def is_foreign(self, ino: Ino, *, oplocks: bool) -> bool:
@@ -87,11 +90,11 @@ class OplockClient:
 
     def may_acquire(self, ino: Ino) -> bool:
         """Whether an oplock is all that a local change of a file needs. Raises nothing."""
-        if ino in self._table.by_root:
+        if ino in self._lease_table.by_root:
             return False
         try:
             return self._subtrees.shares(
-                covering_directory(self._table, self._state.view, ino) or 0
+                covering_directory(self._lease_table, self._state.view, ino) or 0
             )
         except Missing:
             return False
@@ -108,7 +111,7 @@ class OplockClient:
         state = self._state
         if not (state.active and state.recovery.redone):  # Two successors would block each other.
             return []
-        found = footprint(self._table, state.view, read)
+        found = footprint(self._lease_table, state.view, read)
         inos = found.scanned.union(int.from_bytes(key[:8]) for key in found.oplocks)
         since = began - FRESH_SECONDS
         flushed = self._flushed
@@ -117,10 +120,10 @@ class OplockClient:
 
     def named_keys(self, read: Collection[bytes]) -> set[bytes]:
         """The oplocks that a read depends on; none if it needs a flush of a whole directory."""
-        shared = self._table.shared
+        shared = self._lease_table.shared
         if not shared or any(key[8] != ENTRY and int.from_bytes(key[:8]) in shared for key in read):
             return set()
-        found = footprint(self._table, self._state.view, read)
+        found = footprint(self._lease_table, self._state.view, read)
         return set() if found.scanned else set(found.oplocks)
 
     async def flush_keys(self, keys: Collection[bytes], confirmed: set[int]) -> None:
@@ -229,7 +232,9 @@ class OplockClient:
                 own.note_grant(OplockGrant(serial, keys, now, keep_until), ballot)
         except UnknownMethod:  # COMPAT(0.3): that node takes shared leases for write leases.
             self._subtrees.stop_sharing(UNSUPPORTED)
-            await watcher.look([(root, 0, int(LeaseNeed.RECALL)) for root in self._table.shared])
+            await watcher.look(
+                [(root, 0, int(LeaseNeed.RECALL)) for root in self._lease_table.shared]
+            )
         finally:
             own.end_request(serial)
         return True

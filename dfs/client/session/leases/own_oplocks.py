@@ -30,11 +30,11 @@ HeldOplocks = Mapping[bytes, OplockGrant]
 class OwnOplocks:
     """A request is in flight, then granted, then dropped, and at last part of a release."""
 
-    def __init__(self, lease: WriteLease) -> None:
+    def __init__(self, pending: WriteLease) -> None:
         # The oplocks of the validated transactions that have no result yet. `Committer` sets it.
         self.committing: Callable[[], Collection[HeldOplocks]] = tuple
         self.trusted_ballot: object = None  # of the leader whose grants need no confirmation
-        self._lease = lease
+        self._pending = pending
         self._serial = 0
         self._distrusted = 0  # the requests up to this one cannot set `trusted_ballot`
         self._in_flight: set[int] = set()
@@ -131,7 +131,7 @@ class OwnOplocks:
         """The last serial number and the newest release, for `vol.tail`."""
         self._drop(now, now - UNUSED)
         waiting = self._waiting
-        batches = self._lease.batches
+        batches = self._pending.batches
         last = batches[-1] if batches else None
         if waiting and waiting[-1][0] is last:
             waiting.pop()
@@ -142,5 +142,5 @@ class OwnOplocks:
 
     def _is_final(self, batch: LeaseBatch | None) -> bool:
         """Whether neither a commit nor a replay can write the values of this batch again."""
-        batches = self._lease.batches
+        batches = self._pending.batches
         return batch is None or not batches or batches[0].number > batch.repeated_until

@@ -38,7 +38,7 @@ class SharedChanges:
 
     def __init__(self, state: SessionState, subtrees: SubtreeLeases, client: OplockClient) -> None:
         self._state = state
-        self._table = state.leases
+        self._lease_table = state.lease_table
         self._subtrees = subtrees
         self._client = client
         self._now = state.clock.monotonic
@@ -54,11 +54,11 @@ class SharedChanges:
         """Apply an operation that touches `inos`, if it stays within this session's oplocks."""
         state = self._state
         now = self._now()
-        found = footprint(self._table, state.view, txn.read + written, inos)
+        found = footprint(self._lease_table, state.view, txn.read + written, inos)
         if found.outside or found.scanned or not found.oplocks:
             return False
         keys = [*found.oplocks, *filter(txn.changes.__contains__, found.absent)]
-        directories = found.directories | (self._table.shared.keys() & inos)
+        directories = found.directories | (self._lease_table.shared.keys() & inos)
         if not (state.oplocks.holds(keys, now) and all(map(self._subtrees.shares, directories))):
             return False
         if _gives_privileges(txn, written):
@@ -70,7 +70,7 @@ class SharedChanges:
         if written:
             for ino in directories:  # Their changes are sums, or have changed nothing.
                 txn.changes.pop(items.inode_key(ino), None)
-            state.lease.apply(state.view, txn, oldest, now, txn.detach_usage(), sums)
+            state.pending.apply(state.view, txn, oldest, now, txn.detach_usage(), sums)
         self._client.note_done(keys)
         if sums and self._deficits:
             # Reduce the deficit of each changed directory by one.
@@ -80,14 +80,14 @@ class SharedChanges:
             names = [key for key in written if key[fx.TYPE_BYTE] == items.ENTRY]
             names.sort(key=lambda key: bool(txn.changes[key]))  # The removed name comes first.
             self._client.note_move(*names[:2])
-        if sums and all(len(self._table.shared[ino]) == 1 for ino in directories):
+        if sums and all(len(self._lease_table.shared[ino]) == 1 for ino in directories):
             self._subtrees.note_demand(directories, wrote=True)  # A write lease would be better.
         return True
 
     def _sums(self, txn: TrackedTxn, written: list[bytes]) -> Sums | None:
         """The operation's changes of directories; None if sums cannot express them."""
         sums: Sums = {}
-        for key, added in entries_added(self._table, txn).items():
+        for key, added in entries_added(self._lease_table, txn).items():
             before = txn.seen.get(key)
             after = txn.changes.get(key)
             if before is None or after is None:
@@ -98,7 +98,7 @@ class SharedChanges:
         for key in written:
             if key[fx.TYPE_BYTE] == items.ENTRY or key in sums:
                 continue
-            if int.from_bytes(key[:8]) in self._table.shared:
+            if int.from_bytes(key[:8]) in self._lease_table.shared:
                 if key[fx.TYPE_BYTE] == items.INODE and txn.changes[key] == txn.view.get(key):
                     continue  # A hard link in it has become the primary name.
                 return None
@@ -136,7 +136,7 @@ class SharedChanges:
 
     def _footprint(self, txn: Txn) -> Footprint:
         keys = [*txn.keys, *txn.groups, *(effect[fx.KEY] for effect in txn.effects)]
-        return footprint(self._table, self._state.view, keys)
+        return footprint(self._lease_table, self._state.view, keys)
 
     def obstacles(self, txn: Txn) -> set[Ino]:
         """The directories whose shared leases must end before the transaction."""
@@ -144,7 +144,7 @@ class SharedChanges:
         if len(found.oplocks) > MAX_KEYS:
             return found.directories
         altered = inodes_in(effect[fx.KEY] for effect in txn.effects if not _commutes(effect))
-        altered = (altered & self._table.shared.keys()) - _with_changed_names(txn)
+        altered = (altered & self._lease_table.shared.keys()) - _with_changed_names(txn)
         return found.scanned | altered | {i for i in found.directories if not self._may_use(i)}
 
     def _may_use(self, directory: Ino) -> bool:
@@ -182,10 +182,10 @@ class SharedChanges:
         if not changed:
             return
         now = self._now()
-        unshared = changed - self._table.shared.keys()
+        unshared = changed - self._lease_table.shared.keys()
         if unshared == changed:  # Otherwise files move between these and a shared directory.
             unshared &= self._state.planner.written_by_others(now)
-        needed = SHARE_AFTER if changed.isdisjoint(self._table.shared) else SHARE_AFTER // 2
+        needed = SHARE_AFTER if changed.isdisjoint(self._lease_table.shared) else SHARE_AFTER // 2
         for ino in unshared:
             count, last = self._contested.pop(ino, (0, now))
             count = count + 1 if now < last + SHARE_GAP else 1

@@ -12,7 +12,7 @@ from contextlib import suppress
 import trio
 
 from dfs.base.ids import ROOT_INO, Ino
-from dfs.client.session.commit.write_lease import MAX_SLACK
+from dfs.client.session.commit.write_lease import MAX_SLACK, WriteLeaseKind
 from dfs.client.session.leases.lease_planner import (
     BUSY,
     PAUSE_MIN,
@@ -58,7 +58,7 @@ class SubtreeLeases:
         self.wish: AnyWish | None = None
         self.echo: tuple[int, ...] = ()  # the answer to the leader's last notice
         self._state = state
-        self._leases = state.own_leases
+        self._own_leases = state.own_leases
         self._follower = follower
         self._wake = wake
         self._ask = ask and not state.exclusive
@@ -75,53 +75,53 @@ class SubtreeLeases:
     @property
     def own(self) -> dict[Ino, OwnLease]:
         """The session's subtree leases by root."""
-        return self._leases.subtrees
+        return self._own_leases.subtrees
 
     def _on_table_changed(self) -> None:
         state = self._state
-        lease = self._state.lease
-        table = self._state.leases
+        pending = self._state.pending
+        table = self._state.lease_table
         if not state.active:
             return
         rows = table.of(state.sid) if table.partitioned else []
         known = {each.row: each for each in self.own.values()}
         now = self._now()
-        self._leases.subtrees = {row.root: known.get(row) or OwnLease(row, now) for row in rows}
+        self._own_leases.subtrees = {row.root: known.get(row) or OwnLease(row, now) for row in rows}
         if any(row.shared and row not in rows for row in known):
             state.oplocks.clear()
         elif any(row.shared and row not in known for row in rows):
             state.oplocks.distrust()
-        lease.slack = min(1 + 2 * len(table.writers.keys() - {state.sid}), MAX_SLACK)
+        pending.slack = min(1 + 2 * len(table.writers.keys() - {state.sid}), MAX_SLACK)
         epoch = table.writers.get(state.sid, 0) if table.partitioned else 0
-        if lease.partial and epoch != lease.epoch:
-            if lease.batches:
+        if pending.lease_kind is WriteLeaseKind.SUBTREES and epoch != pending.epoch:
+            if pending.batches:
                 state.lose("its write lease was revoked")
                 return
-            lease.end()
-        if epoch and not lease.epoch:
-            lease.grant(epoch, partial=True)
-        lease.notify_change()
+            pending.end()
+        if epoch and pending.lease_kind is WriteLeaseKind.NONE:
+            pending.grant(epoch, partial=True)
+        pending.notify_change()
 
     def _on_fenced(self, _discard: bool, _inos: set[int]) -> None:
         if not self._state.active:
-            self._leases.subtrees = {}
+            self._own_leases.subtrees = {}
             self.wish = None
             self.echo = ()
             self._state.oplocks.clear()
 
     def shares(self, directory: Ino) -> bool:
         """Whether a shared lease on this directory may serve an operation now."""
-        own = self._leases.subtrees.get(directory)
+        own = self._own_leases.subtrees.get(directory)
         if own is None or own.stopped or not own.row.shared:
             return False
-        return self._now() <= self._leases.valid_until
+        return self._now() <= self._own_leases.valid_until
 
     def below(self, ino: Ino) -> list[OwnLease]:
         """The usable leases whose path leads through this directory."""
-        if self._now() > self._leases.valid_until:
+        if self._now() > self._own_leases.valid_until:
             return []
         found = []
-        for root, own in self._leases.subtrees.items():
+        for root, own in self._own_leases.subtrees.items():
             own.path = own.path or self._ancestry(root)
             if not own.stopped and ino in own.path:
                 found.append(own)
@@ -131,8 +131,9 @@ class SubtreeLeases:
 
     def renew(self, asked_at: float) -> None:
         """Record a confirmed reply that recalled nothing, to a request sent at `asked_at`."""
-        if self._leases.volume is None:  # Only a reply that names the holder of `/` renews that.
-            self._leases.renew(asked_at)
+        # Only a reply that names the holder of `/` renews that lease.
+        if self._state.pending.lease_kind is not WriteLeaseKind.VOLUME:
+            self._own_leases.renew(asked_at)
 
     def note_reply(
         self, asked_at: float, notice: watch_rpc.LeaseNotice, give_up: Callable[[], None]
@@ -147,34 +148,34 @@ class SubtreeLeases:
             return  # The predecessor's acknowledged changes are not in the view yet.
         if ticket and self.echo[:1] != (ticket,):
             state.oplocks.note_ticket(now)
-            self.echo = ticket, state.lease.hurry()
+            self.echo = ticket, state.pending.hurry()
             self._wake()
         for root, want, need in notice.needs:
             own = self.own.get(root)
-            whole = root == ROOT_INO and self._leases.volume is not None
+            whole = root == ROOT_INO and state.pending.lease_kind is WriteLeaseKind.VOLUME
             if not (whole or (own is not None and own.held)):
                 continue
             path = (root, *self._ancestry(want))
             if need == LeaseNeed.RECALL:
                 state.planner.note_contended(path, now, True, False)
-                if root in state.leases.shared:
+                if root in state.lease_table.shared:
                     state.planner.pause([SharedWish(root)], now)
-            elif state.lease.recently_changed(now).isdisjoint(path[1:] or path):
+            elif state.pending.recently_changed(now).isdisjoint(path[1:] or path):
                 state.planner.note_contended(path, now, True)
             else:
                 continue  # A smaller lease would not cover this session's own work.
             if own is not None:
-                self._leases.release(own)
+                self._own_leases.release(own)
             elif need == LeaseNeed.SHARE:
                 give_up()
         for own in self.own.values():
             timeout = SHARED_IDLE_TIMEOUT if own.row.shared else IDLE_TIMEOUT
             if now - own.used_at > timeout and not self._reads_alone:
-                self._leases.release(own)
+                self._own_leases.release(own)
 
     def answer(self) -> tuple[int, ...]:
         """The `echo` of the next `vol.tail`, with the release of oplocks."""
-        if self._state.sid not in self._state.leases.sharers:
+        if self._state.sid not in self._state.lease_table.sharers:
             return self.echo
         return *(self.echo or (0, 0)), *self._state.oplocks.report(self._now())
 
@@ -185,7 +186,7 @@ class SubtreeLeases:
 
     def due_returns(self) -> list[Lease]:
         """The leases that the commit task should return now."""
-        stopped = [own.row for own in self._leases.subtrees.values() if own.stopped]
+        stopped = [own.row for own in self._own_leases.subtrees.values() if own.stopped]
         if self._state.locks_on_loan:  # The leader must first learn of the locks.
             return [row for row in stopped if not row.write]
         return stopped
@@ -216,7 +217,7 @@ class SubtreeLeases:
         state = self._state
         shares = state.mode == "ro" or state.open_sessions.has_peers(state.sid)
         supported = state.leases_known and self._now() >= self._unsupported_until
-        return self._ask and shares and supported and state.leases.holder != state.sid
+        return self._ask and shares and supported and state.lease_table.holder != state.sid
 
     def note_unsupported(self) -> None:
         """COMPAT(0.2): record that a replica does not know subtree leases."""
@@ -267,7 +268,7 @@ class SubtreeLeases:
     def _unread_roots(self) -> set[bytes]:
         """What the view lacks to find the paths of all leases, as far as one fetch can tell."""
         lacking: set[bytes] = set()
-        for root in self._state.leases.by_root:
+        for root in self._state.lease_table.by_root:
             try:
                 ancestry(self._state.view, root)
             except Missing as e:
@@ -297,7 +298,7 @@ class SubtreeLeases:
     def _release_shared(self) -> None:
         for own in self.own.values():
             if own.row.shared:
-                self._leases.release(own)
+                self._own_leases.release(own)
 
     def wish_for(self, wish: SharedWish) -> None:
         """Let the commit task request a lease, unless it has another wish."""
@@ -312,7 +313,7 @@ class SubtreeLeases:
             self.wish = None
         self.wish_for(wish)
         with trio.move_on_after(ATTEMPT_TIMEOUT):
-            await self._state.lease.wait_change()
+            await self._state.pending.wait_change()
 
     def make_room(self, root: Ino) -> bool:
         """Start to return the own leases that overlap `root`; False if there are none.
@@ -322,10 +323,10 @@ class SubtreeLeases:
         if not self.own:
             return False
         view = self._state.view
-        above = [ino for ino in ancestry(view, root) if ino not in self._state.leases.shared]
+        above = [ino for ino in ancestry(view, root) if ino not in self._state.lease_table.shared]
         found = [own for at, own in self.own.items() if at in above or root in ancestry(view, at)]
         for own in found:
-            self._leases.release(own)
+            self._own_leases.release(own)
         return bool(found)
 
     def wish_is_due(self) -> bool:
@@ -369,7 +370,7 @@ class SubtreeLeases:
     async def _request_shared(self, wish: SharedWish) -> None:
         """Unless another grant came first, a refusal pauses the wish, so that `join` ends."""
         state = self._state
-        table = self._state.leases
+        table = self._state.lease_table
         self._requested = wish
         wait = PAUSE_MIN
         version = table.version
@@ -386,7 +387,7 @@ class SubtreeLeases:
         elif wish.root not in self.own and (wait or table.version == version):
             state.planner.postpone(wish, self._now() + PAUSE_MIN)
         self._requested = None
-        state.lease.notify_change()
+        state.pending.notify_change()
 
     async def _fetch_ancestry(self, ino: Ino) -> tuple[Ino, ...]:
         while True:
@@ -401,11 +402,13 @@ class SubtreeLeases:
         path = ancestry(state.view, wish.root)
         if not state.leases_known or path[:1] != (wish.root,):
             return ()
-        above_shared = any(wish.root in ancestry(state.view, ino) for ino in state.leases.shared)
-        if above_shared or is_shared_file(state.leases, state.view, wish.root):
+        above_shared = any(
+            wish.root in ancestry(state.view, ino) for ino in state.lease_table.shared
+        )
+        if above_shared or is_shared_file(state.lease_table, state.view, wish.root):
             return ()
         read = dict.fromkeys(path)
-        for rival in rival_roots(state.leases, state.sid, write=wish.write):
+        for rival in rival_roots(state.lease_table, state.sid, write=wish.write):
             other = ancestry(state.view, rival)
             if rival in path or wish.root in other:
                 return ()
@@ -436,7 +439,7 @@ class SubtreeLeases:
         if state.is_current(generation):
             await self._follower.absorb(reply.entries)
         if state.is_current(generation) and (
-            state.view.seq < reply.seq or self._now() > self._leases.valid_until
+            state.view.seq < reply.seq or self._now() > self._own_leases.valid_until
         ):
             await state.freshness.request_refresh().wait()
         return float(reply.wait)

@@ -23,6 +23,7 @@ import trio
 from dfs.base.ids import ROOT_INO
 from dfs.client.session.commit.committer import Committer
 from dfs.client.session.commit.stranded import HeldLock
+from dfs.client.session.commit.write_lease import WriteLeaseKind
 from dfs.client.session.leases.lease_guard import LeaseGuard
 from dfs.client.session.locking.local_locks import LocalLocks, PendingLockRequest
 from dfs.client.session.locking.released_locks import ReleasedLocks, cover
@@ -95,12 +96,12 @@ class LockClient:
     ) -> None:
         self._state = state
         self._follower = follower
-        self._leases = state.own_leases
+        self._own_leases = state.own_leases
         self._guard = guard
         self._committer = committer
         self._clock = state.clock
         self._local = LocalLocks()  # its table holds all granted locks, in every mode
-        self._released = ReleasedLocks(state.lease)
+        self._released = ReleasedLocks(state.pending)
         self._mode = LockMode.LOCAL if state.exclusive else LockMode.REMOTE
         self._loan = LockLoan()  # in LENT
         self._fallback_until = 0.0  # in FALLBACK: a monotonic time
@@ -166,7 +167,7 @@ class LockClient:
             self._on_holding(False)
 
     def _note_release(self, target: LockTarget, lock: RangeLock) -> None:
-        if self._state.lease.volatile:
+        if self._state.pending.volatile:
             held = self._local.table.at(target)
             self._released.note(target, [each for each in held if each.owner == lock.owner])
 
@@ -271,7 +272,7 @@ class LockClient:
     @property
     def _is_lent(self) -> bool:
         """Whether the locks of all files are lent, so that no request needs the leader."""
-        own = self._leases.volume
+        own = self._own_leases.volume
         if self._mode is not LockMode.LENT or own is None:
             return False
         return own.row in self._loan.leases and not own.stopped
@@ -416,7 +417,7 @@ class LockClient:
         may_release = is_report or self._local.table or any(item[0] == FREE for item in items)
         while state.is_current(generation):
             try:
-                if may_release and state.lease.partial:
+                if may_release and state.pending.lease_kind is WriteLeaseKind.SUBTREES:
                     await self._committer.commit_pending()
                 if wanted:  # The holder of a write lease may have granted locks that only it knows.
                     await self._guard.recall_writers(wanted)
@@ -431,7 +432,7 @@ class LockClient:
                     asks=items,
                 )
                 # A lease that is granted after this request is not part of the loan in its reply.
-                rows = [own.row for own in self._leases.subtrees.values()]
+                rows = [own.row for own in self._own_leases.subtrees.values()]
                 reply = await state.router.ask(lock_rpc.LOCK, request, timeout=ATTEMPT_TIMEOUT)
                 state.router.note_leader(reply.leader)
                 if not await self._catch_up(reply.seq, reply.entries, generation):
@@ -509,7 +510,7 @@ class LockClient:
         self, rows: Iterable[Lease], wanted: set[int], excluded: Sequence[int]
     ) -> None:
         """Accept the loan for these subtree leases, if it would have served the request."""
-        if self._blocked or self._report is not LockReport.CURRENT or self._leases.is_stopping:
+        if self._blocked or self._report is not LockReport.CURRENT or self._own_leases.is_stopping:
             return
         leases = frozenset(row for row in rows if row.write and not row.shared)
         loan = LockLoan(leases, frozenset(excluded))
@@ -600,7 +601,7 @@ class LockClient:
             await state.router.back_off(8)
         if not decided or not await self._catch_up(reply.seq, reply.entries, generation):
             return
-        if state.leases.shared:
+        if state.lease_table.shared:
             waited = [self._blocked[ticket] for ticket, _ in decided if ticket in self._blocked]
             await self._guard.end_lock_wait({parts(0, each.request)[0].ino for each in waited})
         if not state.is_current(generation):

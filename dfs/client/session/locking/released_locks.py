@@ -15,8 +15,8 @@ class ReleasedLocks:
     would put them outside their critical section, so a reintegration asks about these locks too.
     """
 
-    def __init__(self, lease: WriteLease) -> None:
-        self._lease = lease
+    def __init__(self, pending: WriteLease) -> None:
+        self._pending = pending
         self._last_operation: dict[HeldLock, int] = {}  # before the release; the oldest first
 
     def note(self, target: LockTarget, locks: Iterable[RangeLock]) -> None:
@@ -24,10 +24,10 @@ class ReleasedLocks:
         self._forget_durable()
         for lock in locks:
             self._last_operation.pop((target, lock), None)
-            self._last_operation[target, lock] = self._lease.last_op
+            self._last_operation[target, lock] = self._pending.last_op
 
     def _forget_durable(self) -> None:
-        volatile = self._lease.volatile
+        volatile = self._pending.volatile
         if not volatile:
             self._last_operation.clear()
         while self._last_operation:

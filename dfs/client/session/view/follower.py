@@ -8,6 +8,7 @@ from typing import Any
 import trio
 
 from dfs.client.hard.outages import DEADLINE
+from dfs.client.session.commit.write_lease import WriteLeaseKind
 from dfs.client.session.hooks import DIRECTORY_SUMS, FREE_SPACE
 from dfs.client.session.router import ATTEMPT_TIMEOUT
 from dfs.client.session.state import SessionState
@@ -122,7 +123,7 @@ class JournalFollower:
         if view.root != root:
             return True  # Another task has moved the view.
         # SAME would wait for this session's flush, which may in turn need the new tree.
-        number = entries.JOURNALED if state.leases.shared else entries.SAME
+        number = entries.JOURNALED if state.lease_table.shared else entries.SAME
         request = volume_rpc.MarkRequest(state.volume, round=number)
         try:
             newest = await state.router.ask_any(volume_rpc.MARK, request, timeout=ATTEMPT_TIMEOUT)
@@ -145,18 +146,18 @@ class JournalFollower:
         self.feed.jump(root, seq)
         self._state.open_sessions.forget()
         self._state.leases_known = False  # The checkpoint's entry follows, with the table.
-        if self._state.leases.partitioned:
+        if self._state.lease_table.partitioned:
             self._state.freshness.invalidate()
         self._state.hooks.notify_changed(None)
 
     def _effects_of(self, entry: entries.JournalEntry) -> Sequence[fx.Effect]:
         """The effects that the view lacks, which excludes those made under own write leases."""
         state = self._state
-        if entry.kind != entries.DATA or not state.lease.batches:
+        if entry.kind != entries.DATA or not state.pending.batches:
             return fx.of_entry(entry)
         found = []
         for sid, number, _, effects in entry.body[entries.DATA_PARTS]:
-            if sid == state.sid and state.lease.is_pending(number):
+            if sid == state.sid and state.pending.is_pending(number):
                 found += [effect for effect in effects if effect[fx.OP] == fx.PATCH]  # the sums
                 continue
             if self._breaks_lease(effects):
@@ -171,7 +172,7 @@ class JournalFollower:
         overwrite its changes without validation.
         """
         state = self._state
-        if state.own_leases.volume is not None:
+        if state.pending.lease_kind is WriteLeaseKind.VOLUME:
             return True
         keys = [effect[fx.KEY] for effect in effects]
         if effects and effects[0][fx.OP] == fx.OMITTED:
@@ -180,7 +181,7 @@ class JournalFollower:
 
     def _on_data(self, parts: Sequence[fx.DataPart], changed: list[bytes]) -> None:
         state = self._state
-        lease = self._state.lease
+        pending = self._state.pending
         foreign = False
         for sid, number, results, effects in parts:
             if sid != state.sid:
@@ -188,10 +189,10 @@ class JournalFollower:
                 self.feed.warmup.note_foreign(effects)
                 if effects and effects[0][fx.OP] != fx.OMITTED:
                     self.omissions.note_full_part()
-                if not is_private(sid, effects, state.leases):
+                if not is_private(sid, effects, state.lease_table):
                     state.planner.note_foreign(effects, state.clock.monotonic())
-            elif lease.is_pending(number):
-                lease.confirm(state.view, number, state.view.seq)
+            elif pending.is_pending(number):
+                pending.confirm(state.view, number, state.view.seq)
             else:
                 commit = session_rpc.LastCommit(no=number, seq=state.view.seq, verdicts=results)
                 state.commit_in_view = state.nonce, commit
@@ -203,7 +204,7 @@ class JournalFollower:
 
     def _note_leases(self, entry: entries.JournalEntry) -> None:
         state = self._state
-        table = self._state.leases
+        table = self._state.lease_table
         seq = self._state.view.seq
         version = table.version
         if state.leases_known:

@@ -25,14 +25,14 @@ class Freshness:
     """
 
     __slots__ = (
-        "_clock", "_confirmed", "_ended", "_followed", "_leases", "_news", "_refresh_wanted",
+        "_clock", "_confirmed", "_ended", "_followed", "_news", "_own_leases", "_refresh_wanted",
         "_refreshes", "denied", "denied_errno", "permanent",
     )  # fmt: skip
 
-    def __init__(self, clock: Clock, leases: OwnLeases) -> None:
+    def __init__(self, clock: Clock, own_leases: OwnLeases) -> None:
         """The view starts stale."""
         self._clock = clock
-        self._leases = leases
+        self._own_leases = own_leases
         self.permanent = False  # The view shows a restore point, so it is always fresh.
         self.denied = ""  # why access is denied, until the next confirmed reply
         self.denied_errno = errno.EACCES
@@ -48,7 +48,7 @@ class Freshness:
         now = self._clock.monotonic()
         if now - self._confirmed <= FRESH_SECONDS:
             return True
-        return self.permanent or self._leases.excludes_others(now)
+        return self.permanent or self._own_leases.excludes_others(now)
 
     def covers(self, began: float) -> bool:
         """Whether the view may answer an operation that started at the monotonic time `began`."""
@@ -99,8 +99,8 @@ class Freshness:
     def invalidate(self) -> None:
         """Make the view stale until the next confirmed reply."""
         self._confirmed = self._followed = float("-inf")
-        if self._leases.volume is not None:  # It would keep the view fresh.
-            self._leases.expire()
+        if self._own_leases.volume is not None:  # It would keep the view fresh.
+            self._own_leases.expire()
 
     def end(self) -> None:
         """End all current and future waits, because the view will never be fresh again."""

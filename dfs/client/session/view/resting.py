@@ -33,15 +33,15 @@ class RestTimer:
 
     def is_due(self) -> bool:
         """Whether the next watch may be a long one."""
-        last_op = self._state.lease.last_op
+        last_op = self._state.pending.last_op
         if last_op != self._last_op or self._holds_something():
             self._last_op = last_op
             self._used_at = self._state.clock.monotonic()
         return self._state.clock.monotonic() >= self._used_at + REST_AFTER
 
     def _holds_something(self) -> bool:
-        lease = self._state.lease
+        pending = self._state.pending
         has_open_files = self.has_open_files
         if has_open_files is None or has_open_files():
             return True
-        return bool(lease.batches) or self._state.hooks.holds_locks()
+        return bool(pending.batches) or self._state.hooks.holds_locks()

@@ -192,7 +192,7 @@ def _surviving(log: int, recovery: SessionRecovery) -> SimulatedMountProcess:
 def _in_use(session: Session) -> list[Mechanism]:
     counts = session.statistics()
     used = {
-        Mechanism.VOLUME_LEASE: session.commits_locally,
+        Mechanism.VOLUME_LEASE: session.rights().writable,
         Mechanism.SUBTREE_LEASES: counts["subtree_leases"] > counts["shared_leases"],
         Mechanism.OPLOCKS: counts["oplocks"],
         Mechanism.THIN_ENTRIES: session.view.gaps,

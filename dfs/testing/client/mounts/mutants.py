@@ -103,7 +103,7 @@ def _record_early(commits: FileCommitter, file: OpenFile, *rest: Any, **options:
     def recording(txn: Txn) -> Any:
         result = op(txn)
         if isinstance(txn, LocalTxn) and txn.on_applied is not None:
-            if commits._session.has_write_lease(file.ino):
+            if commits._session.rights(file.ino).writable:
                 txn.on_applied()
             txn.on_applied = None
         return result

@@ -66,7 +66,7 @@ def _with(attribute: str, value: Any) -> Callable[..., Any]:
 
 
 def _never_expired(real: Any, self: SubtreeLeases, directory: int) -> Any:
-    with mock.patch.object(self._leases, "valid_until", math.inf):
+    with mock.patch.object(self._own_leases, "valid_until", math.inf):
         return real(self, directory)
 
 

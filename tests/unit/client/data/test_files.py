@@ -632,7 +632,7 @@ async def test_data_discarded_during_its_upload_is_not_committed():
         for n in range(5):
             await write_file(fs, ROOT_INO, b"f%d" % n, b"")
             await trio.sleep(0.2)
-        assert fs.session.commits_locally
+        assert fs.session.rights().writable
         fh = await fs.open(ino, writable=True)
         await fs.session.commit_pending()
         leader.chunks.delay = 3.0

@@ -66,7 +66,7 @@ async def large_file(*, leased=False):
         for _ in range(10):  # A client that keeps writing asks for the lease.
             await fs.setattr(INO, mode=0o644)
             await trio.sleep(0.05)
-        assert fs.session.has_write_lease(INO) == leased
+        assert fs.session.rights(INO).writable == leased
         fs.session.nodes.clear()
         fs.session.nodes.budget = CACHE
         fs.session.nodes._compress = None

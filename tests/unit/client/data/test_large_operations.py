@@ -46,7 +46,7 @@ async def volume(delegated):
         for number in range(20):
             await fs.mkdir(1, b"warm-%d" % number, 0o755)
         await trio.sleep(1)
-        assert fs.session.commits_locally == delegated
+        assert fs.session.rights().writable == delegated
         fs.files._compactor.schedule = lambda *_, bulk: None  # files stay fragmented
         yield fs, expected
         await fs.shut_down()

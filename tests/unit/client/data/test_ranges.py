@@ -161,7 +161,7 @@ async def test_any_sequence_of_operations_matches_a_byte_array_model(seed, deleg
                     assert not any(expected[at:low])
                     at = high
                 assert not any(expected[at:])
-            assert fs.session.commits_locally == delegate
+            assert fs.session.rights().writable == delegate
         for fh in handles:
             await fs.release(fh)
 

@@ -80,7 +80,7 @@ async def test_the_current_state_includes_files_closed_under_a_write_lease():
     async with past() as p, p.open() as volume:
         for i in range(10):  # enough to be given the write lease
             await volume.write_bytes(f"file{i}", b"data")
-        assert volume.fs.session.commits_locally
+        assert volume.fs.session.rights().writable
         info = await open_volume_by_name(p.cluster, "v")
         now = await current_state(p.cluster, info.volume_id)
         names = await p.names(now.root)

@@ -29,7 +29,7 @@ async def holder(leader, *, seed=1, **options):
 async def hold(fs):
     with trio.fail_after(30):
         i = 0
-        while not fs.session.commits_locally:
+        while not fs.session.rights().writable:
             with contextlib.suppress(FsError):
                 await fs.mkdir(ROOT_INO, b"warm%d" % i, 0o755)
             i += 1

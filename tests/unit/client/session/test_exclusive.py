@@ -29,10 +29,10 @@ async def test_an_exclusive_session_writes_and_holds_the_write_lease():
         with trio.fail_after(30):
             for i in range(1000):
                 await fs.mkdir(ROOT_INO, b"d%d" % i, 0o755)
-                if fs.session.commits_locally:
+                if fs.session.rights().writable:
                     break
                 await trio.sleep(0.1)
-        assert fs.session.commits_locally
+        assert fs.session.rights().writable
         assert not fs.read_only
         assert fs.session.statistics()["delegation"]
 

@@ -22,7 +22,7 @@ async def test_answers_that_take_longer_than_a_view_is_fresh_are_used(delay):
             assert await session.transact(increment(7)) == count
             assert await session.read(size_of(7)) == count
         assert session.generation == 1
-        assert not session.fresh
+        assert not session.rights().fresh
 
 
 async def test_a_slow_read_has_all_that_was_committed_before_it_began():
@@ -60,7 +60,7 @@ async def test_an_idle_session_spares_a_slow_leader_until_it_is_quick_again():
         session.cluster.rpc.delay = 0.0
         await trio.sleep(20)
         assert await watches(20) >= usual - 1
-        assert session.fresh
+        assert session.rights().fresh
 
 
 async def test_a_slow_holder_continues_after_it_has_returned_the_lease():
@@ -68,7 +68,7 @@ async def test_a_slow_holder_continues_after_it_has_returned_the_lease():
     leader.delegates = True
     async with filesystem(leader, delegate=True) as fs:
         session = fs.session
-        while not session.commits_locally:
+        while not session.rights().writable:
             await session.transact(increment(7))
         session.cluster.rpc.delay = 2.0
         async with trio.open_nursery() as nursery:

@@ -428,7 +428,7 @@ async def test_fsync_returns_enospc_when_the_metadata_replicas_are_full():
     async with filesystem(leader, delegate=True, deadline=3.0) as fs:
         for i in range(4):
             ino = await write_file(fs, 1, b"%d" % i, b"x")
-        assert fs.session.commits_locally
+        assert fs.session.rights().writable
         fh = await fs.open(ino, writable=True)
         await fs.write(fh, 0, b"y")
         fs.rpc.down = {1, 2, 3}

@@ -101,7 +101,7 @@ async def test_compaction_only_briefly_delays_a_writer_that_syncs_constantly():
     leader = new_leader()
     leader.delegates = True
     async with filesystem(leader, delegate=True) as fs:
-        while not fs.session.commits_locally:
+        while not fs.session.rights().writable:
             await fs.mkdir(1, b"%d" % trio.current_time(), 0o755)
             await trio.sleep(1)
         data = random.Random(3).randbytes(1000 * PAGE)

@@ -83,7 +83,7 @@ async def test_another_session_sees_all_changes_and_ends_the_lease():
         async with filesystem(leader, seed=2) as other:
             assert b"early" in await names(other, ROOT_INO)
             assert await read_file(other, ino) == b"from the holder"
-            assert not fs.session.commits_locally
+            assert not fs.session.rights().writable
             await write_file(other, ROOT_INO, b"theirs", b"x")
             await write_file(fs, ROOT_INO, b"ours", b"y")  # validated by the leader again
             await other.session.refresh()
@@ -222,14 +222,14 @@ async def test_the_lease_ends_without_answers():
         await trio.sleep(LEASE_SECONDS - 2)
         await fs.mkdir(ROOT_INO, b"within", 0o755)
         await trio.sleep(3)
-        assert not fs.session.commits_locally
+        assert not fs.session.rights().writable
         for call in (fs.getattr(ROOT_INO), fs.mkdir(ROOT_INO, b"beyond", 0o755)):
             with pytest.raises(FsError) as e:
                 await call
             assert e.value.errno == errno.EIO
         fs.rpc.down = set()
         await trio.sleep(1)
-        assert fs.session.commits_locally  # no other client requested it meanwhile
+        assert fs.session.rights().writable  # no other client requested it meanwhile
         assert b"within" in await names(fs, ROOT_INO)
         await fs.session.commit_pending()
         assert b"within" in prefix_states(leader)[-1]
@@ -293,7 +293,7 @@ async def test_read_only_sessions_and_those_that_did_not_ask_get_no_lease():
         session = Session(leader.client(seed=4), VOLUME, mode="ro", delegate=True)
         await nursery.start(session.run)
         await trio.sleep(3)
-        assert not session.commits_locally
+        assert not session.rights().writable
         nursery.cancel_scope.cancel()
     assert "vol.delegate" not in leader.calls
 
@@ -307,7 +307,7 @@ async def test_a_session_that_only_reads_also_requests_the_lease():
         for _ in range(10):
             assert await read_file(fs, ino) == b"x"
             await trio.sleep(0.3)
-        assert fs.session.commits_locally
+        assert fs.session.rights().writable
         watches = leader.calls["vol.watch"]
         for _ in range(20):
             assert await read_file(fs, ino) == b"x"

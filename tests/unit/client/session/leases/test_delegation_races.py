@@ -27,7 +27,7 @@ async def hold(fs, name=b"warm%d"):
     """Work until the file system has the write lease."""
     with trio.fail_after(30):
         i = 0
-        while not fs.session.commits_locally:
+        while not fs.session.rights().writable:
             await write_file(fs, ROOT_INO, name % i, b"")
             i += 1
             await trio.sleep(0.1)
@@ -280,7 +280,7 @@ async def test_files_that_an_unresponsive_session_may_have_open_are_not_purged()
         leases = fs.session._state.own_leases  # granted, because the other one is silent
         leases.volume = OwnLease(Lease(fs.session.sid, ROOT_INO, True, 1), trio.current_time())
         leases.renew(trio.current_time())
-        assert fs.session.view_is_current
+        assert fs.session.rights().current
         assert await orphans.purge() == 0
         leases.volume = None
         assert bytes(await silent.read(handle, 0, 100)) == b"content"
@@ -337,7 +337,7 @@ async def served(leader):
         await trio.sleep(10)
         cut = True
         for _ in range(1200):
-            if not fs.session.commits_locally:
+            if not fs.session.rights().writable:
                 break
             await trio.sleep(0.05)
         return trio.current_time() - asked[-1]

@@ -53,7 +53,7 @@ async def test_the_leader_moves_to_the_only_writer(machine, mode):
     async with make_whole_cluster(Random(1)) as world:
         await world.create_volume("v")
         async with mounted(world, machine, mode=mode) as fs:
-            await until(fs, lambda: fs.session.commits_locally)
+            await until(fs, lambda: fs.session.rights().writable)
             await until(fs, lambda: owners(world, fs.session.volume) == [machine], 5)
             took = [await write(fs, b"%d" % i) for i in range(50)]
             assert max(took) < 0.01  # no request is sent twice
@@ -64,7 +64,7 @@ async def test_the_death_of_another_machine_does_not_interrupt_the_writer():
     async with make_whole_cluster(Random(1)) as world:
         await world.create_volume("v")
         async with mounted(world, 3) as fs:
-            await until(fs, lambda: fs.session.commits_locally)
+            await until(fs, lambda: fs.session.rights().writable)
             await until(fs, lambda: owners(world, fs.session.volume) == [3], 5)
             world.machines[0].crash()
             assert max([await write(fs, b"%d" % i) for i in range(50)]) < 0.1

@@ -56,14 +56,14 @@ async def test_a_snapshot_with_flush_includes_buffered_writes(asked):
 
 async def test_the_lease_holder_commits_its_acknowledged_changes():
     async with volume(2) as (world, volumes), world.filesystem(world.connect("a"), "v") as fs:
-        while not fs.session.commits_locally:
+        while not fs.session.rights().writable:
             await fs.mkdir(ROOT_INO, b"%f" % trio.current_time(), 0o755)
             await trio.sleep(0.1)
         await fs.mkdir(ROOT_INO, b"last", 0o755)
         assert fs.session.statistics()["pending"]
         assert await flush_volume(volumes, "v") == ()
         assert not fs.session.statistics()["pending"]
-        assert fs.session.commits_locally
+        assert fs.session.rights().writable
 
 
 @pytest.mark.full
