@@ -15,8 +15,9 @@ file, before any unlock, or after one second (`dfs.client.data`).
 import builtins
 import errno
 from collections.abc import Callable, Collection, Container
+from contextlib import AbstractAsyncContextManager
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple, TypedDict, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, TypedDict, TypeVar, Unpack
 
 import trio
 
@@ -25,6 +26,7 @@ from dfs.base.codec import Buffer
 from dfs.base.disk_limits import LAST_WRITES_SHARE
 from dfs.base.ids import HISTORY_INO, ROOT_INO
 from dfs.client.chunks.store import ChunkStore, using_reserve
+from dfs.client.connect import Cluster
 from dfs.client.data.cache import BUDGET
 from dfs.client.data.contents import find_data
 from dfs.client.data.filelocks import FileLocks, LockSpec
@@ -38,6 +40,7 @@ from dfs.client.data.writing.earlier_writes import EarlierWrites
 from dfs.client.data.writing.write_failures import WriteFate
 from dfs.client.hard.outage_watch import GAVE_UP, OutageWatch
 from dfs.client.lookups import CurrentNames
+from dfs.client.options import FileSystemOptions
 from dfs.client.posix import attributes, listing, namespace, privileges
 from dfs.client.posix.attributes import Attr, fs_error
 from dfs.client.posix.held_bytes import reserved_end
@@ -1052,5 +1055,21 @@ class FileSystem:
 
 
 __all__ = ["ROOT_INO", "Attr", "Caller", "Entry", "FileSystem", "FsStats"]
-if not TYPE_CHECKING:  # COMPAT(0.1)
-    __all__ += ["open_filesystem"]  # noqa: F822 - dfs.compat provides it
+if TYPE_CHECKING:  # COMPAT(0.1): an import of the function would be a cycle.
+
+    def open_filesystem(
+        cluster: Cluster,
+        volume: bytes,
+        chunks: Callable[[Session], ChunkStore],
+        *,
+        mode: str = ...,
+        name: str = ...,
+        deadline: float = ...,
+        delegate: bool = ...,
+        warm: bool = ...,
+        **options: Unpack[FileSystemOptions],
+    ) -> AbstractAsyncContextManager[FileSystem]:
+        """See `dfs.compat.adapters.open_filesystem`."""
+
+else:
+    __all__ += ["open_filesystem"]  # dfs.compat provides it

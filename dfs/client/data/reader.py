@@ -114,9 +114,9 @@ class FileReader:
             if not 0 < size <= limit:
                 return None
             if (first := txn.get(items.extent_key(file.ino, 0))) is not None:
-                length, is_chunk, *content = items.decode_extent(first)
+                length, is_chunk, content = items.decode_extent(first)[:3]
                 if length == size:  # Most small files have one extent, which needs no scan.
-                    return None if is_chunk else bytes(content[0])
+                    return None if is_chunk else bytes(content)
             found = scan_extents(txn, file.ino, 0, LOOKAHEAD)
         except (Missing, DfsError):  # a normal read fetches the tree node or reports the error
             return None

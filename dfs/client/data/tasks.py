@@ -17,7 +17,7 @@ Args = TypeVarTuple("Args")
 _STOPPED = "the file system has stopped"
 
 
-class WaitingCaller(ResultWaiter):
+class WaitingCaller(ResultWaiter[tuple[object, Exception | None]]):
     """The caller of `BackgroundTasks.run_for_caller`, which may be cancelled at any time."""
 
     __slots__ = ()

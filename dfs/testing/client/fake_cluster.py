@@ -3,7 +3,7 @@
 `FakeLeader` implements `vol.*` and `jrnl.genesis`.  Its journal is a list, and it validates one
 request at a time.  Each client has its own `FakeRpc`, which can delay calls, drop them, or drop
 only their replies.  Arguments and results pass through `dfs.base.codec`, so only wire types work.
-`dfs.wire.catalogue` names the arguments and the results of each method.
+`dfs.wire.methods` names the arguments and the results of each method.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -41,6 +41,7 @@ from dfs.volume import entries
 from dfs.volume.conflict_window import ConflictWindow
 from dfs.volume.trees import tree
 from dfs.volume.validation import validate
+from dfs.wire.methods.session_rpc import CommitRequest
 
 REPLICAS = (1, 2, 3)
 MAX_COMMIT_AGE = 60 * 10**9  # maximum age of a commit on arrival, in ns
@@ -294,7 +295,7 @@ class FakeLeader:
         oldest: int,
         epoch: int = 0,
     ) -> Any:
-        request = (sid, no, base, have, txns, oldest, epoch)
+        request = CommitRequest(b"", sid, no, base, have, txns, oldest, epoch)
         check_commit(request)  # the limits of a real leader
         parse_commit(request)
         if sid in v.sessions:

@@ -18,15 +18,14 @@ F_NO, F_ANSWER, F_MODE, F_NONCE = range(4)
 def chunks_named(effects: Iterable[fx.Effect]) -> set[bytes]:
     """The IDs of the chunks to which the effects add references."""
     named = set()
-    for operation, key, *operands in effects:
-        if operation != fx.PUT:
+    for effect in effects:
+        if effect[fx.OP] != fx.PUT:
             continue
-        _, kind, *_ = items.split_key(key)
+        _, kind, *_ = items.split_key(effect[fx.KEY])
         if kind == items.EXTENT:
-            (value,) = operands
-            _length, in_chunk, *place = items.decode_extent(value)
-            if in_chunk:
-                chunk_id, *_ = place
+            extent = items.decode_extent(effect[fx.VALUE])
+            if extent[1] == 1:  # It is in a chunk.
+                _, _, chunk_id, _, _ = extent
                 named.add(chunk_id)
     return named
 

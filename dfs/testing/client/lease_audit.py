@@ -85,13 +85,13 @@ class JournalAudit:
         effects.apply(self, changes)
         if others := (holders | self._holders(inos)) - {sid}:
             yield f"L2: entry {seq} of session {sid:x} changes what {min(others):x} has leased"
-        for operation, key, *operands in changes:
+        for effect in changes:
+            key = effect[effects.KEY]
             sharers = self.table.shared.get(int.from_bytes(key[:_INO_SIZE]))
             if sharers and sid not in sharers and key[_INO_SIZE] == items.ENTRY:
                 yield f"L4: entry {seq} of session {sid:x} changes a directory that others share"
-            if operation == effects.PUT and key[_INO_SIZE] == items.ENTRY:
-                (value,) = operands
-                for name, _, _ in items.decode_entries(value):
+            if effect[effects.OP] == effects.PUT and key[_INO_SIZE] == items.ENTRY:
+                for name, _, _ in items.decode_entries(effect[effects.VALUE]):
                     self.created.setdefault(name, seq)
                     self.creator.setdefault(name, sid)
 

@@ -172,7 +172,7 @@ class Committer:
 
     async def sync(self) -> None:
         """See `Session.sync`."""
-        waiter = ResultWaiter()
+        waiter: ResultWaiter[bool] = ResultWaiter()
         if not (self.sync_with_callback(waiter.resolve) and await waiter.wait()):
             await self._commit_through_task()
 
@@ -228,7 +228,7 @@ class Committer:
 
     async def commit_pending(self) -> None:
         """See `Session.commit_pending`."""
-        waiter = ResultWaiter()
+        waiter: ResultWaiter[bool] = ResultWaiter()
         if not (self.commit_pending_with_callback(waiter.resolve) and await waiter.wait()):
             await self._commit_through_task()
 
@@ -316,7 +316,7 @@ class Committer:
         incomplete = state.incomplete_reintegrations
         with trio.move_on_after(deadline):
             while self._pending.batches:
-                waiter = ResultWaiter()
+                waiter: ResultWaiter[bool] = ResultWaiter()
                 self._pending.batches[-1].waiters.append(waiter)
                 self._wakeup.unpark_all()
                 if await waiter.wait():

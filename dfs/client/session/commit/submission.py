@@ -15,7 +15,7 @@ MAX_BATCH_BYTES = 1 << 20  # estimated bytes of effects and reads per request
 PER_READ = 20  # estimated bytes per key read
 
 
-class Submission(ResultWaiter):
+class Submission(ResultWaiter[bool]):
     """A transaction that waits for its result: True if committed, False after a conflict."""
 
     __slots__ = ("after_op", "groups", "kept", "keys", "oldest", "oplocks", "size", "trace", "txn")

@@ -107,7 +107,7 @@ class LeaseBatch:
         self.witnessed = False  # some of its operations were sent in an intent
         self.ready = False  # it is large enough to be sent without further delay
         self.oldest = 0  # the lowest GC epoch of the chunks that it references, or 0
-        self.waiters: list[ResultWaiter | ResultCallback] = []  # until it is in the journal
+        self.waiters: list[ResultWaiter[bool] | ResultCallback[bool]] = []  # until it is journaled
         self.request: CommitRequest  # once it is sent
 
     def close(self, view: View) -> None:
@@ -134,8 +134,7 @@ class LeaseBatch:
             if key[TYPE_BYTE] != EXTENT or value is None:
                 continue
             extent = decode_extent(value)
-            is_in_chunk = extent[1]
-            if is_in_chunk:
+            if extent[1] == 1:  # It is in a chunk.
                 _, _, chunk_id, _, chunk_length = extent
                 lengths[chunk_id] = chunk_length
         return lengths

@@ -227,7 +227,9 @@ def _with_changed_names(txn: Txn) -> set[Ino]:
 
 def _commutes(effect: fx.Effect) -> bool:
     """Whether an effect changes at most an access time, and so commutes with the holders' sums."""
-    return effect[fx.OP] == fx.PATCH and all(
-        field == items.F_ATIME or (how, value) == (fx.ADD, 0)
-        for field, how, value in effect[fx.CHANGES]
+    if effect[fx.OP] != fx.PATCH:
+        return False
+    changes = effect[fx.CHANGES]
+    return all(
+        field == items.F_ATIME or (how, value) == (fx.ADD, 0) for field, how, value in changes
     )

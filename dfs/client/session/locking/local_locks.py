@@ -13,7 +13,7 @@ from dfs.volume.grants.lock_requests import (
 from dfs.volume.grants.locks import LockTable, LockTarget, RangeLock, TooManyLocks
 
 
-class PendingLockRequest(ResultWaiter):
+class PendingLockRequest(ResultWaiter[bool]):
     """A lock request, the task that waits for it, and its result."""
 
     __slots__ = ("outcome", "request", "ticket")

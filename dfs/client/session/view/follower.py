@@ -175,8 +175,9 @@ class JournalFollower:
         if state.pending.lease_kind is WriteLeaseKind.VOLUME:
             return True
         keys = [effect[fx.KEY] for effect in effects]
-        if effects and effects[0][fx.OP] == fx.OMITTED:
-            keys += changed_keys(effects[0])
+        first = effects[0] if effects else None
+        if first is not None and first[fx.OP] == fx.OMITTED:
+            keys += changed_keys(first)
         return not all(map(state.view.journaled, keys))
 
     def _on_data(self, parts: Sequence[fx.DataPart], changed: list[bytes]) -> None:

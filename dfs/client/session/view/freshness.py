@@ -39,7 +39,7 @@ class Freshness:
         self._confirmed = self._followed = float("-inf")
         self._ended = False
         self._news = trio.lowlevel.ParkingLot()
-        self._refreshes: list[tuple[float, ResultWaiter]] = []
+        self._refreshes: list[tuple[float, ResultWaiter[bool]]] = []
         self._refresh_wanted = trio.lowlevel.ParkingLot()
 
     @property
@@ -129,14 +129,14 @@ class Freshness:
                 await self._news.park()
         return self.covers(began)
 
-    def request_refresh(self) -> ResultWaiter:
+    def request_refresh(self) -> ResultWaiter[bool]:
         """Ask the refresh task for a new request; the waiter resolves once its reply is applied."""
-        waiter = ResultWaiter()
+        waiter: ResultWaiter[bool] = ResultWaiter()
         self._refreshes.append((self._clock.monotonic(), waiter))
         self._refresh_wanted.unpark_all()
         return waiter
 
-    async def take_refresh_requests(self) -> list[tuple[float, ResultWaiter]]:
+    async def take_refresh_requests(self) -> list[tuple[float, ResultWaiter[bool]]]:
         """Wait for refresh requests, and return each with its time, the oldest first."""
         while not self._refreshes:
             await self._refresh_wanted.park()
