@@ -270,10 +270,10 @@ class FsError(DfsError):
 
     code = 30
 
-    def __init__(self, message: str, *details: Any) -> None:
+    def __init__(self, message: str, *details: object) -> None:
         """Build from `(message, errno)`."""
         super().__init__(message, *details)
-        self.errno = int(details[0]) if details else _errno.EIO
+        self.errno = int(self.details[0]) if details else _errno.EIO
 
 
 def leaves(error: BaseException) -> Iterator[BaseException]:
@@ -307,7 +307,7 @@ def _tree(cls: type[DfsError]) -> dict[int, type[DfsError]]:
     return found
 
 
-def to_wire(error: BaseException) -> tuple[int, str, tuple[Any, ...]]:
+def to_wire(error: BaseException) -> tuple[int, str, tuple[object, ...]]:
     """Encode an error for a reply; an unexpected exception becomes a plain `DfsError`.
 
     Of a group that is around a single error, as a nursery makes it, that error is encoded.
@@ -320,6 +320,6 @@ def to_wire(error: BaseException) -> tuple[int, str, tuple[Any, ...]]:
     return DfsError.code, f"internal error: {type(error).__name__}: {error}", ()
 
 
-def from_wire(code: int, message: str, details: tuple[Any, ...]) -> DfsError:
+def from_wire(code: int, message: str, details: tuple[object, ...]) -> DfsError:
     """Rebuild an error from a reply; an unknown code becomes a plain `DfsError`."""
     return _tree(DfsError).get(code, DfsError)(message, *details)

@@ -20,9 +20,8 @@ import contextlib
 import inspect
 import logging
 from collections.abc import AsyncIterator, Callable, Iterable
-from functools import partial
 from math import inf
-from typing import Any, Protocol
+from typing import Final, Protocol
 
 import trio
 
@@ -33,8 +32,14 @@ from dfs.cluster.map import CHUNK, METADATA, ClusterMap
 from dfs.cluster.node import ClusterNode
 from dfs.env import Priority
 from dfs.errors import DfsError, UnknownMethod
+from dfs.rpc import calls
 from dfs.rpc.hedging import all_answers
 from dfs.rpc.latency import latencies_of
+from dfs.wire.methods import (
+    gc_rpc,
+    node_rpc,
+)
+from dfs.wire.reports.node_status import NodeSpace, NodeStatus
 
 log = logging.getLogger(__name__)
 
@@ -48,8 +53,9 @@ STALL_TIMEOUT = 0.5  # seconds for a volume's replicas to report whether they ca
 FIRST_POLL_TIMEOUT = 0.5  # seconds that `tell_now` waits for the first poll
 # Fields of `node.space`: whether the node's garbage collector is freeing space (None: it runs on
 # another node), and (GC cycles started, the last cycle that found nothing).
-GIVES_BACK, SEARCHED = "gives_back", "searched"
-FREED_IN = "freed_in"  # another field: the last GC cycle that made progress
+GIVES_BACK: Final = "gives_back"
+SEARCHED: Final = "searched"
+FREED_IN: Final = "freed_in"  # another field: the last GC cycle that made progress
 PATIENT_CYCLES = 8  # GC cycles that may pass without progress; garbage is deleted within four
 MIN_FREE_BYTES = 4 << 20  # bytes: a chunkserver with less free space may refuse the next chunk
 
@@ -61,7 +67,7 @@ class Refuse(Protocol):
         """`coming`: the garbage collector is freeing space."""
 
 
-Statuses = dict[tuple[str, int], dict[str, Any]]  # (role, node number) -> `node.space`
+Statuses = dict[tuple[str, int], NodeSpace]  # (role, node number) -> `node.space`
 
 
 def _accepting_coming(refuse: Callable[..., None]) -> Refuse:
@@ -109,8 +115,8 @@ class ClusterWatch:
                 total += status.get("disk_total", 0) - unused + usable
                 free += usable
                 stored += status.get("used", 0)
-            elif (known := status.get("reclaimable", (0, 0)))[1]:
-                share = known[0] / known[1]
+            elif (reclaimable := status.get("reclaimable", (0, 0)))[1]:
+                share = reclaimable[0] / reclaimable[1]
         free += round(stored * share)
         known = self._cluster.get_map()
         servers = sum(bool(node.chunk_addr) for node in known.nodes)  # below N while it grows
@@ -175,8 +181,10 @@ class ClusterWatch:
             turn += 1
             address = known.address(METADATA, nodes[turn % len(nodes)])
             try:
-                (_, _, _, epoch), _ = await self._cluster.rpc.call(address, "ping", timeout=TIMEOUT)
-                if epoch > known.epoch:
+                reply, _ = await calls.call(
+                    self._cluster.rpc, address, node_rpc.PING, (), timeout=TIMEOUT
+                )
+                if reply.map_epoch > known.epoch:
                     await self._cluster.refresh_map(address)
             except DfsError as e:
                 log.debug("the request for a newer cluster map failed: %s", e)
@@ -215,9 +223,11 @@ class ClusterWatch:
         found: Statuses = {}
         age = 0.0
         if survey := await self._ask_surveyor(known, nodes[self._surveyor % len(nodes)], max_age):
-            age, rows, silent = survey
-            found = {(role, n): space for role, n, space in rows if role == CHUNK or n in nodes}
-            daemons = [daemon for daemon in daemons if daemon in silent]
+            age = survey.age
+            found = {
+                (role, n): space for role, n, space in survey.spaces if role == CHUNK or n in nodes
+            }
+            daemons = [daemon for daemon in daemons if daemon in survey.unresponsive]
         else:
             self._surveyor += 1
         with trio.move_on_at(deadline):
@@ -228,21 +238,24 @@ class ClusterWatch:
                     )
         return found, age
 
-    async def _ask_surveyor(self, known: ClusterMap, number: int, max_age: float) -> list[Any]:
-        """Return the reply to `node.survey` without its epoch, or nothing if it is of no use."""
+    async def _ask_surveyor(
+        self, known: ClusterMap, number: int, max_age: float
+    ) -> node_rpc.NodeSurveyReply | None:
+        """Return the reply to `node.survey`, or None if it is of no use."""
         with trio.move_on_after(SURVEY_TIMEOUT):
             try:
-                (epoch, *survey), _ = await self._cluster.rpc.call(
+                survey, _ = await calls.call(
+                    self._cluster.rpc,
                     known.address(METADATA, number),
-                    "node.survey",
-                    (int(max_age * 1000),),
+                    node_rpc.SURVEY,
+                    node_rpc.NodeSurveyRequest(max_age_ms=int(max_age * 1000)),
                     timeout=TIMEOUT,
                 )
             except DfsError as e:
                 log.debug("node %d did not report the cluster's free space: %s", number, e)
             else:
-                return survey if epoch >= known.epoch else []
-        return []
+                return survey if survey.map_epoch >= known.epoch else None
+        return None
 
     def _update_refusal(self, known: ClusterMap) -> None:
         """Decide whether the volume may grow, and notify the subscriber of a change."""
@@ -308,9 +321,11 @@ class ClusterWatch:
         for (_, number), status in self._statuses.items():
             if SEARCHED in status and status.get(GIVES_BACK) is not None:
                 with contextlib.suppress(DfsError):  # GC cycles also start without a request
-                    await self._cluster.rpc.call(
+                    await calls.call(
+                        self._cluster.rpc,
                         known.address(METADATA, number),
-                        "gc.wanted",
+                        gc_rpc.WANTED,
+                        (),
                         timeout=STALL_TIMEOUT,
                         priority=Priority.BACKGROUND,
                     )
@@ -342,25 +357,34 @@ async def _fetch_space(
 ) -> None:
     """Put a server's report of its free space into `found` if it replies."""
     address = known.address(role, node.number)
-    ask = partial(cluster.rpc.call, address, timeout=timeout, priority=Priority.BACKGROUND)
+    rpc = cluster.rpc
+    priority = Priority.BACKGROUND
     try:
         try:
-            (status,), _ = await ask("node.space")
+            reply, _ = await calls.call(
+                rpc, address, node_rpc.SPACE, (), timeout=timeout, priority=priority
+            )
+            space = reply.space
         except UnknownMethod:  # COMPAT(0.2): its daemons have these fields only in `node.status`.
-            (status,), _ = await ask("node.status")
+            whole, _ = await calls.call(
+                rpc, address, node_rpc.STATUS, (), timeout=timeout, priority=priority
+            )
+            space = whole.status
     except DfsError as e:
         log.debug("node %s did not report its free space: %s", node.name, e)
     else:
-        found[role, node.number] = status
+        found[role, node.number] = space
 
 
-async def chunkservers(cluster: Cluster) -> dict[str, dict[str, Any]]:
+async def chunkservers(cluster: Cluster) -> dict[str, NodeStatus]:
     """Return the status of each chunkserver that replies, by node name."""
     addresses = {n.name: n.chunk_addr for n in cluster.get_map().nodes if n.chunk_addr}
 
-    async def ask(name: str) -> dict[str, Any]:
-        (status,), _ = await cluster.rpc.call(addresses[name], "node.status", timeout=TIMEOUT)
-        return dict(status)
+    async def ask(name: str) -> NodeStatus:
+        reply, _ = await calls.call(
+            cluster.rpc, addresses[name], node_rpc.STATUS, (), timeout=TIMEOUT
+        )
+        return reply.status
 
     answers = await all_answers(addresses, ask)
     return {name: reply for name, reply in answers.items() if not isinstance(reply, DfsError)}
@@ -409,7 +433,7 @@ async def watching(cluster: Cluster) -> AsyncIterator[ClusterWatch]:
         raise error
 
 
-def is_full(role: str, status: dict[str, Any]) -> bool:
+def is_full(role: str, status: NodeSpace) -> bool:
     """Whether a server with this status accepts no data from clients, or almost none."""
     if role == CHUNK and status.get("disk_room", MIN_FREE_BYTES) < MIN_FREE_BYTES:
         return True

@@ -23,6 +23,7 @@ from dfs.client.cluster.locality import is_here
 from dfs.cluster.map import METADATA, ClusterMap, ClusterNode
 from dfs.env import Rpc
 from dfs.errors import HOW_TO_START, ConfigError, DfsError, Forbidden, Unreachable, WrongCluster
+from dfs.rpc import calls
 from dfs.rpc.blobs import BlobClient
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.rpc.grant_cache import UNKNOWN
@@ -30,6 +31,9 @@ from dfs.rpc.hedging import first_answer
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.rpc.unresponsive import AVOIDED, UnresponsiveNodes, unresponsive_nodes_of
 from dfs.system.usertext import split_pem
+from dfs.wire.methods import (
+    map_rpc,
+)
 
 FILE_FORMAT = 1
 CLUSTER_ID_SIZE = 16
@@ -183,8 +187,10 @@ async def load_map(
     failures: dict[str, DfsError] = {}
 
     async def ask(seed: str) -> ClusterMap:
-        (encoded,), _ = await rpc.call(seed, "map.get", timeout=SEED_TIMEOUT)
-        return ClusterMap.decode(encoded)
+        reply, _ = await calls.call(
+            rpc, seed, map_rpc.GET, map_rpc.MapGetRequest(), timeout=SEED_TIMEOUT
+        )
+        return ClusterMap.decode(reply.map)
 
     found = await first_answer(dict.fromkeys(seeds), ask, failures)
     if found is None:

@@ -32,8 +32,12 @@ from dfs.errors import (
     WrongVersion,
     causes,
 )
+from dfs.rpc import calls
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.rpc.grant_cache import UNKNOWN
+from dfs.wire.methods import (
+    node_rpc,
+)
 
 T = TypeVar("T")
 PING_TIMEOUT = 1.5  # seconds
@@ -127,7 +131,9 @@ async def ping_all(rpc: Rpc, addresses: Iterable[str]) -> dict[str, DfsError]:
 
     async def ping(address: str) -> None:
         try:
-            await rpc.call(address, "ping", timeout=PING_TIMEOUT, priority=Priority.HIGH)
+            await calls.call(
+                rpc, address, node_rpc.PING, (), timeout=PING_TIMEOUT, priority=Priority.HIGH
+            )
         except DfsError as e:
             failures[address] = e
 
@@ -143,8 +149,10 @@ async def known_forks(cluster: Cluster) -> list[Fork]:
 
     async def ask(address: str) -> None:
         with contextlib.suppress(DfsError):  # nodes share what they know, so another one reports it
-            (status,), _ = await cluster.rpc.call(address, "node.status", timeout=PING_TIMEOUT)
-            found.update(Fork(*fork) for fork in status.get("forks", ()))
+            reply, _ = await calls.call(
+                cluster.rpc, address, node_rpc.STATUS, (), timeout=PING_TIMEOUT
+            )
+            found.update(Fork(*fork) for fork in reply.status.get("forks", ()))
 
     async with trio.open_nursery() as nursery:
         for node in cluster.get_map().nodes:

@@ -8,13 +8,14 @@ import os
 import threading
 from collections.abc import Awaitable, Callable
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any, TypeVar, TypeVarTuple
 
 from dfs.base.buffers import byte_view
 from dfs.client.volume import ClosedFile, File, binary_mode
 from dfs.system.scheduling.trio_thread import TrioThread, in_background
 
 T = TypeVar("T")
+Args = TypeVarTuple("Args")
 
 LINE_BLOCK = 64 << 10  # bytes that `readline` reads ahead
 
@@ -29,7 +30,7 @@ class VolumeIO(io.BufferedIOBase):
 
     def __init__(
         self,
-        thread: TrioThread[Any],
+        thread: TrioThread[object],
         inner: File,
         name: str = "",
         mode: str = "r+b",
@@ -153,7 +154,7 @@ class VolumeIO(io.BufferedIOBase):
         finally:
             await (self._inner.close() if error is None else self._inner.close_after(error))
 
-    def _exclusive(self) -> contextlib.AbstractContextManager[Any]:
+    def _exclusive(self) -> contextlib.AbstractContextManager[object]:
         """Check that the file is open, and return the lock for its position and buffers."""
         self._thread.check()
         self._check_open()
@@ -163,7 +164,7 @@ class VolumeIO(io.BufferedIOBase):
         if self._closed:
             raise ClosedFile(f"{self.name}: I/O operation on closed file", errno.EBADF)
 
-    def _run(self, fn: Callable[..., Awaitable[T]], *args: Any) -> T:
+    def _run(self, fn: Callable[[*Args], Awaitable[T]], *args: *Args) -> T:
         """Empty both buffers, then call `fn` in the background thread."""
 
         async def call() -> T:

@@ -24,11 +24,11 @@ If tree nodes are lost on all replicas, `dfs.client.history.salvage` first rebui
 
 import contextlib
 import logging
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sized
 from dataclasses import asdict, dataclass, field, replace
 from functools import cache, partial
 from itertools import islice
-from typing import Any, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 import trio
 
@@ -137,7 +137,7 @@ class Report:
         """The exit status, as in fsck(8): 0 sound, 1 all corrected, 4 problems remain."""
         return 4 if not self.ok or self.lost else 1 if self.repaired else 0
 
-    def as_dict(self) -> dict[str, Any]:
+    def as_dict(self) -> dict[str, object]:
         """For `--json`."""
         return {
             "volume": self.volume,
@@ -443,7 +443,7 @@ def parts(effects: list[Effect]) -> list[list[Effect]]:
     found: list[list[Effect]] = []
     size = EFFECT_BYTES
     for effect in effects:
-        more = sum(map(len, effect[1:]))
+        more = sum(len(part) for part in effect if isinstance(part, Sized))
         if size + more > EFFECT_BYTES or len(found[-1]) == EFFECTS:
             found.append([])
             size = 0

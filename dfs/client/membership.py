@@ -8,7 +8,7 @@ completes the change by itself. Edits that are applied meanwhile amend it.
 
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import NamedTuple, TypedDict, Unpack
 
 from dfs.base import codec
 from dfs.base.formatting import count
@@ -53,8 +53,14 @@ from dfs.errors import (
     StaleEpoch,
     Unreachable,
 )
+from dfs.rpc import calls
 from dfs.rpc.amendment_support import require_amendments
 from dfs.rpc.hedging import all_answers
+from dfs.wire.methods import (
+    map_rpc,
+    node_rpc,
+)
+from dfs.wire.reports.node_status import NodeStatus
 
 STAGED = b"map/staged"  # key of the KV entry
 FORMAT = 1
@@ -66,6 +72,15 @@ class Staged(NamedTuple):
 
     edits: tuple[Edit, ...]
     context: bytes
+
+
+class SettingChanges(TypedDict, total=False):
+    """New values for fields of `ClusterSettings`."""
+
+    out_after: float
+    gc_rate: float
+    repair_rate: float
+    scrub_period: float
 
 
 class Membership:
@@ -104,7 +119,7 @@ class Membership:
     async def reset(self) -> int:
         """Drop all staged edits, even unreadable ones. Return the number of edit sets dropped."""
         entry = await self._kv.get(STAGED)
-        empty: Any = (FORMAT, ())
+        empty = (FORMAT, ())
         dropped = [value for value in entry.values if value != codec.pack(empty)]
         if dropped:
             await self._store((), entry.context)
@@ -208,10 +223,14 @@ class Membership:
         known = self._cluster.get_map()
 
         async def fetch(voter: int) -> bytes:
-            (data,), _ = await self._cluster.rpc.call(
-                known.address(METADATA, voter), "map.get", (later.epoch - 1,), timeout=self._timeout
+            reply, _ = await calls.call(
+                self._cluster.rpc,
+                known.address(METADATA, voter),
+                map_rpc.GET,
+                map_rpc.MapGetRequest(epoch=later.epoch - 1),
+                timeout=self._timeout,
             )
-            return bytes(data)
+            return reply.map
 
         for answer in (await all_answers(known.voters, fetch)).values():
             if isinstance(answer, bytes):
@@ -286,9 +305,11 @@ class Membership:
                     f" ({', '.join(old)}): upgrade or stop them first"
                 )
 
-    async def _status(self, address: str) -> dict[str, Any]:
-        (status,), _ = await self._cluster.rpc.call(address, "node.status", timeout=self._timeout)
-        return dict(status)
+    async def _status(self, address: str) -> NodeStatus:
+        reply, _ = await calls.call(
+            self._cluster.rpc, address, node_rpc.STATUS, (), timeout=self._timeout
+        )
+        return reply.status
 
     async def _check_single(self, present: ClusterMap, new: ClusterMap) -> None:
         """Raise `ConfigError` if a leaving node has the only replica of a chunk that will not move.
@@ -342,7 +363,7 @@ class Membership:
     async def _agree(self, new: ClusterMap, edits: Sequence[Edit]) -> None:
         await self.propose(new, "; ".join(describe(edit) for edit in edits))
 
-    async def settings(self, **changes: Any) -> ClusterSettings:
+    async def settings(self, **changes: Unpack[SettingChanges]) -> ClusterSettings:
         """Apply `changes` to the cluster-wide settings, and return the result.
 
         Raises `NoQuorum`, `WrongVersion`, or `Corrupt` if the stored settings are unreadable.
@@ -364,10 +385,11 @@ class Membership:
         error: DfsError = ConfigError("the cluster has no voters")
         for node in voters:
             try:
-                await self._cluster.rpc.call(
+                await calls.call(
+                    self._cluster.rpc,
                     node.address(METADATA),
-                    "map.propose",
-                    (new.epoch - 1, new.encode(), note),
+                    map_rpc.PROPOSE,
+                    map_rpc.MapProposeRequest(epoch=new.epoch - 1, map=new.encode(), note=note),
                     timeout=self._timeout,
                     epoch=known.epoch,
                 )
@@ -382,7 +404,7 @@ class Membership:
         raise error
 
     async def _store(self, edits: Sequence[Edit], context: bytes) -> Staged:
-        value: Any = (FORMAT, tuple(edit_fields(edit) for edit in edits))
+        value = (FORMAT, tuple(edit_fields(edit) for edit in edits))
         entry = await self._kv.put(STAGED, codec.pack(value), context=context)
         return Staged(tuple(edits), entry.context)
 

@@ -13,8 +13,12 @@ from typing import Any
 
 from dfs.errors import DfsError, FsError
 
+_Filename = str | bytes | os.PathLike[str] | os.PathLike[bytes] | None
 
-def as_os_error(error: DfsError, filename: Any = None, filename2: Any = None) -> OSError:
+
+def as_os_error(
+    error: DfsError, filename: _Filename = None, filename2: _Filename = None
+) -> OSError:
     """Return a copy of `error` that is also the `OSError` for its errno."""
     kind = getattr(error, "_dfs_class", type(error))
     names = [None if name is None else os.fspath(name) for name in (filename, filename2)]
@@ -22,7 +26,7 @@ def as_os_error(error: DfsError, filename: Any = None, filename2: Any = None) ->
 
 
 @contextlib.contextmanager
-def os_errors(filename: Any = None, filename2: Any = None) -> Iterator[None]:
+def os_errors(filename: _Filename = None, filename2: _Filename = None) -> Iterator[None]:
     """Convert an `FsError` of the block, which works on these paths."""
     try:
         yield
@@ -32,7 +36,9 @@ def os_errors(filename: Any = None, filename2: Any = None) -> Iterator[None]:
         raise as_os_error(e, filename, filename2).with_traceback(e.__traceback__) from e.__cause__
 
 
-def _build(kind: type, args: tuple[Any, ...], state: dict[str, Any], *names: Any) -> OSError:
+def _build(
+    kind: type, args: tuple[object, ...], state: dict[str, Any], *names: _Filename
+) -> OSError:
     builtin = type(OSError(state["errno"], ""))  # the constructor selects the subclass
     error = OSError.__new__(_combine((kind, builtin)))
     vars(error).update(state)
@@ -45,7 +51,7 @@ def _build(kind: type, args: tuple[Any, ...], state: dict[str, Any], *names: Any
 def _combine(bases: tuple[type, type]) -> type[OSError]:
     kind, builtin = bases
 
-    def reduce(self: OSError) -> tuple[Any, ...]:  # pickle cannot import the class by its name
+    def reduce(self: OSError) -> tuple[object, ...]:  # pickle cannot import the class by its name
         return _build, (kind, self.args, vars(self), self.filename, self.filename2)
 
     members = {

@@ -47,6 +47,7 @@ from dfs.errors import (
     VolumeDeleted,
     VolumeNotFound,
 )
+from dfs.rpc import calls
 from dfs.rpc.hedging import all_answers
 from dfs.volume import entries, items, retention
 from dfs.volume.history_budget import AUTO, BUDGET
@@ -54,6 +55,9 @@ from dfs.volume.items import DIR, Inode
 from dfs.volume.parameters import KEYSPACE, parse_params
 from dfs.volume.redundancy import stored_params
 from dfs.volume.view import Txn
+from dfs.wire.methods import (
+    journal_rpc,
+)
 
 T = TypeVar("T")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
@@ -76,7 +80,7 @@ class VolumeInfo(NamedTuple):
     name: str
     volume_id: bytes
     state: str
-    params: dict[str, Any]
+    params: dict[str, Any]  # Each feature adds its own keys, and decodes their values.
 
 
 def check_name(name: str) -> None:
@@ -94,14 +98,15 @@ def check_name(name: str) -> None:
 
 
 async def prepare_params(
-    cluster: Cluster, given: Mapping[str, Any], key: bytes | None = None
-) -> dict[str, Any]:
+    cluster: Cluster, given: Mapping[str, object], key: bytes | None = None
+) -> dict[str, object]:
     """Check the settings of a new volume against the cluster, and return their stored form.
 
     `key` replaces the user's key for an encrypted volume. Nothing in the cluster changes.
     """
     params = stored_params(parse_params(given))
     copies = params.pop("copies", 0)
+    assert isinstance(copies, int)  # noqa: S101 - `parse_params` has checked it
     if copies and (scheme_in(copies) or await validate_copies(cluster, copies)):
         params["copies"] = copies
     if params.pop("encrypt", False) and not params.get(SEALED_KEY):
@@ -162,7 +167,7 @@ class Registry:
         await self.session.refresh()
         return await self.session.read(op)
 
-    async def create(self, name: str, params: dict[str, Any] | None = None) -> VolumeInfo:
+    async def create(self, name: str, params: Mapping[str, object] | None = None) -> VolumeInfo:
         """Create a volume with the settings `params`, such as `{"quota_bytes": "10G"}`.
 
         The manual's page "Volume settings" lists them. Raises `AlreadyExists`, `InvalidArgument`,
@@ -171,7 +176,7 @@ class Registry:
         check_name(name)
         return await self.create_prepared(name, await prepare_params(self.cluster, params or {}))
 
-    async def create_prepared(self, name: str, params: dict[str, Any]) -> VolumeInfo:
+    async def create_prepared(self, name: str, params: Mapping[str, object]) -> VolumeInfo:
         """Like `create`, for parameters that are already checked and in their stored form."""
         defaults = {
             "salt": self.cluster.random.randbytes(16),
@@ -189,7 +194,7 @@ class Registry:
                 await prepare_erasure(self.cluster, scheme)
         return await self.finish(await self.session.transact(partial(begin, new=new)))
 
-    def new(self, name: str, params: dict[str, Any]) -> VolumeInfo:
+    def new(self, name: str, params: Mapping[str, object]) -> VolumeInfo:
         """Return the entry for a new volume with these parameters; see `begin`."""
         check_name(name)
         cluster_map = self.cluster.get_map()
@@ -240,7 +245,7 @@ class Registry:
         """Set a volume's retention policy. Restore points outside it expire within minutes."""
         return await self.update_params(name, {retention.PARAMETER: retention.storable(policy)})
 
-    async def update_params(self, name: str, params: dict[str, Any]) -> VolumeInfo:
+    async def update_params(self, name: str, params: Mapping[str, object]) -> VolumeInfo:
         """Update a volume's registry parameters, unchecked. Sessions do not read these."""
 
         def op(txn: Txn) -> VolumeInfo:
@@ -253,7 +258,7 @@ class Registry:
 
     there, keep, note = find_any_state, set_retention, update_params  # COMPAT(0.3)
 
-    async def rename(self, name: str, new: str, params: dict[str, Any]) -> VolumeInfo:
+    async def rename(self, name: str, new: str, params: Mapping[str, object]) -> VolumeInfo:
         """Rename a volume and update its registry parameters. Open sessions are not affected.
 
         Raises `VolumeNotFound` or `AlreadyExists`.
@@ -346,10 +351,11 @@ class Registry:
         majority = len(replicas) // 2 + 1
 
         async def ask(replica: int) -> None:
-            await self.cluster.rpc.call(
+            await calls.call(
+                self.cluster.rpc,
                 cluster_map.address(METADATA, replica),
-                "jrnl.genesis",
-                (info.volume_id, entry),
+                journal_rpc.GENESIS,
+                journal_rpc.JournalGenesisRequest(volume=info.volume_id, entry=entry),
                 timeout=GENESIS_TIMEOUT,
                 epoch=cluster_map.epoch,
             )
@@ -484,8 +490,8 @@ def complete(txn: Txn, info: VolumeInfo, settings: VolumeSettings | None = None)
 
 
 def change_params(
-    txn: Txn, info: VolumeInfo, change: Callable[[dict[str, Any]], dict[str, Any]]
-) -> dict[str, Any]:
+    txn: Txn, info: VolumeInfo, change: Callable[[dict[str, object]], dict[str, object]]
+) -> dict[str, object]:
     """Change the registry's parameters of a volume, and return them.
 
     Does nothing if the volume was deleted or renamed meanwhile.
@@ -508,7 +514,7 @@ def _deleted_meanwhile(info: VolumeInfo) -> VolumeNotFound:
     return VolumeNotFound(f"volume {info.name!r} was deleted while it was being created")
 
 
-def _chosen(params: dict[str, Any]) -> dict[str, Any]:
+def _chosen(params: Mapping[str, object]) -> dict[str, object]:
     """Return the parameters that the creator of a volume chooses."""
     chosen = {key: value for key, value in params.items() if key not in _OWN}
     chosen.setdefault(BUDGET, AUTO)  # COMPAT(0.5): a creation that it began has no budget.
@@ -554,7 +560,7 @@ async def open_registry(
 
 
 async def create_volume(
-    cluster: Cluster, name: str, params: dict[str, Any] | None = None
+    cluster: Cluster, name: str, params: Mapping[str, object] | None = None
 ) -> VolumeInfo:
     """See `Registry.create`."""
     async with open_registry(cluster) as registry:

@@ -16,7 +16,6 @@ uncommitted changes.
 """
 
 from collections.abc import Callable
-from typing import Any
 
 from dfs.base.ids import ROOT_INO
 from dfs.client import states
@@ -96,7 +95,7 @@ async def roll_back(
                 " has the previous contents"
             ) from e
 
-    def noted(params: dict[str, Any]) -> dict[str, Any]:
+    def noted(params: dict[str, object]) -> dict[str, object]:
         return settings.in_params({k: v for k, v in params.items() if k != PENDING})
 
     def finish(txn: Txn) -> None:

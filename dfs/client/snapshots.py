@@ -12,11 +12,11 @@ reads that row in the transaction that writes the new one.
 """
 
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from datetime import UTC, datetime
 from functools import partial
 from itertools import chain, count
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from dfs.client import states
 from dfs.client.cluster.agreed_time import date_now
@@ -153,7 +153,7 @@ async def clone_volume(
     new: str,
     state: State | None = None,
     *,
-    params: dict[str, Any] | None = None,
+    params: Mapping[str, object] | None = None,
 ) -> VolumeInfo:
     """Create the volume `new` from the current contents of `volume`, or from a restore point.
 
@@ -162,7 +162,7 @@ async def clone_volume(
     `AlreadyExists`, `NoQuorum`, and `NotFound` if `state` has expired.
     """
     info = await volumes.find(volume)
-    params = parse_params(params or {})
+    params = dict(parse_params(params or {}))
     if params.pop("encrypt", False) and not info.params.get(SEALED_KEY):
         raise InvalidArgument(f"a clone of {volume} cannot be encrypted, because {volume} is not")
     if "erasure" in params:

@@ -2,10 +2,9 @@
 
 import contextlib
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from typing import Any, Unpack
+from typing import Unpack
 
 from dfs.client import lifetime
-from dfs.client.backup import target
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.chunks.store import ChunkStore
 from dfs.client.connect import Cluster
@@ -68,24 +67,24 @@ class Homes(VolumeRouter):
         return str(super().no_quorum(deadline))
 
 
-class AnswerWaiter(ResultWaiter):
+class AnswerWaiter(ResultWaiter[object]):
     """A `ResultWaiter` that shows its result."""
 
-    outcome: Any = None
+    outcome: object = None
 
-    def set(self, outcome: Any) -> None:
+    def set(self, outcome: object) -> None:
         """Deliver the outcome. Only the first call counts."""
         super().set(outcome)
         self.outcome = self._value
 
 
-class AnswerCallback(ResultCallback):
+class AnswerCallback(ResultCallback[object]):
     """`ResultCallback` with the former names of its arguments."""
 
-    def __init__(self, fn: Callable[[Any], None]) -> None:
+    def __init__(self, fn: Callable[[object], None]) -> None:
         super().__init__(fn)
 
-    def set(self, outcome: Any) -> None:
+    def set(self, outcome: object) -> None:
         """Deliver the outcome. Only the first call counts."""
         super().set(outcome)
 
@@ -126,4 +125,11 @@ def truncate_extents(found: Sequence[extents.Extent], size: int) -> list[extents
 
 def chunk_client(cluster: Cluster, session: Session) -> ChunkClient:
     """Return a chunk client for a session's volume. It has no encryption key."""
-    return target.chunk_client(cluster, session.params)
+    return ChunkClient(
+        cluster.rpc,
+        cluster.get_map,
+        cluster.clock,
+        salt=session.params["salt"],
+        compress=session.params.get("compress", True),
+        random=cluster.random,
+    )

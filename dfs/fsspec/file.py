@@ -3,7 +3,6 @@
 import contextlib
 import errno
 import os
-from typing import Any
 
 from fsspec import AbstractFileSystem
 
@@ -63,13 +62,13 @@ class DfsFile(VolumeIO):
         finally:
             self._loan.release()
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> tuple[object, ...]:
         if self.writable():
             raise ValueError(f"{self.name} is open for writing, so it cannot be pickled")
         return _reopen, (self.fs, self.path, self._inner.tell())
 
 
-def _reopen(fs: AbstractFileSystem, path: str, position: int) -> Any:
-    file = fs.open(path)
+def _reopen(fs: AbstractFileSystem, path: str, position: int) -> DfsFile:
+    file: DfsFile = fs.open(path)
     file.seek(position, os.SEEK_SET)
     return file

@@ -23,14 +23,14 @@ import logging
 import os
 import posixpath
 import secrets
-from collections.abc import Awaitable, Callable, Container, Iterator
+from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, BinaryIO, Literal, Required, TypedDict, TypeVar, overload
 
 from fsspec import AbstractFileSystem
-from fsspec.callbacks import DEFAULT_CALLBACK
+from fsspec.callbacks import DEFAULT_CALLBACK, Callback
 from fsspec.config import apply_config
 from fsspec.core import has_magic
 from fsspec.implementations.local import make_path_posix
@@ -64,7 +64,8 @@ from dfs.system.contexts import ClusterChoice, find_cluster
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-Info = dict[str, Any]
+OnePath = str | os.PathLike[str]
+Paths = OnePath | Sequence[OnePath]
 
 MISSING = (FileNotFoundError, NotADirectoryError)
 FSSPEC_OPTIONS = {
@@ -77,13 +78,34 @@ FSSPEC_OPTIONS = {
 ATTEMPTS = 10  # to open a path whose file other clients keep replacing
 
 
+class _LinkInfo(TypedDict, total=False):
+    islink: bool
+    destination: str
+
+
+class Info(_LinkInfo, total=False):
+    """The description of a path. The list of volumes has only `name`, `type` and `size`."""
+
+    name: Required[str]
+    type: Required[str]
+    size: Required[int]
+    mode: int
+    uid: int
+    gid: int
+    ino: int
+    nlink: int
+    mtime: float
+    created: float
+    version: int
+
+
 class _SelectsCluster(type(AbstractFileSystem)):  # type: ignore[misc]  # a computed base class
     """Finds the cluster file before fsspec records the arguments for its cache and for pickle.
 
     An instance then means the same cluster in every working directory and worker process.
     """
 
-    def __call__(cls, cluster: ClusterChoice = None, **options: Any) -> Any:
+    def __call__(cls, cluster: ClusterChoice = None, **options: object) -> Any:
         file = find_cluster(cluster or apply_config(cls, {}).get("cluster"))
         return super().__call__(cluster=str(file.absolute()), **options)
 
@@ -100,7 +122,7 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
         at: When | None = None,
         timeout: float = TIMEOUT,
         require_encryption: bool = False,
-        **options: Any,
+        **options: object,
     ) -> None:
         """The arguments are those of `dfs.open_volume`. Nothing connects until the first call."""
         if unknown := options.keys() - FSSPEC_OPTIONS:  # a misspelled `at` would read live data
@@ -111,9 +133,15 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
         super().__init__(**options)
         self._choice = VolumeChoice(str(cluster), "", "ro", at, float(timeout), require_encryption)
 
+    @overload
     @classmethod
-    def _strip_protocol(cls, path: Any) -> Any:
-        stripped = super()._strip_protocol(path)
+    def _strip_protocol(cls, path: OnePath) -> str: ...
+    @overload
+    @classmethod
+    def _strip_protocol(cls, path: list[OnePath]) -> list[str]: ...
+    @classmethod
+    def _strip_protocol(cls, path: OnePath | list[OnePath]) -> str | list[str]:
+        stripped: str | list[str] = super()._strip_protocol(path)
         return stripped if isinstance(stripped, list) else stripped.lstrip("/")
 
     def _split(self, path: str) -> tuple[str, str]:
@@ -160,7 +188,7 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
 
     # ------------------------------------------------------------------ attributes and listings
 
-    def info(self, path: str, **_: Any) -> Info:
+    def info(self, path: str, **_: object) -> Info:
         """Describe a path. A symbolic link is followed."""
         name = self._strip_protocol(path)
 
@@ -170,7 +198,13 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
 
         return self._call(describe, path) if name else _directory("")
 
-    def ls(self, path: str, detail: bool = True, **_: Any) -> list[Any]:
+    @overload
+    def ls(self, path: str, detail: Literal[True] = True, **_: object) -> list[Info]: ...
+    @overload
+    def ls(self, path: str, detail: Literal[False], **_: object) -> list[str]: ...
+    @overload
+    def ls(self, path: str, detail: bool, **_: object) -> list[Info] | list[str]: ...
+    def ls(self, path: str, detail: bool = True, **_: object) -> list[Info] | list[str]:
         """List a directory, sorted by name. The empty path lists the volumes."""
         name = self._strip_protocol(path)
 
@@ -201,14 +235,16 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
         path: str,
         maxdepth: int | None = None,
         topdown: bool = True,
-        on_error: Any = None,
-        **options: Any,
-    ) -> Any:
+        on_error: str | Callable[[OSError], None] | None = None,
+        **options: object,
+    ) -> Iterator[tuple[str, Iterable[str], Iterable[str]]]:
         """Walk a tree. By default, a directory is skipped only if it does not exist."""
-        return super().walk(path, maxdepth, topdown, on_error or _raise_unless_missing, **options)
+        yield from super().walk(
+            path, maxdepth, topdown, on_error or _raise_unless_missing, **options
+        )
 
     def expand_path(
-        self, path: Any, recursive: bool = False, maxdepth: int | None = None, **options: Any
+        self, path: Paths, recursive: bool = False, maxdepth: int | None = None, **options: object
     ) -> list[str]:
         """Expand patterns and directories. A path that exists is never taken as a pattern."""
         found: set[str] = set()
@@ -223,7 +259,7 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
         return sorted(found)
 
-    def _only_looks_like_pattern(self, path: Any) -> bool:
+    def _only_looks_like_pattern(self, path: Paths) -> bool:
         return (
             isinstance(path, str)
             and has_magic(path)
@@ -231,23 +267,23 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
             and self.exists(path)
         )
 
-    def _info_or_empty(self, path: str) -> Info:
+    def _type_of(self, path: str) -> str | None:
         try:
-            return self.info(path)
+            return self.info(path)["type"]
         except MISSING:
-            return {}
+            return None
 
-    def exists(self, path: str, **_: Any) -> bool:
+    def exists(self, path: str, **_: object) -> bool:
         """Whether the path exists."""
-        return bool(self._info_or_empty(path))
+        return self._type_of(path) is not None
 
     def isdir(self, path: str) -> bool:
         """Whether the path is a directory."""
-        return self._info_or_empty(path).get("type") == "directory"
+        return self._type_of(path) == "directory"
 
     def isfile(self, path: str) -> bool:
         """Whether the path is a regular file."""
-        return self._info_or_empty(path).get("type") == "file"
+        return self._type_of(path) == "file"
 
     def created(self, path: str) -> datetime:
         """Return the creation time."""
@@ -266,7 +302,7 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
         """Set the permission bits."""
         self._call(lambda volume, inside: volume.chmod(inside, mode), path, write=True)
 
-    def touch(self, path: str, truncate: bool = True, **options: Any) -> None:
+    def touch(self, path: str, truncate: bool = True, **options: object) -> None:
         """Create an empty file. With `truncate=False`, an existing file only gets new times."""
         if truncate or not self.exists(path):
             self.open(path, "wb" if truncate else "ab", **options).close()
@@ -275,7 +311,7 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
 
     # ------------------------------------------------------------------ names
 
-    def mkdir(self, path: str, create_parents: bool = True, **_: Any) -> None:
+    def mkdir(self, path: str, create_parents: bool = True, **_: object) -> None:
         """Create a directory. Volumes are created with `dfs volume create`."""
 
         async def make(volume: Volume, inside: str) -> None:
@@ -307,7 +343,7 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
         """Remove a file, a symbolic link or an empty directory."""
         self._call(Volume.remove, path, write=True)
 
-    def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None) -> None:
+    def rm(self, path: Paths, recursive: bool = False, maxdepth: int | None = None) -> None:
         """Remove paths or patterns. A path that exists is never taken as a pattern."""
 
         async def remove(volume: Volume, inside: str) -> None:
@@ -344,7 +380,12 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
         self._call(publish_file, staged, path, write=True)
 
     def mv(
-        self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **_: Any
+        self,
+        path1: Any,
+        path2: Any,
+        recursive: bool = False,
+        maxdepth: int | None = None,
+        **_: object,
     ) -> None:
         """Move files or directories like mv(1).
 
@@ -408,12 +449,12 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
 
     def copy(
         self,
-        path1: Any,
+        path1: Paths,
         path2: Any,
         recursive: bool = False,
         maxdepth: int | None = None,
         on_error: str | None = None,
-        **options: Any,
+        **options: object,
     ) -> None:
         """Copy files, trees or the matches of a pattern."""
         targets = path2 if isinstance(path2, list) else [path2]
@@ -423,17 +464,17 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
         options["entered"] = self._operands(path1, path2) if recursive else None
         options["gates"] = self._gates_for(path1)
         if self._only_looks_like_pattern(path1) and not isinstance(path2, list):
-            path1, path2 = self._pair_up(path1, str(path2), self.isdir, recursive, maxdepth)
+            path1, path2 = self._pair_up(str(path1), str(path2), self.isdir, recursive, maxdepth)
         super().copy(path1, path2, recursive, maxdepth, on_error, **options)
 
     def get(
         self,
-        rpath: Any,
-        lpath: Any,
+        rpath: Paths,
+        lpath: Paths,
         recursive: bool = False,
-        callback: Any = DEFAULT_CALLBACK,
+        callback: Callback = DEFAULT_CALLBACK,
         maxdepth: int | None = None,
-        **options: Any,
+        **options: object,
     ) -> None:
         """Download files, trees or the matches of a pattern."""
         if isinstance(lpath, os.PathLike):  # fsspec would take it for a list
@@ -443,17 +484,17 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
         options["gates"] = self._gates_for(rpath)
         if self._only_looks_like_pattern(rpath) and not isinstance(lpath, list):
             local = make_path_posix(lpath)
-            rpath, lpath = self._pair_up(rpath, local, os.path.isdir, recursive, maxdepth)
+            rpath, lpath = self._pair_up(str(rpath), local, os.path.isdir, recursive, maxdepth)
         super().get(rpath, lpath, recursive, callback, maxdepth, **options)
 
-    def put(self, lpath: Any, rpath: Any, *args: Any, **options: Any) -> None:
+    def put(self, lpath: Paths, rpath: Paths, *args: object, **options: object) -> None:
         """Upload files, trees or the matches of a pattern."""
         source = make_path_posix(lpath) if isinstance(lpath, str) else None
         super().put(lpath, rpath, *args, **options, gates=TreeGates(source, local_permissions))
 
-    def _gates_for(self, source: Any) -> TreeGates:
+    def _gates_for(self, source: Paths) -> TreeGates:
         is_pattern = isinstance(source, str) and not self._only_looks_like_pattern(source)
-        pattern = self._strip_protocol(source) if is_pattern else None
+        pattern = self._strip_protocol(str(source)) if is_pattern else None
         return TreeGates(pattern, partial(self._call, permissions_of))
 
     def _pair_up(
@@ -471,7 +512,7 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
         into = (target.endswith("/") or isdir(target)) and not source.endswith("/")
         return sources, other_paths(sources, target, exists=into)
 
-    def _operands(self, sources: Any, targets: Any) -> set[str]:
+    def _operands(self, sources: Paths, targets: Paths) -> set[str]:
         """Return the paths that a recursive copy enters even if they are symbolic links."""
         if isinstance(sources, list) and isinstance(targets, list):
             return {self._parent(source) for source in sources}
@@ -483,7 +524,7 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
         path2: str,
         entered: Container[str] | None = None,
         gates: TreeGates | None = None,
-        **_: Any,
+        **_: object,
     ) -> None:
         """Copy a file with its attributes. Within a volume, no data is transferred."""
         gates = gates or TreeGates()
@@ -549,13 +590,15 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
         self,
         rpath: str,
         lpath: Any = None,
-        callback: Any = DEFAULT_CALLBACK,
-        outfile: Any = None,
-        **options: Any,
+        callback: Callback = DEFAULT_CALLBACK,
+        outfile: BinaryIO | None = None,
+        *,
+        entered: Container[str] | None = None,
+        gates: TreeGates | None = None,
+        **options: object,
     ) -> None:
         """Download a file. A new one is readable by no more users than the original."""
-        entered = options.pop("entered", None)
-        gates = options.pop("gates", None) or TreeGates()
+        gates = gates or TreeGates()
         if outfile is None and not isfilelike(lpath):
             original = self.info(rpath)
             local = Path(lpath)
@@ -572,9 +615,16 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
             prepare_locally(local, content)
         super().get_file(rpath, lpath, callback, outfile, **options)
 
-    def put_file(self, lpath: str, rpath: str, *args: Any, **options: Any) -> None:
+    def put_file(
+        self,
+        lpath: str,
+        rpath: str,
+        *args: object,
+        gates: TreeGates | None = None,
+        **options: object,
+    ) -> None:
         """Upload a file. A new one is readable by no more users than the original."""
-        gates = options.pop("gates", None) or TreeGates()
+        gates = gates or TreeGates()
         target = self._strip_protocol(rpath)
         is_dir = Path(lpath).is_dir()
         present = self._call(permissions_of, rpath) if is_dir and self.exists(rpath) else None
@@ -605,7 +655,7 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
         mode: str = "rb",
         autocommit: bool = True,
         content: StreamedContent | None = None,
-        **_: Any,
+        **_: object,
     ) -> DfsFile:
         mode = mode.replace("b", "") + "b"
         staged = None
@@ -632,7 +682,7 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
             return DfsFile(self, path, mode, *thread.run(open_file), staged)
 
     def cat_file(
-        self, path: str, start: int | None = None, end: int | None = None, **_: Any
+        self, path: str, start: int | None = None, end: int | None = None, **_: object
     ) -> bytes:
         """Return the bytes of a file, or the slice `[start:end]` of them."""
 
@@ -647,7 +697,9 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
 
         return self._call(read, path)
 
-    def pipe_file(self, path: str, value: bytes, mode: str = "overwrite", **options: Any) -> None:
+    def pipe_file(
+        self, path: str, value: bytes, mode: str = "overwrite", **options: object
+    ) -> None:
         """Write a whole file. With `mode="create"`, only one of several writers succeeds."""
         view = byte_view(value)  # A wrong type must fail before the file is emptied.
         with self.open(path, "xb" if mode == "create" else "wb", **options) as file:
@@ -659,16 +711,18 @@ def _directory(name: str) -> Info:
 
 
 async def _describe(volume: Volume, name: str, inside: str, attr: Attr) -> Info:
-    info: Info = {"name": name, "islink": attr.is_symlink}
+    link: _LinkInfo = {"islink": attr.is_symlink}
     if attr.is_symlink:
-        info["destination"] = os.fsdecode(await volume.fs.readlink(attr.ino))
+        link["destination"] = os.fsdecode(await volume.fs.readlink(attr.ino))
         try:
             attr = await volume.stat(inside)
         except FsError as e:  # a dangling link is described itself
             if e.errno not in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP):
                 raise
     other = "link" if attr.is_symlink else "other"
-    return info | {
+    return {
+        "name": name,
+        **link,
         "type": "file" if attr.is_file else "directory" if attr.is_dir else other,
         "size": attr.size if attr.is_file else 0,
         "mode": attr.st_mode,

@@ -41,7 +41,7 @@ PUBLIC = {"dfs", "dfs.blocking", "dfs.errors"} | {
     for name in (
         *("attributes", "capacity", "chunkio", "chunks.client", "connect", "diagnosis"),
         *("filesystem", "fsck", "keys.keyspace_client", "keys.operations", "keys.store", "kv"),
-        *("lifetime", "locations", "membership", "opening", "paths"),
+        *("lifetime", "locations", "membership", "opening", "options", "paths"),
         *("posix.attributes", "registry", "rollback", "session", "session.session", "snapshots"),
         *("session.rights", "states", "treeremoval", "volume", "watch.events"),
     )

@@ -49,7 +49,7 @@ class SourceSettings(NamedTuple):
             check_items(tuple(edits), b"")
 
 
-def settings_params(present: CurrentSettings, source: bytes) -> dict[str, Any]:
+def settings_params(present: CurrentSettings, source: bytes) -> dict[str, object]:
     """What a sender adds to `StreamHead.params`."""
     settings = present.settings.in_params({"source": source, "seq": present.seq})
     if quotas := present.settings.directory_quotas:
@@ -78,7 +78,7 @@ class ReceiveRecord(NamedTuple):
         record = cls(**{name: found[name] for name in cls._fields if name in found})
         return record._replace(sent=tuple(map(VolumeSettings().changed, found.get("sent", ()))))
 
-    def as_params(self) -> dict[str, Any]:
+    def as_params(self) -> dict[str, object]:
         """The registry parameters that store the record."""
         return {RECEIVED: {**self._asdict(), "sent": tuple(map(VolumeSettings._asdict, self.sent))}}
 

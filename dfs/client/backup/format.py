@@ -40,6 +40,7 @@ from dfs.base.codec import Buffer, pack, unpack
 from dfs.base.hashing import DIGEST_SIZE
 from dfs.chunks import format as chunks
 from dfs.errors import Corrupt, DfsError, InvalidArgument, RemoteProtocolError, WrongVersion
+from dfs.system.scheduling.threads import Offload
 from dfs.volume import items, validation
 from dfs.volume.effects import DELETE, PUT, Effect
 
@@ -62,7 +63,6 @@ TAIL = FRAME.size + _END.size + PROOF  # bytes of the last frame of a part
 
 Change = tuple[bytes, bytes | None]  # an item's key and value; None if it was removed
 Read = Callable[[int], Awaitable[Buffer]]  # reads that many bytes, fewer only at the end
-Offload = Callable[..., Awaitable[Any]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -310,7 +310,7 @@ class StreamReader:
         self._items += len(changed)
         return changed
 
-    def _begun(self, body: Any) -> StreamHead:
+    def _begun(self, body: Mapping[str, object]) -> StreamHead:
         head = parse_head(body)
         before = self._head
         if before is not None and (
@@ -334,7 +334,7 @@ class StreamReader:
         return end
 
 
-def check_items(changed: Any, after: bytes) -> None:
+def check_items(changed: object, after: bytes) -> None:
     """Raise `InvalidArgument` or `Corrupt` unless these are items of any volume, in order."""
     if type(changed) is not tuple or not changed or any(len(change) != 2 for change in changed):
         raise Corrupt("the list of items is malformed")
@@ -352,7 +352,7 @@ def effect(key: bytes, value: bytes | None) -> Effect:
     return (DELETE, key) if value is None else (PUT, key, value)
 
 
-def parse_head(body: Any) -> StreamHead:
+def parse_head(body: Mapping[str, Any]) -> StreamHead:
     """Validate the decoded body of a HEAD frame."""
     known = {f.name for f in fields(StreamHead)}
     head = StreamHead(**{key: value for key, value in body.items() if key in known})

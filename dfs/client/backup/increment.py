@@ -15,7 +15,6 @@ in use. A different increment discards the staging volume of a partly received o
 
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any
 
 from dfs.base.hashing import digest
 from dfs.client import states
@@ -158,7 +157,7 @@ async def _apply(
             *e.details,
         ) from e
 
-    def applied(params: dict[str, Any]) -> dict[str, Any]:
+    def applied(params: dict[str, object]) -> dict[str, object]:
         return (
             params | record.applied().as_params() if ReceiveRecord.of(params) == record else params
         )
@@ -254,7 +253,7 @@ async def _list(
         FixedSession(cluster, info.volume_id, info.params, head.base or EMPTY, 0, deadline=deadline)
     )
 
-    def arrived(params: dict[str, Any]) -> dict[str, Any]:
+    def arrived(params: dict[str, object]) -> dict[str, object]:
         record = ReceiveRecord.of(params).with_source_settings(
             SourceSettings.of(head), in_base, in_new
         )

@@ -5,7 +5,7 @@ import re
 from collections.abc import Callable, Sequence
 from datetime import timedelta
 from functools import partial
-from typing import Any, TypeVar
+from typing import TypedDict, TypeVar
 
 import trio
 
@@ -211,12 +211,18 @@ def _summary(error: Exception) -> str:
     return cause[:200]
 
 
-def _config(location: str) -> dict[str, Any]:
+class _Access(TypedDict, total=False):
+    access_key_id: str
+    secret_access_key: str
+    endpoint: str
+
+
+def _config(location: str) -> _Access:
     """Return the settings that obstore may not take from the environment unchecked."""
     for name in _IN_HEADERS:  # obstore panics on malformed values instead of raising an error.
         if not re.fullmatch(r"[!-~]*", os.environ.get(name, "")):
             raise ConfigError(f"{name} contains white space or a non-ASCII character: remove it")
-    config = {}
+    config: _Access = {}
     key, secret = map(usertext.variable, ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"))
     if key and secret:
         config = {"access_key_id": key, "secret_access_key": secret}

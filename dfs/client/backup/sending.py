@@ -297,10 +297,10 @@ async def differences(
 
 def chunk_of(extent: bytes) -> tuple[bytes, int] | None:
     """Return (ID, plain length) of an EXTENT's chunk, or None if the data is inline."""
-    _, is_in_chunk, *chunk = items.decode_extent(extent)
-    if not is_in_chunk:
+    fields = items.decode_extent(extent)
+    if fields[1] == 0:  # The data is inline.
         return None
-    chunk_id, _, length = chunk
+    _, _, chunk_id, _, length = fields
     return chunk_id, length
 
 

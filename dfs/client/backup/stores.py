@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol, TypeVar, TypeVarTuple
 
 import trio
 
@@ -19,6 +19,7 @@ from dfs.errors import DeadlineExceeded, DiskFull, NotFound, StoreFailed
 from dfs.system.durable import make_directory, replacing
 
 T = TypeVar("T")
+Args = TypeVarTuple("Args")
 PARTIAL = ".partial"  # the suffix of a file that is being written
 TIMEOUT = 900.0  # seconds for one operation, which moves at most one part
 SECTORS = 4096  # bytes that are read at a time from a file that has bad ones
@@ -70,7 +71,7 @@ class ObjectStore(Protocol):
         ...
 
 
-async def run_blocking(where: str, work: Callable[..., T], *args: Any) -> T:
+async def run_blocking(where: str, work: Callable[[*Args], T], *args: *Args) -> T:
     """Run a store operation in a thread, which is abandoned if the storage hangs."""
     with trio.move_on_after(TIMEOUT):
         return await trio.to_thread.run_sync(work, *args, abandon_on_cancel=True)
@@ -113,7 +114,7 @@ class DirectoryStore:
         """See `ObjectStore`."""
         await self._run(_delete, folder, names)
 
-    async def _run(self, work: Callable[..., T], name: str, *args: Any) -> T:
+    async def _run(self, work: Callable[[Path, *Args], T], name: str, *args: *Args) -> T:
         path = self._root / name
         try:
             return await run_blocking(str(path), work, path, *args)

@@ -42,7 +42,7 @@ from dfs.volume.entries import FOREIGN
 from dfs.volume.parameters import SENT_PARAMS, is_valid
 from dfs.volume.view import Txn
 
-MakeChunks = Callable[[Mapping[str, Any]], ChunkClient]  # for a volume with these parameters
+MakeChunks = Callable[[Mapping[str, object]], ChunkClient]  # for a volume with these parameters
 
 
 def chunk_client(cluster: Cluster, params: Mapping[str, Any]) -> ChunkClient:
@@ -89,9 +89,10 @@ async def receive(
         received = await apply_increment(
             volumes, name, head, params, fill, state, by=by, force=force, skip=reader.skip
         )
-    received.root, received.history = head.root, params.get("history")
-    received.history_minimum = params.get("history_minimum")
-    received.history_budget = params.get("history_budget")
+    received.root = head.root
+    received.history = head.params.get("history")
+    received.history_minimum = head.params.get("history_minimum")
+    received.history_budget = head.params.get("history_budget")
     return received
 
 
@@ -236,9 +237,9 @@ async def token(volumes: Registry, name: str) -> str:
     return "" if cursor is None or not cursor.key else str(ResumeToken(cursor.root, cursor.key))
 
 
-def _params(head: StreamHead) -> dict[str, Any]:
+def _params(head: StreamHead) -> dict[str, object]:
     """Return the validated options of the source volume. Unknown options are ignored."""
-    found: dict[str, Any] = {"salt": head.salt, FOREIGN: True}
+    found: dict[str, object] = {"salt": head.salt, FOREIGN: True}
     for key in SENT_PARAMS:
         if key in head.params:
             value = head.params[key]

@@ -4,7 +4,6 @@ These requests open no session, so they recall no lease and do not wait for a hu
 """
 
 from dataclasses import dataclass
-from typing import Any
 
 import trio
 
@@ -17,6 +16,11 @@ from dfs.volume.grants.evictions import client_id, client_of
 from dfs.volume.grants.host_fences import session_host
 from dfs.volume.grants.lock_requests import SURVEY_WAIT
 from dfs.volume.grants.locks import END, EXCLUSIVE
+from dfs.wire.methods import (
+    lock_rpc,
+    volume_rpc,
+)
+from dfs.wire.volume_fields import VolumeRequest
 
 EVICTION_POLL = 0.25  # seconds between the checks whether an evicted client's sessions have ended
 
@@ -73,17 +77,34 @@ class UnreportedClient:
 
 async def list_clients(cluster: Cluster, info: VolumeInfo, *, timeout: float) -> list[VolumeClient]:
     """The open sessions of a volume. Raises `FsError` EIO after `timeout` s without a quorum."""
-    (rows,) = await _ask(VolumeRouter(cluster, info.volume_id), info, "vol.clients", (), timeout)
-    found = []
-    for sid, name, owner, mode, idle, leases, evicted in rows:
-        program, host, pid, since = parse_session_name(name)
-        held = tuple(
-            HeldLease(root, "shared" if shared else "write" if write else "read")
-            for root, write, shared in leases
-        )
-        who = client_id(info.name, client_of(name, owner)), info.name, sid, owner, host, pid
-        found.append(VolumeClient(*who, program, since, mode, idle, held, evicted))
-    return found
+    router = VolumeRouter(cluster, info.volume_id)
+    request = VolumeRequest(volume=info.volume_id)
+    reply = await ask_until_answered(
+        router, volume_rpc.CLIENTS, request, deadline=timeout, waits=0.0
+    )
+    return [_client(info.name, session) for session in reply.sessions]
+
+
+def _client(volume: str, session: volume_rpc.ListedSession) -> VolumeClient:
+    program, host, pid, since = parse_session_name(session.name)
+    leases = tuple(
+        HeldLease(lease.root, "shared" if lease.shared else "write" if lease.write else "read")
+        for lease in session.leases
+    )
+    return VolumeClient(
+        id=client_id(volume, client_of(session.name, session.user)),
+        volume=volume,
+        session=session.sid,
+        user=session.user,
+        host=host,
+        pid=pid,
+        program=program,
+        since_ns=since,
+        mode=session.mode,
+        last_contact=session.idle,
+        leases=leases,
+        evicted=session.evicted,
+    )
 
 
 async def list_locks(
@@ -94,14 +115,17 @@ async def list_locks(
     Each client answers at its own moment, so a lock that changes hands may appear twice.
     """
     router = VolumeRouter(cluster, info.volume_id)
-    (sessions,) = await _ask(router, info, "vol.locks", (), timeout, waits=SURVEY_WAIT)
+    request = VolumeRequest(volume=info.volume_id)
+    reply = await ask_until_answered(
+        router, lock_rpc.LOCKS, request, deadline=timeout, waits=SURVEY_WAIT, writes=True
+    )
     locks = []
     unreported = []
-    for name, owner, rows, gap in sessions:
-        client = client_id(info.name, client_of(name, owner))
-        host = parse_session_name(name).host
-        if gap:
-            unreported.append(UnreportedClient(client, name, gap))
+    for session in reply.sessions:
+        client = client_id(info.name, client_of(session.name, session.user))
+        host = parse_session_name(session.name).host
+        if session.gap:
+            unreported.append(UnreportedClient(client, session.name, session.gap))
         locks += [
             ListedLock(
                 inode=ino,
@@ -114,7 +138,7 @@ async def list_locks(
                 host=host,
                 pid=pid or None,
             )
-            for ino, flock, kind, start, end, waiting, pid in rows
+            for ino, flock, kind, start, end, waiting, pid in session.locks
         ]
     return locks, unreported
 
@@ -136,10 +160,12 @@ async def evict_client(
     ENOSPC, or `FsError` EIO after `timeout` s without a quorum.
     """
     router = VolumeRouter(cluster, info.volume_id)
-    args = (client, force, forget_oldest)
+    request = volume_rpc.EvictRequest(info.volume_id, client, force, forget_oldest)
     while True:
-        (still_open,) = await _ask(router, info, "vol.evict", args, timeout)
-        if not still_open:
+        reply = await ask_until_answered(
+            router, volume_rpc.EVICT, request, deadline=timeout, waits=0.0, writes=True
+        )
+        if not reply.open_sessions:
             return
         await trio.sleep(EVICTION_POLL)
 
@@ -150,14 +176,14 @@ async def fence_host(cluster: Cluster, volume: bytes, machine: str, *, timeout: 
     The remaining sessions end within 15 s, and the call may be repeated to learn of that. Raises
     `NotFound`, `Forbidden`, `FsError` ENOSPC, or `FsError` EIO after `timeout` s without a quorum.
     """
-    return not await _ask_about_host(cluster, "vol.fence", volume, machine, 0, timeout=timeout)
+    return not await _change_fence(cluster, volume, machine, lifts=0, timeout=timeout)
 
 
 async def lift_fence(
     cluster: Cluster, volume: bytes, machine: str, seq: int, *, timeout: float
 ) -> None:
     """Admit new clients of a machine, if its fence is that of entry `seq`; see `fence_host`."""
-    await _ask_about_host(cluster, "vol.fence", volume, machine, seq, timeout=timeout)
+    await _change_fence(cluster, volume, machine, lifts=seq, timeout=timeout)
 
 
 async def host_silence(
@@ -167,40 +193,21 @@ async def host_silence(
 
     Returns None if the machine has no session. Raises as `fence_host` does.
     """
-    silence: float | None = await _ask_about_host(
-        cluster, "vol.silence", volume, machine, timeout=timeout
+    router = VolumeRouter(cluster, volume)
+    request = volume_rpc.SilenceRequest(volume, host=session_host(machine))
+    reply = await ask_until_answered(
+        router, volume_rpc.SILENCE, request, deadline=timeout, waits=0.0, added_in="0.5"
     )
-    return silence
+    return reply.seconds
 
 
-async def _ask_about_host(
-    cluster: Cluster, method: str, volume: bytes, machine: str, *args: Any, timeout: float
-) -> Any:
-    (answer,) = await ask_until_answered(
-        VolumeRouter(cluster, volume),
-        method,
-        (volume, session_host(machine), *args),
-        deadline=timeout,
-        waits=0.0,
-        writes=method == "vol.fence",
-        added_in="0.5",
+async def _change_fence(
+    cluster: Cluster, volume: bytes, machine: str, *, lifts: int, timeout: float
+) -> int:
+    """Set or lift a machine's fence, and return the number of its open sessions."""
+    router = VolumeRouter(cluster, volume)
+    request = volume_rpc.HostFenceRequest(volume, host=session_host(machine), lifts=lifts)
+    reply = await ask_until_answered(
+        router, volume_rpc.FENCE, request, deadline=timeout, waits=0.0, writes=True, added_in="0.5"
     )
-    return answer
-
-
-async def _ask(
-    router: VolumeRouter,
-    info: VolumeInfo,
-    method: str,
-    args: tuple[Any, ...],
-    timeout: float,
-    waits: float = 0.0,
-) -> Any:
-    return await ask_until_answered(
-        router,
-        method,
-        (info.volume_id, *args),
-        deadline=timeout,
-        waits=waits,
-        writes=method != "vol.clients",
-    )
+    return reply.open_sessions

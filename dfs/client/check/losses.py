@@ -10,7 +10,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iter
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
-from typing import Any
 
 import trio
 
@@ -80,7 +79,7 @@ class DamagedFile:
             where += f", {'also' if self.current else 'only'} in {points}"
         return f"{self.volume}:{self.path}: {human_size(self.size)} lost in {where}; {advice}"
 
-    def as_dict(self) -> dict[str, Any]:
+    def as_dict(self) -> dict[str, object]:
         """For `--json`."""
         return {
             "volume": self.volume,

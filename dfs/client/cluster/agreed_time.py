@@ -16,7 +16,11 @@ from dfs.cluster import retention_clock
 from dfs.cluster.map import METADATA
 from dfs.cluster.retention_clock import Reading
 from dfs.errors import DfsError, UnknownMethod
+from dfs.rpc import calls
 from dfs.volume.dates import MARGIN, TOLERANCE
+from dfs.wire.methods import (
+    node_rpc,
+)
 
 log = logging.getLogger(__name__)
 
@@ -102,13 +106,14 @@ async def median_offsets(cluster: Cluster) -> MedianOffsets:
 
 async def _clock_of(cluster: Cluster, address: str) -> int | None:
     try:
-        (status,), _ = await cluster.rpc.call(address, "node.space", timeout=TIMEOUT)
+        reply, _ = await calls.call(cluster.rpc, address, node_rpc.SPACE, (), timeout=TIMEOUT)
     except UnknownMethod:  # COMPAT(0.2): these nodes report no time
         return None
-    if "time_ns" not in status:  # COMPAT(0.4)
-        (status,), _ = await cluster.rpc.call(address, "node.status", timeout=TIMEOUT)
-    reported: int | None = status.get("time_ns")
-    return reported
+    if "time_ns" in reply.space:
+        return reply.space["time_ns"]
+    # COMPAT(0.4): only the whole status has the time.
+    whole, _ = await calls.call(cluster.rpc, address, node_rpc.STATUS, (), timeout=TIMEOUT)
+    return whole.status.get("time_ns")
 
 
 async def read_time(cluster: Cluster) -> AgreedTime:

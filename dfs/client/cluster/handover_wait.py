@@ -7,7 +7,6 @@ write. The voters refuse that step until the node has handed such copies over
 
 import logging
 import math
-from typing import Any
 
 import trio
 
@@ -16,8 +15,13 @@ from dfs.client.connect import Cluster
 from dfs.cluster.address import is_nowhere
 from dfs.cluster.map import METADATA, ClusterNode
 from dfs.errors import Busy, ConfigError, DeadlineExceeded, DfsError, UnknownMethod, Unreachable
+from dfs.rpc import calls
 from dfs.rpc.hedging import all_answers
 from dfs.rpc.transport import REFUSED
+from dfs.wire.methods import (
+    hints_rpc,
+    node_rpc,
+)
 
 log = logging.getLogger(__name__)
 
@@ -35,8 +39,13 @@ async def await_handover(cluster: Cluster, node: ClusterNode, epoch: int, timeou
     deadline = trio.current_time() + PATIENCE
     while True:
         try:
-            (number, partitions, hints, is_doubtful), _ = await cluster.rpc.call(
-                node.metadata_addr, "hints.remaining", timeout=timeout, epoch=epoch
+            left, _ = await calls.call(
+                cluster.rpc,
+                node.metadata_addr,
+                hints_rpc.REMAINING,
+                (),
+                timeout=timeout,
+                epoch=epoch,
             )
         except UnknownMethod:  # COMPAT(0.4)
             return
@@ -48,21 +57,25 @@ async def await_handover(cluster: Cluster, node: ClusterNode, epoch: int, timeou
         except Busy as e:
             obstacle = str(e)
         else:
-            if number != node.number:  # Its replacement has the address.
+            if left.node != node.number:  # Its replacement has the address.
                 return
-            if is_doubtful:
+            if left.has_doubtful:
                 raise ConfigError(
                     f"{node.name} keeps values that may have been deleted: list them with `dfs"
                     " hints doubtful`, run `dfs hints restore` or `dfs hints discard`, and repeat"
                     f" the command; {give_up}"
                 )
-            if not partitions and not hints:
+            total = left.partitions + left.hints
+            if not total:
                 return
-            obstacle = f"{count(partitions, 'partition')} and {count(hints, 'hint')} remain"
+            obstacle = (
+                f"{count(left.partitions, 'partition')} and {count(left.hints, 'hint')} remain"
+            )
             if least == math.inf:
                 log.info("waiting for %s to hand over its KV entries: %s", node.name, obstacle)
-            if partitions + hints < least:
-                least, deadline = partitions + hints, trio.current_time() + PATIENCE
+            if total < least:
+                least = total
+                deadline = trio.current_time() + PATIENCE
         if trio.current_time() >= deadline:
             raise ConfigError(
                 f"{node.name} may have the only copy of KV writes ({obstacle}): start the nodes"
@@ -76,10 +89,9 @@ async def _others_reach(cluster: Cluster, node: ClusterNode, timeout: float) -> 
     """Whether the node is up in the gossip of most other metadata nodes that answer."""
 
     async def is_up_at(address: str) -> bool:
-        status: dict[str, Any]
-        (status,), _ = await cluster.rpc.call(address, "node.status", timeout=timeout)
-        silent = {(number, role) for number, role, _, _ in status.get("unreachable", ())}
-        return "unreachable" in status and (node.number, METADATA) not in silent
+        reply, _ = await calls.call(cluster.rpc, address, node_rpc.STATUS, (), timeout=timeout)
+        silent = {(number, role) for number, role, _, _ in reply.status.get("unreachable", ())}
+        return "unreachable" in reply.status and (node.number, METADATA) not in silent
 
     others = [x.metadata_addr for x in cluster.get_map().nodes if x.number != node.number]
     answers = await all_answers(list(filter(None, others)), is_up_at)

@@ -11,6 +11,10 @@ from dfs.cluster.chunk_replicas import replicas_of
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Rpc
 from dfs.errors import DfsError
+from dfs.rpc import calls
+from dfs.wire.methods import (
+    chunk_rpc,
+)
 
 PAGE = 1000  # chunks per request, which is the limit of `chunk.locate`
 
@@ -23,22 +27,29 @@ async def homes_without_copy(rpc: Rpc, m: ClusterMap, number: int, timeout: floa
     lacking: set[int] = set()
     after = b""
     while True:
-        (page,), _ = await rpc.call(
-            m.address(CHUNK, number), "chunk.list", (after, PAGE), timeout=timeout
+        request = chunk_rpc.ChunkListRequest(after_id=after, limit=PAGE)
+        listed, _ = await calls.call(
+            rpc, m.address(CHUNK, number), chunk_rpc.LIST, request, timeout=timeout
         )
+        page = [chunk_id for chunk_id, *_ in listed.chunks]
         wanted: dict[int, list[bytes]] = defaultdict(list)
-        for chunk_id, *_ in page:
+        for chunk_id in page:
             for home in replicas_of(m, chunk_id) if scheme_of(chunk_id) else ():
                 wanted[home].append(chunk_id)
         for home in sorted(wanted.keys() - lacking - {number}):
             try:
-                (_, places), _ = await rpc.call(
-                    m.address(CHUNK, home), "chunk.locate", (tuple(wanted[home]),), timeout=timeout
+                located, _ = await calls.call(
+                    rpc,
+                    m.address(CHUNK, home),
+                    chunk_rpc.LOCATE,
+                    chunk_rpc.ChunkLocateRequest(chunk_ids=tuple(wanted[home])),
+                    timeout=timeout,
                 )
             except DfsError:
-                places = (None,)
-            if None in places:
+                lacking.add(home)
+                continue
+            if None in located.places:
                 lacking.add(home)
         if len(page) < PAGE:
             return sorted(map(m.name_of, lacking))
-        after = page[-1][0]
+        after = page[-1]

@@ -8,7 +8,7 @@ import logging
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from typing import Any, NamedTuple
+from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 import trio
@@ -184,7 +184,7 @@ class DiskCache:
             self._warned_at = trio.current_time()
             log.warning("%s", describe_failure(self.directory, cause))
 
-    def statistics(self) -> dict[str, Any]:
+    def statistics(self) -> dict[str, int]:
         """Return counters for metrics and tests."""
         return {
             "hit_bytes": self._hit_bytes,

@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Callable, Container
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import trio
 
@@ -142,7 +142,7 @@ class Restore:
         self._batch = _Batch()
         self._unreadable = unreadable
         # The new numbers of the files that are left out, with the encoded errors.
-        self._lost = ScratchMap[int, tuple[int, str, tuple[Any, ...]]](Scratch())
+        self._lost = ScratchMap[int, tuple[int, str, tuple[object, ...]]](Scratch())
         self._lost_count = 0
         self._replaced = (0, 0)  # bytes and inodes that are removed in the end
         self._made = (0, 0)  # bytes and inodes that take their place, so far
@@ -563,10 +563,10 @@ def _chunk(key: bytes, value: bytes) -> tuple[bytes, int, int] | None:
     """Return (ID, offset, length) of the chunk that an item references, if any."""
     if key[fx.TYPE_BYTE] != items.EXTENT:
         return None
-    _, is_in_chunk, *chunk = items.decode_extent(value)
-    if not is_in_chunk:
+    fields = items.decode_extent(value)
+    if fields[1] == 0:  # The data is inline.
         return None
-    chunk_id, offset, length = chunk
+    _, _, chunk_id, offset, length = fields
     return chunk_id, offset, length
 
 

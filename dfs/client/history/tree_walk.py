@@ -42,9 +42,10 @@ def chunk_uses(page: ItemPage) -> Iterator[tuple[bytes, Range]]:
     for key, value in page:
         ino, kind, _ = items.split_key(key)
         if ino != items.ADMIN_INO and kind == items.EXTENT:
-            length, what, *chunk = items.decode_extent(value)
-            if what == 1:
-                yield chunk[0], (ino, items.suffix_u64(key), length)
+            extent = items.decode_extent(value)
+            if extent[1] == 1:
+                length, _, chunk_id, _, _ = extent
+                yield chunk_id, (ino, items.suffix_u64(key), length)
 
 
 class TreeWalk:

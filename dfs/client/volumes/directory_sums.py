@@ -1,13 +1,20 @@
 """Asks the metadata nodes for the sums below directories; see `metadata/sums/README.md`."""
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from dfs.client.connect import Cluster
 from dfs.cluster.map import METADATA
 from dfs.errors import Busy, DfsError, Forbidden, NoQuorum, UnknownMethod, VolumeDeleted
+from dfs.rpc import calls
 from dfs.volume.dead_space import DataSpace
 from dfs.volume.directory_quotas import MAX_SUMS_WAIT
+from dfs.wire.method import Method, ReplyT, RequestT
+from dfs.wire.methods import (
+    node_rpc,
+    sums_rpc,
+)
+from dfs.wire.volume_fields import ReplicaRequest
 
 PING_TIMEOUT = 1.0  # seconds
 TIMEOUT = 3.0  # seconds for a reply, beyond the node's wait
@@ -57,24 +64,27 @@ class SumsReader:
         The node waits for up to `wait` seconds until its sums are at most `max_age` seconds older
         than the request. Raises `NoQuorum`, `UnknownMethod`, `Forbidden` or `VolumeDeleted`.
         """
-        args = self._volume, tuple(inos), max_age, wait
-        is_current, seq, age, problem, rows, *more = await self._call("sums.get", args, wait)
-        if rows is None:
-            return SumsAnswer(is_current, seq, age, problem, None)
-        sums = dict(zip(inos, map(DirectoryTotals._make, rows), strict=True))
-        if not more:
-            return SumsAnswer(is_current, seq, age, problem, sums)
-        held = dict(zip(inos, more[0], strict=True))
-        return SumsAnswer(is_current, seq, age, problem, sums, held, DataSpace(*more[1]))
+        request = sums_rpc.SumsRequest(self._volume, tuple(inos), max_age, wait)
+        reply = await self._call(sums_rpc.GET, request, wait)
+        state = reply.is_current, reply.seq, reply.age, reply.problem
+        if reply.sums is None:
+            return SumsAnswer(*state, None)
+        sums = dict(zip(inos, map(DirectoryTotals._make, reply.sums), strict=True))
+        if reply.held is None:
+            return SumsAnswer(*state, sums)
+        held = dict(zip(inos, reply.held, strict=True))
+        return SumsAnswer(*state, sums, held, reply.space)
 
     async def read_wasteful(self) -> tuple[DataSpace, Sequence[bytes]]:
         """Return the current space, and the prefixes of the chunks to clean. Raises as `read`."""
-        space, chunks, *_ = await self._call("sums.wasteful", (self._volume,), 2 * MAX_SUMS_WAIT)
-        if space is None:
+        reply = await self._call(sums_rpc.WASTEFUL, ReplicaRequest(self._volume), 2 * MAX_SUMS_WAIT)
+        if reply.space is None:
             raise Busy("the metadata node is still counting")
-        return DataSpace(*space), chunks
+        return reply.space, reply.prefixes
 
-    async def _call(self, method: str, args: tuple[Any, ...], wait: float) -> tuple[Any, ...]:
+    async def _call(
+        self, method: Method[RequestT, ReplyT], request: RequestT, wait: float
+    ) -> ReplyT:
         current = self._cluster.get_map()
         now = self._cluster.clock.monotonic
         failures: dict[str, DfsError] = {}
@@ -85,9 +95,15 @@ class SumsReader:
             try:
                 if is_suspect:  # A node that still hangs must not take all of the time again.
                     address = current.address(METADATA, node)
-                    await self._cluster.rpc.call(address, "ping", timeout=PING_TIMEOUT)
-                reply, _ = await self._cluster.rpc.call(
-                    current.address(METADATA, node), method, args, timeout=wait + TIMEOUT
+                    await calls.call(
+                        self._cluster.rpc, address, node_rpc.PING, (), timeout=PING_TIMEOUT
+                    )
+                reply, _ = await calls.call(
+                    self._cluster.rpc,
+                    current.address(METADATA, node),
+                    method,
+                    request,
+                    timeout=wait + TIMEOUT,
                 )
             except (Forbidden, VolumeDeleted):
                 raise
@@ -95,10 +111,10 @@ class SumsReader:
                 failures[current.name_of(node)] = e
                 continue
             self._failed.pop(node, None)
-            return tuple(reply)
+            return reply
         if old := [name for name, e in failures.items() if isinstance(e, UnknownMethod)]:
             raise UnknownMethod(
-                f"`{method}` needs a newer release: upgrade the nodes {', '.join(old)}"
+                f"`{method.name}` needs a newer release: upgrade the nodes {', '.join(old)}"
             )
         reasons = "; ".join(f"{name}: {e}" for name, e in failures.items())
         raise NoQuorum(f"no metadata node returns the sums of directories ({reasons})")

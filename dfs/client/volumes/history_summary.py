@@ -5,8 +5,12 @@ from functools import partial
 
 from dfs.client.connect import Cluster
 from dfs.errors import DfsError, Forbidden, UnknownMethod
+from dfs.rpc import calls
 from dfs.rpc.hedging import all_answers
 from dfs.volume.history_budget import HistoryUsage
+from dfs.wire.methods import (
+    gc_rpc,
+)
 
 TIMEOUT = 3.0  # seconds for the collector's reply
 
@@ -46,9 +50,9 @@ async def read_summaries(
     cluster: Cluster, address: str, volume_id: bytes = b""
 ) -> dict[bytes, HistorySummary]:
     """Ask one metadata node about a volume, or about all. The keys are volume IDs."""
-    (rows,), _ = await cluster.rpc.call(address, "gc.history", (volume_id,), timeout=TIMEOUT)
-    usages = (HistoryUsage(*row[: len(HistoryUsage._fields)]) for row in rows)
-    return {usage.volume_id: HistorySummary.of(usage) for usage in usages}
+    request = gc_rpc.GcHistoryRequest(volume=volume_id)
+    reply, _ = await calls.call(cluster.rpc, address, gc_rpc.HISTORY, request, timeout=TIMEOUT)
+    return {usage.volume_id: HistorySummary.of(usage) for usage in reply.usages}
 
 
 async def find_summary(cluster: Cluster, volume_id: bytes) -> HistorySummary | str:

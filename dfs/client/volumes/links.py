@@ -30,7 +30,7 @@ class VolumeLinks:
         value = params.get(PARAMETER)
         return cls(**value) if value and value["volume"] == volume_id.hex() else None
 
-    def as_params(self) -> dict[str, Any]:
+    def as_params(self) -> dict[str, object]:
         """The registry parameter."""
         return {PARAMETER: asdict(self)}
 
@@ -44,13 +44,13 @@ class VolumeLinks:
         return next(iter(self.named(SOURCE)), "")
 
 
-def is_mirror(volume_id: bytes, params: Mapping[str, Any]) -> bool:
+def is_mirror(volume_id: bytes, params: Mapping[str, object]) -> bool:
     """Whether only the geo-replication worker may change the volume."""
     links = VolumeLinks.of(volume_id, params)
     return links is not None and bool(links.source)
 
 
-def check_mode(name: str, volume_id: bytes, params: Mapping[str, Any], mode: str) -> None:
+def check_mode(name: str, volume_id: bytes, params: Mapping[str, object], mode: str) -> None:
     """Raise an error if the volume's links rule out a session of this mode."""
     links = VolumeLinks.of(volume_id, params)
     if links is not None and links.source and mode != "ro":

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, AsyncExitStack, nullcontext
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.data.quotas.quota import read_limits, read_usage
@@ -32,7 +32,7 @@ class ChangedVolume(NamedTuple):
 async def change_volume(
     volumes: Registry,
     name: str,
-    params: Mapping[str, Any],
+    params: Mapping[str, object],
     *,
     on_change: Callable[[str], None] = lambda _: None,
     progress: ConversionProgress = lambda _: nullcontext(lambda _: None),

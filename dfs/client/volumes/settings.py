@@ -42,7 +42,7 @@ class VolumeSettings(NamedTuple):
     directory_quotas: bytes = b""  # the DIRECTORY_QUOTAS item; empty if there is none
 
     @classmethod
-    def read(cls, txn: Txn, params: dict[str, Any]) -> "VolumeSettings":
+    def read(cls, txn: Txn, params: Mapping[str, object]) -> "VolumeSettings":
         """The settings in a tree of a volume with these genesis parameters."""
         copies = txn.get(items.COPIES_KEY)
         return cls(
@@ -72,7 +72,7 @@ class VolumeSettings(NamedTuple):
             found.append((items.DIRECTORY_QUOTAS_KEY, self.directory_quotas or None))
         return found
 
-    def write(self, txn: Txn, params: dict[str, Any]) -> None:
+    def write(self, txn: Txn, params: Mapping[str, object]) -> None:
         """Give these settings to a volume with these genesis parameters."""
         for key, value in self.edits(VolumeSettings.read(txn, params)):
             if value is None:
@@ -80,7 +80,7 @@ class VolumeSettings(NamedTuple):
             else:
                 txn.put(key, value)
 
-    def in_params(self, params: Mapping[str, Any]) -> dict[str, Any]:
+    def in_params(self, params: Mapping[str, object]) -> dict[str, object]:
         """Registry parameters with these settings in place of the ones that they had.
 
         Directory quotas are left out. They name inodes, so they are valid only with their tree.

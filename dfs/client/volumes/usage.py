@@ -2,7 +2,7 @@
 
 import errno
 from itertools import chain
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import trio
 
@@ -25,8 +25,12 @@ from dfs.errors import (
     Unreachable,
     from_wire,
 )
+from dfs.rpc import calls
 from dfs.volume import items
 from dfs.volume.parameters import parse_params, stored_limit
+from dfs.wire.methods import (
+    volume_rpc,
+)
 
 TIMEOUT = 10.0  # seconds for one request
 BATCH = 128  # volumes in one request
@@ -114,16 +118,34 @@ async def _ask_node(
     cluster: Cluster, address: str, volumes: list[bytes], timeout: float
 ) -> list[VolumeUsage | DfsError]:
     try:
-        (answers,), _ = await cluster.rpc.call(
-            address, "vol.usages", (tuple(volumes),), timeout=timeout
+        reply, _ = await calls.call(
+            cluster.rpc,
+            address,
+            volume_rpc.USAGES,
+            volume_rpc.VolumesRequest(tuple(volumes)),
+            timeout=timeout,
         )
     except DfsError as e:
         return [e] * len(volumes)
-    return [from_wire(*error) if error else decode_usage(*answer) for answer, error in answers]
+    return [_usage_in(outcome) for outcome in reply.volumes]
+
+
+def _usage_in(outcome: volume_rpc.UsageOutcome) -> VolumeUsage | DfsError:
+    if outcome.error:
+        return from_wire(*outcome.error)
+    reply = volume_rpc.USAGE.reply.decode(outcome.usage)
+    return decode_usage(
+        reply.usage, reply.quota, reply.copies, reply.quota_bytes, reply.quota_inodes
+    )
 
 
 def decode_usage(
-    used: bytes | None, quota: bytes | None, copies: bytes | None, size: int, inodes: int, *_: Any
+    used: bytes | None,
+    quota: bytes | None,
+    copies: bytes | None,
+    size: int,
+    inodes: int,
+    *_: object,
 ) -> VolumeUsage | DfsError:
     """Decode a reply to `vol.usage`."""
     try:

@@ -4,7 +4,7 @@ import errno
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import TypeVar
 
 import trio
 
@@ -17,6 +17,9 @@ from dfs.volume import effects, entries
 from dfs.volume.effects import Effect
 from dfs.volume.trees import tree
 from dfs.volume.view import Missing, NodeCache, View
+from dfs.wire.methods import (
+    watch_rpc,
+)
 
 T = TypeVar("T")
 NODE_BYTES = 32 << 20
@@ -29,15 +32,6 @@ FIRST_SEARCH = 1024  # entries before a cursor in which a resumed watch first lo
 
 class JournalGap(Exception):
     """The entries or the tree at the reader's position are no longer available."""
-
-
-class _ChangesReply(NamedTuple):
-    seq: int
-    entries: Sequence[tuple[int, bytes]] | None
-    base: int
-    checkpoint: tuple[int, bytes]  # the last entry in it, and its root
-    salt: bytes
-    leader: int
 
 
 class JournalReader:
@@ -83,7 +77,7 @@ class JournalReader:
             span *= 4
 
     async def _find_checkpoint(
-        self, reply: _ChangesReply, after: int, target: int
+        self, reply: watch_rpc.ChangesReply, after: int, target: int
     ) -> tuple[int, bytes] | None:
         """The newest tree from which `target` can be reached, among the entries after `after`.
 
@@ -183,7 +177,7 @@ class JournalReader:
                 # that also stops the leader is waited out in `_ask`, and does not count.
                 waited += trio.current_time() - began + RETRY_PAUSE
                 reply = await self._ask(-1)
-                newest_root = reply.checkpoint[1]
+                newest_root = reply.checkpoint.root
                 is_replaced = newest_root != self.view.root
                 expired = reply.base > self.view.root_seq or waited > OLD_TREE_WAIT
                 if is_replaced and (expired or isinstance(e, NotFound)):
@@ -195,11 +189,10 @@ class JournalReader:
             else:
                 return
 
-    async def _ask(self, have: int, stamp: int = 0, wait: float = 0.0) -> _ChangesReply:
-        args: tuple[Any, ...] = self._volume, have, stamp, wait
-        fields = await ask_until_answered(
-            self._router, "vol.changes", args, deadline=self.deadline, waits=wait
+    async def _ask(self, have: int, stamp: int = 0, wait: float = 0.0) -> watch_rpc.ChangesReply:
+        request = watch_rpc.ChangesRequest(self._volume, have, stamp, wait)
+        reply = await ask_until_answered(
+            self._router, watch_rpc.CHANGES, request, deadline=self.deadline, waits=wait
         )
-        reply = _ChangesReply(*fields[: len(_ChangesReply._fields)])
         self._router.note_leader(reply.leader)
         return reply

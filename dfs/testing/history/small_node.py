@@ -27,6 +27,7 @@ from dfs.testing.simulator.disk import SimDisk
 from dfs.testing.simulator.limits import shrunk
 from dfs.testing.simulator.network import SimNetwork
 from dfs.testing.simulator.wrapping import Wrapper, wrapped
+from dfs.wire.reports.gc_status import GcCycleResult
 
 KIB = 1 << 10
 MIB = 1 << 20
@@ -114,7 +115,7 @@ class SmallNode:
             nursery.start_soon(self.collector.run)
             nursery.start_soon(self.collector.watch_disks)
 
-    async def collect(self, urgent: bool, dry: bool) -> dict[str, Any]:
+    async def collect(self, urgent: bool, dry: bool) -> GcCycleResult:
         async with self.between_cycles:
             report = await run_cycle(self._collector_client, self._counts, urgent=urgent, dry=dry)
         self._cycle_ended.set()

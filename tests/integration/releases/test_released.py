@@ -1,6 +1,7 @@
 """Programs and scripts written against a release keep working; `tests/support/released.py` has the format."""
 
 import contextlib
+import importlib
 import os
 import re
 import subprocess
@@ -18,34 +19,13 @@ from tests.support.clusters.localcluster import LocalCluster
 ROOT = Path(__file__).resolve().parents[3]
 RELEASES = ("eacc23f", "7bc1a43", "c120a5b", "289427f", "7cfa7bd")
 
-# Hooks through which the parts of the library called each other.  docs/reference/python-lower-level.md names them.
+# Hooks through which the parts of a session drove its lease.  docs/reference/python-lower-level.md names them.
 WITHDRAWN = {
-    "dfs.client.connect Cluster.silent",
-    *(f"dfs.client.session Session.{name}" for name in ("absorb", "end_lease", "heard", "lease")),
-    "dfs.client.session Session.returned",
-    "dfs.client.chunkio ChunkClient.proven",
+    f"dfs.client.session Session.{name}"
+    for name in ("absorb", "end_lease", "heard", "lease", "returned")
 }
-# Internal names without a successor: the access to pyfuse3's private parts, and helpers whose
-# callers no longer exist.
-REMOVED = {
-    "dfs.cli.client.connected",
-    "dfs.cli.network.somebody_serves",
-    "dfs.fuse.__main__.chunk_client",
-    "dfs.fuse.alarm.Alarm",
-    "dfs.fuse.bare",
-    "dfs.fuse.callers.sees_every_process",
-    "dfs.fuse.forms.Bare",
-    "dfs.fuse.kernel.answers.Bare",
-    "dfs.fuse.listen.Listener",
-    "dfs.fuse.listen.install",
-    "dfs.fuse.listen.listening",
-    "dfs.metadata.requests.check_open",
-    "dfs.mountservice.replacing.replace",
-    "dfs.mountservice.service.serve_at",
-    "dfs.rpc.mapkeeper.settled",
-    "dfs.testing.journal_mutants.Mutants",
-    "dfs.testing.scenario_sync.find",
-}
+# No signature can show that both names of its last argument work. The last test here calls it.
+RENAMED_ARGUMENT = {"dfs.client.chunkio ChunkClient.proven"}
 
 
 def recorded(*kinds):
@@ -89,7 +69,16 @@ def test_error_classes_keep_their_codes_and_bases():
 
 @pytest.mark.needs("pyfuse3")
 def test_modules_functions_and_classes_still_import():
-    assert set().union(*map(released.missing_names, recorded("module"))) == REMOVED
+    assert set().union(*map(released.missing_names, recorded("module"))) == set()
+
+
+@pytest.mark.needs("pyfuse3")
+def test_modules_of_the_programs_also_import_without_the_prefix():
+    names = {line.split()[1].removeprefix("dfs.") for line in recorded("module")}
+    short = sorted(name for name in names if name.partition(".")[0] in released.PROGRAMS)
+    assert "metadata.requests" in short
+    for name in short:
+        assert importlib.import_module(name) is importlib.import_module(f"dfs.{name}")
 
 
 @pytest.mark.needs("pyfuse3")
@@ -130,8 +119,9 @@ def test_python_names_still_import_and_take_the_same_arguments():
         for line in recorded("python")
         if (problem := released.python_problem(line))
     }
-    assert {name: problems[name] for name in problems.keys() - WITHDRAWN} == {}
-    assert problems.keys() >= WITHDRAWN
+    known = WITHDRAWN | RENAMED_ARGUMENT
+    assert {name: problems[name] for name in problems.keys() - known} == {}
+    assert problems.keys() >= known
 
 
 @pytest.mark.parametrize(
@@ -180,6 +170,8 @@ def test_a_release_after_0_4_records_only_documented_python_names():
 
 @pytest.mark.realtime
 async def test_a_program_written_against_the_first_release_runs(cluster, tmp_path):
+    from dfs.cli.client import connected
+    from dfs.cli.network import somebody_serves
     from dfs.client.homes import Homes
 
     from dfs.client import chunkio
@@ -189,7 +181,10 @@ async def test_a_program_written_against_the_first_release_runs(cluster, tmp_pat
     from dfs.client.paths import read_path, remove_tree, write_path
     from dfs.client.registry import open_volume_by_name
     from dfs.client.session import Session, open_session
+    from dfs.cluster.map import METADATA
     from dfs.errors import ConfigError
+    from dfs.fuse.__main__ import chunk_client
+    from dfs.rpc.unresponsive import unresponsive_nodes_of
 
     def chunks(session):
         salt = session.params["salt"]
@@ -228,3 +223,17 @@ async def test_a_program_written_against_the_first_release_runs(cluster, tmp_pat
             await contextlib.AsyncExitStack().enter_async_context(
                 open_filesystem(c, encrypted, chunks)
             )
+
+    async with connected(cluster.dir / "cluster.json") as c:
+        async with open_session(c, volume, mode="ro") as session:
+            client = chunk_client(c, session)
+        acks = {1: 5, 2: 6}
+        assert client.proven(acks, {1: 5}) == client.proven(acks, boots={1: 5}) == 1
+
+        (node,) = c.get_map().nodes
+        assert await somebody_serves(c.get_map(), node) is None
+        assert await somebody_serves(c.get_map(), mock.Mock(number=99)) == node.name
+
+        assert not c.silent
+        unresponsive_nodes_of(c.rpc, c.clock).failed(METADATA, node.number)
+        assert c.silent[node.number] > c.clock.monotonic()

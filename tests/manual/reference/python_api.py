@@ -23,7 +23,8 @@ INTRODUCTION = """
 
 The names that this page and the page of [lower-level modules](python-lower-level.md) document are public. So is every
 other name that one of these modules defined in release 0.4 or earlier, unless it begins with an underscore. The same holds for
-the methods and attributes of their classes. Later releases keep public names importable and accept the same arguments.
+the methods and attributes of their classes, except for [five hooks](python-lower-level.md#import-paths-of-release-01) of
+release 0.1. Later releases keep public names importable and accept the same arguments.
 They may add names, optional arguments and fields. Some members of `Session` and `FileSystem` have clearer names since
 release 0.3; their earlier names still work. So do the predicates that `Session.rights` replaces, such as `is_current`
 and `commits_locally`.
@@ -36,6 +37,13 @@ or disappear in any release, even if a public module defines it.
 
 `tests/data/released-*.txt` list the commands, flags, JSON fields, error codes and signatures of each release, and
 `tests/integration/releases/test_released.py` checks the code against every list.
+
+## Type checking
+
+The package includes its type annotations, so mypy and pyright check calls and options without further set-up. A function
+that wraps `open_volume` can declare `**options: Unpack[OpenOptions]`, with the class from `dfs.client.opening`. Of the
+earlier import paths, type checkers know the five in the [table for release 0.1](python-lower-level.md#import-paths-of-release-01).
+The others work only at run time.
 
 ## Entry points
 
@@ -56,6 +64,7 @@ LOWER_LEVEL = {
     "states": "The records that describe snapshots and restore points.",
     "rollback": "Roll a volume back to a snapshot.",
     "filesystem": "`FileSystem`: access to files by inode and handle.",
+    "options": "The options that `open_volume` and `open_filesystem` pass on to `FileSystem`.",
     "lifetime": "Open and close a `FileSystem`. Only `open_volume` loads the key of an encrypted volume, so use `Volume.fs` for those.",
     "paths": "Path lookup and directory traversal on a `FileSystem`.",
     "treeremoval": "Recursive removal on a `FileSystem`.",
@@ -82,8 +91,13 @@ current paths. [`dfs/compat`](../../dfs/compat/__init__.py) has the complete tab
 | `remove_tree` in `dfs.client.paths` | `dfs.client.treeremoval` |
 
 The names in this table are public. The other modules of that release can still be imported, but classes that only the
-library constructs, such as `Committer`, `Files` and `Quota`, have changed. These internal hooks were removed or take other
-arguments: `absorb`, `end_lease`, `heard`, `lease` and `returned` of `Session`, `Cluster.silent` and `ChunkClient.proven`.
+library constructs, such as `Committer`, `Files` and `Quota`, have changed. `Cluster.silent` is now read-only.
+Five internal hooks of `Session` are gone: `absorb`, `end_lease`, `heard`, `lease` and `returned`. The parts of a session
+used them to report replies and changes of its single lease, and today's leases need more than their arguments say.
+
+Release 0.1 also installed `metadata`, `chunkserver` and `fuse` as top-level packages. They are now inside `dfs`, and
+`import metadata.node` returns the same module object as `import dfs.metadata.node`. If another project provides one of
+these names, as fusepy does with `fuse`, the import returns that project's module. Use the prefix `dfs.` in that case.
 """
 FUNCTION = ast.FunctionDef | ast.AsyncFunctionDef
 

@@ -99,17 +99,9 @@ def test_every_module_is_in_the_wheel(image):
 @pytest.mark.full
 def test_the_wheel_installs_only_one_top_level_package(image):
     for name in ("metadata", "chunkserver", "fuse"):
-        output = run(
-            image / "python",
-            "-P",
-            "-c",
-            f"""if True:
-            try:
-                import {name}
-            except ModuleNotFoundError as e:
-                print(e.name)""",
-        )
-        assert output.split() == [name]
+        assert not list(image.parent.glob(f"lib/*/site-packages/{name}*"))
+        output = run(image / "python", "-P", "-c", f"import {name}; print({name}.__name__)")
+        assert output.split() == [f"dfs.{name}"]
 
 
 @pytest.mark.full
