@@ -17,7 +17,7 @@ from dfs.system.usertext import read_text
 _NULL, _MERGE = "tag:yaml.org,2002:null", "tag:yaml.org,2002:merge"
 
 
-def read_document(path: Path) -> Any:
+def read_document(path: Path) -> object:
     """Return dicts, lists, strings, None and JSON booleans. Raises `ConfigError`."""
     try:
         text = read_text(path)
@@ -40,7 +40,7 @@ def read_document(path: Path) -> Any:
         raise ConfigError(f"{path} is not valid JSON: {e}") from e
 
 
-def _once(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _once(pairs: list[tuple[str, object]]) -> dict[str, object]:
     twice = _repeated(key for key, _ in pairs)
     if twice is not None:
         raise ValueError(f"the key {twice!r} occurs twice in one object")

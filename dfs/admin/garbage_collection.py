@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Iterable, Sequence
-from typing import Any
+from typing import TypedDict
 
 from dfs.client.connect import Cluster
 from dfs.client.diagnosis import grouped, reason
@@ -12,31 +12,63 @@ from dfs.client.registry import CREATED
 from dfs.client.volumes.usage import usages
 from dfs.daemon.workers import PAUSED
 from dfs.errors import HOW_TO_START, DfsError, Forbidden, InvalidArgument, NoQuorum, UnknownMethod
+from dfs.rpc import calls
 from dfs.rpc.hedging import all_answers
+from dfs.wire.method import Method, ReplyT, RequestT
+from dfs.wire.methods import gc_rpc, node_rpc
+from dfs.wire.reports.gc_status import GcChunkStatus, GcCycleStatus
 
 TIMEOUT = 5.0  # seconds to wait for a node
 WORKER = "collect"
 
-Answers = dict[str, Any]  # node name -> answer or DfsError
+
+class GcStatus(TypedDict):
+    """The result of the last GC cycle, and the collector's state."""
+
+    node: str  # the collecting node, or ""
+    paused: list[str]  # node names
+    errors: list[str]
+    round: GcCycleStatus  # the last cycle; empty before the first
+    state: str
+    next_in: float | None  # seconds
+    last_error: str
+    deleted: int  # objects, since that daemon started
+    deleted_bytes: int
+    live_bytes: int | None  # the size of all files, or None if a volume does not answer
 
 
-async def _ask_all(cluster: Cluster, method: str, args: tuple[Any, ...] = ()) -> Answers:
+class ChunkExplanation(TypedDict):
+    """What references a chunk, as of the last GC cycle."""
+
+    id: str  # shortened hex
+    size: int
+    references: int  # 0 for garbage
+    since: int  # when it was found unreferenced, in ns; 0 if it had a reference before
+    volumes: list[str]  # the names of the volume and its clones
+    path: str  # "" if it is unknown
+
+
+async def _ask_all(
+    cluster: Cluster, method: Method[RequestT, ReplyT], request: RequestT
+) -> dict[str, ReplyT | DfsError]:
     """Ask every metadata node; raises `NoQuorum` if none answers."""
     addresses = {n.name: n.metadata_addr for n in cluster.get_map().nodes if n.metadata_addr}
 
-    async def ask(name: str) -> Any:
-        result, _ = await cluster.rpc.call(addresses[name], method, args, timeout=TIMEOUT)
-        return result
+    async def ask(name: str) -> ReplyT:
+        reply, _ = await calls.call(cluster.rpc, addresses[name], method, request, timeout=TIMEOUT)
+        return reply
 
-    found: Answers = await all_answers(addresses, ask)
-    if all(isinstance(answer, DfsError) for answer in found.values()):
-        if _all(found, UnknownMethod):
+    found = await all_answers(addresses, ask)
+    errors = {name: answer for name, answer in found.items() if isinstance(answer, DfsError)}
+    if len(errors) == len(found):
+        if _all(errors, UnknownMethod):
             raise UnknownMethod(
-                f"the metadata daemons run a release that does not support {method}: upgrade them"
+                f"the metadata daemons run a release that does not support {method.name}:"
+                " upgrade them"
             )
-        if _all(found, Forbidden):
-            raise next(iter(found.values()))
-        details = grouped((name, _why(cluster, name, e)) for name, e in found.items())
+        if _all(errors, Forbidden):
+            raise next(iter(errors.values()))
+        details = grouped((name, _why(cluster, name, e)) for name, e in errors.items())
         raise NoQuorum(
             f"no metadata node answers ({details}): start them with {HOW_TO_START};"
             " `dfs cluster status` shows what is down"
@@ -49,34 +81,40 @@ def _why(cluster: Cluster, name: str, error: DfsError) -> str:
     return reason(error, address)
 
 
-def _all(found: Answers, kind: type[DfsError]) -> bool:
-    return all(isinstance(answer, kind) for answer in found.values())
+def _all(errors: dict[str, DfsError], kind: type[DfsError]) -> bool:
+    return all(isinstance(error, kind) for error in errors.values())
 
 
-async def status(cluster: Cluster) -> dict[str, Any]:
-    """Return the result of the last GC cycle and the collector's state.
-
-    Keys: `node` (the collecting node, or ""), `paused` (node names), `errors`, `round` (the report
-    of the last cycle, empty before the first), `state`, `next_in` (s), `last_error`, `deleted` and
-    `deleted_bytes` (since that daemon started), and `live_bytes` (the size of all files, or None if
-    a volume does not answer).
-    """
-    found = await _ask_all(cluster, "gc.status")
-    report: dict[str, Any] = {
-        "node": "", "paused": [], "errors": [], "round": {}, "state": "", "next_in": None,
-        "last_error": "", "deleted": 0, "deleted_bytes": 0, "live_bytes": None,
-    }  # fmt: skip
+async def status(cluster: Cluster) -> GcStatus:
+    """Return the result of the last GC cycle and the collector's state."""
+    found = await _ask_all(cluster, gc_rpc.STATUS, ())
+    report: GcStatus = {
+        "node": "",
+        "paused": [],
+        "errors": [],
+        "round": {},
+        "state": "",
+        "next_in": None,
+        "last_error": "",
+        "deleted": 0,
+        "deleted_bytes": 0,
+        "live_bytes": None,
+    }
     for name, answer in found.items():
         if isinstance(answer, DfsError):
             report["errors"].append(f"{name}: {_why(cluster, name, answer)}")
             continue
-        collects, last_cycle, worker = answer
+        worker = answer.worker
         if worker["state"] == "paused":
             report["paused"].append(name)
-        if collects:
-            keys = ("state", "next_in", "last_error")
-            report |= {"node": name, "round": dict(last_cycle)} | {key: worker[key] for key in keys}
-            report |= {"deleted": worker["items"], "deleted_bytes": worker["bytes"]}
+        if answer.collects:
+            report["node"] = name
+            report["round"] = answer.report
+            report["state"] = worker["state"]
+            report["next_in"] = worker["next_in"]
+            report["last_error"] = worker["last_error"]
+            report["deleted"] = worker["items"]
+            report["deleted_bytes"] = worker["bytes"]
     if report["round"]:
         report["live_bytes"] = await _live_bytes(cluster)
     return report
@@ -104,32 +142,35 @@ async def run(cluster: Cluster, *, dry: bool = False) -> None:
             f"garbage collection is paused at {', '.join(found['paused'])}: run `dfs gc resume` "
             "first"
         )
-    await _ask_all(cluster, "gc.run", (dry,))
+    await _ask_all(cluster, gc_rpc.RUN, gc_rpc.GcRunRequest(dry))
 
 
 async def pause_or_resume(cluster: Cluster, action: str) -> list[str]:
     """Send `action` ("pause" or "resume") to all nodes. Return those that did not answer."""
-    found = await _ask_all(cluster, "node.steer", (WORKER, action))
+    found = await _ask_all(cluster, node_rpc.STEER, node_rpc.NodeSteerRequest(WORKER, action))
     return [name for name, answer in found.items() if isinstance(answer, DfsError)]
 
 
-async def explain(cluster: Cluster, prefixes: Sequence[bytes]) -> list[dict[str, Any]]:
-    """Explain what references the chunks with these ID prefixes, as of the last GC cycle.
-
-    Keys: `id` (shortened hex), `size`, `references` (0 for garbage), `volumes` (the names of the
-    volume and its clones), `path` ("" if unknown), and `since` (when the chunk was found
-    unreferenced, in ns; 0 if it had a reference before).
-    """
+async def explain(cluster: Cluster, prefixes: Sequence[bytes]) -> list[ChunkExplanation]:
+    """Explain what references the chunks with these ID prefixes, as of the last GC cycle."""
     rows = [row for prefix in prefixes for row in await _known(cluster, prefix)]
     async with registry(cluster, mode="ro") as opened:
         volumes = await opened.list()
-    found = []
+    found: list[ChunkExplanation] = []
     for row in rows:
         # A volume and its clones form a family, which their common salt identifies.
         names = [v.name for v in volumes if v.params.get("salt") == row["family"]]
         path = await _path(cluster, names, row["inode"]) if row["inode"] else ""
-        details = {key: row[key] for key in ("size", "references", "since")}
-        found.append({"id": row["id"].hex(), **details, "volumes": names, "path": path})
+        found.append(
+            {
+                "id": row["id"].hex(),
+                "size": row["size"],
+                "references": row["references"],
+                "since": row["since"],
+                "volumes": names,
+                "path": path,
+            }
+        )
     return found
 
 
@@ -142,11 +183,11 @@ async def _path(cluster: Cluster, names: Iterable[str], ino: int) -> str:
     return ""
 
 
-async def _known(cluster: Cluster, prefix: bytes) -> list[dict[str, Any]]:
+async def _known(cluster: Cluster, prefix: bytes) -> Sequence[GcChunkStatus]:
     """Return the collector's rows for an ID prefix. The other nodes answer with None."""
-    for answer in (await _ask_all(cluster, "gc.why", (prefix,))).values():
-        if not isinstance(answer, DfsError) and answer[0] is not None:
-            return [dict(row) for row in answer[0]]
+    for answer in (await _ask_all(cluster, gc_rpc.WHY, gc_rpc.GcWhyRequest(prefix))).values():
+        if not isinstance(answer, DfsError) and answer.chunks is not None:
+            return answer.chunks
     raise NoQuorum(
         "no reachable metadata node is running garbage collection: try again in a minute"
     )

@@ -1,6 +1,6 @@
 """Links volumes of two clusters, together with the users through which they read each other."""
 
-from dfs.admin.access.users import UserAdmin, request_credential
+from dfs.admin.access.users import UserAdmin, new_user_credential
 from dfs.client.connect import Cluster
 from dfs.client.opening import TIMEOUT
 from dfs.client.registry import Registry, VolumeInfo
@@ -35,7 +35,7 @@ async def add_peer(
     """Create a site or mirror; see `dfs.geo.linking.add_peer`."""
     for which, end in (("this cluster", here), ("the other cluster", there)):
         try:  # before anything is created
-            await request_credential(end.volumes.cluster, "auth.certify", "geo/00", TIMEOUT)
+            await new_user_credential(end.volumes.cluster, "geo/00", TIMEOUT)
         except ConfigError as e:
             raise ConfigError(f"{which} cannot be linked: {e}") from e
     return await linking.add_peer(here, there, role, _issue, overwrite=overwrite)

@@ -10,8 +10,10 @@ from dfs.base.clock import SystemClock
 from dfs.daemon.datadir import PROGRAMS
 from dfs.errors import ConfigError, DfsError, UnknownMethod
 from dfs.mounts.serving import servers_of, serving
+from dfs.rpc import calls
 from dfs.system.log_level import change_log_level
 from dfs.system.vfs.mountinfo import canonical
+from dfs.wire.methods import node_rpc
 
 TIMEOUT = 10.0  # seconds for a daemon to answer; one that is being debugged may be slow
 
@@ -21,10 +23,11 @@ async def set_daemon_log_level(
 ) -> dict[tuple[str, str], str | None]:
     """Change the daemons of one node or of all; return each (node, program) with its error."""
     errors: dict[tuple[str, str], str | None] = {}
+    request = node_rpc.NodeLoggingRequest(level, seconds)
 
     async def ask(daemon: tuple[str, str], address: str) -> None:
         try:
-            await cluster.rpc.call(address, "node.logging", (level, seconds), timeout=TIMEOUT)
+            await calls.call(cluster.rpc, address, node_rpc.LOGGING, request, timeout=TIMEOUT)
         except UnknownMethod:
             errors[daemon] = "it runs a release before 0.4: upgrade it"
         except DfsError as e:

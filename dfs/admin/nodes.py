@@ -7,10 +7,8 @@ replicas the *genesis*, the first entry of its journal. A node's *boot number* c
 import contextlib
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-from functools import partial
 from pathlib import Path
 from random import SystemRandom
-from typing import Any
 
 import trio
 
@@ -38,15 +36,24 @@ from dfs.errors import (
     Unreachable,
     WrongCluster,
 )
+from dfs.rpc import calls
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.rpc.latency import MAX_TIMEOUT, SLOW
 from dfs.volume.entries import GENESIS, encode
+from dfs.wire.methods import journal_rpc, node_rpc
+from dfs.wire.reports.node_status import NodeStatus
 
 log = logging.getLogger(__name__)
 
 PING_TIMEOUT = 2.0  # seconds
 JOURNAL_TIMEOUT = 10.0  # seconds; the answer waits for the daemon's start and for a disk sync
 _RETRY_DELAY = 0.05  # seconds between attempts to reach a starting daemon
+
+
+class TimedStatus(NodeStatus):
+    """A daemon's status, and when it was read."""
+
+    asked: tuple[float, float]  # the monotonic times of the request and the reply
 
 
 @contextlib.asynccontextmanager
@@ -101,19 +108,19 @@ def _from_map(
 
 async def ping(rpc: Rpc, node: ClusterNode, role: str, *, timeout: float = PING_TIMEOUT) -> None:
     """Check that the daemon answers with the expected identity. Raises `DfsError`."""
-    (_, number, node_id, _), _ = await rpc.call(
-        node.address(role), "ping", timeout=timeout, priority=Priority.HIGH
+    reply, _ = await calls.call(
+        rpc, node.address(role), node_rpc.PING, (), timeout=timeout, priority=Priority.HIGH
     )
-    if (number, node_id) != (node.number, node.node_id):
+    if (reply.number, reply.node_id) != (node.number, node.node_id):
         raise WrongCluster(
-            f"{node.address(role)} is served by node {number} ({node_id.hex()}), "
+            f"{node.address(role)} is served by node {reply.number} ({reply.node_id.hex()}), "
             f"not by {node.name}: is the port used twice?"
         )
 
 
 async def wait_for_ping(rpc: Rpc, node: ClusterNode, role: str, *, timeout: float) -> None:
     """Ping until the daemon answers; raises the last failure after `timeout` seconds."""
-    await _until_answered(partial(ping, rpc, node, role), timeout)
+    await _until_answered(lambda seconds: ping(rpc, node, role, timeout=seconds), timeout)
 
 
 async def wait_until_serving(rpc: Rpc, node: ClusterNode, *, timeout: float) -> None:
@@ -123,19 +130,19 @@ async def wait_until_serving(rpc: Rpc, node: ClusterNode, *, timeout: float) -> 
     journals.  Until then it holds back most other requests, such as the one sent here.
     """
 
-    async def ask(*, timeout: float) -> None:
+    async def ask(timeout: float) -> None:
         with contextlib.suppress(UnknownMethod):  # an older release, which has answered
-            await rpc.call(node.metadata_addr, "node.members", timeout=timeout)
+            await calls.call(rpc, node.metadata_addr, node_rpc.MEMBERS, (), timeout=timeout)
 
     await _until_answered(ask, timeout)
 
 
-async def _until_answered(ask: Callable[..., Awaitable[None]], timeout: float) -> None:
-    """Repeat `ask(timeout=...)` while the daemon is down, slow or busy, for `timeout` seconds."""
+async def _until_answered(ask: Callable[[float], Awaitable[None]], timeout: float) -> None:
+    """Repeat `ask(seconds)` while the daemon is down, slow or busy, for `timeout` seconds."""
     give_up = trio.current_time() + timeout
     while True:
         try:
-            await ask(timeout=max(PING_TIMEOUT, give_up - trio.current_time()))
+            await ask(max(PING_TIMEOUT, give_up - trio.current_time()))
         except (Unreachable, DeadlineExceeded, Busy):
             if trio.current_time() >= give_up:
                 raise
@@ -162,27 +169,28 @@ async def waits_for_others(
     The daemons of `running` are known to run, even if they do not answer in time.
     """
     try:
-        (status,), _ = await rpc.call(node.metadata_addr, "node.status", timeout=JOURNAL_TIMEOUT)
+        reply, _ = await calls.call(
+            rpc, node.metadata_addr, node_rpc.STATUS, (), timeout=JOURNAL_TIMEOUT
+        )
     except DfsError:
         return ""  # the caller's own wait reports an unresponsive daemon
     others = {x.metadata_addr for x in cluster.nodes if x.metadata_addr and x != node}
-    needed = status.get("needs_nodes", 0)  # absent once the daemon's start is registered
+    needed = reply.status.get("needs_nodes", 0)  # absent once the daemon's start is registered
     if 2 * (needed - 1) <= len(others) + 1:  # a plain majority, which the caller has seen running
         return ""
     unknown = others - {x.metadata_addr for x in running}
     available = 1 + len(others) - len(await ping_all(rpc, unknown))
-    return str(status["unhealthy"]) if available < needed else ""
+    return reply.status["unhealthy"] if available < needed else ""
 
 
 async def statuses(
     rpc: Rpc, cluster: ClusterMap, *, timeout: float = PING_TIMEOUT
-) -> dict[tuple[int, str], dict[str, Any] | DfsError]:
+) -> dict[tuple[int, str], TimedStatus | DfsError]:
     """Return each daemon's `node.status` or error, by (node number, role).
 
     Slow answers mean that the cluster is busy, so timeouts are then retried with a longer limit.
-    The added field `asked` has the monotonic times of the request and the reply.
     """
-    found: dict[tuple[int, str], dict[str, Any] | DfsError] = {}
+    found: dict[tuple[int, str], TimedStatus | DfsError] = {}
     slow = False
 
     async def ask(node: ClusterNode, role: str, timeout: float) -> None:
@@ -190,10 +198,15 @@ async def statuses(
         began = trio.current_time()
         try:
             # At this priority, an open circuit breaker does not hide a daemon that is back.
-            (answer,), _ = await rpc.call(
-                node.address(role), "node.status", timeout=timeout, priority=Priority.HIGH
+            reply, _ = await calls.call(
+                rpc,
+                node.address(role),
+                node_rpc.STATUS,
+                (),
+                timeout=timeout,
+                priority=Priority.HIGH,
             )
-            found[node.number, role] = dict(answer, asked=(began, trio.current_time()))
+            found[node.number, role] = {**reply.status, "asked": (began, trio.current_time())}
             slow = slow or trio.current_time() - began > SLOW
         except DfsError as e:
             found[node.number, role] = e
@@ -275,11 +288,11 @@ async def bootstrap(rpc: Rpc, cluster: ClusterMap, *, timeout: float) -> bool:
             f"create it, all of {', '.join(cluster.node(x).name for x in replicas)} must be "
             f"running ({reasons})"
         )
-    entry = system_genesis(cluster)
+    request = journal_rpc.JournalGenesisRequest(volume=SYSTEM_VOLUME, entry=system_genesis(cluster))
     for number in replicas:
         if not present[number]:
             address = cluster.address(METADATA, number)
-            await rpc.call(address, "jrnl.genesis", (SYSTEM_VOLUME, entry), timeout=timeout)
+            await calls.call(rpc, address, journal_rpc.GENESIS, request, timeout=timeout)
     return True
 
 
@@ -290,11 +303,14 @@ def _why(cluster: ClusterMap, why: dict[int, DfsError], number: int) -> str:
 
 async def has_journal(rpc: Rpc, address: str, volume: bytes) -> bool:
     """Whether the node has a journal of the volume."""
+    request = journal_rpc.JournalStatusRequest(volume)
     try:
-        (status,), _ = await rpc.call(address, "jrnl.status", (volume,), timeout=JOURNAL_TIMEOUT)
+        reply, _ = await calls.call(
+            rpc, address, journal_rpc.STATUS, request, timeout=JOURNAL_TIMEOUT
+        )
     except NotFound:
         return False
-    return bool(status.get("chosen", 0))
+    return bool(reply.status.get("chosen", 0))
 
 
 async def served_before(
@@ -321,13 +337,16 @@ async def served_before(
             if await has_journal(rpc, address, SYSTEM_VOLUME):
                 holders.append(node.name)
         with contextlib.suppress(DfsError):
-            (seen,), _ = await rpc.call(address, "node.members", timeout=PING_TIMEOUT)
+            seen, _ = await calls.call(rpc, address, node_rpc.MEMBERS, (), timeout=PING_TIMEOUT)
             daemon = (newcomer.number, METADATA)
-            if any(m["boot"] > 0 for m in seen if (m["number"], m["role"]) == daemon):
+            if any(m["boot"] > 0 for m in seen.members if (m["number"], m["role"]) == daemon):
                 witnesses.append(node.name)
-            query = (newcomer.number, newcomer.node_id, 0, b"")  # boot number 0 records nothing
-            (boot, _), _ = await records.call(address, "node.boot", query, timeout=JOURNAL_TIMEOUT)
-            if boot:
+            # The boot number 0 records nothing.
+            query = node_rpc.NodeBootRequest(newcomer.number, newcomer.node_id, boot=0, nonce=b"")
+            recorded, _ = await calls.call(
+                records, address, node_rpc.BOOT, query, timeout=JOURNAL_TIMEOUT
+            )
+            if recorded.boot:
                 witnesses.append(node.name)
             elif node.number < newcomer.number:
                 without_record.append(node.name)

@@ -5,14 +5,26 @@ volume's `owner` is the node number of its leader, and `seq` is the position of 
 that is *out* stays a member, but is a replica of nothing.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import cast
 
 import trio
 
 from dfs.admin.membership.members import change_blockers, describe_transition
-from dfs.admin.nodes import partitions_without_quorum, reach, statuses
+from dfs.admin.nodes import TimedStatus, partitions_without_quorum, reach, statuses
+from dfs.admin.status_report import (
+    ClusterStatus,
+    CopiedStatus,
+    StatusDaemon,
+    StatusFork,
+    StatusMachine,
+    StatusNode,
+    StatusOutage,
+    StatusProblem,
+    StatusRedundancy,
+    StatusVolume,
+)
 from dfs.admin.storage.schemes import scheme_states
 from dfs.admin.storage.usable_space import usable_space
 from dfs.base.ids import SYSTEM_VOLUME
@@ -31,20 +43,21 @@ from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
 from dfs.daemon.datadir import PROGRAMS
 from dfs.errors import DfsError, Forbidden
 from dfs.version import describe
+from dfs.wire.reports.node_status import NodeStatus
 
 REGISTRY_TIMEOUT = 20.0  # seconds; the registry is only read if a majority of its nodes answers
-Answers = dict[tuple[int, str], dict[str, Any] | DfsError]
+Answers = dict[tuple[int, str], TimedStatus | DfsError]
 
 
-async def collect(file: Path) -> dict[str, Any]:
-    """Ask every daemon and the registry of volumes; see `summarise` for the keys."""
+async def collect(file: Path) -> ClusterStatus:
+    """Ask every daemon and the registry of volumes."""
     async with reach(file) as cluster:
         *_, report = await ask_daemons(cluster)
         await name_volumes(cluster, report)
         return report
 
 
-async def ask_daemons(cluster: Cluster) -> tuple[ClusterMap, Answers, dict[str, Any]]:
+async def ask_daemons(cluster: Cluster) -> tuple[ClusterMap, Answers, ClusterStatus]:
     """Return the newest map, the status of each of its daemons, and the summary of both."""
     node_map, answers = await _newest(cluster)
     report = summarise(node_map, answers)
@@ -77,7 +90,7 @@ async def _newest(cluster: Cluster) -> tuple[ClusterMap, Answers]:
 
 
 async def name_volumes(
-    cluster: Cluster, report: dict[str, Any], volumes: dict[bytes, tuple[str, str]] | None = None
+    cluster: Cluster, report: ClusterStatus, volumes: dict[bytes, tuple[str, str]] | None = None
 ) -> None:
     """Add the registry's data on all volumes, including those that no node has open.
 
@@ -86,10 +99,12 @@ async def name_volumes(
     if not report["registry_available"]:
         return
     seen = {entry["id"]: entry for entry in report["volumes"]}
-    up = {n["number"] for n in report["nodes"] if n["roles"].get(PROGRAMS[METADATA], {}).get("up")}
+    daemons = {node["number"]: node["roles"].get(PROGRAMS[METADATA]) for node in report["nodes"]}
+    up = {number for number, daemon in daemons.items() if daemon and daemon["up"]}
+    system = seen.get(SYSTEM_VOLUME.hex())
     try:
         # Without a leader, the replica that the caller has read may lack the last commits.
-        if volumes is None or seen.get(SYSTEM_VOLUME.hex(), {}).get("owner") not in up:
+        if volumes is None or system is None or system.get("owner") not in up:
             with trio.fail_after(REGISTRY_TIMEOUT):
                 async with registry(cluster, mode="ro") as opened:
                     volumes = {v.volume_id: (v.name, v.state) for v in await opened.list()}
@@ -105,9 +120,10 @@ async def name_volumes(
             entry["state"] = "deleted"  # overwritten below if the registry lists it
     used = await survey(cluster, [key for key, (_, state) in volumes.items() if state == CREATED])
     for key, (name, state) in volumes.items():
-        new = {"id": key.hex(), "system": False}
+        new: StatusVolume = {"id": key.hex(), "system": False}
         entry = seen.setdefault(key.hex(), new)
-        entry.update(name=name, state=state)
+        entry["name"] = name
+        entry["state"] = state
         usage = used.get(key)
         if isinstance(usage, DfsError):
             entry["usage_error"] = str(usage)
@@ -134,7 +150,7 @@ def availability(cluster: ClusterMap, answers: Answers) -> Availability:
     return Availability(cluster, frozenset(working), journals)
 
 
-def summarise(cluster: ClusterMap, answers: Answers) -> dict[str, Any]:
+def summarise(cluster: ClusterMap, answers: Answers) -> ClusterStatus:
     """The report that `--json` prints, made from the answers by (node number, role).
 
     `available` is whether the map and the journals have majorities, and chunks can be written.
@@ -147,9 +163,9 @@ def summarise(cluster: ClusterMap, answers: Answers) -> dict[str, Any]:
         model.can_change_map() and all(map(model.can_commit, journals))
     )
     servers = {n: x for n in model.nodes(CHUNK) if isinstance(x := answers[n, CHUNK], dict)}
-    nodes = []
+    nodes: list[StatusNode] = []
     errors = []
-    volumes: dict[str, dict[str, Any]] = {}
+    volumes: dict[str, StatusVolume] = {}
     quarantined = 0
     for node in cluster.nodes:
         roles = {}
@@ -157,17 +173,9 @@ def summarise(cluster: ClusterMap, answers: Answers) -> dict[str, Any]:
             if not node.address(role):
                 continue
             answer = answers[node.number, role]
-            entry: dict[str, Any] = {"up": isinstance(answer, dict), "address": node.address(role)}
-            entry["out"] = node.number in cluster.out(role)
-            if isinstance(answer, DfsError):
-                entry["error"] = reason(answer, node.address(role))
-            else:
-                entry.update(_numbers(answer))
-                entry["commit"], entry["release"] = answer.get("commit"), _release(answer)
-                entry["full"] = is_full(role, answer)
-                entry["full_in"] = seconds_until_full(answer)
-                needs_credential = answer.get("lenient") is False
-                entry["open"] = not (needs_credential or is_local(node.address(role)))
+            out = node.number in cluster.out(role)
+            roles[PROGRAMS[role]] = _daemon(role, node.address(role), answer, out=out)
+            if isinstance(answer, dict):
                 if answer.get("map_epoch", cluster.epoch) != cluster.epoch:
                     text = f"has the map of epoch {answer['map_epoch']}, not {cluster.epoch}"
                     errors.append(_error(node.name, role, text, 1))
@@ -175,7 +183,6 @@ def summarise(cluster: ClusterMap, answers: Answers) -> dict[str, Any]:
                 quarantined += int(answer.get("quarantined", 0))
                 for volume, seq, owner in answer.get("volumes", ()):
                     _note_volume(volumes, bytes(volume).hex(), seq, owner)
-            roles[PROGRAMS[role]] = entry
         nodes.append(
             {
                 "name": node.name,
@@ -202,47 +209,61 @@ def summarise(cluster: ClusterMap, answers: Answers) -> dict[str, Any]:
         "partitions_without_quorum": without_quorum,
         "partitions_sharing_a_host": avoidable_sharing(cluster),
         "redundancy": _redundancy(cluster, answers),
-        "volumes": [
-            {"id": key, "system": key == SYSTEM_VOLUME.hex(), **value}
-            for key, value in sorted(volumes.items())
-        ],
+        "volumes": [volumes[key] for key in sorted(volumes)],
         "forks": _forks(cluster, answers),
         "quarantined": quarantined,
         "errors": errors,
     }
 
 
-def _machines(nodes: list[dict[str, Any]]) -> list[dict[str, Any]]:
+def _daemon(role: str, address: str, answer: NodeStatus | DfsError, *, out: bool) -> StatusDaemon:
+    entry = StatusDaemon(up=isinstance(answer, dict), address=address, out=out)
+    if isinstance(answer, DfsError):
+        return {**entry, "error": reason(answer, address)}
+    needs_credential = answer.get("lenient") is False
+    return {
+        **entry,
+        **_copied(answer),
+        "commit": answer.get("commit"),
+        "release": _release(answer),
+        "full": is_full(role, answer),
+        "full_in": seconds_until_full(answer),
+        "open": not (needs_credential or is_local(address)),
+    }
+
+
+def _machines(nodes: list[StatusNode]) -> list[StatusMachine]:
     """Add up the chunkservers of each host. The sizes cover only the disks that work."""
-    by_host: dict[str, list[dict[str, Any]]] = {}
+    by_host: dict[str, list[StatusNode]] = {}
     for node in nodes:
         by_host.setdefault(node["host"], []).append(node)
-    machines = []
+    machines: list[StatusMachine] = []
     for host, members in by_host.items():
         disks = [disk for node in members if (disk := node["roles"].get(PROGRAMS[CHUNK]))]
         working = [x for x in disks if x["up"] and (x["full"] or not x.get("unhealthy"))]
-        sizes = ("used", "disk_free", "disk_total")
         machines.append(
             {
                 "host": host,
                 "nodes": [node["name"] for node in members],
                 "disks": len(disks),
                 "disks_up": len(working),
-                **{size: sum(disk.get(size, 0) for disk in working) for size in sizes},
+                "used": sum(disk.get("used", 0) for disk in working),
+                "disk_free": sum(disk.get("disk_free", 0) for disk in working),
+                "disk_total": sum(disk.get("disk_total", 0) for disk in working),
             }
         )
     return machines
 
 
-def by_owner(nodes: list[dict[str, Any]]) -> dict[str, list[dict[str, Any]]]:
+def by_owner(nodes: list[StatusNode]) -> dict[str, list[StatusNode]]:
     """Group the `nodes` of a report, so that each node is followed by its disks."""
-    groups: dict[str, list[dict[str, Any]]] = {}
+    groups: dict[str, list[StatusNode]] = {}
     for node in nodes:
         groups.setdefault(node["disk_of"] or node["name"], []).append(node)
     return groups
 
 
-def _forks(cluster: ClusterMap, answers: Answers) -> list[dict[str, Any]]:
+def _forks(cluster: ClusterMap, answers: Answers) -> list[StatusFork]:
     reported = (x.get("forks", ()) for x in answers.values() if isinstance(x, dict))
     return [
         {
@@ -254,7 +275,7 @@ def _forks(cluster: ClusterMap, answers: Answers) -> list[dict[str, Any]]:
     ]
 
 
-def _redundancy(cluster: ClusterMap, answers: Answers) -> dict[str, Any] | None:
+def _redundancy(cluster: ClusterMap, answers: Answers) -> StatusRedundancy | None:
     """Return the report on nodes that are down or still out, or None if there are none."""
     reports = (x.get("redundancy") for x in answers.values() if isinstance(x, dict))
     reported = next(filter(None, reports), None)
@@ -262,7 +283,7 @@ def _redundancy(cluster: ClusterMap, answers: Answers) -> dict[str, Any] | None:
         return None
     known = {node.number: node.name for node in cluster.nodes}
 
-    def named(members: Iterable[tuple[int, str, float]]) -> list[dict[str, Any]]:
+    def named(members: Iterable[tuple[int, str, float]]) -> list[StatusOutage]:
         return [
             {"node": known[number], "role": PROGRAMS[role], "seconds": seconds}
             for number, role, seconds in members
@@ -277,57 +298,39 @@ def _redundancy(cluster: ClusterMap, answers: Answers) -> dict[str, Any] | None:
     }
 
 
-def seconds_until_full(answer: dict[str, Any]) -> float | None:
+def seconds_until_full(answer: NodeStatus) -> float | None:
     """Forecast when a daemon's disk is full; None unless it grows steadily."""
     rate, _ = answer.get("disk_growth", (0, 0))
     return answer["disk_room"] / rate if rate > 0 else None
 
 
-def version_of(role: dict[str, Any]) -> str:
+def version_of(role: StatusDaemon) -> str:
     """The version of a running daemon in a report, for display."""
     if role.get("version") in (None, "0.1.0"):  # COMPAT(0.2): no true number, and no commit
         return str(role["release"] or "unknown")
     return describe(role["version"], role["commit"])
 
 
-def _release(answer: dict[str, Any]) -> str | None:
+def _release(answer: NodeStatus) -> str | None:
     version = answer.get("version")
     if version == "0.1.0":  # COMPAT(0.2): it reports the version of 0.1, but more status fields
         return "0.2" if "lenient" in answer else "0.1"
     return ".".join(version.split(".")[:2]) if version else None
 
 
-def _numbers(answer: dict[str, Any]) -> dict[str, Any]:
-    names = (
-        "uptime",
-        "version",
-        "map_epoch",
-        "disk_total",
-        "disk_free",
-        "used",
-        "chunks",
-        "chunk_bytes",
-        "quarantined",
-        "workers",
-        "disk_level",
-        "disk_room",
-        "disk_path",
-        "to_move",
-        "incomplete",
-        "metrics",
-        "sync",
-        "scrub",
-        "unhealthy",
-    )
-    return {name: answer[name] for name in names if name in answer}
+def _copied(answer: Mapping[str, object]) -> CopiedStatus:
+    names = CopiedStatus.__annotations__
+    return cast("CopiedStatus", {name: answer[name] for name in names if name in answer})
 
 
-def _error(node: str, role: str, text: str, count: int) -> dict[str, Any]:
+def _error(node: str, role: str, text: str, count: int) -> StatusProblem:
     return {"node": node, "role": PROGRAMS[role], "text": text, "count": count}
 
 
-def _note_volume(volumes: dict[str, dict[str, Any]], key: str, seq: int, owner: Any) -> None:
+def _note_volume(volumes: dict[str, StatusVolume], key: str, seq: int, owner: int | None) -> None:
     """Keep the report of the node with the newest journal entry."""
-    known = volumes.setdefault(key, {"seq": seq, "owner": owner})
+    system = key == SYSTEM_VOLUME.hex()
+    known = volumes.setdefault(key, {"id": key, "system": system, "seq": seq, "owner": owner})
     if (seq, owner is not None) > (known["seq"], known["owner"] is not None):
-        known.update(seq=seq, owner=owner)
+        known["seq"] = seq
+        known["owner"] = owner

@@ -7,7 +7,6 @@ module of each command and its line in `dfs --help`.
 import contextlib
 import importlib
 from collections.abc import Iterator
-from typing import Any
 
 import click
 
@@ -153,12 +152,18 @@ class LazyGroup(CommandGroup):
         command: click.Command = getattr(module, cmd_name.replace("-", "_"))
         return command
 
-    def make_context(self, *args: Any, **extra: Any) -> click.Context:
+    def make_context(
+        self,
+        info_name: str | None,
+        args: list[str],
+        parent: click.Context | None = None,
+        **extra: object,
+    ) -> click.Context:
         """See `click.Command`."""
         with _without_click():
-            return super().make_context(*args, **extra)
+            return super().make_context(info_name, args, parent, **extra)
 
-    def invoke(self, ctx: click.Context) -> Any:
+    def invoke(self, ctx: click.Context) -> object:
         """See `click.Command`."""
         with _without_click():
             from dfs.cli.display.admin_log import show_progress

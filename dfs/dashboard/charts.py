@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from dfs.dashboard.display import byte_rate, duration, latency, rate
 from dfs.monitor.load import DaemonLoad
+from dfs.wire.methods import session_rpc
 
 SPANS = {"5m": 300, "15m": 900, "1h": 3600}  # seconds
 COLUMNS = 50  # points of a line; they are one unit apart
@@ -39,7 +40,7 @@ class LoadSample(NamedTuple):
             sum(load.written_bytes for load in loads),
             sum(load.requests for load in loads),
             sum(load.commits for load in loads),
-            p99("vol.commit"),
+            p99(session_rpc.COMMIT.name),
             p99("fsync"),
         )
 
@@ -64,16 +65,34 @@ class LineChart(NamedTuple):
 
 class _Kind(NamedTuple):
     title: str
-    series: dict[str, str]  # label -> field of `LoadSample`
+    series: dict[str, Callable[[LoadSample], float]]  # by label
     show: Callable[[float], str]
     least: float  # the smallest top of the axis; it doubles until the values fit
     merge: Callable[[Iterable[float]], float]
 
 
 _KINDS = (
-    _Kind("Throughput", {"Read": "read", "Written": "written"}, byte_rate, 1 << 16, fmean),
-    _Kind("Operations", {"Requests": "requests", "Commits": "commits"}, rate, 50, fmean),
-    _Kind("Latency, p99", {"Commit": "commit_p99", "Disk sync": "fsync_p99"}, latency, 0.01, max),
+    _Kind(
+        "Throughput",
+        {"Read": lambda s: s.read, "Written": lambda s: s.written},
+        byte_rate,
+        1 << 16,
+        fmean,
+    ),
+    _Kind(
+        "Operations",
+        {"Requests": lambda s: s.requests, "Commits": lambda s: s.commits},
+        rate,
+        50,
+        fmean,
+    ),
+    _Kind(
+        "Latency, p99",
+        {"Commit": lambda s: s.commit_p99, "Disk sync": lambda s: s.fsync_p99},
+        latency,
+        0.01,
+        max,
+    ),
 )
 
 
@@ -91,18 +110,18 @@ def _chart(
     kind: _Kind, columns: dict[int, list[LoadSample]], newest: LoadSample | None, step: float
 ) -> LineChart:
     series = {
-        label: {x: kind.merge(getattr(s, name) for s in group) for x, group in columns.items()}
-        for label, name in kind.series.items()
+        label: {x: kind.merge(value(s) for s in group) for x, group in columns.items()}
+        for label, value in kind.series.items()
     }
     highest = max([kind.least, *(y for points in series.values() for y in points.values())])
     top = kind.least * 2 ** math.ceil(math.log2(highest / kind.least))
     lines = [
         ChartLine(
             label,
-            kind.show(getattr(newest, name)) if newest else "no data",
+            kind.show(value(newest)) if newest else "no data",
             *_paths(series[label], top),
         )
-        for label, name in kind.series.items()
+        for label, value in kind.series.items()
     ]
     tooltips = {
         x: f"{duration((COLUMNS - x) * step)} ago: "

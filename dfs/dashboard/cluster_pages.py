@@ -6,11 +6,13 @@ can be members of their own, which `by_owner` groups with their node.
 """
 
 from collections import Counter
-from typing import Any
 
 from starlette.responses import RedirectResponse, Response
 
 from dfs.admin.status import by_owner
+from dfs.admin.status_report import (
+    StatusNode,
+)
 from dfs.base import durations
 from dfs.dashboard import charts
 from dfs.dashboard.visit import PageVisit
@@ -23,7 +25,7 @@ MUTE_DURATIONS = ("1 hour", "8 hours", "1 day", "1 week")
 _VERDICTS = ("is healthy", "needs attention", "has a serious problem")
 
 
-def _is_up(members: list[dict[str, Any]]) -> bool:
+def _is_up(members: list[StatusNode]) -> bool:
     """Whether a node's metadata daemon answers, or any of its disks if it has only disks."""
     daemons = [member["roles"]["metadata"] for member in members if "metadata" in member["roles"]]
     return any(d["up"] for d in daemons or [m["roles"]["chunkserver"] for m in members])

@@ -4,7 +4,6 @@ import re
 import shlex
 import stat
 from datetime import UTC, datetime, timedelta
-from typing import Any
 
 import jinja2
 from markupsafe import Markup
@@ -59,7 +58,7 @@ def _prose(text: str) -> Markup:
     return Markup().join(code.format(part) if i % 2 else part for i, part in enumerate(parts))
 
 
-def _showable(value: Any) -> Any:
+def _showable(value: object) -> object:
     """Make invalid UTF-8 and control characters visible in every value that a template prints."""
     if isinstance(value, bytes):
         value = value.decode(errors="surrogateescape")

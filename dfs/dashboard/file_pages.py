@@ -4,7 +4,6 @@ import os
 import posixpath
 from dataclasses import replace
 from datetime import UTC, datetime
-from typing import Any
 
 from starlette.responses import Response
 from starlette.types import ASGIApp
@@ -15,7 +14,7 @@ from dfs.client.states import State, until
 from dfs.dashboard.download import FileDownload
 from dfs.dashboard.files import BrowsedVolume, describe, read_part
 from dfs.dashboard.urls import decode_path
-from dfs.dashboard.visit import PageVisit
+from dfs.dashboard.visit import PageVisit, TablePage
 from dfs.errors import DfsError, InvalidArgument
 from dfs.volume import items
 
@@ -31,11 +30,19 @@ async def directory(visit: PageVisit) -> Response:
             raise InvalidArgument(f"the path {volume.location(path)} is not a directory")
         part = await read_part(fs, attr.ino, visit.number("after"), visit.text("q"))
         page = visit.paginate(part.names)
-        values = {
-            "page": page._replace(rows=await describe(fs, attr.ino, [*page.rows])),
-            "encrypted": await volume.is_encrypted(fs.session),
-        }
-    return _render(visit, "files", volume, path, rest=part.rest, entries=attr.size, **values)
+        rows = await describe(fs, attr.ino, [*page.rows])
+        described = TablePage(rows, page.number, page.pages, page.total)
+        encrypted = await volume.is_encrypted(fs.session)
+    return _render(
+        visit,
+        "files",
+        volume,
+        path,
+        rest=part.rest,
+        entries=attr.size,
+        page=described,
+        encrypted=encrypted,
+    )
 
 
 async def download(visit: PageVisit) -> ASGIApp:
@@ -127,10 +134,11 @@ def _copy_name(path: bytes, state: State) -> bytes:
 
 
 def _render(
-    visit: PageVisit, template: str, volume: BrowsedVolume, path: bytes, **values: Any
+    visit: PageVisit, template: str, volume: BrowsedVolume, path: bytes, **values: object
 ) -> Response:
     return visit.render(
         template,
+        http_status=200,
         name=volume.info.name,
         state=volume.state,
         may_read_history=volume.user.may_read_history(volume.info.volume_id),

@@ -8,7 +8,7 @@ the nodes until one knows it, and sets a cookie.
 
 import contextlib
 import secrets
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from dfs.auth.credentials import NODE, OPERATOR, USER, PeerIdentity, revocation_reason
 from dfs.auth.grants import Grants
@@ -16,8 +16,11 @@ from dfs.auth.tickets import LoginTickets
 from dfs.base.durations import HOUR
 from dfs.client.connect import Cluster
 from dfs.errors import DfsError, Forbidden, NotFound, UnknownMethod, Unreachable
+from dfs.rpc import calls
 from dfs.rpc.grant_cache import GrantCache
 from dfs.rpc.hedging import first_answer
+from dfs.wire.method import Method, ReplyT, RequestT
+from dfs.wire.methods import auth_rpc
 
 LIFETIME = 12 * HOUR  # of a login
 PER_IDENTITY = 64  # logins; another one ends the oldest
@@ -56,7 +59,7 @@ class DashboardUser(NamedTuple):
 async def request_ticket(cluster: Cluster) -> bytes:
     """Get a one-time token for the identity of this connection. Raises `DfsError`."""
     try:
-        return bytes(await _ask_any_node(cluster, "auth.ticket"))
+        return (await _ask_any_node(cluster, auth_rpc.TICKET, ())).token
     except UnknownMethod as e:
         raise UnknownMethod(
             "the metadata nodes run a release without dashboard logins: upgrade them, or use the"
@@ -64,12 +67,14 @@ async def request_ticket(cluster: Cluster) -> bytes:
         ) from e
 
 
-async def _ask_any_node(cluster: Cluster, method: str, *args: Any) -> Any:
+async def _ask_any_node(
+    cluster: Cluster, method: Method[RequestT, ReplyT], request: RequestT
+) -> ReplyT:
     """The result of the first metadata node that succeeds."""
 
-    async def ask(address: str) -> Any:
-        (result,), _ = await cluster.rpc.call(address, method, args, timeout=TIMEOUT)
-        return result
+    async def ask(address: str) -> ReplyT:
+        reply, _ = await calls.call(cluster.rpc, address, method, request, timeout=TIMEOUT)
+        return reply
 
     failures: dict[str, DfsError] = {}
     addresses = [node.metadata_addr for node in cluster.get_map().nodes if node.metadata_addr]
@@ -151,7 +156,8 @@ class DashboardLogins:
     async def _redeem(self, token: bytes) -> str:
         with contextlib.suppress(NotFound):  # then a node has issued it
             return self.tickets.redeem(token)
-        return str(await _ask_any_node(self._cluster, "auth.redeem", token))
+        request = auth_rpc.AuthRedeemRequest(token)
+        return (await _ask_any_node(self._cluster, auth_rpc.REDEEM, request)).identity
 
     def _users(self) -> set[str]:
         return {who.name for who, _ in self._logins.values() if who.kind == USER}

@@ -5,7 +5,7 @@ import logging
 import re
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import Generic, NamedTuple, TypeVar
 from urllib.parse import parse_qsl
 
 from starlette.requests import Request
@@ -26,11 +26,13 @@ audit.setLevel(logging.INFO)  # at every level of DFS_LOG
 
 PAGE_SIZE = 50  # rows
 
+RowT = TypeVar("RowT")
 
-class TablePage(NamedTuple):
+
+class TablePage(NamedTuple, Generic[RowT]):
     """One page of a long table."""
 
-    rows: Sequence[Any]
+    rows: Sequence[RowT]
     number: int  # from 1
     pages: int
     total: int  # rows on all pages
@@ -75,7 +77,7 @@ class PageVisit:
             raise InvalidArgument(f"the parameter `{name}` must be one of {', '.join(choices)}")
         return chosen
 
-    def paginate(self, rows: Sequence[Any]) -> TablePage:
+    def paginate(self, rows: Sequence[RowT]) -> TablePage[RowT]:
         """The requested page of `rows`, or the last one if the table has become shorter."""
         pages = max(1, -(-len(rows) // PAGE_SIZE))
         number = min(self.number("page") or 1, pages)
@@ -96,7 +98,7 @@ class PageVisit:
         source = self.request.client.host if self.request.client else "?"
         audit.info(f"%s from %s {template}", user.name, source, *map(printable, values))
 
-    def render(self, template: str, http_status: int = 200, **values: Any) -> HTMLResponse:
+    def render(self, template: str, http_status: int = 200, **values: object) -> HTMLResponse:
         """Render a page. Only an operator's page gets the cluster's report."""
         try:
             user = self.user()

@@ -3,7 +3,6 @@
 import math
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any
 
 from starlette.responses import Response
 
@@ -24,7 +23,7 @@ def _last_backup(volume: VolumeSummary) -> float:
     return max((b.last_success or 0 for b in volume.backups if b.target), default=math.inf)
 
 
-_ORDERS: dict[str, Callable[[VolumeSummary], Any]] = {
+_ORDERS: dict[str, Callable[[VolumeSummary], str | float | tuple[str, int]]] = {
     "name": lambda volume: volume.name.lower(),
     "state": lambda volume: [*VolumeCondition].index(volume.health.state),
     "scheme": lambda volume: (volume.erasure or "", volume.copies),

@@ -11,7 +11,6 @@ import tarfile
 import time
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any
 from urllib.parse import quote
 
 import trio
@@ -22,18 +21,20 @@ from dfs.diagnostics.connection_checks import TIMEOUT, daemons_of
 from dfs.diagnostics.doctor import Examination
 from dfs.diagnostics.local_files import LocalFiles
 from dfs.diagnostics.redaction import Redactor, local_secrets
+from dfs.env import Rpc
 from dfs.errors import DfsError
+from dfs.rpc import calls
 from dfs.rpc.hedging import all_answers
 from dfs.system.git_commit import COMMIT
 from dfs.system.vfs.mountinfo import KIND, mounts
 from dfs.version import VERSION
+from dfs.wire.methods import node_rpc
 
 LOG_BYTES = 512 << 10  # from the end of each log
 LOG_FILES = 32  # the most recently written ones
 JOURNAL_LINES = 3000
 JOURNAL_TIMEOUT = 30.0  # seconds
 # The requests `node.TOPIC` that each daemon gets, and the names of their results.
-REQUESTS = {"workers": ("workers",), "metrics": ("run", "uptime", "cpu_seconds", "metrics")}
 UNITS = ("dfs-metadata@*", "dfs-chunkserver@*", "dfs-mount@*", "dfs-mounts.service")
 
 
@@ -79,7 +80,7 @@ async def build_bundle(found: Examination, files: LocalFiles, *, compress: bool)
     return buffer.getvalue()
 
 
-def _machine() -> dict[str, Any]:
+def _machine() -> dict[str, object]:
     return {
         "time_ns": time.time_ns(),
         "host": platform.node(),
@@ -100,14 +101,32 @@ async def _add_history(bundle: BundleWriter, cluster: Cluster) -> None:
         bundle.missing["map-history.json"] = str(e)
 
 
+async def _read_workers(rpc: Rpc, address: str) -> dict[str, object]:
+    reply, _ = await calls.call(rpc, address, node_rpc.WORKERS, (), timeout=TIMEOUT)
+    return {"workers": reply.workers}
+
+
+async def _read_metrics(rpc: Rpc, address: str) -> dict[str, object]:
+    request = node_rpc.NodeMetricsRequest()
+    reply, _ = await calls.call(rpc, address, node_rpc.METRICS, request, timeout=TIMEOUT)
+    return {
+        "run": reply.run,
+        "uptime": reply.uptime,
+        "cpu_seconds": reply.cpu_seconds,
+        "metrics": reply.families,
+    }
+
+
+REQUESTS = {"workers": _read_workers, "metrics": _read_metrics}  # by the folder in the bundle
+
+
 async def _add_answers(bundle: BundleWriter, cluster: Cluster, topic: str) -> None:
     """Add a member for each daemon with its answer to a request."""
     daemons = daemons_of(cluster.get_map())
 
-    async def ask(name: str) -> Any:
+    async def ask(name: str) -> dict[str, object]:
         node, role = daemons[name]
-        answer, _ = await cluster.rpc.call(node.address(role), f"node.{topic}", timeout=TIMEOUT)
-        return dict(zip(REQUESTS[topic], answer, strict=False))
+        return await REQUESTS[topic](cluster.rpc, node.address(role))
 
     for name, answer in (await all_answers(daemons, ask, enough=len(daemons))).items():
         member = f"{topic}/{quote(name, safe='')}.json"

@@ -12,7 +12,9 @@ from dfs.diagnostics.local_checks import LocalCheck
 from dfs.errors import DfsError
 from dfs.monitor.health.node_checks import MAX_CLOCK_SKEW
 from dfs.monitor.report import Severity
+from dfs.rpc import calls
 from dfs.rpc.hedging import all_answers
+from dfs.wire.methods import node_rpc
 
 TIMEOUT = 10.0  # seconds for a daemon to answer; the answer of a slow one matters most
 
@@ -36,8 +38,10 @@ async def check_connections(cluster: Cluster) -> list[LocalCheck]:
         node, role = daemons[name]
         await ping(cluster.rpc, node, role, timeout=TIMEOUT)
         sent = cluster.clock.time_ns()
-        (status,), _ = await cluster.rpc.call(node.address(role), "node.status", timeout=TIMEOUT)
-        if (theirs := status.get("time_ns")) is not None:
+        reply, _ = await calls.call(
+            cluster.rpc, node.address(role), node_rpc.STATUS, (), timeout=TIMEOUT
+        )
+        if (theirs := reply.status.get("time_ns")) is not None:
             skews.append(least_skew(sent, theirs, cluster.clock.time_ns()))
 
     failures = []

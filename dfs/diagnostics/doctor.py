@@ -4,18 +4,27 @@ import contextlib
 import platform
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
-from typing import Any
+from typing import TypedDict
 
 from dfs.admin.nodes import reach
 from dfs.client.connect import Cluster, ClusterRef
 from dfs.client.opening import granted_volumes
 from dfs.diagnostics import local_checks
 from dfs.diagnostics.connection_checks import check_connections
-from dfs.diagnostics.local_checks import LocalCheck
+from dfs.diagnostics.local_checks import LocalCheck, LocalCheckJson
 from dfs.diagnostics.local_files import LocalFiles
 from dfs.errors import DfsError
+from dfs.monitor.health_json import CheckJson
 from dfs.monitor.poller import ClusterMonitor
 from dfs.monitor.report import ClusterReport, Severity
+
+
+class ExaminationJson(TypedDict):
+    """The output of `dfs doctor --json`."""
+
+    verdict: str
+    local: list[LocalCheckJson]
+    checks: list[CheckJson] | None
 
 
 @dataclass(slots=True)
@@ -32,7 +41,7 @@ class Examination:
         health = Severity.OK if self.report is None else self.report.verdict
         return max([health, *(check.severity or Severity.OK for check in self.local)])
 
-    def as_json(self) -> dict[str, Any]:
+    def as_json(self) -> ExaminationJson:
         """The form that `--json` prints."""
         return {
             "verdict": self.verdict.name,

@@ -5,9 +5,9 @@ import resource
 import shlex
 import stat
 from collections.abc import Iterable
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TypedDict
 
 import trio
 
@@ -22,6 +22,16 @@ from dfs.system.vfs.mountinfo import KIND, mounts
 OLDEST_KERNEL = (5, 14)  # the first with FUSE 7.34, `dfs.fuse.protocol.OLDEST`
 FEWEST_FILES = 4096  # the kernel's default hard limit
 MOUNT_TIMEOUT = 5.0  # seconds for a mount to answer
+
+
+class LocalCheckJson(TypedDict):
+    """The JSON form of a `LocalCheck`."""
+
+    name: str
+    summary: str
+    severity: str
+    remedy: str
+    details: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,9 +49,15 @@ class LocalCheck:
         """OK, WARNING, ERROR or SKIPPED."""
         return "SKIPPED" if self.severity is None else self.severity.name
 
-    def as_json(self) -> dict[str, Any]:
+    def as_json(self) -> LocalCheckJson:
         """The form that `--json` prints."""
-        return asdict(self) | {"severity": self.status}
+        return {
+            "name": self.name,
+            "summary": self.summary,
+            "severity": self.status,
+            "remedy": self.remedy,
+            "details": self.details,
+        }
 
 
 def check_kernel(release: str) -> LocalCheck:

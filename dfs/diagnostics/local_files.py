@@ -43,7 +43,7 @@ class LocalFiles:
         with contextlib.suppress(ConfigError, OSError):  # other checks report these
             if file := configfile.find(self.cluster_file):
                 tables = [file.table(configfile.MOUNT), *file.table(configfile.VOLUME).values()]
-                values += [table.get(option) for table in tables]
+                values += [table.get(option) for table in tables if isinstance(table, dict)]
         return [value for value in values if value and isinstance(value, str) and "\0" not in value]
 
     def credentials(self, members: ClusterMap | None) -> list[Path]:

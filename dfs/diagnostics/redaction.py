@@ -8,7 +8,6 @@ import contextlib
 import os
 import re
 from collections.abc import Iterable, Iterator
-from typing import Any
 
 from dfs.diagnostics.local_files import LocalFiles
 
@@ -40,7 +39,7 @@ class Redactor:
             text = text.replace(secret, MASK)
         return text
 
-    def value(self, value: Any) -> Any:
+    def value(self, value: object) -> object:
         """Redact all strings in nested containers, before JSON escapes them. Bytes become hex."""
         if isinstance(value, dict):
             return {self.value(key): self.value(item) for key, item in value.items()}

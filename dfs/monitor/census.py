@@ -35,8 +35,10 @@ from dfs.errors import Busy, DfsError, FsError, NoQuorum
 from dfs.monitor.missing_objects import MissingObjects, MissingUse
 from dfs.monitor.observation import ClusterObservation
 from dfs.monitor.replicas import TIMEOUT, best_replicas, peek
+from dfs.rpc import calls
 from dfs.system.scratch import Scratch, ScratchSet
 from dfs.volume.trees.node import TreeNode, decode
+from dfs.wire.methods import blob_rpc, chunk_rpc
 
 BATCH = {CHUNK: replica_check.LOCATE_BATCH, METADATA: 128}  # IDs in one request
 USES = 10_000  # references to chunks that are located together
@@ -284,15 +286,20 @@ class CensusTaker:
         async def work() -> None:
             for part, number in pending:
                 address = self._map.address(CHUNK, number)
+                request = chunk_rpc.ChunkReportRequest(chunk_id=part)
                 try:
-                    (state,), _ = await self._cluster.rpc.call(
-                        address, "chunk.report", (part,), timeout=replica_check.TIMEOUT
+                    reply, _ = await calls.call(
+                        self._cluster.rpc,
+                        address,
+                        chunk_rpc.REPORT,
+                        request,
+                        timeout=replica_check.TIMEOUT,
                     )
                 except DfsError as e:
                     errors.append(e)
                     nursery.cancel_scope.cancel()
                     return
-                if state == replica_check.GOOD:
+                if reply.action == replica_check.GOOD:
                     found.verified.add(_copy_key(part, number))
 
         async with trio.open_nursery() as nursery:
@@ -340,16 +347,18 @@ class CensusTaker:
         return holders
 
     async def _held_by(self, number: int, role: str, names: tuple[bytes, ...]) -> list[bytes]:
-        call = self._cluster.rpc.call
+        rpc = self._cluster.rpc
         address = self._map.address(role, number)
         failed = number not in self._working[role]
         timeout = TIMEOUT / 8 if failed else TIMEOUT  # A hung disk must not use up a poll's time.
         if role == METADATA:
-            (*_, answers), _ = await call(address, "blob.has", (names,), timeout=timeout)
-            return [name for name, answer in zip(names, answers, strict=True) if answer]
+            request = blob_rpc.BlobsRequest(hashes=names)
+            reply, _ = await calls.call(rpc, address, blob_rpc.HAS, request, timeout=timeout)
+            return [name for name, present in zip(names, reply.present, strict=True) if present]
         held = await held_by(self._cluster, address, names, timeout)
         if held and failed:  # The index is in memory, and outlives the disk.
-            await call(address, "chunk.get", (held[0], 0, 1), timeout=timeout)
+            probe = chunk_rpc.ChunkGetRequest(chunk_id=held[0], first_block=0, blocks=1)
+            await calls.call(rpc, address, chunk_rpc.GET, probe, timeout=timeout)
         return held
 
 

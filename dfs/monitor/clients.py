@@ -4,7 +4,6 @@ import logging
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Any
 
 import trio
 
@@ -13,11 +12,13 @@ from dfs.cluster.map import ROLES
 from dfs.errors import DfsError, Forbidden
 from dfs.monitor.load import TIMEOUT
 from dfs.monitor.report import ClusterReport
+from dfs.rpc import calls
+from dfs.wire.methods import node_rpc
 
 log = logging.getLogger(__name__)
 
 _Client = tuple[str, str]  # name, host
-_Totals = dict[_Client, tuple[Any, ...]]  # requests, bytes received, bytes sent, volumes
+_Totals = dict[_Client, node_rpc.ClientTotals]
 
 
 @dataclass(slots=True)
@@ -69,9 +70,11 @@ class ClientMeter:
         used: dict[str, Counter[str]] = defaultdict(Counter)
         for address in previous.keys() & self._previous.keys():
             (then, before), (now, after) = previous[address], self._previous[address]
-            for (name, host), (*totals, volumes) in after.items():
-                used[name].update({names[v.hex()]: n for v, n in volumes if v.hex() in names})
-                requests, received, sent = _increase(before.get((name, host), (0, 0, 0)), totals)
+            for (name, host), totals in after.items():
+                used[name].update(
+                    {names[v.hex()]: n for v, n in totals.volumes if v.hex() in names}
+                )
+                requests, received, sent = _increase(before.get((name, host)), totals)
                 if name not in daemons and (requests or sent):
                     load = loads.setdefault(name, ClientLoad(name))
                     load.hosts = sorted({*load.hosts, host})
@@ -88,8 +91,11 @@ class ClientMeter:
 
         async def ask(address: str) -> None:
             try:
-                (rows,), _ = await self._cluster.rpc.call(address, "node.clients", timeout=TIMEOUT)
-                found[address] = trio.current_time(), {row[:2]: row[2:] for row in rows}
+                reply, _ = await calls.call(
+                    self._cluster.rpc, address, node_rpc.CLIENTS, (), timeout=TIMEOUT
+                )
+                totals = {(client.name, client.host): client for client in reply.clients}
+                found[address] = trio.current_time(), totals
             except Forbidden as e:
                 refusals.append(e)
             except DfsError as e:  # `LoadMeter` reports such a daemon
@@ -104,10 +110,17 @@ class ClientMeter:
         return found
 
 
-def _increase(before: Iterable[Any], after: list[int]) -> list[int]:
+def _increase(
+    before: node_rpc.ClientTotals | None, after: node_rpc.ClientTotals
+) -> tuple[int, int, int]:
     """The growth of counters, which restart from zero with their daemon."""
-    changes = [new - old for old, new in zip(before, after, strict=False)]
-    return changes if min(changes) >= 0 else after
+    if before is not None:
+        requests = after.requests - before.requests
+        received = after.received - before.received
+        sent = after.sent - before.sent
+        if min(requests, received, sent) >= 0:
+            return requests, received, sent
+    return after.requests, after.received, after.sent
 
 
 def _main_volume(requests: Counter[str]) -> str:

@@ -5,8 +5,11 @@ These metrics name volumes, unlike those of the daemons, so they must be served 
 
 from collections.abc import Iterable
 from math import inf
-from typing import Any
+from typing import TypedDict
 
+from dfs.admin.status_report import (
+    StatusDaemon,
+)
 from dfs.base.clock import SystemClock
 from dfs.client.registry import CREATED
 from dfs.cluster.address import is_local
@@ -14,6 +17,21 @@ from dfs.daemon.metrics import MetricsPage
 from dfs.monitor.report import BackupSummary, ClusterReport, VolumeCondition, VolumeSummary
 
 _WILDCARDS = ("0.0.0.0", "[::]")  # noqa: S104 - only compared
+
+
+class ScrapeLabels(TypedDict):
+    """The labels that Prometheus adds to a daemon's metrics."""
+
+    node: str
+    daemon: str
+    zone: str
+
+
+class ScrapeTarget(TypedDict):
+    """An entry of Prometheus's HTTP service discovery."""
+
+    targets: list[str]  # HOST:PORT
+    labels: ScrapeLabels
 
 
 def measure_cluster(page: MetricsPage, report: ClusterReport, now: float | None = None) -> None:
@@ -102,25 +120,25 @@ def _measure_backup(page: MetricsPage, backup: BackupSummary, polled: float) -> 
 
 
 def scrape_targets(
-    report: ClusterReport, previous: Iterable[dict[str, Any]] = ()
-) -> list[dict[str, Any]]:
+    report: ClusterReport, previous: Iterable[ScrapeTarget] = ()
+) -> list[ScrapeTarget]:
     """Return the daemons' metrics ports in the JSON form of Prometheus's HTTP service discovery.
 
     Pass the last result as `previous`. A daemon that is down reports no port, but it must remain a
     target, or Prometheus would forget the daemon instead of alerting.
     """
     known = {(x["labels"]["node"], x["labels"]["daemon"]): x["targets"] for x in previous}
-    groups = []
+    groups: list[ScrapeTarget] = []
     for node in report.status["nodes"]:
         for daemon, entry in node["roles"].items():
             targets = _reachable_ports(entry) if entry["up"] else known.get((node["name"], daemon))
             if targets:
-                labels = {"node": node["name"], "daemon": daemon, "zone": node["zone"]}
+                labels = ScrapeLabels(node=node["name"], daemon=daemon, zone=node["zone"])
                 groups.append({"targets": targets, "labels": labels})
     return groups
 
 
-def _reachable_ports(daemon: dict[str, Any]) -> list[str]:
+def _reachable_ports(daemon: StatusDaemon) -> list[str]:
     listen = daemon.get("metrics")
     address = daemon["address"]
     if not listen or (is_local(listen) and not is_local(address)):

@@ -16,7 +16,9 @@ from dfs.errors import DfsError, from_wire
 from dfs.monitor.observation import ClusterObservation
 from dfs.monitor.replicas import TIMEOUT, ReplicaPosition, best_replicas
 from dfs.mounts.conflict_sessions import fenced_pod
+from dfs.rpc import calls
 from dfs.volume.grants.evictions import host_of
+from dfs.wire.methods import volume_rpc
 
 log = logging.getLogger(__name__)
 
@@ -69,9 +71,8 @@ class FenceTracker:
             for address, volumes in changed.items():
                 nursery.start_soon(self._read, address, volumes, replicas)
         stores_chunks = not seen.status["partitions_without_quorum"][CHUNK]
-        releases = {
-            node["roles"].get("metadata", {}).get("release") for node in seen.status["nodes"]
-        }
+        daemons = (node["roles"].get("metadata") for node in seen.status["nodes"])
+        releases = {daemon.get("release") for daemon in daemons if daemon}
         survey = FenceSurvey(
             available=seen.status["available"],
             has_quorum=seen.status["registry_available"] and stores_chunks,
@@ -94,15 +95,16 @@ class FenceTracker:
     ) -> None:
         for start in range(0, len(volumes), BATCH):
             batch = tuple(volumes[start : start + BATCH])
+            request = volume_rpc.VolumesRequest(volumes=batch)
             try:
-                (rows,), _ = await self._cluster.rpc.call(
-                    address, "vol.fences", (batch,), timeout=TIMEOUT
+                reply, _ = await calls.call(
+                    self._cluster.rpc, address, volume_rpc.FENCES, request, timeout=TIMEOUT
                 )
             except DfsError as e:
                 log.info("%s does not list its fences: %s", address, e)
                 return
-            for volume, (fences, readers, error) in zip(batch, rows, strict=True):
-                if error:
+            for volume, row in zip(batch, reply.volumes, strict=True):
+                if error := row.error:
                     log.info("the fences of %s are unknown: %s", volume.hex(), from_wire(*error))
                 else:
-                    self._known[volume] = _VolumeFences(replicas[volume], fences, readers)
+                    self._known[volume] = _VolumeFences(replicas[volume], row.fences, row.readers)

@@ -12,6 +12,8 @@ from dfs.client.diagnosis import reason
 from dfs.cluster.map import ROLES
 from dfs.daemon.datadir import PROGRAMS
 from dfs.errors import DfsError, UnknownMethod
+from dfs.rpc import calls
+from dfs.wire.methods import node_rpc, session_rpc
 
 TIMEOUT = 2.0  # seconds
 _FAMILIES = (
@@ -44,7 +46,7 @@ class DaemonLoad:
     read_bytes: float = 0.0  # of chunks; readers on the same host bypass the chunkserver
     written_bytes: float = 0.0  # of chunks; each replica counts its own copy
     cpu: float = 0.0  # 1 is one core; worker processes are not included
-    # By "fsync", "vol.commit", "chunk.put", "chunk.get" and the other `rpc.server.TIMED` methods.
+    # By "fsync", and by the names of the RPC methods that are declared as `timed`.
     # Operations that did not occur in the interval are absent.
     latencies: dict[str, OperationLatency] = field(default_factory=dict)
 
@@ -89,9 +91,10 @@ class LoadMeter:
         return [loads[address] for address in daemons]
 
     async def _read_daemon(self, address: str, node: str, role: str) -> DaemonLoad:
+        request = node_rpc.NodeMetricsRequest(names=_FAMILIES)
         try:
-            (run, uptime, cpu_seconds, families), _ = await self._cluster.rpc.call(
-                address, "node.metrics", (_FAMILIES,), timeout=TIMEOUT
+            reply, _ = await calls.call(
+                self._cluster.rpc, address, node_rpc.METRICS, request, timeout=TIMEOUT
             )
         except UnknownMethod:  # COMPAT(0.2)
             return DaemonLoad(node, role, "its release does not report its load; upgrade it")
@@ -99,14 +102,15 @@ class LoadMeter:
             return DaemonLoad(node, role, reason(e, address))
         values = {
             _Series(name + suffix, labels.get("method", ""), float(labels.get("le", 0))): value
-            for name, (_, _, samples) in families.items()
+            for name, (_, _, samples) in reply.families.items()
             for suffix, labels, value in samples
         }
         before = self._previous.get(address)
-        now = self._previous[address] = _MetricsReading(run, uptime, cpu_seconds, values)
-        if before is not None and before.run != run:  # it has restarted and counts from zero
-            before = _MetricsReading(run, 0.0, 0.0, {})
-        if before is None or before.uptime >= uptime:
+        now = _MetricsReading(reply.run, reply.uptime, reply.cpu_seconds, values)
+        self._previous[address] = now
+        if before is not None and before.run != now.run:  # it has restarted and counts from zero
+            before = _MetricsReading(now.run, 0.0, 0.0, {})
+        if before is None or before.uptime >= now.uptime:
             return DaemonLoad(node, role)
         return _load_between(node, role, before, now)
 
@@ -132,12 +136,13 @@ def _load_between(
         for operation, rates in buckets.items()
         if (rate := rates[-1][1]) > 0
     }
+    commits = latencies.get(session_rpc.COMMIT.name)
     return DaemonLoad(
         node,
         role,
         interval=interval,
         requests=totals["rpc_requests_total"],
-        commits=latencies["vol.commit"].rate if "vol.commit" in latencies else 0.0,
+        commits=0.0 if commits is None else commits.rate,
         read_bytes=totals["chunks_get_bytes_total"],
         written_bytes=totals["chunks_put_bytes_total"],
         cpu=(now.cpu_seconds - before.cpu_seconds) / interval,

@@ -31,6 +31,8 @@ from dfs.monitor.missing_objects import MissingUse
 from dfs.monitor.observation import AuditResult, ClusterObservation
 from dfs.monitor.replicas import TIMEOUT
 from dfs.monitor.report import VolumeSummary
+from dfs.rpc import calls
+from dfs.wire.methods import node_rpc
 
 log = logging.getLogger(__name__)
 
@@ -132,7 +134,9 @@ class LossAudit:
                 continue
             address = seen.map.address(METADATA, daemon.number)
             try:
-                _, data = await self._cluster.rpc.call(address, "health.audits", timeout=TIMEOUT)
+                _, data = await calls.call(
+                    self._cluster.rpc, address, node_rpc.HEALTH_AUDITS, (), timeout=TIMEOUT
+                )
                 version, rows = unpack(data)
             except DfsError as e:
                 log.debug("%s did not share its audits: %s", daemon.node, e)
@@ -190,7 +194,10 @@ def _basis(seen: ClusterObservation) -> bytes:
             is_full(d.role, d.status),
             "REPLICA_CORRUPT" in dict(d.status.get("problems", ())),
             # `run` is a random ID that a chunkserver draws at each start.
-            *map(d.status.get, ("run", "lost", "quarantined", "fragments_unobtainable")),
+            d.status.get("run"),
+            d.status.get("lost"),
+            d.status.get("quarantined"),
+            d.status.get("fragments_unobtainable"),
         )
         for d in seen.serving()
     )

@@ -3,9 +3,13 @@
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from dfs.admin.nodes import TimedStatus
 from dfs.admin.status import Answers, availability
+from dfs.admin.status_report import (
+    ClusterStatus,
+)
 from dfs.client.session.naming import SessionNameParts
 from dfs.cluster.availability import Availability, DaemonKey
 from dfs.cluster.map import ClusterMap
@@ -24,7 +28,7 @@ class RunningDaemon(NamedTuple):
     number: int
     role: str
     node: str
-    status: dict[str, Any]
+    status: TimedStatus
 
     @property
     def program(self) -> str:
@@ -74,7 +78,7 @@ class ClusterObservation:
     monotonic: float  # the same moment on the clock of the field `asked` in each answer
     map: ClusterMap
     answers: Answers
-    status: dict[str, Any]  # `summarise(map, answers)`
+    status: ClusterStatus  # `summarise(map, answers)`
     volumes: list[VolumeSummary] = field(default_factory=list)
     backups: list[BackupSummary] = field(default_factory=list)
     mutes: Mutes = field(default_factory=dict)

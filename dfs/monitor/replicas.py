@@ -5,7 +5,9 @@ from typing import NamedTuple
 from dfs.client.connect import Cluster
 from dfs.client.session.view.fixed import FixedSession
 from dfs.monitor.observation import ClusterObservation
+from dfs.rpc import calls
 from dfs.volume.trees.node import Missing
+from dfs.wire.methods import volume_rpc
 
 TIMEOUT = 8.0  # seconds for one request
 
@@ -54,15 +56,16 @@ async def peek(
     view = session.view
     wanted = replica.seq
     while view.seq < wanted:
-        (newest, covered, root, entries), _ = await cluster.rpc.call(
-            replica.address, "vol.peek", (volume, view.seq), timeout=TIMEOUT
+        request = volume_rpc.PeekRequest(volume, have=view.seq)
+        reply, _ = await calls.call(
+            cluster.rpc, replica.address, volume_rpc.PEEK, request, timeout=TIMEOUT
         )
-        wanted = min(wanted, newest)
-        if covered >= view.seq:
-            view.reset(root, covered)
+        wanted = min(wanted, reply.seq)
+        if reply.covered >= view.seq:
+            view.reset(reply.root, reply.covered)
         else:  # The tree of an earlier checkpoint may have been collected.
-            view.rebase(root, covered)
-        for seq, entry in entries:
+            view.rebase(reply.root, reply.covered)
+        for seq, entry in reply.entries:
             while view.seq < seq:
                 try:
                     view.apply_entry(seq, entry)

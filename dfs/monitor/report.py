@@ -1,13 +1,22 @@
 """The result of one poll of a cluster. All views of the cluster's health are made from it."""
 
 import shlex
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from enum import IntEnum, StrEnum
-from typing import Any
 
+from dfs.admin.status_report import (
+    ClusterStatus,
+)
 from dfs.base.formatting import printable
 from dfs.base.ids import Redundancy, Scheme
 from dfs.client.volumes.history_summary import HistorySummary
+from dfs.monitor.health_json import (
+    AdviceJson,
+    CheckJson,
+    HealthJson,
+    MovementJson,
+    VolumeHealthJson,
+)
 
 LOGGED = 10  # subjects in the line of an event
 
@@ -39,6 +48,16 @@ class Advice:
         notes = filter(None, (self.host and f"on {self.host}", self.when and f"if {self.when}"))
         return "  # ".join(filter(None, (shlex.join(self.argv), ", ".join(notes))))
 
+    def as_json(self) -> AdviceJson:
+        """The form that `--json` prints."""
+        return {
+            "action": self.action,
+            "subject": self.subject,
+            "argv": self.argv,
+            "host": self.host,
+            "when": self.when,
+        }
+
 
 @dataclass(frozen=True, slots=True)
 class Check:
@@ -53,13 +72,18 @@ class Check:
     muted_until: float | None = None  # Unix time; a muted check does not count towards the verdict
     commands: tuple[Advice, ...] = ()
 
-    def as_json(self) -> dict[str, Any]:
+    def as_json(self) -> CheckJson:
         """The form that `--json` prints."""
-        return asdict(self) | {
+        return {
+            "code": self.code,
             "severity": self.severity.name,
-            "subjects": [*self.details],
+            "summary": self.summary,
+            "details": dict(self.details),
+            "remedy": self.remedy,
             "since": self.since and as_ns(self.since),
             "muted_until": self.muted_until and as_ns(self.muted_until),
+            "commands": tuple(command.as_json() for command in self.commands),
+            "subjects": [*self.details],
         }
 
 
@@ -89,6 +113,16 @@ class DataMovement:
     total: int
     unit: str  # plural
     eta: float | None  # seconds, if there is a measured rate
+
+    def as_json(self) -> MovementJson:
+        """The form that `--json` prints."""
+        return {
+            "title": self.title,
+            "done": self.done,
+            "total": self.total,
+            "unit": self.unit,
+            "eta": self.eta,
+        }
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,6 +181,18 @@ class VolumeHealth:
     damaged_snapshots: tuple[str, ...] = ()
     damaged_history: int = 0  # other restore points that have lost data
 
+    def as_json(self, name: str) -> VolumeHealthJson:
+        """The form that `--json` prints."""
+        return {
+            "name": name,
+            "state": self.state,
+            "readable": self.readable,
+            "writable": self.writable,
+            "reasons": self.reasons,
+            "damaged_snapshots": self.damaged_snapshots,
+            "damaged_history": self.damaged_history,
+        }
+
 
 @dataclass(slots=True)
 class VolumeSummary:
@@ -195,22 +241,20 @@ class ClusterReport:
     """What one poll has found."""
 
     time: float  # Unix time
-    status: dict[str, Any]  # nodes and disks; see `dfs.admin.status.summarise`
+    status: ClusterStatus  # nodes and disks
     checks: list[Check]  # the most severe first
     movements: list[DataMovement]
     volumes: list[VolumeSummary]  # by name; without a quorum, the last known state
     mutes: dict[tuple[str, str], float] = field(default_factory=dict)  # see `mutes.py`
     volumes_known: bool = True  # false if this poll could not list them
 
-    def health_as_json(self) -> dict[str, Any]:
+    def health_as_json(self) -> HealthJson:
         """The form that `dfs health --json` prints."""
         return {
             "verdict": self.verdict.name,
             "checks": [check.as_json() for check in self.checks],
-            "volumes": [
-                {"name": v.name, **asdict(v.health)} for v in self.volumes if v.state == "created"
-            ],
-            "movements": [asdict(movement) for movement in self.movements],
+            "volumes": [v.health.as_json(v.name) for v in self.volumes if v.state == "created"],
+            "movements": [movement.as_json() for movement in self.movements],
             "mutes": [
                 {"code": code, "subject": subject or None, "until": as_ns(until)}
                 for (code, subject), until in sorted(self.mutes.items())

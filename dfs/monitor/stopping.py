@@ -26,6 +26,8 @@ from dfs.monitor.replicas import TIMEOUT, best_replicas
 from dfs.monitor.report import VolumeSummary
 from dfs.monitor.volume_states import write_obstacle
 from dfs.monitor.volumes import VolumeTracker
+from dfs.rpc import calls
+from dfs.wire.methods import hints_rpc
 
 AVAILABILITY, DATA, UNKNOWN = "availability", "data", "unknown"
 
@@ -124,7 +126,7 @@ async def _undelivered_keys(
         name = m.name_of(number)
         address = m.address(METADATA, number)
         try:
-            (targets,), _ = await cluster.rpc.call(address, "hints.list", timeout=TIMEOUT)
+            hints, _ = await calls.call(cluster.rpc, address, hints_rpc.LIST, (), timeout=TIMEOUT)
         except DfsError as e:
             found.append(StopObjection(UNKNOWN, "cluster", f"hints of {name} not checked: {e}"))
             continue
@@ -132,7 +134,9 @@ async def _undelivered_keys(
         rows = (row for p in m.written_to(METADATA, number) for row in m.write_sets(METADATA, p))
         peers = {peer for row in rows for peer in row}
         # `count` is the number of undelivered hints. A `dirty` node waits for anti-entropy.
-        behind = [x["node"] for x in targets if x["count"] or (x["dirty"] and x["node"] in peers)]
+        behind = [
+            x["node"] for x in hints.targets if x["count"] or (x["dirty"] and x["node"] in peers)
+        ]
         if behind:
             text = (
                 f"{name} has key-value writes that have not reached "
@@ -142,7 +146,7 @@ async def _undelivered_keys(
     return found
 
 
-def _processes(seen: ClusterObservation, gone: set[DaemonKey]) -> set[tuple[object, ...]]:
+def _processes(seen: ClusterObservation, gone: set[DaemonKey]) -> set[tuple[int, str, int | None]]:
     """Identify the working daemons that stay. `run` changes when a chunkserver restarts."""
     staying = seen.availability().working - gone
     return {

@@ -10,7 +10,7 @@ forced recoveries of the cluster. A volume's *links* connect it with mirrors and
 from collections import defaultdict
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -19,18 +19,20 @@ from dfs.client import states
 from dfs.client.connect import Cluster
 from dfs.client.registry import CREATED, SEALED_KEY, Registry, VolumeInfo
 from dfs.client.volumes.links import VolumeLinks
-from dfs.client.volumes.usage import BATCH, VolumeUsage, decode_usage
+from dfs.client.volumes.usage import BATCH, decode_usage
 from dfs.cluster.eras import era_of
 from dfs.cluster.map import CHUNK
 from dfs.errors import DfsError, NotHome, VolumeDeleted, VolumeNotFound, from_wire
 from dfs.geo.reports import ReportReader
 from dfs.monitor.replicas import TIMEOUT, ReplicaPosition, peek
 from dfs.monitor.report import ClientActivity, PeerState, VolumeSummary
+from dfs.rpc import calls
 from dfs.volume import retention
 from dfs.volume.history_budget import BUDGET
 from dfs.volume.parameters import stored_problems
 from dfs.volume.retention import EarlyExpiryRecord
 from dfs.wire.geo_report import MIRROR, SESSION_NAME, SOURCE, GeoReport
+from dfs.wire.methods import volume_rpc
 
 if TYPE_CHECKING:
     from dfs.client.session.view.fixed import FixedSession
@@ -128,34 +130,48 @@ class VolumeTracker:
     ) -> None:
         for start in range(0, len(keys), BATCH):
             batch = tuple(keys[start : start + BATCH])
+            request = volume_rpc.VolumesRequest(volumes=batch)
             try:
-                (rows,), _ = await self._cluster.rpc.call(
-                    address, "vol.summaries", (batch,), timeout=TIMEOUT
+                reply, _ = await calls.call(
+                    self._cluster.rpc, address, volume_rpc.SUMMARIES, request, timeout=TIMEOUT
                 )
             except DfsError as e:
                 failures[replicas[batch[0]].node] = e
                 return
-            for key, (values, sessions, error) in zip(batch, rows, strict=True):
-                volume = self._volumes[key]
-                position = replicas[key]
-                usage = from_wire(*error) if error else decode_usage(*values)
-                if isinstance(usage, VolumeUsage):
-                    volume.bytes, volume.inodes, volume.quota_bytes, volume.quota_inodes, _ = usage
-                    self.directory_quotas.pop(key, None)
-                    # The optional sixth value has the encoded directory quotas.
-                    if len(values) > 5 and values[5]:
-                        self.directory_quotas[key] = values[5]
-                    scheme = scheme_in(usage.copies)
-                    # A stripe with m parity fragments survives as many losses as m + 1 replicas.
-                    volume.copies = scheme.m + 1 if scheme else usage.copies or self._copies
-                    volume.erasure = str(scheme) if scheme else None
-                    volume.seq = position.seq
-                    volume.leader = position.node if position.is_leader else ""
-                    volume.clients = _clients(sessions)
-                    if not sessions:
-                        self._idle[key] = position
-                elif not isinstance(usage, VolumeDeleted | NotHome):  # it is just leaving the node
-                    failures[volume.name] = usage
+            for key, summary in zip(batch, reply.volumes, strict=True):
+                error = self._note_usage(key, summary, replicas[key])
+                # With these two errors, the volume is just leaving the node.
+                if error is not None and not isinstance(error, VolumeDeleted | NotHome):
+                    failures[self._volumes[key].name] = error
+
+    def _note_usage(
+        self, key: bytes, summary: volume_rpc.ReplicaSummary, position: ReplicaPosition
+    ) -> DfsError | None:
+        """Update a volume from a replica's summary, or return the error that prevents that."""
+        if summary.error:
+            return from_wire(*summary.error)
+        stored = volume_rpc.USAGE.reply.decode(summary.usage)
+        usage = decode_usage(*stored)
+        if isinstance(usage, DfsError):
+            return usage
+        volume = self._volumes[key]
+        volume.bytes = usage.bytes
+        volume.inodes = usage.inodes
+        volume.quota_bytes = usage.quota_bytes
+        volume.quota_inodes = usage.quota_inodes
+        self.directory_quotas.pop(key, None)
+        if stored.directory_quotas:
+            self.directory_quotas[key] = stored.directory_quotas
+        scheme = scheme_in(usage.copies)
+        # A stripe with m parity fragments survives as many losses as m + 1 replicas.
+        volume.copies = scheme.m + 1 if scheme else usage.copies or self._copies
+        volume.erasure = str(scheme) if scheme else None
+        volume.seq = position.seq
+        volume.leader = position.node if position.is_leader else ""
+        volume.clients = _clients(summary.sessions)
+        if not summary.sessions:
+            self._idle[key] = position
+        return None
 
     async def _read_links(self, key: bytes, limit: trio.CapacityLimiter) -> None:
         volume = self._volumes[key]
@@ -183,11 +199,11 @@ def _note_claim(volume: VolumeSummary, info: VolumeInfo, snapshots: list[states.
     )
 
 
-def _clients(sessions: tuple[tuple[Any, ...], ...]) -> list[ClientActivity]:
+def _clients(sessions: tuple[volume_rpc.SummarizedSession, ...]) -> list[ClientActivity]:
     return [
-        ClientActivity(sid, name, mode, silent, has_lease, commits)
-        for sid, name, mode, silent, has_lease, commits in sessions
-        if silent is not None and silent <= SESSION_TIMEOUT and name != SESSION_NAME
+        ClientActivity(s.sid, s.name, s.mode, s.idle, s.has_write_lease, s.transactions)
+        for s in sessions
+        if s.idle is not None and s.idle <= SESSION_TIMEOUT and s.name != SESSION_NAME
     ]
 
 

@@ -23,8 +23,10 @@ from dfs.client.diagnosis import reached
 from dfs.cluster.address import is_local
 from dfs.cluster.map import ClusterNode
 from dfs.errors import ConfigError, DfsError, Forbidden, UnknownMethod, Unreachable
+from dfs.rpc import calls
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.system.usertext import trim
+from dfs.wire.methods import auth_rpc
 
 LIFETIME = 3600.0  # seconds
 TIMEOUT = 10.0
@@ -74,18 +76,23 @@ async def invite(
     failure: DfsError = Unreachable("the cluster has no other metadata node")
     for address in sorted(others, key=is_local):
         try:
-            (certificate,), _ = await cluster.rpc.call(address, "auth.authority", timeout=TIMEOUT)
-            if not certificate:
+            authority, _ = await calls.call(
+                cluster.rpc, address, auth_rpc.AUTHORITY, (), timeout=TIMEOUT
+            )
+            if not authority.certificate:
                 return None
-            (token,), _ = await cluster.rpc.call(
-                address, "auth.invite", (node.node_id, seconds), timeout=TIMEOUT
+            request = auth_rpc.AuthInviteRequest(node.node_id, seconds)
+            issued, _ = await calls.call(
+                cluster.rpc, address, auth_rpc.INVITE, request, timeout=TIMEOUT
             )
         except UnknownMethod:
             unknown = True  # the node runs an older release
         except DfsError as e:
             failure = e
         else:
-            return Invitation(address, known.cluster_id, digest(certificate)[:_PART], token)
+            return Invitation(
+                address, known.cluster_id, digest(authority.certificate)[:_PART], issued.token
+            )
     if unknown:
         return None
     raise failure
@@ -113,18 +120,17 @@ async def accept(invitation: Invitation) -> NodeCredentials:
     """Exchange an invitation for credentials, which uses it up. Raises `DfsError`."""
     address = invitation.address
     async with _asking(invitation, GuestCredential()) as rpc:
-        (certificate,), _ = await rpc.call(address, "auth.authority", timeout=TIMEOUT)
-    if digest(certificate)[:_PART] != invitation.authority:
+        authority, _ = await calls.call(rpc, address, auth_rpc.AUTHORITY, (), timeout=TIMEOUT)
+    if digest(authority.certificate)[:_PART] != invitation.authority:
         raise Forbidden(
             f"the server at {address} is not the one that issued the invitation: check that the "
             "address still belongs to the cluster"
         )
     private, public = new_key()
-    async with _asking(invitation, GuestCredential(certificate.decode())) as rpc:
-        (certificates, key), _ = await rpc.call(
-            address, "auth.join", (invitation.token, public), timeout=TIMEOUT
-        )
-    return NodeCredentials(private + certificates, key)
+    async with _asking(invitation, GuestCredential(authority.certificate.decode())) as rpc:
+        request = auth_rpc.AuthJoinRequest(invitation.token, public_key=public)
+        joined, _ = await calls.call(rpc, address, auth_rpc.JOIN, request, timeout=TIMEOUT)
+    return NodeCredentials(private + joined.certificates, joined.authority)
 
 
 @contextlib.asynccontextmanager

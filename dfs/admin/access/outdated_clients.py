@@ -13,6 +13,8 @@ from dfs.cluster.address import is_nowhere
 from dfs.cluster.map import ROLES
 from dfs.errors import ConfigError, DeadlineExceeded, InUse, UnknownMethod, Unreachable
 from dfs.mounts.mount_users import summarize
+from dfs.rpc import calls
+from dfs.wire.methods import auth_rpc
 
 log = logging.getLogger(__name__)
 
@@ -51,12 +53,13 @@ async def _disconnect_outdated(cluster: Cluster, new: PeerIdentity, timeout: flo
     known = cluster.get_map()
     clients: set[str] = set()
     answered = False
+    request = auth_rpc.AuthOutdatedRequest(new.kind, new.name)
     for node, role in product(known.nodes, ROLES):  # in turn, so that each client keeps a quorum
         if not (address := node.address(role)) or is_nowhere(address):
             continue
         try:
-            (names,), _ = await cluster.rpc.call(
-                address, "auth.outdated", tuple(new), timeout=timeout
+            reply, _ = await calls.call(
+                cluster.rpc, address, auth_rpc.OUTDATED, request, timeout=timeout
             )
         except UnknownMethod as e:  # COMPAT(0.5)
             raise ConfigError(f"node {node.name} cannot list its clients: upgrade it first") from e
@@ -64,8 +67,8 @@ async def _disconnect_outdated(cluster: Cluster, new: PeerIdentity, timeout: flo
             log.warning("node %s does not list its clients: %s", node.name, e)
             continue
         answered = True
-        clients.update(re.sub(r":\d+$", "", name) for name in names)
-        if names:
+        clients.update(re.sub(r":\d+$", "", name) for name in reply.peers)
+        if reply.peers:
             await trio.sleep(DAEMON_PAUSE)
     if not answered:
         raise Unreachable("no daemon lists its clients, so nothing is revoked: see `dfs health`")

@@ -19,7 +19,7 @@ import trio
 
 from dfs.admin.access.node_credentials import NodeCredentials, subject_of
 from dfs.admin.access.outdated_clients import wait_for_clients
-from dfs.admin.access.users import portable_credential_file, request_credential
+from dfs.admin.access.users import new_operator_credential, portable_credential_file
 from dfs.admin.membership.members import membership
 from dfs.auth.credentials import OPERATOR
 from dfs.base.hashing import digest
@@ -63,7 +63,7 @@ async def rotate(
     async with membership(file, timeout) as (cluster, members):
         known = await members.newest()
         new = _mark_of(known.operators) + secrets.token_bytes(_ID_SIZE - _MARK_SIZE)
-        made = await request_credential(cluster, "auth.operator", new, timeout)
+        made = await new_operator_credential(cluster, new, timeout)
         while True:
             try:
                 await members.propose(known.with_operators({*known.operators, new}), NOTE)

@@ -35,6 +35,8 @@ from dfs.errors import (
     UnknownMethod,
     Unreachable,
 )
+from dfs.rpc import calls
+from dfs.wire.methods import auth_rpc, node_rpc
 
 log = logging.getLogger(__name__)
 
@@ -66,11 +68,14 @@ async def begin(file: Path) -> None:
             name = f"{node.name} {role}"
             with _explaining(name):
                 try:
-                    (public,), _ = await cluster.rpc.call(address, "auth.key", timeout=TIMEOUT)
+                    key, _ = await calls.call(
+                        cluster.rpc, address, auth_rpc.KEY, (), timeout=TIMEOUT
+                    )
                 except AlreadyExists:
                     continue
-                certificates = made.certify(public, PeerIdentity(NODE, node.node_id.hex()).uri())
-                await cluster.rpc.call(address, "auth.adopt", (certificates,), timeout=TIMEOUT)
+                identity = PeerIdentity(NODE, node.node_id.hex())
+                adopt = auth_rpc.AuthAdoptRequest(made.certify(key.public_key, identity.uri()))
+                await calls.call(cluster.rpc, address, auth_rpc.ADOPT, adopt, timeout=TIMEOUT)
             await _restarted(cluster, address, name, lenient=True)
             await _let_clients_reconnect(role)
             log.info(f"{name} has a credential")
@@ -79,11 +84,12 @@ async def begin(file: Path) -> None:
         replace_file(place / LENIENT, b"Plain connections are made as long as this file is here.\n")
         replace_file(place / FILE, made.credential(operator.uri()), secret=True)
     async with _cluster(file) as cluster:  # encrypted now
+        keep = auth_rpc.AuthKeepRequest(authority=made.pem)
         for node in cluster.get_map().nodes:
             if node.metadata_addr:
                 with _explaining(f"{node.name} metadata"):
-                    await cluster.rpc.call(
-                        node.metadata_addr, "auth.keep", (made.pem,), timeout=TIMEOUT
+                    await calls.call(
+                        cluster.rpc, node.metadata_addr, auth_rpc.KEEP, keep, timeout=TIMEOUT
                     )
     (place / authority.FILE).unlink(missing_ok=True)
     log.info(
@@ -112,7 +118,7 @@ async def finish(file: Path) -> None:
             )
         for node, role, address in daemons:
             with _explaining(f"{node.name} {role}"):
-                await cluster.rpc.call(address, "auth.strict", timeout=TIMEOUT)
+                await calls.call(cluster.rpc, address, auth_rpc.STRICT, (), timeout=TIMEOUT)
             await _restarted(cluster, address, f"{node.name} {role}", lenient=False)
             await _let_clients_reconnect(role)
     if (file.parent / LENIENT).exists():
@@ -155,8 +161,8 @@ async def _states(cluster: Cluster) -> dict[str, bool | None]:
     found = {}
     for node, role, address in _daemons(cluster):
         with _explaining(name := f"{node.name} {role}"):
-            (status,), _ = await cluster.rpc.call(address, "node.status", timeout=TIMEOUT)
-            found[name] = status.get("lenient")
+            reply, _ = await calls.call(cluster.rpc, address, node_rpc.STATUS, (), timeout=TIMEOUT)
+            found[name] = reply.status.get("lenient")
     return found
 
 
@@ -164,8 +170,8 @@ async def _plain(cluster: Cluster) -> set[str]:
     """Return the remote clients that are connected without a credential."""
     found: set[str] = set()
     for *_, address in _daemons(cluster):
-        (plain,), _ = await cluster.rpc.call(address, "auth.plain", timeout=TIMEOUT)
-        found.update(plain)
+        plain, _ = await calls.call(cluster.rpc, address, auth_rpc.PLAIN, (), timeout=TIMEOUT)
+        found.update(plain.peers)
     return found
 
 
@@ -185,10 +191,10 @@ async def _authority(cluster: Cluster, place: Path, *, begun: bool) -> Certifica
     for node in cluster.get_map().nodes:
         if node.metadata_addr:
             with _explaining(f"{node.name} metadata"):
-                (certificate,), _ = await cluster.rpc.call(
-                    node.metadata_addr, "auth.authority", timeout=TIMEOUT
+                reply, _ = await calls.call(
+                    cluster.rpc, node.metadata_addr, auth_rpc.AUTHORITY, (), timeout=TIMEOUT
                 )
-            if certificate:
+            if reply.certificate:
                 return None
     if begun:
         raise ConfigError(
@@ -211,13 +217,15 @@ async def _restarted(cluster: Cluster, address: str, name: str, *, lenient: bool
         while True:
             await trio.sleep(_POLL)
             try:
-                (status,), _ = await cluster.rpc.call(address, "node.status", timeout=TIMEOUT)
+                reply, _ = await calls.call(
+                    cluster.rpc, address, node_rpc.STATUS, (), timeout=TIMEOUT
+                )
             except DfsError as e:
                 failure = e
             else:
-                if status.get("lenient") is lenient and not status["unhealthy"]:
+                if reply.status.get("lenient") is lenient and not reply.status["unhealthy"]:
                     return
-                failure = DfsError(status["unhealthy"] or "it has not restarted yet")
+                failure = DfsError(reply.status["unhealthy"] or "it has not restarted yet")
     raise DfsError(
         f"{name} did not come back after its restart: {failure}; see its log for the cause"
     )

@@ -14,6 +14,7 @@ import os
 import secrets
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import trio
@@ -31,6 +32,9 @@ from dfs.client.opening import registry
 from dfs.cluster.address import is_local
 from dfs.cluster.map import ClusterMap
 from dfs.errors import AlreadyExists, DfsError, InUse, InvalidArgument, NotFound, Unreachable
+from dfs.rpc import calls
+from dfs.wire.method import Method, RequestT, by_name
+from dfs.wire.methods import auth_rpc
 
 _ID = 8  # bytes
 
@@ -252,12 +256,36 @@ class UserAdmin:
 
     async def _file(self, name: str, credential: bytes) -> bytes:
         who = f"{name}/{credential.hex()}"
-        made = await request_credential(self._cluster, "auth.certify", who, self._timeout)
+        made = await new_user_credential(self._cluster, who, self._timeout)
         return portable_credential_file(self._cluster.get_map(), made)
+
+
+async def new_user_credential(cluster: Cluster, name: str, timeout: float) -> bytes:
+    """Return a new key and its certificates for USER/CREDENTIAL_ID; raises `DfsError`."""
+    request = partial(auth_rpc.AuthCertifyRequest, name)
+    return await _certify_new_key(cluster, auth_rpc.CERTIFY, request, timeout)
+
+
+async def new_operator_credential(cluster: Cluster, operator_id: bytes, timeout: float) -> bytes:
+    """Return a new key and its certificates for an operator; raises `DfsError`."""
+    request = partial(auth_rpc.AuthOperatorRequest, operator_id)
+    return await _certify_new_key(cluster, auth_rpc.CERTIFY_OPERATOR, request, timeout)
 
 
 async def request_credential(
     cluster: Cluster, method: str, who: str | bytes, timeout: float
+) -> bytes:
+    """COMPAT(0.5): one of the two functions above, selected by the name of its RPC method."""
+    named = by_name(method)
+    named.reply = auth_rpc.CERTIFY.reply
+    return await _certify_new_key(cluster, named, lambda public: (who, public), timeout)
+
+
+async def _certify_new_key(
+    cluster: Cluster,
+    method: Method[RequestT, auth_rpc.AuthCertificatesReply],
+    request_for: Callable[[bytes], RequestT],
+    timeout: float,
 ) -> bytes:
     """A new key and its certificates, PEM, from a metadata node; raises `DfsError`."""
     private, public = new_key()
@@ -266,13 +294,13 @@ async def request_credential(
         if not node.metadata_addr:
             continue
         try:
-            (certificates,), _ = await cluster.rpc.call(
-                node.metadata_addr, method, (who, public), timeout=timeout
+            reply, _ = await calls.call(
+                cluster.rpc, node.metadata_addr, method, request_for(public), timeout=timeout
             )
         except Unreachable as e:
             failure = e
         else:
-            return private + bytes(certificates)
+            return private + reply.certificates
     raise failure
 
 

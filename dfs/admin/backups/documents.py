@@ -13,11 +13,15 @@ Version 3 is that of a catalog with a partial backup.
 import json
 from dataclasses import asdict, fields, is_dataclass
 from types import UnionType
-from typing import Any, TypeVar, get_args, get_origin
+from typing import TYPE_CHECKING, Any, TypeVar, get_args, get_origin
 
 from blake3 import blake3
 
 from dfs.errors import Corrupt, InvalidArgument, WrongVersion
+
+if TYPE_CHECKING:
+    from _typeshed import DataclassInstance
+
 
 T = TypeVar("T")
 VERSION, CLUSTER_VERSION, PARTIAL_VERSION = 1, 2, 3
@@ -26,7 +30,7 @@ CHECK_EVERY = 30 * 86400  # seconds, by default
 _OPTIONAL = {"volumes": (), "lost": (), "check_every": CHECK_EVERY, "checked": 0, "damage": ""}
 
 
-def encode(kind: str, value: Any) -> bytes:
+def encode(kind: str, value: "DataclassInstance") -> bytes:
     """Encode a dataclass of strings, integers, tuples, optional values and other dataclasses."""
     content = asdict(
         value, dict_factory=lambda pairs: dict(p for p in pairs if p not in _OPTIONAL.items())
@@ -59,7 +63,7 @@ def decode(kind: str, cls: type[T], data: bytes, name: str) -> T:
     return value
 
 
-def _version_of(content: Any) -> int:
+def _version_of(content: object) -> int:
     if not isinstance(content, dict):
         return VERSION
     if content.get("volume") == ALL_VOLUMES:
@@ -69,11 +73,11 @@ def _version_of(content: Any) -> int:
     return PARTIAL_VERSION if partial else VERSION
 
 
-def _checksum(content: Any) -> str:
+def _checksum(content: object) -> str:
     return blake3(json.dumps(content, sort_keys=True, separators=(",", ":")).encode()).hexdigest()
 
 
-def _typed(wanted: Any, value: Any) -> Any:
+def _typed(wanted: object, value: Any) -> Any:
     """Convert a JSON value to the annotated type. Raises `TypeError` or `KeyError`."""
     if type(value) is wanted:
         return value

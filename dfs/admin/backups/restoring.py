@@ -5,10 +5,9 @@ that name therefore never holds an intermediate state, and an existing volume is
 """
 
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any
 
 from dfs.admin.backups.age import AgeIdentities
 from dfs.admin.backups.catalog import Chain, StoredBackup
@@ -55,7 +54,7 @@ async def restore_chain(
     *,
     by: str = "",
     progress: ByteProgress = SILENT,
-    params: dict[str, Any] | None = None,
+    params: Mapping[str, object] | None = None,
     warn: Callable[[str], None] = log.warning,
     note_losses: Callable[[list[FileLoss]], Awaitable[None]] | None = None,
 ) -> None:

@@ -12,7 +12,7 @@ Release 0.4 and earlier wrote no spares.
 """
 
 from collections.abc import Iterator, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import trio
 import zstandard
@@ -30,6 +30,7 @@ MAGIC = b"DFSSPAR\x01"
 MAX_SIZE = 256 << 20  # bytes of a decompressed payload
 MAX_COPIED = 96  # bytes of an inline extent that costs no more than a reference to it
 _HASH = 16
+_InlineRow = tuple[bytes, None, int, int, bytes, int]
 
 
 class SpareItems(NamedTuple):
@@ -73,7 +74,7 @@ async def unseal(stored: bytes, identities: age.AgeIdentities | None, what: str)
 def of_stream(part: bytes) -> bytes:
     """Return the content of the spare for an intact part of a stream."""
     bodies = {}
-    rows = list[tuple[Any, ...]]()
+    rows = list[Change | _InlineRow]()
     for frame in frames_in(part):
         if frame is None:
             raise Corrupt("a part of the backup was damaged in memory")
@@ -84,7 +85,7 @@ def of_stream(part: bytes) -> bytes:
     return pack((bodies[HEAD], tuple(rows), bodies[END]))
 
 
-def _rows(part: bytes, at: int, changes: Sequence[Change]) -> Iterator[tuple[Any, ...]]:
+def _rows(part: bytes, at: int, changes: Sequence[Change]) -> Iterator[Change | _InlineRow]:
     for key, value in changes:
         if key[8] == items.EXTENT and value is not None and len(value) > MAX_COPIED:
             at = part.index(value, at)

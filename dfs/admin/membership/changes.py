@@ -343,7 +343,7 @@ async def _comparing(cluster: Cluster, newest: ClusterMap) -> list[str]:
         if waiting:
             name = newest.node(number).name
             found.append(
-                f"{name} is comparing {count(waiting, 'partition')} with the other replicas"
+                f"{name} is comparing {count(int(waiting), 'partition')} with the other replicas"
             )
     return found
 

@@ -5,7 +5,7 @@ import secrets
 import socket
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple, TypedDict, Unpack
 
 import trio
 
@@ -14,13 +14,15 @@ from dfs.admin.nodes import PING_TIMEOUT, statuses
 from dfs.base.formatting import count
 from dfs.client.connect import Cluster
 from dfs.client.diagnosis import grouped, reached, reason
-from dfs.client.membership import Membership
+from dfs.client.membership import Membership, SettingChanges
 from dfs.cluster.changes.edits import Add, Edit, NewNode, Replace, SetDomains, UnmeasuredNode
 from dfs.cluster.changes.lasting_usage import without_reclaimable
 from dfs.cluster.domains import common_domains, inherit_domains, split_hosts
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap, ClusterNode
 from dfs.cluster.settings import ClusterSettings
 from dfs.errors import ConfigError, DfsError, Unreachable
+from dfs.rpc import calls
+from dfs.wire.methods import map_rpc
 
 
 @contextlib.asynccontextmanager
@@ -30,7 +32,9 @@ async def membership(file: Path, timeout: float) -> AsyncIterator[tuple[Cluster,
         yield cluster, Membership(cluster, timeout=timeout)
 
 
-async def settings(file: Path, timeout: float, **changes: Any) -> ClusterSettings:
+async def settings(
+    file: Path, timeout: float, **changes: Unpack[SettingChanges]
+) -> ClusterSettings:
     """Apply `changes` to the cluster-wide settings, and return the result."""
     async with membership(file, timeout) as (_, members):
         return await members.settings(**changes)
@@ -162,10 +166,10 @@ async def change_blockers(cluster: Cluster) -> list[str]:
 
     async def ask(address: str) -> None:
         with contextlib.suppress(DfsError):  # an unresponsive voter does not drive the change
-            (_, _, reasons, drives), _ = await cluster.rpc.call(
-                address, "map.waiting", timeout=PING_TIMEOUT
+            reply, _ = await calls.call(
+                cluster.rpc, address, map_rpc.WAITING, (), timeout=PING_TIMEOUT
             )
-            found.append((drives, list(reasons)))
+            found.append((reply.drives, list(reply.reasons)))
 
     async with trio.open_nursery() as nursery:
         for number in newest.voters:
@@ -193,26 +197,63 @@ def describe_transition(cluster: ClusterMap) -> str:
     return "; ".join(parts)
 
 
-async def history(cluster: Cluster, newest: ClusterMap) -> Any:
+async def history(cluster: Cluster, newest: ClusterMap) -> tuple[map_rpc.MapHistoryEntry, ...]:
     """Return the recent maps from the first voter that answers. Raises `Unreachable`."""
     failures: list[tuple[str, str]] = []
     for number in newest.voters:
         address = newest.address(METADATA, number)
         try:
-            (entries,), _ = await cluster.rpc.call(address, "map.history", timeout=PING_TIMEOUT)
+            reply, _ = await calls.call(
+                cluster.rpc, address, map_rpc.HISTORY, (), timeout=PING_TIMEOUT
+            )
         except DfsError as e:
             failures.append((newest.node(number).name, reason(e, address)))
         else:
-            return entries
+            return reply.entries
     raise Unreachable(f"no voter returned the history of the cluster map: {grouped(failures)}")
 
 
-def history_as_json(entries: Any) -> list[dict[str, Any]]:
+class MapHistoryJson(TypedDict):
+    """A row of `dfs cluster map --history --json`."""
+
+    epoch: int
+    digest: bytes
+    time_ns: int
+    note: str
+
+
+class MapNodeJson(TypedDict):
+    """A member in the JSON form of a map."""
+
+    number: int
+    name: str
+    zone: str
+    rack: str
+    host: str
+    out: list[str]  # roles
+    addresses: dict[str, str]  # by role
+    partitions: dict[str, int]  # by role
+
+
+class MapJson(TypedDict):
+    """The output of `dfs cluster map --json`."""
+
+    epoch: int
+    digest: bytes
+    cluster_id: bytes
+    voters: list[str]
+    transition: str
+    nodes: list[MapNodeJson]
+    erasure: list[str]
+    banned: list[int]
+
+
+def history_as_json(entries: Sequence[tuple[int, bytes, int, str]]) -> list[MapHistoryJson]:
     """Return the JSON form of the result of `history`."""
     return [{"epoch": e, "digest": d, "time_ns": t, "note": n} for e, d, t, n in entries]
 
 
-def map_as_json(found: ClusterMap) -> dict[str, Any]:
+def map_as_json(found: ClusterMap) -> MapJson:
     """Return the JSON form of a map."""
     return {
         "epoch": found.epoch,
@@ -226,7 +267,7 @@ def map_as_json(found: ClusterMap) -> dict[str, Any]:
     }
 
 
-def _node_as_json(found: ClusterMap, node: ClusterNode) -> dict[str, Any]:
+def _node_as_json(found: ClusterMap, node: ClusterNode) -> MapNodeJson:
     return {
         "number": node.number,
         "name": node.name,

@@ -29,7 +29,9 @@ from dfs.disk.sharedfile import replace_file
 from dfs.env import Rpc
 from dfs.errors import ConfigError, DeadlineExceeded, DfsError, Unreachable, WrongCluster
 from dfs.metadata.journal.survey import JournalEnd, survey
+from dfs.rpc import calls
 from dfs.system.durable import sync_directory
+from dfs.wire.methods import map_rpc, node_rpc
 
 LOST_TIMEOUT = 5.0  # seconds of silence after which a daemon counts as lost
 _POLL = 0.1  # seconds
@@ -139,8 +141,10 @@ async def request_recovery(found: RecoveryPlan, timeout: float) -> None:
             while True:
                 with contextlib.suppress(Unreachable, DeadlineExceeded):  # it is restarting
                     address = found.node.metadata_addr
-                    (*_, epoch), _ = await rpc.call(address, "ping", timeout=PING_TIMEOUT)
-                    if epoch >= found.after.epoch:
+                    reply, _ = await calls.call(
+                        rpc, address, node_rpc.PING, (), timeout=PING_TIMEOUT
+                    )
+                    if reply.map_epoch >= found.after.epoch:
                         return
                 await trio.sleep(_POLL)
     raise DfsError(
@@ -184,8 +188,11 @@ async def _answering(rpc: Rpc, cluster: ClusterMap) -> set[Daemon]:
 async def _newest(rpc: Rpc, known: ClusterMap, answering: set[Daemon]) -> ClusterMap:
     maps = [known]
     for number, role in sorted(answering):
-        (encoded,), _ = await rpc.call(known.address(role, number), "map.get", timeout=LOST_TIMEOUT)
-        maps.append(ClusterMap.decode(encoded))
+        address = known.address(role, number)
+        reply, _ = await calls.call(
+            rpc, address, map_rpc.GET, map_rpc.MapGetRequest(), timeout=LOST_TIMEOUT
+        )
+        maps.append(ClusterMap.decode(reply.map))
     return max(maps, key=lambda m: m.epoch)
 
 

@@ -29,7 +29,7 @@ import secrets
 import unicodedata
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from dfs.admin.document import read_document
 from dfs.admin.local import check_name
@@ -166,7 +166,7 @@ def read_layout(path: Path) -> ClusterLayout:
     return ClusterLayout(nodes, params, paths)
 
 
-def _disks(where: str, listed: Any, node: ClusterNode) -> list[tuple[Path, float]]:
+def _disks(where: str, listed: object, node: ClusterNode) -> list[tuple[Path, float]]:
     """Return the path and weight of each disk of a node."""
     if listed is None:
         return []
@@ -201,7 +201,7 @@ def _with_domains(nodes: list[ClusterNode]) -> list[ClusterNode]:
     return filled
 
 
-def _params(where: str, fields: Any) -> ReplicationParams:
+def _params(where: str, fields: object) -> ReplicationParams:
     known = {field.name for field in dataclasses.fields(ReplicationParams)}
     if not isinstance(fields, dict) or set(fields) - known:
         raise ConfigError(f"{where} takes n, w, r and pw, not {_short(fields)}")
@@ -211,7 +211,7 @@ def _params(where: str, fields: Any) -> ReplicationParams:
     )
 
 
-def _node(path: Path, position: int, fields: Any) -> ClusterNode:
+def _node(path: Path, position: int, fields: object) -> ClusterNode:
     where = f"{path}, node {position}"
     if not isinstance(fields, dict) or not fields.get("name"):
         raise ConfigError(f"{where}: a node needs a name")
@@ -250,7 +250,7 @@ def _node(path: Path, position: int, fields: Any) -> ClusterNode:
     )
 
 
-def _text(where: str, value: Any) -> str:
+def _text(where: str, value: object) -> str:
     """Return a value as text, without surrounding blanks and in Unicode normal form C."""
     if isinstance(value, bool):
         raise ConfigError(f"{where} must be text, not {str(value).lower()}: put it in quotes")
@@ -259,7 +259,7 @@ def _text(where: str, value: Any) -> str:
     return unicodedata.normalize("NFC", str(value).strip())
 
 
-def _whole(where: str, value: Any) -> int:
+def _whole(where: str, value: object) -> int:
     text = _text(where, value)
     if "." in text:
         text = text.rstrip("0").removesuffix(".")  # a spreadsheet writes 3.0
@@ -268,7 +268,7 @@ def _whole(where: str, value: Any) -> int:
     return int(text)
 
 
-def _weight(where: str, value: Any) -> float:
+def _weight(where: str, value: object) -> float:
     text = _text(where, value)
     try:
         weight = float("nan" if "_" in text else text)
@@ -294,6 +294,6 @@ def _words(names: set[str]) -> str:
     return ", ".join(sorted(map(str, names)))
 
 
-def _short(value: Any) -> str:
+def _short(value: object) -> str:
     text = repr(value)
     return text if len(text) <= SHOWN else f"{text[:SHOWN]}..."

@@ -24,7 +24,7 @@ import secrets
 import socket
 from collections.abc import AsyncIterator, Callable, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import trio
 
@@ -62,6 +62,7 @@ from dfs.cluster.sizing import differs, weight_by_size
 from dfs.disk.sharedfile import replace_file
 from dfs.errors import ConfigError, StaleEpoch
 from dfs.system.vfs.mountinfo import canonical
+from dfs.wire.reports.node_status import NodeStatus
 
 log = logging.getLogger(__name__)
 
@@ -284,7 +285,7 @@ class LocalDisks:
         trial = trial and isinstance(self._host, DirectoryHost)
         await self._host.check(paths, mounted=not (trial or allow_directory))
 
-    async def _statuses(self) -> dict[int, dict[str, Any]]:
+    async def _statuses(self) -> dict[int, NodeStatus]:
         """The status of each chunkserver that answers, by its number."""
         answers = await statuses(self._cluster.rpc, self._cluster.get_map())
         return {n: x for (n, role), x in answers.items() if role == CHUNK and isinstance(x, dict)}
@@ -447,7 +448,7 @@ class LocalDisks:
         return newest
 
 
-def _has_failed(status: dict[str, Any] | None) -> bool:
+def _has_failed(status: NodeStatus | None) -> bool:
     """Whether a chunkserver reports a failed disk, or has not answered (None)."""
     return status is None or "DISK_FAILED" in dict(status.get("problems", ()))
 

@@ -10,6 +10,8 @@ from dfs.client.cluster.stranded_fragments import PAGE
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Rpc
 from dfs.errors import DeadlineExceeded, DfsError, Unreachable
+from dfs.rpc import calls
+from dfs.wire.methods import chunk_rpc
 
 TIMEOUT = 10.0  # seconds for one request
 READS = 8  # in parallel; the disk hangs if none of them is answered
@@ -20,38 +22,43 @@ async def supplies_last_copy(rpc: Rpc, m: ClusterMap, number: int, others: Colle
     address = m.address(CHUNK, number)
     after = b""
     while True:
+        request = chunk_rpc.ChunkListRequest(after_id=after, limit=PAGE)
         try:
-            (page,), _ = await rpc.call(address, "chunk.list", (after, PAGE), timeout=TIMEOUT)
+            page, _ = await calls.call(rpc, address, chunk_rpc.LIST, request, timeout=TIMEOUT)
         except DfsError:  # No other server can list its chunks either.
             return False
-        ids = tuple(chunk_id for chunk_id, *_ in page)
+        ids = tuple(chunk_id for chunk_id, *_ in page.chunks)
         for other in sorted(others):
             with contextlib.suppress(DfsError):  # Its copies then do not count.
-                (_, places), _ = await rpc.call(
-                    m.address(CHUNK, other), "chunk.locate", (ids,), timeout=TIMEOUT
+                locate = chunk_rpc.ChunkLocateRequest(chunk_ids=ids)
+                located, _ = await calls.call(
+                    rpc, m.address(CHUNK, other), chunk_rpc.LOCATE, locate, timeout=TIMEOUT
                 )
-                ids = tuple(x for x, place in zip(ids, places, strict=True) if place is None)
+                ids = tuple(
+                    x for x, place in zip(ids, located.places, strict=True) if place is None
+                )
         for start in range(0, len(ids), READS):
             results = await _verify(rpc, address, ids[start : start + READS])
             if replica_check.GOOD in results:
                 return True
             if sum(isinstance(x, DeadlineExceeded | Unreachable) for x in results) == READS:
                 return False
-        if len(page) < PAGE:
+        if len(page.chunks) < PAGE:
             return False
-        after = page[-1][0]
+        after, *_ = page.chunks[-1]
 
 
 async def _verify(rpc: Rpc, address: str, ids: Sequence[bytes]) -> list[str | DfsError]:
     results: list[str | DfsError] = []
 
     async def verify(chunk_id: bytes) -> None:
+        request = chunk_rpc.ChunkReportRequest(chunk_id)
         try:
-            (state,), _ = await rpc.call(address, "chunk.report", (chunk_id,), timeout=TIMEOUT)
+            reply, _ = await calls.call(rpc, address, chunk_rpc.REPORT, request, timeout=TIMEOUT)
         except DfsError as e:
             results.append(e)
         else:
-            results.append(state)
+            results.append(reply.action)
 
     async with trio.open_nursery() as nursery:
         for chunk_id in ids:

@@ -6,9 +6,11 @@ largest number of a stripe's fragments in one failure domain of each kind, such 
 """
 
 from collections.abc import Mapping
-from typing import Any
 
 from dfs.admin.nodes import statuses
+from dfs.admin.status_report import (
+    StatusScheme,
+)
 from dfs.base.formatting import count
 from dfs.base.hashing import PARTITIONS
 from dfs.base.ids import Scheme, scheme_in
@@ -22,16 +24,17 @@ from dfs.cluster.erasure.stripe_domains import DomainTree
 from dfs.cluster.erasure.stripe_safety import spare_fragments
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.errors import DfsError, InUse
+from dfs.wire.reports.node_status import NodeStatus
 
-_Answers = Mapping[tuple[int, str], dict[str, Any] | DfsError]
+_Answers = Mapping[tuple[int, str], NodeStatus | DfsError]
 
 
-def stored_schemes(status: Mapping[str, Any]) -> set[Scheme]:
+def stored_schemes(status: NodeStatus) -> set[Scheme]:
     """The schemes of which a chunkserver with this `node.status` has fragments."""
     return set(filter(None, map(scheme_in, status.get("copies", ()))))
 
 
-def scheme_states(m: ClusterMap, answers: _Answers) -> list[dict[str, Any]]:
+def scheme_states(m: ClusterMap, answers: _Answers) -> list[StatusScheme]:
     """The JSON form of each enabled scheme, given the daemons' status by (number, role).
 
     `spare` is the number of further chunkservers that may fail. It counts servers, so it does not
@@ -42,7 +45,7 @@ def scheme_states(m: ClusterMap, answers: _Answers) -> list[dict[str, Any]]:
     filling = {
         x for x, a in up.items() if a.get("incomplete") or a.get("map_epoch", m.epoch) < m.epoch
     }
-    states = []
+    states: list[StatusScheme] = []
     for table in m.stripes:
         # `spare` counts the partitions by how many more fragments they can lose: m if all are
         # available, and below 0 if they are unreadable.
@@ -62,7 +65,7 @@ def scheme_states(m: ClusterMap, answers: _Answers) -> list[dict[str, Any]]:
     return states
 
 
-def describe_scheme(state: Mapping[str, Any]) -> str:
+def describe_scheme(state: StatusScheme) -> str:
     """Say what an entry of `scheme_states` means for the data."""
     if lost := state["partitions_unreadable"]:
         return f"{lost} of {PARTITIONS} partitions have too few fragments to be read"

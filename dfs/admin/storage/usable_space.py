@@ -3,16 +3,20 @@
 from collections import Counter
 from collections.abc import Mapping
 from itertools import chain
-from typing import Any
 
+from dfs.admin.status_report import (
+    StatusCapacity,
+    StatusUsableSpace,
+)
 from dfs.base.hashing import PARTITIONS
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.cluster.node import Table
+from dfs.wire.reports.node_status import NodeStatus
 
-_Statuses = Mapping[int, Mapping[str, Any]]
+_Statuses = Mapping[int, NodeStatus]
 
 
-def usable_space(m: ClusterMap, servers: _Statuses) -> dict[str, Any]:
+def usable_space(m: ClusterMap, servers: _Statuses) -> StatusCapacity:
     """The field `capacity` of the cluster's status, from that of each working chunkserver."""
     disks = {number: status for number, status in servers.items() if "disk_total" in status}
     copies = m.copies(CHUNK)
@@ -27,7 +31,7 @@ def usable_space(m: ClusterMap, servers: _Statuses) -> dict[str, Any]:
     }
 
 
-def _usable(name: str, rows: Table, k: int, disks: _Statuses) -> dict[str, Any]:
+def _usable(name: str, rows: Table, k: int, disks: _Statuses) -> StatusUsableSpace:
     """Each disk gets a fixed share of all data, so the disk that fills first sets the limit."""
     total = []
     free = []

@@ -2,9 +2,9 @@
 
 import tempfile
 import time
-from collections.abc import Container
+from collections.abc import Awaitable, Callable, Container
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, TypedDict
 
 import click
 
@@ -14,6 +14,7 @@ from dfs.cli.access.rotation_options import wait_for_clients_option
 from dfs.cli.common.completion import user_names, volume_grants, volume_names
 from dfs.cli.common.invocation import (
     JsonObject,
+    T,
     cluster_file,
     cluster_option,
     echo_json,
@@ -28,9 +29,23 @@ from dfs.cli.common.units import duration
 from dfs.errors import DfsError
 
 if TYPE_CHECKING:
+    from dfs.admin.access.users import UserAdmin
     from dfs.auth.grants import Grants
 
 HISTORY = "+history"
+
+
+class UserJson(TypedDict):
+    """A user in `dfs user list --json`."""
+
+    name: str
+    admin: bool
+    until: int  # ns; 0 means never
+    volumes: dict[str, str]  # name -> "ro" or "rw"
+    history: list[str]
+    deleted_volumes: dict[str, str]
+    keys: list[str]
+    read_keys: list[str]
 
 
 @click.group(cls=CommandGroup)
@@ -93,12 +108,12 @@ def _expiry(expires: float | None) -> int:
     return time.time_ns() + round(expires * 1e9) if expires else 0
 
 
-def _admin(cluster_path: str | None, method: str, *args: Any, **kw: Any) -> Any:
+def _admin(cluster_path: str | None, operation: Callable[["UserAdmin"], Awaitable[T]]) -> T:
     from dfs.admin.access.users import users
 
-    async def work() -> Any:
+    async def work() -> T:
         async with users(cluster_file(cluster_path), quorum_timeout()) as known:
-            return await getattr(known, method)(*args, **kw)
+            return await operation(known)
 
     return run_async(work)
 
@@ -127,7 +142,9 @@ def _deleted(cluster_path: str | None, *all_grants: "Grants") -> set[bytes]:
 
     granted = {volume for grants in all_grants for volume in grants.volumes}
     try:
-        existing: set[bytes] = _admin(cluster_path, "volume_ids") if granted else set()
+        existing: set[bytes] = (
+            _admin(cluster_path, lambda users: users.volume_ids()) if granted else set()
+        )
     except DfsError as e:
         warn(f"some of these volumes may have been deleted: {e}")
         return set()
@@ -208,14 +225,15 @@ def add(
     until = _expiry(expires)
     made = _admin(
         cluster_path,
-        "add",
-        name,
-        volumes.writes,
-        keys=keys,
-        read_keys=read_keys,
-        admin=admin,
-        until=until,
-        history=volumes.history,
+        lambda users: users.add(
+            name,
+            volumes.writes,
+            keys=keys,
+            read_keys=read_keys,
+            admin=admin,
+            until=until,
+            history=volumes.history,
+        ),
     )
     _write(path, made)
     for volume, writes in volumes.writes.items():
@@ -239,7 +257,7 @@ def list_(cluster_path: str | None, as_json: bool) -> None:
     A grant ends when its volume is deleted. A new volume with the same name must be granted
     again.
     """
-    found: dict[str, Grants] = _admin(cluster_path, "list")
+    found = _admin(cluster_path, lambda users: users.list())
     deleted = _deleted(cluster_path, *found.values())
     if as_json:
         echo_json([_as_json(name, grants, deleted) for name, grants in found.items()])
@@ -250,7 +268,7 @@ def list_(cluster_path: str | None, as_json: bool) -> None:
         click.echo(_line(name, grants, deleted))
 
 
-def _as_json(name: str, grants: "Grants", deleted: set[bytes]) -> dict[str, Any]:
+def _as_json(name: str, grants: "Grants", deleted: set[bytes]) -> UserJson:
     return {
         "name": name,
         "admin": grants.admin,
@@ -311,7 +329,8 @@ def grant(
         )
     until = None if expires is None else _expiry(expires)
     grants = _admin(
-        cluster_path, "grant", name, volumes.writes, keys, until, read_keys, volumes.history
+        cluster_path,
+        lambda users: users.grant(name, volumes.writes, keys, until, read_keys, volumes.history),
     )
     deleted = _deleted(cluster_path, grants)
     click.echo(_line(name, grants, deleted))
@@ -356,7 +375,7 @@ def delete(cluster_path: str | None, name: str) -> JsonObject:
 def _revoke(
     cluster_path: str | None, name: str, volumes: tuple[str, ...], keys: tuple[str, ...]
 ) -> JsonObject:
-    _admin(cluster_path, "revoke", name, volumes, keys)
+    _admin(cluster_path, lambda users: users.revoke(name, volumes, keys))
     what = count(len(volumes) + len(keys), "grant") if volumes or keys else "everything"
     click.echo(f"revoked {what} from {name}")
     return {"name": name, "volumes": volumes, "keys": keys, "deleted": not (volumes or keys)}
@@ -382,7 +401,10 @@ def rotate(cluster_path: str | None, output: Path | None, keep_old: bool, name: 
     path = output or Path(f"{name}.dfs")
     check_name(name)
     _check_writable(path)
-    _write(path, _admin(cluster_path, "begin_rotation" if keep_old else "rotate", name))
+    made = _admin(
+        cluster_path, lambda users: users.begin_rotation(name) if keep_old else users.rotate(name)
+    )
+    _write(path, made)
     return {"name": name, "file": str(path)}
 
 
@@ -398,7 +420,7 @@ def finish(cluster_path: str | None, wait: float, name: str) -> JsonObject:
     old credential at the end of the wait, the command names them and revokes nothing. Access keys
     (`dfs user key`) from before the rotation are revoked too, so replace them first.
     """
-    _admin(cluster_path, "finish_rotation", name, wait)
+    _admin(cluster_path, lambda users: users.finish_rotation(name, wait))
     click.echo(f"the old credential of {name} and its access keys are revoked")
     return {"name": name}
 
@@ -419,5 +441,5 @@ def reissue(cluster_path: str | None, output: Path | None, name: str) -> JsonObj
     path = output or Path(f"{name}.dfs")
     check_name(name)
     _check_writable(path)
-    _write(path, _admin(cluster_path, "reissue", name))
+    _write(path, _admin(cluster_path, lambda users: users.reissue(name)))
     return {"name": name, "file": str(path)}

@@ -1,6 +1,6 @@
 """`dfs cluster erasure`, which lists, enables and disables erasure coding schemes."""
 
-from typing import Any
+from typing import TYPE_CHECKING
 
 import click
 
@@ -14,6 +14,9 @@ from dfs.cli.common.invocation import (
     run_async,
 )
 from dfs.cli.volumes.volumeoptions import check_scheme
+
+if TYPE_CHECKING:
+    from dfs.admin.status_report import StatusScheme
 
 
 @click.command()
@@ -47,7 +50,7 @@ def erasure(
     file = cluster_file(cluster_path)
     timeout = quorum_timeout()
 
-    async def run() -> list[dict[str, Any]]:
+    async def run() -> "list[StatusScheme]":
         async with membership(file, timeout) as (cluster, members):
             if enable:
                 await enable_scheme(cluster, enable, timeout=timeout)

@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 import click
 
@@ -24,6 +24,12 @@ from dfs.cli.common.location import LOCATION, VolumeLocation, is_location
 from dfs.cli.common.spellings import CommandGroup
 from dfs.errors import InvalidArgument, NotFound
 
+if TYPE_CHECKING:
+    from dfs.admin.garbage_collection import ChunkExplanation, GcStatus
+    from dfs.client.connect import Cluster
+    from dfs.client.membership import SettingChanges
+
+
 MAX_EXPLAINED = 50  # chunks of a file that are explained
 
 
@@ -31,7 +37,7 @@ class _Rate(click.ParamType):  # type: ignore[type-arg]  # no generic in click 8
     name = "rate"
 
     def convert(
-        self, value: Any, param: click.Parameter | None, ctx: click.Context | None
+        self, value: str | float, param: click.Parameter | None, ctx: click.Context | None
     ) -> float:
         """Parse deletions per second; `unlimited` is 0."""
         if value == "unlimited":
@@ -69,7 +75,7 @@ def status(cluster_path: str | None, as_json: bool) -> None:
         click.echo(line)
 
 
-def _lines(found: dict[str, Any]) -> list[str]:
+def _lines(found: "GcStatus") -> list[str]:
     last = found["round"]
     lines = []
     if found["paused"]:
@@ -173,7 +179,7 @@ def rate(cluster_path: str | None, as_json: bool, rate: float | None) -> None:
     """
     from dfs.admin.membership.members import settings
 
-    changes = {} if rate is None else {"gc_rate": rate}
+    changes: SettingChanges = {} if rate is None else {"gc_rate": rate}
     found = run_async(
         partial(settings, cluster_file(cluster_path), quorum_timeout(), **changes)
     ).gc_rate
@@ -186,7 +192,9 @@ def rate(cluster_path: str | None, as_json: bool, rate: float | None) -> None:
 def _control(cluster_path: str | None, action: str, done: str) -> JsonObject:
     from dfs.admin.garbage_collection import pause_or_resume
 
-    unreachable = run_async(_call, cluster_file(cluster_path), pause_or_resume, action)
+    unreachable = run_async(
+        _call, cluster_file(cluster_path), partial(pause_or_resume, action=action)
+    )
     for name in unreachable:
         click.echo(f"{name} does not answer: repeat the command when it is back", err=True)
     click.echo(done)
@@ -248,20 +256,20 @@ def _prefix(digits: str) -> bytes:
     return prefix
 
 
-async def _call(file: Path, function: Callable[..., Awaitable[T]], *args: Any) -> T:
+async def _call(file: Path, function: Callable[["Cluster"], Awaitable[T]]) -> T:
     from dfs.admin.nodes import reach
 
     async with reach(file) as cluster:
-        return await function(cluster, *args)
+        return await function(cluster)
 
 
-async def _why(file: Path, prefixes: list[bytes]) -> list[dict[str, Any]]:
+async def _why(file: Path, prefixes: list[bytes]) -> "list[ChunkExplanation]":
     from dfs.admin.garbage_collection import explain
 
-    return await _call(file, explain, prefixes)
+    return await _call(file, partial(explain, prefixes=prefixes))
 
 
-async def _why_of(file: Path, place: VolumeLocation) -> list[dict[str, Any]]:
+async def _why_of(file: Path, place: VolumeLocation) -> "list[ChunkExplanation]":
     from dfs.cli.common.client import volume
     from dfs.cli.common.lookup import prefix_errors, stat_location
     from dfs.client.locations import first_chunks

@@ -2,7 +2,8 @@
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import TYPE_CHECKING, TypedDict, Unpack
 
 import click
 
@@ -21,8 +22,19 @@ from dfs.cli.common.spellings import CommandGroup
 from dfs.errors import ConfigError
 
 if TYPE_CHECKING:
+    from dfs.cli.cluster.membership_output import MakeEdits
     from dfs.cluster.changes.edits import Edit
     from dfs.cluster.map import ClusterMap, ClusterNode
+
+
+class _NodeOptions(TypedDict):
+    """The options that give the addresses and failure domains of a new node."""
+
+    metadata: str | None
+    chunk: str | None
+    zone: str | None
+    rack: str
+    host: str | None
 
 
 @click.group(cls=CommandGroup)
@@ -116,7 +128,10 @@ def _description(*, zone: str, rack: str, weight: str) -> Callable[[F], F]:
 )
 @click.argument("names", nargs=-1, required=True, metavar="NAME...")
 def add(
-    cluster_path: str | None, names: tuple[str, ...], weight: float | None, **given: Any
+    cluster_path: str | None,
+    names: tuple[str, ...],
+    weight: float | None,
+    **given: Unpack[_NodeOptions],
 ) -> JsonObject:
     """Stage the addition of new nodes.
 
@@ -134,13 +149,15 @@ def add(
     file = cluster_file(cluster_path)
     if len(names) > 1 and (given["metadata"] or given["chunk"]):
         raise ConfigError("add one node at a time when you give addresses")
-    given["by_size"] = weight is None
+    by_size = weight is None
 
     def make(cluster: "ClusterMap", staged: "Sequence[Edit]") -> "list[Edit]":
         edits: list[Edit] = []
         weights = replacement_weights(cluster, "") if weight is None else (weight, weight)
         for name in names:
-            new = new_node(file, cluster, [*staged, *edits], name, weights=weights, **given)
+            new = new_node(
+                file, cluster, [*staged, *edits], name, weights=weights, by_size=by_size, **given
+            )
             edits.append(Add(new))
         return edits
 
@@ -228,7 +245,7 @@ def replace(
     new: str,
     weight: float | None,
     same_name: bool,
-    **given: Any,
+    **given: Unpack[_NodeOptions],
 ) -> JsonObject:
     """Stage the replacement of node OLD by a new node NEW.
 
@@ -325,7 +342,12 @@ def weight(cluster_path: str | None, role: str, name: str, weight: float) -> Jso
 )
 @click.argument("names", nargs=-1, metavar="[NAME]...", shell_complete=node_names)
 def place(
-    cluster_path: str | None, by_host: bool, names: tuple[str, ...], **labels: str | None
+    cluster_path: str | None,
+    by_host: bool,
+    names: tuple[str, ...],
+    zone: str | None,
+    rack: str | None,
+    host: str | None,
 ) -> JsonObject:
     """Stage new failure domains (zone, rack, host) for nodes.
 
@@ -339,12 +361,14 @@ def place(
     from dfs.admin.membership.members import place_by_host
     from dfs.cluster.changes.edits import SetDomains
 
-    labelled = any(label is not None for label in labels.values())
+    labelled = any(label is not None for label in (zone, rack, host))
     file = cluster_file(cluster_path)
     if by_host and not (names or labelled):
         return _stage(file, lambda cluster, _staged: place_by_host(cluster))
     if names and labelled and not by_host:
-        return _stage(file, lambda *_: [SetDomains(name, **labels) for name in names])
+        return _stage(
+            file, lambda *_: [SetDomains(name, zone=zone, rack=rack, host=host) for name in names]
+        )
     raise click.UsageError("give NAME with --zone, --rack or --host, or give only --by-host")
 
 
@@ -431,7 +455,7 @@ def _stage_each(
     return _stage(cluster_file(cluster_path), make)
 
 
-def _stage(file: Any, make: Any) -> JsonObject:
+def _stage(file: Path, make: "MakeEdits") -> JsonObject:
     from dfs.cli.cluster.membership_output import stage
 
     return run_async(stage, file, make)

@@ -1,10 +1,10 @@
 """The output of `dfs cluster node`, `dfs cluster plan` and `dfs cluster map`."""
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TypedDict
 
 import click
 import trio
@@ -28,9 +28,53 @@ from dfs.cluster.map import ROLES, ClusterMap
 from dfs.daemon.datadir import PROGRAMS
 from dfs.disk.sharedfile import replace_file
 from dfs.errors import ConfigError, NoQuorum
+from dfs.wire.methods.map_rpc import MapHistoryEntry
+
+MakeEdits = Callable[[ClusterMap, Sequence[Edit]], Sequence[Edit]]
 
 
-async def stage(file: Path, make: Any) -> JsonObject:
+class PlannedShareJson(TypedDict):
+    """What a change means for one daemon."""
+
+    name: str
+    role: str
+    weight: float
+    partitions: int
+    after: int
+    receive: int
+    move_bytes: int
+    deviation: float
+
+
+class PlannedRoleJson(TypedDict):
+    """What a change means for the replicas of one role."""
+
+    partitions_sharing_zone: int
+    partitions_sharing_rack: int
+    partitions_sharing_host: int
+    moved: float
+    least: float
+
+
+class PlannedSchemeJson(TypedDict):
+    """What a change means for the fragments of one scheme."""
+
+    moved: float
+    most_in_one: dict[str, int]  # by the kind of failure domain
+
+
+class ChangePlanJson(TypedDict):
+    """The output of `dfs cluster plan --json` for the staged changes."""
+
+    epoch: int
+    changes: list[str]
+    nodes: list[PlannedShareJson]
+    roles: dict[str, PlannedRoleJson]
+    erasure: dict[str, PlannedSchemeJson]
+    warnings: list[str]
+
+
+async def stage(file: Path, make: MakeEdits) -> JsonObject:
     """Stage the edits that `make(newest map, staged edits)` returns, and print the next step."""
     async with membership(file, quorum_timeout()) as (cluster, members):
         try:
@@ -127,7 +171,7 @@ def _print_role(found: ChangePlan, role: str) -> None:
         click.echo("  every partition's copies are in different zones and on different hosts")
 
 
-def _as_json(found: ChangePlan, edits: Sequence[Edit]) -> dict[str, Any]:
+def _as_json(found: ChangePlan, edits: Sequence[Edit]) -> ChangePlanJson:
     return {
         "epoch": found.map.epoch,
         "changes": [describe(edit) for edit in edits],
@@ -201,14 +245,15 @@ def _is_special(path: Path) -> bool:
     return path.exists() and not path.is_file()
 
 
-def _print_history(entries: Any, *, as_json: bool) -> None:
+def _print_history(entries: Sequence[MapHistoryEntry], *, as_json: bool) -> None:
 
     if as_json:
         echo_json(history_as_json(entries))
         return
-    for epoch, map_digest, stamp, note in entries:
-        when = local_time(stamp) if stamp else "-"
-        click.echo(f"{epoch:6}  {map_digest.hex()[:16]}  {when:>16}  {note or 'next phase'}")
+    for entry in entries:
+        when = local_time(entry.stamp_ns) if entry.stamp_ns else "-"
+        note = entry.note or "next phase"
+        click.echo(f"{entry.epoch:6}  {entry.digest.hex()[:16]}  {when:>16}  {note}")
 
 
 def _print_map(found: ClusterMap, *, as_json: bool) -> None:

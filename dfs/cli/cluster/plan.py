@@ -1,6 +1,6 @@
 """`dfs cluster plan` for a new cluster: how the replicas would be spread over the nodes."""
 
-from typing import Any
+from typing import TypedDict
 
 import click
 
@@ -14,6 +14,35 @@ from dfs.cluster.tables import candidates as as_candidates
 from dfs.cluster.tables import place
 
 UNEVEN = 0.1  # a share that differs more from its ideal is worth a warning
+
+
+class PlacedNodeJson(TypedDict):
+    """A node's share of the partitions."""
+
+    name: str
+    zone: str
+    rack: str
+    host: str
+    weight: float
+    partitions: int
+    deviation: float
+
+
+class SharedDomainsJson(TypedDict):
+    """The number of partitions that have several replicas in one failure domain."""
+
+    zone: int
+    rack: int
+    host: int
+
+
+class PlacementJson(TypedDict):
+    """The placement of one role for a node list."""
+
+    copies: int
+    nodes: list[PlacedNodeJson]
+    partitions_sharing: SharedDomainsJson
+    words: list[str]
 
 
 def show_plan(nodes: list[ClusterNode], params: ReplicationParams | None, *, as_json: bool) -> None:
@@ -98,7 +127,7 @@ def _table(role: str, members: list[ClusterNode], found: Balance) -> None:
 
 def _as_json(
     plan: tuple[list[ClusterNode], Balance], role: str, params: ReplicationParams
-) -> dict[str, Any]:
+) -> PlacementJson:
     members, found = plan
     return {
         "copies": params.n,

@@ -1,14 +1,13 @@
 """`dfs cluster recover`, which continues with the surviving nodes after a majority is lost."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypedDict
 
 import click
 
 from dfs.base.formatting import local_time, printable
 from dfs.cli.common.completion import node_names
 from dfs.cli.common.invocation import (
-    JsonObject,
     cluster_file,
     cluster_option,
     confirm,
@@ -23,6 +22,27 @@ if TYPE_CHECKING:
     from dfs.admin.membership.recovery import RecoveryPlan
 
 RESTART_TIMEOUT = 300.0  # seconds for the daemon to restart and read its logs
+
+
+class SurvivingJournalJson(TypedDict):
+    """The end of a volume's journal on the surviving node."""
+
+    id: bytes
+    name: str
+    seq: int
+    time_ns: int
+
+
+class RecoveryJson(TypedDict):
+    """The output of `dfs cluster recover --json`."""
+
+    epoch: int
+    survivors: list[str]
+    excluded: list[str]
+    partitions_lost: dict[str, int]  # by role
+    erasure_partitions_lost: dict[str, int]  # by scheme
+    volumes: list[SurvivingJournalJson]
+    recovered: bool
 
 
 @click.command()
@@ -52,7 +72,7 @@ def recover(
     dry_run: bool,
     yes: bool,
     nodes: tuple[str, ...],
-) -> JsonObject:
+) -> RecoveryJson:
     """Recover from the permanent loss of a majority of nodes.
 
     The cluster continues with only the surviving NODEs. All other nodes are excluded
@@ -89,7 +109,7 @@ def recover(
     else:
         _report(plan)
     if dry_run:
-        return _as_json(plan) | {"recovered": plan.after == plan.before}
+        return _as_json(plan, recovered=plan.after == plan.before)
     question = "Exclude these daemons permanently, and recover?"
     if plan.after != plan.before and not yes and not confirm(question):
         raise ConfigError("nothing was changed; pass --yes to recover without confirmation")
@@ -102,10 +122,10 @@ def recover(
     click.echo("  2. restart all mounts and programs that use the cluster")
     click.echo("  3. check each volume: dfs fsck VOLUME")
     click.echo("  4. add nodes to restore the replication factor: dfs cluster node add NAME...")
-    return _as_json(plan) | {"recovered": True}
+    return _as_json(plan, recovered=True)
 
 
-def _as_json(plan: "RecoveryPlan") -> JsonObject:
+def _as_json(plan: "RecoveryPlan", *, recovered: bool) -> RecoveryJson:
     from dfs.cluster.map import ROLES
 
     return {
@@ -118,6 +138,7 @@ def _as_json(plan: "RecoveryPlan") -> JsonObject:
             {"id": volume, "name": end.name, "seq": end.seq, "time_ns": end.time_ns}
             for volume, end in plan.journals.items()
         ],
+        "recovered": recovered,
     }
 
 

@@ -1,6 +1,7 @@
 """`dfs cluster set`, which changes and shows the cluster-wide settings."""
 
 from functools import partial
+from typing import TYPE_CHECKING
 
 import click
 
@@ -17,6 +18,9 @@ from dfs.cli.common.invocation import (
 )
 from dfs.cli.common.units import duration
 from dfs.errors import InvalidArgument
+
+if TYPE_CHECKING:
+    from dfs.client.membership import SettingChanges
 
 
 def _repair_rate(text: str) -> int:
@@ -84,8 +88,13 @@ def set_(
     """
     from dfs.admin.membership.members import settings
 
-    given = {"out_after": out_after, "repair_rate": repair_rate, "scrub_period": scrub_period}
-    changes = {name: value for name, value in given.items() if value is not None}
+    changes: SettingChanges = {}
+    if out_after is not None:
+        changes["out_after"] = out_after
+    if repair_rate is not None:
+        changes["repair_rate"] = repair_rate
+    if scrub_period is not None:
+        changes["scrub_period"] = scrub_period
     found = run_async(partial(settings, cluster_file(cluster_path), quorum_timeout(), **changes))
     if as_json:
         echo_json(

@@ -7,9 +7,9 @@ import json
 import os
 import re
 import sys
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TextIO, TypeVar
+from typing import TYPE_CHECKING, BinaryIO, Literal, TextIO, TypeVar, TypeVarTuple
 
 import click
 
@@ -23,8 +23,10 @@ if TYPE_CHECKING:
 
 
 T = TypeVar("T")
-F = TypeVar("F", bound=Callable[..., Any])
-JsonObject = dict[str, Any]
+Args = TypeVarTuple("Args")
+F = TypeVar("F", bound=Callable[..., object])
+# A result that is only printed. A report that code reads is a `TypedDict`, which also fits here.
+JsonObject = Mapping[str, object]
 DEFAULT_TIMEOUT = 20.0  # seconds a command waits for a quorum, unless --timeout says otherwise
 STANDARD_OUTPUT = "standard output"  # the file name in its errors
 _LINE_BREAK = re.compile(r"\s*\n\s*")
@@ -64,7 +66,7 @@ def json_result(command: Callable[..., JsonObject]) -> Callable[..., None]:
     """
 
     @functools.wraps(command)
-    def run(*args: Any, as_json: bool, **options: Any) -> None:
+    def run(*args: object, as_json: bool, **options: object) -> None:
         print_result(functools.partial(command, *args, **options), as_json=as_json)
 
     return json_option(run)
@@ -121,7 +123,7 @@ def quorum_timeout() -> float:
     return chosen_timeout() or DEFAULT_TIMEOUT
 
 
-def run_async(fn: Callable[..., Awaitable[T]], *args: Any) -> T:
+def run_async(fn: Callable[[*Args], Awaitable[T]], *args: *Args) -> T:
     """Run an async function to completion; a group with one error is raised as that error.
 
     SIGINT and SIGTERM cancel the innermost `interruptible` block.  The command then cleans up and
@@ -204,9 +206,9 @@ def interruptible() -> Iterator[None]:
         raise Interrupted(0)
 
 
-def standard_stream(name: str) -> Any:
+def standard_stream(name: Literal["stdin", "stdout"]) -> BinaryIO:
     """The binary stream of `stdin` or `stdout`; raises `ConfigError` when it is closed."""
-    stream = getattr(sys, name)
+    stream: TextIO | None = sys.stdin if name == "stdin" else sys.stdout
     if stream is None:
         raise ConfigError(f"standard {name.removeprefix('std')}put is closed: redirect it")
     return stream.buffer
@@ -261,12 +263,12 @@ def confirm(question: str) -> bool:
         return False
 
 
-def echo_json(value: Any, stream: TextIO | None = None) -> None:
+def echo_json(value: object, stream: TextIO | None = None) -> None:
     """Print a value as JSON, with bytes as hex.  The default stream is stdout."""
     click.echo(json.dumps(value, indent=1, default=_jsonable), file=stream)
 
 
-def _jsonable(value: Any) -> Any:
+def _jsonable(value: object) -> str:
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value).hex()
     raise TypeError(f"no JSON for {type(value).__name__}")

@@ -1,7 +1,7 @@
 """The operand `VOLUME:/PATH` of the file commands."""
 
 import os
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import click
 
@@ -47,7 +47,7 @@ class VolumeLocationType(click.ParamType):  # type: ignore[type-arg]  # no gener
         self._hint = hint
 
     def convert(
-        self, value: Any, param: click.Parameter | None, ctx: click.Context | None
+        self, value: object, param: click.Parameter | None, ctx: click.Context | None
     ) -> VolumeLocation:
         """A `VolumeLocation`; a usage error if there is no volume."""
         if isinstance(value, VolumeLocation):

@@ -50,7 +50,9 @@ class SecondsType(click.types.FloatParamType):
     def __init__(self, allowed: click.FloatRange | None = None) -> None:
         self._allowed = allowed or click.FLOAT
 
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+    def convert(
+        self, value: Any, param: click.Parameter | None, ctx: click.Context | None
+    ) -> float:
         """See `click.ParamType`."""
         try:
             seconds = float(value)
@@ -64,7 +66,7 @@ class SecondsType(click.types.FloatParamType):
 class MebibytesType(click.IntRange):
     """A size that is rounded down to MiB. A bare number means MiB."""
 
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
         """See `click.ParamType`."""
         if str(value)[-1:].isalpha():
             text = value

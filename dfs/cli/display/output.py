@@ -77,7 +77,7 @@ def standard_output() -> OutputStream:
     stream.flush()
     try:
         # Bypass the buffer, whose lock a blocked thread would still hold at exit.
-        write = partial(os.write, stream.fileno())
+        write: Write = partial(os.write, stream.fileno())
     except io.UnsupportedOperation:  # a test has replaced the stream
         write = stream.write
     return OutputStream(STANDARD_OUTPUT, lambda: write)

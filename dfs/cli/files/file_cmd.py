@@ -7,7 +7,7 @@ import sys
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, NotRequired, TypedDict, TypeVar
 
 import click
 
@@ -34,6 +34,32 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 KINDS = {8: "file", 4: "directory", 10: "symlink"}  # inode types in JSON output
+
+
+class AttributesJson(TypedDict):
+    """The attributes of a file in JSON output."""
+
+    type: str
+    mode: int
+    uid: int
+    gid: int
+    nlink: int
+    size: int
+    ino: int
+    atime_ns: int
+    mtime_ns: int
+    ctime_ns: int
+    btime_ns: int
+
+
+class DirectoryUsageJson(TypedDict):
+    """A row of `dfs du --json`."""
+
+    path: str
+    bytes: int
+    files: int
+    directories: int
+    age: NotRequired[float]  # seconds; only with --fast
 
 
 def _on_volume(
@@ -236,8 +262,9 @@ def stat(cluster_path: str | None, as_json: bool, at: str | None, place: VolumeL
         f"owner {attr.uid}:{attr.gid}  links {attr.nlink}  inode {attr.ino}"
     )
     click.echo(f"  size     {attr.size} ({human_size(attr.size)})")
-    for name in ("atime", "mtime", "ctime", "btime"):
-        click.echo(f"  {name}    {local_time(getattr(attr, name))}")
+    times = {"atime": attr.atime, "mtime": attr.mtime, "ctime": attr.ctime, "btime": attr.btime}
+    for name, time_ns in times.items():
+        click.echo(f"  {name}    {local_time(time_ns)}")
 
 
 @click.command()
@@ -425,7 +452,7 @@ def du(
 
     if fast and at is not None:
         raise click.UsageError("--fast knows only the present state of a volume: omit it or --at")
-    sums = ScratchList[dict[str, Any]]()
+    sums = ScratchList[DirectoryUsageJson]()
 
     async def work(fs: "FileSystem", place: VolumeLocation, problems: "ErrorReporter") -> None:
         attr = await stat_location(fs, place, follow=False)
@@ -448,8 +475,12 @@ def du(
     def show(top: VolumeLocation, totals: tuple[int, int, int], age: float | None) -> None:
         size, files, directories = totals
         if as_json:
-            row = {"path": top.text, "bytes": size, "files": files, "directories": directories}
-            sums.append(row if age is None else row | {"age": round(age, 3)})
+            row = DirectoryUsageJson(
+                path=top.text, bytes=size, files=files, directories=directories
+            )
+            if age is not None:
+                row["age"] = round(age, 3)
+            sums.append(row)
         else:
             counts = f"{count(files, 'file')}, {count(directories, 'directory')}"
             when = "" if age is None else f", as of {human_duration(age)} ago"
@@ -466,7 +497,7 @@ def print_name(name: bytes) -> None:
     click.echo(printable(os.fsdecode(name)) if sys.stdout.isatty() else name)
 
 
-def attributes_json(attr: "Attr") -> dict[str, Any]:
+def attributes_json(attr: "Attr") -> AttributesJson:
     """Return the attributes of a file as the JSON output has them."""
     return {
         "type": KINDS.get(attr.kind, "special"),

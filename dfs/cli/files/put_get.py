@@ -77,9 +77,16 @@ class PutTransfer(_Transfer):
     _verb = "put"
 
     def __init__(
-        self, fs: FileSystem, chunks: DedupChunkClient, problems: ErrorReporter, **flags: bool
+        self,
+        fs: FileSystem,
+        chunks: DedupChunkClient,
+        problems: ErrorReporter,
+        *,
+        recursive: bool,
+        force: bool,
+        preserve: bool = False,
     ) -> None:
-        super().__init__(fs, problems, **flags)
+        super().__init__(fs, problems, recursive=recursive, force=force, preserve=preserve)
         self._chunks = chunks
 
     @property

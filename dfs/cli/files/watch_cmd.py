@@ -1,12 +1,13 @@
 """`dfs watch`, which prints the changes below a path as they happen."""
 
 import json
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
 from dfs.base.formatting import local_time, printable
 from dfs.cli.common.invocation import (
+    JsonObject,
     cluster_file,
     cluster_option,
     quorum_timeout,
@@ -100,7 +101,7 @@ def _line(event: "WatchEvent") -> str:
     return printable(f"{local_time(event.time_ns)}  {event.what:10}  {before}{event.path}{who}")
 
 
-def _as_dict(event: "WatchEvent") -> dict[str, Any]:
+def _as_dict(event: "WatchEvent") -> JsonObject:
     fields = event._asdict()
     if (attr := fields.pop("attr")) is not None:
         fields |= {

@@ -34,8 +34,10 @@ def show_members(file: Path, name: str | None, *, as_json: bool) -> None:
                 PROGRAMS[row["role"]],
                 row["status"],
                 f"{row['since']:.0f} s",
-                *(str(row[key]) for key in ("boot", "incarnation")),
-                *(str(row.get(key, "-")) for key in ("heartbeat", "map_epoch")),
+                str(row["boot"]),
+                str(row["incarnation"]),
+                str(row.get("heartbeat", "-")),
+                str(row.get("map_epoch", "-")),
                 f"{row['load']:g}" if "load" in row else "-",
                 free,
             ]

@@ -3,11 +3,11 @@
 import importlib
 import pkgutil
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Collection, Mapping
 from functools import partial
 from math import inf
 from time import perf_counter
-from typing import Any, Protocol
+from typing import Protocol, TypedDict
 
 import click
 
@@ -19,12 +19,52 @@ from dfs.cli.common.units import SecondsType
 from dfs.errors import leaves
 
 
+class ScenarioRun(Protocol):
+    """The function that runs a scenario."""
+
+    def __call__(self, seed: int, *, mutant: str | None = None) -> list[str]:
+        """Return the violations."""
+
+
+class _ScenarioJson(TypedDict):
+    """A row of `--list`."""
+
+    name: str
+    about: str
+    mutants: dict[str, str]
+
+
+class _ViolationJson(TypedDict):
+    """A violation, and the seed that shows it."""
+
+    seed: int
+    violation: str
+
+
+class _NightlyJson(TypedDict):
+    """A row of `--nightly`."""
+
+    scenario: str
+    seeds: int
+    violations: int
+    seconds: float
+
+
+class _MutantJson(TypedDict):
+    """A row of `--mutants`."""
+
+    mutant: str
+    seed: int | None  # None if no seed detects it
+    seconds: float
+    violation: str
+
+
 class ScenarioModule(Protocol):
     """The interface of a scenario module in `dfs.testing`."""
 
     NAME: str
-    MUTANTS: Mapping[str, str]  # name -> what it breaks
-    run: Callable[..., list[str]]
+    MUTANTS: Collection[str]  # the names, or a mapping from each to what it breaks
+    run: ScenarioRun
 
 
 @click.command()
@@ -91,7 +131,7 @@ def sim(
 
     known = scenarios()
     if list_all:
-        listed: list[dict[str, Any]] = [
+        listed: list[_ScenarioJson] = [
             {"name": name, "about": _about(s), "mutants": _mutants(s)} for name, s in known.items()
         ]
         if as_json:
@@ -118,7 +158,7 @@ def sim(
     first, last = parse_seeds(seeds)
     if mutants:
         ctx.exit(1 if _find_mutants(chosen, range(first, last + 1), as_json) else 0)
-    runs = {
+    runs: dict[str, ScenarioRun] = {
         name: partial(limits.run_shrunk, known[name].run) if shrink_limits else known[name].run
         for name in names
     }
@@ -131,14 +171,14 @@ def sim(
 
 
 def _run_seeds(
-    runs: Mapping[str, Callable[..., list[str]]],
+    runs: Mapping[str, ScenarioRun],
     seeds: range,
     mutant: str | None,
     seconds: float,
     as_json: bool,
-) -> tuple[int, list[dict[str, Any]]]:
+) -> tuple[int, list[_ViolationJson]]:
     """Give the seeds to the scenarios in turn; returns how many have run, and the violations."""
-    found: list[dict[str, Any]] = []
+    found: list[_ViolationJson] = []
     count = 0
     end = perf_counter() + seconds
     for seed in seeds:
@@ -157,7 +197,7 @@ def _run_seeds(
 def _nightly(known: Mapping[str, ScenarioModule], count: int, first: int, as_json: bool) -> int:
     """Divide `count` seeds among the scenarios and run them; returns the number of violations."""
     share = max(1, count // len(known))
-    table = []
+    table: list[_NightlyJson] = []
     for name, one in known.items():
         began = perf_counter()
         found = 0
@@ -165,13 +205,13 @@ def _nightly(known: Mapping[str, ScenarioModule], count: int, first: int, as_jso
             for violation in one.run(seed):
                 found += 1
                 click.echo(f"{name}: seed {seed}: {violation}", err=as_json)
-        row = {"scenario": name, "seeds": share, "violations": found}
-        table.append(row | {"seconds": round(perf_counter() - began, 1)})
+        seconds = round(perf_counter() - began, 1)
+        table.append({"scenario": name, "seeds": share, "violations": found, "seconds": seconds})
         if not as_json:
-            click.echo(f"{name:12} {share:7} seeds {found:5} violations {table[-1]['seconds']:9} s")
+            click.echo(f"{name:12} {share:7} seeds {found:5} violations {seconds:9} s")
     if as_json:
         echo_json(table)
-    return sum(int(str(row["violations"])) for row in table)
+    return sum(row["violations"] for row in table)
 
 
 def _find_mutants(chosen: ScenarioModule, seeds: range, as_json: bool) -> int:
@@ -180,7 +220,7 @@ def _find_mutants(chosen: ScenarioModule, seeds: range, as_json: bool) -> int:
     A run that raises an exception says nothing about the checkers.  It is reported on standard
     error, and the search continues with the next seed.
     """
-    table = []
+    table: list[_MutantJson] = []
     for name in chosen.MUTANTS:
         began = perf_counter()
         seen = None
@@ -213,7 +253,7 @@ def scenarios() -> dict[str, ScenarioModule]:
     found: dict[str, ScenarioModule] = {}
     for module in pkgutil.walk_packages(dfs.testing.__path__, "dfs.testing."):
         if ".scenario_" in module.name:
-            loaded: Any = importlib.import_module(module.name)
+            loaded: ScenarioModule = importlib.import_module(module.name)
             found[loaded.NAME] = loaded
     return dict(sorted(found.items()))
 
@@ -228,7 +268,7 @@ def parse_seeds(text: str) -> tuple[int, int]:
     return first, last
 
 
-def _mutants(scenario: Any) -> dict[str, str]:
+def _mutants(scenario: ScenarioModule) -> dict[str, str]:
     """Name and meaning of each mutant; a scenario may also just name them."""
     mutants = scenario.MUTANTS
     if isinstance(mutants, Mapping):
@@ -236,5 +276,5 @@ def _mutants(scenario: Any) -> dict[str, str]:
     return {str(name): "" for name in mutants}
 
 
-def _about(scenario: Any) -> str:
+def _about(scenario: ScenarioModule) -> str:
     return str(scenario.__doc__ or "").strip().splitlines()[0]

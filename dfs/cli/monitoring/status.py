@@ -4,13 +4,20 @@ import json
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import NotRequired, TypedDict, Unpack
 
 import click
 import trio
 
 from dfs.admin.nodes import reach
 from dfs.admin.status import by_owner, name_volumes, version_of
+from dfs.admin.status_report import (
+    ClusterStatus,
+    StatusDaemon,
+    StatusMachine,
+    StatusNode,
+    StatusProblem,
+)
 from dfs.admin.storage.schemes import describe_scheme
 from dfs.base.formatting import count, human_size, local_time, printable
 from dfs.cli.common.invocation import echo_json, run_async
@@ -25,11 +32,19 @@ from dfs.cli.monitoring.health_output import (
 )
 from dfs.cli.volumes.volumelist import copies_in_words
 from dfs.daemon.datadir import PROGRAMS
+from dfs.monitor.health_json import CheckJson
 from dfs.monitor.poller import ClusterMonitor
 from dfs.monitor.report import ClusterReport, Severity, as_ns
 
 WAITS = 5  # reasons shown
 WATCH_INTERVAL = 2.0  # seconds between polls
+
+
+class _EventFields(TypedDict):
+    """What a line of `--watch --json` has after its time and verdict."""
+
+    event: str  # "began", "ended" or "verdict"
+    check: NotRequired[CheckJson]
 
 
 def show(file: Path, *, as_json: bool) -> bool:
@@ -81,7 +96,7 @@ async def _redraw(monitor: ClusterMonitor) -> None:
 
 
 async def _print_events(monitor: ClusterMonitor, as_json: bool) -> None:
-    def emit(text: str, **fields: Any) -> None:
+    def emit(text: str, **fields: Unpack[_EventFields]) -> None:
         record = {"time": as_ns(report.time), "verdict": report.verdict.name, **fields}
         click.echo(json.dumps(record) if as_json else f"{local_time(as_ns(report.time))} {text}")
 
@@ -121,7 +136,7 @@ def _overview_lines(report: ClusterReport) -> Iterator[str]:
     yield from _version_lines(status["nodes"])
 
 
-def _machine_lines(machines: list[dict[str, Any]]) -> Iterator[str]:
+def _machine_lines(machines: list[StatusMachine]) -> Iterator[str]:
     rows = [["machine", "disks up", "stored", "free"]]
     for machine in machines:
         up = f"{machine['disks_up']} of {machine['disks']}"
@@ -133,7 +148,7 @@ def _machine_lines(machines: list[dict[str, Any]]) -> Iterator[str]:
     yield ""
 
 
-def _node_lines(nodes: list[dict[str, Any]]) -> Iterator[str]:
+def _node_lines(nodes: list[StatusNode]) -> Iterator[str]:
     racks = any(node["rack"] for node in nodes)
     rows = [["node", "zone", *(["rack"] if racks else []), "host", *PROGRAMS.values(), "disk free"]]
     for node in nodes:
@@ -157,7 +172,7 @@ def _node_lines(nodes: list[dict[str, Any]]) -> Iterator[str]:
     yield from table_lines(rows)
 
 
-def _version_lines(nodes: list[dict[str, Any]]) -> Iterator[str]:
+def _version_lines(nodes: list[StatusNode]) -> Iterator[str]:
     """One line for each version that is running, so that a rolling upgrade can be followed."""
     daemons: dict[str, list[str]] = {}
     for node in nodes:
@@ -171,7 +186,7 @@ def _version_lines(nodes: list[dict[str, Any]]) -> Iterator[str]:
         yield f"version {version}: {which}"
 
 
-def _metric_lines(nodes: list[dict[str, Any]]) -> Iterator[str]:
+def _metric_lines(nodes: list[StatusNode]) -> Iterator[str]:
     found = [
         f"{node['name']} {program} {role['metrics']}"
         for node in nodes
@@ -182,7 +197,7 @@ def _metric_lines(nodes: list[dict[str, Any]]) -> Iterator[str]:
         yield f"\nmetrics: {', '.join(found)}"
 
 
-def _role(role: dict[str, Any]) -> str:
+def _role(role: StatusDaemon) -> str:
     out = ", out" if role.get("out") else ""
     if not role["up"]:
         return _red("DOWN") + out
@@ -190,12 +205,12 @@ def _role(role: dict[str, Any]) -> str:
     return (f"{state}, {human_size(role['used'])}" if "used" in role else state) + out
 
 
-def _volume_lines(report: dict[str, Any]) -> Iterator[str]:
+def _volume_lines(report: ClusterStatus) -> Iterator[str]:
     volumes = [v for v in report["volumes"] if not v["system"]]
     if not volumes:
         return
     yield ""
-    names = {node["number"]: node["name"] for node in report["nodes"]}
+    names: dict[int | None, str] = {node["number"]: node["name"] for node in report["nodes"]}
     rows = [["volume", "size", "inodes", "commits", "leader"]]
     for v in volumes:
         state = f" ({v['state']})" if v.get("state", "created") != "created" else ""
@@ -213,7 +228,7 @@ def _volume_lines(report: dict[str, Any]) -> Iterator[str]:
     yield from table_lines(rows)
 
 
-def _error_lines(errors: list[dict[str, Any]]) -> Iterator[str]:
+def _error_lines(errors: list[StatusProblem]) -> Iterator[str]:
     """The errors since each daemon's start. Unlike health checks, they may be over."""
     if errors:
         yield ""

@@ -2,13 +2,13 @@
 
 import sys
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, NotRequired, TypedDict
 
 import click
 
 from dfs.base.durations import format_duration
 from dfs.base.formatting import count, human_size, local_time, printable
-from dfs.cli.common.invocation import echo_json, warn
+from dfs.cli.common.invocation import JsonObject, echo_json, warn
 from dfs.cli.display.tables import table_lines
 
 if TYPE_CHECKING:
@@ -17,6 +17,36 @@ if TYPE_CHECKING:
     from dfs.admin.backups.inspection import BackupVerdict
     from dfs.admin.backups.job import RunOutcome
     from dfs.admin.backups.policies import BackupPolicy, PolicyStatus
+
+
+class IncludedVolumeJson(TypedDict):
+    """The JSON form of an `IncludedVolume`."""
+
+    name: str
+    volume_id: str
+    backup: str
+    error: str
+
+
+class BackupJson(TypedDict):
+    """The JSON form of a stored backup."""
+
+    policy: str
+    name: str
+    time: int  # ns; 0 if it is unknown
+    kind: str  # "full", "incremental" or "cluster"
+    partial: bool
+    root: str
+    bytes_stored: int
+    recipients: tuple[str, ...]
+    folder: str
+    volumes: NotRequired[list[IncludedVolumeJson]]  # only for a cluster
+
+
+class CheckedBackupJson(BackupJson):
+    """A stored backup, and what is wrong with it."""
+
+    problem: str
 
 
 def describe_policy(policy: "BackupPolicy") -> str:
@@ -100,7 +130,7 @@ def _state(status: "PolicyStatus", now: int) -> str:
     return "due" if status.policy.is_due(status.record, now) else "ok"
 
 
-def _status_as_dict(status: "PolicyStatus", now: int) -> dict[str, Any]:
+def _status_as_dict(status: "PolicyStatus", now: int) -> JsonObject:
     policy = status.policy
     record = status.record
     return (asdict(policy) if policy else {"name": status.name}) | {
@@ -116,8 +146,8 @@ def _status_as_dict(status: "PolicyStatus", now: int) -> dict[str, Any]:
 
 def print_backups(found: "dict[str, list[BackupVerdict]]", good: str, *, as_json: bool) -> None:
     """Print the backups of each policy. `good` is the state of a backup without a problem."""
-    backups = [
-        backup_as_dict(policy, backup) | {"problem": problem}
+    backups: list[CheckedBackupJson] = [
+        {**backup_as_dict(policy, backup), "problem": problem}
         for policy, verdicts in found.items()
         for backup, problem in verdicts
     ]
@@ -145,7 +175,7 @@ def print_backups(found: "dict[str, list[BackupVerdict]]", good: str, *, as_json
     click.echo("\n".join([*table_lines(rows), *problems]))
 
 
-def _backup_state(backup: dict[str, Any]) -> str:
+def _backup_state(backup: CheckedBackupJson) -> str:
     if backup["problem"]:
         return "DAMAGED"
     if backup["partial"]:
@@ -153,7 +183,7 @@ def _backup_state(backup: dict[str, Any]) -> str:
     return "INCOMPLETE" if _failures(backup) else ""
 
 
-def _failures(backup: dict[str, Any]) -> list[str]:
+def _failures(backup: CheckedBackupJson) -> list[str]:
     from dfs.admin.backups.catalog import IncludedVolume
 
     def state(volume: IncludedVolume) -> str:
@@ -185,10 +215,9 @@ def print_cluster_restore(
         click.echo(f"to resume backups, run `dfs backup adopt {' '.join(report.policies)}`")
 
 
-def backup_as_dict(policy: str, backup: "StoredBackup") -> dict[str, Any]:
+def backup_as_dict(policy: str, backup: "StoredBackup") -> BackupJson:
     """Return the JSON form of a stored backup."""
-    of_cluster = {"kind": "cluster", "volumes": [asdict(volume) for volume in backup.volumes]}
-    return {
+    found: BackupJson = {
         "policy": policy,
         "name": backup.name,
         "time": backup.time,
@@ -198,4 +227,11 @@ def backup_as_dict(policy: str, backup: "StoredBackup") -> dict[str, Any]:
         "bytes_stored": backup.size,
         "recipients": backup.recipients,
         "folder": f"{policy}/{backup.folder}",
-    } | (of_cluster if backup.whole_cluster else {})
+    }
+    if backup.whole_cluster:
+        found["kind"] = "cluster"
+        found["volumes"] = [
+            {"name": v.name, "volume_id": v.volume_id, "backup": v.backup, "error": v.error}
+            for v in backup.volumes
+        ]
+    return found

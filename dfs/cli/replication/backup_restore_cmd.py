@@ -181,7 +181,7 @@ def restore(
     if as_json:
         path = f"{policy}{folder.location.removeprefix(store.location)}/{done.folder}"
         more = {"folder": path, "losses": [loss._asdict() for loss in losses]}
-        echo_json({"volume": new_volume} | output.backup_as_dict(policy, done) | more)
+        echo_json({"volume": new_volume, **output.backup_as_dict(policy, done), **more})
     elif not losses:
         time = f" of {local_time(done.time)}" if done.time else ""
         click.echo(f"restored backup {done.name}{time} as volume {new_volume}")

@@ -1,7 +1,7 @@
 """`dfs conflicts`, which lists and resolves the conflicts of an active-active volume."""
 
 import os
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, TypedDict
 
 import click
 
@@ -21,6 +21,23 @@ from dfs.errors import Busy, InvalidArgument, NotFound
 
 if TYPE_CHECKING:
     from dfs.geo.conflicts import FileConflict
+
+
+class ConflictVersionJson(TypedDict):
+    """One site's version of a path."""
+
+    path: str
+    site: str
+    mtime: int
+    size: int
+    is_dir: bool
+
+
+class ConflictJson(TypedDict):
+    """A path that has several versions."""
+
+    path: str
+    versions: list[ConflictVersionJson]
 
 
 @click.command()
@@ -106,8 +123,8 @@ def _lines(conflict: "FileConflict") -> list[str]:
     return table_lines(rows)
 
 
-def _as_dict(conflict: "FileConflict") -> dict[str, Any]:
-    versions = [
+def _as_dict(conflict: "FileConflict") -> ConflictJson:
+    versions: list[ConflictVersionJson] = [
         {
             "path": conflict.path(v.name),
             "site": v.site,

@@ -4,13 +4,14 @@ from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from math import inf
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, TypedDict, TypeVar
 
 import click
 
 from dfs.base.formatting import count, human_size, local_time, printable
 from dfs.cli.common.completion import volume_names
 from dfs.cli.common.invocation import (
+    F,
     JsonObject,
     cluster_file,
     cluster_option,
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
     from dfs.wire.geo_report import GeoReport
 
 T = TypeVar("T")
-F = TypeVar("F", bound=Callable[..., Any])
+
 
 volume_argument = click.argument("volume", shell_complete=volume_names)
 own_name_option = click.option(
@@ -51,6 +52,33 @@ timeout_option = click.option(
     callback=lambda _ctx, _option, text: duration(text) or inf,
     help="Give up after this time, such as 30s, 2h or never.",
 )
+
+
+class GeoPeerJson(TypedDict):
+    """Another site, a mirror or a source. Lags and ages are in seconds."""
+
+    name: str
+    role: str
+    direct: bool
+    last_contact: float | None
+    receive_lag: float | None
+    send_lag: float | None
+    last_change: int | None  # ns
+    fetched_bytes: int
+    error: str | None
+
+
+class GeoStatusJson(TypedDict):
+    """The output of `dfs site status --json` and `dfs mirror status --json`."""
+
+    volume: str
+    name: str
+    role: str
+    paused: bool
+    conflicts: int
+    pending_files: int
+    error: str | None
+    peers: list[GeoPeerJson]
 
 
 def other_cluster_options(flag: str) -> Callable[[F], F]:
@@ -158,14 +186,13 @@ def show_status(cluster_path: str | None, volume: str, *, as_json: bool) -> None
     """Run `status`, which exits with status 1 if replication has an error."""
     from dfs.geo.control import current_report
 
-    async def work(volumes: "Registry") -> dict[str, Any]:
+    async def work(volumes: "Registry") -> GeoStatusJson:
         report = await current_report(volumes, volume)
         return _status(volume, report, volumes.cluster.clock.elapsed_ns())
 
     status = with_registry(cluster_path, work, mode="ro")
-    errors = [
-        f"{each['name']}: {each['error']}" for each in (status, *status["peers"]) if each["error"]
-    ]
+    ends: list[GeoStatusJson | GeoPeerJson] = [status, *status["peers"]]
+    errors = [f"{each['name']}: {each['error']}" for each in ends if each["error"]]
     if as_json:
         echo_json(status)
     else:
@@ -174,12 +201,12 @@ def show_status(cluster_path: str | None, volume: str, *, as_json: bool) -> None
         click.get_current_context().exit(1)
 
 
-def _status(volume: str, report: "GeoReport", now: int) -> dict[str, Any]:
+def _status(volume: str, report: "GeoReport", now: int) -> GeoStatusJson:
     from dfs.wire.geo_report import MIRROR, SITE, SOURCE
 
     own = report.site
     own_role = MIRROR if SOURCE in report.own.links.values() else SITE if report.group else SOURCE
-    peers = [
+    peers: list[GeoPeerJson] = [
         {
             "name": name,
             "role": role,
@@ -205,7 +232,7 @@ def _status(volume: str, report: "GeoReport", now: int) -> dict[str, Any]:
     }
 
 
-def _status_lines(status: dict[str, Any]) -> list[str]:
+def _status_lines(status: GeoStatusJson) -> list[str]:
     facts = [f"{status['role']} {status['name']}"]
     facts += ["paused"] if status["paused"] else []
     facts += [count(status["conflicts"], "conflict")] if status["role"] == "site" else []

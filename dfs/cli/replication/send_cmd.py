@@ -4,7 +4,7 @@ import contextlib
 import os
 import sys
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, TypedDict
 
 import click
 
@@ -27,6 +27,22 @@ if TYPE_CHECKING:
     from dfs.client.backup.format import StreamHead
     from dfs.client.backup.receiving import ReceiveResult
     from dfs.client.backup.sending import SendResult
+
+
+# The key `from` is a keyword, which rules out the class syntax.
+StreamJson = TypedDict(
+    "StreamJson",
+    {
+        "volume": str,
+        "snapshot": str,
+        "from": str,
+        "time": int,
+        "root": str,
+        "items": int,
+        "chunks": int,
+        "bytes": int,
+    },
+)
 
 
 def _not_empty(_ctx: click.Context, _option: click.Parameter, text: str | None) -> str | None:
@@ -326,7 +342,7 @@ def _check(source: str, as_json: bool) -> None:
     click.echo(printable(f"whole: {text}{since}"))
 
 
-def _as_dict(head: "StreamHead", found: "SendResult") -> dict[str, Any]:
+def _as_dict(head: "StreamHead", found: "SendResult") -> StreamJson:
     return {
         "volume": head.volume,
         "snapshot": head.snapshot,

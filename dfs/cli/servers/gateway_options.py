@@ -4,13 +4,44 @@ import contextlib
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, TypedDict, Unpack
 
 import click
 
 from dfs.cli.common.invocation import F, Interrupted, interruptible, quorum_timeout, run_async
 
+if TYPE_CHECKING:
+    from ssl import SSLContext
+
+
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
+
+
+class _PlainListenOptions(TypedDict):
+    """The options that become settings without a conversion."""
+
+    behind_proxy: bool
+    audit_log: Path | None
+    max_requests: int
+
+
+class ListenOptions(_PlainListenOptions):
+    """The values of the options that `gateway_options` adds."""
+
+    listen: str
+    tls_cert: Path | None
+    tls_key: Path | None
+    metrics: str | None
+
+
+class ListenFields(_PlainListenOptions):
+    """The arguments of `ListenSettings`."""
+
+    host: str
+    port: int
+    tls: "SSLContext | None"
+    metrics: tuple[str, int] | None
+    timeout: float
 
 
 def gateway_options(port: int, audited: str, overloaded: str) -> Callable[[F], F]:
@@ -54,14 +85,19 @@ def gateway_options(port: int, audited: str, overloaded: str) -> Callable[[F], F
 
 
 def settings_fields(
-    listen: str, tls_cert: Path | None, tls_key: Path | None, metrics: str | None, **others: Any
-) -> dict[str, Any]:
+    listen: str,
+    tls_cert: Path | None,
+    tls_key: Path | None,
+    metrics: str | None,
+    **others: Unpack[_PlainListenOptions],
+) -> ListenFields:
     """The fields of `ListenSettings` for the values of the options. Raises `ConfigError`."""
     from dfs.daemon.metrics import parse_listen
     from dfs.system.network.listen_options import listen_address, load_tls
 
     host, port = listen_address(listen)
-    return others | {
+    return {
+        **others,
         "host": host,
         "port": port,
         "tls": load_tls(tls_cert, tls_key),

@@ -33,7 +33,14 @@ import click
     help="Take the cluster's identity from this Secret instead of creating one.",
 )
 @click.option("--cluster-domain", default="", help="The DNS domain that follows .svc in addresses.")
-def kubernetes_setup(ready_file: Path, **options: str) -> None:
+def kubernetes_setup(
+    ready_file: Path,
+    namespace: str,
+    zone_label: str,
+    host_path: str,
+    existing_secret: str,
+    cluster_domain: str,
+) -> None:
     """Set a cluster up inside Kubernetes.
 
     The Helm chart runs this command in a pod. It creates the cluster's identity and system volume
@@ -50,4 +57,5 @@ def kubernetes_setup(ready_file: Path, **options: str) -> None:
 
     api = ApiServerClient.in_pod()
     start_logging(os.environ.get("DFS_LOG", "info"))
-    SetupController(api, SetupOptions(**options)).run(ready_file)
+    options = SetupOptions(namespace, zone_label, host_path, existing_secret, cluster_domain)
+    SetupController(api, options).run(ready_file)

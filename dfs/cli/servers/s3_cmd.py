@@ -3,14 +3,19 @@
 import importlib.util
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Unpack
 
 import click
 
 from dfs.base.sizes import MAX_LIMIT, parse_bytes
 from dfs.cli.common.invocation import cluster_file, cluster_option
 from dfs.cli.common.spellings import CommandGroup
-from dfs.cli.servers.gateway_options import gateway_options, run_gateway, settings_fields
+from dfs.cli.servers.gateway_options import (
+    ListenOptions,
+    gateway_options,
+    run_gateway,
+    settings_fields,
+)
 from dfs.errors import ConfigError
 from dfs.system.extras import extra_advice
 
@@ -84,7 +89,12 @@ def serve(
     domains: tuple[str, ...],
     origins: tuple[str, ...],
     workers: int,
-    **options: Any,
+    region: str,
+    owner: str,
+    umask: str,
+    access_log: Path | None,
+    cache_size: str,
+    **options: Unpack[ListenOptions],
 ) -> None:
     """Run an S3 gateway.
 
@@ -111,9 +121,11 @@ def serve(
     settings = GatewaySettings(
         domains=tuple(name.lower().removesuffix(".") for name in domains),
         cors_origins=tuple(map(parse_origin, origins)),
-        owner=parse_owner(options.pop("owner")),
-        umask=parse_umask(options.pop("umask")),
-        cache_size=parse_bytes(options.pop("cache_size")) or MAX_LIMIT,
+        owner=parse_owner(owner),
+        umask=parse_umask(umask),
+        cache_size=parse_bytes(cache_size) or MAX_LIMIT,
+        region=region,
+        access_log=access_log,
         **settings_fields(**options),
     )
     serving_in = partial(serving, cluster_file(cluster_path), settings)

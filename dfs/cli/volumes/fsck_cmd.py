@@ -2,7 +2,6 @@
 
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import click
 
@@ -87,7 +86,7 @@ def fsck(
     if volume is None:
         raise click.UsageError("Missing argument 'VOLUME'.")
 
-    async def check() -> Any:
+    async def check() -> checker.Report:
         async with reached(cluster_file(cluster_path)) as cluster:
             try:
                 async with registry(cluster, mode="ro") as volumes:

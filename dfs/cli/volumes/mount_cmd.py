@@ -5,7 +5,7 @@ import sys
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, TypedDict, Unpack
 
 import click
 
@@ -41,7 +41,19 @@ if TYPE_CHECKING:
     from dfs.client.states import State
 
 
-def _check(option: MountOptionSpec, _ctx: click.Context, _param: object, value: Any) -> Any:
+class _MountValues(TypedDict):
+    """The mount options that the command reads. It passes on the rest of `MOUNT_OPTIONS` unread."""
+
+    at: str | None
+    read_only: bool
+    anon: str | None
+    root_squash: bool
+    cache_dir: str | None
+    cache_size: str | None
+    require_encryption: bool
+
+
+def _check(option: MountOptionSpec, _ctx: click.Context, _param: object, value: object) -> object:
     try:
         if value and option.check is not None:
             option.check(value)
@@ -62,7 +74,7 @@ def _click_option(option: MountOptionSpec) -> Callable[[F], F]:
     if option.metavar == "MIB":
         number = MebibytesType
         text = text.replace("in MiB", "in MiB or with a unit")
-    kind: Any = click.Choice(option.choices) if option.choices else None
+    kind = click.Choice(option.choices) if option.choices else None
     return click.option(
         f"--{option.name}",
         type=number(*option.bounds) if option.bounds else kind,
@@ -116,7 +128,7 @@ def mount(
     pid_file: Path | None,
     volume: str,
     mountpoint: Path,
-    **values: Any,
+    **values: Unpack[_MountValues],
 ) -> JsonObject:
     """Mount VOLUME on the empty directory MOUNTPOINT.
 
@@ -180,7 +192,8 @@ def mount(
     if found is not None:
         from dfs.client.history.restore_points import reference
 
-        values.update(at=reference(found), read_only=False)  # the program takes one access mode
+        values["at"] = reference(found)
+        values["read_only"] = False  # the program takes one access mode
     values["require_encryption"] |= implies_encryption()
     options = to_arguments(values)
     options += [f"--folder={os.fsdecode(folder)}"] if folder != b"/" else []

@@ -35,7 +35,7 @@ _KEYED = f"{__name__}.keyed"  # in `click.Context.meta`
 class ConfiguredCommand(click.Command):
     """A command that fills in its missing options from `dfs.toml` before it runs."""
 
-    def invoke(self, ctx: click.Context) -> Any:
+    def invoke(self, ctx: click.Context) -> object:
         """See `click.Command`."""
         file = None
         if not ctx.params["upgrade"]:
@@ -111,7 +111,7 @@ def configured_options(cluster: Path, command: click.Command, volume: str) -> di
     return _values(ctx, file, MOUNT, "") | _values(ctx, file, VOLUME, volume)
 
 
-def use_configured_key(values: dict[str, Any]) -> None:
+def use_configured_key(values: dict[str, str]) -> None:
     """Export the file's key options, unless the environment already selects a key."""
     if not any(os.environ.get(name) for name in ENVIRONMENT.values()):
         os.environ.update({name: values[name] for name in ENVIRONMENT.values() if name in values})
@@ -128,7 +128,7 @@ def _values(ctx: click.Context, file: ConfigFile, table: str, volume: str) -> di
 
 def _read(
     ctx: click.Context, file: ConfigFile, table: str, volume: str
-) -> Iterator[tuple[str, Any, str]]:
+) -> Iterator[tuple[str, object, str]]:
     """Yield (parameter or variable, value, error message) for each option of a table."""
     known = options_of(ctx.command)
     title = f"{table}.{volume}" if volume else table
@@ -148,23 +148,22 @@ def _read(
             yield key, None, f"{where}: {e}"
 
 
-def _convert(ctx: click.Context, option: click.Parameter, value: Any) -> Any:
+def _convert(ctx: click.Context, option: click.Parameter, value: object) -> object:
     """Convert a value as click would on the command line; raises `ConfigError`."""
     if isinstance(option, click.Option) and option.is_flag:
         if not isinstance(value, bool):
             raise ConfigError(f"must be true or false, not {format_value(value)}")
         return value
-    if option.multiple:
-        value = value if isinstance(value, list) else [value]
-    for part in value if option.multiple else [value]:
+    parts = value if option.multiple and isinstance(value, list) else [value]
+    for part in parts:
         _check_text(part, str)
     try:
-        return option.process_value(ctx, value)
+        return option.process_value(ctx, parts if option.multiple else value)
     except click.BadParameter as e:
         raise ConfigError(e.message) from None
 
 
-def _check_text(value: Any, validate: Callable[[str], object]) -> None:
+def _check_text(value: object, validate: Callable[[str], object]) -> None:
     if isinstance(value, bool) or not isinstance(value, str | int):
         raise ConfigError(f"must be text or a number, not {format_value(value)}")
     validate(str(value))

@@ -2,7 +2,7 @@
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, TypedDict
 
 import click
 
@@ -29,6 +29,18 @@ if TYPE_CHECKING:
     from dfs.client.filesystem import FileSystem
     from dfs.client.volumes.directory_sums import SumsAnswer
     from dfs.volume.directory_quotas import DirectoryQuota
+
+
+class DirectoryQuotaJson(TypedDict):
+    """A directory's usage and limits. None means unlimited."""
+
+    path: str | None  # None for a deleted directory
+    bytes: int
+    held_bytes: int
+    files: int
+    quota_bytes: int | None
+    quota_files: int | None
+    age: float  # of the usage, in seconds
 
 
 @click.group(cls=CommandGroup)
@@ -76,7 +88,7 @@ async def _changing(cluster_path: str | None, name: str) -> AsyncIterator["FileS
 @click.argument("place", type=LOCATION, metavar="VOLUME:/DIR")
 def set_(
     cluster_path: str | None, size: int | None, files: int | None, place: VolumeLocation
-) -> JsonObject:
+) -> DirectoryQuotaJson:
     """Limit everything below a directory. A limit that is not given stays as it is.
 
     The quota follows the directory when it is renamed. The first quota of a volume waits until the
@@ -93,7 +105,7 @@ def set_(
     if size is None and files is None:
         raise click.UsageError("give --bytes, --files or both")
 
-    async def work() -> JsonObject:
+    async def work() -> DirectoryQuotaJson:
         async with _changing(cluster_path, place.volume) as fs:
             attr = await stat_location(fs, place)
             if not attr.is_dir:
@@ -160,7 +172,7 @@ def list_(cluster_path: str | None, as_json: bool, volume: str) -> None:
     from dfs.cli.files.fast_du import read_answer
     from dfs.client.volumes.quota_settings import locate_quotas, read_quotas
 
-    async def work() -> list[JsonObject]:
+    async def work() -> list[DirectoryQuotaJson]:
         async with client.volume(cluster_file(cluster_path), volume, mode="ro") as (fs, _):
             if not (quotas := await fs.session.read(read_quotas)):
                 return []
@@ -186,7 +198,7 @@ def list_(cluster_path: str | None, as_json: bool, volume: str) -> None:
         click.echo(f"usage as of {human_duration(rows[0]['age'])} ago")
 
 
-def _row(path: str | None, limits: "DirectoryQuota", answer: "SumsAnswer") -> JsonObject:
+def _row(path: str | None, limits: "DirectoryQuota", answer: "SumsAnswer") -> DirectoryQuotaJson:
     """`path` is None for a deleted directory, whose number another inode may have by now."""
     used = None if path is None else (answer.sums or {})[limits.ino]
     return {
@@ -200,11 +212,11 @@ def _row(path: str | None, limits: "DirectoryQuota", answer: "SumsAnswer") -> Js
     }
 
 
-def _bytes(row: dict[str, Any]) -> str:
+def _bytes(row: DirectoryQuotaJson) -> str:
     limit = row["quota_bytes"]
     return human_size(row["held_bytes"]) + (f" of {human_size(limit)}" if limit else "")
 
 
-def _files(row: dict[str, Any]) -> str:
+def _files(row: DirectoryQuotaJson) -> str:
     limit = row["quota_files"]
     return str(row["files"]) + (f" of {limit}" if limit else "")

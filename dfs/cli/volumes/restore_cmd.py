@@ -1,7 +1,7 @@
 """`dfs log`, `dfs diff` and `dfs restore`, which inspect and restore earlier versions of files."""
 
 import os
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, TypedDict, Unpack
 
 import click
 
@@ -36,6 +36,40 @@ if TYPE_CHECKING:
     from dfs.client.session.view.fixed import FixedSession
     from dfs.client.states import State
     from dfs.volume.items import Inode
+
+
+_DiffMoments = TypedDict("_DiffMoments", {"from": str | None, "to": str | None})
+
+
+class _InodeJson(TypedDict, total=False):
+    """The attributes of a path. They are absent if it has no inode."""
+
+    type: str
+    size: int
+    mode: int
+    uid: int
+    gid: int
+    mtime_ns: int
+
+
+class PathVersionJson(_InodeJson):
+    """A row of `dfs log --json`."""
+
+    time_ns: int
+    kept: bool
+    snapshot: str | None
+    what: tuple[str, ...]
+    path: str
+    other_path: str | None
+    writers: tuple[str, ...]
+
+
+class PathChangeJson(_InodeJson):
+    """A row of `dfs diff --json`."""
+
+    what: str
+    path: str
+    old_path: str | None
 
 
 async def open_history(cluster: "Cluster", volume: str) -> "tuple[RestorePoints, FixedSession]":
@@ -130,8 +164,8 @@ def _place(volume: str, names: "Names") -> VolumeLocation:
     return VolumeLocation(volume, b"/" + b"/".join(names), directory=False)
 
 
-def _version_as_dict(volume: str, version: "PathVersion", *, kept: bool) -> dict[str, Any]:
-    other = version.other and _place(volume, version.other).text
+def _version_as_dict(volume: str, version: "PathVersion", *, kept: bool) -> PathVersionJson:
+    other = _place(volume, version.other).text if version.other else None
     return {
         "time_ns": version.state.time,
         "kept": kept,
@@ -144,7 +178,7 @@ def _version_as_dict(volume: str, version: "PathVersion", *, kept: bool) -> dict
     }
 
 
-def _inode_as_dict(inode: "Inode | None") -> dict[str, Any]:
+def _inode_as_dict(inode: "Inode | None") -> _InodeJson:
     if inode is None:
         return {}
     return {
@@ -165,7 +199,9 @@ def _inode_as_dict(inode: "Inode | None") -> dict[str, Any]:
     "--to", text="The later point in time.", syntax="Same syntax as --from. [default: now]"
 )
 @click.argument("volume", shell_complete=volume_names)
-def diff(cluster_path: str | None, as_json: bool, volume: str, **moments: str | None) -> None:
+def diff(
+    cluster_path: str | None, as_json: bool, volume: str, **moments: Unpack[_DiffMoments]
+) -> None:
     """List the paths that differ between two versions of VOLUME.
 
     Each line shows whether the path was created, changed, renamed or removed, or only its
@@ -204,7 +240,7 @@ def _path(names: "Names") -> str:
     return "/" + os.fsdecode(b"/".join(names))
 
 
-def _change_as_dict(change: "PathChange") -> dict[str, Any]:
+def _change_as_dict(change: "PathChange") -> PathChangeJson:
     return {
         "what": change.what,
         "path": _path(change.path),

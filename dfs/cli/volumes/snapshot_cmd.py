@@ -1,7 +1,7 @@
 """`dfs snapshot`, which creates, lists, rolls back to and deletes snapshots."""
 
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, TypedDict
 
 import click
 
@@ -28,6 +28,17 @@ from dfs.errors import InUse, NotFound
 if TYPE_CHECKING:
     from dfs.client.registry import Registry
     from dfs.client.states import State
+
+
+class SnapshotJson(TypedDict):
+    """The JSON form of a snapshot."""
+
+    volume: str
+    name: str
+    time: int  # ns
+    seq: int
+    root: str
+    made_by: str
 
 
 @click.group(cls=CommandGroup)
@@ -220,7 +231,7 @@ def delete(cluster_path: str | None, as_json: bool, volume: str, names: tuple[st
     problems.finish()
 
 
-def as_dict(volume: str, state: "State") -> dict[str, Any]:
+def as_dict(volume: str, state: "State") -> SnapshotJson:
     """Return the JSON form of a snapshot."""
     return {
         "volume": volume,

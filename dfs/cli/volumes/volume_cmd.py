@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
@@ -51,7 +51,6 @@ from dfs.volume.parameters import PARAMETERS
 from dfs.volume.redundancy import as_fields
 
 if TYPE_CHECKING:
-    from dfs.client.filesystem import FileSystem
     from dfs.client.registry import VolumeInfo
     from dfs.client.volumes.usage import VolumeUsage
 
@@ -281,37 +280,17 @@ def info(cluster_path: str | None, as_json: bool, name: str) -> None:
     last GC cycle.
     """
     from dfs.cli.common.client import volume as open_volume
-    from dfs.cli.volumes.volume_history import history_lines, read_history
-    from dfs.cli.volumes.volume_space import read_space, space_lines
-    from dfs.client.data.quotas.quota import read_limits, read_usage
-    from dfs.client.data.replication import read_copies
+    from dfs.cli.volumes.volume_details import VolumeDetailsJson, read_details
+    from dfs.cli.volumes.volume_history import history_lines
+    from dfs.cli.volumes.volume_space import space_lines
 
-    async def work() -> dict[str, Any]:
-        file = cluster_file(cluster_path)
-        async with open_volume(file, name, mode="ro") as (fs, _):
-            size, inodes = await read_usage(fs.session)
-            limits = await read_limits(fs.session)
-            cluster = fs.session.cluster
-            found = entry_as_dict(with_default_copies(await _entry(fs, name), cluster.get_map()))
-            found.update(
-                bytes=size,
-                inodes=inodes,
-                quota_bytes=limits[0] or None,
-                quota_files=limits[1] or None,
-                copies=await read_copies(fs.session) or found["params"]["n"],
-                seq=fs.session.view.seq,
-                checkpoint=fs.session.view.root_seq,
-                homes=[
-                    cluster.get_map().node(n).name
-                    for n in cluster.get_map().volume_replicas(bytes.fromhex(found["id"]))
-                ],
-            )
-            found |= await read_history(cluster, fs.session.volume)
-            return found | await read_space(fs, name)
+    async def work() -> VolumeDetailsJson:
+        async with open_volume(cluster_file(cluster_path), name, mode="ro") as (fs, _):
+            return await read_details(fs, name)
 
     found = run_async(work)
     if as_json:
-        echo_json(found | as_fields(found["copies"]))
+        echo_json({**found, **as_fields(found["copies"])})
         return
     click.echo(f"volume {name} ({found['id']}), {found['state']}")
     click.echo(f"  made        {local_time(found['params']['created'])}")
@@ -324,20 +303,6 @@ def info(cluster_path: str | None, as_json: bool, name: str) -> None:
     click.echo(f"  ACLs        {acls}")
     click.echo(f"  commits     {found['seq']}, checkpoint at {found['checkpoint']}")
     click.echo(f"  replicas    {', '.join(found['homes'])}")
-
-
-async def _entry(fs: "FileSystem", name: str) -> "VolumeInfo":
-    """Return a volume's registry entry.  For a user, build it from the session's parameters."""
-    from dfs.cli.common.client import registry
-    from dfs.client.opening import granted_volumes
-    from dfs.client.registry import CREATED, VolumeInfo
-
-    if await granted_volumes(fs.session.cluster) is None:
-        async with registry(fs.session.cluster, mode="ro") as volumes:
-            return await volumes.find(name)
-    fields = {key: fs.session.params[key] for key in ("n", "w", "created", "class", "compress")}
-    fields["acls"] = fs.session.params.get("acls", False)
-    return VolumeInfo(name, fs.session.volume, CREATED, {**fields, "history": None})
 
 
 @volume.command("set")

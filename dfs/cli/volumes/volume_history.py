@@ -1,28 +1,62 @@
 """The history that `dfs volume info` shows."""
 
 from collections.abc import Iterator
-from dataclasses import asdict
+from typing import NotRequired, TypedDict
 
 from dfs.base.formatting import count, human_size, local_time
-from dfs.cli.common.invocation import JsonObject
+from dfs.cli.volumes.volumelist import VolumeEntryJson
 from dfs.client.connect import Cluster
 from dfs.client.volumes.history_summary import HistorySummary, find_summary
 from dfs.volume import retention
 from dfs.volume.history_budget import AUTO, BUDGET, NONE
 
 
-async def read_history(cluster: Cluster, volume_id: bytes) -> JsonObject:
-    """Return the field `history_usage`. If it is None, `history_error` says why."""
+class HistoryUsageJson(TypedDict):
+    """The JSON form of a `HistorySummary`."""
+
+    points: int
+    chunk_bytes: int
+    metadata_bytes: int
+    budget: int | None
+    auto_budget: int
+    oldest: int | None
+    complete_since: int | None
+
+
+class VolumeHistoryJson(TypedDict):
+    """The usage of a volume's history. If that is None, `history_error` says why."""
+
+    history_usage: HistoryUsageJson | None
+    history_error: NotRequired[str]
+
+
+class EntryWithHistoryJson(VolumeEntryJson, VolumeHistoryJson):
+    """The settings and the usage of a volume's history."""
+
+
+async def read_history(cluster: Cluster, volume_id: bytes) -> VolumeHistoryJson:
+    """Return what the last GC cycle has counted for a volume's history."""
     summary = await find_summary(cluster, volume_id)
     if isinstance(summary, str):
         return {"history_usage": None, "history_error": summary}
-    return {"history_usage": asdict(summary)}
+    return {
+        "history_usage": {
+            "points": summary.points,
+            "chunk_bytes": summary.chunk_bytes,
+            "metadata_bytes": summary.metadata_bytes,
+            "budget": summary.budget,
+            "auto_budget": summary.auto_budget,
+            "oldest": summary.oldest,
+            "complete_since": summary.complete_since,
+        }
+    }
 
 
-def history_lines(found: JsonObject) -> Iterator[str]:
+def history_lines(found: EntryWithHistoryJson) -> Iterator[str]:
     """Yield the text for a volume's `params` and the result of `read_history`."""
     params = found["params"]
-    summary = found["history_usage"] and HistorySummary(**found["history_usage"])
+    usage = found["history_usage"]
+    summary = None if usage is None else HistorySummary(**usage)
     policy = params.get(retention.PARAMETER, retention.DEFAULT)
     yield f"  history     {policy or 'visible to operators only'}"
     if minimum := params.get(retention.MINIMUM):

@@ -1,22 +1,37 @@
 """The space that `dfs volume info` shows."""
 
+from typing import NotRequired, TypedDict
+
 from dfs.base.formatting import human_duration, human_size
-from dfs.cli.common.invocation import JsonObject
 from dfs.cli.files.fast_du import read_answer
 from dfs.client.connect import Cluster
 from dfs.client.filesystem import FileSystem
 from dfs.cluster.map import METADATA
 from dfs.errors import DfsError
+from dfs.rpc import calls
 from dfs.rpc.hedging import all_answers
 from dfs.volume.held import WHOLE_VOLUME
+from dfs.wire.methods import gc_rpc
 
 TIMEOUT = 3.0  # seconds for the collector's reply
-FIELDS = "held_bytes", "live_bytes", "dead_bytes", "history_bytes", "space_age"
 
 
-async def read_space(fs: FileSystem, name: str) -> JsonObject:
-    """Return the `FIELDS`. Those that are unknown are None, and `space_error` may say why."""
-    found: JsonObject = dict.fromkeys(FIELDS)
+class VolumeSpaceJson(TypedDict):
+    """The space of a volume. Unknown values are None, and `space_error` may say why."""
+
+    held_bytes: int | None
+    live_bytes: int | None
+    dead_bytes: int | None
+    history_bytes: int | None
+    space_age: float | None  # seconds
+    space_error: NotRequired[str]
+
+
+async def read_space(fs: FileSystem, name: str) -> VolumeSpaceJson:
+    """Ask the metadata nodes how much space a volume takes."""
+    found = VolumeSpaceJson(
+        held_bytes=None, live_bytes=None, dead_bytes=None, history_bytes=None, space_age=None
+    )
     try:
         answer = await read_answer(fs, name, [WHOLE_VOLUME])
     except DfsError as e:
@@ -37,27 +52,28 @@ async def _retained(cluster: Cluster, family: bytes) -> int | None:
     """The bytes of the chunks that the collector keeps for a volume and its clones."""
 
     async def ask(address: str) -> int | None:
-        (size,), _ = await cluster.rpc.call(address, "gc.family", (family,), timeout=TIMEOUT)
-        return None if size is None else int(size)
+        request = gc_rpc.GcFamilyRequest(salt=family)
+        reply, _ = await calls.call(cluster.rpc, address, gc_rpc.FAMILY, request, timeout=TIMEOUT)
+        return reply.size
 
     addresses = [node.address(METADATA) for node in cluster.get_map().nodes if node.metadata_addr]
     answers = await all_answers(addresses, ask)
     return next((size for size in answers.values() if isinstance(size, int)), None)
 
 
-def space_lines(found: JsonObject) -> list[str]:
+def space_lines(found: VolumeSpaceJson) -> list[str]:
     """Return the text for the result of `read_space`."""
     if "space_error" in found:
         return [f"  space       unknown: {found['space_error']}"]
-    history = (
-        "an unknown amount"
-        if found["history_bytes"] is None
-        else human_size(found["history_bytes"])
-    )
-    live = human_size(found["live_bytes"])
-    dead = human_size(found["dead_bytes"])
+    history = _amount(found["history_bytes"])
+    live = _amount(found["live_bytes"])
+    dead = _amount(found["dead_bytes"])
     age = f", as of {human_duration(found['space_age'])} ago" if found["space_age"] else ""
     return [
-        f"  held        {human_size(found['held_bytes'])}, as quotas count{age}",
+        f"  held        {_amount(found['held_bytes'])}, as quotas count{age}",
         f"  space       {live} live, {dead} dead, {history} for history, snapshots and clones",
     ]
+
+
+def _amount(size: int | None) -> str:
+    return "an unknown amount" if size is None else human_size(size)

@@ -1,6 +1,6 @@
 """Formats volumes as text and as JSON."""
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypedDict
 
 from dfs.base.formatting import count, human_size, local_time, printable
 from dfs.base.ids import scheme_in
@@ -11,6 +11,25 @@ if TYPE_CHECKING:
     from dfs.client.registry import VolumeInfo
     from dfs.client.volumes.usage import VolumeUsage
     from dfs.cluster.map import ClusterMap
+
+
+class VolumeEntryJson(TypedDict):
+    """The JSON form of a registry entry."""
+
+    name: str
+    id: str
+    state: str
+    claim: str | None
+    params: dict[str, Any]  # as in `VolumeInfo`
+
+
+class VolumeUsageJson(TypedDict):
+    """Usage and quotas. Unknown values and absent quotas are None."""
+
+    bytes: int | None
+    inodes: int | None
+    quota_bytes: int | None
+    quota_files: int | None
 
 
 def copies_in_words(number: int) -> str:
@@ -73,10 +92,10 @@ def copies_of(entry: "VolumeInfo", used: "VolumeUsage | None") -> int:
     return int(number or entry.params["n"])
 
 
-def usage_as_dict(used: "VolumeUsage | None") -> dict[str, int | None]:
-    """Return usage and quotas for JSON. Unknown values and absent quotas are null."""
+def usage_as_dict(used: "VolumeUsage | None") -> VolumeUsageJson:
+    """Return usage and quotas for JSON."""
     if used is None:
-        return dict.fromkeys(("bytes", "inodes", "quota_bytes", "quota_files"))
+        return {"bytes": None, "inodes": None, "quota_bytes": None, "quota_files": None}
     return {
         "bytes": used.bytes,
         "inodes": used.inodes,
@@ -85,7 +104,7 @@ def usage_as_dict(used: "VolumeUsage | None") -> dict[str, int | None]:
     }
 
 
-def entry_as_dict(info: "VolumeInfo") -> dict[str, Any]:
+def entry_as_dict(info: "VolumeInfo") -> VolumeEntryJson:
     """Return the JSON form of a registry entry."""
     return {
         "name": info.name,

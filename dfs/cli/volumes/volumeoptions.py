@@ -1,7 +1,6 @@
 """The options that `dfs volume create` and `dfs volume set` share."""
 
 from collections.abc import Callable
-from typing import Any
 
 import click
 
@@ -9,12 +8,13 @@ from dfs.base.ids import Scheme
 from dfs.cli.common.invocation import F
 from dfs.cli.common.units import parse_value
 from dfs.volume.parameters import PARAMETERS
+from dfs.volume.redundancy import parse_scheme
 
 
 def _option(key: str, metavar: str) -> Callable[[F], F]:
     row = PARAMETERS[key]
 
-    def parse(_ctx: click.Context, _option: click.Parameter, text: str | None) -> Any:
+    def parse(_ctx: click.Context, _option: click.Parameter, text: str | None) -> object:
         return None if text is None else parse_value(row.parse, text)
 
     text = f"{row.help} [default for a new volume: {row.default}]"
@@ -35,7 +35,7 @@ erasure_option = _option("erasure", "K+M")
 
 def check_scheme(_ctx: click.Context, _option: click.Parameter, text: str | None) -> Scheme | None:
     """Parse the value of an option that names an erasure coding scheme."""
-    return None if text is None else parse_value(PARAMETERS["erasure"].parse, text)
+    return None if text is None else parse_value(parse_scheme, text)
 
 
 def check_one_redundancy(copies: int | None, erasure: Scheme | None) -> None:

@@ -1,8 +1,10 @@
 """The health checks of the volumes that the CSI driver has made for claims."""
 
 from collections.abc import Iterator
-from typing import Any
 
+from dfs.admin.status_report import (
+    ClusterStatus,
+)
 from dfs.base.formatting import count, human_size
 from dfs.base.ids import Redundancy, expansion_of
 from dfs.cluster.map import CHUNK, ClusterMap
@@ -18,7 +20,7 @@ def check_claims(seen: ClusterObservation) -> Iterator[Finding]:
     yield from _overcommitted(seen)
 
 
-def cluster_capacity(m: ClusterMap, status: dict[str, Any], copies: Redundancy) -> int:
+def cluster_capacity(m: ClusterMap, status: ClusterStatus, copies: Redundancy) -> int:
     """The bytes of a redundancy class that an empty cluster would hold; 0 if that is unknown.
 
     The disk that fills first sets the limit, so a chunkserver that is down does not lower it.

@@ -1,16 +1,19 @@
 """The health checks of keyspaces. The checks of volumes cover the quotas of strict ones."""
 
 from collections.abc import Iterator
-from typing import Any
+from typing import TYPE_CHECKING
 
 from dfs.base.formatting import human_size
 from dfs.monitor.health.volume_checks import NEAR
 from dfs.monitor.observation import ClusterObservation, Finding
 
+if TYPE_CHECKING:
+    from dfs.wire.reports.node_status import KeyspaceStatus
+
 
 def check_keyspaces(seen: ClusterObservation) -> Iterator[Finding]:
     """Yield the findings about keyspaces, from the highest estimate of any node."""
-    reports: dict[str, list[dict[str, Any]]] = {}
+    reports: dict[str, list[KeyspaceStatus]] = {}
     for daemon in seen.daemons():
         for row in daemon.status.get("keyspaces", ()):
             reports.setdefault(row["name"], []).append(row)

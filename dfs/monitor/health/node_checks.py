@@ -8,9 +8,11 @@ subject. `seen.status` summarizes the whole cluster, and `daemon.status` is one 
 from collections import defaultdict
 from collections.abc import Iterator
 from statistics import median_low
-from typing import Any
 
 from dfs.admin.status import seconds_until_full, version_of
+from dfs.admin.status_report import (
+    ClusterStatus,
+)
 from dfs.base.disk_limits import DiskLevel
 from dfs.base.formatting import count, human_duration, human_size
 from dfs.base.hashing import PARTITIONS
@@ -70,7 +72,8 @@ def _quorum(seen: ClusterObservation) -> Iterator[Finding]:
         yield code, PROGRAMS[METADATA], text
     names = {volume.id: volume.name for volume in seen.volumes}
     for fork in seen.status["forks"]:
-        yield "FORKED", names.get(fork["volume"], fork["volume"] or "cluster"), fork["text"]
+        volume = fork["volume"] or "cluster"
+        yield "FORKED", names.get(volume, volume), fork["text"]
 
 
 def _absent(seen: ClusterObservation) -> Iterator[Finding]:
@@ -93,10 +96,12 @@ def _absent(seen: ClusterObservation) -> Iterator[Finding]:
             yield code, name, outlook
 
 
-def _re_replication(status: dict[str, Any], name: str) -> str:
+def _re_replication(status: ClusterStatus, name: str) -> str:
     """Say whether and when other nodes take over from a node that is down, if that is known."""
     plan = status["redundancy"]
-    away = [x["seconds"] for x in plan["away"] if x["node"] == name] if plan else []
+    if not plan:
+        return ""
+    away = [x["seconds"] for x in plan["away"] if x["node"] == name]
     (node,) = (node for node in status["nodes"] if node["name"] == name)
     if not away or status["transition"] or any(role["out"] for role in node["roles"].values()):
         return ""
@@ -108,7 +113,8 @@ def _re_replication(status: dict[str, Any], name: str) -> str:
 
 def _out(seen: ClusterObservation) -> Iterator[Finding]:
     """Report the nodes that are marked out, which means that others took over their partitions."""
-    returned = (seen.status["redundancy"] or {}).get("back", ())
+    plan = seen.status["redundancy"]
+    returned = plan["back"] if plan else []
     for node in seen.status["nodes"]:
         out = [role for role in node["roles"].values() if role["out"]]
         if not all(role["up"] for role in out):

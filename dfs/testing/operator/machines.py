@@ -13,7 +13,7 @@ from dataclasses import replace
 from functools import cache
 from pathlib import Path
 from random import Random
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple, TypeVar, TypeVarTuple
 from unittest import mock
 
 import trio
@@ -49,9 +49,11 @@ from dfs.testing.simulator.network import SimNetwork
 from dfs.testing.simulator.processes import SimProcesses
 from dfs.testing.simulator.wrapping import wrapped
 from dfs.volume import entries
+from dfs.wire.reports.gc_status import GcCycleResult
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
 
 CAPACITY = 64 << 30  # bytes of a new disk
 SCALE = 64  # bytes of space that a stored byte takes, so that a few chunks can fill a disk
@@ -113,7 +115,7 @@ class FailingDisk(SimDisk):
     def take(self, growth: int, name: str) -> None:
         """Never refuse, because a real daemon has a reserve for the writes that it admits."""
 
-    async def run(self, fn: Callable[..., T], *args: Any) -> T:
+    async def run(self, fn: Callable[[*Ts], T], *args: *Ts) -> T:
         if self.fault == "hung":
             await trio.sleep_forever()
         return await super().run(fn, *args)
@@ -235,7 +237,7 @@ class SimDaemon:
             return ChunkNode(env, number, keeper, options=STORE)
         blobs = BlobClient(env.rpc, keeper, env.clock)
 
-        async def collect(urgent: bool, dry: bool) -> dict[str, Any]:
+        async def collect(urgent: bool, dry: bool) -> GcCycleResult:
             cluster = Cluster(
                 env.rpc, keeper, blobs, env.clock, env.random, is_here=lambda _: False
             )

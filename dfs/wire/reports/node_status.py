@@ -40,7 +40,7 @@ class ScrubStatus(TypedDict):
     period: float
     age: float
     passes: int
-    fraction: float | None
+    fraction: float
 
 
 class KeyspaceStatus(TypedDict):
