@@ -24,7 +24,7 @@ Buffer = bytes | bytearray | memoryview
 
 
 # Encodes one value; raises TypeError or OverflowError on a type outside the module's list.
-pack: Callable[[Any], bytes] = _packer.pack
+pack: Callable[[object], bytes] = _packer.pack
 
 
 def unpack(data: Buffer) -> Any:

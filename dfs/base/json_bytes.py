@@ -1,7 +1,5 @@
 """Bytes in JSON: text if they are UTF-8, and otherwise {"hex": ...}."""
 
-from typing import Any
-
 
 def to_json(data: bytes) -> str | dict[str, str]:
     """Bytes as text, or as {"hex": ...}."""
@@ -11,7 +9,7 @@ def to_json(data: bytes) -> str | dict[str, str]:
         return {"hex": data.hex()}
 
 
-def from_json(value: Any) -> bytes:
+def from_json(value: object) -> bytes:
     """The reverse of `to_json`. Raises `ValueError`."""
     if isinstance(value, str):
         return value.encode()

@@ -9,7 +9,7 @@ the disk (see `dfs.disk.real`).
 """
 
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Protocol
 
 import outcome
 import trio
@@ -71,7 +71,7 @@ class GroupSync:
             waiting = self._waiting  # stays the same object when a leader takes it
             waiting[task] = None
 
-            def abort(_raise_cancel: Any) -> trio.lowlevel.Abort:
+            def abort(_raise_cancel: object) -> trio.lowlevel.Abort:
                 del waiting[task]
                 return trio.lowlevel.Abort.SUCCEEDED
 

@@ -17,7 +17,7 @@ import weakref
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from time import perf_counter
-from typing import Any, NoReturn, TypeVar
+from typing import NoReturn, TypeVar, TypeVarTuple
 
 import trio
 
@@ -30,6 +30,7 @@ from dfs.system.scheduling.threads import ThreadPool
 
 _FS_IOC_GETVERSION = 0x80087601  # linux/fs.h
 T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
 IOV_MAX = 1024  # buffers per pwritev, a limit of the kernel
 KEEP_SIZE, PUNCH_HOLE = 1, 2  # <linux/falloc.h>
 _UNTRIED, _NONE = -2, -1  # in `RealFile._direct`: not opened yet, and not available
@@ -419,7 +420,7 @@ class RealDisk:
         """See `Disk.path`."""
         return f"{self._root}/{name}" if name else self._root
 
-    async def run(self, fn: Callable[..., T], *args: Any) -> T:
+    async def run(self, fn: Callable[[*Ts], T], *args: *Ts) -> T:
         """See `Disk.run`."""
         return await self._pool.run(fn, *args)
 
@@ -478,7 +479,7 @@ class RealDisk:
         unfinished = sum(perf_counter() - start for start in self._syncing.copy())
         return sum(self._syncs.counts), self._syncs.seconds + unfinished
 
-    def statistics(self) -> dict[str, Any]:
+    def statistics(self) -> dict[str, float | LatencyHistogram]:
         """Syncs and their latency, and numbers of the thread pool, see `ThreadPool.statistics`."""
         own = {"syncs": sum(self._syncs.counts), "sync_seconds": self._syncs.seconds}
         return {**own, "sync_latency": self._syncs, **self._pool.statistics()}

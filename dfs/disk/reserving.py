@@ -9,7 +9,7 @@ import logging
 import threading
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import ParamSpec, TypeVar
 
 import trio
 
@@ -23,6 +23,7 @@ from dfs.system.scheduling.beat import round_to_beat
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
+P = ParamSpec("P")
 SECTOR = 512  # bytes that a device writes atomically
 LARGEST_WRITE = 1 / 8  # of the reserve
 KEPT_FOR_STARTS = 1 / 4  # of the reserve
@@ -59,7 +60,9 @@ class ReservingDisk(RealDisk):
         except DfsError as e:
             log.warning("cannot reserve space for work on a full disk: %s", e)
 
-    def with_reserve(self, size: int, write: Callable[..., T], *args: Any, **options: Any) -> T:
+    def with_reserve(
+        self, size: int, write: Callable[P, T], *args: P.args, **options: P.kwargs
+    ) -> T:
         """Call `write`, which adds `size` bytes, and free reserved space until it succeeds."""
         overhead = PAGE  # File systems differ widely in what they need for their own records.
         while True:

@@ -11,7 +11,7 @@ T = TypeVar("T")
 FORMAT = 1
 
 
-def write_state(disk: Disk, name: str, value: Any) -> None:
+def write_state(disk: Disk, name: str, value: object) -> None:
     """Replace the file atomically and durably."""
     disk.write_atomic(name, pack((FORMAT, value)))
 

@@ -2,11 +2,10 @@
 
 from collections import Counter, defaultdict
 from collections.abc import Callable
-from typing import Any
 
 from dfs.base.histogram import LatencyHistogram
 from dfs.daemon.metrics import MetricFamily, MetricsPage, measure_build
-from dfs.gateway.connections import GatewayConnections
+from dfs.gateway.connections import C, GatewayConnections
 from dfs.gateway.workers import WorkerGroup
 from dfs.system.network.http_connection import HttpConnection
 
@@ -14,7 +13,7 @@ from dfs.system.network.http_connection import HttpConnection
 class RequestMetrics:
     """The requests and connections of one process. The metrics' names begin with `prefix`."""
 
-    def __init__(self, prefix: str, connections: GatewayConnections[Any]) -> None:
+    def __init__(self, prefix: str, connections: GatewayConnections[C]) -> None:
         self._prefix = prefix
         self._connections = connections
         self._requests = Counter[tuple[str, int]]()
@@ -65,6 +64,6 @@ class SummedMetrics:
         for (name, suffix, labels), value in totals.items():
             page.families[name].samples.append((suffix, dict(labels), value))
 
-    async def _own(self) -> dict[str, Any]:
+    async def _own(self) -> dict[str, MetricFamily]:
         self._fill_own(page := MetricsPage())
-        return {name: tuple(family) for name, family in page.families.items()}
+        return page.families

@@ -3,7 +3,6 @@
 import datetime as dt
 import re
 from collections.abc import Mapping
-from typing import Any
 from xml.etree.ElementTree import Element, TreeBuilder
 from xml.parsers import expat
 
@@ -26,7 +25,12 @@ class XmlText(str):
     __slots__ = ()
 
 
-def document(root: str, content: Mapping[str, Any] | str) -> bytes:
+XmlValue = str | bytes | int | dt.datetime | Mapping[str, "XmlChildren"]
+XmlChildren = XmlValue | list[XmlValue] | None  # the elements of one name
+XmlFields = dict[str, XmlChildren]
+
+
+def document(root: str, content: Mapping[str, XmlChildren] | str) -> bytes:
     """A response. A mapping gives child elements, a list repeats one, and None omits it."""
     return f'{_DECLARATION}<{root} xmlns="{_NAMESPACE}">{_render(content)}</{root}>'.encode()
 
@@ -51,7 +55,7 @@ def escape(text: str) -> str:
     return _SPECIAL.sub(_reference, text)
 
 
-def elements(content: Mapping[str, Any]) -> XmlText:
+def elements(content: Mapping[str, XmlChildren]) -> XmlText:
     """The child elements that `document` would make of a mapping."""
     return XmlText(_render(content))
 
@@ -60,7 +64,7 @@ def _reference(found: re.Match[str]) -> str:
     return _ENTITIES.get(found[0]) or f"&#{ord(found[0])};"
 
 
-def _render(value: Any) -> str:
+def _render(value: XmlValue) -> str:
     if isinstance(value, str):
         return value if isinstance(value, XmlText) else escape(value)
     if isinstance(value, bytes):

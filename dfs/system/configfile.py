@@ -19,7 +19,6 @@ import re
 import tomllib
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
-from typing import Any
 
 from dfs.errors import ConfigError
 from dfs.system.usertext import read_text
@@ -30,7 +29,8 @@ DAEMON, MOUNT, VOLUME = "daemon", "mount", "volume"
 TABLES = (DAEMON, "metadata", "chunkserver", MOUNT, VOLUME)
 SHOWN = 60  # characters of a value in a message
 
-Check = Callable[[Any], str]  # translates a value into a command line flag; raises `ConfigError`
+# A check translates a value into a command line flag, or raises `ConfigError`.
+Check = Callable[[object], str]
 
 _TABLE = re.compile(r"\s*\[\s*([^\[\]]+?)\s*\]\s*(#.*)?$")
 _KEY = re.compile(r"""\s*("[^"]+"|'[^']+'|[\w-]+)\s*=""")
@@ -57,7 +57,7 @@ class ConfigFile:
             elif found := _KEY.match(line):
                 self._lines.setdefault((table, _plain(found[1])), number)
 
-    def table(self, name: str, volume: str = "") -> dict[str, Any]:
+    def table(self, name: str, volume: str = "") -> dict[str, object]:
         """Return the options of a table, or of its subtable for `volume`."""
         table = self.content.get(name, {})
         return dict(table.get(volume, {}) if volume else table)
@@ -157,7 +157,7 @@ def suggestion(word: str, known: Iterable[str]) -> str:
 def switch(name: str) -> Check:
     """Return the check for a boolean option."""
 
-    def check(value: Any) -> str:
+    def check(value: object) -> str:
         if not isinstance(value, bool):
             raise ConfigError(f"must be true or false, not {format_value(value)}")
         return f"--{name}" if value else f"--no-{name}"
@@ -168,7 +168,7 @@ def switch(name: str) -> Check:
 def text(name: str, validate: Callable[[str], object], *, many: str = "") -> Check:
     """Return the check for a string or number; with the separator `many`, also for a list."""
 
-    def check(value: Any) -> str:
+    def check(value: object) -> str:
         parts = value if many and isinstance(value, list) else [value]
         for part in parts:
             if isinstance(part, bool) or not isinstance(part, str | int):
@@ -199,7 +199,7 @@ def check_absolute_path(text: str) -> None:
         raise ConfigError(f"must be an absolute path, not {format_value(text)}")
 
 
-def format_value(value: Any) -> str:
+def format_value(value: object) -> str:
     """Format a value for an error message, roughly as TOML writes it."""
     shown = str(value).lower() if isinstance(value, bool) else repr(value)
     return shown if len(shown) <= SHOWN else f"{shown[:SHOWN]}..."

@@ -89,28 +89,28 @@ class Scratch:
         self.execute(f"CREATE TABLE {name} {definition}")
         return name
 
-    def execute(self, sql: str, *values: Any) -> int:
+    def execute(self, sql: str, *values: object) -> int:
         """Run a statement, and return the number of rows that it changed."""
         try:
             return self._intact().execute(sql, values).rowcount
         except sqlite3.OperationalError as e:
             raise self._fail(e) from None
 
-    def execute_many(self, sql: str, rows: Iterable[Sequence[Any]]) -> int:
+    def execute_many(self, sql: str, rows: Iterable[Sequence[object]]) -> int:
         """Run a statement for each row, and return the number of rows that it changed."""
         try:
             return self._intact().executemany(sql, rows).rowcount
         except sqlite3.OperationalError as e:
             raise self._fail(e) from None
 
-    def rows(self, sql: str, *values: Any) -> Iterator[Any]:
+    def rows(self, sql: str, *values: object) -> Iterator[Any]:
         """Yield the rows of a query, whose tables must not change meanwhile."""
         try:
             yield from iter(self._intact().execute(sql, values).fetchone, None)
         except sqlite3.OperationalError as e:
             raise self._fail(e) from None
 
-    def row(self, sql: str, *values: Any) -> Any:
+    def row(self, sql: str, *values: object) -> Any:
         """Return the first row of a query, or None."""
         return next(self.rows(sql, *values), None)
 
@@ -124,7 +124,7 @@ class Scratch:
     def _tag_key(self) -> bytes:
         return os.urandom(32)
 
-    def seal(self, value: Any) -> bytes:
+    def seal(self, value: object) -> bytes:
         """Encrypt anything that can be pickled."""
         nonce = next(self._serials).to_bytes(NONCE_SIZE)
         return nonce + self._cipher.encrypt(nonce, pickle.dumps(value), None)
@@ -214,7 +214,7 @@ class ScratchSorter(Generic[T]):
         page = self._scratch.seal(list(itertools.islice(values, PAGE)))
         self._scratch.execute(f"INSERT INTO {self._table} VALUES (?, ?)", number, page)
 
-    def _merged(self, runs: Iterable[range], more: list[Any]) -> Iterator[T]:
+    def _merged(self, runs: Iterable[range], more: list[T]) -> Iterator[T]:
         return iter(heapq.merge(*(_read_run(self._scratch, self._table, r) for r in runs), more))
 
 
@@ -269,16 +269,18 @@ class ScratchMap(Generic[Key, T]):
             return
         self._flush()
         sql = f"SELECT key, value FROM {self._table} WHERE key > ? ORDER BY key LIMIT {PAGE}"
-        last: Any = float("-inf")
+        last: float | bytes = float("-inf")
         while page := list(self._scratch.rows(sql, last)):
             for last, value in page:
                 key: Any = last + (1 << 63) if isinstance(last, int) else last
                 yield key, value and self._scratch.unseal(value)
 
-    def _stored(self, key: Key) -> Any:
+    def _stored(self, key: Key) -> tuple[bytes | None] | None:
         if not self._table:
             return None
-        return self._scratch.row(f"SELECT value FROM {self._table} WHERE key = ?", _column(key))
+        sql = f"SELECT value FROM {self._table} WHERE key = ?"
+        row: tuple[bytes | None] | None = self._scratch.row(sql, _column(key))
+        return row
 
     def _flush(self) -> None:
         scratch = self._scratch

@@ -5,7 +5,7 @@ import datetime as dt
 import json
 from collections.abc import AsyncIterable, AsyncIterator, Mapping
 from math import inf
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from dfs.s3.errors import S3Error
 
@@ -69,7 +69,7 @@ def check_policy(fields: Mapping[str, str], now: float) -> SizeRange:
     return sizes
 
 
-def _decode(policy: str) -> tuple[float, list[Any]]:
+def _decode(policy: str) -> tuple[float, list[object]]:
     try:
         match json.loads(base64.b64decode(policy)):
             case {"expiration": str(text), "conditions": list(conditions)}:

@@ -4,13 +4,12 @@ import contextlib
 import enum
 from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any
 
 from dfs.base.codec import Buffer
 from dfs.client.registry import SEALED_KEY, VolumeInfo
 from dfs.s3.auth.body import VerifiedBody
 from dfs.s3.auth.gate import S3Caller
-from dfs.s3.documents import MAX_DOCUMENT, XML_TYPE, document
+from dfs.s3.documents import MAX_DOCUMENT, XML_TYPE, XmlChildren, document
 from dfs.s3.errors import S3Error
 from dfs.s3.operations.conditions import check_copy_source
 from dfs.s3.request import S3Request
@@ -42,7 +41,7 @@ class S3Response:
     body: bytes | AsyncIterator[Buffer] = b""
 
 
-def xml_response(root: str, content: Mapping[str, Any] | str) -> S3Response:
+def xml_response(root: str, content: Mapping[str, XmlChildren] | str) -> S3Response:
     """A response with an XML `document`."""
     return S3Response(200, dict(XML_TYPE), document(root, content))
 

@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable
 
 from dfs.s3 import cors
-from dfs.s3.documents import XmlText
+from dfs.s3.documents import XmlFields, XmlText
 from dfs.s3.errors import S3Error
 from dfs.s3.operations.call import ENCRYPTION_METHOD, S3Call, S3Response, xml_response
 from dfs.s3.operations.listings import OWNER
@@ -37,7 +37,7 @@ async def get_cors(call: S3Call) -> S3Response:
     """Report the gateway's origins, which apply to all buckets."""
     if not call.settings.cors_origins:
         raise S3Error("NoSuchCORSConfiguration", "The gateway runs without --cors-origin.")
-    rule = {
+    rule: XmlFields = {
         "AllowedOrigin": list(call.settings.cors_origins),
         "AllowedMethod": list(cors.METHODS),
         "AllowedHeader": "*",
@@ -53,5 +53,5 @@ async def get_encryption(call: S3Call) -> S3Response:
         raise S3Error(
             "ServerSideEncryptionConfigurationNotFoundError", "The volume is not encrypted."
         )
-    rule = {"ApplyServerSideEncryptionByDefault": {"SSEAlgorithm": ENCRYPTION_METHOD}}
+    rule: XmlFields = {"ApplyServerSideEncryptionByDefault": {"SSEAlgorithm": ENCRYPTION_METHOD}}
     return xml_response("ServerSideEncryptionConfiguration", {"Rule": rule})

@@ -2,10 +2,17 @@
 
 import base64
 from collections.abc import Callable, Iterable
-from typing import Any
 from urllib.parse import quote_from_bytes
 
-from dfs.s3.documents import NOT_IN_XML, XmlText, elements, escape, moment
+from dfs.s3.documents import (
+    NOT_IN_XML,
+    XmlFields,
+    XmlText,
+    XmlValue,
+    elements,
+    escape,
+    moment,
+)
 from dfs.s3.errors import S3Error
 from dfs.s3.operations.call import S3Call, S3Response, xml_response
 from dfs.s3.operations.conditions import quoted
@@ -16,7 +23,7 @@ from dfs.s3.store.listing import ListedObject
 MAX_PAGE = 1000
 MAX_BUCKETS = 10_000
 OWNER = {"ID": "dfs", "DisplayName": "dfs"}  # objects do not belong to users
-_UPLOAD = {"Initiator": OWNER, "Owner": OWNER, "StorageClass": "STANDARD"}
+_UPLOAD: XmlFields = {"Initiator": OWNER, "Owner": OWNER, "StorageClass": "STANDARD"}
 _OWNED = elements({"Owner": OWNER})
 _ONLY_VERSION = elements({"VersionId": "null", "IsLatest": True, "Owner": OWNER})
 
@@ -27,16 +34,16 @@ async def list_buckets(call: S3Call) -> S3Response:
     limit = call.request.number("max-buckets", MAX_BUCKETS)
     if not 1 <= limit <= MAX_BUCKETS:
         raise S3Error("InvalidArgument", f"max-buckets must be between 1 and {MAX_BUCKETS}.")
-    found = [
+    found: list[XmlFields] = [
         {"Name": info.name, "CreationDate": moment(info.params.get("created", 0))}
         for info in await call.volumes.list()
         if call.caller.may_read(info.volume_id)
         and info.name.startswith(query.get("prefix", ""))
         and info.name > query.get("continuation-token", "")
     ]
-    fields = {
+    fields: XmlFields = {
         "Owner": OWNER,
-        "Buckets": {"Bucket": found[:limit]},
+        "Buckets": {"Bucket": [*found[:limit]]},
         "Prefix": query.get("prefix"),
         "ContinuationToken": found[limit - 1]["Name"] if len(found) > limit else None,
     }
@@ -47,7 +54,7 @@ async def list_objects(call: S3Call) -> S3Response:
     """List objects after a marker."""
     marker = call.request.key_parameter("marker")
     encode = _key_encoder(call.request)
-    fields, last = await _object_page(call, marker, _OWNED)
+    fields, _, last = await _object_page(call, marker, _OWNED)
     fields |= {"Marker": encode(marker), "NextMarker": last and encode(last)}
     prefix = call.request.query.get("prefix", "")
     if not NOT_IN_XML.search(prefix):
@@ -66,9 +73,11 @@ async def list_objects_v2(call: S3Call) -> S3Response:
         after = base64.b64decode(token, b"-_", validate=True) if token else start
     except ValueError as e:
         raise S3Error("InvalidArgument", "The continuation token is not from a listing.") from e
-    fields, last = await _object_page(call, after, _OWNED * (query.get("fetch-owner") == "true"))
+    fields, count, last = await _object_page(
+        call, after, _OWNED * (query.get("fetch-owner") == "true")
+    )
     fields |= {
-        "KeyCount": len(fields["Contents"]) + len(fields["CommonPrefixes"]),
+        "KeyCount": count,
         "StartAfter": _key_encoder(call.request)(start) or None,
         "ContinuationToken": token,
         "NextContinuationToken": last and base64.urlsafe_b64encode(last),
@@ -83,7 +92,7 @@ async def list_versions(call: S3Call) -> S3Response:
     version = call.request.query.get("version-id-marker", "")
     if version not in ("", "null"):
         raise S3Error("InvalidArgument", "version-id-marker must be null, the only version.")
-    fields, last = await _object_page(call, marker, _ONLY_VERSION)
+    fields, _, last = await _object_page(call, marker, _ONLY_VERSION)
     fields |= {
         "Version": fields.pop("Contents"),
         "KeyMarker": encode(marker),
@@ -96,8 +105,8 @@ async def list_versions(call: S3Call) -> S3Response:
 
 async def _object_page(
     call: S3Call, after: bytes, extra: str
-) -> tuple[dict[str, Any], bytes | None]:
-    """The fields that all listings of objects share, and the key before the next page.
+) -> tuple[XmlFields, int, bytes | None]:
+    """The fields that all object listings share, the key count, and the key before the next page.
 
     `extra` is XML that is added to each object.
     """
@@ -107,21 +116,22 @@ async def _object_page(
     delimiter = request.key_parameter("delimiter")
     limit = _page_size(request, "max-keys")
     page = await (await call.bucket()).list(prefix, delimiter, after, limit)
-    fields = {
+    fields: XmlFields = {
         "Name": request.bucket,
         "MaxKeys": limit,
         "IsTruncated": page.next_after is not None,
         "Contents": _object_rows(page.objects, encode, extra),
     }
-    return fields | _prefix_fields(request, page.prefixes), page.next_after
+    count = len(page.objects) + len(page.prefixes)
+    return fields | _prefix_fields(request, page.prefixes), count, page.next_after
 
 
 def _object_rows(
     objects: Iterable[ListedObject], encode: Callable[[bytes], str], extra: str
-) -> list[XmlText]:
+) -> list[XmlValue]:
     """Format each row at once, which is far cheaper than a mapping. ETags need no escaping."""
     times: dict[int, str] = {}  # by second, which neighbouring objects often share
-    rows = []
+    rows: list[XmlValue] = []
     for info in objects:
         if (modified := times.get(second := info.mtime // 10**9)) is None:
             modified = times[second] = elements({"LastModified": moment(info.mtime)})
@@ -146,7 +156,7 @@ async def list_uploads(call: S3Call) -> S3Response:
     limit = _page_size(request, "max-uploads")
     page = await (await call.bucket()).uploads.list(prefix, delimiter, key, upload_id, limit)
     next_key, next_id = page.next_after or (b"", "")
-    fields = {
+    fields: XmlFields = {
         "Bucket": request.bucket,
         "KeyMarker": encode(key),
         "UploadIdMarker": upload_id,
@@ -171,7 +181,7 @@ async def list_parts(call: S3Call) -> S3Response:
     limit = _page_size(request, "max-parts")
     uploads = (await call.bucket()).uploads
     parts, truncated = await uploads.parts(request.key, upload_id, after, limit)
-    fields = {
+    fields: XmlFields = {
         "Bucket": request.bucket,
         "Key": request.key,
         "UploadId": upload_id,
@@ -197,7 +207,7 @@ def _page_size(request: S3Request, name: str) -> int:
     return min(request.number(name, MAX_PAGE), MAX_PAGE)
 
 
-def _prefix_fields(request: S3Request, prefixes: list[bytes]) -> dict[str, Any]:
+def _prefix_fields(request: S3Request, prefixes: list[bytes]) -> XmlFields:
     encode = _key_encoder(request)
     return {
         "Prefix": encode(request.key_parameter("prefix")),

@@ -4,7 +4,7 @@ import contextlib
 from email.utils import format_datetime
 from urllib.parse import quote, urlencode
 
-from dfs.s3.documents import XML_TYPE, document, fields_of, moment, parse
+from dfs.s3.documents import XML_TYPE, XmlFields, document, fields_of, moment, parse
 from dfs.s3.errors import S3Error
 from dfs.s3.operations.call import S3Call, S3Response, xml_response
 from dfs.s3.operations.conditions import is_modified, quoted, read_range, unquoted, write_condition
@@ -116,7 +116,12 @@ async def post_object(call: S3Call) -> S3Response:
         return S3Response(303, headers)
     status = request.query.get("success_action_status")
     if status == "201":
-        fields = {"Location": url, "Bucket": request.bucket, "Key": request.key, "ETag": etag}
+        fields: XmlFields = {
+            "Location": url,
+            "Bucket": request.bucket,
+            "Key": request.key,
+            "ETag": etag,
+        }
         return S3Response(201, headers | XML_TYPE, document("PostResponse", fields))
     return S3Response(200 if status == "200" else 204, headers)
 
@@ -138,7 +143,7 @@ async def copy_object(call: S3Call) -> S3Response:
     # None keeps the headers of the source.
     headers = object_headers(request.headers) if directive == "REPLACE" else None
     info = await bucket.copy(source, request.key, headers, condition)
-    fields = {"ETag": quoted(info.etag), "LastModified": moment(info.mtime)}
+    fields: XmlFields = {"ETag": quoted(info.etag), "LastModified": moment(info.mtime)}
     return xml_response("CopyObjectResult", fields | to_fields(info.checksums, CHECKSUM_ELEMENTS))
 
 
@@ -163,7 +168,7 @@ async def delete_objects(call: S3Call) -> S3Response:
     errors = await (await call.bucket()).delete_many(deletions)
     results = [(item["Key"], error) for item, error in zip(objects, errors, strict=True)]
     quiet = root.findtext("Quiet", "").strip().lower() in ("true", "1")
-    fields = {
+    fields: XmlFields = {
         "Deleted": [{"Key": key} for key, e in results if e is None and not quiet],
         "Error": [{"Key": key, "Code": e.code, "Message": e.message} for key, e in results if e],
     }

@@ -5,7 +5,7 @@ from functools import partial
 from xml.etree.ElementTree import Element
 
 from dfs.s3.auth import checksums
-from dfs.s3.documents import fields_of, moment, parse
+from dfs.s3.documents import XmlFields, fields_of, moment, parse
 from dfs.s3.errors import S3Error
 from dfs.s3.operations.call import S3Call, S3Response, xml_response
 from dfs.s3.operations.conditions import copy_range, quoted, unquoted, write_condition
@@ -31,7 +31,7 @@ async def create_upload(call: S3Call) -> S3Response:
     kind = _choose_type(algorithm, request.headers.get("x-amz-checksum-type", ""))
     uploads = (await call.bucket()).uploads
     upload = await uploads.create(request.key, object_headers(request.headers), algorithm, kind)
-    fields = {"Bucket": request.bucket, "Key": request.key, "UploadId": upload.id}
+    fields: XmlFields = {"Bucket": request.bucket, "Key": request.key, "UploadId": upload.id}
     response = xml_response("InitiateMultipartUploadResult", fields)
     if algorithm:
         response.headers["x-amz-checksum-algorithm"] = algorithm.upper()
@@ -64,7 +64,7 @@ async def copy_part(call: S3Call) -> S3Response:
     number = request.number("partNumber", 0)
     span = copy_range(request.headers, source.info)
     part = await uploads.copy_part(request.key, upload_id, number, source, *span)
-    fields = {"ETag": quoted(part.etag), "LastModified": moment(part.mtime)}
+    fields: XmlFields = {"ETag": quoted(part.etag), "LastModified": moment(part.mtime)}
     return xml_response("CopyPartResult", fields)
 
 
@@ -79,7 +79,7 @@ async def complete_upload(call: S3Call) -> S3Response:
     uploads = (await call.bucket()).uploads
     verify = partial(_verify_object, request.headers)
     info = await uploads.complete(request.key, request.query["uploadId"], parts, condition, verify)
-    fields = {
+    fields: XmlFields = {
         "Location": request.object_url,
         "Bucket": request.bucket,
         "Key": request.key,

@@ -14,7 +14,7 @@ for consecutive parts of a multipart upload that have the same size.
 """
 
 import re
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from dfs.base.codec import pack, unpack
 from dfs.base.hashing import digest
@@ -198,7 +198,7 @@ def end_upload(txn: Txn, ino: int) -> None:
     txn.delete(items.xattr_key(ino, UPLOAD_XATTR))
 
 
-def _read(txn: Txn, ino: int, name: bytes, magic: bytes) -> Any:
+def _read(txn: Txn, ino: int, name: bytes, magic: bytes) -> object:
     """Decode an attribute; None if it is absent, has another magic or is malformed."""
     value = xattr_value(txn, ino, name)
     try:
@@ -207,13 +207,14 @@ def _read(txn: Txn, ino: int, name: bytes, magic: bytes) -> Any:
         return None
 
 
-def _is_text_map(found: dict[Any, Any]) -> bool:
+def _is_text_map(found: dict[str, str]) -> bool:
     return all(
         type(text) is str and not _CONTROL.search(text) for text in (*found, *found.values())
     )
 
 
-def _are_runs(runs: tuple[Any, ...]) -> bool:
-    if any(type(run) is not tuple or [*map(type, run)] != [int, int] for run in runs):
+def _are_runs(runs: tuple[object, ...]) -> bool:
+    pairs = [run for run in runs if type(run) is tuple and [*map(type, run)] == [int, int]]
+    if len(pairs) < len(runs):
         return False
-    return all(min(run) >= 0 for run in runs) and sum(count for _, count in runs) <= MAX_PARTS
+    return all(min(run) >= 0 for run in pairs) and sum(count for _, count in pairs) <= MAX_PARTS

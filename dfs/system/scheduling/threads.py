@@ -8,8 +8,8 @@ once.
 import queue
 import threading
 from collections import deque
-from collections.abc import Callable
-from typing import Any, TypeVar
+from collections.abc import Awaitable, Callable
+from typing import Any, Protocol, TypeVar, TypeVarTuple
 
 import outcome
 import trio
@@ -19,6 +19,14 @@ from dfs.system.scheduling.gil import offering_gil
 from dfs.system.scheduling.poller import Poller, current_poller
 
 T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
+
+
+class Offload(Protocol):
+    """A way to run a blocking function, such as `ThreadPool.run`."""
+
+    def __call__(self, fn: Callable[[*Ts], T], /, *args: *Ts) -> Awaitable[T]:
+        """Return the result of `fn(*args)`."""
 
 
 class _Handover:
@@ -35,7 +43,7 @@ class _Handover:
         self.decided = threading.Lock()
         self.result: outcome.Outcome[Any]
 
-    def offer(self, result: outcome.Outcome[Any]) -> bool:
+    def offer(self, result: outcome.Outcome[object]) -> bool:
         """Pass the result from the thread; return False if the caller no longer leads."""
         self.result = result
         if taken := self.decided.acquire(blocking=False):
@@ -48,7 +56,7 @@ class _Handover:
         return not self.decided.acquire(blocking=False)
 
 
-_Job = tuple[TrioToken, Task, Callable[..., Any], tuple[Any, ...], _Handover | None]
+_Job = tuple[TrioToken, Task, Callable[..., object], tuple[object, ...], _Handover | None]
 
 
 class ThreadPool:
@@ -63,14 +71,14 @@ class ThreadPool:
         self._size = size
         self._name = name
         self._jobs: queue.SimpleQueue[_Job | None] = queue.SimpleQueue()
-        self._done: deque[tuple[Task, outcome.Outcome[Any]]] = deque()
+        self._done: deque[tuple[Task, outcome.Outcome[object]]] = deque()
         self._woken = False
         self._threads: list[threading.Thread] = []
         self._busy = 0  # jobs queued or running
         self._runs = 0
         self._wakeups = 0
 
-    async def run(self, fn: Callable[..., T], *args: Any, lead: bool = False) -> T:
+    async def run(self, fn: Callable[[*Ts], T], *args: *Ts, lead: bool = False) -> T:
         """Run `fn(*args)` on a thread; raises what it raises.
 
         Cancellation waits until the function has ended and then does not hide its result, so a
@@ -139,5 +147,5 @@ class ThreadPool:
         }
 
 
-def _never_abort(_raise_cancel: Any) -> trio.lowlevel.Abort:
+def _never_abort(_raise_cancel: object) -> trio.lowlevel.Abort:
     return trio.lowlevel.Abort.FAILED

@@ -7,7 +7,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Generic, TypeVar, TypeVarTuple
 
 import trio
 
@@ -20,20 +20,21 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-S = TypeVar("S")
+Ts = TypeVarTuple("Ts")
+S_co = TypeVar("S_co", covariant=True)
 CLOSED = "this object is closed: use it inside its `with` block"
 
-_running: "set[TrioThread[Any]]" = set()
+_running: "set[TrioThread[object]]" = set()
 _local = threading.local()
 
 
-class TrioThread(Generic[S]):
+class TrioThread(Generic[S_co]):
     """Enters an asynchronous block in its own thread, and runs calls until `close` leaves it.
 
     `value` is what the block yields. The thread is closed at the latest when the interpreter exits.
     """
 
-    def __init__(self, block: contextlib.AbstractAsyncContextManager[S]) -> None:
+    def __init__(self, block: contextlib.AbstractAsyncContextManager[S_co]) -> None:
         """Start the thread, and wait until the block is entered. Raises the block's error."""
         self.guard = ForkGuard()
         self.files: weakref.WeakSet[io.IOBase] = weakref.WeakSet()  # `close` closes these first
@@ -62,7 +63,7 @@ class TrioThread(Generic[S]):
             self.guard.check()
             raise ConfigError(CLOSED) from self._error
 
-    def run(self, fn: Callable[..., Awaitable[T]], *args: Any) -> T:
+    def run(self, fn: Callable[[*Ts], Awaitable[T]], *args: *Ts) -> T:
         """Return the result of an asynchronous call."""
         self.check()
         try:
@@ -70,7 +71,7 @@ class TrioThread(Generic[S]):
         except (trio.RunFinishedError, trio.Cancelled):
             raise ConfigError(CLOSED) from self._error
 
-    def clean_up(self, fn: Callable[..., Awaitable[object]], *args: Any) -> None:
+    def clean_up(self, fn: Callable[[*Ts], Awaitable[object]], *args: *Ts) -> None:
         """`run` for releasing a resource, which a thread that is not usable no longer holds.
 
         In a background thread this only starts the call, and logs its error.
