@@ -17,7 +17,6 @@ set only for a restricted user, whose writes are charged to an account (`account
 import contextlib
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
 
 import trio
 
@@ -32,15 +31,44 @@ from dfs.chunkserver.replication.handover import HandOver
 from dfs.chunkserver.replication.peers import ChunkPeers
 from dfs.chunkserver.replication.repair import Repair
 from dfs.chunkserver.store.segments import SegmentStore, allocate_record
-from dfs.cluster.changes.joint_quorum import ChunkProgress
 from dfs.cluster.chunk_replicas import replicas_of
 from dfs.cluster.map import CHUNK
 from dfs.daemon.arrivals import ArrivalLog
 from dfs.daemon.gc_cycle import GcCycleKeeper
 from dfs.daemon.health import Health
-from dfs.env import Env, Handler, Reply, RequestContext
+from dfs.env import Answer, Env, Handler, RequestContext
 from dfs.errors import Busy, Corrupt, DiskFull, InvalidArgument, NotFound, StoreFailed
+from dfs.rpc import calls
 from dfs.rpc.mapkeeper import MapKeeper, stale_epoch_error
+from dfs.wire.methods import chunk_rpc
+from dfs.wire.methods.blob_rpc import ArrivedReply, ArrivedRequest
+from dfs.wire.methods.chunk_rpc import (
+    ChunkAccountsReply,
+    ChunkAccountsRequest,
+    ChunkDeleteReply,
+    ChunkDeleteRequest,
+    ChunkFenceReply,
+    ChunkFenceRequest,
+    ChunkGetReply,
+    ChunkGetRequest,
+    ChunkListReply,
+    ChunkListRequest,
+    ChunkLocateReply,
+    ChunkLocateRequest,
+    ChunkProgressReply,
+    ChunkPutReply,
+    ChunkPutRequest,
+    ChunkReportReply,
+    ChunkReportRequest,
+    ChunkReuseRequest,
+    ChunkSummaryReply,
+    ChunkSummaryRequest,
+    ChunkSumsReply,
+    ChunkSumsRequest,
+    ChunkSyncReply,
+    ChunkTouchReply,
+    ChunkTouchRequest,
+)
 
 INLINE = 72 << 10  # bytes (a block and its header) that are verified without a thread
 LIST_LIMIT = 10_000
@@ -60,7 +88,7 @@ class _PendingCheck:
 
 @dataclass(slots=True)
 class ChunkHandlers:
-    """One method for each `chunk.*` request. `dfs.wire.catalogue` defines their arguments."""
+    """One method for each `chunk.*` request. `dfs.wire.methods.chunk_rpc` declares them."""
 
     env: Env
     run_id: int
@@ -80,44 +108,48 @@ class ChunkHandlers:
     def table(self) -> dict[str, Handler]:
         """Return the handlers by RPC name. The map keeper guards and counts the writes."""
 
-        def one(args: tuple[Any, ...]) -> list[int]:
-            return [_partition(args[0])]
+        def one(request: ChunkPutRequest) -> list[int]:
+            return [_partition(request.chunk_id)]
 
-        def many(args: tuple[Any, ...]) -> list[int]:
-            return [_partition(i) for i in args[0]]
+        def many(request: ChunkTouchRequest | ChunkReuseRequest | ChunkDeleteRequest) -> list[int]:
+            return [_partition(i) for i in request.chunk_ids]
 
-        return {
-            "chunk.put": self.keeper.guard(self._put, one, role=CHUNK),
-            "chunk.touch": self.keeper.guard(self._touch, many, role=CHUNK),
-            "chunk.reuse": self.keeper.guard(self._reuse, many, role=CHUNK),
-            "chunk.delete": self.keeper.guard(self._delete, many, role=CHUNK),
-            "chunk.sync": self._sync,
-            "chunk.get": self._get,
-            "chunk.locate": self._locate,
-            "chunk.report": self._report,
-            "chunk.list": self._list,
-            "chunk.summary": self._summary,  # COMPAT(0.3)
-            "chunk.sums": self._sums,
-            "chunk.arrived": self._arrived,
-            "chunk.accounts": self._list_accounts,
-            "chunk.fence": self._fence,
-            "chunk.progress": self._progress,
-        }
+        return dict(
+            [
+                calls.serve(chunk_rpc.PUT, self.keeper.guard(self._put, one, role=CHUNK)),
+                calls.serve(chunk_rpc.TOUCH, self.keeper.guard(self._touch, many, role=CHUNK)),
+                calls.serve(chunk_rpc.REUSE, self.keeper.guard(self._reuse, many, role=CHUNK)),
+                calls.serve(chunk_rpc.DELETE, self.keeper.guard(self._delete, many, role=CHUNK)),
+                calls.serve(chunk_rpc.SYNC, self._sync),
+                calls.serve(chunk_rpc.GET, self._get),
+                calls.serve(chunk_rpc.LOCATE, self._locate),
+                calls.serve(chunk_rpc.REPORT, self._report),
+                calls.serve(chunk_rpc.LIST, self._list),
+                calls.serve(chunk_rpc.SUMMARY, self._summary),  # COMPAT(0.3)
+                calls.serve(chunk_rpc.SUMS, self._sums),
+                calls.serve(chunk_rpc.ARRIVED, self._arrived),
+                calls.serve(chunk_rpc.ACCOUNTS, self._list_accounts),
+                calls.serve(chunk_rpc.FENCE, self._fence),
+                calls.serve(chunk_rpc.PROGRESS, self._progress),
+            ]
+        )
 
-    async def _put(self, ctx: RequestContext, args: tuple[Any, ...], data: memoryview) -> Reply:
+    async def _put(
+        self, ctx: RequestContext, request: ChunkPutRequest, data: memoryview
+    ) -> Answer[ChunkPutReply]:
         """Store a chunk, or renew an intact copy. Sync it if the caller asks for that."""
-        # The optional arguments are `copy` and `reserve`, as in `SegmentStore.put`.
-        chunk_id, durable, stamp, *more = args
+        chunk_id = request.chunk_id
         self._check_disk()
         self._check_write(ctx, chunk_id)
         self._check_storable(chunk_id, ctx.epoch)
         store = self.store
-        from_server = bool(more and more[0])
+        from_server = bool(request.copy)
         cycle = self.cycles.now
         # A client's stamp is ignored: a wrong clock could make the chunk seem old enough for GC.
-        stamp = self._stamp(stamp if from_server else 0)
+        stamp = self._stamp(request.stamp if from_server else 0)
         if from_server and store.condemned(chunk_id, stamp):
-            return (False, self.run_id, cycle), b""  # a copy of garbage counts as stored
+            # A copy of garbage counts as stored.
+            return ChunkPutReply(stored_new=False, run=self.run_id, cycle=cycle), b""
         if ctx.grants is not None:
             self.accounts.check(ctx.grants, chunk_id, len(data))
         new = False
@@ -136,16 +168,16 @@ class ChunkHandlers:
                 moved=moved,
                 copy=from_server,
                 pages=pages,
-                reserve=more[1] if more[1:] else 0,
+                reserve=request.reserve or 0,
             )
         if ctx.grants is not None:
             self.accounts.add(ctx.grants, chunk_id, len(data), new=new)
-        if durable:
+        if request.durable:
             await store.sync()
         if chunk_id in store.quarantine.ids:
             await store.sync()
             await store.release_quarantine(chunk_id)
-        return (new, self.run_id, cycle), b""
+        return ChunkPutReply(stored_new=new, run=self.run_id, cycle=cycle), b""
 
     async def _verify(
         self, chunk_id: bytes, data: memoryview
@@ -171,31 +203,38 @@ class ChunkHandlers:
                 return
         raise StoreFailed(f"the corrupt chunk {chunk_id.hex()[:16]} cannot be replaced")
 
-    async def _reuse(self, ctx: RequestContext, args: tuple[Any, ...], data: memoryview) -> Reply:
+    async def _reuse(
+        self, ctx: RequestContext, request: ChunkReuseRequest, data: memoryview
+    ) -> Answer[ChunkTouchReply]:
         """Like `_touch`, but report a corrupt copy as absent, so that the client sends it again."""
-        if len(ids := args[0]) > REUSE_LIMIT:
+        if len(ids := request.chunk_ids) > REUSE_LIMIT:
             raise InvalidArgument(f"{len(ids)} chunks exceed the limit of {REUSE_LIMIT}")
         self._check_disk()
         for chunk_id in filter(self.store.has, ids):
             self._check_write(ctx, chunk_id)
             await self._drop_if_corrupt(chunk_id)
-        return await self._touch(ctx, args, data)
+        return await self._touch(ctx, ChunkTouchRequest(chunk_ids=ids, stamp=request.stamp), data)
 
-    async def _touch(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
-        """Renew stamps and report which chunks exist. A server sends its own stamps in `more`."""
-        ids, _, *more = args
+    async def _touch(
+        self, ctx: RequestContext, request: ChunkTouchRequest, _data: memoryview
+    ) -> Answer[ChunkTouchReply]:
+        """Renew stamps and report which chunks exist. A server sends its own stamps."""
+        ids = request.chunk_ids
         self._check_disk()
         for chunk_id in ids:
             self._check_write(ctx, chunk_id)
-        if more and len(more[0]) != len(ids):
-            raise InvalidArgument(f"{len(more[0])} GC epochs for {len(ids)} chunks")
-        if more:  # from another server: older releases expect a reply without the GC cycle
-            stamps = [self._stamp(s) for s in more[0]]
-            return (tuple(await self.store.touch(ids, stamps)),), b""
+        if request.stamps is not None:
+            if len(request.stamps) != len(ids):
+                raise InvalidArgument(f"{len(request.stamps)} GC epochs for {len(ids)} chunks")
+            stamps = [self._stamp(s) for s in request.stamps]
+            # Servers of older releases expect a reply without the GC cycle.
+            return ChunkTouchReply(renewed=tuple(await self.store.touch(ids, stamps))), b""
         cycle = self.cycles.now
         if ctx.grants is not None:
-            return (await self._touch_for(ctx.grants, ids), cycle), b""
-        return (tuple(await self.store.touch(ids, self._stamp(0))), cycle), b""
+            renewed = await self._touch_for(ctx.grants, ids)
+        else:
+            renewed = tuple(await self.store.touch(ids, self._stamp(0)))
+        return ChunkTouchReply(renewed, cycle), b""
 
     async def _touch_for(self, user: Grants, ids: Sequence[bytes]) -> tuple[bool, ...]:
         """Touch chunks for a restricted user. A chunk that exceeds the account counts as absent."""
@@ -212,18 +251,22 @@ class ChunkHandlers:
         found = {i for i, held in zip(renewed, there, strict=True) if held}
         return tuple(i in found for i in ids)
 
-    async def _sync(self, _ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _sync(
+        self, _ctx: RequestContext, _request: tuple[()], _data: memoryview
+    ) -> Answer[ChunkSyncReply]:
         self._check_disk()
         await self.store.sync()
-        return (self.run_id,), b""
+        return ChunkSyncReply(run=self.run_id), b""
 
-    async def _get(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _get(
+        self, ctx: RequestContext, request: ChunkGetRequest, _data: memoryview
+    ) -> Answer[ChunkGetReply]:
         """Return the header and a range of blocks of a chunk."""
-        chunk_id, first, count = args
+        chunk_id = request.chunk_id
         partition = _partition(chunk_id)
         entry = self.store.index.get(chunk_id)
         try:
-            plain, buffers = await self.store.read(chunk_id, first, count)
+            plain, buffers = await self.store.read(chunk_id, request.first_block, request.blocks)
         except NotFound:
             self._check_epoch(ctx, partition)
             raise
@@ -231,24 +274,26 @@ class ChunkHandlers:
             await self.repair.handle_corrupt(chunk_id, str(e))
             raise
         self.served_bytes += sum(map(len, buffers))
-        return (plain, entry.stamp if entry else 0), buffers
+        return ChunkGetReply(plain_length=plain, stamp=entry.stamp if entry else 0), buffers
 
-    def _locate(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def _locate(
+        self, _ctx: RequestContext, request: ChunkLocateRequest, _data: memoryview
+    ) -> Answer[ChunkLocateReply]:
         """Return the positions of chunks, for short-circuit reads."""
-        found = map(self.store.index.get, args[0][:LOCATE_LIMIT])
+        found = map(self.store.index.get, request.chunk_ids[:LOCATE_LIMIT])
         places = tuple((e.segment, e.offset, e.stored, e.plain) if e else None for e in found)
-        return (self.run_id, places), b""
+        return ChunkLocateReply(run=self.run_id, places=places), b""
 
     async def _report(
-        self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
-    ) -> Reply:
+        self, _ctx: RequestContext, request: ChunkReportRequest, _data: memoryview
+    ) -> Answer[ChunkReportReply]:
         """Verify a chunk that a reader has reported. Concurrent reports share one verification."""
-        (chunk_id,) = args
+        chunk_id = request.chunk_id
         self._check_storable(chunk_id)
         while (check := self._checks.get(chunk_id)) is not None:
             await check.done.wait()
             if check.found:  # otherwise that request was cancelled
-                return (check.found,), b""
+                return ChunkReportReply(action=check.found), b""
         check = self._checks[chunk_id] = _PendingCheck()
         try:
             check.found = await self.repair.verify(chunk_id)
@@ -257,25 +302,33 @@ class ChunkHandlers:
             check.done.set()
         if check.found == "absent":  # If it was garbage, the collector ends its repair.
             self.arrivals.note(chunk_id)
-        return (check.found,), b""
+        return ChunkReportReply(action=check.found), b""
 
-    def _list(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
-        after, limit, *more = args
-        last_partition = more[0] if more else 0  # 0 lists all partitions
-        page = self.store.index.after(after, max(1, min(limit, LIST_LIMIT)), last_partition)
-        return (tuple((i, e.plain, e.stored, e.stamp) for i, e in page),), b""
+    def _list(
+        self, _ctx: RequestContext, request: ChunkListRequest, _data: memoryview
+    ) -> Answer[ChunkListReply]:
+        last_partition = request.last_partition or 0  # 0 lists all partitions
+        page = self.store.index.after(request.after_id, _page_size(request.limit), last_partition)
+        return ChunkListReply(chunks=tuple((i, e.plain, e.stored, e.stamp) for i, e in page)), b""
 
-    def _summary(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def _summary(
+        self, _ctx: RequestContext, request: ChunkSummaryRequest, _data: memoryview
+    ) -> Answer[ChunkSummaryReply]:
         index = self.store.index
-        redundancy = args[0] if args else 0
-        return (PARTITIONS, index.classes()), index.summary(redundancy)
+        reply = ChunkSummaryReply(partitions=PARTITIONS, classes=index.classes())
+        return reply, index.summary(request.copies or 0)
 
-    def _sums(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
-        return (self.store.index.classes(),), self.store.index.sparse_summary(args[0])
+    def _sums(
+        self, _ctx: RequestContext, request: ChunkSumsRequest, _data: memoryview
+    ) -> Answer[ChunkSumsReply]:
+        index = self.store.index
+        return ChunkSumsReply(classes=index.classes()), index.sparse_summary(request.copies)
 
-    async def _delete(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
-        ids, *more = args
-        before = more[0] if more else 0  # a stamp; 0 deletes unconditionally
+    async def _delete(
+        self, ctx: RequestContext, request: ChunkDeleteRequest, _data: memoryview
+    ) -> Answer[ChunkDeleteReply]:
+        ids = request.chunk_ids
+        before = request.before  # a stamp; 0 or None deletes unconditionally
         for chunk_id in ids:
             self._check_write(ctx, chunk_id)
         if before:  # chunks that were touched after the collector's decision stay
@@ -285,36 +338,40 @@ class ChunkHandlers:
         left = tuple(i for i in ids if self.store.has(i))
         self.accounts.release(set(ids).difference(left))
         self.accounts.note_spared(left)
-        return (left,), b""
+        return ChunkDeleteReply(spared=left), b""
 
     def _list_accounts(
-        self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
-    ) -> Reply:
-        at, limit, referenced = args
-        self.accounts.release(referenced)
-        at, found = self.accounts.page_for_gc(at, max(1, min(limit, LIST_LIMIT)))
-        return (at, tuple(found)), b""
+        self, _ctx: RequestContext, request: ChunkAccountsRequest, _data: memoryview
+    ) -> Answer[ChunkAccountsReply]:
+        self.accounts.release(request.named)
+        at, found = self.accounts.page_for_gc(request.at, _page_size(request.limit))
+        return ChunkAccountsReply(at, chunks=tuple(found)), b""
 
-    def _arrived(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
-        cursor, upto, limit = args
-        after, names = self.arrivals.after(cursor, upto, max(1, min(limit, LIST_LIMIT)))
+    def _arrived(
+        self, _ctx: RequestContext, request: ArrivedRequest, _data: memoryview
+    ) -> Answer[ArrivedReply]:
+        after, names = self.arrivals.after(request.cursor, request.round, _page_size(request.limit))
         get = self.store.index.get
-        return (after, tuple((i, e.stored if (e := get(i)) else 0) for i in names)), b""
+        objects = tuple((i, e.stored if (e := get(i)) else 0) for i in names)
+        return ArrivedReply(cursor=after, objects=objects), b""
 
-    async def _fence(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _fence(
+        self, _ctx: RequestContext, request: ChunkFenceRequest, _data: memoryview
+    ) -> Answer[ChunkFenceReply]:
         """Return the oldest epoch of any write in progress, and the partitions under repair."""
-        (epoch,) = args
-        if epoch > self.keeper().epoch:
-            await self.keeper.catch_up(epoch)
+        if request.epoch > self.keeper().epoch:
+            await self.keeper.catch_up(request.epoch)
         doubtful = sorted({partition_of(chunk_id) for chunk_id in self.repair.pending()})
-        return (self.keeper.fenced, tuple(doubtful)), b""
+        return ChunkFenceReply(fenced=self.keeper.fenced, partitions=tuple(doubtful)), b""
 
-    def _progress(self, _ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
-        progress = ChunkProgress(*self.catch_up.complete())
+    def _progress(
+        self, _ctx: RequestContext, _request: tuple[()], _data: memoryview
+    ) -> Answer[ChunkProgressReply]:
+        progress = self.catch_up.completion()
         if self.keeper().interim_servers:
             done = self.keeper.fenced >= progress.epoch and self.hand_over.is_done()
             progress = replace(progress, handed_over=done)
-        return progress.fields(), b""
+        return chunk_rpc.PROGRESS.reply.decode(progress.fields()), b""
 
     def _check_storable(self, chunk_id: bytes, epoch: int = 0) -> None:
         """Refuse an ID that no worker would repair or move."""
@@ -329,7 +386,7 @@ class ChunkHandlers:
                 raise stale_epoch_error(node_map, epoch, node_map.epoch)
             raise InvalidArgument(f"erasure coding {scheme} is not enabled in this cluster")
 
-    def _check_write(self, ctx: RequestContext, chunk_id: Any) -> None:
+    def _check_write(self, ctx: RequestContext, chunk_id: bytes) -> None:
         self._check_epoch(ctx, _partition(chunk_id))
 
     def _check_disk(self) -> None:
@@ -345,7 +402,7 @@ class ChunkHandlers:
             if ctx.epoch < changed:
                 raise stale_epoch_error(node_map, ctx.epoch, changed)
 
-    def _stamp(self, stamp: Any) -> int:
+    def _stamp(self, stamp: object) -> int:
         """Return the stamp of another server's copy if it is plausible, or else the current one.
 
         Callers pass 0 to get the current stamp.
@@ -363,7 +420,11 @@ def _verify(chunk_id: bytes, data: memoryview) -> tuple[chunks.ChunkHeader, memo
     return chunks.verify(data, chunk_id, chunk), pages
 
 
-def _partition(chunk_id: Any) -> int:
+def _page_size(limit: int) -> int:
+    return max(1, min(limit, LIST_LIMIT))
+
+
+def _partition(chunk_id: object) -> int:
     if not isinstance(chunk_id, bytes) or len(chunk_id) != DIGEST_SIZE:
         raise InvalidArgument("a chunk id has 32 bytes")
     return partition_of(chunk_id)

@@ -15,18 +15,30 @@ A blob of a sloppy quorum is stored like any other, and also has a hint (`blob_h
 """
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any
 
 import trio
 
 from dfs.base.hashing import DIGEST_SIZE, digest
 from dfs.daemon.arrivals import ArrivalLog
-from dfs.env import Buffer, Handler, Reply, RequestContext
+from dfs.env import Answer, Buffer, Handler, RequestContext
 from dfs.errors import Busy, Corrupt, InvalidArgument
 from dfs.metadata.blob_hints import BlobHint, BlobHints
 from dfs.metadata.digests import BLOBS, Op, PartitionDigests, partition_of_row
 from dfs.metadata.store.engine import Store
 from dfs.metadata.store.options import MAX_VALUE
+from dfs.rpc import calls
+from dfs.wire.methods import blob_rpc
+from dfs.wire.methods.blob_rpc import (
+    ArrivedReply,
+    ArrivedRequest,
+    BlobDeleteReply,
+    BlobDeleteRequest,
+    BlobGetReply,
+    BlobHasReply,
+    BlobPutReply,
+    BlobPutRequest,
+    BlobsRequest,
+)
 
 PREFIX = b"b"  # of the keys in the store: PREFIX + hash
 MAX_ERRORS = 100  # texts kept
@@ -61,15 +73,17 @@ class BlobService:
         self.gets = 0
 
     def handlers(self) -> dict[str, Handler]:
-        """For the node's dispatch table; see `dfs.wire.catalogue`."""
-        return {
-            "blob.put": self._put,
-            "blob.hold": self._hold,
-            "blob.get": self._get,
-            "blob.has": self._has,
-            "blob.arrived": self._arrived,
-            "blob.delete": self._delete,
-        }
+        """For the node's dispatch table; see `dfs.wire.methods.blob_rpc`."""
+        return dict(
+            [
+                calls.serve(blob_rpc.PUT, self._put),
+                calls.serve(blob_rpc.HOLD, self._hold),
+                calls.serve(blob_rpc.GET, self._get),
+                calls.serve(blob_rpc.HAS, self._has),
+                calls.serve(blob_rpc.ARRIVED, self._arrived),
+                calls.serve(blob_rpc.DELETE, self._delete),
+            ]
+        )
 
     # -- the node's own
 
@@ -245,24 +259,27 @@ class BlobService:
 
     # -- handlers
 
-    async def _put(self, _ctx: RequestContext, args: tuple[Any, ...], data: memoryview) -> Reply:
-        blobs = await _verified(args[0], data)
+    async def _put(
+        self, _ctx: RequestContext, request: BlobPutRequest, data: memoryview
+    ) -> Answer[BlobPutReply]:
+        blobs = await _verified(request.blobs, data)
         await self._store_all(blobs)
-        return (len(blobs),), b""
+        return BlobPutReply(durable_count=len(blobs)), b""
 
-    async def _hold(self, _ctx: RequestContext, args: tuple[Any, ...], data: memoryview) -> Reply:
-        blobs = await _verified(args[0], data)
+    async def _hold(
+        self, _ctx: RequestContext, request: BlobPutRequest, data: memoryview
+    ) -> Answer[BlobPutReply]:
+        blobs = await _verified(request.blobs, data)
         await self.hold(blobs)
-        return (len(blobs),), b""
+        return BlobPutReply(durable_count=len(blobs)), b""
 
     def _get(
-        self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
-    ) -> Reply | Awaitable[Reply]:
-        (hashes,) = args
+        self, _ctx: RequestContext, request: BlobsRequest, _data: memoryview
+    ) -> Answer[BlobGetReply] | Awaitable[Answer[BlobGetReply]]:
         lengths = []
         found: list[Buffer] = []
         remaining = REPLY
-        for blob_hash in hashes:
+        for blob_hash in request.hashes:
             _check_hash(blob_hash)
             blob = self.get(blob_hash)
             if blob is None:
@@ -273,35 +290,40 @@ class BlobService:
                 raise InvalidArgument(f"the blobs asked for exceed {REPLY} bytes; ask for fewer")
             lengths.append(len(blob))
             found.append(blob)
-        reply = (tuple(lengths),), found
+        reply = BlobGetReply(tuple(lengths)), found
         return self._remove_and_reply(reply) if self._bad else reply
 
-    async def _remove_and_reply(self, reply: Reply) -> Reply:
+    async def _remove_and_reply(self, reply: Answer[BlobGetReply]) -> Answer[BlobGetReply]:
         await self.remove_bad()
         return reply
 
-    async def _has(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
-        (hashes,) = args
-        for blob_hash in hashes:
+    async def _has(
+        self, _ctx: RequestContext, request: BlobsRequest, _data: memoryview
+    ) -> Answer[BlobHasReply]:
+        for blob_hash in request.hashes:
             _check_hash(blob_hash)
-        answer = tuple(self.get(h) is not None for h in hashes)
+        present = tuple(self.get(h) is not None for h in request.hashes)
         await self._store.sync()  # True promises durability
-        return (answer,), b""
+        return BlobHasReply(present), b""
 
-    def _arrived(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
-        cursor, upto, limit = args
-        after, names = self._arrivals.after(cursor, upto, max(1, min(limit, LIST_LIMIT)))
+    def _arrived(
+        self, _ctx: RequestContext, request: ArrivedRequest, _data: memoryview
+    ) -> Answer[ArrivedReply]:
+        limit = max(1, min(request.limit, LIST_LIMIT))
+        after, names = self._arrivals.after(request.cursor, request.round, limit)
         # The collector expects (name, size) pairs, but sizes of blobs are not reported.
-        return (after, tuple((name, 0) for name in names)), b""
+        return ArrivedReply(cursor=after, objects=tuple((name, 0) for name in names)), b""
 
     async def _delete(
-        self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
-    ) -> Reply:
-        hashes, before = args
-        return (tuple(await self.collect(hashes, before)),), b""
+        self, _ctx: RequestContext, request: BlobDeleteRequest, _data: memoryview
+    ) -> Answer[BlobDeleteReply]:
+        spared = await self.collect(request.hashes, request.before)
+        return BlobDeleteReply(tuple(spared)), b""
 
 
-async def _verified(wanted: Any, data: memoryview) -> list[tuple[bytes, bytes]]:
+async def _verified(
+    wanted: Sequence[tuple[bytes, int]], data: memoryview
+) -> list[tuple[bytes, bytes]]:
     """Split a request's data by its (hash, length) pairs, and return (hash, blob) pairs."""
     blobs = []
     offset = yielded_at = 0
@@ -322,6 +344,6 @@ async def _verified(wanted: Any, data: memoryview) -> list[tuple[bytes, bytes]]:
     return blobs
 
 
-def _check_hash(blob_hash: Any) -> None:
+def _check_hash(blob_hash: object) -> None:
     if type(blob_hash) is not bytes or len(blob_hash) != DIGEST_SIZE:
         raise InvalidArgument(f"not a blob hash: {blob_hash!r:.80}")

@@ -9,7 +9,7 @@ from functools import partial
 import trio
 
 from dfs.base.ids import Scheme, scheme_in
-from dfs.client.chunks.client import ChunkClient, Offload
+from dfs.client.chunks.client import ChunkClient
 from dfs.client.connect import Cluster, ClusterRef, connect
 from dfs.client.data.contents import FileContents
 from dfs.client.data.rewriting.recode import TIMEOUT, FallbackScan, run_paced
@@ -23,6 +23,7 @@ from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import Busy, DeadlineExceeded, DfsError, InUse, Unreachable
 from dfs.metadata.leader.clients.exclusion import YIELDING_SESSION
 from dfs.rpc import calls
+from dfs.system.scheduling.threads import Offload
 from dfs.volume.entries import JOURNALED
 from dfs.wire.methods import node_rpc
 

@@ -16,7 +16,6 @@ Servers are identified by their node `number`.
 """
 
 from collections.abc import Callable, Collection, Iterable
-from typing import Any
 
 from dfs.base.ids import scheme_in, scheme_of
 from dfs.chunkserver.replication.completeness import ReplicaCompleteness, is_draining
@@ -31,6 +30,9 @@ from dfs.cluster.changes.joint_quorum import ChunkProgress, bitmap
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Env
 from dfs.errors import DfsError, DiskFull, NoQuorum, NotFound
+from dfs.wire.message_format import WireTuple
+from dfs.wire.methods import chunk_rpc
+from dfs.wire.methods.chunk_rpc import ChunkFenceRequest
 
 LISTINGS = 2 * IN_FLIGHT  # partitions in progress; enough to keep the pulls busy
 TYPICAL_CHUNK_SIZE = 256 << 10  # bytes; assumed while this server has no chunks to average
@@ -94,11 +96,15 @@ class CatchUp(TransferWorker):
             None,
         ]
 
-    def complete(self) -> tuple[Any, ...]:
-        """Return the fields of `ChunkProgress`, which names the complete incoming partitions."""
+    def complete(self) -> WireTuple:
+        """Return the fields of `completion`."""
+        return self.completion().fields()
+
+    def completion(self) -> ChunkProgress:
+        """Return the report that names the complete incoming partitions."""
         m = self._peers.map()
         fragments = bitmap(self.stripe_completeness.complete(m)) if m.schemes else b""
-        return ChunkProgress(m.epoch, bitmap(self.completeness.complete(m)), fragments).fields()
+        return ChunkProgress(m.epoch, bitmap(self.completeness.complete(m)), fragments)
 
     def incomplete(self) -> int:
         """Count the incoming partitions that are not complete yet."""
@@ -177,9 +183,10 @@ class CatchUp(TransferWorker):
         # is still executing, so its listings include all writes of earlier epochs.
         fenced = 0
         if wanted:
-            (fenced, doubtful), _ = await peers.call(number, "chunk.fence", (m.epoch,))
-            # In the `doubtful` partitions, the peer awaits a repair and cannot list all chunks.
-            wanted = [p for p in wanted if p not in doubtful]
+            fence, _ = await peers.call(number, chunk_rpc.FENCE, ChunkFenceRequest(m.epoch))
+            fenced = fence.fenced
+            # In these partitions, the peer awaits a repair and cannot list all chunks.
+            wanted = [p for p in wanted if p not in fence.partitions]
         # From a draining peer, also take the chunks of which this server is not a replica.
         taken = frozenset(wanted if is_draining(m, number) else ())
         differing = await self._differing(number, taken)

@@ -27,6 +27,8 @@ from dfs.chunkserver.store.segments import SegmentStore
 from dfs.cluster.map import CHUNK
 from dfs.env import Env
 from dfs.errors import Corrupt, DeadlineExceeded, DfsError, DiskFull, NotFound, Unreachable
+from dfs.wire.methods import chunk_rpc
+from dfs.wire.methods.chunk_rpc import ChunkPutRequest, ChunkTouchRequest
 
 BATCH = 1000  # chunks per `chunk.touch` request
 SPACE_MARGIN = 32 << 20  # bytes
@@ -215,7 +217,8 @@ class HandOver(TransferWorker):
         # A touch reports which chunks exist, makes them durable and passes the stamps on.
         ids = tuple(i for i, _ in entries)
         stamps = tuple(e.stamp for _, e in entries)
-        (held,), _ = await self._peers.call(replica, "chunk.touch", (ids, 0, stamps), epoch=epoch)
+        touch = ChunkTouchRequest(chunk_ids=ids, stamp=0, stamps=stamps)
+        touched, _ = await self._peers.call(replica, chunk_rpc.TOUCH, touch, epoch=epoch)
 
         async def push(chunk: tuple[bytes, ChunkEntry]) -> None:
             chunk_id, entry = chunk
@@ -226,8 +229,8 @@ class HandOver(TransferWorker):
                     )
                 try:
                     _, buffers = await self._store.read(chunk_id)
-                    args = (chunk_id, True, entry.stamp, True)  # ID, durable, stamp, copy
-                    await self._peers.call(replica, "chunk.put", args, buffers, epoch=epoch)
+                    put = ChunkPutRequest(chunk_id, durable=True, stamp=entry.stamp, copy=True)
+                    await self._peers.call(replica, chunk_rpc.PUT, put, buffers, epoch=epoch)
                 except REPLICA_UNAVAILABLE:
                     self._unavailable.add(replica)
                     raise
@@ -239,5 +242,7 @@ class HandOver(TransferWorker):
                     self.pushed += 1
                     self.did(0, entry.stored)
 
-        await for_each([e for e, there in zip(entries, held, strict=True) if not there], push)
+        await for_each(
+            [e for e, there in zip(entries, touched.renewed, strict=True) if not there], push
+        )
         return left

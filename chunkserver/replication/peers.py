@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from dfs.base.hashing import DIGEST_SIZE, PARTITIONS, partition_of
 from dfs.base.ids import Redundancy, Scheme, index_in, scheme_in, whole_id
@@ -20,6 +20,16 @@ from dfs.errors import (
     NotFound,
     UnknownMethod,
     Unreachable,
+)
+from dfs.rpc import calls
+from dfs.wire.method import Method, ReplyT, RequestT, by_name
+from dfs.wire.methods import chunk_rpc
+from dfs.wire.methods.chunk_rpc import (
+    ChunkGetRequest,
+    ChunkListRequest,
+    ChunkReportRequest,
+    ChunkSummaryRequest,
+    ChunkSumsRequest,
 )
 
 TIMEOUT = 10.0
@@ -134,14 +144,17 @@ class ChunkPeers:
     async def call(
         self,
         number: int,
-        method: str,
-        args: tuple[Any, ...] = (),
+        method: Method[RequestT, ReplyT],
+        args: RequestT = (),  # type: ignore[assignment]  # for a method without fields
         data: Buffers = b"",
         *,
         epoch: int = 0,
-    ) -> tuple[Any, Buffer]:
+    ) -> tuple[ReplyT, Buffer]:
         """Call a peer, which refuses a write with an outdated `epoch`. Raises as `Rpc.call`."""
-        return await self._env.rpc.call(
+        if isinstance(method, str):  # COMPAT(0.5)
+            method = by_name(method)
+        return await calls.call(
+            self._env.rpc,
             self._get_map().address(CHUNK, number),
             method,
             args,
@@ -156,19 +169,23 @@ class ChunkPeers:
     ) -> tuple[tuple[Redundancy, ...], bytes]:
         """Return the redundancy classes that a peer has, and its summary of one class."""
         try:
-            (classes,), data = await self.call(number, "chunk.sums", (redundancy,))
+            sums, data = await self.call(
+                number, chunk_rpc.SUMS, ChunkSumsRequest(copies=redundancy)
+            )
         except UnknownMethod:  # COMPAT(0.3); the oldest servers also know only one class
-            args = (redundancy,) if redundancy else ()
-            (_, *more), data = await self.call(number, "chunk.summary", args)
-            return more[0] if more else (0,), bytes(data)
-        return classes, expand_summary(bytes(data))
+            request = ChunkSummaryRequest(copies=redundancy or None)
+            summary, data = await self.call(number, chunk_rpc.SUMMARY, request)
+            return summary.classes, bytes(data)
+        return sums.classes, expand_summary(bytes(data))
 
     async def list_page(self, number: int, ids: range) -> tuple[list[ListedChunk], range]:
         """Return a peer's first chunks in one of the `id_ranges`, and the rest of that range."""
         after = (ids.start - 1).to_bytes(DIGEST_SIZE) if ids.start else b""
-        args = (after, PAGE, partition_of(ids.start.to_bytes(DIGEST_SIZE)))
-        (page,), _ = await self.call(number, "chunk.list", args)
-        found = [c for c in map(ListedChunk._make, page) if int.from_bytes(c.chunk_id) < ids.stop]
+        partition = partition_of(ids.start.to_bytes(DIGEST_SIZE))
+        request = ChunkListRequest(after_id=after, limit=PAGE, last_partition=partition)
+        page, _ = await self.call(number, chunk_rpc.LIST, request)
+        listed = map(ListedChunk._make, page.chunks)
+        found = [c for c in listed if int.from_bytes(c.chunk_id) < ids.stop]
         start = int.from_bytes(found[-1].chunk_id) + 1 if len(found) >= PAGE else ids.stop
         return found, range(start, ids.stop)
 
@@ -184,20 +201,24 @@ class ChunkPeers:
     async def list_stripe(self, number: int, stripe_id: bytes, scheme: Scheme) -> list[ListedChunk]:
         """Return a server's fragments of a stripe. Their IDs differ only in the last byte."""
         with self.backoff(number):
-            args = (stripe_id[:-1], scheme.width, partition_of(stripe_id))
-            (page,), _ = await self.call(number, "chunk.list", args)
-        return [c for c in map(ListedChunk._make, page) if whole_id(c.chunk_id) == stripe_id]
+            request = ChunkListRequest(
+                after_id=stripe_id[:-1], limit=scheme.width, last_partition=partition_of(stripe_id)
+            )
+            page, _ = await self.call(number, chunk_rpc.LIST, request)
+        return [c for c in map(ListedChunk._make, page.chunks) if whole_id(c.chunk_id) == stripe_id]
 
     async def fetch_from(self, number: int, chunk_id: bytes) -> FetchedChunk:
         """Return one server's copy, verified. A corrupt copy is reported, and raises `Corrupt`."""
+        request = ChunkGetRequest(chunk_id, first_block=0, blocks=-1)
         try:
-            (_, stamp), data = await self.call(number, "chunk.get", (chunk_id, 0, -1))
+            reply, data = await self.call(number, chunk_rpc.GET, request)
             header = await self._env.disk.run(chunks.verify, data, chunk_id)
         except Corrupt:
             address = self._get_map().address(CHUNK, number)
-            self._env.rpc.cast(address, "chunk.report", (chunk_id,), priority=Priority.NORMAL)
+            report = ChunkReportRequest(chunk_id)
+            calls.notify(self._env.rpc, address, chunk_rpc.REPORT, report, priority=Priority.NORMAL)
             raise
-        return FetchedChunk(data, header.length, stamp)
+        return FetchedChunk(data, header.length, reply.stamp)
 
     async def fetch(self, chunk_id: bytes, sources: Iterable[int] | None = None) -> FetchedChunk:
         """Return a verified copy from the first of `sources` (default: all) that has one.

@@ -9,7 +9,7 @@ of a pass, so a restart neither repeats nor postpones work.
 
 import math
 from collections.abc import Awaitable, Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import trio
 
@@ -19,6 +19,7 @@ from dfs.cluster.settings import SCRUB_PERIOD
 from dfs.daemon.workers import Worker
 from dfs.env import Env
 from dfs.errors import Corrupt, DfsError, DiskFull, NotFound, StoreFailed
+from dfs.wire.reports.node_status import ScrubStatus
 
 FILE = "scrub"
 VERSION = 2
@@ -74,7 +75,7 @@ class Scrub(Worker):
         """The verified share of the current pass. IDs are hashes, so the cursor tells it."""
         return int.from_bytes(self._pass.cursor[:2], "big") / 65536
 
-    def fields(self) -> dict[str, Any]:
+    def fields(self) -> ScrubStatus:
         """The field `scrub` of `node.status`."""
         return {
             "period": self.period(),

@@ -20,6 +20,8 @@ from dfs.chunkserver.store.index import count_of, counts_in, same_in
 from dfs.chunkserver.store.segments import SegmentStore
 from dfs.cluster.map import CHUNK
 from dfs.errors import DfsError, NoQuorum, NotFound
+from dfs.wire.methods import chunk_rpc
+from dfs.wire.methods.chunk_rpc import ChunkFenceRequest
 
 SURVEY_STRIPES = 4000  # of a partition that are surveyed at a time, on average at most
 
@@ -88,7 +90,8 @@ class StripePass:
         call = self._peers.call
         try:
             if self._incoming:
-                (self._fenced[number], _), _ = await call(number, "chunk.fence", (self._map.epoch,))
+                fence, _ = await call(number, chunk_rpc.FENCE, ChunkFenceRequest(self._map.epoch))
+                self._fenced[number] = fence.fenced
             first = self._scheme.redundancy(0)
             classes, summary = await self._peers.summary(number, first)
             self._compare(number, summary)

@@ -12,14 +12,17 @@ its server or to any earlier request. That server is then skipped until it answe
 import contextlib
 from collections.abc import Callable, Iterator
 from math import inf
-from typing import Any, NamedTuple
+from typing import Generic, NamedTuple
 
 import trio
 
 from dfs.client.connect import Cluster
 from dfs.env import Buffer, Priority
 from dfs.errors import DeadlineExceeded, DfsError, Unreachable
+from dfs.rpc import calls
 from dfs.rpc.client import was_interrupted
+from dfs.wire.method import Method, ReplyT, RequestT, by_name
+from dfs.wire.methods import node_rpc
 
 MIN_REQUEST, MAX_REQUEST = 128 << 10, 1 << 20  # bytes that one request asks for
 MAX_IN_FLIGHT = 32 << 20  # bytes
@@ -71,12 +74,12 @@ class LineWindow:
             self.size = min(self.size + size, MAX_IN_FLIGHT)
 
 
-class LineRequest(NamedTuple):
+class LineRequest(NamedTuple, Generic[RequestT, ReplyT]):
     """The arguments of a request, the expected bytes of its reply, and the reply's consumer."""
 
-    args: tuple[Any, ...]
+    args: RequestT
     size: int
-    take: Callable[[Any, Buffer], None]
+    take: Callable[[ReplyT, Buffer], None]
 
 
 class PeerLine:
@@ -91,16 +94,23 @@ class PeerLine:
         self._probed: set[str] = set()
 
     async def transfer(
-        self, address: str, method: str, requests: Iterator[LineRequest], *, begun: bool = False
+        self,
+        address: str,
+        method: Method[RequestT, ReplyT],
+        requests: Iterator[LineRequest[RequestT, ReplyT]],
+        *,
+        begun: bool = False,
     ) -> None:
         """Send requests to one server as the window allows, and raise the first `DfsError`.
 
         `begun` says that they continue an earlier transfer, and so go before new ones.
         """
+        if isinstance(method, str):  # COMPAT(0.5)
+            method = by_name(method)
         window = self.window
         errors: list[DfsError] = []
 
-        async def call(request: LineRequest) -> None:
+        async def call(request: "LineRequest[RequestT, ReplyT]") -> None:
             try:
                 request.take(*await self._call(address, method, request.args))
             except DfsError as e:
@@ -119,17 +129,24 @@ class PeerLine:
         if errors:
             raise errors[0]
 
-    async def _call(self, address: str, method: str, args: tuple[Any, ...]) -> tuple[Any, Buffer]:
+    async def _call(
+        self, address: str, method: Method[RequestT, ReplyT], args: RequestT
+    ) -> tuple[ReplyT, Buffer]:
         if address not in self._silent:
             sent = trio.current_time()
             epoch = self.peer.get_map().epoch
             with trio.move_on_at(sent + STALL_TIMEOUT) as scope:
                 self._running[scope] = address
                 try:
-                    result, data = await self.peer.rpc.call(
-                        address, method, args, timeout=RPC_TIMEOUT, priority=Priority.BULK,
+                    result, data = await calls.call(
+                        self.peer.rpc,
+                        address,
+                        method,
+                        args,
+                        timeout=RPC_TIMEOUT,
+                        priority=Priority.BULK,
                         epoch=epoch,
-                    )  # fmt: skip
+                    )
                     self._note_progress(scope)
                 except Unreachable as e:
                     if not was_interrupted(e):  # Each attempt to connect could take seconds.
@@ -157,13 +174,19 @@ class PeerLine:
     def _probe(self, address: str) -> None:
         """Find out in the background whether a silent server is back."""
 
-        def answered(answer: tuple[Any, Buffer] | DfsError) -> None:
+        def answered(answer: object) -> None:
             self._probed.discard(address)
             if not isinstance(answer, Unreachable | DeadlineExceeded):
                 self._silent.pop(address, None)
 
         if address not in self._probed:
             self._probed.add(address)
-            self.peer.rpc.request(
-                address, "ping", timeout=STALL_TIMEOUT, on_reply=answered, priority=Priority.BULK
+            calls.call_with_callback(
+                self.peer.rpc,
+                address,
+                node_rpc.PING,
+                (),
+                timeout=STALL_TIMEOUT,
+                on_reply=answered,
+                priority=Priority.BULK,
             )

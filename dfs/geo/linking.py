@@ -31,11 +31,13 @@ from dfs.geo.mirror import MIRRORED, has_files
 from dfs.geo.reports import TIMEOUT, TOO_OLD, ReportReader
 from dfs.geo.settings import change_links, require_links, store_credential
 from dfs.geo.storage import reader_of
+from dfs.rpc import calls
 from dfs.rpc.hedging import all_answers
 from dfs.volume.entries import FOREIGN
 from dfs.volume.parameters import KEYSPACE, sent_params
 from dfs.volume.trees.nodecache import NodeCache
 from dfs.wire.geo_report import IN_USE_KEY, MIRROR, OPPOSITE, SITE, SOURCE
+from dfs.wire.methods import geo_rpc
 
 log = logging.getLogger(__name__)
 
@@ -236,7 +238,7 @@ async def _wake_nodes(end: LinkEnd) -> None:
         node.name: node.metadata_addr for node in cluster.get_map().nodes if node.metadata_addr
     }
     answers = await all_answers(
-        nodes, lambda n: cluster.rpc.call(nodes[n], "geo.wake", timeout=TIMEOUT)
+        nodes, lambda n: calls.call(cluster.rpc, nodes[n], geo_rpc.WAKE, (), timeout=TIMEOUT)
     )
     for name, answer in answers.items():
         if isinstance(answer, UnknownMethod):

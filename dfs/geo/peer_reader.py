@@ -3,14 +3,14 @@
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import trio
 
 from dfs.base.hashing import digest, partition_of
 from dfs.base.ids import scheme_of
 from dfs.chunks.header import BLOCK, ChunkHeader
-from dfs.client.chunks.client import INLINE, Offload
+from dfs.client.chunks.client import INLINE
 from dfs.client.chunks.reader import ChunkReader
 from dfs.client.chunks.stripe_reader import StripeReader
 from dfs.cluster.map import CHUNK, METADATA
@@ -18,8 +18,12 @@ from dfs.env import Buffer
 from dfs.errors import Corrupt, DfsError, NoQuorum, NotFound
 from dfs.geo.line import MIN_REQUEST, LineRequest, PeerLine
 from dfs.rpc.unresponsive import unresponsive_nodes_of
+from dfs.system.scheduling.threads import Offload
 from dfs.volume.trees.node import TARGET
 from dfs.volume.trees.nodecache import NodeCache
+from dfs.wire.methods import blob_rpc, chunk_rpc
+from dfs.wire.methods.blob_rpc import BlobGetReply, BlobsRequest
+from dfs.wire.methods.chunk_rpc import ChunkGetReply, ChunkGetRequest
 
 T = TypeVar("T")
 NODES_PER_REQUEST = MIN_REQUEST // TARGET
@@ -95,20 +99,21 @@ class _PiecewiseReader(ChunkReader):
         pieces: dict[int, Buffer] = {}  # by first block; each begins with the header
         next_block = first
 
-        def take(block: int, _result: Any, data: Buffer) -> None:
+        def take(block: int, _reply: ChunkGetReply, data: Buffer) -> None:
             pieces[block] = data
 
-        def requests(end: int) -> Iterator[LineRequest]:
+        def requests(end: int) -> "Iterator[LineRequest[ChunkGetRequest, ChunkGetReply]]":
             nonlocal next_block
             while (block := next_block) < end:
                 count = min(line.window.request_size // BLOCK, end - block)
                 next_block += count
-                yield LineRequest((chunk_id, block, count), count * BLOCK, partial(take, block))
+                request = ChunkGetRequest(chunk_id, first_block=block, blocks=count)
+                yield LineRequest(request, count * BLOCK, partial(take, block))
 
-        await line.transfer(address, "chunk.get", requests(first + MIN_REQUEST // BLOCK))
+        await line.transfer(address, chunk_rpc.GET, requests(first + MIN_REQUEST // BLOCK))
         header = ChunkHeader.parse(head := pieces.pop(first))
         if next_block < header.held.stop:
-            await line.transfer(address, "chunk.get", requests(header.held.stop), begun=True)
+            await line.transfer(address, chunk_rpc.GET, requests(header.held.stop), begun=True)
         return b"".join([head, *(memoryview(pieces[b])[header.size :] for b in sorted(pieces))])
 
 
@@ -153,18 +158,21 @@ class _NodeSearch:
     async def _ask(self, server: int, address: str, names: list[bytes]) -> None:
         step = NODES_PER_REQUEST
         parts = (tuple(names[at : at + step]) for at in range(0, len(names), step))
-        requests = (LineRequest((p,), len(p) * TARGET, partial(self._take, p)) for p in parts)
+        requests = (
+            LineRequest(BlobsRequest(hashes=p), len(p) * TARGET, partial(self._take, p))
+            for p in parts
+        )
         error: DfsError = NotFound("it has no intact copy")
         try:
-            await self._line.transfer(address, "blob.get", requests)
+            await self._line.transfer(address, blob_rpc.GET, requests)
         except DfsError as e:
             self._line.peer.learn(error := e)
         for name in names:
             self._failures[name][server] = error
 
-    def _take(self, names: tuple[bytes, ...], result: Any, data: Buffer) -> None:
+    def _take(self, names: tuple[bytes, ...], reply: BlobGetReply, data: Buffer) -> None:
         at = 0
-        for name, length in zip(names, result[0], strict=False):
+        for name, length in zip(names, reply.lengths, strict=False):
             node = bytes(data[at : at + max(length, 0)])
             at += len(node)
             if digest(node) == name:

@@ -11,8 +11,11 @@ import trio
 
 from dfs.client.connect import Cluster
 from dfs.errors import Busy, DfsError, Forbidden, NotFound, UnknownMethod, Unreachable, WrongVersion
+from dfs.rpc import calls
 from dfs.rpc.hedging import first_answer
 from dfs.wire.geo_report import GeoReport
+from dfs.wire.methods import geo_rpc
+from dfs.wire.methods.geo_rpc import GeoStatusRequest
 
 TIMEOUT = 10.0  # seconds for a node to reply
 POLL = 0.2  # seconds between the requests of `wait_for`
@@ -33,10 +36,11 @@ class ReportReader:
 
         async def ask(address: str) -> GeoReport:
             sent = cluster.clock.elapsed_ns()
-            (value, now), _ = await cluster.rpc.call(
-                address, "geo.status", (self._volume_id,), timeout=TIMEOUT
+            request = GeoStatusRequest(volume=self._volume_id)
+            reply, _ = await calls.call(
+                cluster.rpc, address, geo_rpc.STATUS, request, timeout=TIMEOUT
             )
-            return GeoReport.decode(value, sent - now)
+            return GeoReport.decode(reply.report, sent - reply.elapsed_ns)
 
         addresses = [node.metadata_addr for node in cluster.get_map().nodes if node.metadata_addr]
         failures: dict[str, DfsError] = {}

@@ -19,9 +19,12 @@ from dfs.geo.merge.state import SiteActor
 from dfs.geo.replicator import ClusterAccess, VolumeReplicator, note_error
 from dfs.geo.storage import ClusterTrees
 from dfs.geo.worker_session import close_dead_sessions
+from dfs.rpc import calls
 from dfs.volume import items
 from dfs.volume.trees.nodecache import NodeCache
 from dfs.wire.geo_report import IN_USE_KEY, SESSION_NAME, GeoReport, SiteProgress
+from dfs.wire.methods import geo_rpc
+from dfs.wire.methods.geo_rpc import GeoReportRequest
 
 log = logging.getLogger(__name__)
 
@@ -142,9 +145,11 @@ class GeoWorker:
                     report.progress[report.site] = report.own._replace(at=now)
                     reports[volume_id] = report.encode()
             try:
-                request = reports, ahead or 0
-                (now,), _ = await cluster.rpc.call(self._address, "geo.report", request, timeout=10)
-                ahead = now - cluster.clock.elapsed_ns()
+                request = GeoReportRequest(reports, ahead or 0)
+                reply, _ = await calls.call(
+                    cluster.rpc, self._address, geo_rpc.REPORT, request, timeout=10
+                )
+                ahead = reply.elapsed_ns - cluster.clock.elapsed_ns()
             except DfsError as e:
                 log.info("cannot report to the node: %s", e)
             await trio.sleep(PUBLISH)

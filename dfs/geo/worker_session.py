@@ -16,6 +16,8 @@ from dfs.geo.storage import ClusterTrees
 from dfs.volume.entries import JOURNALED
 from dfs.volume.view import Txn
 from dfs.wire.geo_report import SESSION_NAME
+from dfs.wire.methods import session_rpc
+from dfs.wire.methods.session_rpc import FlushRequest
 
 T = TypeVar("T")
 
@@ -28,10 +30,10 @@ async def close_dead_sessions(cluster: Cluster, volume: bytes) -> None:
     writers = (await force_checkpoint(cluster, volume, JOURNALED)).writers
     if any(name == SESSION_NAME for name, _ in writers):
         router = VolumeRouter(cluster, volume)
-        _, silent, _ = await router.ask_any(
-            "vol.flush", (volume, 0), timeout=DEADLINE, waits=LEADER_WAIT
+        reply = await router.ask_any(
+            session_rpc.FLUSH, FlushRequest(volume, call=0), timeout=DEADLINE, waits=LEADER_WAIT
         )
-        for sid in [sid for sid, name in silent if name == SESSION_NAME]:
+        for sid in [sid for sid, name in reply.unflushed if name == SESSION_NAME]:
             await closing.close(router, volume, sid)
 
 

@@ -1,12 +1,14 @@
 """COMPAT(0.3): its daemons do not know the rules by which an amended change ends."""
 
 from itertools import chain
-from typing import Any
 
 from dfs.cluster.changes.amendments import ChangeMustWait
 from dfs.cluster.map import METADATA, ROLES, ClusterMap
 from dfs.env import Rpc
+from dfs.rpc import calls
 from dfs.rpc.hedging import all_answers
+from dfs.wire.methods import node_rpc
+from dfs.wire.reports.node_status import NodeStatus
 
 TIMEOUT = 5.0  # seconds
 
@@ -20,9 +22,9 @@ async def require_amendments(rpc: Rpc, m: ClusterMap, new: ClusterMap | None = N
     if m.transition is None:
         return
 
-    async def ask(address: str) -> dict[str, Any]:
-        (status,), _ = await rpc.call(address, "node.status", timeout=TIMEOUT)
-        return dict(status)
+    async def ask(address: str) -> NodeStatus:
+        reply, _ = await calls.call(rpc, address, node_rpc.STATUS, (), timeout=TIMEOUT)
+        return reply.status
 
     names = {x.address(role): x.name for x in m.nodes for role in filter(x.address, ROLES)}
     answers = {a: x for a, x in (await all_answers(names, ask)).items() if isinstance(x, dict)}

@@ -20,7 +20,6 @@ identified by their numbers in the cluster map.
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from math import inf
-from typing import Any
 
 import trio
 
@@ -42,9 +41,20 @@ from dfs.errors import (
     UnknownMethod,
     Unreachable,
 )
+from dfs.rpc import calls
 from dfs.rpc.budget import WriteBudget, WriteCharge
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.rpc.unresponsive import unresponsive_nodes_of
+from dfs.wire.method import Method, ReplyT, RequestT
+from dfs.wire.methods.blob_rpc import (
+    GET,
+    HOLD,
+    PUT,
+    BlobGetReply,
+    BlobPutReply,
+    BlobPutRequest,
+    BlobsRequest,
+)
 
 PUT_BYTES = 8 << 20  # of blobs in one request
 PUT_COUNT = 1024
@@ -54,9 +64,9 @@ BELOW_QUORUM = "below quorum"  # see `BlobClient.get_many`
 HEDGE = 0.5  # seconds after which the next node is asked as well
 _TRANSIENT = (Unreachable, Busy, DeadlineExceeded, StaleEpoch)
 _PAUSE = (0.05, 1.0)  # seconds before a node that failed is tried again: first, longest
-_PUT, _HOLD = "blob.put", "blob.hold"
 
-_Answer = tuple[Any, Buffer] | DfsError
+_Answer = tuple[ReplyT, Buffer] | DfsError
+_WriteMethod = Method[BlobPutRequest, BlobPutReply]  # `PUT` or `HOLD`
 
 
 class BlobClient:
@@ -153,10 +163,10 @@ class _Batch:
     def send(
         self,
         node: int,
-        method: str,
-        args: tuple[Any, ...],
+        method: Method[RequestT, ReplyT],
+        request: RequestT,
         data: Sequence[bytes],
-        on_reply: Callable[[_Answer], None],
+        on_reply: Callable[[_Answer[ReplyT]], None],
     ) -> None:
         """Request something of a node; whatever comes back wakes the waiting task."""
         client = self.client
@@ -164,18 +174,19 @@ class _Batch:
         # A lost message must not cost the whole deadline, a slow node must get the time it needs.
         timeout = ATTEMPT_TIMEOUT * 2.0 ** min(self.attempts.get(node, 0), 10)
 
-        def receive(answer: _Answer) -> None:
+        def receive(answer: "_Answer[ReplyT]") -> None:
             if not isinstance(answer, DfsError):
                 client.trust(node)
-            elif not (method == _HOLD and isinstance(answer, UnknownMethod)):
+            elif not (method == HOLD and isinstance(answer, UnknownMethod)):
                 self.failed(node, answer)
             on_reply(answer)
             self._changed.set()
 
-        client.rpc.request(
+        calls.call_with_callback(
+            client.rpc,
             cluster.address(METADATA, node),
             method,
-            args,
+            request,
             data,
             timeout=max(min(timeout, self.deadline - client.clock.monotonic()), 0.001),
             on_reply=receive,
@@ -237,8 +248,8 @@ class _Put(_Batch):
         self.sloppy = sloppy
         self.todo = blobs  # blobs that have no quorum yet
         # By method and name: the nodes that have acknowledged, and those that have yet to answer.
-        self.stored: dict[tuple[str, bytes], set[int]] = defaultdict(set)
-        self.asked: dict[tuple[str, bytes], set[int]] = defaultdict(set)
+        self.stored: dict[tuple[_WriteMethod, bytes], set[int]] = defaultdict(set)
+        self.asked: dict[tuple[_WriteMethod, bytes], set[int]] = defaultdict(set)
         self.without_hints: set[int] = set()  # COMPAT(0.3): its nodes count only as replicas
 
     async def run(self) -> None:
@@ -267,7 +278,7 @@ class _Put(_Batch):
         return [
             node
             for node in stand_ins.candidates(self.client.get_map(), partition_of(name))
-            if node in self.stored[_HOLD, name]
+            if node in self.stored[HOLD, name]
             or (node not in self.without_hints and self.retry_at.get(node, 0) < inf)
         ]
 
@@ -275,8 +286,8 @@ class _Put(_Batch):
         """The nodes that should hold the blob; none while its replicas can form a quorum."""
         cluster = self.client.get_map()
         partition = partition_of(name)
-        stored = self.stored[_PUT, name]
-        held = self.stored[_HOLD, name]
+        stored = self.stored[PUT, name]
+        held = self.stored[HOLD, name]
         good = [node for node in self.replicas(name) if node in stored or not self.troubled(node)]
         if stand_ins.replicas_suffice(cluster, partition, good):
             return ()
@@ -288,11 +299,11 @@ class _Put(_Batch):
                 return nodes
         return ()
 
-    def groups(self, now: float) -> Iterator[tuple[str, int, list[bytes]]]:
+    def groups(self, now: float) -> Iterator[tuple[_WriteMethod, int, list[bytes]]]:
         """(method, node, names) of the requests to make now."""
-        wanted: dict[tuple[str, int], list[bytes]] = {}
+        wanted: dict[tuple[_WriteMethod, int], list[bytes]] = {}
         for name in self.todo:
-            for method, nodes in ((_PUT, self.replicas(name)), (_HOLD, self.holders(name))):
+            for method, nodes in ((PUT, self.replicas(name)), (HOLD, self.holders(name))):
                 done = self.stored[method, name]
                 asked = self.asked[method, name]
                 for node in nodes:
@@ -322,13 +333,13 @@ class _Put(_Batch):
             self.retry_at[node] = now + _PAUSE[0]
         return False
 
-    def put(self, method: str, node: int, names: list[bytes]) -> None:
+    def put(self, method: _WriteMethod, node: int, names: list[bytes]) -> None:
         blobs = [self.todo[name] for name in names]
         size = sum(map(len, blobs))
         for name in names:
             self.asked[method, name].add(node)
 
-        def answered(answer: _Answer) -> None:
+        def answered(answer: "_Answer[BlobPutReply]") -> None:
             self.flight.ended(node, size)
             for name in names:
                 self.asked[method, name].discard(node)
@@ -336,26 +347,26 @@ class _Put(_Batch):
                 self.without_hints.add(node)
             if isinstance(answer, DfsError):
                 return
-            (result, _) = answer
-            if not (isinstance(result, tuple) and result and result[0] == len(names)):
-                self.failed(node, NoQuorum(f"stored {result!r} of {len(names)} blobs"))
+            reply, _ = answer
+            if reply.durable_count != len(names):
+                self.failed(node, NoQuorum(f"stored {tuple(reply)!r} of {len(names)} blobs"))
                 return
-            suffice = stand_ins.replicas_suffice if method == _PUT else stand_ins.holders_suffice
+            suffice = stand_ins.replicas_suffice if method == PUT else stand_ins.holders_suffice
             for name in names:
                 nodes = self.stored[method, name]
                 nodes.add(node)
                 if name in self.todo and suffice(self.client.get_map(), partition_of(name), nodes):
                     del self.todo[name]
 
-        args = (tuple((name, len(blob)) for name, blob in zip(names, blobs, strict=True)),)
+        request = BlobPutRequest(blobs=tuple(zip(names, map(len, blobs), strict=True)))
         self.flight.send(node, size)
-        self.send(node, method, args, blobs, answered)
+        self.send(node, method, request, blobs, answered)
 
     def hopeless(self, name: bytes) -> bool:
         """Whether so many nodes failed permanently that every quorum is out of reach."""
         cluster = self.client.get_map()
         partition = partition_of(name)
-        stored = self.stored[_PUT, name]
+        stored = self.stored[PUT, name]
         able = [x for x in self.replicas(name) if x in stored or self.retry_at.get(x, 0) < inf]
         return not (
             stand_ins.replicas_suffice(cluster, partition, able)
@@ -365,8 +376,8 @@ class _Put(_Batch):
     def error(self) -> DfsError:
         failed = set(self.failures)
         for name in self.todo:
-            failed.update(set(self.replicas(name)) - self.stored[_PUT, name])
-            failed.update(self.asked[_HOLD, name])
+            failed.update(set(self.replicas(name)) - self.stored[PUT, name])
+            failed.update(self.asked[HOLD, name])
         why = self.reasons(failed)
         if self.without_hints:
             older = ", ".join(map(self.client.get_map().name_of, sorted(self.without_hints)))
@@ -475,7 +486,7 @@ class _Get(_Batch):
                     self.client.suspect(other)
             self.asked[name].add(node)
 
-        def answered(answer: _Answer) -> None:
+        def answered(answer: "_Answer[BlobGetReply]") -> None:
             for name in names:
                 self.asked[name].discard(node)
                 if name in self.todo:
@@ -484,11 +495,11 @@ class _Get(_Batch):
             if not isinstance(answer, DfsError):
                 self.take(node, names, *answer)
 
-        self.send(node, "blob.get", (tuple(names),), (), answered)
+        self.send(node, GET, BlobsRequest(hashes=tuple(names)), (), answered)
 
-    def take(self, node: int, names: list[bytes], result: Any, data: Buffer) -> None:
+    def take(self, node: int, names: list[bytes], reply: BlobGetReply, data: Buffer) -> None:
         """Verify and keep what a node sent."""
-        lengths = result[0] if isinstance(result, tuple) and result else ()
+        lengths = reply.lengths
         if len(lengths) != len(names) or sum(n for n in lengths if n > 0) != len(data):
             self.failed(node, Corrupt("the answer's lengths do not match its data"))
             return

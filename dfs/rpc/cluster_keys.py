@@ -1,13 +1,14 @@
 """Reads the cluster's own KV entries for background work, which must outlast a lost quorum."""
 
-from typing import Any
-
 from dfs.base.ids import CLUSTER_SPACE
 from dfs.env import Rpc
 from dfs.errors import DeadlineExceeded, NoQuorum
+from dfs.rpc import calls
+from dfs.wire.methods import kv_rpc
+from dfs.wire.methods.kv_rpc import KvGetRequest, KvRequestOptions
 
 # The options of a read from a single replica. A fallback node would answer "absent".
-ANY_REPLICA: dict[str, Any] = {"r": 1, "pr": 1, "eventual": True}
+ANY_REPLICA: KvRequestOptions = {"r": 1, "pr": 1, "eventual": True}
 
 
 async def read_or_stale(
@@ -18,10 +19,10 @@ async def read_or_stale(
     Each of the two attempts may take `timeout` seconds. Raises the errors of `kv.get`.
     """
 
-    async def read(options: dict[str, Any]) -> tuple[bytes, ...]:
-        args = (CLUSTER_SPACE, key, options)
-        (values, *_), _ = await rpc.call(address, "kv.get", args, timeout=timeout, epoch=epoch)
-        return tuple(values)
+    async def read(options: KvRequestOptions) -> tuple[bytes, ...]:
+        request = KvGetRequest(space=CLUSTER_SPACE, key=key, options=options)
+        reply, _ = await calls.call(rpc, address, kv_rpc.GET, request, timeout=timeout, epoch=epoch)
+        return tuple(reply.values)
 
     try:
         return await read({})

@@ -4,7 +4,6 @@ import logging
 from collections.abc import Callable
 from dataclasses import replace
 from random import Random
-from typing import Any
 
 import trio
 
@@ -14,7 +13,10 @@ from dfs.base.ids import CLUSTER_SPACE
 from dfs.cluster.map import ClusterMap
 from dfs.env import Rpc
 from dfs.errors import DfsError, Forbidden, Unreachable
+from dfs.rpc import calls
 from dfs.system.scheduling.beat import round_to_beat
+from dfs.wire.methods import kv_rpc
+from dfs.wire.methods.kv_rpc import KvGetRequest
 
 log = logging.getLogger(__name__)
 
@@ -75,20 +77,20 @@ class GrantCache:
         known = self._get_map()
         nodes = [node for node in known.nodes if node.metadata_addr]
         self._random.shuffle(nodes)
-        key: tuple[Any, ...] = (CLUSTER_SPACE, PREFIX + name.encode(), {})
+        request = KvGetRequest(space=CLUSTER_SPACE, key=PREFIX + name.encode(), options={})
         failures: list[DfsError] = []
         found: list[tuple[bytes, ...]] = []
 
         async def ask(address: str, failed: trio.Event) -> None:
             try:
-                (values, *_), _ = await self._rpc.call(
-                    address, "kv.get", key, timeout=TIMEOUT, epoch=known.epoch
+                reply, _ = await calls.call(
+                    self._rpc, address, kv_rpc.GET, request, timeout=TIMEOUT, epoch=known.epoch
                 )
             except DfsError as e:
                 failures.append(e)
                 failed.set()
             else:
-                found.append(tuple(values))
+                found.append(tuple(reply.values))
                 nursery.cancel_scope.cancel()
 
         with trio.move_on_after(TIMEOUT):

@@ -12,12 +12,13 @@ No safety property depends on these estimates. Leases and freshness have fixed l
 
 from collections.abc import Callable
 from math import inf
-from typing import Any
 from weakref import WeakKeyDictionary
 
 from dfs.base.clock import Clock
 from dfs.env import Priority, Rpc
-from dfs.errors import DeadlineExceeded, DfsError, Unreachable
+from dfs.errors import DeadlineExceeded, Unreachable
+from dfs.rpc import calls
+from dfs.wire.methods import node_rpc
 
 HALF_LIFE = 5.0  # seconds after which a slow answer counts half
 SLOW = 0.25  # seconds; with more, two watches in a row take longer than a view is fresh
@@ -87,15 +88,21 @@ class Latencies:
         self._probed_at[address] = sent
         self._pinged_at.setdefault(address, sent)
 
-        def answered(answer: tuple[Any, Any] | DfsError) -> None:
+        def answered(answer: object) -> None:
             if isinstance(answer, DeadlineExceeded):
                 return
             self._pinged_at.pop(address, None)
             if not isinstance(answer, Unreachable):
                 self.of(address).note(PASSES * (self._now() - sent))
 
-        rpc.request(
-            address, "ping", (), timeout=MAX_TIMEOUT, on_reply=answered, priority=Priority.HIGH
+        calls.call_with_callback(
+            rpc,
+            address,
+            node_rpc.PING,
+            (),
+            timeout=MAX_TIMEOUT,
+            on_reply=answered,
+            priority=Priority.HIGH,
         )
 
 

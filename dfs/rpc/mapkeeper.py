@@ -17,10 +17,10 @@ The *epoch* is a map's version number, and its *era* counts the forced recoverie
 """
 
 import logging
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from random import Random
-from typing import Any
+from typing import Generic
 
 import trio
 
@@ -32,17 +32,18 @@ from dfs.env import (
     Answer,
     Buffer,
     Deferred,
-    Handler,
     HandlerResult,
     MethodHandler,
     Priority,
-    Reply,
     RequestContext,
     Rpc,
 )
 from dfs.errors import Busy, DfsError, ForkedMap, StaleEpoch, WrongCluster
+from dfs.rpc import calls
 from dfs.system.scheduling.beat import round_to_beat
 from dfs.wire.method import ReplyT, RequestT
+from dfs.wire.methods import map_rpc
+from dfs.wire.methods.map_rpc import MapGetReply, MapGetRequest
 
 log = logging.getLogger(__name__)
 
@@ -225,10 +226,15 @@ class MapKeeper:
         """Ask one node for its map; whether it was newer.  Raises the call's or `offer`'s error."""
         if self._rpc is None:
             return False
-        (data,), _ = await self._rpc.call(
-            address, "map.get", (), timeout=timeout, priority=Priority.HIGH
+        reply, _ = await calls.call(
+            self._rpc,
+            address,
+            map_rpc.GET,
+            MapGetRequest(),
+            timeout=timeout,
+            priority=Priority.HIGH,
         )
-        return self.offer(data)
+        return self.offer(reply.map)
 
     async def wait_for(self, epoch: int) -> ClusterMap:
         """Wait until the map has at least this epoch, without fetching it."""
@@ -267,9 +273,11 @@ class MapKeeper:
             return
         self._asked_at = now
         for address in (first + self._others())[: max(FETCH_FANOUT, len(first))]:
-            self._rpc.request(
+            calls.call_with_callback(
+                self._rpc,
                 address,
-                "map.get",
+                map_rpc.GET,
+                MapGetRequest(),
                 timeout=FETCH_TIMEOUT,
                 on_reply=self._answered,
                 priority=Priority.HIGH,
@@ -288,12 +296,13 @@ class MapKeeper:
         found.pop(self.own, None)
         return list(found)
 
-    def _answered(self, answer: tuple[Any, Buffer] | DfsError) -> None:
+    def _answered(self, answer: tuple[MapGetReply, Buffer] | DfsError) -> None:
         if isinstance(answer, DfsError):
             log.debug("the request for the cluster map failed: %s", answer)
             return
+        reply, _ = answer
         try:
-            self.offer(answer[0][0])
+            self.offer(reply.map)
         except (DfsError, IndexError, TypeError) as e:
             log.warning("a fetched cluster map is not usable: %s", e)
 
@@ -355,11 +364,11 @@ class MapKeeper:
         else:
             del self._working[epoch]
 
-    def _follow(self, result: Deferred, epoch: int) -> Deferred:
+    def _follow(self, result: Deferred[ReplyT], epoch: int) -> Deferred[ReplyT]:
         """Include a deferred reply in `fenced` until it is answered."""
-        outer = Deferred()
+        outer: Deferred[ReplyT] = Deferred()
 
-        def answered(answer: Reply | Exception) -> None:
+        def answered(answer: "Answer[ReplyT] | Exception") -> None:
             self._leave(epoch)
             outer.answer(answer)
 
@@ -397,33 +406,34 @@ class MapKeeper:
     ) -> MethodHandler[RequestT, ReplyT]:
         """Wrap `handler` so that it runs only if the caller's map agrees with the current map.
 
-        `partitions_of(args)` returns the partitions of a request, and may reject the arguments. A
+        `partitions_of(request)` returns the partitions of a request, and may reject its fields. A
         plain handler stays synchronous unless a newer map must be fetched.
         """
 
-        def guarded(ctx: RequestContext, args: RequestT, data: memoryview) -> HandlerResult[ReplyT]:
+        def guarded(
+            ctx: RequestContext, request: RequestT, data: memoryview
+        ) -> HandlerResult[ReplyT]:
             if ctx.epoch > self.current.epoch:
-                return late(ctx, args, data)
+                return late(ctx, request, data)
             if self.forked or ctx.epoch < self.current.epoch:
-                self.check(ctx.epoch, partitions_of(args), role, writes=writes)
+                self.check(ctx.epoch, partitions_of(request), role, writes=writes)
             epoch = self._enter()
-            # A tuple is a finished reply. Starting with one ends the admission if the handler
-            # raises. A `Deferred` or a coroutine stays admitted until it has finished.
-            result: Any = ()
             try:
-                result = handler(ctx, args, data)
-            finally:
-                if isinstance(result, tuple):
-                    self._leave(epoch)
-            if isinstance(result, tuple):
+                result = handler(ctx, request, data)
+            except BaseException:
+                self._leave(epoch)
+                raise
+            if isinstance(result, tuple):  # The reply is finished.
+                self._leave(epoch)
                 return result
+            # A `Deferred` or a coroutine stays admitted until it has finished.
             if isinstance(result, Deferred):
                 return self._follow(result, epoch)
             return _Admitted(self, result, epoch)
 
-        async def late(ctx: RequestContext, args: RequestT, data: memoryview) -> Answer[ReplyT]:
+        async def late(ctx: RequestContext, request: RequestT, data: memoryview) -> Answer[ReplyT]:
             await self.catch_up(ctx.epoch)
-            return await await_reply(guarded(ctx, args, data))
+            return await await_reply(guarded(ctx, request, data))
 
         return guarded
 
@@ -447,9 +457,9 @@ async def await_reply(result: HandlerResult[ReplyT]) -> Answer[ReplyT]:
     """Wait for what a handler returned, whatever it is: a reply, a `Deferred` or an awaitable."""
     if isinstance(result, Deferred):
         done = trio.Event()
-        found: list[Reply | Exception] = []
+        found: list[Answer[ReplyT] | Exception] = []
 
-        def answered(answer: Reply | Exception) -> None:
+        def answered(answer: "Answer[ReplyT] | Exception") -> None:
             found.append(answer)
             done.set()
 
@@ -458,30 +468,28 @@ async def await_reply(result: HandlerResult[ReplyT]) -> Answer[ReplyT]:
         if isinstance(found[0], Exception):
             raise found[0]
         return found[0]
-    reply: Reply = result if isinstance(result, tuple) else await result
-    return reply
+    return result if isinstance(result, tuple) else await result
 
 
-class _Admitted:
+class _Admitted(Generic[ReplyT]):
     """A handler's coroutine, which counts in `fenced` until it ends or is closed unstarted."""
 
     __slots__ = ("_epoch", "_keeper", "_result")
 
-    def __init__(self, keeper: MapKeeper, result: Any, epoch: int) -> None:
+    def __init__(self, keeper: MapKeeper, result: Awaitable[Answer[ReplyT]], epoch: int) -> None:
         self._keeper = keeper
         self._result = result
         self._epoch = epoch
 
-    def __await__(self) -> Generator[Any, Any, Reply]:
+    def __await__(self) -> Generator[object, object, Answer[ReplyT]]:
         try:
-            reply: Reply = yield from self._result.__await__()
-            return reply
+            return (yield from self._result.__await__())
         finally:
             self._keeper._leave(self._epoch)
 
     def close(self) -> None:
         """Drop a handler that was not started."""
-        self._result.close()
+        self._result.close()  # type: ignore[attr-defined]  # Every awaitable of a handler has it.
         self._keeper._leave(self._epoch)
 
 

@@ -7,7 +7,7 @@ only the callers that were waiting when it started; later callers get the next r
 
 from collections.abc import Callable, Iterable
 
-from dfs.metadata.journal.messages import CONFIRM, SEND, PaxosStep, Ticket
+from dfs.metadata.journal.messages import CONFIRM, SEND, Message, PaxosStep, Ticket
 from dfs.metadata.journal.quorum import JournalQuorum
 from dfs.metadata.journal.records import NO_BALLOT, Ballot
 from dfs.metadata.journal.replica_state import ReplicaState
@@ -104,7 +104,7 @@ class LeadershipConfirmer:
 
     def _send(self, members: Iterable[int]) -> None:
         state = self.state
-        message = (CONFIRM, self.ballot, self.number, state.chosen, state.head)
+        message: Message = (CONFIRM, self.ballot, self.number, state.chosen, state.head)
         for member in members:
             if member not in self.answered:
                 self.step.out.append((SEND, member, message))

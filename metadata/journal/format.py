@@ -25,7 +25,7 @@ from struct import Struct
 from dfs.base.codec import pack, unpack
 from dfs.base.hashing import crc32
 from dfs.errors import Corrupt, DfsError
-from dfs.metadata.journal.records import BASE, ENTRY, PROMISED, Record
+from dfs.metadata.journal.records import BASE, ENTRY, F_KIND, PROMISED, EntryRecord, Record
 
 MAGIC, MARK_MAGIC, FORMAT = b"dfsjrnl\n", b"dfsmark\n", 1
 MARK = 4
@@ -42,16 +42,15 @@ MARK_SIZE = RECORD.size + _MARK.size
 
 def encode(volume: bytes, record: Record) -> list[bytes]:
     """One record as buffers."""
-    kind = record[0]
     payload = b""
-    if kind == ENTRY:
+    if record[F_KIND] == ENTRY:
         _, seq, ballot, prev_hash, payload, chosen = record
         body = _ENTRY.pack(seq, *ballot, chosen, prev_hash)
-    elif kind == PROMISED:
+    elif record[F_KIND] == PROMISED:
         body = _PROMISED.pack(*record[1])
     else:
         body = pack(record[1:])
-    return _frame(kind, volume, body, payload)
+    return _frame(record[F_KIND], volume, body, payload)
 
 
 def _frame(kind: int, volume: bytes, body: bytes, payload: bytes = b"") -> list[bytes]:
@@ -64,11 +63,16 @@ def _frame(kind: int, volume: bytes, body: bytes, payload: bytes = b"") -> list[
 def decode(kind: int, body: bytes) -> Record:
     """The record of a body whose CRC was right."""
     if kind == ENTRY:
-        seq, round_, node, chosen, prev_hash = _ENTRY.unpack_from(body)
-        return (ENTRY, seq, (round_, node), prev_hash, body[_ENTRY.size :], bool(chosen))
+        return decode_entry(body)
     if kind == PROMISED:
         return (PROMISED, _PROMISED.unpack(body))
     return (BASE, *unpack(body))
+
+
+def decode_entry(body: bytes) -> EntryRecord:
+    """Like `decode`, for an ENTRY."""
+    seq, round_, node, chosen, prev_hash = _ENTRY.unpack_from(body)
+    return (ENTRY, seq, (round_, node), prev_hash, body[_ENTRY.size :], bool(chosen))
 
 
 def mark(number: int, offset: int, synced: int) -> bytes:

@@ -6,7 +6,7 @@ ones. Each waiting call is one parked task, which the replica wakes by its deadl
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Protocol, TypeVarTuple
+from typing import Protocol, TypeVarTuple
 
 import outcome
 import trio
@@ -30,6 +30,7 @@ from dfs.metadata.journal.messages import (
 from dfs.metadata.journal.proposer import LEADING
 from dfs.metadata.journal.records import Ballot, JournalBase, RecoveredState
 from dfs.metadata.journal.replica import PaxosReplica
+from dfs.wire.methods.journal_rpc import JournalStatus
 
 About = TypeVarTuple("About")
 # An operation of `PaxosReplica`, called with (ticket, deadline, now, further arguments).
@@ -67,11 +68,11 @@ class JournalServices(Protocol):
 class _Waiter:
     __slots__ = ("done", "result", "task", "then")
 
-    def __init__(self, then: "Callable[[Any], None] | None" = None) -> None:
+    def __init__(self, then: "Callable[[int | DfsError], None] | None" = None) -> None:
         self.task: trio.lowlevel.Task | None = None
         self.then = then
         self.done = False
-        self.result: Any = None
+        self.result: int | DfsError = 0
 
 
 class JournalHandle:
@@ -212,8 +213,7 @@ class JournalHandle:
         After `NotHome` (leadership lost) or `NoQuorum`, the entry may still be chosen. Raises
         `DiskFull` before anything is sent, and `InvalidArgument` for an out-of-order config.
         """
-        seq: int = await self._call(self.replica.propose, timeout, payload)
-        return seq
+        return await self._call(self.replica.propose, timeout, payload)
 
     def propose_with_callback(
         self, payload: bytes, timeout: float, then: Callable[[int | DfsError], None]
@@ -278,8 +278,8 @@ class JournalHandle:
 
     async def _call(
         self, verb: Verb[*About], timeout: float, *about: *About, writes: bool = True
-    ) -> Any:
-        """Like `_begin`, but wait for the outcome."""
+    ) -> int:
+        """Like `_begin`, but wait for the outcome: a seq, or 0 if the operation has none."""
         waiter = _Waiter()
         ticket = self._begin(waiter, verb, timeout, *about, writes=writes)
         if not waiter.done:
@@ -324,24 +324,23 @@ class JournalHandle:
         try:
             while effects:
                 for effect in effects:
-                    kind = effect[0]
-                    if kind == SEND:
+                    if effect[0] == SEND:
                         _, to, message = effect
                         host.send(to, self.volume, message)
-                    elif kind == PERSIST:
+                    elif effect[0] == PERSIST:
                         _, record = effect
                         self._batch = host.log.append(self.volume, record)
-                    elif kind == REPLY:
+                    elif effect[0] == REPLY:
                         _, to, message = effect
                         self._reply_when_durable(to, message)
-                    elif kind == CHOSEN:
+                    elif effect[0] == CHOSEN:
                         _, seq, payload = effect
                         for fn, _ in self._subscribers:
                             fn(seq, payload)
-                    elif kind == OUTCOME:
+                    elif effect[0] == OUTCOME:
                         _, ticket, result = effect
-                        self._finish(ticket, result)
-                    elif kind == RESET:
+                        self._finish(ticket, 0 if result is None else result)
+                    elif effect[0] == RESET:
                         _, base = effect
                         for _, on_reset in self._subscribers:
                             if on_reset is not None:
@@ -371,7 +370,7 @@ class JournalHandle:
         else:
             self._host.send(to, self.volume, message)
 
-    def _finish(self, ticket: Ticket, result: Any) -> None:
+    def _finish(self, ticket: Ticket, result: int | DfsError) -> None:
         waiter = self._waiters.pop(ticket, None)
         if waiter is None:
             return  # cancelled
@@ -398,7 +397,7 @@ class JournalHandle:
     def _gone(self) -> NotHome:
         return NotHome(f"volume {self.volume.hex()} was deleted, and its journal was removed")
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> JournalStatus:
         """The reply to `jrnl.status`."""
         state = self.replica.state
         return {

@@ -14,13 +14,12 @@ decides one protocol rule, so that a mutant in the tests can override it.
 
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial
-from typing import Any
 
 import trio
 
 from dfs.base.ids import MAP_JOURNAL, SYSTEM_VOLUME
 from dfs.cluster.map import ClusterMap
-from dfs.env import Env, Handler, Priority, Reply, RequestContext
+from dfs.env import Answer, Env, Handler, Priority, RequestContext
 from dfs.errors import (
     AlreadyExists,
     DfsError,
@@ -38,6 +37,16 @@ from dfs.metadata.journal.messages import ACCEPT, FILL, PREPARE, Message, Ticket
 from dfs.metadata.journal.records import Ballot, RecoveredState
 from dfs.metadata.journal.replica import PaxosReplica
 from dfs.metadata.journal.retries import RetryBudget
+from dfs.rpc import calls
+from dfs.wire.methods import journal_rpc
+from dfs.wire.methods.journal_rpc import (
+    JournalGenesisReply,
+    JournalGenesisRequest,
+    JournalMessageRequest,
+    JournalStatusReply,
+    JournalStatusRequest,
+    JournalVolumes,
+)
 
 TICK = 0.02  # seconds between timer checks of busy journals
 IDLE_LOOK = 1.0  # seconds between checks of distant timers
@@ -172,18 +181,19 @@ class JournalHost:
         Raises `AlreadyExists` if a replica has another genesis, `VolumeDeleted` or `NoQuorum`.
         """
         replicas = self._get_map().volume_replicas(volume)
-        answers: dict[int, Any] = {}
+        answers: dict[int, object] = {}
         news = trio.Event()
 
-        def answered(node: int, answer: Any) -> None:
+        def answered(node: int, answer: object) -> None:
             answers[node] = answer
             news.set()
 
         for node in replicas:
-            self.env.rpc.request(
+            calls.call_with_callback(
+                self.env.rpc,
                 self.address(node),
-                "jrnl.genesis",
-                (volume, entry),
+                journal_rpc.GENESIS,
+                JournalGenesisRequest(volume, entry),
                 timeout=timeout,
                 on_reply=partial(answered, node),
                 priority=Priority.NORMAL,
@@ -208,14 +218,16 @@ class JournalHost:
             )
 
     def handlers(self) -> dict[str, Handler]:
-        """RPC methods; see `dfs.wire.catalogue`."""
-        return {
-            "jrnl": self._on_message,
-            "jrnl.genesis": self._on_genesis,
-            "jrnl.status": self._on_status,
-            "jrnl.volumes": self._on_volumes,
-            "jrnl.forget": self._on_forget,
-        }
+        """RPC methods; see `dfs.wire.methods.journal_rpc`."""
+        return dict(
+            [
+                calls.serve(journal_rpc.MESSAGE, self._on_message),
+                calls.serve(journal_rpc.GENESIS, self._on_genesis),
+                calls.serve(journal_rpc.STATUS, self._on_status),
+                calls.serve(journal_rpc.VOLUMES, self._on_volumes),
+                calls.serve(journal_rpc.FORGET, self._on_forget),
+            ]
+        )
 
     def statistics(self) -> dict[str, int]:
         """Numbers of the log and of journals."""
@@ -359,7 +371,8 @@ class JournalHost:
         """Cast a message to a node; lost if the map lacks it, or if the retry budget is spent."""
         address = self.address(to)
         if address and self._retries.admits(volume, to, message, self.now()):
-            self.env.rpc.cast(address, "jrnl", (volume, self.number, message))
+            request = JournalMessageRequest(volume, from_node=self.number, message=message)
+            calls.notify(self.env.rpc, address, journal_rpc.MESSAGE, request)
 
     def address(self, node: int) -> str:
         """The address of a metadata node, or "" if the map lacks it."""
@@ -380,15 +393,22 @@ class JournalHost:
 
     # -------------------------------------------------------------------------------- handlers
 
-    def _on_message(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
-        volume, sender, message = args
-        if self.rule_excluded(sender) or (self.forks.all and self.rule_forked(*args)):
+    def _on_message(
+        self, _ctx: RequestContext, request: JournalMessageRequest, _data: memoryview
+    ) -> Answer[tuple[()]]:
+        volume = request.volume
+        sender = request.from_node
+        message = request.message
+        if self.rule_excluded(sender) or (
+            self.forks.all and self.rule_forked(volume, sender, message)
+        ):
             return (), b""
         journal = self._journals.get(volume)
         if journal is None:
             if volume in self.deleted:
                 if address := self.address(sender):  # the sender has missed the deletion
-                    self.env.rpc.cast(address, "jrnl.forget", ((volume,),))
+                    deleted = JournalVolumes(volumes=(volume,))
+                    calls.notify(self.env.rpc, address, journal_rpc.FORGET, deleted)
                 return (), b""
             if not self._running or not self._expects(volume):
                 return (), b""
@@ -440,9 +460,10 @@ class JournalHost:
         return journal
 
     async def _on_genesis(
-        self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
-    ) -> Reply:
-        volume, entry = args
+        self, _ctx: RequestContext, request: JournalGenesisRequest, _data: memoryview
+    ) -> Answer[JournalGenesisReply]:
+        volume = request.volume
+        entry = request.entry
         self.check()
         self._check_not_deleted(volume)
         if len(self.deleted) >= MAX_DELETED and volume not in self._journals:
@@ -456,12 +477,12 @@ class JournalHost:
         elif journal.genesis != entry:
             raise AlreadyExists(f"volume {volume.hex()} has another genesis entry at this node")
         await self.log.sync()
-        return (1,), b""
+        return JournalGenesisReply(seq=1), b""
 
     async def _on_status(
-        self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
-    ) -> Reply:
-        (volume,) = args
+        self, _ctx: RequestContext, request: JournalStatusRequest, _data: memoryview
+    ) -> Answer[JournalStatusReply]:
+        volume = request.volume
         self.check(writes=False)
         self._check_not_deleted(volume)
         journal = self._journals.get(volume)
@@ -469,21 +490,22 @@ class JournalHost:
             raise NotFound(f"volume {volume.hex()} has no journal at node {self.number}")
         status = journal.status()
         await self.log.sync()  # "holds an entry" means durably
-        return (status,), b""
+        return JournalStatusReply(status), b""
 
     def _check_not_deleted(self, volume: bytes) -> None:
         if volume in self.deleted:
             raise VolumeDeleted(f"volume {volume.hex()} was deleted")
 
-    def _on_volumes(self, _ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def _on_volumes(
+        self, _ctx: RequestContext, _request: tuple[()], _data: memoryview
+    ) -> Answer[JournalVolumes]:
         self.check(writes=False)
-        return (tuple(sorted(self._journals.keys() - {MAP_JOURNAL})),), b""
+        return JournalVolumes(volumes=tuple(sorted(self._journals.keys() - {MAP_JOURNAL}))), b""
 
     async def _on_forget(
-        self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
-    ) -> Reply:
-        (volumes,) = args
-        for volume in volumes:
+        self, _ctx: RequestContext, request: JournalVolumes, _data: memoryview
+    ) -> Answer[tuple[()]]:
+        for volume in request.volumes:
             self.forget(volume)
         await self.log.sync()
         return (), b""

@@ -14,6 +14,7 @@ from dfs.metadata.journal.records import (
     NO_BALLOT,
     PROMISED,
     Ballot,
+    BaseRecord,
     Record,
 )
 
@@ -52,7 +53,7 @@ class JournalIndex:
         self.ends = array("Q")
         self.promised: Ballot = NO_BALLOT
         self.promise_at = 0  # number of a segment, as `base_at`
-        self.base: Record | None = None
+        self.base: BaseRecord | None = None
         self.base_at = 0
 
     def enter(
@@ -69,8 +70,7 @@ class JournalIndex:
 
         `segments` maps numbers to segments. `loose` allows entries to come out of order.
         """
-        kind = record[F_KIND]
-        if kind == ENTRY:
+        if record[F_KIND] == ENTRY:
             # An accepted entry also promises its ballot.
             if not record[F_CHOSEN] and record[F_BALLOT] >= self.promised:
                 self.promised = record[F_BALLOT]
@@ -93,7 +93,7 @@ class JournalIndex:
                 self.ends[at] = end
             segment.live += end - start
             self.live += end - start
-        elif kind == PROMISED:
+        elif record[F_KIND] == PROMISED:
             ballot = record[F_PROMISED_BALLOT]
             if ballot >= self.promised:
                 self.promised = ballot

@@ -14,7 +14,6 @@ snapshot is the *base*, which replaces the trimmed entries. `have` is a peer's l
 """
 
 from collections.abc import Collection
-from typing import Any
 
 from dfs.metadata.journal.messages import (
     ALARM,
@@ -24,10 +23,12 @@ from dfs.metadata.journal.messages import (
     NEED,
     REPLY,
     SEND,
+    Message,
     PaxosStep,
 )
 from dfs.metadata.journal.records import JournalBase, chain
 from dfs.metadata.journal.replica_state import ReplicaState
+from dfs.wire.methods.journal_rpc import BaseFields
 
 REQUEST_INTERVAL = 0.1  # seconds between two requests for the same missing entries
 DOUBTS = 10  # queries about the last entry after a restart, with backoff: 100 s in total
@@ -114,7 +115,7 @@ class Learner:
     def on_fill(
         self,
         sender: int,
-        base: tuple[Any, ...] | None,
+        base: BaseFields | None,
         first: int,
         prev_hash: bytes,
         payloads: tuple[bytes, ...],
@@ -168,7 +169,7 @@ class Learner:
             payloads.append(payload)
             size += len(payload)
             seq += 1
-        fill = (FILL, base and tuple(base), first, prev_hash, tuple(payloads), state.chosen)
+        fill: Message = (FILL, base and base[:], first, prev_hash, tuple(payloads), state.chosen)
         self.step.out.append((SEND, to, fill))
         return seq > state.chosen
 

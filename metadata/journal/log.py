@@ -20,7 +20,7 @@ segment is removed.
 from collections.abc import Callable
 from functools import partial
 from itertools import pairwise
-from typing import Any
+from typing import TypeVarTuple
 
 import trio
 
@@ -34,6 +34,7 @@ from dfs.metadata.journal.format import (
     MARK_SIZE,
     RECORD,
     decode,
+    decode_entry,
     encode,
     header,
     mark,
@@ -53,8 +54,11 @@ from dfs.metadata.journal.records import (
     PROMISED,
     Record,
     RecoveredState,
+    UnreadEntry,
     replay,
 )
+
+Ts = TypeVarTuple("Ts")
 
 SEGMENT_BYTES = 64 << 20
 PREALLOCATED_BYTES = 1 << 20  # bytes of zeros after the last record, at most 1/4 of a segment
@@ -98,7 +102,7 @@ class JournalLog:
         self._made_room = trio.Event()  # set when the running step ends
         self._hurry = False  # a batch waits for the step, and goes before the next step
         # These are the callbacks of `when_durable` with their arguments, by batch.
-        self._waiting: dict[int, list[tuple[Callable[..., Any], tuple[Any, ...]]]] = {}
+        self._waiting: dict[int, list[tuple[Callable[..., object], tuple[object, ...]]]] = {}
         self._parked: trio.lowlevel.Task | None = None  # the writer task, while it is idle
         self._failure: StoreFailed | None = None  # for the task to raise
         self.later = later
@@ -147,7 +151,7 @@ class JournalLog:
         if numbers and not self._usable(names[-1]):
             disk.unlink(f"{prefix}/{names[-1]}")  # made just before a crash, never used
             del numbers[-1], names[-1]
-        records: dict[bytes, list[Record]] = {}
+        records: dict[bytes, list[Record | UnreadEntry]] = {}
         segments = self._segments
         size_of_entries = 0
         for number, name in zip(numbers, names, strict=True):
@@ -171,8 +175,9 @@ class JournalLog:
                     continue
                 size_of_entries += stop - start
                 # Beyond the limit, the payload is dropped here, and `replay` reads it again.
-                postponed = record[F_KIND] == ENTRY and size_of_entries > RECOVERY_BYTES
-                kept = (*record[:F_PAYLOAD], None, record[F_CHOSEN]) if postponed else record
+                kept: Record | UnreadEntry = record
+                if record[F_KIND] == ENTRY and size_of_entries > RECOVERY_BYTES:
+                    kept = (*record[:F_PAYLOAD], None, record[F_CHOSEN])
                 records.setdefault(volume, []).append(kept)
                 self._indexed(volume).enter(record, segment, start, stop, segments, loose=True)
             if end < size:
@@ -255,7 +260,7 @@ class JournalLog:
         found = record_at(memoryview(data), 0)
         if found is None or found[:2] != (ENTRY, volume):
             raise self._fail(segment.name, f"at offset {start}: entry {seq} is damaged")
-        record = decode(ENTRY, data[RECORD.size :])
+        record = decode_entry(data[RECORD.size :])
         return record[F_PREV_HASH], record[F_PAYLOAD]
 
     # ---------------------------------------------------------------------------------- writing
@@ -275,7 +280,7 @@ class JournalLog:
             self._parked = None
             trio.lowlevel.reschedule(parked)
 
-    def when_durable(self, batch: int, fn: Callable[..., Any], *args: Any) -> None:
+    def when_durable(self, batch: int, fn: Callable[[*Ts], object], *args: *Ts) -> None:
         """Call `fn(*args)` when the batch becomes durable. It must not be durable yet."""
         self._waiting.setdefault(batch, []).append((fn, args))
 

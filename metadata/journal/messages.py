@@ -19,16 +19,43 @@ Effects, in the order they have to happen (tuples, first field is the kind):
     (ALARM, text, peer)       that peer has chosen other entries; None: it has another genesis
 """
 
-from typing import Any
+from typing import Final, Literal
 
-PREPARE, PROMISE, NACK, ACCEPT, ACK, NEED, FILL, ANNOUNCE, LEARNED, CONFIRM, CONFIRMED = range(
-    1, 12
-)
-SEND, REPLY, PERSIST, CHOSEN, RESET, OUTCOME, ALARM = range(7)
+from dfs.errors import DfsError
+from dfs.metadata.journal.records import Record
+from dfs.wire.methods.journal_rpc import PaxosMessage
 
-Message = tuple[Any, ...]
-Effect = tuple[Any, ...]
+PREPARE: Final = 1
+PROMISE: Final = 2
+NACK: Final = 3
+ACCEPT: Final = 4
+ACK: Final = 5
+NEED: Final = 6
+FILL: Final = 7
+ANNOUNCE: Final = 8
+LEARNED: Final = 9
+CONFIRM: Final = 10
+CONFIRMED: Final = 11
+
+SEND: Final = 0
+REPLY: Final = 1
+PERSIST: Final = 2
+CHOSEN: Final = 3
+RESET: Final = 4
+OUTCOME: Final = 5
+ALARM: Final = 6
+
+Message = PaxosMessage
 Ticket = int  # identifies an operation whose caller waits
+Effect = (
+    tuple[Literal[0], int, Message]  # SEND
+    | tuple[Literal[1], int, Message]  # REPLY
+    | tuple[Literal[2], Record]  # PERSIST
+    | tuple[Literal[3], int, bytes]  # CHOSEN
+    | tuple[Literal[4], int]  # RESET
+    | tuple[Literal[5], Ticket, int | DfsError | None]  # OUTCOME
+    | tuple[Literal[6], str, int | None]  # ALARM
+)
 
 
 class PaxosStep:

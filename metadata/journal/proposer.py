@@ -86,7 +86,7 @@ class Proposer:
         self.promises: dict[int, tuple[int, tuple[Ballot, bytes] | None]] = {}
         # (seq, payload, hash, ticket) of the entry in flight; the ticket is None if no caller waits
         self.current: tuple[int, bytes, bytes, Ticket | None] | None = None
-        self.message: Message = ()  # the ACCEPT of the current entry
+        self.message: Message  # the ACCEPT of the current entry, once there is one
         self.acks: list[int] = []  # members that accepted it, in the order of their replies
         self.queue: deque[tuple[Ticket, bytes]] = deque()
         self.acquiring: list[Ticket] = []  # the callers that wait for leadership
@@ -244,7 +244,7 @@ class Proposer:
         self.send_pause = RESEND
         self.send_at = self.step.now + RESEND
         self.acceptor.on_prepare(me, self.ballot, self.state.chosen)
-        message = (PREPARE, self.ballot, self.state.chosen)
+        message: Message = (PREPARE, self.ballot, self.state.chosen)
         # Unlike SEND, REPLY holds the message back until this replica's own promise is durable.
         self.step.out.extend((REPLY, m, message) for m in members if m != me)
 
@@ -337,9 +337,9 @@ class Proposer:
         entry_hash = chain(head, seq, payload)
         self.current = (seq, payload, entry_hash, ticket)
         self.acks = []
-        self.message = message = (ACCEPT, self.ballot, seq, head, payload)
+        self.message = (ACCEPT, self.ballot, seq, head, payload)
         for member in self.thrifty.choose(payload, owned=self.is_leader):
-            out.append((SEND, member, message))
+            out.append((SEND, member, self.message))
         asks_only_some = bool(self.thrifty.left_out)
         pause = self.round_time.begin(self.step.now, HEDGE if asks_only_some else RESEND)
         self.send_pause = max(pause, RESEND / 2)
@@ -415,7 +415,7 @@ class Proposer:
         self.send_pause = self.round_time.after(self.send_pause)
         if self.role == PREPARING:
             self.send_at = now + self.send_pause
-            message = (PREPARE, self.ballot, self.state.chosen)
+            message: Message = (PREPARE, self.ballot, self.state.chosen)
             missing = [m for m in self.quorum.asked if m not in self.promises]
             out.extend((REPLY, m, message) for m in missing)
         elif self.role == LEADING and self.current:

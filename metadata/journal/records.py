@@ -17,7 +17,7 @@ be copied to the end of the log.
 """
 
 from collections.abc import Callable, Iterable
-from typing import Any, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from blake3 import blake3
 
@@ -25,17 +25,28 @@ from dfs.errors import Corrupt, RemoteProtocolError
 from dfs.volume import entries
 
 Ballot = tuple[int, int]  # (round, node): compared as tuples
-Record = tuple[Any, ...]
+PromisedRecord = tuple[Literal[1], Ballot]
+EntryRecord = tuple[Literal[2], int, Ballot, bytes, bytes, bool]
+BaseRecord = tuple[Literal[3], int, bytes, int, tuple[int, ...], bytes, Ballot]
+Record = PromisedRecord | EntryRecord | BaseRecord
+UnreadEntry = tuple[Literal[2], int, Ballot, bytes, None, bool]  # an ENTRY without its payload
 
-PROMISED, ENTRY, BASE = 1, 2, 3
+PROMISED: Final = 1
+ENTRY: Final = 2
+BASE: Final = 3
 NO_BALLOT: Ballot = (0, 0)
 NO_HASH = bytes(32)
 
-# The fields of records. ENTRY and BASE share `F_SEQ`.
-F_KIND, F_SEQ, F_BALLOT, F_PREV_HASH, F_PAYLOAD, F_CHOSEN = range(6)  # of ENTRY
-F_PROMISED_BALLOT = 1  # of PROMISED
-F_BASE_GENESIS = 5
-F_BASE_PROMISED = 6
+# The fields of records, beginning with those of ENTRY. ENTRY and BASE share `F_SEQ`.
+F_KIND: Final = 0
+F_SEQ: Final = 1
+F_BALLOT: Final = 2
+F_PREV_HASH: Final = 3
+F_PAYLOAD: Final = 4
+F_CHOSEN: Final = 5
+F_PROMISED_BALLOT: Final = 1  # of PROMISED
+F_BASE_GENESIS: Final = 5
+F_BASE_PROMISED: Final = 6
 
 _SHORT_ARRAY = 0x90  # the upper four bits that begin a msgpack array of fewer than 16 fields
 
@@ -136,7 +147,8 @@ def apply_config(
 
 
 def replay(
-    records: Iterable[Record], read: Callable[[int], tuple[bytes, bytes]] | None = None
+    records: Iterable[Record | UnreadEntry],
+    read: Callable[[int], tuple[bytes, bytes]] | None = None,
 ) -> RecoveredState:
     """Rebuild the state from records in the order of writing.
 
@@ -146,14 +158,13 @@ def replay(
     Raises `Corrupt` for a gap or a broken hash chain, which mean that durable records are missing.
     """
     state = RecoveredState()
-    found: dict[int, Record] = {}
+    found: dict[int, EntryRecord | UnreadEntry] = {}
     for record in records:
-        kind = record[F_KIND]
-        if kind == ENTRY:
+        if record[F_KIND] == ENTRY:
             found[record[F_SEQ]] = record
             if not record[F_CHOSEN] and record[F_BALLOT] > state.promised:
                 state.promised = record[F_BALLOT]
-        elif kind == PROMISED:
+        elif record[F_KIND] == PROMISED:
             state.promised = max(state.promised, record[F_PROMISED_BALLOT])
         else:
             state.promised = max(state.promised, record[F_BASE_PROMISED])
@@ -171,7 +182,8 @@ def replay(
             raise Corrupt(f"entries {position} to {seq - 1} are missing")
         if prev_hash != state.head:
             raise Corrupt(f"entry {seq} does not continue the hash chain")
-        if payload is None and read is not None:
+        if payload is None:
+            assert read is not None  # noqa: S101 - required for entries without a payload
             _, payload = read(seq)
             state.log.clear()
         entry_hash = chain(prev_hash, seq, payload)

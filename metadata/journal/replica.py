@@ -13,7 +13,6 @@ The `_on_*` methods here pass on what a message means for a role further left.
 """
 
 from collections.abc import Callable, Collection
-from typing import Any
 
 from dfs.errors import InvalidArgument
 from dfs.metadata.journal.acceptor import Acceptor
@@ -40,6 +39,7 @@ from dfs.metadata.journal.quorum import JournalQuorum
 from dfs.metadata.journal.records import Ballot, JournalBase, RecoveredState, chain, config_of
 from dfs.metadata.journal.replica_state import TAIL_BYTES, ReplicaState
 from dfs.volume.entries import CONFIG
+from dfs.wire.methods.journal_rpc import BaseFields
 
 
 class PaxosReplica:
@@ -147,8 +147,16 @@ class PaxosReplica:
             self.proposer.learned()
         self.learner.answer(sender, seq)
 
-    def _on_fill(self, sender: int, *fill: Any) -> None:
-        if self.learner.on_fill(sender, *fill):
+    def _on_fill(
+        self,
+        sender: int,
+        base: BaseFields | None,
+        first: int,
+        prev_hash: bytes,
+        payloads: tuple[bytes, ...],
+        chosen: int,
+    ) -> None:
+        if self.learner.on_fill(sender, base, first, prev_hash, payloads, chosen):
             self.proposer.learned()
 
     def _on_need(self, sender: int, have: int) -> None:

@@ -83,7 +83,7 @@ class RetryBudget:
 
     def __init__(self) -> None:
         # volume -> (node, kind) -> the fields that identify the request, such as ballot and seq
-        self._unanswered: dict[bytes, dict[tuple[int, int], Message]] = {}
+        self._unanswered: dict[bytes, dict[tuple[int, int], tuple[object, ...]]] = {}
         self._tokens: dict[int, float] = {}
         self._filled_at: dict[int, float] = {}
 

@@ -14,11 +14,11 @@ Erasure-coded chunks are written by `dfs.client.chunks.stripe_writer`, and read 
 """
 
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import islice
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary, finalize
 
 import trio
@@ -43,11 +43,14 @@ from dfs.cluster import chunk_replicas
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Buffer, Priority, Rpc
 from dfs.errors import Corrupt, DfsError, DiskFull, NoQuorum, StaleEpoch
+from dfs.rpc import calls
 from dfs.rpc.client import was_interrupted
 from dfs.rpc.descriptors import boot_id as this_machine
 from dfs.rpc.unresponsive import unresponsive_nodes_of
 from dfs.system.cgroup import usable_cores
-from dfs.system.scheduling.threads import ThreadPool
+from dfs.system.scheduling.threads import Offload, ThreadPool
+from dfs.wire.methods import chunk_rpc
+from dfs.wire.methods.chunk_rpc import ChunkSyncReply
 
 if TYPE_CHECKING:
     from dfs.chunks.sealing import Sealer
@@ -68,7 +71,7 @@ REUSED_AT_ONCE = 8  # chunks that a server verifies for one request
 PARALLEL_RESENDS = 8  # concurrent puts when a barrier has to send chunks again
 WARN_EVERY = 600.0  # seconds between warnings that chunks are replicated instead of erasure-coded
 
-Offload = Callable[..., Awaitable[Any]]
+_SyncAnswer = tuple[ChunkSyncReply, Buffer] | DfsError
 
 
 class ChunkClient:
@@ -146,7 +149,7 @@ class ChunkClient:
         self._puts = self._put_bytes = self._syncs = self._reputs = self._fallbacks = 0
 
     @property
-    def put_flags(self) -> tuple[int, ...]:
+    def put_flags(self) -> tuple[bool, int] | tuple[()]:
         """The arguments `copy` and `reserve` of `chunk.put`, if needed. 0.4 refuses them."""
         return (False, max(self.reserve_shares)) if self.reserve_shares else ()
 
@@ -445,18 +448,20 @@ class ChunkClient:
         waiting: set[int] = set()
         changed = trio.Event()
 
-        def answered(node: int, answer: tuple[Any, Buffer] | DfsError) -> None:
+        def answered(node: int, answer: _SyncAnswer) -> None:
             waiting.discard(node)
             if not isinstance(answer, DfsError):
-                runs[node] = answer[0][0]
+                reply, _ = answer
+                runs[node] = reply.run
             changed.set()
 
         members = {node.number for node in cluster.nodes}  # removed nodes do not count
         for node in sorted({n for a in acks.values() for n in a} & members):
             waiting.add(node)
-            self.rpc.request(
+            calls.call_with_callback(
+                self.rpc,
                 cluster.address(CHUNK, node),
-                "chunk.sync",
+                chunk_rpc.SYNC,
                 (),
                 timeout=SYNC_TIMEOUT,
                 on_reply=partial(answered, node),
@@ -478,9 +483,15 @@ class ChunkClient:
         """The servers that proved a chunk durable: they synced in the run that acknowledged it."""
         return [node for node, run_id in acks.items() if runs.get(node) == run_id]
 
-    def proven(self, acks: dict[int, int], runs: dict[int, int]) -> int:
-        """COMPAT(0.2): the number of `provers`."""
-        return len(self.provers(acks, runs))
+    def proven(
+        self,
+        acks: dict[int, int],
+        runs: dict[int, int] | None = None,
+        *,
+        boots: dict[int, int] | None = None,
+    ) -> int:
+        """COMPAT(0.2): the number of `provers`. Release 0.1 called `runs` `boots`."""
+        return len(self.provers(acks, runs or boots or {}))
 
     async def _put_all_again(self, puts: list[ChunkPut]) -> None:
         """Send chunks again, durably, after their servers have restarted or disappeared.

@@ -1,7 +1,5 @@
 """A chunk client that does not upload chunks that the cluster already has."""
 
-from typing import Any
-
 import trio
 
 from dfs.client.chunks.client import ChunkClient
@@ -17,9 +15,7 @@ class DedupChunkClient(ChunkClient):
     nothing else crosses the network.
     """
 
-    def __init__(self, *args: Any, **options: Any) -> None:
-        super().__init__(*args, **options)
-        self.known_bytes = 0  # plain bytes that did not have to be sent
+    known_bytes = 0  # plain bytes that did not have to be sent
 
     async def put_prepared(
         self, prepared: PreparedChunk, *, durable: bool = False, least: int = 0

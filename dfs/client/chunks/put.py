@@ -7,7 +7,7 @@ acknowledging servers must be on different hosts (`chunk_replicas.host_quorum`).
 
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
-from typing import Any, Protocol
+from typing import Protocol
 
 import trio
 
@@ -18,6 +18,9 @@ from dfs.cluster import chunk_replicas
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Buffer, Priority, Rpc
 from dfs.errors import DfsError, DiskFull, NoQuorum, Outdated, StaleEpoch, Unreachable
+from dfs.rpc import calls
+from dfs.wire.methods import chunk_rpc
+from dfs.wire.methods.chunk_rpc import ChunkPutReply, ChunkPutRequest
 
 TIMEOUT = 20.0  # seconds of one request
 
@@ -32,7 +35,7 @@ class PutSender(Protocol):
     def quorum(self, cluster: ClusterMap, chunk_id: bytes) -> int: ...  # noqa: D102 - see the implementation
     def has_room(self, node: int) -> bool: ...  # noqa: D102 - see the implementation
     @property
-    def put_flags(self) -> tuple[int, ...]:
+    def put_flags(self) -> tuple[bool, int] | tuple[()]:
         """The optional arguments of `chunk.put`."""
 
     def sent(self, node: int, size: int) -> None: ...  # noqa: D102 - see the implementation
@@ -122,11 +125,16 @@ class ChunkPut:
         self.pending.append(node)
         self.client.sent(node, self.size)
         cluster = self.client.get_map()
+        copy, reserve = self.client.put_flags or (None, None)
+        request = ChunkPutRequest(
+            self.chunk_id, self.durable, stamp=self.time_ns, copy=copy, reserve=reserve
+        )
         try:
-            self.client.rpc.request(
+            calls.call_with_callback(
+                self.client.rpc,
                 cluster.address(CHUNK, node),
-                "chunk.put",
-                (self.chunk_id, self.durable, self.time_ns, *self.client.put_flags),
+                chunk_rpc.PUT,
+                request,
                 self.buffers,
                 timeout=TIMEOUT,
                 on_reply=partial(self.answered, node),
@@ -140,7 +148,7 @@ class ChunkPut:
             return False
         return True
 
-    def answered(self, node: int, answer: tuple[Any, Buffer] | DfsError) -> None:
+    def answered(self, node: int, answer: tuple[ChunkPutReply, Buffer] | DfsError) -> None:
         """Record an acknowledgement, or replace a server that has failed."""
         self.pending.remove(node)
         self.client.sent(node, -self.size)
@@ -153,13 +161,14 @@ class ChunkPut:
             else:
                 self._use_stand_ins()
         else:
-            self._record_ack(node, *answer[0][1:])
+            reply, _ = answer
+            self._record_ack(node, reply.run, reply.cycle)
         if not self.pending:
             self.client.put_ended(self)
         if self.has_quorum() or not self.pending or self.map_changed:
             self.changed.set()
 
-    def _record_ack(self, node: int, run_id: int, known: int | None = None) -> None:
+    def _record_ack(self, node: int, run_id: int, known: int | None) -> None:
         """Count an acknowledgement, unless the server's GC cycle `known` is too old.
 
         A server of a release without GC cycles reports none. It also never deletes chunks.

@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import trio
 
@@ -36,14 +36,19 @@ from dfs.errors import (
     NotFound,
     StaleEpoch,
 )
+from dfs.rpc import calls
 from dfs.rpc.client import was_interrupted
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.rpc.unresponsive import unresponsive_nodes_of
+from dfs.system.scheduling.threads import Offload
+from dfs.wire.methods import chunk_rpc
+from dfs.wire.methods.chunk_rpc import ChunkGetReply, ChunkGetRequest, ChunkReportRequest
 
 if TYPE_CHECKING:
     from dfs.chunks.sealing import Sealer
 
 T = TypeVar("T")
+_GetAnswer = tuple[ChunkGetReply, Buffer] | DfsError
 
 TIMEOUT = 30.0
 HEDGE_LOW, HEDGE_HIGH = 0.1, 2.0  # seconds without a reply before another server is asked too
@@ -61,7 +66,7 @@ class ChunkReader:
         *,
         random: Random,
         host: str,
-        offload: Callable[..., Awaitable[Any]],
+        offload: Offload,
         inline: int,
         machine: bytes = b"",
     ) -> None:
@@ -158,14 +163,14 @@ class ChunkReader:
         """Return the first reply that passes `verified`, which raises `Corrupt` for a bad one."""
         order = partial(self.order, chunk_id, everywhere=everywhere)
         candidates = deque(order())
-        answers: deque[tuple[int, tuple[Any, Buffer] | DfsError]] = deque()
+        answers: deque[tuple[int, _GetAnswer]] = deque()
         failures: dict[int, DfsError] = {}
         changed = trio.Event()
         waiting: set[int] = set()
         deadline = self._clock.monotonic() + TIMEOUT
         pause = HEDGE_LOW
 
-        def answered(node: int, sent: float, answer: tuple[Any, Buffer] | DfsError) -> None:
+        def answered(node: int, sent: float, answer: _GetAnswer) -> None:
             waiting.discard(node)
             self._record_latency(node, sent, answer)
             answers.append((node, answer))
@@ -178,10 +183,11 @@ class ChunkReader:
             now = self._clock.monotonic()
             pause = min(HEDGE_HIGH, max(HEDGE_LOW, 4 * self._latency.get(node, INITIAL_LATENCY)))
             cluster = self._get_map()
-            self._rpc.request(
+            calls.call_with_callback(
+                self._rpc,
                 cluster.address(CHUNK, node),
-                "chunk.get",
-                (chunk_id, first, count),
+                chunk_rpc.GET,
+                ChunkGetRequest(chunk_id, first_block=first, blocks=count),
                 timeout=max(0.1, deadline - now),
                 on_reply=partial(answered, node, now),
                 priority=Priority.BULK,
@@ -197,7 +203,8 @@ class ChunkReader:
                 try:
                     if isinstance(answer, DfsError):
                         raise answer
-                    data = await verified(answer[1])
+                    _, payload = answer
+                    data = await verified(payload)
                 except InvalidArgument:
                     raise
                 except DfsError as e:
@@ -258,11 +265,10 @@ class ChunkReader:
 
     def _report(self, node: int, chunk_id: bytes) -> None:
         address = self._get_map().address(CHUNK, node)
-        self._rpc.cast(address, "chunk.report", (chunk_id,), priority=Priority.NORMAL)
+        report = ChunkReportRequest(chunk_id)
+        calls.notify(self._rpc, address, chunk_rpc.REPORT, report, priority=Priority.NORMAL)
 
-    def _record_latency(
-        self, node: int, sent: float, answer: tuple[Any, Buffer] | DfsError
-    ) -> None:
+    def _record_latency(self, node: int, sent: float, answer: _GetAnswer) -> None:
         now = self._clock.monotonic()
         if isinstance(answer, DfsError) and not isinstance(answer, NotFound | StaleEpoch):
             self._unresponsive.failed(CHUNK, node)

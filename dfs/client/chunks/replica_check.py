@@ -19,6 +19,9 @@ from dfs.client.connect import Cluster
 from dfs.cluster import chunk_replicas
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.errors import DfsError
+from dfs.rpc import calls
+from dfs.wire.methods import chunk_rpc
+from dfs.wire.methods.chunk_rpc import ChunkLocateRequest, ChunkReportRequest
 
 PARALLEL = 8  # chunks being verified at a time
 LOCATE_BATCH = 1000  # chunks that a server looks up in one request
@@ -47,8 +50,9 @@ async def held_by(
     cluster: Cluster, address: str, ids: Sequence[bytes], timeout: float
 ) -> list[bytes]:
     """Return those of up to `LOCATE_BATCH` IDs that a server's index has. Raises `DfsError`."""
-    (_, places), _ = await cluster.rpc.call(address, "chunk.locate", (tuple(ids),), timeout=timeout)
-    return [part for part, place in zip(ids, places, strict=True) if place is not None]
+    request = ChunkLocateRequest(chunk_ids=tuple(ids))
+    reply, _ = await calls.call(cluster.rpc, address, chunk_rpc.LOCATE, request, timeout=timeout)
+    return [part for part, place in zip(ids, reply.places, strict=True) if place is not None]
 
 
 class ChunkReplicas:
@@ -272,13 +276,14 @@ async def _ask_all(cluster: Cluster, chunk_id: bytes) -> CheckedChunk:
 async def _ask(cluster: Cluster, number: int, chunk_id: bytes) -> str:
     node_map = cluster.get_map()
     try:
-        (state,), _ = await cluster.rpc.call(
+        reply, _ = await calls.call(
+            cluster.rpc,
             node_map.address(CHUNK, number),
-            "chunk.report",
-            (chunk_id,),
+            chunk_rpc.REPORT,
+            ChunkReportRequest(chunk_id),
             timeout=TIMEOUT,
             epoch=node_map.epoch,
         )
     except DfsError as e:
         return f"unknown ({e})"
-    return str(state)
+    return reply.action

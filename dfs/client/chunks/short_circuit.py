@@ -19,7 +19,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
 from time import perf_counter  # used on threads, which have no trio clock
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, TypeVarTuple
 
 import trio
 
@@ -29,9 +29,14 @@ from dfs.chunks import format as chunks
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Buffer, Priority, Rpc
 from dfs.errors import Corrupt, DfsError
+from dfs.rpc import calls
 from dfs.rpc.descriptors import Descriptor, DescriptorClient
 from dfs.system import linux
 from dfs.system.scheduling.threads import ThreadPool
+from dfs.wire.methods import chunk_rpc
+from dfs.wire.methods.chunk_rpc import ChunkLocateRequest, ChunkReportRequest
+
+Ts = TypeVarTuple("Ts")
 
 if TYPE_CHECKING:
     from dfs.chunks.sealing import Sealer
@@ -100,7 +105,7 @@ class _MediumSpeed:
         """Whether a read of this length may be done in the loop."""
         return self._quick and length <= SHORT
 
-    def timed(self, read: Callable[..., Buffer | None], *args: Any) -> Buffer | None:
+    def timed(self, read: Callable[[*Ts], Buffer | None], *args: *Ts) -> Buffer | None:
         """Do a short read and record its duration."""
         start = perf_counter()
         data = read(*args)
@@ -241,7 +246,8 @@ class ShortCircuitReader:
             return False
         self._corrupt += 1
         address = self._get_map().address(CHUNK, location.node)
-        self._rpc.cast(address, "chunk.report", (chunk_id,), priority=Priority.NORMAL)
+        report = ChunkReportRequest(chunk_id)
+        calls.notify(self._rpc, address, chunk_rpc.REPORT, report, priority=Priority.NORMAL)
         return True
 
     # ------------------------------------------------------------------------------------ locations
@@ -286,19 +292,21 @@ class ShortCircuitReader:
         server = self._servers[node]
         self._locates += 1
         try:
-            (run_id, (found,)), _ = await self._rpc.call(
+            reply, _ = await calls.call(
+                self._rpc,
                 self._get_map().address(CHUNK, node),
-                "chunk.locate",
-                ((chunk_id,),),
+                chunk_rpc.LOCATE,
+                ChunkLocateRequest(chunk_ids=(chunk_id,)),
                 timeout=LOCATE_TIMEOUT,
             )
+            (found,) = reply.places
         except (DfsError, ValueError, TypeError):
             self._disconnect(server, RECONNECT_DELAY)
             return None
-        if run_id != server.run_id:  # it has restarted, perhaps on another directory
+        if reply.run != server.run_id:  # it has restarted, perhaps on another directory
             self._disconnect(server, 0.0)
             return None
-        return None if found is None else (run_id, *found)
+        return None if found is None else (reply.run, *found)
 
     # -------------------------------------------------------------------------------------- servers
 
@@ -329,18 +337,18 @@ class ShortCircuitReader:
         server.retry_at = self._clock.monotonic() + REFUSED_DELAY
         try:
             address = self._get_map().address(CHUNK, node)
-            (run_id, machine, name, token), _ = await self._rpc.call(
-                address, "chunk.door", timeout=CONNECT_TIMEOUT
+            door, _ = await calls.call(
+                self._rpc, address, chunk_rpc.DOOR, (), timeout=CONNECT_TIMEOUT
             )
-            if machine != self._machine:
+            if door.machine != self._machine:
                 return
-            socket = await DescriptorClient.connect(name, token)
+            socket = await DescriptorClient.connect(door.socket, door.token)
         except (DfsError, ValueError, TypeError):
             return  # too old, unreachable, or in another network namespace
         finally:
             server.connecting = False
         server.socket = socket
-        server.run_id = run_id
+        server.run_id = door.run
         await socket.run()
         if server.socket is socket:
             self._disconnect(server, RECONNECT_DELAY)

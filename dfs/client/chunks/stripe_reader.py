@@ -12,7 +12,6 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial
 from math import inf
-from typing import Any
 
 import trio
 
@@ -27,6 +26,7 @@ from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Buffer
 from dfs.errors import Corrupt, DfsError, InvalidArgument, NoQuorum, NotFound
 from dfs.rpc.unresponsive import UnresponsiveNodes
+from dfs.system.scheduling.threads import Offload
 
 HEDGE_LOW = 0.2  # seconds; longer than for replicas, because this hedge costs k requests
 
@@ -39,7 +39,7 @@ class StripeReader:
         reader: ChunkReader,
         get_map: Callable[[], ClusterMap],
         unresponsive: UnresponsiveNodes,
-        offload: Callable[..., Awaitable[Any]],
+        offload: Offload,
         *,
         hedges: bool = True,
     ) -> None:

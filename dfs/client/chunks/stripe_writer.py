@@ -12,7 +12,6 @@ after the hand-over, it then survives every loss of a host that it would survive
 
 from collections.abc import Collection
 from functools import partial
-from typing import Any
 
 import trio
 
@@ -33,14 +32,16 @@ from dfs.errors import (
     StaleEpoch,
     Unreachable,
 )
+from dfs.rpc import calls
 from dfs.rpc.client import was_interrupted
+from dfs.wire.methods import chunk_rpc, node_rpc
+from dfs.wire.methods.chunk_rpc import ChunkPutReply, ChunkPutRequest
+from dfs.wire.methods.node_rpc import NodeSpaceReply
 
 REPLY_TIMEOUT = 10.0  # seconds without any reply, after which a stripe is replicated instead
 PROBE_WAIT = 0.5  # seconds that writes wait to learn whether a failed server is back
 MIN_ROOM = 4 << 20  # bytes that a full server must accept again before it gets fragments
 RETRIES = 10  # after a map change or a connection reset
-
-Answer = tuple[Any, Buffer] | DfsError
 
 
 class StripeWriter:
@@ -125,21 +126,29 @@ class StripeWriter:
 
     def _probe(self, client: PutSender, node: int) -> tuple[float, trio.Event]:
         """Ask whether a server works or has space again. Concurrent puts share the request."""
-        method = "chunk.sync" if node in self._failed else "node.space"
 
-        def answered(answer: Answer) -> None:
+        def synced(answer: object) -> None:
             if not isinstance(answer, DfsError):
-                if method == "chunk.sync":
-                    self._failed.discard(node)
-                elif answer[0][0]["disk_room"] >= MIN_ROOM:
-                    self._full.discard(node)
+                self._failed.discard(node)
+            self._probes.pop(node)[1].set()
+
+        def measured(answer: tuple[NodeSpaceReply, Buffer] | DfsError) -> None:
+            if not isinstance(answer, DfsError) and answer[0].space["disk_room"] >= MIN_ROOM:
+                self._full.discard(node)
             self._probes.pop(node)[1].set()
 
         probe = self._probes.get(node)
         if probe is None:
             probe = self._probes[node] = trio.current_time() + PROBE_WAIT, trio.Event()
             address = client.get_map().address(CHUNK, node)
-            client.rpc.request(address, method, (), timeout=TIMEOUT, on_reply=answered)
+            if node in self._failed:
+                calls.call_with_callback(
+                    client.rpc, address, chunk_rpc.SYNC, (), timeout=TIMEOUT, on_reply=synced
+                )
+            else:
+                calls.call_with_callback(
+                    client.rpc, address, node_rpc.SPACE, (), timeout=TIMEOUT, on_reply=measured
+                )
         return probe
 
 
@@ -222,10 +231,11 @@ class _Attempt:
             if host_of(node) in cycles:
                 continue
             try:
-                (_, _, cycle, *_), _ = await self._client.rpc.call(
+                reply, _ = await calls.call(
+                    self._client.rpc,
                     self.map.address(CHUNK, node),
-                    "chunk.put",
-                    (chunk_id, True, self._client.clock.time_ns(), *self._client.put_flags),
+                    chunk_rpc.PUT,
+                    self._request(index),
                     self._stripe.fragments[index],
                     timeout=TIMEOUT,
                     priority=Priority.BULK,
@@ -236,7 +246,7 @@ class _Attempt:
             except DfsError:
                 self._failed.add(node)
             else:
-                if cycle >= self._least:
+                if (cycle := reply.cycle or 0) >= self._least:
                     cycles[host_of(node)] = cycle
             if host_of(server) in cycles or len(cycles) > 1:
                 self.gc_cycles[index] = min(cycles.values())
@@ -248,21 +258,23 @@ class _Attempt:
     def _full(self) -> list[int]:
         return [i for i, e in self.errors.items() if isinstance(e, DiskFull)]
 
+    def _request(self, index: int) -> ChunkPutRequest:
+        chunk_id = fragment_id(self._stripe.chunk_id, index)
+        stamp = self._client.clock.time_ns()
+        copy, reserve = self._client.put_flags or (None, None)
+        return ChunkPutRequest(chunk_id, durable=True, stamp=stamp, copy=copy, reserve=reserve)
+
     def _send(self, index: int) -> None:
         client = self._client
         node = self.quorum.homes[index]
         self._pending.add(index)
         client.sent(node, self._stripe.size)  # one request keeps the whole stripe in memory
         try:
-            client.rpc.request(
+            calls.call_with_callback(
+                client.rpc,
                 self.map.address(CHUNK, node),
-                "chunk.put",
-                (
-                    fragment_id(self._stripe.chunk_id, index),
-                    True,
-                    client.clock.time_ns(),
-                    *client.put_flags,
-                ),
+                chunk_rpc.PUT,
+                self._request(index),
                 self._stripe.fragments[index],
                 timeout=TIMEOUT,
                 on_reply=partial(self._answered, index),
@@ -272,14 +284,14 @@ class _Attempt:
         except Unreachable as e:  # our own endpoint is closing
             self._answered(index, e)
 
-    def _answered(self, index: int, answer: Answer) -> None:
+    def _answered(self, index: int, answer: tuple[ChunkPutReply, Buffer] | DfsError) -> None:
         node = self.quorum.homes[index]
         self._pending.discard(index)
         self._client.sent(node, -self._stripe.size)
         if isinstance(answer, DfsError):
             learn_map(self._client.get_map, answer)
             self._fail(index, answer)
-        elif (cycle := answer[0][2]) < self._least:
+        elif (cycle := answer[0].cycle or 0) < self._least:
             text = f"the chunkserver is at GC cycle {cycle}, not {self._least}"
             self.errors[index] = Outdated(text, self._least)
         else:

@@ -5,7 +5,6 @@ chunks that have waited for a long time.
 """
 
 from collections.abc import Callable, Iterable
-from typing import Any
 
 import trio
 
@@ -18,12 +17,17 @@ from dfs.cluster import chunk_replicas
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Buffer, Rpc
 from dfs.errors import DfsError, UnknownMethod
+from dfs.rpc import calls
 from dfs.rpc.unresponsive import unresponsive_nodes_of
+from dfs.wire.method import Method, RequestT
+from dfs.wire.methods import chunk_rpc
+from dfs.wire.methods.chunk_rpc import ChunkReuseRequest, ChunkTouchReply, ChunkTouchRequest
 
 TIMEOUT = 20.0
 REPLY_TIMEOUT = 2.0  # seconds without a reply after which the remaining servers are given up
-TOUCH, REUSE = "chunk.touch", "chunk.reuse"
 GRACE = 0.1  # the same if their replies could only improve the GC epoch
+
+_TouchAnswer = tuple[ChunkTouchReply, Buffer] | DfsError
 
 
 class ChunkTouch:
@@ -40,7 +44,7 @@ class ChunkTouch:
         stripe_quorum: type[StripeQuorum] = StripeQuorum,
         verify: bool = False,
     ) -> None:
-        self._method = REUSE if verify else TOUCH
+        self._verify = verify
         self._rpc = rpc
         self._get_map = get_map
         self._clock = clock
@@ -63,36 +67,46 @@ class ChunkTouch:
                 by_node.setdefault(node, []).append(chunk_id)
         self._pending = {node: tuple(asked) for node, asked in by_node.items()}
         for node in [*self._pending]:
-            self._send(cluster, node, self._method)
+            self._send(cluster, node, verify=self._verify)
         await self._wait(cluster, wanted)
         return [self._gc_epoch(cluster, chunk_id, self._gc_cycles) for chunk_id in wanted]
 
-    def _send(self, cluster: ClusterMap, node: int, method: str) -> None:
-        def on_reply(answer: tuple[Any, Buffer] | DfsError) -> None:
-            if method == REUSE and isinstance(answer, UnknownMethod):  # COMPAT(0.4)
-                self._send(cluster, node, TOUCH)
+    def _send(self, cluster: ClusterMap, node: int, *, verify: bool) -> None:
+        def on_reply(answer: _TouchAnswer) -> None:
+            if verify and isinstance(answer, UnknownMethod):  # COMPAT(0.4)
+                self._send(cluster, node, verify=False)
             else:
                 self._answered(node, answer)
 
-        self._rpc.request(
-            cluster.address(CHUNK, node),
-            method,
-            (self._pending[node], self._clock.time_ns()),
-            timeout=TIMEOUT,
-            on_reply=on_reply,
-            epoch=cluster.epoch,
-        )
+        def send(method: "Method[RequestT, ChunkTouchReply]", request: RequestT) -> None:
+            calls.call_with_callback(
+                self._rpc,
+                cluster.address(CHUNK, node),
+                method,
+                request,
+                timeout=TIMEOUT,
+                on_reply=on_reply,
+                epoch=cluster.epoch,
+            )
 
-    def _answered(self, node: int, answer: tuple[Any, Buffer] | DfsError) -> None:
+        chunk_ids = self._pending[node]
+        stamp = self._clock.time_ns()
+        if verify:
+            send(chunk_rpc.REUSE, ChunkReuseRequest(chunk_ids, stamp))
+        else:
+            send(chunk_rpc.TOUCH, ChunkTouchRequest(chunk_ids, stamp))
+
+    def _answered(self, node: int, answer: _TouchAnswer) -> None:
         asked = self._pending.pop(node)
         if isinstance(answer, DfsError):
             learn_map(self._get_map, answer)
         else:
             self._unresponsive.answered(CHUNK, node)
-            yes, *known = answer[0]
-            for chunk_id, has in zip(asked, yes, strict=True):
+            reply, _ = answer
+            cycle = self._least if reply.cycle is None else reply.cycle  # COMPAT(0.1)
+            for chunk_id, has in zip(asked, reply.renewed, strict=True):
                 if has:
-                    self._gc_cycles[chunk_id].append(known[0] if known else self._least)
+                    self._gc_cycles[chunk_id].append(cycle)
         self._replied.set()
 
     async def _wait(self, cluster: ClusterMap, wanted: list[bytes]) -> None:

@@ -43,6 +43,7 @@ from dfs.metadata.leader import core
 from dfs.testing.clusters.whole_cluster import WholeCluster, make_whole_cluster
 from dfs.testing.simulator.seeded import run_seeded
 from dfs.volume.trees.node import decode
+from dfs.wire.methods.chunk_rpc import ChunkDeleteRequest
 
 NAME = "collect"
 VOLUME = "v"
@@ -430,7 +431,9 @@ def _broken(mutant: str | None) -> Iterator[None]:
 
 
 def _trusting(delete: Callable[..., Any]) -> Callable[..., Any]:
-    async def trusting(self: ChunkHandlers, ctx: Any, args: tuple[Any, ...], data: Any) -> Any:
-        return await delete(self, ctx, args[:1], data)
+    async def trusting(
+        self: ChunkHandlers, ctx: Any, request: ChunkDeleteRequest, data: Any
+    ) -> Any:
+        return await delete(self, ctx, request._replace(before=None), data)
 
     return trusting

@@ -55,6 +55,7 @@ from dfs.testing.gc.fast_loop import Loop, Task, sleep
 from dfs.testing.gc.model_cluster import MAX_LATE_DELAY, SweepCluster, SweepServer, maps
 from dfs.testing.gc.model_leaders import SweepLeaders, SweepSnapshotSession
 from dfs.testing.gc.workload import SALT, SweepProgram, SweepWriter, payloads
+from dfs.wire.methods.chunk_rpc import ChunkDeleteRequest
 
 NAME = "sweep"
 ROUNDS = 16
@@ -413,8 +414,10 @@ async def _listing_nothing(*_: Any) -> dict[bytes, bytes]:
 
 
 def _trusting(delete: Callable[..., Any]) -> Callable[..., Any]:
-    async def trusting(self: ChunkHandlers, ctx: Any, args: tuple[Any, ...], data: Any) -> Any:
-        return await delete(self, ctx, args[:1], data)
+    async def trusting(
+        self: ChunkHandlers, ctx: Any, request: ChunkDeleteRequest, data: Any
+    ) -> Any:
+        return await delete(self, ctx, request._replace(before=None), data)
 
     return trusting
 

@@ -8,7 +8,7 @@ from collections.abc import Collection
 
 from dfs.metadata.journal.acceptor import Acceptor
 from dfs.metadata.journal.confirmer import LeadershipConfirmer
-from dfs.metadata.journal.messages import ACCEPT, PREPARE, REPLY, SEND, Ticket
+from dfs.metadata.journal.messages import ACCEPT, PREPARE, REPLY, SEND, Message, Ticket
 from dfs.metadata.journal.proposer import Proposer
 from dfs.metadata.journal.quorum import JournalQuorum
 from dfs.metadata.journal.records import Ballot, config_of
@@ -107,13 +107,13 @@ class _AskAnybody(Proposer):
 
     def _start(self) -> None:
         super()._start()
-        message = (PREPARE, self.ballot, self.state.chosen)
+        message: Message = (PREPARE, self.ballot, self.state.chosen)
         if self.role:
             self.step.out.extend((REPLY, m, message) for m in self._strangers())
 
     def _accept(self, payload: bytes, ticket: Ticket | None) -> None:
         super()._accept(payload, ticket)
-        message = (ACCEPT, self.ballot, self.state.chosen + 1, self.state.head, payload)
+        message: Message = (ACCEPT, self.ballot, self.state.chosen + 1, self.state.head, payload)
         self.step.out.extend((SEND, m, message) for m in self._strangers())
 
 

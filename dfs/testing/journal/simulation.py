@@ -21,7 +21,7 @@ from random import Random
 from typing import Any
 
 from dfs.errors import Corrupt
-from dfs.metadata.journal.records import ENTRY, NO_BALLOT, NO_HASH, chain, config_of, replay
+from dfs.metadata.journal.records import ENTRY, NO_BALLOT, NO_HASH, Record, chain, config_of, replay
 from dfs.testing.journal.mutants import replica_class
 from dfs.testing.journal.node import JournalSimNode, JournalViolation, genesis, operation
 
@@ -73,7 +73,7 @@ class JournalSimulation:
         self.config_at: dict[tuple[int, int], int] = {}  # (journal, version) -> seq
         first = genesis(self.new)
         # Every log begins with the first config, which is already chosen at seq 1.
-        record = (ENTRY, 1, NO_BALLOT, NO_HASH, first, True)
+        record: Record = (ENTRY, 1, NO_BALLOT, NO_HASH, first, True)
         self.nodes = {
             (j, i): JournalSimNode(self, j, i, [record]) for j in self.journals for i in self.new
         }

@@ -1,19 +1,36 @@
 """The methods through which metadata nodes replicate journals."""
 
-from typing import Annotated, NamedTuple, TypedDict
+from typing import Annotated, Literal, NamedTuple, TypedDict
 
 from dfs.errors import DfsError
 from dfs.volume import entries
 from dfs.wire.arguments import many
 from dfs.wire.fields import Bytes, Count, Id, VolumeIds
-from dfs.wire.message_format import NO_FIELDS, WireTuple
+from dfs.wire.message_format import NO_FIELDS
 from dfs.wire.method import ANYBODY, NODE, Method
+
+_Ballot = tuple[int, int]
+BaseFields = tuple[int, bytes, int, tuple[int, ...], bytes]  # those of a `JournalBase`
+# `dfs.metadata.journal.messages` names the kinds and their fields.
+PaxosMessage = (
+    tuple[Literal[1], _Ballot, int]  # PREPARE
+    | tuple[Literal[2], _Ballot, int, tuple[_Ballot, bytes] | None]  # PROMISE
+    | tuple[Literal[3], _Ballot, _Ballot]  # NACK
+    | tuple[Literal[4], _Ballot, int, bytes, bytes]  # ACCEPT
+    | tuple[Literal[5], _Ballot, int]  # ACK
+    | tuple[Literal[6], int]  # NEED
+    | tuple[Literal[7], BaseFields | None, int, bytes, tuple[bytes, ...], int]  # FILL
+    | tuple[Literal[8], int, bytes]  # ANNOUNCE
+    | tuple[Literal[9], int]  # LEARNED
+    | tuple[Literal[10], _Ballot, int, int, bytes]  # CONFIRM
+    | tuple[Literal[11], _Ballot, int]  # CONFIRMED
+)
 
 
 class JournalMessageRequest(NamedTuple):
     volume: Id
     from_node: Count
-    message: Annotated[WireTuple, many("fields")]
+    message: Annotated[PaxosMessage, many("fields")]
 
 
 MESSAGE = Method(
@@ -65,7 +82,7 @@ class JournalStatus(TypedDict):
     hash: bytes  # of that entry
     base: int  # the position of the snapshot
     accepted: int  # the position of the last entry, which may not be chosen yet
-    promised: tuple[int, int]  # the highest ballot
+    promised: _Ballot
     owner: int | None  # the presumed leader
     owned: bool  # whether this replica is the leader
     version: int  # of `members`

@@ -29,6 +29,7 @@ from dfs.metadata.gc.refcounts import RefCounts
 from dfs.s3.store.name_index import NameIndex
 from dfs.testing.gc.model_machines import SmallIndex
 from dfs.volume import items, tree
+from dfs.wire.methods.chunk_rpc import ChunkListReply
 from tests.unit.chunkserver.store_kit import environment
 
 SALT = bytes(16)
@@ -85,7 +86,7 @@ async def test_a_partition_is_listed_in_full(monkeypatch):
     assert index.partition(0, 0) == [(chunk_id, entry) for chunk_id in ids]
 
     async def call(_self, _number, _method, args):
-        return ([(chunk_id, 1, 1, 1) for chunk_id, _ in index.after(*args)],), b""
+        return ChunkListReply([(chunk_id, 1, 1, 1) for chunk_id, _ in index.after(*args)]), b""
 
     monkeypatch.setattr(peers, "PAGE", 2)
     monkeypatch.setattr(peers.ChunkPeers, "call", call)

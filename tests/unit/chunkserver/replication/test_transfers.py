@@ -15,6 +15,7 @@ from dfs.cluster.map import METADATA
 from dfs.cluster.settings import ClusterSettings
 from dfs.errors import DeadlineExceeded, DiskFull
 from dfs.testing.clusters.chunk_cluster import SimClock
+from dfs.wire.methods import chunk_rpc
 from tests.support.plugins.pinned import violates
 from tests.unit.chunkserver.changing_cluster import kept_cluster, put_some
 
@@ -76,7 +77,7 @@ async def test_an_empty_disk_fills_four_times_as_fast_as_one_request_at_a_time(w
 
         async def counted(number, method, *args, **options):
             nonlocal moving, most
-            moves = method in ("chunk.get", "chunk.put")
+            moves = method in (chunk_rpc.GET, chunk_rpc.PUT)
             moving += moves
             most = max(most, moving)
             try:
@@ -98,7 +99,7 @@ async def test_a_link_that_carries_few_chunks_within_the_timeout_still_fills_the
 
         async def slow(number, method, *args, **options):
             nonlocal sharing
-            if method == "chunk.get":
+            if method is chunk_rpc.GET:
                 sharing += 1
                 await trio.sleep(0.5)
                 needed = 4.0 * sharing

@@ -245,9 +245,9 @@ async def test_workers_go_through_a_partition_in_pages(monkeypatch, unknown):
     call, survey, calls, surveyed = peers.ChunkPeers.call, stripe_catchup.StripePass._survey, [], []
 
     async def calling(self, number, method, *args, **options):
-        if method == unknown:
-            raise UnknownMethod(method)
-        calls.append(method)
+        if method.name == unknown:
+            raise UnknownMethod(method.name)
+        calls.append(method.name)
         return await call(self, number, method, *args, **options)
 
     async def surveying(*args):
