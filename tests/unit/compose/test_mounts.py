@@ -12,6 +12,7 @@ from dfs.compose import mounts
 from dfs.compose.coordinator import OUTAGE_TIMEOUT, StopCoordinator
 from dfs.compose.flags import StopFlag, StopFlags
 from dfs.errors import NoQuorum
+from dfs.wire.methods.session_rpc import FlushReply
 
 
 def fake_cluster(monkeypatch, *volumes):
@@ -41,8 +42,8 @@ async def test_an_unavailable_volume_does_not_hide_the_mounts_of_others(monkeypa
 
 async def test_the_empty_answer_of_a_deposed_leader_is_not_believed(monkeypatch, tmp_path):
     cluster = fake_cluster(monkeypatch, b"mounted")
-    cluster.rpc.call = AsyncMock(return_value=(([(None, (), None)],), b""))
-    router = Mock(ask_any=AsyncMock(side_effect=[(1, (), 1), (1, (), 2)]))
+    cluster.rpc.call = AsyncMock(return_value=((((None, (), None),),), b""))
+    router = Mock(ask_any=AsyncMock(side_effect=[FlushReply(1, (), leader) for leader in (1, 2)]))
     monkeypatch.setattr(mounts, "VolumeRouter", lambda *_: router)
     monkeypatch.setattr(mounts, "flush_sessions", AsyncMock(return_value=()))
     with pytest.raises(mounts.PartialFlush, match="leader"):
