@@ -62,9 +62,8 @@ class ShortCircuitServer:
     ) -> Answer[chunk_rpc.ChunkDoorReply]:
         server = self.server
         if server is None or ctx.grants is not None:  # segments hold the chunks of all volumes
-            return chunk_rpc.ChunkDoorReply(
-                run=self._run_id, machine=b"", socket="", token=b""
-            ), b""
+            reply = chunk_rpc.ChunkDoorReply(run=self._run_id, machine=b"", socket="", token=b"")
+            return reply, b""
         reply = chunk_rpc.ChunkDoorReply(
             run=self._run_id, machine=boot_id(), socket=server.name, token=server.token
         )

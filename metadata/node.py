@@ -9,7 +9,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import astuple
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import trio
 
@@ -37,7 +36,7 @@ from dfs.metadata.intents.witness import Witness
 from dfs.metadata.journal.host import JournalHost
 from dfs.metadata.kv.actors import ACTORS_ROW
 from dfs.metadata.kv.keyspaces.sweep import KeyspaceSweep
-from dfs.metadata.kv.replica import Request
+from dfs.metadata.kv.replica import Reply, Request
 from dfs.metadata.kv.service import KvService
 from dfs.metadata.leader.checkpoints.checkpoint import process_builder
 from dfs.metadata.leader.routing import TreeBuilder, VolumeDispatcher
@@ -392,7 +391,7 @@ class MetadataNode:
             self.workers += (self._zones,)
             nursery.start_soon(self._zones.run)
 
-    async def _write_kv_rows(self, requests: Sequence[Request]) -> list[Any]:
+    async def _write_kv_rows(self, requests: Sequence[Request]) -> list[Reply]:
         return await self.kv.replica.write(requests)
 
     def _seal(self, epoch: int) -> list[Op]:
@@ -551,10 +550,10 @@ class MetadataNode:
         await self.store.reclaim(request.size)
         return (), b""
 
-    def _limits(self, store: dict[str, Any]) -> tuple[LimitUse, ...]:
+    def _limits(self, index_needed: int, index_budget: int) -> tuple[LimitUse, ...]:
         """Return (what, used, limit) of each limit that `LIMIT_NEAR` watches on this node."""
-        needed = store["index_needed"] >> 20
-        budget = max(1, store["index_budget"] >> 20)
+        needed = index_needed >> 20
+        budget = max(1, index_budget >> 20)
         return (
             *self.homes.limits(),
             ("MiB of index memory (option index-memory)", needed, budget),
@@ -602,7 +601,7 @@ class MetadataNode:
             "forks": tuple(self.journals.forks.open()),
             "lenient": credential_rollout.is_lenient(self._env.rpc),
             "volumes": tuple(self.homes.status()),
-            "limits": self._limits(statistics),
+            "limits": self._limits(statistics["index_needed"], statistics["index_budget"]),
             "store": statistics,
             "kv": self.kv.statistics(),
             "keyspaces": self.kv.keyspaces.statistics(),

@@ -9,7 +9,7 @@ import logging
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from math import inf
-from typing import Final
+from typing import Literal, get_args
 
 import trio
 
@@ -30,7 +30,8 @@ TIMEOUT = 5.0  # seconds; longer, so that an abandoned request does not count ag
 RATE = 1000  # requests a second that all surveys together may send
 AMPLE = 64 << 20  # free bytes with which a chunkserver is only a part of the sums
 SUMS = -1  # in place of a node number
-_ADDED: Final = ("disk_total", "disk_free", "disk_room", "used")
+_AddedKey = Literal["disk_total", "disk_free", "disk_room", "used"]
+_ADDED: tuple[_AddedKey, ...] = get_args(_AddedKey)
 
 
 @dataclass(slots=True)

@@ -4,7 +4,7 @@ These are `agreement`, `journalmoves`, `deleted_moves`, `rebalance`, `driver` an
 README.md explains how they work together.
 """
 
-from collections.abc import Callable, Iterable, Sequence, Sized
+from collections.abc import Awaitable, Callable, Iterable, Sequence, Sized
 
 import trio
 
@@ -12,7 +12,7 @@ from dfs.base.hashing import DIGEST_SIZE, digest, partition_of
 from dfs.cluster.changes.joint_quorum import MetadataProgress
 from dfs.cluster.map import METADATA
 from dfs.cluster.stand_ins import KEYS_VETO, handoff_veto
-from dfs.env import Env, Handler, HandlerResult, Reply, RequestContext
+from dfs.env import Deferred, Env, Handler, Reply, RequestContext
 from dfs.errors import Busy, InvalidArgument
 from dfs.metadata.journal.host import JournalHost
 from dfs.metadata.leader.routing import VolumeDispatcher
@@ -138,7 +138,7 @@ class NodeMembership:
 
         def checked(
             ctx: RequestContext, args: WireTuple, data: memoryview
-        ) -> HandlerResult[WireTuple]:
+        ) -> Reply | Deferred[WireTuple] | Awaitable[Reply]:
             current = self.keeper()
             if ctx.epoch < current.epoch:
                 raise stale_epoch_error(current, ctx.epoch, current.epoch)

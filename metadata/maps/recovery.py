@@ -13,13 +13,14 @@ failover.
 """
 
 import logging
+from collections.abc import Awaitable
 
 from dfs.base.hashing import digest, partition_of
 from dfs.base.ids import MAP_JOURNAL
 from dfs.cluster.eras import ERA, era_of
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.disk.statefile import read_state, write_state
-from dfs.env import Env, Handler, HandlerResult, RequestContext
+from dfs.env import Deferred, Env, Handler, Reply, RequestContext
 from dfs.errors import StaleEpoch
 from dfs.metadata.journal import forks
 from dfs.metadata.journal.host import JournalHandle, JournalHost
@@ -121,7 +122,7 @@ class ForcedRecoverySteps:
 
         def fenced(
             ctx: RequestContext, args: WireTuple, data: memoryview
-        ) -> HandlerResult[WireTuple]:
+        ) -> Reply | Deferred[WireTuple] | Awaitable[Reply]:
             if 0 < ctx.epoch < first:
                 raise StaleEpoch(
                     "the cluster went through a forced recovery after this program connected:"

@@ -29,11 +29,10 @@ DaemonStatuses = Mapping[tuple[str, int], UsageT]  # by role and node number
 
 def without_reclaimable(statuses: DaemonStatuses[UsageT]) -> DaemonStatuses[UsageT]:
     """Return the statuses with the `used`, `disk_free` and `disk_move_room` that would remain."""
-    reports = (status.get("reclaimable", (0, 0)) for status in statuses.values())
-    share = max((part / whole for part, whole in reports if whole), default=0.0)
+    share = max(map(_reclaimable_share, statuses.values()), default=0.0)
     lasting = dict(statuses)
     for (role, number), status in statuses.items():
-        if role == CHUNK and (freed := round(status.get("used", 0) * share)):
+        if role == CHUNK and "used" in status and (freed := round(status["used"] * share)):
             lasting[CHUNK, number] = _with_more_free(status, freed)
             lasting[CHUNK, number]["used"] -= freed
             metadata = statuses.get((METADATA, number))
@@ -42,9 +41,18 @@ def without_reclaimable(statuses: DaemonStatuses[UsageT]) -> DaemonStatuses[Usag
     return lasting
 
 
+def _reclaimable_share(status: ReportedUsage) -> float:
+    part, whole = status.get("reclaimable", (0, 0))
+    return part / whole if whole else 0.0
+
+
+def _limits(status: ReportedUsage) -> DiskLimits:
+    return DiskLimits(*status.get("disk_limits", ()))
+
+
 def _with_more_free(status: UsageT, freed: int) -> UsageT:
     free = status["disk_free"] + freed
-    room = DiskLimits(*status.get("disk_limits", ())).move_room(status["disk_total"], free)
+    room = _limits(status).move_room(status["disk_total"], free)
     changed = copy(status)
     changed["disk_free"] = free
     changed["disk_move_room"] = room

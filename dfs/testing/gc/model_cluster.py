@@ -12,7 +12,6 @@ is *foreign* on a server that is not among its replicas.
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import replace
 from functools import cache, partial
-from inspect import iscoroutine
 from random import Random
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
@@ -23,7 +22,7 @@ from dfs.daemon.gc_cycle import GcCycleKeeper
 from dfs.env import Buffer, Buffers, Endpoint, Env, Handler, Processes, RequestContext
 from dfs.errors import DeadlineExceeded, DfsError, Unreachable
 from dfs.metadata.blobs import PREFIX, BlobService
-from dfs.rpc.mapkeeper import stale_epoch_error
+from dfs.rpc.mapkeeper import await_reply, stale_epoch_error
 from dfs.testing.clusters.fixed_map import FixedMapKeeper
 from dfs.testing.gc.fast_loop import Event, Loop, Task, at_once, sleep
 from dfs.testing.gc.model_machines import BlobRows, QuickDisk, WrongClock
@@ -333,7 +332,7 @@ class SweepCluster:
                 self.loop.start(self._answer(self.others[method](ctx, args, whole), reply))
                 return
             answer: Any = handler(ctx, args, whole)
-            result, found = at_once(answer) if iscoroutine(answer) else answer
+            result, found = answer if isinstance(answer, tuple) else at_once(await_reply(answer))
         except DfsError as e:
             reply(e)
         else:

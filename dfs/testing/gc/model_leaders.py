@@ -136,6 +136,12 @@ class SweepVolume:
             raise answer
         return answer
 
+    def _decide_number(self, request: Open | Mark) -> int:
+        answer = self.decide(request)
+        if not isinstance(answer, int):
+            raise TypeError(f"the leader answered {request} with {answer!r}")
+        return answer
+
     def _absorb(self, entry: bytes) -> Any:
         self.log.append(entry)
         seq = len(self.log)
@@ -164,15 +170,15 @@ class SweepVolume:
         self.leaders.sids += 1
         request = Open(self.leaders.sids, mode, nonce, name)
         try:
-            return int(self.decide(request))
+            return self._decide_number(request)
         except Excluded as e:
             if not force:
                 raise InUse("another session has the volume open") from None
             self.decide(Close(tuple(session.sid for session in e.rivals)))
-        return int(self.decide(request))
+        return self._decide_number(request)
 
     async def mark(self, number: int) -> tuple[Any, ...]:
-        number = self.decide(Mark(number))
+        number = self._decide_number(Mark(number))
         marked = self.core.marked
         until = self.leaders.loop.now + 2
         pause = 0.02
@@ -371,7 +377,7 @@ class SweepSession:
         self.leader = leaders.find(volume)
         self.sid = self.no = 0
         self.view: View
-        self.params: dict[str, Any] = {}
+        self.params: entries.JournalParams = {}
 
     async def open(self, name: str, *, force: bool = False) -> None:
         """Open the session; may raise `InUse` or `VolumeDeleted`."""

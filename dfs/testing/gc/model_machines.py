@@ -3,6 +3,7 @@
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
+from dfs.env import Ts
 from dfs.testing.gc.fast_loop import Loop
 from dfs.testing.simulator.disk import SimDisk
 from dfs.testing.sync.model_nodes import Op, Rows
@@ -31,7 +32,7 @@ class WrongClock:
 class QuickDisk(SimDisk):
     """A simulated disk that takes no time."""
 
-    async def run(self, fn: Callable[..., T], *args: Any) -> T:
+    async def run(self, fn: Callable[[*Ts], T], *args: *Ts) -> T:
         return fn(*args)
 
     async def sync(self, fdatasync: Callable[[], None], *, turn: bool = True) -> None:

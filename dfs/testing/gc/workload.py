@@ -123,7 +123,10 @@ class SweepWriter(SweepProgram):
         value = next((v for k, v in then.items() if k[8] == EXTENT), None)
         if value is None:
             return
-        _, _, chunk_id, _, length = items.decode_extent(value)
+        extent = items.decode_extent(value)
+        if extent[1] == 0:
+            raise ValueError("the workload writes no inline extents")
+        _, _, chunk_id, _, length = extent
         named = {chunk_id: length}
         least = 0
         while True:

@@ -31,7 +31,7 @@ class Link:
     def __init__(self, world, name):
         self.world, self.name = world, name
 
-    async def call(self, to, method, args=(), *, timeout, **_):
+    async def call(self, to, method, args=(), _data=b"", *, timeout, **_):
         world = self.world
         world.calls[self.name, method] += 1
         await trio.sleep(world.rng.uniform(0.001, 0.005))

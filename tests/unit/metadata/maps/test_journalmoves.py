@@ -41,7 +41,7 @@ async def test_a_volume_is_not_moved_by_an_outdated_map(changes):
         nonlocal current
         current = moving
 
-    async def call(address, _method, **_):
+    async def call(address, _method, _args, _data, **_):
         node = next(n for n in before.nodes if n.metadata_addr == address)
         return ("metadata", node.number, node.node_id, before.epoch), b""
 

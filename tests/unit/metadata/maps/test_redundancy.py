@@ -65,7 +65,7 @@ class Cluster:
 
     # -- replies of the nodes
 
-    async def call(self, address, method, _args=(), **_options):
+    async def call(self, address, method, _args=(), _data=b"", **_options):
         self.asked.append(method)
         number, role = next(
             (n.number, role) for n in FIVE.nodes for role in ROLES if n.address(role) == address
