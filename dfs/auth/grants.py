@@ -10,7 +10,7 @@ user learns an ID only from a granted volume.
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any, assert_never
+from typing import assert_never
 
 from dfs.base.codec import pack, unpack
 from dfs.base.hashing import digest
@@ -23,29 +23,6 @@ FORMAT = 1
 PREFIX = b"user/"
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 FOR_OPERATORS = "it requires operator access"
-_USER_STATUS_FIELDS = frozenset(
-    [
-        "role",
-        "number",
-        "name",
-        "map_epoch",
-        "forks",
-        "version",
-        "commit",
-        "time_ns",
-        "used",
-        "reclaimable",
-        "gives_back",
-        "searched",
-        "freed_in",
-        "disk_total",
-        "disk_free",
-        "disk_room",
-        "disk_level",
-        "journals_full",
-        "lenient",
-    ]
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -241,14 +218,4 @@ def merge_siblings(values: tuple[bytes, ...]) -> Grants | None:
             if all(g.has_history(volume) for g in found)
         ),
         rotating=any(grants.rotating for grants in found),
-    )
-
-
-def status_for(grants: Grants | None, status: dict[str, Any]) -> dict[str, Any]:
-    """Filter a daemon's status: a user sees disk usage, but no errors or names of other clients.
-
-    `grants` is None for an unrestricted caller.
-    """
-    return (
-        status if grants is None else {k: v for k, v in status.items() if k in _USER_STATUS_FIELDS}
     )

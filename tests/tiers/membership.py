@@ -39,6 +39,7 @@ GATE_PATHS = (
     "tests/unit/compat/",
     # Checks of the repository itself, which belong with the linters.
     "tests/unit/test_structure.py",
+    "tests/unit/test_typing.py",
     "tests/unit/tiers/",
 )
 SCENARIO_IMPORT = re.compile(r"^from dfs\.testing\b.*\bscenario_", re.MULTILINE)

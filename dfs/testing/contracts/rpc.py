@@ -22,6 +22,7 @@ from dfs.errors import (
     UnknownMethod,
     Unreachable,
 )
+from dfs.wire.message_format import WireTuple
 
 
 @dataclass
@@ -56,8 +57,10 @@ async def _refuse_later(context: RequestContext, args: tuple[Any, ...], data: me
     raise Corrupt("bad bytes", b"id", 7)
 
 
-def _deferred(context: RequestContext, args: tuple[Any, ...], data: memoryview) -> Deferred:
-    answer = Deferred()
+def _deferred(
+    context: RequestContext, args: tuple[Any, ...], data: memoryview
+) -> Deferred[WireTuple]:
+    answer: Deferred[WireTuple] = Deferred()
     soon = trio.lowlevel.current_trio_token().run_sync_soon
     if args[0] == "now":
         answer.answer((args, b"data"))

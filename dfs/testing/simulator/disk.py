@@ -22,14 +22,14 @@ bit.
 
 from collections.abc import Callable, Sequence
 from random import Random
-from typing import Any, Literal, TypeVar
+from typing import Literal, TypeVar
 
 import outcome
 import trio
 
 from dfs.base.buffers import PAGE
 from dfs.disk.real import register
-from dfs.env import Buffer
+from dfs.env import Buffer, Ts
 from dfs.errors import DiskFull, NotFound, StoreFailed
 
 T = TypeVar("T")
@@ -429,7 +429,7 @@ class SimDisk:
         """Return `sim:NUMBER/name`, which `dfs.disk.real.disk_at` resolves."""
         return f"{self._path}/{name}" if name else self._path
 
-    async def run(self, fn: Callable[..., T], *args: Any) -> T:
+    async def run(self, fn: Callable[[*Ts], T], *args: *Ts) -> T:
         """Run `fn` inline, at a random moment within a random delay."""
         generation = self.generation
         delay = self._random.random() * self.sync_delay

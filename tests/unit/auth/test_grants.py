@@ -4,7 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from dfs.auth.grants import Grants, merge_siblings, status_for
+from dfs.auth.grants import Grants, merge_siblings
+from dfs.auth.user_status import status_for
 from dfs.base.ids import CLUSTER_SPACE, SYSTEM_VOLUME, USER_SPACE
 from dfs.errors import Corrupt
 from dfs.wire.catalogue import METHODS
@@ -45,7 +46,7 @@ def test_history_is_a_separate_right_for_one_volume():
     both = replace(ALICE, history=frozenset({"read"}))
     for method, *args in (
         ("vol.history",),
-        ("vol.pin",),
+        ("vol.pin", b"token", b"root", "alice"),
         ("vol.wrote",),
         ("gc.history",),
         ("vol.mark", 0),
