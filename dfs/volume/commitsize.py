@@ -35,7 +35,7 @@ def size_of(effects: Iterable[Effect]) -> int:
     size = 0
     for effect in effects:
         size += EFFECT_OVERHEAD + len(effect[KEY])
-        if len(effect) > 2:
+        if len(effect) == 3:
             operand = effect[2]  # a value, the end of a range, or a tuple of changes or charges
             size += len(operand) if type(operand) is bytes else EFFECT_OVERHEAD * len(operand)
     return size

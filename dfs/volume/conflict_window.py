@@ -15,7 +15,7 @@ common key prefix. A transaction that lists a group conflicts with a write of an
 from collections.abc import Iterable, Sequence
 from operator import itemgetter
 
-from dfs.volume.effects import DELETE_RANGE, PATCH, PUT, Effect, commutes
+from dfs.volume.effects import DELETE_RANGE, KEY, OP, PATCH, PUT, Effect, commutes
 from dfs.volume.items import COMPANY_KEY, GROUP_SIZE, LEASES_KEY, ROUND_KEY
 
 WAITING = 512  # the most effects that stay unindexed
@@ -23,9 +23,9 @@ HELD = 1 << 20  # the most bytes of values in unindexed effects
 _operand = itemgetter(-1)
 # These keys are never stored. A transaction reads one in order to conflict with an event, which the
 # window records as a write of that key.
-_MARKED = ((PUT, ROUND_KEY, b""),)
-_OPENED = ((PUT, COMPANY_KEY, b""),)
-_LEASED = ((PUT, LEASES_KEY, b""),)
+_MARKED: tuple[Effect] = ((PUT, ROUND_KEY, b""),)
+_OPENED: tuple[Effect] = ((PUT, COMPANY_KEY, b""),)
+_LEASED: tuple[Effect] = ((PUT, LEASES_KEY, b""),)
 
 
 class ConflictWindow:
@@ -91,14 +91,13 @@ class ConflictWindow:
         ranges: dict[bytes, int] = {}
         for seq, effects in reversed(self._entries):  # the last writer counts
             for effect in effects:
-                op = effect[0]
-                key = effect[1]
-                if op == PATCH and commutes(effect):
+                key = effect[KEY]
+                if effect[OP] == PATCH and commutes(effect):
                     continue
                 name = key[:GROUP_SIZE]
                 if name not in groups:
                     groups[name] = seq
-                if op != DELETE_RANGE:
+                if effect[OP] != DELETE_RANGE:
                     if key not in keys:
                         keys[key] = seq
                 elif name not in ranges:

@@ -1,7 +1,7 @@
 """The value of the item DIRECTORY_QUOTAS: the limits of a volume's directories."""
 
 from collections.abc import Iterable, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from dfs.base.codec import pack
 from dfs.errors import Corrupt
@@ -55,7 +55,7 @@ def decode_quotas(value: bytes | None) -> dict[int, DirectoryQuota]:
     return {row[0]: DirectoryQuota(*row) for row in fields[1]}
 
 
-def is_well_formed(fields: Sequence[Any]) -> bool:
+def is_well_formed(fields: Sequence[object]) -> bool:
     """Whether these are the fields of a valid value."""
     if len(fields) != 2 or type(fields[1]) is not tuple or len(fields[1]) > MAX_QUOTAS:
         return False

@@ -21,30 +21,48 @@ for (CHARGE, INODE key of a shared directory, ((operation, entries, time), ...))
 """
 
 from collections.abc import Iterable, Sequence
-from typing import Any, Protocol
+from typing import Final, Literal, Protocol
 
 from dfs.base.codec import pack, unpack
 from dfs.volume import entries
 from dfs.volume.items import F_USAGE_BYTES, F_USAGE_INODES, GROUP_SIZE, USAGE_KEY
 
-PUT, PATCH, DELETE, DELETE_RANGE, CHARGE = range(5)
-OMITTED = 15  # only in the thin entries of `dfs.volume.thin`
+PUT: Final = 0
+PATCH: Final = 1
+DELETE: Final = 2
+DELETE_RANGE: Final = 3
+CHARGE: Final = 4
+OMITTED: Final = 15  # only in the thin entries of `dfs.volume.thin`
 SET, ADD, LAST = range(3)
 INT_MIN, INT_MAX = -(1 << 63), (1 << 64) - 1
 _SIGNED_MAX = (1 << 63) - 1
 _NO_CHANGE = ((F_USAGE_BYTES, ADD, 0),)
 
 # Positions in an effect, which is a plain tuple for speed. The KEY of a range is its start.
-OP, KEY = 0, 1
-VALUE = CHANGES = RANGE_END = CHARGES = 2  # of PUT, PATCH, DELETE_RANGE and CHARGE
-OMITTED_SID, OMITTED_GROUPS, OMITTED_ENTRY_KEYS = 2, 3, 4
+OP: Final = 0
+KEY: Final = 1
+VALUE: Final = 2  # of a PUT
+CHANGES: Final = 2  # of a PATCH
+RANGE_END: Final = 2
+CHARGES: Final = 2
+OMITTED_SID: Final = 2
+OMITTED_GROUPS: Final = 3
+OMITTED_ENTRY_KEYS: Final = 4
 TYPE_BYTE = 8  # the position of an item's type in its key, after the inode number
 CHARGE_NUMBER = 0  # the position of the operation's number in a `Charge`
 _PART_EFFECTS = 3  # the position of the effects in one session's part of a DATA entry
 
-Effect = tuple[Any, ...]
-Change = tuple[int, int, Any]  # (field, op, operand)
+Change = tuple[int, int, object]  # (field, op, operand)
 Charge = tuple[int, int, int]  # an operation's number, and the bytes and inodes that it adds
+# A comparison of `effect[OP]` selects one of these types.
+PutEffect = tuple[Literal[0], bytes, bytes]
+PatchEffect = tuple[Literal[1], bytes, tuple[Change, ...]]
+DeleteEffect = tuple[Literal[2], bytes]
+RangeEffect = tuple[Literal[3], bytes, bytes]
+ChargeEffect = tuple[Literal[4], bytes, tuple[Charge, ...]]
+OmittedEffect = tuple[Literal[15], bytes, int, tuple[bytes, ...], tuple[bytes, ...]]
+Effect = PutEffect | PatchEffect | DeleteEffect | RangeEffect | ChargeEffect | OmittedEffect
+DataPart = tuple[int, int, tuple[bool, ...], tuple[Effect, ...]]  # (sid, no, results, effects)
 
 
 class EffectTarget(Protocol):
@@ -70,16 +88,15 @@ def apply(target: EffectTarget, effects: Iterable[Effect]) -> None:
     """
     put = target.put
     for effect in effects:
-        op = effect[OP]
-        if op == PUT:
+        if effect[OP] == PUT:
             put(effect[KEY], effect[VALUE])
-        elif op == PATCH:
+        elif effect[OP] == PATCH:
             old = target.get(effect[KEY])
             if old is not None:
                 put(effect[KEY], patched(old, effect[CHANGES]))
-        elif op == DELETE:
+        elif effect[OP] == DELETE:
             put(effect[KEY], None)
-        elif op == DELETE_RANGE:
+        elif effect[OP] == DELETE_RANGE:
             target.delete_range(effect[KEY], effect[RANGE_END])
 
 
@@ -126,7 +143,7 @@ def settle(effects: tuple[Effect, ...], counted: int) -> tuple[Effect, ...]:
     due = [sums for number, sums in charges.items() if number > counted]
     changes = usage_changes(sum(size for size, _ in due), sum(inodes for _, inodes in due))
     # Even an empty PATCH stays, because a request without effects would get no entry.
-    patch = (PATCH, USAGE_KEY, changes or _NO_CHANGE)
+    patch: PatchEffect = (PATCH, USAGE_KEY, changes or _NO_CHANGE)
     others = (effect for effect in effects if effect[OP] != CHARGE)
     return (*others, patch)
 
@@ -142,17 +159,16 @@ def writes(effects: Iterable[Effect]) -> tuple[list[bytes], list[bytes]]:
     keys: dict[bytes, None] = {}
     groups: dict[bytes, None] = {}
     for effect in effects:
-        op = effect[OP]
         key = effect[KEY]
-        if op == PATCH and commutes(effect):
+        if effect[OP] == PATCH and commutes(effect):
             continue
         groups[key[:GROUP_SIZE]] = None
-        if op != DELETE_RANGE:
+        if effect[OP] != DELETE_RANGE:
             keys[key] = None
     return list(keys), list(groups)
 
 
-def commutes(patch: Effect) -> bool:
+def commutes(patch: PatchEffect) -> bool:
     """Whether a PATCH is free of conflicts, because `writes` counts none of its operations."""
     return all(op != SET for _, op, _ in patch[CHANGES])
 

@@ -72,11 +72,19 @@ CONTROL_PARAMS, CONTROL_SESSIONS = 1, 2  # in the control state of a CHECKPOINT
 
 
 class JournalParams(TypedDict, total=False):
-    """The parameters of a volume in its GENESIS, which every checkpoint repeats."""
+    """The parameters of a volume in its GENESIS, which every checkpoint repeats.
+
+    These are the ones that sessions and the leader read. The map also has the other settings
+    (`dfs.volume.parameters`) and labels with which the volume was created.
+    """
 
     name: str
     salt: bytes
     root: bytes  # the tree with which a clone begins
+    created: int
+    compress: bool
+    acls: bool
+    chunk_size: int
     quota_bytes: int
     quota_inodes: int
     foreign: bool
@@ -103,7 +111,7 @@ def knows_oplocks(nonce: bytes) -> bool:
     return nonce.startswith((REPORTS_LOCKS + KNOWS_OPLOCKS, REPORTS_ORPHANS + KNOWS_OPLOCKS))
 
 
-def encode(kind: int, stamp: int, *body: Any) -> bytes:
+def encode(kind: int, stamp: int, *body: object) -> bytes:
     """Encode an entry."""
     return pack((VERSION, kind, stamp, *body))
 
@@ -143,7 +151,7 @@ def rolls_back(entry: JournalEntry, seq: int) -> bool:
     """Whether entry `seq` replaces the volume's state by an older one."""
     if entry.kind != CHECKPOINT:
         return False
-    params: dict[str, Any] = entry.body[CHECKPOINT_CONTROL][CONTROL_PARAMS]
+    params: JournalParams = entry.body[CHECKPOINT_CONTROL][CONTROL_PARAMS]
     return params.get(TIMELINE) == seq
 
 

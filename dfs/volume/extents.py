@@ -15,9 +15,10 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from dfs.base.codec import Buffer
-from dfs.volume.effects import DELETE, DELETE_RANGE, PUT, Effect
+from dfs.volume.effects import DELETE, DELETE_RANGE, PUT, Effect, PutEffect
 from dfs.volume.items import (
     EXTENT,
+    IN_CHUNK,
     MAX_EXTENT,
     MAX_OFFSET,
     decode_extent,
@@ -62,7 +63,7 @@ class Extent(NamedTuple):
         where = self.chunk_offset + skip
         return Extent(start, end - start, None, self.chunk_id, where, self.chunk_length)
 
-    def put(self, ino: int) -> Effect:
+    def put(self, ino: int) -> PutEffect:
         """Effect that stores the extent."""
         if self.data is not None:
             value = encode_inline(self.data)
@@ -104,8 +105,7 @@ def decode(items: Iterable[tuple[bytes, bytes]]) -> list[Extent]:
     for key, value in items:
         fields = decode_extent(value)
         offset = suffix_u64(key)
-        is_inline = fields[1] == 0
-        if is_inline:
+        if fields[IN_CHUNK] == 0:
             length, _, data = fields
             found.append(Extent(offset, length, data))
         else:
@@ -186,7 +186,7 @@ def plan_write(ino: int, extents: Sequence[Extent], new: Iterable[Extent]) -> li
     `extents` must include every old extent that overlaps a new one.
     """
     new = sorted(new)
-    puts = [extent.put(ino) for extent in new]
+    puts: list[Effect] = [extent.put(ino) for extent in new]
     if not extents:
         return puts
     taken = [(extent.offset, extent.end) for extent in new]

@@ -92,7 +92,7 @@ class Gaps(dict[bytes, list[Step]]):
         for effect in effects:
             op = effect[OP]
             key = effect[KEY]
-            if op == OMITTED:
+            if effect[OP] == OMITTED:
                 part = OmittedPart(seq, effect[OMITTED_SID], effect[OMITTED_GROUPS])
                 step = seq, part
                 self._parts.append(part)

@@ -4,7 +4,7 @@ Sizes are bytes before compression and replication, like those of a quota.
 """
 
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from dfs.base.sizes import MAX_LIMIT, parse_bytes
 from dfs.errors import InvalidArgument
@@ -34,7 +34,7 @@ class HistoryUsage(NamedTuple):
     complete_since: int
 
 
-def storable_budget(value: Any) -> str | int:
+def storable_budget(value: object) -> str | int:
     """Return a budget in the form in which it is stored; raises `InvalidArgument`."""
     text = str(value).strip()
     if text.lower() in (AUTO, NONE):
@@ -53,7 +53,7 @@ def auto_budget(quota: int, largest: int) -> int:
     return min(AUTO_FACTOR * max(quota or ASSUMED_QUOTA, largest), MAX_LIMIT)
 
 
-def budget_of(params: Mapping[str, Any], auto: int) -> int:
+def budget_of(params: Mapping[str, object], auto: int) -> int:
     """Return a volume's budget, or 0 if it has none; raises `InvalidArgument`."""
     stored = storable_budget(params.get(BUDGET, NONE))
     if isinstance(stored, int):

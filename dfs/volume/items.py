@@ -32,8 +32,9 @@ the epoch. flags also caches the size of a file's holes (`dfs.volume.holes`).
 """
 
 import struct
+from collections.abc import Mapping
 from functools import lru_cache
-from typing import Any
+from typing import Any, Final, Literal
 
 from dfs.base.codec import Buffer, pack, unpack
 from dfs.base.hashing import hash64
@@ -52,8 +53,14 @@ FIRST_HASH = 3  # 0..2 are readdir cookies of `.` and `..`
 ADMIN_INO = 0  # ORPHAN, USAGE, QUOTA, COPIES and SECRET
 REGISTRY_INO = 2  # VOLUME, STATE and SNAPSHOT, in the system volume
 
-INODE, ENTRY, SYMLINK, XATTR, BACKLINK, EXTENT = range(6)
-ORPHAN, USAGE, QUOTA, ROUND, COPIES, SECRET, COMPANY, LEASES = range(16, 24)
+INODE: Final = 0
+ENTRY: Final = 1
+SYMLINK: Final = 2
+XATTR: Final = 3
+BACKLINK: Final = 4
+EXTENT: Final = 5
+ORPHAN: Final = 16
+USAGE, QUOTA, ROUND, COPIES, SECRET, COMPANY, LEASES = range(17, 24)
 DIRECTORY_QUOTAS = 25
 VOLUME, STATE, SNAPSHOT = 32, 33, 34
 
@@ -87,6 +94,9 @@ _head16 = struct.Struct(">QBQQ")
 _u64 = struct.Struct(">Q")
 GROUP_SIZE = _head.size
 
+InlineExtent = tuple[int, Literal[0], bytes]  # see `decode_extent`
+ChunkExtent = tuple[int, Literal[1], bytes, int, int]
+IN_CHUNK: Final = 1  # the position of the field that tells the two apart
 EntryRecord = tuple[bytes, int, int]  # (name, ino, kind)
 
 
@@ -295,7 +305,7 @@ def decode(value: Buffer, size: int) -> tuple[Any, ...]:
 
 
 @lru_cache(maxsize=RECENT_INODES)
-def inode_fields(value: bytes) -> tuple[Any, ...]:
+def inode_fields(value: bytes) -> tuple[int, ...]:
     """Parse an INODE value into a tuple for the `F_` positions. Raises `Corrupt`."""
     return decode(value, INODE_FIELDS)
 
@@ -354,7 +364,7 @@ def encode_chunk(length: int, chunk_id: bytes, chunk_offset: int, chunk_length: 
     return pack((VERSION, length, 1, chunk_id, chunk_offset, chunk_length))
 
 
-def decode_extent(value: Buffer) -> tuple[Any, ...]:
+def decode_extent(value: Buffer) -> InlineExtent | ChunkExtent:
     """(length, 0, bytes) or (length, 1, chunk_id, chunk_offset, chunk_length)."""
     try:
         fields = unpack(value)
@@ -414,7 +424,7 @@ def decode_secret(value: Buffer) -> tuple[bytes, int, bytes]:
     return salt, cost, sealed
 
 
-def encode_volume(volume_id: bytes, state: str, params: dict[str, Any]) -> bytes:
+def encode_volume(volume_id: bytes, state: str, params: Mapping[str, object]) -> bytes:
     """VOLUME value; state is "creating", "created" or "deleting"."""
     return pack((VERSION, volume_id, state, params))
 

@@ -20,7 +20,7 @@ class VolumeLineage(NamedTuple):
             return cls(tuple(found["ids"]), found["created"])
         return cls((), params.get("created", 0))
 
-    def after_restore(self, name: str, old_id: bytes) -> dict[str, Any]:
+    def after_restore(self, name: str, old_id: bytes) -> dict[str, object]:
         """Return the parameter for the volume that replaces this one, whose ID is `old_id`."""
         ids = (*self.former_ids, old_id)
         return {RESTORED: {"name": name, "ids": ids, "created": self.created}}

@@ -23,7 +23,7 @@ from dfs.volume.redundancy import parse_scheme
 log = logging.getLogger(__name__)
 
 
-def _limit(parse: Callable[[str], int], value: Any) -> int:
+def _limit(parse: Callable[[str], int], value: object) -> int:
     """Parse a quota, where 0 means unlimited. A fractional number is rounded up."""
     if not isinstance(value, bool) and isinstance(value, Real):
         with contextlib.suppress(ValueError, OverflowError):  # `parse` refuses NaN and infinity
@@ -33,7 +33,7 @@ def _limit(parse: Callable[[str], int], value: Any) -> int:
     return parse(str(value))
 
 
-def _copies(value: Any) -> int:
+def _copies(value: object) -> int:
     """Parse a replication factor, where 0 stands for that of the cluster."""
     if type(value) is int and (scheme := scheme_in(value)) and value == scheme.redundancy():
         return value  # the stored form of `erasure`
@@ -43,7 +43,7 @@ def _copies(value: Any) -> int:
     raise InvalidArgument(f"the replication factor must be 1 to {MAX_COPIES}, not {value!r}")
 
 
-def _flag(value: Any) -> bool:
+def _flag(value: object) -> bool:
     if value in (True, False):
         return bool(value)
     if str(value).lower() not in ("true", "false"):
@@ -51,7 +51,7 @@ def _flag(value: Any) -> bool:
     return str(value).lower() == "true"
 
 
-def _owner(value: Any) -> tuple[int, ...]:
+def _owner(value: object) -> tuple[int, ...]:
     ids = tuple(value) if isinstance(value, tuple | list) else ()
     if len(ids) != 2 or not all(type(number) is int and 0 <= number <= LAST for number in ids):
         raise InvalidArgument(f"{value!r} is not a pair of a numeric UID and GID")
@@ -62,7 +62,7 @@ class VolumeParameter(NamedTuple):
     """One setting. Its name in an interface is empty if that interface does not offer it."""
 
     key: str  # in Python and in the registry
-    parse: Callable[[Any], Any]  # raises `InvalidArgument`
+    parse: Callable[[Any], object]  # raises `InvalidArgument`
     help: str
     default: str
     flag: str = ""  # on the command line
@@ -205,13 +205,13 @@ SENT_PARAMS = (
 )
 
 
-def parse_params(given: Mapping[str, Any]) -> dict[str, Any]:
+def parse_params(given: Mapping[str, object]) -> dict[str, Any]:
     """Check settings under the names of any interface, and return them under their keys.
 
     None means that a setting is not given. An unknown key is kept and logged, because programs
     store labels of their own. Raises `InvalidArgument`.
     """
-    found: dict[str, Any] = {}
+    found: dict[str, object] = {}
     for name, value in given.items():
         if not isinstance(name, str):
             raise InvalidArgument(f"the name of a volume setting must be text, not {name!r}")
@@ -232,7 +232,7 @@ def parse_params(given: Mapping[str, Any]) -> dict[str, Any]:
     return found
 
 
-def _check_other(name: str, value: Any) -> None:
+def _check_other(name: str, value: object) -> None:
     known = f"the settings are {', '.join(PARAMETERS)}"
     if name in ("site", "join", "mirror", "geo"):
         raise InvalidArgument(f"{name} does not link a volume here: use `dfs site` or `dfs mirror`")
@@ -245,12 +245,14 @@ def _check_other(name: str, value: Any) -> None:
 # COMPAT(0.3): its library stored any value, so readers of stored values use the functions below.
 
 
-def stored_limit(value: Any) -> int:
+def stored_limit(value: object) -> int:
     """Return a stored quota, or 0 (unlimited) if it is invalid."""
-    return math.ceil(value) if type(value) in (int, float) and 0 <= value <= MAX_LIMIT else 0
+    if type(value) is int or type(value) is float:
+        return math.ceil(value) if 0 <= value <= MAX_LIMIT else 0
+    return 0
 
 
-def is_valid(key: str, value: Any) -> bool:
+def is_valid(key: str, value: object) -> bool:
     """Whether a value of one of `SENT_PARAMS` is in the form in which dfs stores it."""
     if key in HISTORY_PARAMS:
         with contextlib.suppress(InvalidArgument):
@@ -266,13 +268,13 @@ def is_valid(key: str, value: Any) -> bool:
     return value == 0 or stored_limit(value) > 0
 
 
-def sent_params(stored: Mapping[str, Any]) -> dict[str, Any]:
+def sent_params(stored: Mapping[str, object]) -> dict[str, object]:
     """Return the parameters for another cluster, without the invalid ones that it would refuse."""
     valid = {k: stored[k] for k in SENT_PARAMS if k in stored and is_valid(k, stored[k])}
     return {k: stored_limit(v) if isinstance(v, float) else v for k, v in valid.items()}
 
 
-def stored_problems(volume: str, stored: Mapping[str, Any]) -> Iterator[str]:
+def stored_problems(volume: str, stored: Mapping[str, object]) -> Iterator[str]:
     """Describe each stored setting that is not in effect, with its remedy."""
     for key in ("quota_bytes", "quota_inodes", *HISTORY_PARAMS):
         if key in stored and not is_valid(key, stored[key]):

@@ -1,7 +1,7 @@
 """A volume's redundancy class (`dfs.base.ids`) as users write and read it."""
 
 from collections.abc import Mapping
-from typing import Any
+from typing import TypedDict
 
 from dfs.base.ids import Redundancy, Scheme, replicas_in, scheme_in
 from dfs.errors import InvalidArgument
@@ -15,7 +15,7 @@ def parse_scheme(text: str) -> Scheme:
         raise InvalidArgument(str(e)) from None
 
 
-def stored_params(params: Mapping[str, Any]) -> dict[str, Any]:
+def stored_params(params: Mapping[str, object]) -> dict[str, object]:
     """Turn the volume parameter `erasure` into the class in `copies`. Raises `InvalidArgument`."""
     stored = dict(params)
     if (scheme := stored.pop("erasure", None)) is not None:
@@ -25,7 +25,14 @@ def stored_params(params: Mapping[str, Any]) -> dict[str, Any]:
     return stored
 
 
-def as_fields(redundancy: Redundancy) -> dict[str, Any]:
+class RedundancyFields(TypedDict):
+    """A redundancy class in JSON output."""
+
+    copies: int
+    erasure: str | None
+
+
+def as_fields(redundancy: Redundancy) -> RedundancyFields:
     """The JSON fields of a class. With a scheme, `copies` is the factor of the small chunks."""
     scheme = scheme_in(redundancy)
     return {"copies": replicas_in(redundancy), "erasure": str(scheme) if scheme else None}

@@ -11,7 +11,7 @@ import heapq
 import re
 from collections.abc import Mapping, Sequence
 from itertools import groupby, pairwise
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from dfs.base import durations
 from dfs.errors import InvalidArgument
@@ -43,7 +43,7 @@ class EarlyExpiryRecord(NamedTuple):
     cause: str = ""
 
     @classmethod
-    def of(cls, params: Mapping[str, Any]) -> "EarlyExpiryRecord":
+    def of(cls, params: Mapping[str, object]) -> "EarlyExpiryRecord":
         """The record of a volume with these parameters."""
         match params.get(EXPIRED_EARLY):
             case (int(time), int(points), int(oldest), int(newest), str(cause), *_):
@@ -61,7 +61,7 @@ class EarlyExpiryRecord(NamedTuple):
         return EarlyExpiryRecord(now, earlier + len(dates), min(span), max(span), cause)
 
 
-def parse(text: str) -> tuple[Tier, ...]:
+def parse(text: object) -> tuple[Tier, ...]:
     """The tiers of a policy; raises `InvalidArgument`."""
     if text == NONE:
         return ()
@@ -103,19 +103,19 @@ def storable(text: str) -> str:
     return " ".join(words)
 
 
-def policy_of(params: Mapping[str, Any]) -> tuple[Tier, ...]:
+def policy_of(params: Mapping[str, object]) -> tuple[Tier, ...]:
     """The policy of a volume with these parameters."""
     return parse(params.get(PARAMETER, DEFAULT))
 
 
-def storable_minimum(value: Any) -> str:
+def storable_minimum(value: object) -> str:
     """A minimum in the form in which it is stored; raises `InvalidArgument`."""
     text = str(value).strip()
     minimum_of({MINIMUM: text})
     return text
 
 
-def minimum_of(params: Mapping[str, Any]) -> int:
+def minimum_of(params: Mapping[str, object]) -> int:
     """The minimum of a volume with these parameters, in ns; raises `InvalidArgument`."""
     text = str(params.get(MINIMUM, NONE))
     return 0 if text == NONE else round(durations.parse(text).total() * 10**9)
@@ -170,7 +170,7 @@ class ThinnedPeriod(NamedTuple):
     end: int = 0
 
     @classmethod
-    def of(cls, params: Mapping[str, Any]) -> "ThinnedPeriod":
+    def of(cls, params: Mapping[str, object]) -> "ThinnedPeriod":
         """The period of a volume with these parameters."""
         match params.get(THINNED):
             case (int(start), int(end), *_):

@@ -32,6 +32,7 @@ from dfs.volume.effects import (
     TYPE_BYTE,
     VALUE,
     Effect,
+    OmittedEffect,
 )
 from dfs.volume.grants.leases import LeaseTable
 from dfs.volume.items import ENTRY, EXTENT, GROUP_SIZE, INODE, ORPHAN
@@ -76,7 +77,7 @@ def without_data(sid: SessionId, effects: Sequence[Effect]) -> Sequence[Effect]:
     return _omit(sid, effects, {effect[KEY][:GROUP_SIZE]: None for effect in extents})
 
 
-def changed_keys(omission: Effect) -> tuple[bytes, ...]:
+def changed_keys(omission: OmittedEffect) -> tuple[bytes, ...]:
     """The groups and keys that an OMITTED effect reports as changed."""
     groups = omission[OMITTED_GROUPS]
     entry_keys = omission[OMITTED_ENTRY_KEYS]
@@ -100,5 +101,5 @@ def _omit(sid: SessionId, effects: Sequence[Effect], groups: dict[bytes, None]) 
             kept.append(effect)
         elif key[TYPE_BYTE] == ENTRY:
             names.append(key)
-    omission = (OMITTED, items.LEASES_KEY, sid, (*groups,), (*names,))
+    omission: OmittedEffect = (OMITTED, items.LEASES_KEY, sid, (*groups,), (*names,))
     return omission, *kept

@@ -10,7 +10,7 @@ restore points belongs to the *registry* inode of the internal *system* volume.
 """
 
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import TypeGuard
 
 from dfs.base.codec import pack, unpack
 from dfs.base.hashing import DIGEST_SIZE
@@ -63,7 +63,7 @@ def sets_limits(effects: Sequence[Effect]) -> bool:
     return all(effect[:2] in _LIMITS for effect in effects)
 
 
-def validate(effects: Any, *, system: bool = False, leased: bool = False) -> None:
+def validate(effects: object, *, system: bool = False, leased: bool = False) -> None:
     """Check the shape, keys, sizes and values of one transaction's effects.
 
     `system` admits items of the system volume, and `leased` the CHARGE effects of a lease holder.
@@ -85,7 +85,7 @@ def validate(effects: Any, *, system: bool = False, leased: bool = False) -> Non
             raise InvalidArgument(f"malformed effect {repr(effect)[:80]}: {e}") from e
 
 
-def _check(effect: Effect, system: bool, leased: bool) -> None:
+def _check(effect: object, system: bool, leased: bool) -> None:
     if type(effect) is not tuple or not effect:
         raise InvalidArgument(f"effect is not a tuple: {repr(effect)[:80]}")
     match effect:
@@ -157,7 +157,7 @@ def check_key(key: bytes, system: bool = False) -> int:
     return kind
 
 
-def _check_patch(key: bytes, kind: int, changes: tuple[Any, ...]) -> None:
+def _check_patch(key: bytes, kind: int, changes: tuple[object, ...]) -> None:
     arity = _PATCHABLE.get(kind)
     if arity is None:
         raise InvalidArgument(f"items of this type are not patched: {key!r}")
@@ -176,16 +176,16 @@ def _check_patch(key: bytes, kind: int, changes: tuple[Any, ...]) -> None:
             raise InvalidArgument(f"forbidden change of {key!r}: {repr(change)[:80]}")
 
 
-def _integer(value: Any) -> bool:
+def _integer(value: object) -> bool:
     return type(value) is int and INT_MIN <= value <= INT_MAX
 
 
-def _integers(values: Sequence[Any]) -> bool:
+def _integers(values: Sequence[object]) -> TypeGuard[Sequence[int]]:
     """Whether decoded values are one or more integers. The codec has none beyond 64 bits."""
     return {*map(type, values)} == _INT
 
 
-def _name(value: Any) -> bool:
+def _name(value: object) -> bool:
     return (
         type(value) is bytes
         and 0 < len(value) <= items.MAX_NAME
@@ -199,13 +199,13 @@ def _name(value: Any) -> bool:
 # `f` has its fields. The first is always the version, which `_check_put` has checked.
 
 
-def _inode(_key: bytes, f: Sequence[Any]) -> bool:
+def _inode(_key: bytes, f: Sequence[object]) -> bool:
     if len(f) != items.INODE_FIELDS:
         return False
     return _integers(f) and f[items.F_KIND] in items.KINDS
 
 
-def _entries(_key: bytes, f: Sequence[Any]) -> bool:
+def _entries(_key: bytes, f: Sequence[object]) -> bool:
     if len(f) != 2:
         return False
     _, records = f
@@ -223,28 +223,28 @@ def _entries(_key: bytes, f: Sequence[Any]) -> bool:
     return len(distinct_names) == len(records)
 
 
-def _symlink(_key: bytes, f: Sequence[Any]) -> bool:
+def _symlink(_key: bytes, f: Sequence[object]) -> bool:
     if len(f) != 2:
         return False
     _, target = f
     return type(target) is bytes and 0 < len(target) <= items.MAX_TARGET
 
 
-def _xattr(_key: bytes, f: Sequence[Any]) -> bool:
+def _xattr(_key: bytes, f: Sequence[object]) -> bool:
     if len(f) != 2:
         return False
     _, value = f
     return type(value) is bytes
 
 
-def _backlinks(_key: bytes, f: Sequence[Any]) -> bool:
+def _backlinks(_key: bytes, f: Sequence[object]) -> bool:
     if len(f) != 2:
         return False
     _, names = f
     return type(names) is tuple and bool(names) and all(map(_name, names))
 
 
-def _extent(key: bytes, f: Sequence[Any]) -> bool:
+def _extent(key: bytes, f: Sequence[object]) -> bool:
     if len(f) < 4:
         return False
     length = f[1]
@@ -266,19 +266,19 @@ def _extent(key: bytes, f: Sequence[Any]) -> bool:
     return chunk_offset >= 0 and chunk_offset + length <= chunk_length
 
 
-def _orphan(_key: bytes, f: Sequence[Any]) -> bool:
+def _orphan(_key: bytes, f: Sequence[object]) -> bool:
     return len(f) == 1
 
 
-def _usage(_key: bytes, f: Sequence[Any]) -> bool:
+def _usage(_key: bytes, f: Sequence[object]) -> bool:
     return len(f) == 3 and _integers(f)
 
 
-def _quota(_key: bytes, f: Sequence[Any]) -> bool:
+def _quota(_key: bytes, f: Sequence[object]) -> bool:
     return len(f) == 3 and _integers(f) and min(f) >= 0
 
 
-def _copies(_key: bytes, f: Sequence[Any]) -> bool:
+def _copies(_key: bytes, f: Sequence[object]) -> bool:
     if len(f) != 2:
         return False
     _, redundancy = f
@@ -289,7 +289,7 @@ def _copies(_key: bytes, f: Sequence[Any]) -> bool:
     return 0 <= redundancy <= MAX_COPIES
 
 
-def _secret(_key: bytes, f: Sequence[Any]) -> bool:
+def _secret(_key: bytes, f: Sequence[object]) -> bool:
     if len(f) != 4:
         return False
     _, salt, cost, sealed = f
@@ -297,11 +297,11 @@ def _secret(_key: bytes, f: Sequence[Any]) -> bool:
     return small and type(cost) is int
 
 
-def _volume_id(value: Any) -> bool:
+def _volume_id(value: object) -> bool:
     return type(value) is bytes and len(value) == _ID
 
 
-def _params(value: Any) -> bool:
+def _params(value: object) -> bool:
     if type(value) is not dict or not all(type(k) is str for k in value):
         return False
     # The record of a received volume holds the directory quotas of its source.
@@ -309,22 +309,22 @@ def _params(value: Any) -> bool:
     return len(pack(value)) < limit
 
 
-_VOLUME_FIELDS: dict[int, Callable[[Any], bool]] = {
+_VOLUME_FIELDS: dict[int, Callable[[object], bool]] = {
     items.F_VOLUME_ID: _volume_id,
     items.F_VOLUME_STATE: VOLUME_STATES.__contains__,
     items.F_VOLUME_PARAMS: _params,
 }
 
 
-def _volume(_key: bytes, f: Sequence[Any]) -> bool:
+def _volume(_key: bytes, f: Sequence[object]) -> bool:
     return len(f) == 4 and all(check(f[i]) for i, check in _VOLUME_FIELDS.items())
 
 
-def _root(value: Any) -> bool:
+def _root(value: object) -> bool:
     return type(value) is bytes and len(value) in (0, DIGEST_SIZE)  # The empty tree is b"".
 
 
-def _state(_key: bytes, f: Sequence[Any]) -> bool:
+def _state(_key: bytes, f: Sequence[object]) -> bool:
     writers = f[3]  # `validate` reports the IndexError of a shorter value.
     named = type(writers) is tuple and all(type(name) is str for name in writers)
     if len(f) != 4:
@@ -333,14 +333,14 @@ def _state(_key: bytes, f: Sequence[Any]) -> bool:
     return _integer(time) and _root(root) and named
 
 
-def _snapshot(_key: bytes, f: Sequence[Any]) -> bool:
+def _snapshot(_key: bytes, f: Sequence[object]) -> bool:
     if len(f) != 5:
         return False
     _, seq, time, root, made_by = f
     return _integers((seq, time)) and _root(root) and type(made_by) is str
 
 
-_VALUES: dict[int, Callable[[bytes, Sequence[Any]], bool]] = {
+_VALUES: dict[int, Callable[[bytes, Sequence[object]], bool]] = {
     items.INODE: _inode,
     items.ENTRY: _entries,
     items.SYMLINK: _symlink,

@@ -444,7 +444,7 @@ class Txn:
 
     def patch(self, key: bytes, changes: Sequence[Change]) -> None:
         """Change fields of an item: (field, SET | ADD | LAST, operand) each.  Reads nothing."""
-        effect = (PATCH, key, tuple(changes))
+        effect: Effect = (PATCH, key, tuple(changes))
         self.effects.append(effect)
         self._overlaid()
         self._patches.setdefault(key, []).append(effect)
@@ -461,15 +461,16 @@ class Txn:
     def extend(self, wanted: Sequence[Effect]) -> None:
         """Add effects that a planner made, in order."""
         for effect in wanted:
-            op = effect[OP]
-            if op == PUT:
+            if effect[OP] == PUT:
                 self.put(effect[KEY], effect[VALUE])
-            elif op == DELETE:
+            elif effect[OP] == DELETE:
                 self.delete(effect[KEY])
-            elif op == PATCH:
+            elif effect[OP] == PATCH:
                 self.patch(effect[KEY], effect[CHANGES])
-            else:
+            elif effect[OP] == DELETE_RANGE:
                 self.delete_range(effect[KEY], effect[RANGE_END])
+            else:
+                raise ValueError(f"a transaction cannot contain the effect {effect!r:.80}")
 
     def _overlaid(self) -> Overlay:
         own = self._own

@@ -1,6 +1,8 @@
 """How long the cluster keeps what the cursor of a watch needs (`dfs/client/watch/README.md`)."""
 
-WATCHED = "watched"  # a parameter of the volume, which its first watch sets for good
+from typing import Final
+
+WATCHED: Final = "watched"  # a parameter of the volume, which its first watch sets for good
 CURSOR_LIFETIME = 15 * 60.0  # seconds after the end of a watch, as the manual promises
 MAX_CURSOR_LAG = 4 * 60.0  # seconds by which the last cursor of a running watch is behind, at most
 # Seconds for which entries and tree nodes outlive their last use. The extra minute allows for

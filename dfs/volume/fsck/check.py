@@ -19,7 +19,7 @@ from collections.abc import Container, Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import groupby
 from operator import itemgetter
-from typing import Any
+from typing import Final, Literal
 
 from dfs.base.ids import ROOT_INO
 from dfs.errors import Corrupt
@@ -28,7 +28,7 @@ from dfs.volume import items
 from dfs.volume.directory_quotas import decode_quotas
 from dfs.volume.effects import TYPE_BYTE
 from dfs.volume.fsck.inode_names import InodeNames, Link, path_by_links
-from dfs.volume.items import BACKLINK, DIR, ENTRY, EXTENT, INODE, ORPHAN, REG
+from dfs.volume.items import BACKLINK, DIR, ENTRY, EXTENT, IN_CHUNK, INODE, ORPHAN, REG
 
 LOST_FOUND = b"lost+found"
 
@@ -39,10 +39,16 @@ Range = tuple[int, int, int]  # inode, offset, length
 #   (inode, ENTRY, parent, name, kind, kind of parent)
 #   (inode, BACKLINK, parent, name)
 #   (inode, ORPHAN)
-_TYPE = 1  # the position in every fact
-_INODE_KIND, _INODE_NLINK = 2, 3
-_ENTRY_PARENT, _ENTRY_KIND, _ENTRY_PARENT_KIND = 2, 4, 5
-_LINK = slice(2, 4)  # (parent, name) of an ENTRY or BACKLINK
+_InodeFact = tuple[int, Literal[0], int, int, int]
+_EntryFact = tuple[int, Literal[1], int, bytes, int, int]
+_Fact = _InodeFact | _EntryFact | tuple[int, Literal[4], int, bytes] | tuple[int, Literal[16]]
+_TYPE: Final = 1  # the position in every fact
+_INODE_KIND: Final = 2
+_INODE_NLINK: Final = 3
+_PARENT: Final = 2  # of an ENTRY or BACKLINK, like the name
+_NAME: Final = 3
+_ENTRY_KIND: Final = 4
+_ENTRY_PARENT_KIND: Final = 5
 
 
 @dataclass(slots=True)
@@ -108,7 +114,7 @@ class VolumeChecker:
         self.uses = ScratchSorter[tuple[bytes, int, int, int, int]](scratch)
         self._scratch = scratch
         self._limit = limit
-        self._facts = ScratchSorter[tuple[Any, ...]](scratch)
+        self._facts = ScratchSorter[_Fact](scratch)
         self._parents = ScratchMap[int, int](scratch)  # as directories record them
         self._orphans = ScratchSet[int](scratch)
         self._usage: tuple[int, int] | None = None
@@ -241,8 +247,7 @@ class VolumeChecker:
             where = ino, offset, min(self._extent_end - offset, length)
             damaged.append((where, "two versions of these bytes are stored"))
         self._extent_end = max(offset + length, self._extent_end)
-        is_in_chunk = extent[1] == 1
-        if is_in_chunk:
+        if extent[IN_CHUNK] == 1:
             _, _, chunk_id, chunk_offset, chunk_length = extent
             if type(chunk_id) is not bytes:
                 raise Corrupt("a malformed chunk ID")
@@ -313,28 +318,29 @@ class VolumeChecker:
                 f" {found.file_bytes} in {found.inodes}",
             )
 
-    def _check_inode(self, ino: int, facts: list[tuple[Any, ...]]) -> None:
-        exists = facts[0][_TYPE] == INODE
+    def _check_inode(self, ino: int, facts: list[_Fact]) -> None:
+        first = facts[0]
+        inode = first if first[_TYPE] == INODE else None
         orphan = facts[-1][_TYPE] == ORPHAN
-        links = {fact[_LINK] for fact in facts if fact[_TYPE] == ENTRY}
-        if links and exists:
-            self._check_names(ino, facts, links)
+        links = {(fact[_PARENT], fact[_NAME]) for fact in facts if fact[_TYPE] == ENTRY}
+        if links and inode:
+            self._check_names(inode, facts, links)
         elif links:
             parent, name = min(links)
             text = f"name {name!r} of directory {parent} leads to no inode ({ino})"
             self._problem(ino, "V1", text)
-        elif exists and not orphan and ino != ROOT_INO:
+        elif inode and not orphan and ino != ROOT_INO:
             self._problem(ino, "V2", f"inode {ino} has no name and is not marked as an orphan")
         if orphan and links:
             self._problem(ino, "V2", f"inode {ino} is marked as an orphan but has a name")
-        elif orphan and not exists:
+        elif orphan and not inode:
             self._problem(ino, "V2", f"inode {ino} is marked as an orphan but does not exist")
-        elif orphan and facts[0][_INODE_NLINK]:
-            nlink = facts[0][_INODE_NLINK]
+        elif orphan and inode and inode[_INODE_NLINK]:
+            nlink = inode[_INODE_NLINK]
             self._problem(ino, "V2", f"orphan {ino} has nlink {nlink} but no names")
 
-    def _check_names(self, ino: int, facts: list[tuple[Any, ...]], links: set[Link]) -> None:
-        _, _, kind, nlink, recorded_parent = facts[0]
+    def _check_names(self, inode: _InodeFact, facts: list[_Fact], links: set[Link]) -> None:
+        ino, _, kind, nlink, recorded_parent = inode
         entries = dict.fromkeys(fact for fact in facts if fact[_TYPE] == ENTRY)
         for _, _, parent, name, entry_kind, parent_kind in entries:
             if entry_kind != kind:
@@ -353,7 +359,7 @@ class VolumeChecker:
             return
         if nlink != len(links):
             self._problem(ino, "V2", f"inode {ino} has nlink {nlink} but {len(links)} names")
-        backlinks = {fact[_LINK] for fact in facts if fact[_TYPE] == BACKLINK}
+        backlinks = {(fact[_PARENT], fact[_NAME]) for fact in facts if fact[_TYPE] == BACKLINK}
         primary = links - backlinks
         if not backlinks <= links:
             self._problem(ino, "V2", f"inode {ino} has a backlink to a name that is gone")
@@ -386,7 +392,7 @@ class VolumeChecker:
     def links(self) -> Iterator[tuple[int, list[Link]]]:
         """Yield each inode with its names, both in order."""
         for ino, facts in groupby(self._facts, itemgetter(0)):
-            yield ino, [fact[_LINK] for fact in facts if fact[_TYPE] == ENTRY]
+            yield ino, [(fact[_PARENT], fact[_NAME]) for fact in facts if fact[_TYPE] == ENTRY]
 
     def name(self, inodes: Container[int], names: InodeNames) -> Iterator[None]:
         """Add what the paths of these inodes need to `names`."""
@@ -395,7 +401,7 @@ class VolumeChecker:
             link = next((fact for fact in (first, *others) if fact[_TYPE] == ENTRY), None)
             is_regular_file = first[_TYPE] == INODE and first[_INODE_KIND] == REG
             if link and (ino in inodes or link[_ENTRY_KIND] == DIR or not is_regular_file):
-                names[ino] = link[_LINK]
+                names[ino] = (link[_PARENT], link[_NAME])
             yield
 
     def involved(self, inodes: set[int]) -> Iterator[None]:
@@ -412,9 +418,9 @@ class VolumeChecker:
             yield
 
 
-def _is_plain(inode: tuple[Any, ...], entry: tuple[Any, ...]) -> bool:
+def _is_plain(inode: _Fact, entry: _Fact) -> bool:
     """Whether two facts are a sound inode and its only name, which is the common case."""
     if entry[_TYPE] != ENTRY or entry[_ENTRY_PARENT_KIND] != DIR:
         return False
     nlink = 1
-    return inode[_TYPE:] == (INODE, entry[_ENTRY_KIND], nlink, entry[_ENTRY_PARENT])
+    return inode[_TYPE:] == (INODE, entry[_ENTRY_KIND], nlink, entry[_PARENT])

@@ -17,6 +17,7 @@ from collections.abc import Iterable
 from dfs.base.ids import ROOT_INO, Ino
 from dfs.volume import effects as fx
 from dfs.volume import items
+from dfs.volume.effects import OP
 from dfs.volume.grants.leases import LeaseTable
 from dfs.volume.view import View
 
@@ -50,12 +51,14 @@ def ancestry(view: View, ino: Ino) -> tuple[Ino, ...]:
 def displaced_directories(view: View, effects: Iterable[fx.Effect]) -> set[Ino]:
     """The directories whose name or permissions these effects may change. Raises `Missing`."""
     found = set()
-    for op, key, *operand in effects:
-        if key[8] == items.INODE and op == fx.PATCH:
+    for effect in effects:
+        key = effect[fx.KEY]
+        if key[8] == items.INODE and effect[OP] == fx.PATCH:
+            changes = effect[fx.CHANGES]
             # Within one directory, a rename changes nothing of the inode but its ctime.
-            changed = [field for field, how, value in operand[0] if (how, value) != (fx.ADD, 0)]
+            changed = [field for field, how, value in changes if (how, value) != (fx.ADD, 0)]
             renames = changed == [items.F_CTIME]
-            if not (renames or any(how == fx.SET for _, how, _ in operand[0])):
+            if not (renames or any(how == fx.SET for _, how, _ in changes)):
                 continue
         elif key[8] not in (items.INODE, items.XATTR):
             continue

@@ -11,17 +11,18 @@ repeats the parameters, even one of an older release.
 """
 
 import re
-from collections.abc import Mapping
-from typing import Any
+from typing import Final
 
 from dfs.base.hashing import digest
 from dfs.base.ids import SessionId
 from dfs.errors import Fenced, Forbidden, causes
-from dfs.volume.entries import OWNER_SEPARATOR
+from dfs.volume.entries import OWNER_SEPARATOR, JournalParams
 from dfs.volume.grants.host_fences import HostFence, fence_covers, host_fences
 
-PARAMETER = "evicted"  # ((client, (session ID, ...)), ...), oldest first
-EXCLUSIVE_CLIENT = "exclusive_client"  # the last writer if it was exclusive, and otherwise b""
+PARAMETER: Final = "evicted"  # ((client, (session ID, ...)), ...), oldest first
+EXCLUSIVE_CLIENT: Final = (
+    "exclusive_client"  # the last writer if it was exclusive, and otherwise b""
+)
 MAX_EVICTIONS = 4096  # clients that a volume remembers; only an operator makes it forget one
 # The end of a session name that no other process uses; see `dfs.client.session.naming`.
 PROCESS_SUFFIX = re.compile(r" \(process \d+, since ([^)]*)\)$")
@@ -30,8 +31,6 @@ _ANY_OWNER = bytes(_OWNER_SIZE)  # COMPAT(0.3): its nodes record no owner
 # The `details` of an error. Older clients would not know an error class of its own, and react
 # properly to these two: `Fenced` ends their session, and `Forbidden` fails their calls.
 _EVICTED = ("evicted",)
-
-Params = Mapping[str, Any]
 
 
 def client_of(session_name: str, owner: str | None = None) -> bytes:
@@ -58,30 +57,32 @@ def client_id(volume_name: str, client: bytes) -> str:
     return f"{volume_name}/{client.hex()}"
 
 
-def evicted_clients(params: Params) -> dict[bytes, tuple[SessionId, ...]]:
+def evicted_clients(params: JournalParams) -> dict[bytes, tuple[SessionId, ...]]:
     """The evicted clients, with the sessions that each had at the time."""
     return dict(params.get(PARAMETER, ()))
 
 
-def evicted_sessions(params: Params) -> frozenset[SessionId]:
+def evicted_sessions(params: JournalParams) -> frozenset[SessionId]:
     """The sessions of all evicted clients."""
     groups = [*evicted_clients(params).values()]
     groups += [fence.sids for fence in host_fences(params).values()]
     return frozenset(sid for sids in groups for sid in sids)
 
 
-def with_eviction(params: Params, client: bytes, sids: tuple[SessionId, ...]) -> dict[str, Any]:
+def with_eviction(
+    params: JournalParams, client: bytes, sids: tuple[SessionId, ...]
+) -> JournalParams:
     """The parameters after an eviction. In a full list, it replaces the oldest one."""
     others = [row for row in params.get(PARAMETER, ()) if row[0] != client]
     return {**params, PARAMETER: (*others, (client, sids))[-MAX_EVICTIONS:]}
 
 
-def with_writer(params: Params, session_name: str, *, exclusive: bool) -> dict[str, Any]:
+def with_writer(params: JournalParams, session_name: str, *, exclusive: bool) -> JournalParams:
     """The parameters after a session was opened for writing."""
     return {**params, EXCLUSIVE_CLIENT: client_of(session_name) if exclusive else b""}
 
 
-def refusal_of_open(params: Params, label: str, since: int = 0) -> Forbidden | None:
+def refusal_of_open(params: JournalParams, label: str, since: int = 0) -> Forbidden | None:
     """The error for a new session with this name and owner, if its client is evicted.
 
     `since` is the journal entry at which the client was first admitted, or 0 for a new client.
@@ -104,7 +105,7 @@ def refusal_of_open(params: Params, label: str, since: int = 0) -> Forbidden | N
     return None
 
 
-def refusal_of_displaced(params: Params, session_name: str) -> Forbidden | None:
+def refusal_of_displaced(params: JournalParams, session_name: str) -> Forbidden | None:
     """The error for an exclusive client that returns after another client has written."""
     client = client_of(session_name)
     if params.get(EXCLUSIVE_CLIENT, client) == client:  # COMPAT(0.4): its leaders record nothing
@@ -116,7 +117,7 @@ def refusal_of_displaced(params: Params, session_name: str) -> Forbidden | None:
     )
 
 
-def refusal_of_session(params: Params, sid: SessionId) -> Fenced | None:
+def refusal_of_session(params: JournalParams, sid: SessionId) -> Fenced | None:
     """The error for a request of this session, if its client is evicted."""
     for client, sids in evicted_clients(params).items():
         if sid in sids:
@@ -138,7 +139,7 @@ def eviction_behind(error: BaseException) -> Fenced | Forbidden | None:
     return next((refusal for refusal in refusals if refusal.details == _EVICTED), None)
 
 
-def _message(params: Params, client: bytes) -> str:
+def _message(params: JournalParams, client: bytes) -> str:
     return (
         f"an operator has evicted this client ({client_id(params.get('name', ''), client)}), and"
         " changes that were not synced are lost: ask the operator, then mount or open the volume"
@@ -146,7 +147,7 @@ def _message(params: Params, client: bytes) -> str:
     )
 
 
-def _lost_to_fence(params: Params, fence: HostFence) -> str:
+def _lost_to_fence(params: JournalParams, fence: HostFence) -> str:
     return (
         f"host {fence.host} was fenced off volume {params.get('name', '')}, because it was lost or"
         " out of service, and changes that were not synced are lost: stop the programs, and mount"
@@ -154,7 +155,7 @@ def _lost_to_fence(params: Params, fence: HostFence) -> str:
     )
 
 
-def _refused_by_fence(params: Params, fence: HostFence) -> str:
+def _refused_by_fence(params: JournalParams, fence: HostFence) -> str:
     return (
         f"host {fence.host} is fenced off volume {params.get('name', '')}: wait until the node has"
         " been ready for a minute without the out-of-service taint, or run `dfs client unfence"

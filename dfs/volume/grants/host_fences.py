@@ -8,13 +8,13 @@ returning client says at which journal entry it was first admitted, so no clock 
 The list is a parameter of the volume, like that of `dfs.volume.grants.evictions`.
 """
 
-from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import Final, NamedTuple
 
 from dfs.base.hashing import digest
 from dfs.base.ids import SessionId
+from dfs.volume.entries import JournalParams
 
-PARAMETER = "fenced_hosts"  # (HostFence, ...), oldest first
+PARAMETER: Final = "fenced_hosts"  # (HostFence, ...), oldest first
 MAX_FENCES = 1024  # hosts that a volume remembers; a further one replaces the oldest
 MAX_HOST = 64  # characters of a machine's name in a session name
 
@@ -40,13 +40,13 @@ def fence_covers(fenced_host: str, host: str | None) -> bool:
     return host in (fenced_host, fenced_host[:MAX_HOST])  # COMPAT(0.4): it cuts a long name off
 
 
-def host_fences(params: Mapping[str, Any]) -> dict[str, HostFence]:
+def host_fences(params: JournalParams) -> dict[str, HostFence]:
     """The fences by host, including the lifted ones."""
     fences = (HostFence(*row) for row in params.get(PARAMETER, ()))
     return {fence.host: fence for fence in fences}
 
 
-def with_host_fence(params: Mapping[str, Any], fence: HostFence) -> dict[str, Any]:
+def with_host_fence(params: JournalParams, fence: HostFence) -> JournalParams:
     """The parameters after a fence is set or lifted."""
-    others = [tuple(each) for each in host_fences(params).values() if each.host != fence.host]
-    return {**params, PARAMETER: (*others, tuple(fence))[-MAX_FENCES:]}
+    others = [(*each,) for each in host_fences(params).values() if each.host != fence.host]
+    return {**params, PARAMETER: (*others, (*fence,))[-MAX_FENCES:]}

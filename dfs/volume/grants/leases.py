@@ -11,13 +11,14 @@ the table's epoch. Older releases read the entry of a subtree lease as one that 
 
 from collections.abc import Iterable
 from enum import IntEnum
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from dfs.base.ids import ROOT_INO, Ino, SessionId
 from dfs.volume import entries
+from dfs.volume.entries import JournalParams
 
 MAX_LEASES = 16  # of one session
-PARAMETER = "leases"  # holds the subtree leases in the control state of a checkpoint
+PARAMETER: Final = "leases"  # holds the subtree leases in the control state of a checkpoint
 _SHARED = 2  # marks a shared lease there, in the place of `Lease.write`
 
 
@@ -169,7 +170,7 @@ class LeaseTable:
 
     # ----------------------------------------------------------------------------- checkpoints
 
-    def save(self, seq: int, params: dict[str, Any]) -> dict[str, Any]:
+    def save(self, seq: int, params: JournalParams) -> JournalParams:
         """Add the subtree leases to the volume's parameters, for the checkpoint entry `seq`.
 
         An older leader copies the parameter into its own checkpoints. The `seq` in it marks those
@@ -184,7 +185,7 @@ class LeaseTable:
         )
         return {**params, PARAMETER: (seq, self.supported, saved)}
 
-    def restore(self, seq: int, params: dict[str, Any], epoch: int, holder: SessionId) -> None:
+    def restore(self, seq: int, params: JournalParams, epoch: int, holder: SessionId) -> None:
         """Replace the table by the one in the control state of the checkpoint entry `seq`."""
         self.epoch = epoch
         self.lease_whole_volume(seq, holder)

@@ -8,7 +8,6 @@ and, in increasing order, its tickets. The result is `DONE`, a Linux errno, `QUE
 import errno
 from collections.abc import Sequence
 from itertools import pairwise
-from typing import Any
 
 from dfs.base.ids import SessionId
 from dfs.errors import InvalidArgument
@@ -57,7 +56,7 @@ def parts(sid: SessionId, request: LockRequestTuple) -> tuple[LockTarget, RangeL
     return LockTarget(ino, flock), RangeLock(start, end, kind, (sid, owner))
 
 
-def check(requests: Sequence[Any], *, whole: bool) -> None:
+def check(requests: Sequence[LockRequestTuple], *, whole: bool) -> None:
     """Raise `InvalidArgument` for malformed requests; `whole` means a session's complete list."""
     if not whole and len(requests) > MAX_REQUESTS:
         raise InvalidArgument(

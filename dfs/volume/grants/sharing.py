@@ -14,6 +14,7 @@ from typing import NamedTuple
 from dfs.base.ids import Ino
 from dfs.volume import effects as fx
 from dfs.volume import items
+from dfs.volume.effects import OP
 from dfs.volume.grants.coverage import inodes_in
 from dfs.volume.grants.leases import LeaseTable
 from dfs.volume.localtxn import LocalTxn
@@ -127,13 +128,13 @@ class DirectorySums:
         kept: list[fx.Effect] = []
         due: dict[bytes, dict[int, fx.Charge]] = {}
         for effect in effects:
-            if effect[fx.OP] == fx.CHARGE and effect[fx.KEY] != items.USAGE_KEY:
+            if effect[OP] == fx.CHARGE and effect[fx.KEY] != items.USAGE_KEY:
                 for charge in effect[fx.CHARGES]:
                     number = charge[fx.CHARGE_NUMBER]
                     if number > counted:
                         due.setdefault(effect[fx.KEY], {})[number] = charge
                 continue
-            if effect[fx.OP] == fx.PATCH:
+            if effect[OP] == fx.PATCH:
                 self._note(effect)
             kept.append(effect)
         for key, charges in due.items():
@@ -141,11 +142,12 @@ class DirectorySums:
             _, _, last_time = charges[max(charges)]
             time = time_after(previous, last_time)
             entries = sum(added for _, added, _ in charges.values())
-            kept.append((fx.PATCH, key, directory_changes(entries, time)))
-            self._note(kept[-1])
+            patch: fx.PatchEffect = (fx.PATCH, key, directory_changes(entries, time))
+            kept.append(patch)
+            self._note(patch)
         return tuple(kept)
 
-    def _note(self, patch: fx.Effect) -> None:
+    def _note(self, patch: fx.PatchEffect) -> None:
         """Remember the ctime that a patch gives to a shared directory."""
         ino = int.from_bytes(patch[fx.KEY][:8])
         shared = self._table.shared
@@ -153,5 +155,7 @@ class DirectorySums:
             if ino not in self._times:
                 self._times = {known: at for known, at in self._times.items() if known in shared}
             self._times.update(
-                (ino, at) for field, _, at in patch[fx.CHANGES] if field == items.F_CTIME
+                (ino, at)
+                for field, _, at in patch[fx.CHANGES]
+                if field == items.F_CTIME and type(at) is int
             )
