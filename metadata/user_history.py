@@ -12,20 +12,25 @@ import logging
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import trio
 
 from dfs.base.hashing import digest
 from dfs.base.ids import SYSTEM_VOLUME
 from dfs.client import states
-from dfs.env import Deferred, Env, Handler, Reply, RequestContext
+from dfs.env import Answer, Env, Handler, RequestContext
 from dfs.errors import Busy, DfsError, InvalidArgument, NotFound
 from dfs.metadata.leader.routing import VolumeDispatcher
+from dfs.rpc import calls
 from dfs.rpc.blobs import BlobClient
-from dfs.system.scheduling.future import ResultWaiter
 from dfs.volume import entries
 from dfs.volume.view import Missing, NodeCache, Txn, View
+from dfs.wire.methods import session_rpc, volume_rpc, watch_rpc
+from dfs.wire.methods.session_rpc import CommitRequest, OpenRequest, WithdrawRequest
+from dfs.wire.methods.volume_rpc import PinRequest, VolumeHistoryReply
+from dfs.wire.methods.watch_rpc import WatchRequest
+from dfs.wire.volume_fields import ReplicaRequest
 
 log = logging.getLogger(__name__)
 
@@ -41,22 +46,28 @@ class UserHistoryService:
 
     def __init__(self, env: Env, volumes: VolumeDispatcher, blobs: BlobClient) -> None:
         self._env = env
-        self._volumes = volumes.handlers()
+        self._volumes = volumes
         self._blobs = blobs
         self._running = trio.Semaphore(MAX_RUNNING)
 
     def handlers(self) -> dict[str, Handler]:
         """The handlers by RPC name."""
-        return {"vol.history": self._history, "vol.pin": self._pin}
+        return dict(
+            [calls.serve(volume_rpc.HISTORY, self._history), calls.serve(volume_rpc.PIN, self._pin)]
+        )
 
     async def _history(
-        self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
-    ) -> Reply:
-        found = await self._transact(ctx, "ro", partial(_lasting, volume=args[0]))
-        return (tuple(map(tuple, found)),), b""
+        self, ctx: RequestContext, request: ReplicaRequest, _data: memoryview
+    ) -> Answer[VolumeHistoryReply]:
+        found = await self._transact(ctx, "ro", partial(_lasting, volume=request.volume))
+        return VolumeHistoryReply(tuple(found)), b""
 
-    async def _pin(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
-        volume, token, root, by = args
+    async def _pin(
+        self, ctx: RequestContext, request: PinRequest, _data: memoryview
+    ) -> Answer[tuple[()]]:
+        volume = request.volume
+        root = request.root
+        token = request.token
         user = "" if ctx.grants is None else ctx.grants.user
         owner = digest(user.encode())[:8].hex()
         now = self._env.clock.time_ns()
@@ -80,7 +91,7 @@ class UserHistoryService:
                     " other readers of its history"
                 )
             name = states.pin_name(states.READING, now + PIN_LIFETIME * 10**9, owner + token.hex())
-            pinned = kept._replace(name=name, made_by=(f"user {user}: {by}",))
+            pinned = kept._replace(name=name, made_by=(f"user {user}: {request.by}",))
             states.put_snapshot(txn, volume, pinned)
 
         await self._transact(ctx, "rw", op)
@@ -98,24 +109,28 @@ class UserHistoryService:
                 closing = replace(ctx, deadline=self._env.clock.monotonic() + TIMEOUT)
                 with trio.move_on_after(TIMEOUT, shield=True):
                     try:
-                        await self._ask(closing, "vol.withdraw", nonce)
+                        withdrawal = WithdrawRequest(SYSTEM_VOLUME, nonce)
+                        await self._volumes.ask(closing, session_rpc.WITHDRAW, withdrawal)
                     except DfsError as e:
                         log.debug("a session on the system volume may stay open: %s", e)
 
     async def _run_in_session(
         self, ctx: RequestContext, mode: str, nonce: bytes, op: Callable[[Txn], T]
     ) -> T:
-        opened = await self._ask(ctx, "vol.open", mode, nonce, "history for a user")
-        sid, seq, base, root, received, _, params = opened
-        view = View(NodeCache(), root, base, params["salt"])
+        opening = OpenRequest(SYSTEM_VOLUME, mode, nonce, name="history for a user")
+        opened = await self._volumes.ask(ctx, session_rpc.OPEN, opening)
+        received = opened.entries
+        view = View(NodeCache(), opened.root, opened.covered, opened.params["salt"])
         while True:
             for number, entry in received:
                 await self._fetching(view, partial(view.apply_entry, number, entry))
-            if view.seq >= seq:
+            if view.seq >= opened.seq:
                 break
-            _, received, reset, *_ = await self._ask(ctx, "vol.watch", sid, view.seq, 0.0)
-            if reset is not None:
-                view.reset(reset[1], reset[0])
+            watch = WatchRequest(SYSTEM_VOLUME, opened.sid, have=view.seq, wait=0.0)
+            news = await self._volumes.ask(ctx, watch_rpc.WATCH, watch)
+            received = news.entries
+            if news.reset is not None:
+                view.reset(news.reset.root, news.reset.covered)
 
         def attempt() -> tuple[T, Txn]:
             txn = view.begin()
@@ -124,8 +139,11 @@ class UserHistoryService:
         result, txn = await self._fetching(view, attempt)
         if txn.effects:
             sent = ((tuple(txn.keys), tuple(txn.groups), tuple(txn.effects)),)
-            reply = await self._ask(ctx, "vol.commit", sid, 1, txn.base, view.seq, sent, 0, 0)
-            if reply[2] != (True,):
+            commit = CommitRequest(
+                SYSTEM_VOLUME, opened.sid, no=1, base=txn.base, have=view.seq, txns=sent, oldest=0
+            )
+            reply = await self._volumes.ask(ctx, session_rpc.COMMIT, commit)
+            if reply.verdicts != (True,):
                 raise Busy("the list of restore points has just changed: try again")
         return result
 
@@ -135,14 +153,6 @@ class UserHistoryService:
                 return step()
             except Missing as e:
                 view.nodes.add(await self._blobs.get_many(e.hashes, timeout=TIMEOUT))
-
-    async def _ask(self, ctx: RequestContext, method: str, *args: Any) -> Any:
-        reply = self._volumes[method](ctx, (SYSTEM_VOLUME, *args), memoryview(b""))
-        if isinstance(reply, Deferred):
-            waiter = ResultWaiter()
-            reply.bind(waiter.set)
-            return (await waiter.wait())[0]
-        return (reply if isinstance(reply, tuple) else await reply)[0]
 
 
 def _lasting(txn: Txn, volume: bytes) -> list[states.State]:

@@ -15,6 +15,8 @@ Entries = tuple[tuple[int, bytes], ...]  # (seq, encoded entry)
 
 
 class VolumeRequest(NamedTuple):
+    """A request to the leader that needs no session."""
+
     volume: Id
     hops: Count | None = None
 
@@ -26,17 +28,23 @@ class ReplicaRequest(NamedTuple):
 
 
 class SessionRequest(NamedTuple):
+    """A request that names only its session."""
+
     volume: Id
     sid: Count
     hops: Count | None = None
 
 
 class SeqReply(NamedTuple):
+    """A reply with the last journal entry."""
+
     seq: int
     leader: int
 
 
 class LeaderReply(NamedTuple):
+    """A reply that names only the leader."""
+
     leader: int
 
 

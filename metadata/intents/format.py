@@ -19,8 +19,9 @@ them needs. Everything that the newest intact frame needs was therefore durable,
 it is unreadable. When the log becomes idle, an empty frame extends this proof to the last one.
 """
 
+from collections.abc import Sequence
 from struct import Struct
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from dfs.base.buffers import PAGE
 from dfs.base.codec import pack, unpack
@@ -34,6 +35,8 @@ _MADE = Struct("<8sHQ16s")
 _SEAL = Struct("<16sI")
 _PLACE = Struct("<IQQQ")
 _CRC = Struct("<I")
+
+FramedIntent = tuple[bytes, int, int, int, int, bytes]  # the volume, and the fields of an `Intent`
 
 
 class Frame(NamedTuple):
@@ -62,7 +65,7 @@ def read_made(data: bytes) -> tuple[int, bytes]:
 
 
 def encode(
-    salt: bytes, intents: Any, at: int, previous: int, oldest: int, size: int
+    salt: bytes, intents: Sequence[FramedIntent], at: int, previous: int, oldest: int, size: int
 ) -> tuple[int, bytes]:
     """(position, bytes) of a frame: at `at`, or where the next round of `size` bytes begins."""
     body = pack(intents)
@@ -87,9 +90,9 @@ def needed(data: bytes, salt: bytes) -> list[Frame]:
     return chain[::-1]
 
 
-def intents_of(frame: Frame) -> tuple[tuple[Any, ...], ...]:
+def intents_of(frame: Frame) -> tuple[FramedIntent, ...]:
     """What an intact frame holds."""
-    found: tuple[tuple[Any, ...], ...] = unpack(frame.body)
+    found: tuple[FramedIntent, ...] = unpack(frame.body)
     return found
 
 

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable
 import trio
 
 from dfs.base.buffers import PAGE, allocate_aligned
-from dfs.env import Deferred, Disk, DiskFile, Reply
+from dfs.env import Answer, Deferred, Disk, DiskFile
 from dfs.errors import Busy, Corrupt, DiskFull, NotFound, StoreFailed
 from dfs.metadata.intents import format as frames
 from dfs.metadata.leader.commit.replay import Intent
@@ -32,7 +32,7 @@ RETRY_FULL = 0.5  # seconds between attempts to write to a full disk that copies
 _STEP = 1 << 20  # bytes of zeros at a time
 _USUAL = 128 << 10  # bytes of frames for which memory is kept
 _NOWHERE = 1 << 63  # the position of an intent that is in no frame yet
-_DONE: Reply = ((), b"")
+_DONE: Answer[tuple[()]] = ((), b"")
 
 
 class StoredIntent:
@@ -67,7 +67,7 @@ class IntentRing:
         self._pages = _zeros(_USUAL)
         self._frame = self._pages[:0]  # under way
         self._fresh: list[StoredIntent] = []
-        self._waiting: list[Deferred] = []
+        self._waiting: list[Deferred[tuple[()]]] = []
         self._holder = b"", 0  # the volume and epoch of the newest intent
         self._idle = False  # the task waits for work
         self._work = trio.Event()
@@ -124,8 +124,9 @@ class IntentRing:
             raise Corrupt(f"has {len(data)} of its {self._size} bytes")
         chain = frames.needed(data, self._salt)
         for frame in chain:
-            for volume, *intent in frames.intents_of(frame):
-                self._keep(StoredIntent(volume, Intent(*intent), frame.at))
+            for volume, epoch, generation, after, upto, effects in frames.intents_of(frame):
+                intent = Intent(epoch, generation, after, upto, effects)
+                self._keep(StoredIntent(volume, intent, frame.at))
         newest = chain[-1]
         self._last, self._next, self._spent = newest.at, newest.end, not self.intents
         # The next frame will say that this one is durable: see `dfs.disk.resync`.
@@ -134,7 +135,7 @@ class IntentRing:
 
     # ---------------------------------------------------------------------------------- intents
 
-    def append(self, volume: bytes, intent: Intent) -> Reply | Deferred:
+    def append(self, volume: bytes, intent: Intent) -> Answer[tuple[()]] | Deferred[tuple[()]]:
         """Store an intent, and reply when it is durable. Raises `Busy` or `StoreFailed`."""
         if self._failure is not None:
             raise StoreFailed(str(self._failure))
@@ -157,7 +158,7 @@ class IntentRing:
             except StoreFailed as e:
                 self._failure = e
             self._wake()
-        later = Deferred()
+        later: Deferred[tuple[()]] = Deferred()
         self._waiting.append(later)
         return later
 
@@ -264,7 +265,7 @@ class IntentRing:
             await trio.sleep(RETRY_FULL)
 
 
-def _answer(waiting: Iterable[Deferred]) -> None:
+def _answer(waiting: Iterable[Deferred[tuple[()]]]) -> None:
     for later in waiting:
         later.answer(_DONE)
 

@@ -13,13 +13,13 @@ The handlers that store an intent and seal a generation never await, so they can
 
 import logging
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import trio
 
 from dfs.base.codec import unpack
 from dfs.cluster.map import METADATA, ClusterMap
-from dfs.env import Deferred, Env, Handler, Reply, RequestContext
+from dfs.env import Answer, Env, Handler, HandlerResult, RequestContext
 from dfs.errors import Busy, DfsError, DiskFull, NotHome, StoreFailed, UnknownMethod
 from dfs.metadata.intents import format as frames
 from dfs.metadata.intents.ring import IntentRing
@@ -27,6 +27,15 @@ from dfs.metadata.journal.host import JournalHost
 from dfs.metadata.leader.clients.session_owners import RestrictedUser, user_of
 from dfs.metadata.leader.commit.replay import Intent
 from dfs.metadata.leader.routing import VolumeDispatcher
+from dfs.rpc import calls
+from dfs.wire.methods import intent_rpc
+from dfs.wire.methods.intent_rpc import (
+    IntentLogRequest,
+    IntentOpenRequest,
+    IntentSealReply,
+    IntentSealRequest,
+    PermitReply,
+)
 
 log = logging.getLogger(__name__)
 
@@ -83,7 +92,13 @@ class Witness:
 
     def handlers(self) -> dict[str, Handler]:
         """The methods `intent.*`."""
-        return {"intent.open": self._open, "intent.log": self._log, "intent.seal": self._seal}
+        return dict(
+            [
+                calls.serve(intent_rpc.OPEN, self._open),
+                calls.serve(intent_rpc.LOG, self._log),
+                calls.serve(intent_rpc.SEAL, self._seal),
+            ]
+        )
 
     def statistics(self) -> dict[str, int]:
         """Intents taken since the start, and bytes of those that are held."""
@@ -105,19 +120,23 @@ class Witness:
 
     # -------------------------------------------------------------------------------- handlers
 
-    async def _open(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
-        """Obtain a permit for a holder, and return (generation, members, GC cycle).
+    async def _open(
+        self, ctx: RequestContext, request: IntentOpenRequest, _data: memoryview
+    ) -> Answer[PermitReply]:
+        """Obtain a permit for a holder.
 
         A seal can overtake the leader's reply. The permit must then be refused, because the replay
         would miss the intents that are stored under it. `_Asking` records such a seal.
         """
-        volume, epoch = args
+        volume = request.volume
+        epoch = request.epoch
         user = user_of(ctx, volume)
         await self._have_ring()
         asking = _Asking(volume)
         self._asking.append(asking)
         try:
-            generation, members, collector_round = await self._volumes.permit(volume, epoch, user)
+            reply = await self._volumes.permit(volume, epoch, user)
+            members = reply.members
             if self._number not in members:
                 raise NotHome(
                     f"node {self._number} is not a replica of volume {volume.hex()}", *members
@@ -125,15 +144,15 @@ class Witness:
             await self._check_versions(volume, members)
         finally:
             self._asking.remove(asking)
-        if generation <= asking.sealed:
+        if reply.generation <= asking.sealed:
             raise Busy(f"the intents of volume {volume.hex()} are being replayed")
         ended = self._journals.deleted
         self._permits = {v: permit for v, permit in self._permits.items() if v not in ended}
         permits = self._permits.setdefault(volume, {})
-        permits[generation] = _Permit(epoch, user)
+        permits[reply.generation] = _Permit(epoch, user)
         if len(permits) > MAX_PERMITS:
             del permits[min(permits)]
-        return (generation, members, collector_round), b""
+        return reply, b""
 
     async def _have_ring(self) -> None:
         disk = self._env.disk
@@ -159,8 +178,9 @@ class Witness:
                 address = current.address(METADATA, member)
                 try:
                     # Sealing generation 0 revokes nothing. It only shows that the method exists.
-                    await self._env.rpc.call(
-                        address, "intent.seal", (volume, 0), timeout=REPLY_TIMEOUT
+                    probe = IntentSealRequest(volume, generation=0)
+                    await calls.call(
+                        self._env.rpc, address, intent_rpc.SEAL, probe, timeout=REPLY_TIMEOUT
                     )
                 except UnknownMethod:
                     raise Busy(
@@ -169,13 +189,15 @@ class Witness:
                 self._replaying.add(member)
 
     def _log(
-        self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
-    ) -> Reply | Deferred:
+        self, ctx: RequestContext, request: IntentLogRequest, _data: memoryview
+    ) -> HandlerResult[tuple[()]]:
         """Store the intent with the holder's operations in (`after`, `upto`].
 
         The journal has the operations up to `journaled`, so their intents are discarded.
         """
-        volume, node, generation, after, upto, journaled, effects = args
+        volume = request.volume
+        node = request.node
+        generation = request.generation
         permits = self._permits.get(volume)
         ring = self._ring
         permit = permits and permits.get(generation)
@@ -183,7 +205,7 @@ class Witness:
             raise Busy(f"generation {generation} of volume {volume.hex()} is not open at {node}")
         self._journals.check()
         if ctx.grants is not None:
-            self._volumes.check_user(volume, (((), (), unpack(effects)),))
+            self._volumes.check_user(volume, (((), (), unpack(request.effects)),))
             if user_of(ctx, volume) != permit.user:
                 raise Busy(
                     f"generation {generation} of volume {volume.hex()} is not open for this user"
@@ -192,14 +214,18 @@ class Witness:
         held = ring.intents.get((volume, epoch))
         if held is None:
             self._intent_stored.set()
-        elif held[0].intent.upto <= journaled:
-            ring.forget(volume, epoch, lambda old: old.upto <= journaled)
+        elif held[0].intent.upto <= request.journaled:
+            ring.forget(volume, epoch, lambda old: old.upto <= request.journaled)
         self._taken += 1
-        return ring.append(volume, Intent(epoch, generation, after, upto, effects))
+        intent = Intent(epoch, generation, request.after, request.upto, request.effects)
+        return ring.append(volume, intent)
 
-    def _seal(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def _seal(
+        self, _ctx: RequestContext, request: IntentSealRequest, _data: memoryview
+    ) -> Answer[IntentSealReply]:
         """Revoke the permits up to a generation, and return the intents up to it."""
-        volume, generation = args
+        volume = request.volume
+        generation = request.generation
         permits = self._permits.pop(volume, {})
         if later := {number: permit for number, permit in permits.items() if number > generation}:
             self._permits[volume] = later
@@ -208,7 +234,7 @@ class Witness:
                 asking.sealed = max(asking.sealed, generation)
         held = self._ring.held(volume) if self._ring else ()
         found = tuple(intent for intent in held if intent.generation <= generation)
-        return (self._number, found), b""
+        return IntentSealReply(node=self._number, intents=found), b""
 
     # ---------------------------------------------------------------------------- leftover intents
 

@@ -10,7 +10,7 @@ host fences, surveys and watches are encoded as CLOSE entries that close no sess
 releases can read them.
 """
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from dfs.base.ids import SessionId
 from dfs.errors import Busy, Fenced, InvalidArgument, Outdated
@@ -55,7 +55,7 @@ class ControlPlan(NamedTuple):
 
     answer: Answer
     kind: int = 0
-    body: tuple[Any, ...] | None = None  # None: no entry
+    body: tuple[object, ...] | None = None  # None: no entry
 
 
 def plan(core: CoreView, request: Request) -> ControlPlan | None:
@@ -81,7 +81,7 @@ def plan(core: CoreView, request: Request) -> ControlPlan | None:
         body = lease_entry(request, core)
         if body is not None:
             # The answer is the new epoch of the lease table.
-            return ControlPlan(body[0], entries.DELEGATION, body)
+            return ControlPlan(core.leases.epoch + 1, entries.DELEGATION, body)
         # Epoch 0 refuses a subtree lease. That says nothing about the current state, so it needs
         # no confirmation.
         return ControlPlan(0) if isinstance(request, GrantSubtree) else None
@@ -168,7 +168,7 @@ def _held_by_others(core: CoreView, request: Open, sid: SessionId | None) -> boo
     return holder not in (0, sid) and not replaces(request, holder, core.sessions)
 
 
-def _succession(core: CoreView, request: Succeed) -> tuple[Answer, int, tuple[Any, ...]] | None:
+def _succession(core: CoreView, request: Succeed) -> tuple[Answer, int, tuple[object, ...]] | None:
     """The fields of the plan that replaces a dead session, or None if no entry is needed."""
     old = core.nonces.get(request.nonce)
     if old is None or core.deletion is not None:  # a deletion closes all sessions

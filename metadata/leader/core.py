@@ -69,7 +69,8 @@ from dfs.metadata.leader.leases.write_lease import lease_rejection
 from dfs.metadata.leader.sessions import DELETED, EXCLUSIVE, ControlState, SessionRecord
 from dfs.volume import entries
 from dfs.volume.conflict_window import ConflictWindow
-from dfs.volume.effects import settle
+from dfs.volume.effects import DataPart, settle
+from dfs.volume.entries import JournalParams
 from dfs.volume.grants import evictions, host_fences, leases
 from dfs.volume.grants.leases import LeaseTable
 from dfs.volume.grants.sharing import DirectorySums
@@ -97,7 +98,7 @@ class LeaderCore:
         self.complete = seq == 0
         self.covered = 0
         self.root = b""  # the hash of the tree that contains the entries up to `covered`
-        self.params: dict[str, Any] = {}
+        self.params: JournalParams = {}
         self.gc_cycle = 0  # as of the last MARK
         self.marked = 0  # seq of that MARK, if this core has seen it
         self.last_data = 0  # seq of the last DATA entry, likewise
@@ -147,11 +148,11 @@ class LeaderCore:
         return []
 
     def _answers_of(self, flight: InFlightBatch) -> Answers:
+        if flight.parts is None:
+            return flight.answers
         seq = self.seq
-        return [
-            (request, (seq, answer) if type(request) is Commit else answer)
-            for request, answer in flight.answers
-        ]
+        commits = zip(flight.answers, flight.parts, strict=False)  # `take_pending` leaves none.
+        return [(request, (seq, results)) for (request, _), (_, _, results, _) in commits]
 
     def _decode_and_apply(self, seq: int, entry: bytes) -> None:
         try:
@@ -213,7 +214,7 @@ class LeaderCore:
             self._set_gc_cycle(body[0].get("round", 0), body[0])
             self.root = body[0].get("root", b"")
 
-    def _apply_data(self, parts: tuple[tuple[Any, ...], ...]) -> None:
+    def _apply_data(self, parts: tuple[DataPart, ...]) -> None:
         seq = self.seq
         sessions = self.sessions
         record = self._window.record
@@ -230,11 +231,12 @@ class LeaderCore:
                     writers[sid] = session.name
             record(seq, effects)
 
-    def _apply_checkpoint(self, covered: int, root: bytes, control: Any) -> None:
+    def _apply_checkpoint(self, covered: int, root: bytes, control: object) -> None:
         if not self.complete:
             state = ControlState.decode(control)
             self.leases.restore(self.seq, state.params, state.epoch, state.holder)
-            params = {k: v for k, v in state.params.items() if k != leases.PARAMETER}
+            params = state.params.copy()
+            params.pop(leases.PARAMETER, None)
             self._set_gc_cycle(params.get("round", 0), params)
             self.evicted = evictions.evicted_sessions(params)
             for session in state.sessions:
@@ -258,7 +260,7 @@ class LeaderCore:
             self._set_gc_cycle(max(number, self.gc_cycle))
             self.marked = seq
 
-    def _set_gc_cycle(self, number: int, params: dict[str, Any] | None = None) -> None:
+    def _set_gc_cycle(self, number: int, params: JournalParams | None = None) -> None:
         """Record the GC cycle, also in the parameters, which every checkpoint repeats."""
         self.gc_cycle = number
         known = params or self.params
@@ -433,7 +435,7 @@ class LeaderCore:
     # --------------------------------------------------------------------------- data requests
 
     def _form_data(self, now: int, formed: FormedBatch) -> None:
-        parts: list[tuple[Any, ...]] = []
+        parts: list[DataPart] = []
         answers: Answers = []
         deferred: deque[Commit] = deque()
         batched_sids: set[SessionId] = set()  # An entry has at most one request of each session.
@@ -473,7 +475,7 @@ class LeaderCore:
                     effects = settle(effects, session.no)
                 batch.record(1, effects)
                 parts.append((request.sid, request.no, results, effects))
-                answers.append((request, results))
+                answers.append((request, None))
                 batched_sids.add(request.sid)
                 size += request.size
             elif True in results:  # A valid read is a statement about the current state.
@@ -595,12 +597,14 @@ class LeaderCore:
         others = (s for s in self.sessions.values() if s.nonce not in request.before)
         return conflicting(request.mode, others)
 
-    def control_state(self, tree_bytes: int, timeline: int = 0) -> tuple[Any, ...]:
+    def control_state(self, tree_bytes: int, timeline: int = 0) -> tuple[object, ...]:
         """Encode the current control state for a checkpoint entry.
 
         `timeline` is the seq of that entry if it is a rollback.
         """
-        params = {**self.params, entries.TIMELINE: timeline} if timeline else self.params
+        params = self.params
+        if timeline:
+            params = {**params, entries.TIMELINE: timeline}
         params = self.leases.save(self.seq + 1, params)
         state = ControlState(params, self.sessions.values(), self.epoch, self.holder, tree_bytes)
         return state.encode()

@@ -1,12 +1,13 @@
 """The part of `LeaderCore` that `control.py` and `commit/generations.py` read."""
 
 from collections.abc import Iterable
-from typing import Any, Protocol
+from typing import Protocol
 
 from dfs.base.ids import SessionId
 from dfs.metadata.leader.commit.requests import Mark, Open
 from dfs.metadata.leader.leases.grant_paths import GrantPaths
 from dfs.metadata.leader.sessions import SessionRecord
+from dfs.volume.entries import JournalParams
 from dfs.volume.grants.leases import LeaseTable
 
 
@@ -19,7 +20,7 @@ class CoreView(Protocol):
     gc_cycle: int
     leases: LeaseTable
     grants: GrantPaths
-    params: dict[str, Any]
+    params: JournalParams
     sessions: dict[SessionId, SessionRecord]
     nonces: dict[bytes, SessionId]
     deletion: SessionRecord | None
@@ -30,4 +31,4 @@ class CoreView(Protocol):
     def is_current_root(self, root: bytes) -> bool: ...  # noqa: D102 - see the implementation
     def needs_mark(self, request: Mark) -> bool: ...  # noqa: D102 - see the implementation
     def conflicting_sessions(self, request: Open) -> tuple[SessionRecord, ...]: ...  # noqa: D102 - see the implementation
-    def control_state(self, tree_bytes: int, timeline: int = 0) -> tuple[Any, ...]: ...  # noqa: D102 - see the implementation
+    def control_state(self, tree_bytes: int, timeline: int = 0) -> tuple[object, ...]: ...  # noqa: D102 - see the implementation

@@ -10,35 +10,14 @@ When the volume has neither sessions nor a name, its replicas remove the journal
 """
 
 from collections.abc import Iterable
-from typing import Any
 
 from dfs.base.ids import SessionId
 from dfs.errors import Fenced, InUse, VolumeDeleted
+from dfs.metadata.leader.routed_methods import SESSION_ARGUMENTS, WITHOUT_RESULT
 from dfs.metadata.leader.sessions import DELETED, SessionRecord
+from dfs.volume.entries import JournalParams
 from dfs.volume.grants.evictions import refusal_of_session
-
-# For a deleted volume, `_OF_SESSIONS` fail with `Fenced` and `_DONE` succeed.
-_OF_SESSIONS = frozenset(
-    [
-        "vol.commit",
-        "vol.watch",
-        "vol.follow",
-        "vol.tail",
-        "vol.look",
-        "vol.claim",
-        "vol.omit",
-        "vol.parts",
-        "vol.held",
-        "vol.delegate",
-        "vol.return",
-        "vol.lease",
-        "vol.lock",
-        "vol.granted",
-        "vol.reclaim",
-        "vol.rollback",
-    ]
-)
-_DONE = frozenset(("vol.delete", "vol.close", "vol.withdraw", "vol.flushed", "vol.surveyed"))
+from dfs.wire.message_format import WireTuple
 
 NAMED = 5  # sessions that an error names; the others are only counted
 
@@ -66,13 +45,13 @@ def _describe(session: SessionRecord, idle: float | None) -> str:
     return name if idle is None else f"{name}, last seen {idle:.1f} s ago"
 
 
-def deleted(params: dict[str, Any], end: SessionRecord) -> VolumeDeleted:
+def deleted(params: JournalParams, end: SessionRecord) -> VolumeDeleted:
     """The error for an open of a deleted volume; `end` is the deletion's marker session."""
     by = f" by {end.name}" if end.name else ""
     return VolumeDeleted(f"volume {params.get('name', '')} was deleted{by}")
 
 
-def session_ended(sid: SessionId, params: dict[str, Any], end: SessionRecord | None) -> Fenced:
+def session_ended(sid: SessionId, params: JournalParams, end: SessionRecord | None) -> Fenced:
     """The error for a session that is not open; `end` is the deletion's marker, if any."""
     if end is not None:
         return Fenced(f"session {sid} has ended: {deleted(params, end)}")
@@ -80,14 +59,15 @@ def session_ended(sid: SessionId, params: dict[str, Any], end: SessionRecord | N
     return refusal_of_session(params, sid) or Fenced(unknown)
 
 
-def answer_for_deleted(method: str, volume: bytes, own: tuple[Any, ...]) -> tuple[Any, ...]:
+def answer_for_deleted(method: str, volume: bytes, own: WireTuple) -> tuple[()]:
     """Answer a request, with arguments `own`, for a volume whose journal was removed.
 
     Raises `Fenced` or `VolumeDeleted`, as the leader did before the removal.
     """
-    if method in _DONE:
+    if method in WITHOUT_RESULT:
         return ()
     gone = VolumeDeleted(f"volume {volume.hex()} was deleted")
-    if method in _OF_SESSIONS:
-        raise Fenced(f"session {own[0]} has ended: {gone}")
+    kind, position = SESSION_ARGUMENTS.get(method, ("", 0))
+    if kind == "sid":
+        raise Fenced(f"session {own[position]} has ended: {gone}")
     raise gone

@@ -84,8 +84,8 @@ class VolumeReplica:
         self._seal = seal
         self._quorum = quorum
         self._on_term_began = on_term_began
-        self._watchers: dict[ResultWaiter, SessionId] = {}
-        self._pausing: dict[ResultWaiter, SessionId] = {}  # watches that no entry wakes
+        self._watchers: dict[ResultWaiter[bool], SessionId] = {}
+        self._pausing: dict[ResultWaiter[bool], SessionId] = {}  # watches that no entry wakes
         self._taking: _Attempt | None = None
         self._covered = 0  # by the newest checkpoint seen here
         self._configuring = False
@@ -219,7 +219,7 @@ class VolumeReplica:
 
     async def wait_for_entry(self, sid: SessionId, timeout: float) -> None:
         """Wait up to `timeout` seconds for an entry that is new to `sid`, or for a notice to it."""
-        waiter = ResultWaiter()
+        waiter: ResultWaiter[bool] = ResultWaiter()
         self._watchers[waiter] = sid
         with trio.move_on_after(timeout):
             await waiter.wait()
@@ -227,7 +227,7 @@ class VolumeReplica:
 
     async def wait_for_notice(self, sid: SessionId, timeout: float) -> None:
         """Wait up to `timeout` seconds for a notice to `sid`."""
-        waiter = ResultWaiter()
+        waiter: ResultWaiter[bool] = ResultWaiter()
         self._pausing[waiter] = sid
         try:
             with trio.move_on_after(timeout):

@@ -13,7 +13,6 @@ import logging
 from collections import deque
 from collections.abc import Awaitable, Callable
 from math import inf
-from typing import Any
 
 import trio
 
@@ -25,7 +24,7 @@ from dfs.metadata.leader.checkpoints.checkpointer import Checkpointer
 from dfs.metadata.leader.clients import eviction
 from dfs.metadata.leader.clients.client_service import ClientService
 from dfs.metadata.leader.clients.exclusion import YIELDING_SESSION, Excluded, in_use
-from dfs.metadata.leader.commit.batches import Answer, CommitResults
+from dfs.metadata.leader.commit.batches import CommitOutcome, CommitResults
 from dfs.metadata.leader.commit.requests import (
     EFFECTS_PER_YIELD,
     Close,
@@ -56,6 +55,17 @@ from dfs.system.scheduling.future import ResultCallback
 from dfs.volume.entries import JOURNALED, SAME
 from dfs.volume.grants.sharing import EVERYTHING
 from dfs.volume.validation import validate
+from dfs.wire.methods.intent_rpc import PermitReply
+from dfs.wire.methods.session_rpc import (
+    CommitReply,
+    CommitRequest,
+    FlushReply,
+    HeldReply,
+    OpenReply,
+    SucceedReply,
+)
+from dfs.wire.methods.volume_rpc import EvictReply, MarkReply, WritingSession, WroteReply
+from dfs.wire.volume_fields import SeqReply
 
 log = logging.getLogger(__name__)
 
@@ -92,16 +102,17 @@ class VolumeService:
         self._closed_nonces: deque[bytes] = deque(maxlen=CLOSED_NONCES)
         self._expiry_check_at = 0.0  # when to check for expired sessions
 
-    async def open(self, request: Open, *, force: bool = False) -> tuple[Any, ...]:
+    async def open(self, request: Open, *, force: bool = False) -> OpenReply:
         """Serve `vol.open`: open a session, or find the one with that nonce.
 
         Raises `InUse` if a responsive session blocks the open, unless `force` closes that session.
         Raises `VolumeDeleted`.
         """
         # The last field has the outcomes of the predecessors, which `vol.open` does not return.
-        return (await self.recover_session(request, force=force))[:-1]
+        reply = await self.recover_session(request, force=force)
+        return OpenReply(*reply[:-1])
 
-    async def recover_session(self, request: Open, *, force: bool = False) -> tuple[Any, ...]:
+    async def recover_session(self, request: Open, *, force: bool = False) -> SucceedReply:
         """Serve `vol.succeed`: `open`, and replace the sessions in `request.before`."""
         sid = request.sid
         replica = self.replica
@@ -148,7 +159,16 @@ class VolumeService:
             # COMPAT(0.2): an older client takes a complete reply as fresh. Without the last entry
             # it must first send a watch, which waits for the holders.
             tail = tail[:-1]
-        return sid, core.seq, core.covered, core.root, tail, replica.number, core.params, outcomes
+        return SucceedReply(
+            sid=sid,
+            seq=core.seq,
+            covered=core.covered,
+            root=core.root,
+            entries=tail,
+            leader=replica.number,
+            params=core.params,
+            last_commits=outcomes,
+        )
 
     async def _close_conflicting(self, term: LeaderTerm, request: Open, *, force: bool) -> None:
         """Close the sessions that block an open; raise `InUse` if one is responsive.
@@ -193,7 +213,7 @@ class VolumeService:
             log.warning("volume %s: closing sessions %s for %s", volume, sids, why)
             await term.execute(Close(sids))
 
-    async def delete(self, sid: SessionId, name: str, *, force: bool) -> tuple[Any, ...]:
+    async def delete(self, sid: SessionId, name: str, *, force: bool) -> tuple[()]:
         """Serve `vol.delete`, which is idempotent.
 
         Raises `InUse` if a responsive session is open, unless `force` closes the sessions.
@@ -212,7 +232,7 @@ class VolumeService:
             await term.execute(Close(tuple(session.sid for session in left)))
         return ()
 
-    async def roll_back(self, sid: SessionId, root: bytes, *, force: bool) -> tuple[Any, ...]:
+    async def roll_back(self, sid: SessionId, root: bytes, *, force: bool) -> SeqReply:
         """Serve `vol.rollback`: reset the volume to an older tree.
 
         Raises `InUse` if another responsive session is open, unless `force` closes it.
@@ -228,9 +248,9 @@ class VolumeService:
                     await term.confirm_leadership()
                     raise deletion.in_use(self._name(term.core), living) from None
                 await self._close_for(term, e.rivals, "a rollback of the volume")
-        return term.core.seq, self.replica.number
+        return SeqReply(seq=term.core.seq, leader=self.replica.number)
 
-    async def commit(self, args: tuple[Any, ...]) -> tuple[Any, ...]:
+    async def commit(self, args: CommitRequest) -> CommitReply:
         """Serve `vol.commit`: validate transactions and commit the accepted ones.
 
         This is the general route. `commit_with_callback` is the fast path for small commits.
@@ -263,7 +283,7 @@ class VolumeService:
         mark: int,
         seq: int,
         results: CommitResults,
-    ) -> tuple[Any, ...]:
+    ) -> CommitReply:
         """Build the reply to a decided commit; `mark` is `batches_proposed` at its arrival."""
         replica = self.replica
         core = term.core
@@ -278,10 +298,17 @@ class VolumeService:
         # If the entries are trimmed, the caller sees the gap from `seq` and catches up with a
         # watch. Its commit results are final anyway.
         missed = () if missed is None else missed
-        return request.no, seq, results, missed, replica.number, term.recall.lease_state(sid)
+        return CommitReply(
+            no=request.no,
+            seq=seq,
+            verdicts=results,
+            entries=missed,
+            leader=replica.number,
+            lease=term.recall.lease_state(sid),
+        )
 
     def commit_with_callback(
-        self, args: tuple[Any, ...], then: Callable[[tuple[Any, ...] | DfsError], None]
+        self, args: CommitRequest, then: Callable[[CommitReply | DfsError], None]
     ) -> bool:
         """Start a commit without a task; return False if the caller must use `commit` instead.
 
@@ -295,9 +322,8 @@ class VolumeService:
         recall = term.recall
         if check_commit(args) > EFFECTS_PER_YIELD or not self._checkpoints.unthrottled(core):
             return False
-        # `args` is (sid, no, base, have, txns, oldest, epoch).
-        for _, _, effects in args[4]:
-            validate(effects, system=replica.volume == SYSTEM_VOLUME, leased=args[6] > 0)
+        for _, _, effects in args.txns:
+            validate(effects, system=replica.volume == SYSTEM_VOLUME, leased=args.epoch > 0)
         request, have = parse_commit(args)
         if not request.writing or self._backlog > MAX_BACKLOG:
             return False
@@ -308,7 +334,7 @@ class VolumeService:
         self.watches.note_holder_has(sid, have, core)
         self._backlog += size
 
-        def decided(outcome: Answer) -> None:
+        def decided(outcome: "CommitOutcome | DfsError") -> None:
             self._backlog -= size
             if isinstance(outcome, Delegated):  # it must wait for the recall of the lease
                 self._nursery.start_soon(finish, self.commit(args))
@@ -323,13 +349,20 @@ class VolumeService:
                 if proven and missed is not None and recall.may_answer(sid, _reply_access(request)):
                     recall.touch(sid)
                     then(
-                        (request.no, seq, results, missed, replica.number, recall.lease_state(sid))
+                        CommitReply(
+                            no=request.no,
+                            seq=seq,
+                            verdicts=results,
+                            entries=missed,
+                            leader=replica.number,
+                            lease=recall.lease_state(sid),
+                        )
                     )
                 else:  # the reply has to wait
                     reply = self._commit_reply(term, request, have, mark, seq, results)
                     self._nursery.start_soon(finish, reply)
 
-        async def finish(rest: Awaitable[tuple[Any, ...]]) -> None:
+        async def finish(rest: "Awaitable[CommitReply]") -> None:
             try:
                 then(await rest)
             except DfsError as e:
@@ -339,7 +372,7 @@ class VolumeService:
         term.submit(request)
         return True
 
-    async def open_orphans(self, sid: SessionId, seq: int) -> tuple[Any, ...]:
+    async def open_orphans(self, sid: SessionId, seq: int) -> HeldReply:
         """Serve `vol.held`: report the use of the orphans that were removed up to entry `seq`."""
         term = self.replica.current_term()
         timers = term.recall.timers
@@ -352,25 +385,28 @@ class VolumeService:
         found = term.open_orphans.usage(seq, users, lambda s: timers.idle_time(s, now))
         if term.recall.expects_return:  # That client's last report may lack its newest orphans.
             found = found._replace(told=False)
-        return *found, self.replica.number
+        return HeldReply(
+            all_read=found.read, all_report=found.told, inos=found.inos, leader=self.replica.number
+        )
 
-    async def sync(self) -> tuple[Any, ...]:
+    async def sync(self) -> SeqReply:
         """Serve `vol.sync`: return the last committed sequence number."""
         term = self.replica.current_term()
         deadline = self._clock.monotonic() + RECALL_WAIT
         await term.confirm_leadership()
         await term.recall.flush_all(0, deadline)
         await term.wait_may_answer(0, deadline, Access.CHECKED)
-        return term.core.seq, self.replica.number
+        return SeqReply(seq=term.core.seq, leader=self.replica.number)
 
-    async def permit(self, epoch: int) -> tuple[Any, ...]:
+    async def permit(self, epoch: int) -> PermitReply:
         """Serve `vol.permit`: allow a witness to store the intents of a lease epoch."""
         term = self.replica.current_term()
         await term.confirm_leadership()
         core = term.core
-        return core.intents.permit(core, epoch), self.replica.journal.members, core.gc_cycle
+        generation = core.intents.permit(core, epoch)
+        return PermitReply(generation, members=self.replica.journal.members, cycle=core.gc_cycle)
 
-    async def replay(self, epoch: int, upto: int) -> tuple[Any, ...]:
+    async def replay(self, epoch: int, upto: int) -> tuple[()]:
         """Serve `vol.replay`: ensure that the journal no longer needs the intents up to `upto`."""
         term = self.replica.current_term()
         core = term.core
@@ -380,11 +416,11 @@ class VolumeService:
             await term.execute(Replay())
         return ()
 
-    async def mark(self, number: int) -> tuple[Any, ...]:
+    async def mark(self, number: int) -> MarkReply:
         """Serve `vol.mark`: get a tree of the current state, and possibly begin a GC cycle.
 
         A positive `number` is the cycle to begin, and `dfs.volume.entries` has the other values.
-        The caller repeats the request until the reply's `covered` has reached `wanted`.
+        The caller repeats the request until the reply's `covered` has reached `marked`.
         """
         term = self.replica.current_term()
         core = term.core
@@ -408,19 +444,30 @@ class VolumeService:
             dead = tuple(s for s in unreporting if s.sid not in living)
             await self._close_for(term, dead, "the collector")
             writers = [s for s in writers if s not in dead]
-        described = tuple((s.name, s.reports_gc_cycle) for s in writers)
+        described = tuple(WritingSession(s.name, s.reports_gc_cycle) for s in writers)
         # Entry timestamps never decrease, so a clock that was once ahead would misdate all later
         # snapshots.
-        state = core.covered, core.root, min(core.stamp, self._clock.time_ns())
-        return number, wanted, *state, described, self.replica.number
+        stamp = min(core.stamp, self._clock.time_ns())
+        return MarkReply(
+            cycle=number,
+            marked=wanted,
+            covered=core.covered,
+            root=core.root,
+            stamp=stamp,
+            writers=described,
+            leader=self.replica.number,
+        )
 
-    async def recent_writers(self) -> tuple[Any, ...]:
+    async def recent_writers(self) -> WroteReply:
         """Serve `vol.wrote`: name the sessions that wrote in the last two GC cycles."""
         core = self.replica.current_term().core
-        both = (tuple(wrote.values()) for wrote in (core.previous_writers, core.writers))
-        return *both, self.replica.number
+        return WroteReply(
+            previous=tuple(core.previous_writers.values()),
+            current=tuple(core.writers.values()),
+            leader=self.replica.number,
+        )
 
-    async def flush(self, call: int) -> tuple[Any, ...]:
+    async def flush(self, call: int) -> FlushReply:
         """Serve `vol.flush`: ask all sessions to commit their buffered writes, or wait for them.
 
         `call` is 0 to begin a flush, or else the sequence number of the FLUSH entry that began it.
@@ -440,11 +487,11 @@ class VolumeService:
             )
             if not unflushed or self._clock.monotonic() >= until:
                 await term.confirm_leadership()
-                return call, unflushed, self.replica.number
+                return FlushReply(call, unflushed, leader=self.replica.number)
             with trio.move_on_after(until - self._clock.monotonic()):
                 await self._reported.wait()
 
-    async def flushed(self, sid: SessionId, call: int) -> tuple[Any, ...]:
+    async def flushed(self, sid: SessionId, call: int) -> tuple[()]:
         """Serve `vol.flushed`: record that a session has completed a flush."""
         self.replica.current_term().recall.touch(sid)
         self._flushed[sid] = max(call, self._flushed.get(sid, 0))
@@ -453,7 +500,7 @@ class VolumeService:
         reported.set()
         return ()
 
-    async def close(self, sids: tuple[SessionId, ...]) -> tuple[Any, ...]:
+    async def close(self, sids: tuple[SessionId, ...]) -> tuple[()]:
         """Serve `vol.close`, which is idempotent."""
         term = self.replica.current_term()
         closing = [term.core.sessions[sid] for sid in sids if sid in term.core.sessions]
@@ -464,23 +511,23 @@ class VolumeService:
             term.locks.history.stop_awaiting(session.sid)
         return ()
 
-    async def evict(self, client: bytes, *, force: bool, forget_oldest: bool) -> tuple[Any, ...]:
+    async def evict(self, client: bytes, *, force: bool, forget_oldest: bool) -> EvictReply:
         """Serve `vol.evict`: take the steps of `clients/eviction.py` that are due."""
         term = self.replica.current_term()
         await term.execute(Evict(client, force, forget_oldest))
         if not term.ended:
             await self._close_for(term, _evicted(term, self._clock.monotonic()), "an eviction")
-        return (len(eviction.sessions_of(term.core, client)),)
+        return EvictReply(open_sessions=len(eviction.sessions_of(term.core, client)))
 
-    async def fence_host(self, host: str, lifts: int) -> tuple[Any, ...]:
+    async def fence_host(self, host: str, lifts: int) -> EvictReply:
         """Serve `vol.fence`, in the same steps as `evict`."""
         term = self.replica.current_term()
         await term.execute(FenceHost(host, lifts))
         if not term.ended:
             await self._close_for(term, _evicted(term, self._clock.monotonic()), "a fence")
-        return (len(eviction.sessions_on(term.core, host)),)
+        return EvictReply(open_sessions=len(eviction.sessions_on(term.core, host)))
 
-    async def withdraw(self, nonce: bytes) -> tuple[Any, ...]:
+    async def withdraw(self, nonce: bytes) -> tuple[()]:
         """Serve `vol.withdraw`: close the session, if any, of an open that its client abandoned."""
         term = self.replica.current_term()
         self._closed_nonces.append(nonce)

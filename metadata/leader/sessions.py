@@ -6,12 +6,18 @@ therefore rebuilds the same state.
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Any
 
 from dfs.base.ids import SessionId
 from dfs.errors import Corrupt
-from dfs.volume.entries import OWNER_SEPARATOR, REPORTS_GC_CYCLE, REPORTS_LOCKS, REPORTS_ORPHANS
+from dfs.volume.entries import (
+    OWNER_SEPARATOR,
+    REPORTS_GC_CYCLE,
+    REPORTS_LOCKS,
+    REPORTS_ORPHANS,
+    JournalParams,
+)
 from dfs.wire.geo_report import SESSION_NAME
+from dfs.wire.methods.session_rpc import LastCommit
 
 READ_WRITE, READ_ONLY = "rw", "ro"
 EXCLUSIVE = "rwx"  # the only writer; see `clients/exclusion.py`
@@ -21,7 +27,7 @@ MAX_PREDECESSORS = 8  # predecessors of a session whose last outcome is kept
 MAX_LABEL = 256  # characters, as in `vol.open`
 _OWNER = OWNER_SEPARATOR  # separates name and owner in a label
 
-Outcome = tuple[int, int, tuple[bool, ...]] | tuple[()]  # no, seq, results; () if unknown
+Outcome = LastCommit | tuple[()]  # () if unknown
 
 
 def owned_label(name: str, owner: str) -> str:
@@ -86,14 +92,14 @@ class SessionRecord:
     @property
     def outcome(self) -> Outcome:
         """The outcome of the last request that reached the journal."""
-        return self.no, self.seq, self.results
+        return LastCommit(self.no, self.seq, verdicts=self.results)
 
     def succeed(self, old: "SessionRecord") -> None:
         """Inherit the outcomes of a predecessor; see `clients/session_recovery.py`."""
         known = [*old.predecessors.items(), (old.nonce, old.outcome)]
         self.predecessors = dict([*self.predecessors.items(), *known][-MAX_PREDECESSORS:])
 
-    def encode(self) -> tuple[Any, ...]:
+    def encode(self) -> tuple[object, ...]:
         """As a codec value, in the order of the constructor."""
         label = self.name if self.owner is None else owned_label(self.name, self.owner)
         return (self.sid, self.mode, self.nonce, label, self.no, self.seq, self.results)
@@ -106,7 +112,7 @@ class ControlState:
 
     def __init__(
         self,
-        params: dict[str, Any],
+        params: JournalParams,
         sessions: Iterable[SessionRecord],
         epoch: int,
         holder: SessionId,
@@ -119,7 +125,7 @@ class ControlState:
         self.holder = holder
         self.tree_bytes = tree_bytes
 
-    def encode(self) -> tuple[Any, ...]:
+    def encode(self) -> tuple[object, ...]:
         """As a codec value: (version, params, sessions, epoch, holder, tree_bytes)."""
         return (
             CONTROL_VERSION,
@@ -131,7 +137,7 @@ class ControlState:
         )
 
     @classmethod
-    def decode(cls, value: Any) -> "ControlState":
+    def decode(cls, value: object) -> "ControlState":
         """Parse; raises `Corrupt` for anything that is not of this version."""
         if not isinstance(value, tuple) or len(value) != 6 or value[0] != CONTROL_VERSION:
             raise Corrupt(f"control state is not of version {CONTROL_VERSION}: {str(value)[:40]}")

@@ -21,6 +21,7 @@ generation, and then commits those that the journal lacks (`commit/generations.p
 
 from collections.abc import Callable
 from functools import partial
+from typing import overload
 
 import trio
 
@@ -29,14 +30,24 @@ from dfs.base.ids import SYSTEM_VOLUME, SessionId
 from dfs.errors import Busy, DfsError, DiskFull, Fenced, InvalidArgument, NoQuorum, NotHome
 from dfs.metadata.journal.host import JournalHandle
 from dfs.metadata.leader.clients.open_orphans import OpenOrphanReports
-from dfs.metadata.leader.commit.batches import Answer
+from dfs.metadata.leader.commit.batches import Answer, CommitOutcome
 from dfs.metadata.leader.commit.replay import Intent, Seal, group_into_commits, missing_intents
-from dfs.metadata.leader.commit.requests import Commit, Configure, Open, Request
+from dfs.metadata.leader.commit.requests import (
+    Commit,
+    Configure,
+    Flush,
+    Mark,
+    Open,
+    Request,
+    Succeed,
+    Survey,
+)
 from dfs.metadata.leader.core import LeaderCore
 from dfs.metadata.leader.leases.oplock_service import OplockService
 from dfs.metadata.leader.leases.recall import RECALL_WAIT, Access, LeaseRecall
 from dfs.metadata.leader.leases.write_lease import Delegated
 from dfs.metadata.leader.locking.lock_table import LeaderLockTable
+from dfs.metadata.leader.sessions import Outcome
 from dfs.rpc.latency import Latency
 from dfs.system.scheduling.future import ResultWaiter
 from dfs.volume.entries import knows_oplocks
@@ -120,11 +131,21 @@ class LeaderTerm:
 
     # ------------------------------------------------------------------------------- requests
 
-    async def execute(self, request: Request, sid: SessionId = 0) -> Answer:
+    @overload
+    async def execute(self, request: Commit, sid: SessionId = 0) -> CommitOutcome: ...
+    @overload
+    async def execute(self, request: Succeed, sid: SessionId = 0) -> Outcome: ...
+    @overload
+    async def execute(self, request: Open | Flush | Mark | Survey, sid: SessionId = 0) -> int: ...
+    @overload
+    async def execute(self, request: Request, sid: SessionId = 0) -> object: ...
+
+    async def execute(self, request: Request, sid: SessionId = 0) -> object:
         """Submit a request of `sid` and return its answer, recalling the lease if necessary."""
         deadline = 0.0  # It is set when a lease blocks the request for the first time.
         while True:
-            waiter = request.token = ResultWaiter()
+            waiter: ResultWaiter[Answer] = ResultWaiter()
+            request.token = waiter
             if type(request) is Commit and not request.writing:
                 await self.confirm_leadership()
                 self._answer_confirmed(request)
@@ -298,7 +319,7 @@ class LeaderTerm:
             found, epoch, core.sessions[sid].no, system=self._volume == SYSTEM_VOLUME
         )
         for no, effects in group_into_commits(wanted):
-            waiter = ResultWaiter()
+            waiter: ResultWaiter[Answer] = ResultWaiter()
             # The commit has one transaction without reads. With `oldest` 0, the age of its chunks
             # is not checked.
             request = Commit(sid, no, core.seq, (((), (), effects),), 0, epoch)

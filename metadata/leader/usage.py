@@ -4,7 +4,6 @@ The leader keeps no view of the volume. It reads the items from the last checkpo
 applies the later entries, and caches the result.
 """
 
-from typing import Any
 from weakref import WeakKeyDictionary
 
 import trio
@@ -18,6 +17,7 @@ from dfs.volume import effects, entries, items
 from dfs.volume.trees import tree
 from dfs.volume.trees.node import Missing
 from dfs.volume.trees.nodecache import NodeCache
+from dfs.wire.methods.volume_rpc import UsageReply
 
 KEYS = (items.USAGE_KEY, items.QUOTA_KEY, items.COPIES_KEY, items.DIRECTORY_QUOTAS_KEY)
 CACHE_BYTES = 1 << 20
@@ -56,7 +56,7 @@ class UsageReader:
         self._nodes = NodeCache(CACHE_BYTES, pack=False)
         self._known: WeakKeyDictionary[LeaderCore, _Items] = WeakKeyDictionary()
 
-    async def read(self, replica: VolumeReplica) -> tuple[Any, ...]:
+    async def read(self, replica: VolumeReplica) -> UsageReply:
         """Return the reply, which reflects all commits before the call.
 
         Raises `OwnershipLost`, `NoQuorum`, `VolumeDeleted`, and `NotFound` for a lost tree node.
@@ -71,11 +71,11 @@ class UsageReader:
             raise OwnershipLost(f"volume {replica.volume.hex()} has another leader")
         return found
 
-    async def read_local(self, replica: VolumeReplica) -> tuple[Any, ...]:
+    async def read_local(self, replica: VolumeReplica) -> UsageReply:
         """Like `read`, but as of the locally chosen entries. It needs no leader."""
         return await self._read(replica, await replica.local_core())
 
-    async def _read(self, replica: VolumeReplica, core: LeaderCore) -> tuple[Any, ...]:
+    async def _read(self, replica: VolumeReplica, core: LeaderCore) -> UsageReply:
         wanted = core.seq
         while core.deletion is None:
             known = self._known.get(core)
@@ -89,9 +89,14 @@ class UsageReader:
                     known.seq = seq
                 await trio.lowlevel.checkpoint()
             else:
-                first = (core.params.get(name, 0) for name in ("quota_bytes", "quota_inodes"))
-                *values, directories = known.values.values()
-                return *values, *first, *([directories] if directories else ())
+                return UsageReply(
+                    usage=known.values[items.USAGE_KEY],
+                    quota=known.values[items.QUOTA_KEY],
+                    copies=known.values[items.COPIES_KEY],
+                    quota_bytes=core.params.get("quota_bytes", 0),
+                    quota_inodes=core.params.get("quota_inodes", 0),
+                    directory_quotas=known.values[items.DIRECTORY_QUOTAS_KEY] or None,
+                )
         raise deleted(core.params, core.deletion)
 
     async def _begin(self, core: LeaderCore) -> None:

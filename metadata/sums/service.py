@@ -4,17 +4,23 @@ import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from math import inf
-from typing import Any
 
 import trio
 
 from dfs.cluster.map import METADATA, ClusterMap
-from dfs.env import Env, Handler, Reply, RequestContext
+from dfs.env import Answer, Env, Handler, RequestContext
 from dfs.errors import Busy, DfsError, InUse, InvalidArgument, VolumeDeleted, VolumeNotFound
 from dfs.metadata.sums.stores import SumsStore
 from dfs.metadata.sums.table import SummedTree
+from dfs.rpc import calls
 from dfs.volume.directory_quotas import MAX_SUMS, MAX_SUMS_WAIT
 from dfs.volume.entries import JOURNALED
+from dfs.wire.methods import sums_rpc, volume_rpc
+from dfs.wire.methods.sums_rpc import SumsReply, SumsRequest, WastefulReply
+from dfs.wire.methods.volume_rpc import MarkRequest
+from dfs.wire.volume_fields import (
+    ReplicaRequest,
+)
 
 log = logging.getLogger(__name__)
 
@@ -72,11 +78,13 @@ class SumsService:
 
     def handlers(self) -> dict[str, Handler]:
         """`sums.get`, `sums.wasteful` and `sums.clean`."""
-        return {
-            "sums.get": self._get,
-            "sums.wasteful": self._wasteful,
-            "sums.clean": self._on_clean,
-        }
+        return dict(
+            [
+                calls.serve(sums_rpc.GET, self._get),
+                calls.serve(sums_rpc.WASTEFUL, self._wasteful),
+                calls.serve(sums_rpc.CLEAN, self._on_clean),
+            ]
+        )
 
     def _keep(self, volume: bytes) -> _KeptVolume:
         if self._nursery is None:
@@ -86,37 +94,40 @@ class SumsService:
             self._nursery.start_soon(self._run, volume, kept)
         return self._kept[volume]
 
-    async def _get(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
-        volume, inos, max_age, wait = args[:4]
-        if len(inos) > MAX_SUMS:
+    async def _get(
+        self, _ctx: RequestContext, request: SumsRequest, _data: memoryview
+    ) -> Answer[SumsReply]:
+        volume = request.volume
+        if len(request.inos) > MAX_SUMS:
             raise InvalidArgument(f"one request can name at most {MAX_SUMS} directories")
         kept = self._keep(volume)
-        is_current = await self._await_update(kept, max_age, wait)
+        is_current = await self._await_update(kept, request.max_age, request.wait)
         problem = str(kept.error or "")
-        tree, sums = await self._store.read(volume, inos)
+        tree, sums = await self._store.read(volume, request.inos)
         if tree is None:
-            return (False, 0, self._now() - kept.since, problem, None), b""
+            age = self._now() - kept.since
+            return SumsReply(is_current=False, seq=0, age=age, problem=problem, sums=None), b""
         age = max(0, self._env.clock.time_ns() - tree.time) / 1e9
         rows = tuple((size, files, directories) for size, files, directories, _ in sums)
         held = tuple(held for *_, held in sums)
-        space = tuple(await self._store.space(volume))
-        return (is_current, tree.seq, age, problem, rows, held, space), b""
+        space = await self._store.space(volume)
+        return SumsReply(is_current, tree.seq, age, problem, sums=rows, held=held, space=space), b""
 
     async def _wasteful(
-        self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
-    ) -> Reply:
-        (volume,) = args
+        self, _ctx: RequestContext, request: ReplicaRequest, _data: memoryview
+    ) -> Answer[WastefulReply]:
+        volume = request.volume
         kept = self._keep(volume)
         if not await self._await_update(kept, 0.0, MAX_SUMS_WAIT):
-            return (None, ()), b""
+            return WastefulReply(space=None, prefixes=()), b""
         space = await self._store.space(volume)
         chunks = await self._store.wasteful(volume) if space.excess else []
-        return (tuple(space), tuple(chunks)), b""
+        return WastefulReply(space, prefixes=tuple(chunks)), b""
 
     async def _on_clean(
-        self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
-    ) -> Reply:
-        kept = self._keep(args[0])
+        self, _ctx: RequestContext, request: ReplicaRequest, _data: memoryview
+    ) -> Answer[tuple[()]]:
+        kept = self._keep(request.volume)
         kept.cleans = True
         await self._await_update(kept, 0.0, 0.0)
         return (), b""
@@ -207,11 +218,12 @@ class SumsService:
         The node asks itself, and forwards the request to the leader like that of a client.
         """
         address = self._get_map().address(METADATA, self._number)
+        request = MarkRequest(volume, round=JOURNALED)
         wanted = None
         while True:
-            (_, marked, covered, root, *_), _ = await self._env.rpc.call(
-                address, "vol.mark", (volume, JOURNALED), timeout=MARK_TIMEOUT
+            reply, _ = await calls.call(
+                self._env.rpc, address, volume_rpc.MARK, request, timeout=MARK_TIMEOUT
             )
-            wanted = marked if wanted is None else wanted
-            if covered >= wanted:
-                return root, covered
+            wanted = reply.marked if wanted is None else wanted
+            if reply.covered >= wanted:
+                return reply.root, reply.covered

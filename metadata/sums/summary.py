@@ -12,6 +12,7 @@ from typing import NamedTuple
 from dfs.base.ids import ROOT_INO
 from dfs.volume import held, holes, items
 from dfs.volume.dead_space import ID_PREFIX
+from dfs.volume.items import IN_CHUNK
 from dfs.volume.trees.node import TreeNode
 
 # A client can write any number into an item, so sizes are capped at these limits.
@@ -88,11 +89,12 @@ class _Summarizer:
         return home, size
 
     def add_extent(self, value: bytes) -> None:
-        length, in_chunk, *place = items.decode_extent(value)
-        if in_chunk:
-            chunk_id, _, chunk_length = place
+        extent = items.decode_extent(value)
+        if extent[IN_CHUNK] == 1:
+            length, _, chunk_id, _, chunk_length = extent
             self.chunks[chunk_id[:ID_PREFIX], min(chunk_length, MAX_CHUNK)] += length
         else:
+            length, _, _ = extent
             self.inline += length
 
 

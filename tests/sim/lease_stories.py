@@ -234,7 +234,7 @@ async def older_client():
 
 
 async def replica_of_an_older_release():
-    with mock.patch("dfs.metadata.leader.routing.FEATURES", ()):
+    with mock.patch("dfs.metadata.leader.dispatch.lease_handlers.FEATURES", ()):
         async with two_directories() as (_, a, _b, holder, _other):
             subtrees(holder).wish = Wish(a, True)
             await trio.sleep(2)

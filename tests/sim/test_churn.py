@@ -13,8 +13,8 @@ from dfs.client.opening import open_volume, registry
 from dfs.client.snapshots import clone_volume, create_snapshot, delete_snapshot
 from dfs.cluster.map import METADATA
 from dfs.metadata.gc.refcounts import RefCounts
+from dfs.metadata.leader.dispatch.local_volumes import LocalVolumes
 from dfs.metadata.leader.locking import lock_history
-from dfs.metadata.leader.routing import VolumeDispatcher
 from dfs.monitor.poller import ClusterMonitor
 from dfs.s3.volumes import GatewayVolumes
 from dfs.testing.clusters.chunk_cluster import SimClock, inline
@@ -130,5 +130,5 @@ async def test_churn_leaves_nothing_behind(find_leaks):
 
 @pytest.mark.slow
 async def test_a_node_that_keeps_the_state_of_deleted_volumes_is_caught(find_leaks, monkeypatch):
-    monkeypatch.setattr(VolumeDispatcher, "_drop", lambda *_: None)
-    assert {"VolumeService", "VolumeDispatcher._routes"} <= (await find_leaks(3)).keys()
+    monkeypatch.setattr(LocalVolumes, "_drop", lambda *_: None)
+    assert {"VolumeService", "LocalVolumes.routes"} <= (await find_leaks(3)).keys()

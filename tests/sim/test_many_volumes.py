@@ -167,7 +167,7 @@ async def test_timers_of_a_volume_without_new_entries_still_fire(monkeypatch, ev
             c.nodes[first].crash()
             await replica.take_over()
         elif event == "failed checkpoint":
-            checkpoints = volumes._find(routing.VOLUME)._checkpoints
+            checkpoints = volumes._volumes.service(routing.VOLUME)._checkpoints
             builder = checkpoints._builder
 
             async def fail_once(*_):

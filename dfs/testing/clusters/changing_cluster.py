@@ -24,6 +24,7 @@ from dfs.testing.leader.journal_model import Violation
 from dfs.testing.simulator.host import SimHost
 from dfs.testing.simulator.network import SimEndpoint, SimNetwork
 from dfs.volume import entries
+from dfs.wire.reports.gc_status import GcCycleResult
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -58,7 +59,7 @@ def first_map(count: int) -> ClusterMap:
     return ClusterMap.create(CLUSTER_ID, [*nodes, *(_chunks(n) for n in (101, 102, 103))])
 
 
-async def _collects_nothing(_urgent: bool, _dry: bool) -> dict[str, Any]:
+async def _collects_nothing(_urgent: bool, _dry: bool) -> GcCycleResult:
     """Collect nothing: no chunkservers run here. `scenario_collect` tests the collector."""
     return GcReport().as_dict()
 

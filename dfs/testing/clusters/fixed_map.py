@@ -1,11 +1,11 @@
 """A map keeper for simulations in which the test sets the cluster map for all nodes at once."""
 
 from collections.abc import Callable
-from typing import Any
 
 from dfs.cluster.map import ClusterMap
-from dfs.env import Handler
+from dfs.env import MethodHandler
 from dfs.rpc.mapkeeper import MapKeeper
+from dfs.wire.method import ReplyT, RequestT
 
 
 class FixedMapKeeper(MapKeeper):
@@ -24,5 +24,7 @@ class FixedMapKeeper(MapKeeper):
         """The current epoch, because requests in progress are not counted."""
         return self().epoch
 
-    def guard(self, handler: Handler, *_args: Any, **_options: Any) -> Handler:
+    def guard(
+        self, handler: MethodHandler[RequestT, ReplyT], *_args: object, **_options: object
+    ) -> MethodHandler[RequestT, ReplyT]:
         return handler

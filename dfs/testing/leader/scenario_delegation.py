@@ -37,7 +37,7 @@ from random import Random
 from typing import Any, NamedTuple
 
 from dfs.errors import Fenced
-from dfs.metadata.leader.commit.batches import Answer
+from dfs.metadata.leader.commit.batches import Answer, CommitOutcome
 from dfs.metadata.leader.commit.requests import (
     Commit,
     GrantLease,
@@ -324,7 +324,7 @@ class LeaseWorld(LeaderWorld):
         elif isinstance(answer, Delegated):
             self.want(replica, core)
             self.reply(request, {"k": "busy"})
-        elif isinstance(request, Commit) and isinstance(answer, tuple):
+        elif isinstance(request, Commit) and isinstance(answer, tuple) and len(answer) == 2:
             self.ledger.check_final(request.sid, request.no, answer[1])
             # "mark" counts the batches that were proposed before the request arrived. Only a later
             # chosen batch proves that this replica still led then. The reply renews the lease, so
@@ -350,7 +350,7 @@ class LeaseWorld(LeaderWorld):
             super().answer(replica, request, answer)
 
     def tell(
-        self, replica: ModelReplica, core: LeaderCore, request: Commit, answer: Answer
+        self, replica: ModelReplica, core: LeaderCore, request: Commit, answer: CommitOutcome
     ) -> None:
         """Answer a commit, unless its session is about to lose the lease."""
         seq, verdicts = answer

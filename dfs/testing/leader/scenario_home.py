@@ -210,6 +210,8 @@ class LeaderWorld:
         elif isinstance(answer, DfsError):
             self.reply(request, {"k": "busy"})
         elif isinstance(request, Commit):
+            assert isinstance(answer, tuple)
+            assert len(answer) == 2
             seq, verdicts = answer
             self.ledger.check_final(request.sid, request.no, verdicts)
             self.reply(request, {"k": "done", "seq": seq, "verdicts": verdicts})

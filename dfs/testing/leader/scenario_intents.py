@@ -50,6 +50,7 @@ from dfs.testing.simulator.seeded import run_judged
 from dfs.volume import effects, entries, items
 from dfs.volume.overlay import Overlay
 from dfs.volume.view import Txn
+from dfs.wire.method import by_name
 
 NAME = "intents"
 SECONDS = 12.0  # virtual, with faults, besides the change of members
@@ -152,7 +153,7 @@ class VolumeWriters:
         """Make one attempt, and return None if it fails."""
         with contextlib.suppress(DfsError):
             router = VolumeRouter(cluster, self.volume)
-            return await router.ask_any(method, (self.volume, *args), timeout=2)
+            return await router.ask_any(by_name(method), (self.volume, *args), timeout=2)
 
     async def _live(
         self, session: Session, name: str, life: trio.CancelScope, synced: trio.lowlevel.ParkingLot
@@ -186,7 +187,7 @@ class VolumeWriters:
     def _change(self, session: Session, last: Name | None, txn: Txn) -> Name:
         random = self._random
         state = dict(txn.scan(_GROUP))
-        if last is not None and session.commits_locally and last[0] == session.sid:
+        if last is not None and session.rights().writable and last[0] == session.sid:
             if state != self.states[last] and _name(state) == last:
                 raise Violation(f"I4: session {session.sid:x} does not read what it wrote")
             if _name(state) < last and _name(state)[0] == last[0]:

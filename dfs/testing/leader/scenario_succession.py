@@ -22,6 +22,7 @@ from dfs.testing.leader.scenario_delegation import ModelLeaseHolder
 from dfs.testing.leader.scenario_exclusion import ExclusionWorld
 from dfs.testing.leader.scenario_home import ModelClient, ModelReplica
 from dfs.volume import entries
+from dfs.wire.methods.session_rpc import LastCommit
 
 # Fields of a DELEGATION entry: the new lease holder, and optionally the session that it closes.
 _HOLDER = 1
@@ -147,7 +148,7 @@ class SuccessionWorld(ExclusionWorld):
             for sid, no, verdicts, _ in entry.body[0]:
                 if sid in self.over:
                     raise Violation("a late request of a dead process was taken")
-                self.last[sid] = (no, len(self.ledger.log) + 1, verdicts)
+                self.last[sid] = LastCommit(no, len(self.ledger.log) + 1, verdicts)
         elif entry.kind == entries.DELEGATION and len(entry.body) > _CLOSED and entry.body[_HOLDER]:
             if self.holder != entry.body[_CLOSED]:
                 raise Violation("a delegation was handed on by who did not have it")
@@ -168,7 +169,7 @@ class SuccessionWorld(ExclusionWorld):
         if isinstance(request, Open) and isinstance(answer, int) and self.mutant != "told_early":
             self.standing(replica).touch(answer, self.now(replica))
             self.succeed(replica, request, answer, ())
-        elif isinstance(request, Succeed) and isinstance(answer, tuple):
+        elif isinstance(request, Succeed) and isinstance(answer, tuple) and len(answer) != 2:
             opening = request.token["opening"]
             outcomes = request.token["outcomes"]
             self.succeed(replica, opening, request.sid, (*outcomes, answer))

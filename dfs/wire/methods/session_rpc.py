@@ -168,7 +168,7 @@ class CommitRequest(NamedTuple):
     have: Count
     txns: Annotated[tuple[WireTxn, ...], many("transactions")]
     oldest: Integer
-    epoch: Count | None = None
+    epoch: Count = 0
     hops: Count | None = None
 
 

@@ -5,8 +5,6 @@ is empty after a failover. A *survey* therefore asks the sessions. It is a journ
 reaches every session and recalls no lease. The answers are only shown, and decide nothing.
 """
 
-from typing import Any
-
 import trio
 
 from dfs.base.clock import Clock
@@ -19,6 +17,8 @@ from dfs.metadata.leader.replica import VolumeReplica
 from dfs.metadata.leader.sessions import SessionRecord
 from dfs.metadata.leader.term import LeaderTerm
 from dfs.volume.grants.lock_requests import SURVEY_WAIT, SurveyedLock, surveyed
+from dfs.wire.methods.lock_rpc import LocksReply, SurveyedSession
+from dfs.wire.methods.volume_rpc import ListedLease, ListedSession, SilenceReply, VolumeClientsReply
 
 Answer = tuple[tuple[SurveyedLock, ...], str]  # a session's locks, and why it may have more
 
@@ -33,7 +33,7 @@ class ClientService:
         self._answers: dict[SessionId, tuple[int, Answer]] = {}  # with the number of their survey
         self._answered = trio.Event()
 
-    async def sessions(self) -> tuple[Any, ...]:
+    async def sessions(self) -> VolumeClientsReply:
         """Serve `vol.clients`."""
         term = self._replica.current_term()
         await term.confirm_leadership()
@@ -41,29 +41,32 @@ class ClientService:
         timers = term.recall.timers
         now = self._clock.monotonic()
         rows = tuple(
-            (
-                session.sid,
-                session.name,
-                session.owner,
-                session.mode,
-                timers.last_seen_ago(session.sid, now),
-                tuple((row.root, row.write, row.shared) for row in core.leases.of(session.sid)),
-                session.sid in core.evicted,
+            ListedSession(
+                sid=session.sid,
+                name=session.name,
+                user=session.owner,
+                mode=session.mode,
+                idle=timers.last_seen_ago(session.sid, now),
+                leases=tuple(
+                    ListedLease(row.root, row.write, row.shared)
+                    for row in core.leases.of(session.sid)
+                ),
+                evicted=session.sid in core.evicted,
             )
             for session in client_sessions(core.sessions.values())
         )
-        return (rows,)
+        return VolumeClientsReply(rows)
 
-    async def silence(self, host: str) -> tuple[Any, ...]:
+    async def silence(self, host: str) -> SilenceReply:
         """Serve `vol.silence`."""
         term = self._replica.current_term()
         await term.confirm_leadership()
         timers = term.recall.timers
         now = self._clock.monotonic()
         idle = (timers.idle_time(session.sid, now) for session in sessions_on(term.core, host))
-        return (min(idle, default=None),)
+        return SilenceReply(min(idle, default=None))
 
-    async def survey(self) -> tuple[Any, ...]:
+    async def survey(self) -> LocksReply:
         """Serve `vol.locks`: ask all sessions for their locks, and wait briefly for the answers."""
         term = self._replica.current_term()
         self._surveys += 1
@@ -79,9 +82,9 @@ class ClientService:
             for session in asked:
                 if session.sid in term.core.sessions:
                     fallback = tuple(known.get(session.sid, ())), _why_unknown(term, session)
-                    answer = self._answer(session.sid, number) or fallback
-                    rows.append((session.name, session.owner, *answer))
-            return (tuple(rows),)
+                    locks, gap = self._answer(session.sid, number) or fallback
+                    rows.append(SurveyedSession(session.name, session.owner, locks, gap))
+            return LocksReply(tuple(rows))
         finally:
             self._surveys -= 1
             if not self._surveys:
@@ -89,7 +92,7 @@ class ClientService:
 
     async def note_answer(
         self, sid: SessionId, number: int, locks: tuple[SurveyedLock, ...], gap: str
-    ) -> tuple[Any, ...]:
+    ) -> tuple[()]:
         """Serve `vol.surveyed`."""
         is_open = sid in self._replica.current_term().core.sessions
         if self._surveys and is_open and self._answer(sid, number) is None:

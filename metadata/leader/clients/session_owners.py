@@ -10,25 +10,21 @@ from a client, and 1 for a forwarded one.
 """
 
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from dfs.auth.credentials import USER
 from dfs.env import RequestContext
 from dfs.errors import Busy, Forbidden
 from dfs.metadata.leader.core import LeaderCore
 from dfs.metadata.leader.deletion import session_ended
+from dfs.metadata.leader.routed_methods import SESSION_ARGUMENTS, WITHOUT_RESULT
 from dfs.metadata.leader.sessions import SessionRecord, owned_label
 from dfs.metadata.leader.term import LeaderTerm
-from dfs.wire.catalogue import METHODS
+from dfs.wire.message_format import WireTuple
+from dfs.wire.methods import (
+    session_rpc,
+)
 
-# For each method, the first argument that identifies a session, and its position after the volume.
-# The table is derived from the catalogue, so that a new method cannot be forgotten.
-SESSION_ARGUMENTS = {
-    method: (name, position)
-    for method, signature in METHODS["Volumes"].items()
-    for position, (name, _) in reversed(list(enumerate(signature.takes[1:])))
-    if name in ("sid", "nonce", "epoch")
-}
 _NO_SESSION = b""  # too short to be the nonce of a session
 
 
@@ -77,7 +73,7 @@ def owns_open_session(user: RestrictedUser, core: LeaderCore, sid: int) -> bool:
     return sid in core.sessions and user.owns(core.sessions[sid])
 
 
-async def admit(user: RestrictedUser, term: LeaderTerm, method: str, own: tuple[Any, ...]) -> bool:
+async def admit(user: RestrictedUser, term: LeaderTerm, method: str, own: WireTuple) -> bool:
     """Check a user's request with the arguments `own`. Return False if nothing is left to do.
 
     Raises `Forbidden` for the session of another user. A request for an unknown session ID or
@@ -96,20 +92,21 @@ async def admit(user: RestrictedUser, term: LeaderTerm, method: str, own: tuple[
                 " another user; open a session of your own"
             )
         return True
-    if kind == "nonce":  # The nonce of a session that is not open yet is unknown too.
+    if not isinstance(value, int):  # The nonce of a session that is not open yet is unknown too.
         return True
     if kind == "epoch":
         raise Busy(f"the volume has no write lease in epoch {value}")
-    if method in ("vol.close", "vol.flushed", "vol.surveyed"):
+    if method in WITHOUT_RESULT:
         return False
     raise session_ended(value, core.params, core.deletion)
 
 
-def refuse_evicted(core: LeaderCore, method: str, own: tuple[Any, ...]) -> None:
+def refuse_evicted(core: LeaderCore, method: str, own: WireTuple) -> None:
     """Raise `Fenced` for a request of an evicted session, before it counts as a heartbeat."""
     kind, position = SESSION_ARGUMENTS.get(method, ("", 0))
-    if kind == "sid" and own[position] in core.evicted and method != "vol.close":
-        raise session_ended(own[position], core.params, core.deletion)
+    sid = own[position] if kind == "sid" else None
+    if sid in core.evicted and isinstance(sid, int) and method != session_rpc.CLOSE.name:
+        raise session_ended(sid, core.params, core.deletion)
 
 
 def own_predecessors(
@@ -123,10 +120,10 @@ def own_predecessors(
     return tuple(_NO_SESSION if nonce in foreign else nonce for nonce in nonces)
 
 
-def _find(core: LeaderCore, kind: str, value: Any) -> SessionRecord | None:
+def _find(core: LeaderCore, kind: str, value: object) -> SessionRecord | None:
     """The open session that an argument names. `kind` is "sid", "nonce" or "epoch"."""
-    if kind == "nonce":
+    if isinstance(value, bytes):
         value = core.nonces.get(value)
     elif kind == "epoch":
         value = next((sid for sid, epoch in core.leases.writers.items() if epoch == value), None)
-    return core.sessions.get(value)
+    return core.sessions.get(value) if isinstance(value, int) else None

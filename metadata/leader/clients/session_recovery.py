@@ -15,7 +15,6 @@ inode number is used twice. Older releases read both entries as ordinary ones.
 """
 
 from collections.abc import Mapping
-from typing import Any
 
 from dfs.base.ids import SessionId
 from dfs.metadata.leader.commit.requests import Open, Succeed
@@ -34,7 +33,7 @@ def replaces(request: Open, sid: SessionId, sessions: Sessions) -> bool:
 
 def hand_over(
     request: Succeed, old: SessionId, sessions: Sessions, table: LeaseTable
-) -> tuple[Outcome, int, tuple[Any, ...]] | None:
+) -> tuple[Outcome, int, tuple[object, ...]] | None:
     """Return the last outcome of `old`, and the kind and body of the entry that closes it.
 
     Returns None if either session is not open, or if they are the same.

@@ -1,13 +1,18 @@
 """The batches of requests that `LeaderCore` forms, and the answers that go with them."""
 
 from dataclasses import dataclass
-from typing import Any
 
+from dfs.errors import DfsError
 from dfs.metadata.leader.commit.requests import Commit, Request
-from dfs.volume.effects import Effect
+from dfs.volume.effects import DataPart, Effect
+from dfs.wire.methods.session_rpc import (
+    LastCommit,
+)
 
 CommitResults = tuple[bool, ...]
-Answer = Any  # Commit: (seq, results); Open: sid; LeaseChange: epoch; otherwise (); or a DfsError
+CommitOutcome = tuple[int, CommitResults]  # with the seq of their entry
+# The overloads of `LeaderTerm.execute` say which request gets which. None means no answer yet.
+Answer = CommitOutcome | LastCommit | tuple[()] | int | DfsError | None
 Answers = list[tuple[Request, Answer]]
 
 
@@ -30,9 +35,12 @@ class InFlightBatch:
     __slots__ = ("answers", "control", "parts", "payload")
 
     def __init__(
-        self, payload: bytes, answers: Answers, parts: tuple[tuple[Any, ...], ...] | None
+        self, payload: bytes, answers: Answers, parts: tuple[DataPart, ...] | None
     ) -> None:
-        """`parts` is the body of a DATA entry, or None. `answers` are valid once it is chosen."""
+        """`parts` is the body of a DATA entry, or None. `answers` are valid once it is chosen.
+
+        Commits have None there, because their outcome consists of the entry's seq and their part.
+        """
         self.payload = payload
         self.answers = answers
         self.parts = parts

@@ -13,8 +13,11 @@ from dfs.base.codec import unpack
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.env import Rpc
 from dfs.errors import DfsError, NoQuorum, UnknownMethod
+from dfs.rpc import calls
 from dfs.volume.effects import Effect
 from dfs.volume.validation import validate
+from dfs.wire.methods import intent_rpc
+from dfs.wire.methods.intent_rpc import IntentSealReply, IntentSealRequest
 
 log = logging.getLogger(__name__)
 
@@ -47,17 +50,17 @@ def rpc_sealer(rpc: Rpc, get_map: Callable[[], ClusterMap]) -> Seal:
         async def ask(member: int) -> None:
             try:
                 address = get_map().address(METADATA, member)
-                (node, held), _ = await rpc.call(
-                    address, "intent.seal", (volume, generation), timeout=SEAL_TIMEOUT
+                request = IntentSealRequest(volume, generation)
+                reply, _ = await calls.call(
+                    rpc, address, intent_rpc.SEAL, request, timeout=SEAL_TIMEOUT
                 )
             except UnknownMethod:  # an older release, which has stored no intents
-                node = member
-                held = ()
+                reply = IntentSealReply(node=member, intents=())
             except DfsError as e:
                 failures.append(f"node {member}: {e}")
                 return
-            found.extend(Intent(*intent) for intent in held)
-            sealed.add(node)
+            found.extend(Intent(*intent) for intent in reply.intents)
+            sealed.add(reply.node)
             if enough(sealed, members):
                 nursery.cancel_scope.cancel()
 

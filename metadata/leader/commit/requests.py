@@ -1,6 +1,6 @@
 """The requests that `LeaderCore` processes, and the checks of a commit's arguments.
 
-`dfs.wire.catalogue` describes the fields. The constructors check nothing.
+`dfs.wire.methods` describes the fields. The constructors check nothing.
 """
 
 from collections.abc import Iterator
@@ -10,19 +10,16 @@ from typing import Any
 from dfs.base.ids import Ino, SessionId
 from dfs.errors import InvalidArgument
 from dfs.volume.commitsize import MAX_READS, MAX_REQUEST, size_of
-from dfs.volume.effects import Effect
 from dfs.volume.items import GROUP_SIZE, LEASES_KEY, MAX_KEY
 from dfs.volume.validation import MAX_EFFECTS, validate
+from dfs.wire.methods.session_rpc import CommitRequest, WireTxn
 
 MAX_TXNS = 4096  # in one commit
 NONCE_SIZE = 16
 # effects that are checked without yielding to other tasks: about 2 ms of work
 EFFECTS_PER_YIELD = 512
 
-Txn = tuple[tuple[bytes, ...], tuple[bytes, ...], tuple[Effect, ...]]  # (keys, groups, effects)
-# Positions in the arguments of a commit: (sid, no, base, have, txns, oldest, epoch).
-_TXNS = 4
-_EPOCH = 6
+Txn = WireTxn
 
 
 @dataclass(slots=True, eq=False)
@@ -227,13 +224,13 @@ class Mark(Request):
     with_intents: bool = True  # The replay costs each lease holder a slower `fsync`.
 
 
-def check_commit(args: tuple[Any, ...]) -> int:
-    """Check the shape of (sid, no, base, have, txns, oldest, epoch); return the effect count.
+def check_commit(args: CommitRequest) -> int:
+    """Check the shape of the transactions, and return the number of their effects.
 
     Raises `InvalidArgument`. A commit that passes this, `check_effects` and `parse_commit` can
     neither make the core fail nor grow its memory by more than `MAX_REQUEST`.
     """
-    txns = args[_TXNS]
+    txns = args.txns
     if not 0 < len(txns) <= MAX_TXNS:
         raise InvalidArgument(f"a commit holds 1 to {MAX_TXNS} transactions")
     count = 0
@@ -249,34 +246,33 @@ def check_commit(args: tuple[Any, ...]) -> int:
     return count
 
 
-def check_effects(args: tuple[Any, ...], *, system: bool) -> Iterator[None]:
+def check_effects(args: CommitRequest, *, system: bool) -> Iterator[None]:
     """Check the effects after `check_commit`, yielding after about `EFFECTS_PER_YIELD` of them.
 
     `system` allows the items of the system volume. Raises `InvalidArgument`.
     """
     left = EFFECTS_PER_YIELD
-    for _, _, effects in args[_TXNS]:
+    for _, _, effects in args.txns:
         for at in range(0, len(effects), EFFECTS_PER_YIELD):
             part = effects[at : at + EFFECTS_PER_YIELD]
-            validate(part, system=system, leased=args[_EPOCH] > 0)
+            validate(part, system=system, leased=args.epoch > 0)
             left -= len(part)
             if left <= 0:
                 left = EFFECTS_PER_YIELD
                 yield
 
 
-def parse_commit(args: tuple[Any, ...]) -> tuple[Commit, int]:
+def parse_commit(args: CommitRequest) -> tuple[Commit, int]:
     """Return the request and `have` from checked arguments; reject an oversized commit."""
-    sid, no, base, have, txns, oldest, epoch = args
-    request = Commit(sid, no, base, txns, oldest, epoch)
+    request = Commit(args.sid, args.no, args.base, args.txns, args.oldest, args.epoch)
     if request.size > MAX_REQUEST:
         raise InvalidArgument(
             f"commit of {request.size} bytes is over the limit of {MAX_REQUEST}: split it"
         )
-    return request, have
+    return request, args.have
 
 
-def _check_reads(names: Any, limit: int) -> None:
+def _check_reads(names: object, limit: int) -> None:
     if type(names) is not tuple or len(names) > MAX_READS:
         raise InvalidArgument(f"reads must be a tuple of at most {MAX_READS} names")
     for name in names:

@@ -5,11 +5,16 @@ leader checks later whether the effects are well-formed. Errors carry the errno 
 """
 
 import errno
-from typing import Any
+import logging
 
 from dfs.errors import InvalidArgument
 from dfs.volume import items
 from dfs.volume.effects import CHARGE, PATCH, PUT
+from dfs.wire.methods.session_rpc import (
+    WireTxn,
+)
+
+log = logging.getLogger(__name__)
 
 REMOVALS = 100_000  # files that users may remove from a delete-only volume, per cycle and replica
 _INO_SIZE = 8  # A key begins with the inode number. The next byte is the kind of the item.
@@ -42,7 +47,28 @@ class DeleteOnlyVolume:
         self.removals -= 1
 
 
-def check_user(txns: tuple[Any, ...], closed: DeleteOnlyVolume | None = None) -> None:
+class UserRestrictions:
+    """What users may change through this node, which depends on the delete-only volumes."""
+
+    def __init__(self) -> None:
+        self._closed: dict[bytes, DeleteOnlyVolume] = {}
+
+    def set_delete_only(self, reasons: dict[bytes, str]) -> None:
+        """Replace the delete-only volumes by these, each with its error message."""
+        for volume in reasons.keys() - self._closed.keys():
+            log.warning("users can now only delete from this volume: %s", reasons[volume])
+        self._closed = {volume: DeleteOnlyVolume(why) for volume, why in reasons.items()}
+
+    def is_delete_only(self, volume: bytes) -> bool:
+        """Whether users may add nothing to the volume."""
+        return volume in self._closed
+
+    def check(self, volume: bytes, txns: tuple[WireTxn, ...]) -> None:
+        """Apply `check_user` to transactions for this volume."""
+        check_user(txns, self._closed.get(volume))
+
+
+def check_user(txns: tuple[WireTxn, ...], closed: DeleteOnlyVolume | None = None) -> None:
     """Raise `InvalidArgument` if unchecked transactions contain changes that users may not make."""
     try:
         for _, _, effects in txns:

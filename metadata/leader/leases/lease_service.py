@@ -1,10 +1,7 @@
 """The leader's implementation of the requests that grant and return leases.
 
-`have` is the last journal entry that the session has. Each reply ends with the leader's node
-number.
+`have` is the last journal entry that the session has.
 """
-
-from typing import Any
 
 from dfs.base.clock import Clock
 from dfs.base.ids import ROOT_INO, Ino, SessionId
@@ -22,6 +19,8 @@ from dfs.metadata.leader.leases.write_lease import BACKOFF_MIN, all_know_oplocks
 from dfs.metadata.leader.replica import VolumeReplica
 from dfs.metadata.leader.term import LeaderTerm
 from dfs.volume.grants.leases import LeaseStep
+from dfs.wire.methods.lease_rpc import DelegateReply, LeaseReply
+from dfs.wire.volume_fields import SeqReply
 
 UNSUPPORTED = 10.0  # seconds until a client asks again, if a replica runs an older release
 
@@ -33,11 +32,10 @@ class LeaseService:
         self._replica = replica
         self._clock = clock
 
-    async def grant_volume(self, sid: SessionId) -> tuple[Any, ...]:
+    async def grant_volume(self, sid: SessionId) -> DelegateReply:
         """Serve `vol.delegate`: grant the write lease on `/` if no other session is active.
 
-        Returns (epoch, seq, wait, leader). Epoch 0 is a refusal, and the client may ask again after
-        `wait` seconds.
+        Epoch 0 is a refusal, and the client may ask again after `wait` seconds.
         """
         replica = self._replica
         term = self._replica.current_term()
@@ -51,7 +49,7 @@ class LeaseService:
         else:
             wait = recall.grant_delay(sid)
             if wait > 0:
-                return 0, 0, wait, replica.number
+                return DelegateReply(epoch=0, seq=0, wait=wait, leader=replica.number)
             await term.execute(GrantLease(sid), sid)
         await term.wait_may_answer(sid, self._clock.monotonic() + RECALL_WAIT, Access.CHECKED)
         _require_open(term, sid)
@@ -60,9 +58,9 @@ class LeaseService:
                 f"the write lease of volume {replica.volume.hex()} is changing hands: try again"
             )
         recall.touch(sid)
-        return core.epoch, core.seq, 0.0, replica.number
+        return DelegateReply(core.epoch, core.seq, wait=0.0, leader=replica.number)
 
-    async def return_volume(self, sid: SessionId, epoch: int) -> tuple[Any, ...]:
+    async def return_volume(self, sid: SessionId, epoch: int) -> SeqReply:
         """Serve `vol.return`: end the write lease on `/`, if that epoch is still current.
 
         A holder that is too late gets `Fenced`. It would otherwise overwrite newer changes.
@@ -70,11 +68,16 @@ class LeaseService:
         term = self._replica.current_term()
         await term.execute(ReturnLease(sid, epoch), sid)
         _require_open(term, sid)
-        return term.core.seq, self._replica.number
+        return SeqReply(term.core.seq, leader=self._replica.number)
 
     async def change_subtrees(
-        self, sid: SessionId, have: int, step: int, roots: tuple[Ino, ...], proof: tuple[Any, ...]
-    ) -> tuple[Any, ...]:
+        self,
+        sid: SessionId,
+        have: int,
+        step: int,
+        roots: tuple[Ino, ...],
+        proof: tuple[bytes | int, ...],
+    ) -> LeaseReply:
         """Serve `vol.lease`: grant one subtree lease, or return several.
 
         The reply only carries entries. The client learns the outcome from them.
@@ -85,19 +88,19 @@ class LeaseService:
         replica = self._replica
         term = self._replica.current_term()
         term.recall.heartbeat(sid)
-        _check(step, roots, proof)
         wait = 0.0
         if step == LeaseStep.RETURN:
-            await term.execute(ReturnSubtrees(sid, dict(zip(roots, proof, strict=True))), sid)
+            await term.execute(ReturnSubtrees(sid, _returned_epochs(roots, proof)), sid)
             _require_open(term, sid)
         else:
+            keys = _keys_of_grant(step, roots, proof)
             write = step != LeaseStep.READ
             shared = step == LeaseStep.SHARED
-            wait = await self._grant(term, GrantSubtree(sid, roots[0], write, have, proof, shared))
+            wait = await self._grant(term, GrantSubtree(sid, roots[0], write, have, keys, shared))
         seq = term.core.seq
         # COMPAT(0.3): a return of no leases replaces a `vol.parts` that a node cannot forward.
         missed = replica.entries_for(sid, have, seq) if roots else replica.entries_after(have, seq)
-        return wait, seq, missed or (), replica.number
+        return LeaseReply(wait, seq, entries=missed or (), leader=replica.number)
 
     async def _grant(self, term: LeaderTerm, request: GrantSubtree) -> float:
         """Try to grant the lease; returns the seconds for which the client should not ask again."""
@@ -125,16 +128,26 @@ class LeaseService:
         )
 
 
-def _check(step: int, roots: tuple[Ino, ...], proof: tuple[Any, ...]) -> None:
-    if step == LeaseStep.RETURN:
-        if len(proof) != len(roots) or any(type(epoch) is not int for epoch in proof):
-            raise InvalidArgument("a return names the epoch of each lease")
-    elif step not in (LeaseStep.READ, LeaseStep.WRITE, LeaseStep.SHARED) or len(roots) != 1:
+def _returned_epochs(roots: tuple[Ino, ...], proof: tuple[bytes | int, ...]) -> dict[Ino, int]:
+    """Check a return, and give the epoch of each lease by its root."""
+    epochs = [epoch for epoch in proof if type(epoch) is int]
+    if not len(epochs) == len(proof) == len(roots):
+        raise InvalidArgument("a return names the epoch of each lease")
+    return dict(zip(roots, epochs, strict=True))
+
+
+def _keys_of_grant(
+    step: int, roots: tuple[Ino, ...], proof: tuple[bytes | int, ...]
+) -> tuple[bytes, ...]:
+    """Check a request for a lease, and return the keys that it depends on."""
+    if step not in (LeaseStep.READ, LeaseStep.WRITE, LeaseStep.SHARED) or len(roots) != 1:
         raise InvalidArgument("a request for a lease names one root, and mode 1, 2 or 4")
-    elif any(type(key) is not bytes for key in proof):
+    keys = tuple(key for key in proof if type(key) is bytes)
+    if len(keys) != len(proof):
         raise InvalidArgument("a request for a lease names the keys that it depends on as bytes")
-    elif (step, roots[0]) == (LeaseStep.WRITE, ROOT_INO):
+    if (step, roots[0]) == (LeaseStep.WRITE, ROOT_INO):
         raise InvalidArgument("the write lease on the root directory is requested by vol.delegate")
+    return keys
 
 
 def _require_writer(term: LeaderTerm, sid: SessionId) -> None:

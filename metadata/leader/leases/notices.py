@@ -12,9 +12,7 @@ from dataclasses import dataclass, field
 
 from dfs.base.ids import Ino, SessionId
 from dfs.volume.grants.leases import LeaseNeed
-
-# (ticket, ((root, wanted inode or 0, `LeaseNeed`), ...)). The ticket is 0 if nothing was asked.
-Notice = tuple[int, tuple[tuple[Ino, Ino, int], ...]]
+from dfs.wire.methods.watch_rpc import LeaseNotice
 
 
 @dataclass(slots=True)
@@ -43,12 +41,12 @@ class HolderNotices:
             exchange.shares[share[0]] = share[1]
         return self._last
 
-    def for_holder(self, holder: SessionId, recalled: Mapping[Ino, Ino]) -> Notice:
+    def for_holder(self, holder: SessionId, recalled: Mapping[Ino, Ino]) -> LeaseNotice:
         """The notice for a reply; `recalled` maps the recalled roots to the wanted inodes."""
         exchange = self._exchanges.get(holder) or _Exchange()
         asked = [(root, want, int(LeaseNeed.SHARE)) for root, want in exchange.shares.items()]
         asked += [(root, want, int(LeaseNeed.RECALL)) for root, want in recalled.items()]
-        return exchange.posted, tuple(asked)
+        return LeaseNotice(ticket=exchange.posted, needs=tuple(asked))
 
     def is_unanswered(self, holder: SessionId) -> bool:
         """Whether the holder has not echoed its newest ticket."""

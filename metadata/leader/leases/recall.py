@@ -18,7 +18,6 @@ import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from enum import Enum, auto
-from typing import Any
 
 import trio
 
@@ -28,7 +27,7 @@ from dfs.errors import Busy, DfsError
 from dfs.metadata.leader.clients.open_orphans import REPORT_TIMEOUT
 from dfs.metadata.leader.commit.requests import Close, Request, RevokeLease
 from dfs.metadata.leader.core import LeaderCore
-from dfs.metadata.leader.leases.notices import HolderNotices, Notice
+from dfs.metadata.leader.leases.notices import HolderNotices
 from dfs.metadata.leader.leases.write_lease import (
     BACKOFF_MIN,
     SESSION_TIMEOUT,
@@ -38,6 +37,13 @@ from dfs.metadata.leader.leases.write_lease import (
 from dfs.metadata.leader.sessions import EXCLUSIVE
 from dfs.system.scheduling.future import ResultWaiter
 from dfs.volume.grants.leases import Lease, LeaseNeed
+from dfs.wire.methods.watch_rpc import (
+    LeaseNotice,
+    Need,
+)
+from dfs.wire.volume_fields import (
+    VolumeLeaseState,
+)
 
 log = logging.getLogger(__name__)
 
@@ -46,8 +52,6 @@ POLL_INTERVAL = 1.0  # seconds between checks of a recalled lease
 RETRY_DELAY = 1.0  # seconds after a revocation that failed
 OUTAGE = 10.0  # seconds without any request; a client that can reach the leader is never that quiet
 MAX_SUCCEEDED = 100  # succeeded sessions; their requests wait for only a few seconds
-
-Need = tuple[Ino, Ino, int]  # the root of a lease, the inode that is wanted or 0, a `LeaseNeed`
 
 
 class Access(Enum):
@@ -68,7 +72,7 @@ class LeaseRecall:
         core: LeaderCore,
         clock: Clock,
         nursery: trio.Nursery,
-        submit: Callable[[Request], Awaitable[Any]],
+        submit: Callable[[Request], Awaitable[object]],
         alert: Callable[[SessionId], None],
     ) -> None:
         """`submit` is `LeaderTerm.execute`; `alert` makes a session's watches return at once."""
@@ -80,7 +84,7 @@ class LeaseRecall:
         self._nursery = nursery
         self._submit = submit
         self._alert = alert
-        self._waiting: dict[ResultWaiter, None] = {}
+        self._waiting: dict[ResultWaiter[bool], None] = {}
         self._succeeded: deque[SessionId] = deque(maxlen=MAX_SUCCEEDED)
         self._report_notified: dict[SessionId, bool] = {}  # must report locks -> was notified
         self._revoking: set[SessionId] = set()  # holders that `_revoke_when_due` watches
@@ -110,8 +114,8 @@ class LeaseRecall:
 
     # ------------------------------------------------------------------ what replies tell
 
-    def lease_state(self, sid: SessionId) -> tuple[int, SessionId, bool]:
-        """Return (epoch, holder, notice) for a reply to `sid`, and mark the notice as sent.
+    def lease_state(self, sid: SessionId) -> VolumeLeaseState:
+        """Describe the write lease on `/` in a reply to `sid`, and mark its notice as sent.
 
         The notice asks the holder of `/` to return it, and other sessions to report their locks.
         """
@@ -120,13 +124,13 @@ class LeaseRecall:
             must_report = sid in self._report_notified
             if must_report:
                 self._report_notified[sid] = True
-            return core.epoch, core.holder, must_report
+            return VolumeLeaseState(core.epoch, core.holder, wanted=must_report)
         recall = self.timers.recalls.get(sid)
         if recall is not None:
             recall.sent = True
-        return core.epoch, core.holder, recall is not None
+        return VolumeLeaseState(core.epoch, core.holder, wanted=recall is not None)
 
-    def notice(self, sid: SessionId) -> Notice:
+    def notice(self, sid: SessionId) -> LeaseNotice:
         """What a reply to `vol.tail` asks of a lease holder."""
         recall = self.timers.recalls.get(sid)
         return self.notices.for_holder(sid, {} if recall is None else recall.roots)
@@ -306,7 +310,7 @@ class LeaseRecall:
         await self._wait_until(deadline)
 
     async def _wait_until(self, deadline: float) -> None:
-        waiter = ResultWaiter()
+        waiter: ResultWaiter[bool] = ResultWaiter()
         self._waiting[waiter] = None
         try:
             with trio.move_on_after(max(0.0, deadline - self._clock.monotonic())):

@@ -6,6 +6,8 @@ from collections.abc import Callable
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.env import Rpc
 from dfs.errors import DfsError
+from dfs.rpc import calls
+from dfs.wire.methods import lease_rpc
 
 log = logging.getLogger(__name__)
 
@@ -34,11 +36,13 @@ class ReplicaSupport:
                 continue
             try:
                 address = self._get_map().address(METADATA, member)
-                (features,), _ = await self._rpc.call(address, "vol.features", timeout=TIMEOUT)
+                reply, _ = await calls.call(
+                    self._rpc, address, lease_rpc.FEATURES, (), timeout=TIMEOUT
+                )
             except DfsError as e:
                 log.debug("node %d may not know %s: %s", member, feature, e)
                 return False
-            if feature not in features:
+            if feature not in reply.features:
                 return False
-            self._known[member] = features
+            self._known[member] = reply.features
         return True

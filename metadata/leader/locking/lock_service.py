@@ -17,7 +17,6 @@ respects them (`../leases/write_lease.py`).
 """
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any
 
 import trio
 
@@ -31,6 +30,7 @@ from dfs.metadata.leader.replica import VolumeReplica
 from dfs.metadata.leader.sessions import SessionRecord
 from dfs.metadata.leader.term import LeaderTerm
 from dfs.volume.grants.lock_requests import GRANTING, LockRequestTuple, check
+from dfs.wire.methods.lock_rpc import AwaitedReply, GrantedReply, LockReply, ReclaimReply
 
 CloseSessions = Callable[[LeaderTerm, tuple[SessionRecord, ...], str], Awaitable[None]]
 
@@ -47,15 +47,14 @@ class LockService:
 
     async def lock(
         self, sid: SessionId, no: int, have: int, whole: int, asks: Sequence[LockRequestTuple]
-    ) -> tuple[Any, ...]:
+    ) -> LockReply:
         """Serve `vol.lock`: apply the lock requests `asks` of session `sid`.
 
         `no` numbers the request, and `have` is the last entry that the session has. If `whole` is a
         table's number instead of 0, `asks` is a report of all the session's locks. The outcomes in
         the reply are None if the session must first report to the current table.
 
-        Returns (outcomes, loan, seq, missed entries, leader); see `_lend` for the loan. With
-        outcomes of None, the table's number takes the place of the loan.
+        `_lend` explains the reply's `loan`. Without outcomes, it holds the table's number.
         """
         check(asks, whole=whole > 0)
         replica = self._replica
@@ -70,7 +69,13 @@ class LockService:
             await self._wait_may_answer(term, sid, deadline)
             # A report must name this table, and any other request must follow a report.
             if whole != table.number if whole else not table.has_reported(sid):
-                return None, table.number, core.seq, (), replica.number
+                return LockReply(
+                    outcomes=None,
+                    loan=table.number,
+                    seq=core.seq,
+                    entries=(),
+                    leader=replica.number,
+                )
             mark = core.batches_proposed  # See `_confirm_decision`.
             outcomes = table.known_outcomes(sid, no)  # None unless the request was resent
             if outcomes is None:
@@ -85,13 +90,14 @@ class LockService:
             recall.locks_reported(sid)
         await self._confirm_decision(term, sid, mark)  # or a new leader could miss an unlock
         if not granting:
-            return outcomes, 0, core.seq, (), replica.number
+            return LockReply(outcomes, loan=0, seq=core.seq, entries=(), leader=replica.number)
         missed = replica.entries_for(sid, have, core.seq) or ()
-        return outcomes, _lend(term, sid), core.seq, missed, replica.number
+        loan = _lend(term, sid)
+        return LockReply(outcomes, loan, core.seq, entries=missed, leader=replica.number)
 
     async def granted(
         self, sid: SessionId, have: int, tickets: Sequence[int], wait: float
-    ) -> tuple[Any, ...]:
+    ) -> GrantedReply:
         """Serve `vol.granted`: wait until one of the session's queued requests is decided.
 
         `tickets` identify those requests. The reply begins with the decisions, which are () after
@@ -106,13 +112,13 @@ class LockService:
         while True:
             await self._wait_may_answer(term, sid, self._clock.monotonic() + RECALL_WAIT)
             if not table.has_reported(sid):
-                return None, core.seq, (), replica.number
+                return GrantedReply(decided=None, seq=core.seq, entries=(), leader=replica.number)
             decisions = table.decided(sid, tickets)
             left = until - self._clock.monotonic()
             if decisions:
                 break
             if left <= 0:
-                return (), core.seq, (), replica.number
+                return GrantedReply(decided=(), seq=core.seq, entries=(), leader=replica.number)
             blockers = table.blockers(sid)
             if dead := self._unresponsive(term, blockers):
                 await self._close_dead(term, dead)
@@ -123,22 +129,23 @@ class LockService:
             )
             await self._wait_for_change(left)
         await self._confirm_decision(term, sid, core.batches_proposed)
-        return decisions, core.seq, replica.entries_for(sid, have, core.seq) or (), replica.number
+        missed = replica.entries_for(sid, have, core.seq) or ()
+        return GrantedReply(decided=decisions, seq=core.seq, entries=missed, leader=replica.number)
 
     async def reclaim(
         self, sid: SessionId, lost: SessionId, asks: Sequence[LockRequestTuple]
-    ) -> tuple[Any, ...]:
+    ) -> ReclaimReply:
         """Serve `vol.reclaim`: give `sid` the locks of `lost`, if they were uncontested."""
         check(asks, whole=True)
         term = self._replica.current_term()
         await self._confirm_decision(term, sid, term.core.batches_proposed)
-        return term.locks.reclaim(sid, lost, asks), self._replica.number
+        return ReclaimReply(term.locks.reclaim(sid, lost, asks), leader=self._replica.number)
 
-    async def awaited(self) -> tuple[Any, ...]:
+    async def awaited(self) -> AwaitedReply:
         """Serve `vol.awaited`: whether a client may still return and ask `vol.reclaim`."""
         term = self._replica.current_term()
         term.locks.retain(term.core.sessions)
-        return term.locks.history.is_awaiting, self._replica.number
+        return AwaitedReply(term.locks.history.is_awaiting, leader=self._replica.number)
 
     async def _wait_may_answer(self, term: LeaderTerm, sid: SessionId, deadline: float) -> None:
         """Wait until `sid` may see the current state, and drop the locks of closed sessions."""

@@ -6,7 +6,6 @@ watched, after which its replicas keep entries for a fixed time (`../checkpoints
 """
 
 from contextlib import suppress
-from typing import Any
 
 from dfs.errors import DiskFull
 from dfs.metadata.leader.commit.requests import NoteWatch
@@ -14,11 +13,10 @@ from dfs.metadata.leader.deletion import deleted
 from dfs.metadata.leader.replica import VolumeReplica
 from dfs.volume import entries
 from dfs.volume.watching import WATCHED
+from dfs.wire.methods.watch_rpc import ChangesReply, CheckpointTree
 
 
-async def read_changes(
-    replica: VolumeReplica, have: int, stamp: int, wait: float
-) -> tuple[Any, ...]:
+async def read_changes(replica: VolumeReplica, have: int, stamp: int, wait: float) -> ChangesReply:
     """Return the reply, after waiting up to `wait` seconds for an entry after `have`."""
     term = replica.current_term()
     core = term.core
@@ -34,8 +32,14 @@ async def read_changes(
         raise deleted(core.params, core.deletion)
     follows = 0 <= have <= core.seq and (not stamp or _has_entry(replica, have, stamp))
     found = replica.stored_entries(have, core.seq) if follows else None
-    checkpoint = core.covered, core.root
-    return core.seq, found, replica.journal.base, checkpoint, core.params["salt"], replica.number
+    return ChangesReply(
+        seq=core.seq,
+        entries=found,
+        base=replica.journal.base,
+        checkpoint=CheckpointTree(core.covered, core.root),
+        salt=core.params["salt"],
+        leader=replica.number,
+    )
 
 
 def _has_entry(replica: VolumeReplica, seq: int, stamp: int) -> bool:

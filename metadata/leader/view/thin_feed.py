@@ -11,7 +11,7 @@ gets that author's parts in full.
 
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from dfs.base.codec import pack
 from dfs.base.ids import SessionId
@@ -19,6 +19,7 @@ from dfs.metadata.leader.core_view import CoreView
 from dfs.metadata.leader.view.tail import ANSWER_BYTES, Numbered, kind_of
 from dfs.volume import entries, thin
 from dfs.volume.gaps import PartId
+from dfs.wire.methods.watch_rpc import FullPart
 
 CACHE_BYTES = 1 << 20  # of thin entries
 PARTS_BYTES = 512 << 10  # that end a reply; a slow link must carry it within the timeout
@@ -79,7 +80,7 @@ class ThinFeed:
                 found.append((seq, full if whole else self._thin(full, wanted).encoded))
         return tuple(found)
 
-    def parts(self, sid: SessionId, wanted: Iterable[PartId]) -> tuple[Any, ...]:
+    def parts(self, sid: SessionId, wanted: Iterable[PartId]) -> tuple[FullPart, ...]:
         """(seq, author, effects) for the first of these parts, up to one that the journal lacks.
 
         The session then gets the later parts of their authors in full.

@@ -6,17 +6,29 @@ asks the session to flush, to return a lease or to report its locks (`../leases/
 """
 
 from collections.abc import Sequence
-from typing import Any
 
 from dfs.base.clock import Clock
 from dfs.base.ids import ROOT_INO, SessionId
 from dfs.metadata.leader import deletion
 from dfs.metadata.leader.core import LeaderCore
-from dfs.metadata.leader.leases.recall import RECALL_WAIT, Access, Need
+from dfs.metadata.leader.leases.recall import RECALL_WAIT, Access
 from dfs.metadata.leader.replica import VolumeReplica
 from dfs.metadata.leader.term import LeaderTerm
 from dfs.volume.gaps import PartId
 from dfs.volume.grants.leases import LeaseNeed
+from dfs.wire.methods.watch_rpc import (
+    CheckpointTree,
+    ClaimReply,
+    LookReply,
+    Need,
+    PartsReply,
+    TailReply,
+    UnconfirmedBallot,
+    WatchReply,
+)
+from dfs.wire.volume_fields import (
+    LeaderReply,
+)
 
 MAX_WATCH = 0.5  # seconds that a long poll waits
 PACE = 0.25  # seconds for which entries accumulate between two replies to a passive watch
@@ -39,22 +51,23 @@ class WatchService:
             self._has = {s: seq for s, seq in self._has.items() if s in core.sessions}
         self._has[sid] = have
 
-    async def omit(self, sid: SessionId) -> tuple[Any, ...]:
+    async def omit(self, sid: SessionId) -> LeaderReply:
         """Serve `vol.omit`: send the session thin entries."""
         replica = self._replica
         # COMPAT(0.2): if such a replica took over, the session could not fetch what it lacks.
         known = replica.current_term().core.leases.supported
         if known or await replica.support.know_subtree_leases(replica.journal.members):
             replica.current_feed().start_omitting(sid)
-        return (replica.number,)
+        return LeaderReply(replica.number)
 
-    async def parts(self, sid: SessionId, wanted: Sequence[PartId]) -> tuple[Any, ...]:
+    async def parts(self, sid: SessionId, wanted: Sequence[PartId]) -> PartsReply:
         """Serve `vol.parts`. Chosen entries never change, so the reply needs no confirmation."""
-        return self._replica.current_feed().parts(sid, wanted), self._replica.number
+        parts = self._replica.current_feed().parts(sid, wanted)
+        return PartsReply(parts, leader=self._replica.number)
 
     async def watch(
         self, sid: SessionId, have: int, wait: float, held: tuple[int, ...] | None = None
-    ) -> tuple[Any, ...]:
+    ) -> WatchReply:
         """Serve `vol.watch` and `vol.follow`: wait up to `wait` seconds for entries after `have`.
 
         `held` lists the orphans that the session has open, or is None if it does not report them.
@@ -77,7 +90,7 @@ class WatchService:
         held: tuple[int, ...],
         echo: tuple[int, ...],
         needs: Sequence[Need],
-    ) -> tuple[Any, ...]:
+    ) -> TailReply:
         """Serve `vol.tail`: a watch that waits only for the lease holders that `needs` names.
 
         `echo` is empty, or answers a notice with (ticket, last acknowledged operation). The holder
@@ -101,11 +114,11 @@ class WatchService:
         await self._await_entries(term, sid, self._known(sid, have), wait, mark, Access.JOURNAL)
         recall.heartbeat(sid)
         reply = self._watch_reply(term, sid, have)
-        # `reply[1]` has the (seq, entry) pairs. If they end early, the rest must follow at once.
-        cut_short = reply[1] and reply[1][-1][0] < core.seq
+        # If the (seq, entry) pairs end early, the rest must follow at once.
+        cut_short = reply.entries and reply.entries[-1][0] < core.seq
         if wait and have < core.seq and not cut_short:
             self._start_pause(sid, core)
-        return *reply, recall.notice(sid)
+        return TailReply(*reply, notice=recall.notice(sid))
 
     def _start_pause(self, sid: SessionId, core: LeaderCore) -> None:
         """Pace the next watch. A reply for each entry would cost a mount more than its own work."""
@@ -125,13 +138,11 @@ class WatchService:
         """`have`, or a later entry that the session has got with its commits since the request."""
         return max(have, self._has.get(sid, 0))
 
-    async def look(self, sid: SessionId, have: int, held: tuple[int, ...]) -> tuple[Any, ...]:
+    async def look(self, sid: SessionId, have: int, held: tuple[int, ...]) -> LookReply:
         """Serve `vol.look`: an immediate `tail` whose caller confirms the ballot itself."""
         return self.look_nowait(sid, have, held) or await self._confirmed_look(sid, have, held)
 
-    def look_nowait(
-        self, sid: SessionId, have: int, held: tuple[int, ...]
-    ) -> tuple[Any, ...] | None:
+    def look_nowait(self, sid: SessionId, have: int, held: tuple[int, ...]) -> LookReply | None:
         """The reply of `look`, or None if the leader must confirm it."""
         term = self._replica.current_term()
         journal = self._replica.journal
@@ -142,13 +153,16 @@ class WatchService:
             return None
         recall.heartbeat(sid)
         term.open_orphans.report(sid, have, held, core.sessions)
-        return *self._watch_reply(term, sid, have), recall.notice(sid), (ballot, journal.members)
+        return LookReply(
+            *self._watch_reply(term, sid, have),
+            notice=recall.notice(sid),
+            leadership=UnconfirmedBallot(ballot, journal.members),
+        )
 
-    async def _confirmed_look(
-        self, sid: SessionId, have: int, held: tuple[int, ...]
-    ) -> tuple[Any, ...]:
-        """A `look` that the leader confirms. None in place of (ballot, members) says so."""
-        return *await self.tail(sid, have, 0.0, held, (), ((ROOT_INO, 0, LeaseNeed.FLUSH),)), None
+    async def _confirmed_look(self, sid: SessionId, have: int, held: tuple[int, ...]) -> LookReply:
+        """A `look` that the leader confirms itself."""
+        reply = await self.tail(sid, have, 0.0, held, (), ((ROOT_INO, 0, LeaseNeed.FLUSH),))
+        return LookReply(*reply, leadership=None)
 
     async def acquire_oplocks(
         self,
@@ -158,12 +172,12 @@ class WatchService:
         serial: int,
         keys: tuple[bytes, ...],
         confirm: bool,
-    ) -> tuple[Any, ...]:
+    ) -> ClaimReply:
         """Serve `vol.claim`: a `look` that first acquires oplocks, or has their owners flush."""
         term = self._replica.current_term()
         granted = sid in term.core.sessions and await term.oplocks.serve(sid, serial, keys)
-        *reply, leadership = await (self._confirmed_look if confirm else self.look)(sid, have, held)
-        return *reply, granted, leadership
+        reply = await (self._confirmed_look if confirm else self.look)(sid, have, held)
+        return ClaimReply(*reply[:-1], granted=granted, leadership=reply.leadership)
 
     def acquire_oplocks_nowait(
         self,
@@ -173,13 +187,12 @@ class WatchService:
         serial: int,
         keys: tuple[bytes, ...],
         confirm: bool,
-    ) -> tuple[Any, ...] | None:
+    ) -> ClaimReply | None:
         """The reply of `acquire_oplocks` for free keys. After None, that may repeat the grant."""
         if confirm or not self._replica.current_term().oplocks.acquire_nowait(sid, serial, keys):
             return None
         reply = self.look_nowait(sid, have, held)
-        # This inserts `granted` before the last field, as `acquire_oplocks` does.
-        return reply and (*reply[:-1], True, reply[-1])
+        return reply and ClaimReply(*reply[:-1], granted=True, leadership=reply.leadership)
 
     async def _await_entries(
         self, term: LeaderTerm, sid: SessionId, have: int, wait: float, mark: int, access: Access
@@ -197,17 +210,18 @@ class WatchService:
         if sid not in core.sessions:
             raise deletion.session_ended(sid, core.params, core.deletion)
 
-    def _watch_reply(self, term: LeaderTerm, sid: SessionId, have: int) -> tuple[Any, ...]:
-        """Return (seq, entries, reset, leader, lease state).
+    def _watch_reply(self, term: LeaderTerm, sid: SessionId, have: int) -> WatchReply:
+        """Return the fields with which the replies to all watches begin.
 
         `reset` is None unless the entries after `have` are trimmed. It then names the newest
-        checkpoint as (covered, root), and the entries follow that checkpoint.
+        checkpoint, and the entries follow that checkpoint.
         """
         replica = self._replica
         core = term.core
-        state = term.recall.lease_state(sid)
-        found = replica.entries_for(sid, self._known(sid, have), core.seq)
-        if found is not None:
-            return core.seq, found, None, replica.number, state
-        found = replica.entries_for(sid, core.covered, core.seq) or ()
-        return core.seq, found, (core.covered, core.root), replica.number, state
+        lease = term.recall.lease_state(sid)
+        reset = None
+        entries = replica.entries_for(sid, self._known(sid, have), core.seq)
+        if entries is None:
+            reset = CheckpointTree(core.covered, core.root)
+            entries = replica.entries_for(sid, core.covered, core.seq) or ()
+        return WatchReply(core.seq, entries, reset, leader=replica.number, lease=lease)

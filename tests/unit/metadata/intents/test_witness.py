@@ -10,7 +10,6 @@ that witnesses accept no more of them, and *replays* them into the journal.
 """
 
 import contextlib
-from collections import namedtuple
 from functools import partial
 from random import Random
 from types import SimpleNamespace
@@ -35,14 +34,14 @@ from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.volume import entries, items
 from dfs.volume.effects import PUT
 from dfs.volume.validation import MAX_EFFECTS
+from dfs.wire.methods import intent_rpc
+from dfs.wire.methods.intent_rpc import PermitReply
 from tests.support.protocol import vol
 
 pytestmark = pytest.mark.full
 
 KEY = items.xattr_key(ROOT_INO, b"user.count")  # Each `Stage.sync` stores its count here.
 NO_EFFECTS = pack(())
-
-PermitReply = namedtuple("PermitReply", "generation members gc_cycle")
 
 
 class Stage:
@@ -108,12 +107,12 @@ class Stage:
 
     async def open_log(self, number, epoch):
         """Make witness `number` get a permit for the write lease of this epoch."""
-        fields = await self.ask(number, vol.request("intent.open", epoch=epoch))
+        fields = await self.ask(number, vol.request(intent_rpc.OPEN, epoch=epoch))
         return PermitReply(*fields)
 
     async def log_first_operation(self, number, generation, effects):
         request = vol.request(
-            "intent.log",
+            intent_rpc.LOG,
             node=number,
             generation=generation,
             after=0,
@@ -124,7 +123,7 @@ class Stage:
         await self.ask(number, request)
 
     async def seal(self, number, generation):
-        await self.ask(number, vol.request("intent.seal", generation=generation))
+        await self.ask(number, vol.request(intent_rpc.SEAL, generation=generation))
 
     def act_as_user(self, *, may_write):
         """Send further requests as a user who has a grant for this volume only."""
@@ -272,7 +271,7 @@ async def test_a_permit_that_a_seal_has_overtaken_is_void(monkeypatch):
 
         async def late(*args):
             answer = await permit(*args)
-            await s.seal(1, PermitReply(*answer).generation)
+            await s.seal(1, answer.generation)
             return answer
 
         monkeypatch.setattr(volumes, "permit", late)
@@ -384,7 +383,7 @@ async def test_a_permit_carries_the_gc_cycle():
         s.world.network.isolate("holder")
         await s.ask(s.leader, vol.mark(cycle=9))
         permit = await s.open_log(1, s.core.epoch)
-        assert permit.gc_cycle == 9
+        assert permit.cycle == 9
 
 
 async def test_a_restore_point_includes_the_intents_at_witnesses():

@@ -8,6 +8,7 @@ import trio
 
 from dfs.errors import Fenced, VolumeDeleted
 from dfs.metadata.leader.commit.requests import Delete
+from dfs.wire.methods import session_rpc
 from tests.support.protocol import vol
 from tests.support.protocol.changes import put, txn
 from tests.support.protocol.vol import VOLUME
@@ -52,13 +53,13 @@ async def test_replies_are_unchanged_after_the_journal_is_forgotten():
             found = {}
             for request in (
                 vol.open_session("rw", b"n" * 16, name="late"),
-                vol.request("vol.take", nonce=b"n" * 16, name="late"),
+                vol.request(session_rpc.TAKE, nonce=b"n" * 16, name="late"),
                 vol.commit(a.sid, txn(put(5)), no=1, base=a.seq, epoch=0),
                 vol.watch(a.sid, have=a.seq, wait=0.5),
                 vol.request_lease(a.sid),
                 vol.close(a.sid),
                 vol.delete(force=False, by="late"),
-                vol.request("vol.flushed", sid=a.sid, call=1),
+                vol.request(session_rpc.FLUSHED, sid=a.sid, call=1),
             ):
                 try:
                     found[request.method] = await a.ask(request, at=at)
@@ -73,7 +74,7 @@ async def test_replies_are_unchanged_after_the_journal_is_forgotten():
             await c_call(c, forgetting, "jrnl.forget", (VOLUME,))
             for at in replicas_of(c):
                 assert await answers(at) == before
-        for request in vol.sync(), vol.mark(cycle=0), vol.request("vol.flush", call=0):
+        for request in vol.sync(), vol.mark(cycle=0), vol.request(session_rpc.FLUSH, call=0):
             with pytest.raises(VolumeDeleted):
                 await a.ask(request)
 

@@ -13,6 +13,7 @@ from dfs.testing.clusters.metadata_cluster import SALT, nonce
 from dfs.volume import entries
 from dfs.volume.items import inode_key
 from dfs.volume.trees import tree
+from dfs.wire.methods import session_rpc
 from tests.support.protocol import vol
 from tests.support.protocol.changes import inode_item, put, txn
 from tests.support.protocol.vol import Outcome, ScriptClient
@@ -129,7 +130,9 @@ async def test_force_ends_live_sessions_and_the_next_leader_knows_the_timeline()
         await write(a, 6)
         with pytest.raises(InUse):
             await operator.send(vol.open_session("rwx", nonce("o"), name="operator"))
-        sid, *_ = await operator.send(vol.request("vol.take", nonce=nonce("o"), name="operator"))
+        sid, *_ = await operator.send(
+            vol.request(session_rpc.TAKE, nonce=nonce("o"), name="operator")
+        )
         with pytest.raises(Fenced):
             await write(a, 7)
         reader = await opened(c, "reader", mode="ro")

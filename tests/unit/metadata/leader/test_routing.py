@@ -38,6 +38,7 @@ from dfs.testing.simulator.network import SimNetwork
 from dfs.volume import entries, items
 from dfs.volume.effects import ADD, PUT, SET
 from dfs.volume.items import F_MODE, F_NLINK, group, inode_key
+from dfs.wire.methods import watch_rpc
 from tests.support.protocol import vol
 from tests.support.protocol.changes import data_part, patch, put, txn
 from tests.support.protocol.vol import (
@@ -463,7 +464,7 @@ async def test_invalid_requests_are_refused():
             vol.commit(a.sid, txn(), no="9", base=1),
             vol.open_session("rx", nonce(1)),
             vol.open_session("rw", b"short"),
-            vol.request("vol.watch", sid=a.sid, have=1),
+            vol.request(watch_rpc.WATCH, sid=a.sid, have=1),
             vol.watch(a.sid, have="1", wait=0.1),
             vol.close("x"),
         ):

@@ -9,14 +9,17 @@ from dfs.auth.grants import Grants
 from dfs.base.codec import pack
 from dfs.env import RequestContext
 from dfs.errors import Busy, Fenced, Forbidden, InUse
-from dfs.metadata.leader.clients.session_owners import SESSION_ARGUMENTS, label_for
+from dfs.metadata.leader.clients.session_owners import label_for
+from dfs.metadata.leader.routed_methods import SESSION_ARGUMENTS
 from dfs.metadata.leader.routing import VolumeDispatcher
 from dfs.metadata.leader.sessions import ControlState, SessionRecord, owned_label
 from dfs.testing.clusters.metadata_cluster import nonce
 from dfs.wire.catalogue import PROGRAM, SENDERS
+from dfs.wire.methods import intent_rpc, lease_rpc, lock_rpc, session_rpc, watch_rpc
+from dfs.wire.methods.session_rpc import LastCommit
 from tests.support.protocol import vol
 from tests.support.protocol.changes import put, txn
-from tests.support.protocol.vol import VOLUME, LastCommit, ScriptClient
+from tests.support.protocol.vol import VOLUME, ScriptClient
 from tests.unit.metadata.leader.routed_cluster import cluster
 
 NONCE = nonce("first")
@@ -32,25 +35,25 @@ def requests_for(sid, seq):
     return [
         vol.open_session("ro", NONCE),
         vol.succeed("ro", NONCE, before=()),
-        vol.request("vol.resume", mode="ro", nonce=NONCE, name="", before=(), since=1),
-        vol.request("vol.withdraw", nonce=NONCE),
+        vol.request(session_rpc.RESUME, mode="ro", nonce=NONCE, name="", before=(), since=1),
+        vol.request(session_rpc.WITHDRAW, nonce=NONCE),
         vol.commit(sid, txn(put(5)), no=1, base=seq),
         vol.watch(sid, have=seq, wait=0.0),
-        vol.request("vol.follow", sid=sid, have=seq, wait=0.0, held=()),
-        vol.request("vol.tail", sid=sid, have=seq, wait=0.0, held=(), echo=(), needs=()),
-        vol.request("vol.look", sid=sid, have=seq, held=()),
-        vol.request("vol.claim", sid=sid, have=seq, held=(), serial=0, keys=(), confirm=False),
-        vol.request("vol.omit", sid=sid),
-        vol.request("vol.parts", sid=sid, parts=((seq, sid),)),
-        vol.request("vol.held", sid=sid, seq=seq),
+        vol.request(watch_rpc.FOLLOW, sid=sid, have=seq, wait=0.0, held=()),
+        vol.request(watch_rpc.TAIL, sid=sid, have=seq, wait=0.0, held=(), echo=(), needs=()),
+        vol.request(watch_rpc.LOOK, sid=sid, have=seq, held=()),
+        vol.request(watch_rpc.CLAIM, sid=sid, have=seq, held=(), serial=0, keys=(), confirm=False),
+        vol.request(watch_rpc.OMIT, sid=sid),
+        vol.request(watch_rpc.PARTS, sid=sid, parts=((seq, sid),)),
+        vol.request(session_rpc.HELD, sid=sid, seq=seq),
         vol.request_lease(sid),
         vol.return_lease(sid, epoch=1),
-        vol.request("vol.lease", sid=sid, have=seq, step=1, roots=(5,), proof=()),
+        vol.request(lease_rpc.LEASE, sid=sid, have=seq, step=1, roots=(5,), proof=()),
         vol.lock(sid, no=1, have=seq, whole=1),
-        vol.request("vol.granted", sid=sid, have=seq, tickets=(), wait=0.0),
-        vol.request("vol.reclaim", sid=sid, lost=1, asks=()),
-        vol.request("vol.flushed", sid=sid, call=1),
-        vol.request("vol.surveyed", sid=sid, seq=1, locks=(), gap=""),
+        vol.request(lock_rpc.GRANTED, sid=sid, have=seq, tickets=(), wait=0.0),
+        vol.request(lock_rpc.RECLAIM, sid=sid, lost=1, asks=()),
+        vol.request(session_rpc.FLUSHED, sid=sid, call=1),
+        vol.request(lock_rpc.SURVEYED, sid=sid, seq=1, locks=(), gap=""),
         vol.close(sid),
     ]
 
@@ -135,7 +138,7 @@ async def test_only_the_owner_of_a_lease_uses_its_epoch_and_logs_its_intents():
         for node in c.nodes:
             generation, *_ = await alice.call(node, "intent.open", VOLUME, epoch)
             intent = vol.request(
-                "intent.log",
+                intent_rpc.LOG,
                 node=node,
                 generation=generation,
                 after=0,

@@ -17,9 +17,10 @@ from dfs.metadata.leader.leases.write_lease import Delegated
 from dfs.metadata.leader.sessions import MAX_PREDECESSORS
 from dfs.testing.clusters.metadata_cluster import nonce
 from dfs.volume import entries
+from dfs.wire.methods.session_rpc import LastCommit
 from tests.support.protocol import vol
 from tests.support.protocol.changes import lease_revoked, put, txn
-from tests.support.protocol.vol import VOLUME, LastCommit
+from tests.support.protocol.vol import VOLUME
 from tests.unit.metadata.leader.lease_client import Client, cluster, replicas_of
 from tests.unit.metadata.leader.lease_journal import Journal, RootLease
 

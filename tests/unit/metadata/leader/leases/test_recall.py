@@ -26,17 +26,13 @@ from dfs.metadata.leader.view.tail import kind_of
 from dfs.testing.clusters.metadata_cluster import nonce
 from dfs.volume import entries
 from dfs.volume.items import inode_key
+from dfs.wire.methods import lease_rpc
+from dfs.wire.methods.lease_rpc import DelegateReply
+from dfs.wire.volume_fields import SeqReply
 from tests.support.plugins.pinned import violates
 from tests.support.protocol import vol
 from tests.support.protocol.changes import lease_granted, lease_returned, lease_revoked, put, txn
-from tests.support.protocol.vol import (
-    VOLUME,
-    LeaseReply,
-    SeqReply,
-    held_by,
-    no_lease,
-    recalled_from,
-)
+from tests.support.protocol.vol import VOLUME, held_by, no_lease, recalled_from
 from tests.unit.metadata.leader.lease_client import Client, cluster, replicas_of
 
 
@@ -69,7 +65,7 @@ async def test_the_only_session_gets_the_lease_at_once():
         a = await Client(c, "a").open()
         leader = replicas_of(c)[0]
         grant = await a.ask(vol.request_lease(a.sid))
-        assert grant == LeaseReply(epoch=1, seq=a.seq + 1, wait=0.0, leader=leader)
+        assert grant == DelegateReply(epoch=1, seq=a.seq + 1, wait=0.0, leader=leader)
         assert await a.ask(vol.request_lease(a.sid)) == grant
         assert (await a.watch()).lease == held_by(a.sid, epoch=1)
 
@@ -96,7 +92,7 @@ async def test_ineligible_sessions_do_not_get_the_lease():
         for bad in (
             vol.request_lease("x"),
             vol.return_lease(1, epoch="x"),
-            vol.request("vol.return", sid=1),
+            vol.request(lease_rpc.RETURN, sid=1),
         ):
             with pytest.raises(InvalidArgument):
                 await ro.ask(bad)

@@ -28,6 +28,7 @@ from dfs.volume.grants.lock_requests import (
     WAIT,
 )
 from dfs.volume.grants.locks import END, EXCLUSIVE, SHARED, LockTarget, RangeLock
+from dfs.wire.methods import lock_rpc
 from tests.support.protocol import vol
 from tests.support.protocol.changes import put, txn
 from tests.support.protocol.vol import VOLUME, LockAsk, LockConflict, ScriptClient
@@ -61,7 +62,7 @@ class Client:
         request = partial(vol.lock, self.sid, *asks, no=self.no, have=self.seq)
         reply = await self.raw.send(request(whole=int(whole)))
         if whole and reply.outcomes is None:
-            reply = await self.raw.send(request(whole=reply.epoch))
+            reply = await self.raw.send(request(whole=reply.loan))
         return reply
 
     async def one(self, what, *args, **kw):
@@ -71,7 +72,7 @@ class Client:
 
     async def granted(self, *tickets, wait=0.5):
         request = vol.request(
-            "vol.granted", sid=self.sid, have=self.seq, tickets=tickets, wait=wait
+            lock_rpc.GRANTED, sid=self.sid, have=self.seq, tickets=tickets, wait=wait
         )
         return await self.raw.send(request)
 
@@ -197,7 +198,7 @@ async def test_a_lock_report_to_another_leader_is_ignored():
     """A retrying replica may deliver the report after the session has taken more locks."""
     async with cluster() as c:
         a, b, _ = await three(c)
-        table_number = (await a.raw.send(vol.lock(a.sid, no=1, have=a.seq, whole=1))).epoch
+        table_number = (await a.raw.send(vol.lock(a.sid, no=1, have=a.seq, whole=1))).loan
         reply = await a.raw.send(vol.lock(a.sid, no=1, have=a.seq, whole=table_number))
         assert reply.outcomes == ()
         a.no = 1

@@ -1,0 +1,159 @@
+"""Decides to which node a replica forwards a request, and when it takes over instead.
+
+A replica takes over:
+
+- when its calls to the leader have failed for `FAILOVER_TIMEOUT`, or for `SUSPECT_TIMEOUT` if
+  gossip or other calls also found the leader unresponsive;
+- when it knows no leader and cannot reach the replicas before it in the map's order;
+- when a nearby lease holder asks for it (`vol.lead`).
+
+A volume thus keeps its leader while nothing fails, without an election or synchronised clocks.
+Competing replicas cost round trips but never cause a wrong answer. The timeouts grow while the
+leader answers pings slowly (`dfs.rpc.latency`), because a failover would only add to the load.
+"""
+
+from collections.abc import Callable
+from functools import partial
+
+from dfs.base.ids import NodeNumber
+from dfs.cluster.map import METADATA, ClusterMap
+from dfs.env import Env
+from dfs.errors import (
+    DfsError,
+    NotHome,
+)
+from dfs.metadata.leader.replica import VolumeReplica
+from dfs.rpc.latency import MARGIN, latencies_of
+from dfs.rpc.unresponsive import unresponsive_nodes_of
+
+FAILOVER_TIMEOUT = 1.0  # seconds of failing calls to the leader before a failover
+SUSPECT_TIMEOUT = 0.4  # seconds for a ping to a node that is suspected to be down
+PROBE = 1.0  # seconds between pings to the other replicas while forwarding
+FORGET = 3.0  # seconds without another failure after which failed calls no longer count
+
+
+class LeaderRoute:
+    """This node's recent failures in reaching the leader of one volume."""
+
+    __slots__ = ("failed_at", "failing_since", "leader", "stays_until", "timeout", "unreachable")
+
+    def __init__(self) -> None:
+        self.leader: NodeNumber | None = None  # the node to which the other fields refer
+        self.failing_since: float | None = None  # the start of the first failed call since `reset`
+        self.failed_at = 0.0  # time of the last failure
+        self.timeout = FAILOVER_TIMEOUT
+        self.unreachable: set[NodeNumber] = set()
+        self.stays_until = float("-inf")  # `vol.lead` is refused until then
+
+    def reset(self) -> None:
+        """Forget the failures, after a successful call or a change of leader."""
+        self.failing_since = None
+        self.unreachable.clear()
+
+
+class FailoverPolicy:
+    """Judges the leaders of all volumes that have a replica on node `number`."""
+
+    def __init__(
+        self,
+        env: Env,
+        number: NodeNumber,
+        get_map: Callable[[], ClusterMap],
+        is_up: Callable[[NodeNumber], bool],
+    ) -> None:
+        self._env = env
+        self._number = number
+        self._get_map = get_map
+        self._is_up = is_up
+        self._silence = unresponsive_nodes_of(env.rpc, env.clock)
+        self._latencies = latencies_of(env.rpc, env.clock)
+
+    def probe(self, members: tuple[NodeNumber, ...]) -> None:
+        """Measure the other replicas now, so that their latency is known when a call times out."""
+        for member in members:
+            if member != self._number:
+                address = self._get_map().address(METADATA, member)
+                self._latencies.probe(self._env.rpc, address, every=PROBE)
+
+    def target(
+        self,
+        replica: VolumeReplica,
+        route: LeaderRoute,
+        hops: int,
+        hint: NodeNumber | None,
+        now: float,
+    ) -> NodeNumber | None:
+        """The node to forward to, or None to take over. Raises `NotHome` on a non-member."""
+        me = self._number
+        journal = replica.journal
+        members = journal.members
+        if me not in members:
+            raise NotHome(
+                f"node {me} is not a replica of volume {replica.volume.hex()}: nodes {members} are",
+                *members,
+            )
+        leader = None if journal.leader == me else journal.leader
+        if leader != route.leader or now > route.failed_at + FORGET:
+            route.leader = leader
+            route.reset()
+        failed_for = 0.0 if route.failing_since is None else now - route.failing_since
+        target = self._likely_leader(replica, route, leader, hops, hint)
+        if target is None or not failed_for:
+            return target
+        usual = MARGIN * self._usual_latency(target, members)
+        if failed_for >= route.timeout + max(0.0, usual - FAILOVER_TIMEOUT):
+            return None
+        return (
+            None
+            if failed_for >= max(SUSPECT_TIMEOUT, usual) and self.is_suspect(target)
+            else target
+        )
+
+    def _usual_latency(self, leader: NodeNumber, members: tuple[NodeNumber, ...]) -> float:
+        """Seconds that the leader's reply may take without indicating a failure.
+
+        This is the leader's recent latency, or that of the majority which this node would need
+        without it. If those replicas are slow too, the cause is the load or this node.
+        """
+        address = partial(self._get_map().address, METADATA)
+        others = (m for m in members if m not in (leader, self._number))
+        quickest = sorted(self._latencies.at_least(address(m)) for m in others)[: len(members) // 2]
+        return max([self._latencies.of(address(leader)).seconds, *quickest])
+
+    def _likely_leader(
+        self,
+        replica: VolumeReplica,
+        route: LeaderRoute,
+        leader: NodeNumber | None,
+        hops: int,
+        hint: NodeNumber | None,
+    ) -> NodeNumber | None:
+        """The node that leads the volume or should lead it; None means this node."""
+        me = self._number
+        members = replica.journal.members
+        if hint is not None and hint != me:
+            return hint
+        if leader is not None or hops:
+            return leader
+        order = [m for m in self._get_map().volume_replicas(replica.volume) if m in members]
+        order += [m for m in members if m not in order]
+        first = next(m for m in order if m == me or m not in route.unreachable)
+        return None if first == me else first
+
+    def is_suspect(self, node: NodeNumber) -> bool:
+        """Whether gossip or other calls have found the node unresponsive."""
+        return self._silence.avoids(METADATA, node) or not self._is_up(node)
+
+    def record_failure(
+        self, route: LeaderRoute, error: DfsError, started: float
+    ) -> NodeNumber | None:
+        """Record a failed call, and return the node to which its error redirects, if any."""
+        route.failed_at = self._env.clock.monotonic()
+        if route.failing_since is None:
+            route.failing_since = started
+            # The jitter keeps replicas that lost the same leader from taking over together.
+            route.timeout = FAILOVER_TIMEOUT + self._env.random.uniform(0.0, 0.5)
+        if isinstance(error, NotHome) and error.details:
+            redirect = error.details[0]
+            return redirect if isinstance(redirect, int) else None
+        return None

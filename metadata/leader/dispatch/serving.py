@@ -1,0 +1,169 @@
+"""Serves a request at the volume's leader: here, at another replica, or after a take-over.
+
+The handlers share some names. `local` serves the request if this node leads, and `waits` is the
+seconds for which it may block on purpose. `ctx.grants` is None unless the caller is a restricted
+user.
+"""
+
+from collections.abc import Awaitable, Callable
+
+import trio
+
+from dfs.base.ids import NodeNumber
+from dfs.cluster.map import ClusterMap
+from dfs.env import Answer, Env, Handler, RequestContext
+from dfs.errors import (
+    DeadlineExceeded,
+    DfsError,
+    NoQuorum,
+    NotHome,
+    Unreachable,
+)
+from dfs.metadata.leader.clients import session_owners
+from dfs.metadata.leader.clients.session_owners import (
+    user_of,
+)
+from dfs.metadata.leader.deletion import answer_for_deleted
+from dfs.metadata.leader.dispatch.failover import FailoverPolicy
+from dfs.metadata.leader.dispatch.forwarding import UNDECIDED, RequestForwarder, volume_and_hops
+from dfs.metadata.leader.dispatch.local_volumes import LocalVolumes
+from dfs.metadata.leader.replica import VolumeReplica
+from dfs.metadata.leader.routed_methods import SESSION_ARGUMENTS
+from dfs.metadata.leader.service import VolumeService
+from dfs.metadata.leader.term import OwnershipLost
+from dfs.rpc import calls
+from dfs.wire.method import Method, ReplyT, RequestT
+
+MAX_HANDLING = 30.0  # seconds, whatever deadline the caller has
+
+Local = Callable[[VolumeService, RequestT], Awaitable[ReplyT]]
+
+
+class LeaderRouter:
+    """Routes the requests that begin with `volume` and end with `hops`."""
+
+    def __init__(
+        self,
+        env: Env,
+        number: NodeNumber,
+        get_map: Callable[[], ClusterMap],
+        volumes: LocalVolumes,
+        failover: FailoverPolicy,
+        forwarder: RequestForwarder,
+    ) -> None:
+        self._env = env
+        self._number = number
+        self._get_map = get_map
+        self._volumes = volumes
+        self._failover = failover
+        self._forwarder = forwarder
+
+    def route(
+        self,
+        method: Method[RequestT, ReplyT],
+        local: Local[RequestT, ReplyT],
+        *,
+        waits: float = 0.0,
+    ) -> tuple[str, Handler]:
+        """Like `calls.serve`, for a method whose handler would only call `serve`."""
+        return calls.serve(
+            method, lambda ctx, request, _data: self.serve(ctx, method, request, local, waits=waits)
+        )
+
+    def service_nowait(self, ctx: RequestContext, volume: bytes, sid: int) -> VolumeService | None:
+        """The service for a fast path, if this node leads and the caller may use the session."""
+        service = self._volumes.services.get(volume)
+        if service is None or not service.replica.is_leader():
+            return None
+        user = user_of(ctx, volume)
+        core = service.replica.current_term().core
+        admitted = user is None or session_owners.owns_open_session(user, core, sid)
+        return service if admitted and sid not in core.evicted else None
+
+    async def serve(
+        self,
+        ctx: RequestContext,
+        method: Method[RequestT, ReplyT],
+        request: RequestT,
+        local: Local[RequestT, ReplyT],
+        *,
+        waits: float = 0.0,
+    ) -> Answer[ReplyT]:
+        """Run `local` if this node leads; otherwise forward the request or take over.
+
+        A request with an unknown outcome is retried until the deadline.
+        """
+        volume, hops = volume_and_hops(request)
+        own = request[1:]
+        clock = self._env.clock
+        random = self._env.random
+        deadline = min(ctx.deadline, clock.monotonic() + MAX_HANDLING)
+        hint: NodeNumber | None = None  # the leader that the last `NotHome` error has named
+        user = user_of(ctx, volume) if method.name in SESSION_ARGUMENTS else None
+        while True:
+            service = self._volumes.service(volume)
+            if service is None:
+                if self._volumes.was_removed(volume):
+                    return method.reply.decode(answer_for_deleted(method.name, volume, own)), b""
+                return await self._forwarder.serve_without_journal(
+                    method, request, deadline, waits, user
+                )
+            replica = service.replica
+            route = self._volumes.routes[volume]
+            started = clock.monotonic()
+            leader = replica.journal.leader
+            try:
+                if replica.is_leader():
+                    is_admitted = user is None or await session_owners.admit(
+                        user, replica.current_term(), method.name, own
+                    )
+                    session_owners.refuse_evicted(replica.current_term().core, method.name, own)
+                    if not is_admitted:  # Only a method with an empty reply can be skipped.
+                        return method.reply.decode(()), b""
+                    return await local(service, request), b""
+                target = self._failover.target(replica, route, hops or 0, hint, started)
+                if target is None:
+                    await replica.take_over()
+                    route.reset()
+                    continue
+                if hops:
+                    name = self._get_map().name_of
+                    raise NotHome(
+                        f"{name(target)} is the leader of volume {volume.hex()}, not"
+                        f" {name(self._number)}",
+                        *self._leader_first(replica, target),
+                    )
+                hint = None
+                self._failover.probe(replica.journal.members)
+                reply = await self._forwarder.forward(
+                    target, method, request, deadline, waits, user
+                )
+            except OwnershipLost as e:
+                error: DfsError = e
+            except UNDECIDED as e:
+                if hops:
+                    raise
+                error = e
+                # A failure of the previous leader does not count against a new one.
+                if not replica.is_leader() and replica.journal.leader in (
+                    leader,
+                    None,
+                    self._number,
+                ):
+                    hint = self._failover.record_failure(route, e, started)
+            except DfsError:
+                route.reset()  # even an error reply shows that the leader is alive
+                raise
+            else:
+                route.reset()
+                return reply
+            pause = random.uniform(0.02, 0.1)
+            if clock.monotonic() + pause >= deadline:
+                # the caller would blame this node
+                if isinstance(error, Unreachable | DeadlineExceeded):
+                    raise NoQuorum(f"volume {volume.hex()} has no leader: {error}") from error
+                raise error
+            await trio.sleep(pause)
+
+    def _leader_first(self, replica: VolumeReplica, first: NodeNumber) -> tuple[NodeNumber, ...]:
+        return (first, *(m for m in replica.journal.members if m != first))
