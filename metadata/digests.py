@@ -25,7 +25,7 @@ a bucket, and a *total* that of a partition. In memory, a bucket is identified b
 
 from collections.abc import Generator, Iterable, Sequence
 from itertools import islice
-from typing import Any, Protocol
+from typing import Protocol
 
 from blake3 import blake3
 
@@ -370,7 +370,7 @@ def recompute(
     return {bucket: error for bucket, error in errors.items() if error}
 
 
-def _sums(rows: Sequence[tuple[bytes, Any]]) -> list[int]:
+def _sums(rows: Sequence[tuple[bytes, bytes]]) -> list[int]:
     """The sum of every bucket, given the stored bucket rows of one partition."""
     sums = [0] * BUCKETS
     for row, value in rows:

@@ -2,14 +2,22 @@
 
 from collections.abc import AsyncIterator, Callable, Collection
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from dfs.admin.node_queries import metadata_addresses
 from dfs.client.connect import Cluster
 from dfs.client.diagnosis import reached
 from dfs.errors import DfsError, Forbidden, UnknownMethod
+from dfs.rpc import calls
+from dfs.wire.methods import hints_rpc
 
 TIMEOUT = 10.0  # seconds for one page
+
+
+class LocatedDoubtfulValue(hints_rpc.DoubtfulValueReport):
+    """A doubtful value, and the name of the node that keeps it."""
+
+    node: str
 
 
 class DoubtfulOutcome(NamedTuple):
@@ -22,14 +30,18 @@ class DoubtfulOutcome(NamedTuple):
 
 async def _pages(
     cluster: Cluster, name: str | None, errors: list[str]
-) -> AsyncIterator[tuple[str, str, tuple[dict[str, Any], ...]]]:
+) -> AsyncIterator[tuple[str, str, tuple[hints_rpc.DoubtfulValueReport, ...]]]:
     """Yield (node, address, values). A node that fails adds a message to `errors`."""
     for node, address in metadata_addresses(cluster.get_map(), name).items():
         after = b""
         while True:
             try:
-                (page,), _ = await cluster.rpc.call(
-                    address, "hints.doubtful", (after,), timeout=TIMEOUT
+                reply, _ = await calls.call(
+                    cluster.rpc,
+                    address,
+                    hints_rpc.DOUBTFUL,
+                    hints_rpc.HintsDoubtfulRequest(after),
+                    timeout=TIMEOUT,
                 )
             except UnknownMethod:  # COMPAT(0.4): its nodes keep no such values
                 break
@@ -38,6 +50,7 @@ async def _pages(
             except DfsError as e:
                 errors.append(f"{node}: {e}")
                 break
+            page = reply.values
             if not page:
                 break
             after = page[-1]["id"]
@@ -45,7 +58,7 @@ async def _pages(
 
 
 async def list_doubtful(
-    file: Path, name: str | None, show: Callable[[dict[str, Any]], None]
+    file: Path, name: str | None, show: Callable[[LocatedDoubtfulValue], None]
 ) -> list[str]:
     """Pass each value of one node or of all to `show`, and return the errors of silent nodes."""
     errors: list[str] = []
@@ -74,7 +87,11 @@ async def resolve_doubtful(
                 chosen -= refused
             for some, is_first in ((chosen - done, True), (chosen & done, False)):
                 if some:
-                    args = tuple(sorted(some)), restore and is_first
-                    await cluster.rpc.call(address, "hints.resolve", args, timeout=TIMEOUT)
+                    request = hints_rpc.HintsResolveRequest(
+                        ids=tuple(sorted(some)), restore=restore and is_first
+                    )
+                    await calls.call(
+                        cluster.rpc, address, hints_rpc.RESOLVE, request, timeout=TIMEOUT
+                    )
             done |= chosen
     return DoubtfulOutcome(done, refused, errors)

@@ -2,6 +2,8 @@
 
 from dfs.client.connect import Cluster
 from dfs.errors import ConfigError, UnknownMethod
+from dfs.rpc import calls
+from dfs.wire.methods import kv_rpc
 
 TIMEOUT = 10.0  # seconds
 WANTED = 3  # the newest format of this release
@@ -11,14 +13,17 @@ async def upgrade_format(cluster: Cluster) -> int:
     """Return the format in use. Raises `DfsError` unless all metadata nodes are up and upgraded."""
     node = next(node for node in cluster.get_map().nodes if node.metadata_addr)
     try:
-        (number,), _ = await cluster.rpc.call(node.metadata_addr, "kv.upgrade", timeout=TIMEOUT)
+        reply, _ = await calls.call(
+            cluster.rpc, node.metadata_addr, kv_rpc.UPGRADE, (), timeout=TIMEOUT
+        )
     except UnknownMethod:  # COMPAT(0.3)
         raise ConfigError(
             f"{node.name} runs an older release: upgrade all metadata nodes, then try again"
         ) from None
+    number = reply.format
     if number < WANTED:  # COMPAT(0.4): its nodes regard format 2 as the newest
         raise ConfigError(
             f"the key-value store uses format {number}, because {node.name} runs an older release:"
             " upgrade all metadata nodes, then try again"
         )
-    return int(number)
+    return number

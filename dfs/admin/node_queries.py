@@ -6,7 +6,7 @@ delivers later. A *worker* is a background task of a daemon. `file` is the clust
 
 import logging
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import trio
 
@@ -17,13 +17,18 @@ from dfs.cluster.map import ROLES, ClusterMap, ClusterNode
 from dfs.daemon.datadir import PROGRAMS
 from dfs.env import Rpc
 from dfs.errors import ConfigError, DfsError, Forbidden, InvalidArgument, NotFound, Unreachable
+from dfs.rpc import calls
 from dfs.rpc.hedging import all_answers, first_answer
+from dfs.wire.methods import hints_rpc, lsm_rpc, node_rpc
+from dfs.wire.reports.node_status import MemberStatus
+from dfs.wire.reports.worker_status import WorkerStatus
 
 log = logging.getLogger(__name__)
 
 TIMEOUT = 5.0  # seconds for a node to respond
 DROP_TIMEOUT = 3600.0  # seconds for a node to hand its hints to the other replicas
-WorkerLists = dict[tuple[int, str], tuple[dict[str, Any], ...] | DfsError]  # by node and role
+WorkerLists = dict[tuple[int, str], tuple[WorkerStatus, ...] | DfsError]  # by node and role
+HintLists = dict[str, tuple[hints_rpc.HintTargetReport, ...] | DfsError]  # by node name
 
 
 def metadata_addresses(cluster: ClusterMap, name: str | None) -> dict[str, str]:
@@ -35,27 +40,35 @@ def metadata_addresses(cluster: ClusterMap, name: str | None) -> dict[str, str]:
     return addresses if name is None else {name: addresses[name]}
 
 
-async def _ask_metadata_nodes(cluster: Cluster, name: str | None, method: str) -> dict[str, Any]:
+async def _hints_at(rpc: Rpc, address: str) -> tuple[hints_rpc.HintTargetReport, ...]:
+    reply, _ = await calls.call(rpc, address, hints_rpc.LIST, (), timeout=TIMEOUT)
+    return reply.targets
+
+
+async def _hint_lists(cluster: Cluster, name: str | None) -> HintLists:
     addresses = metadata_addresses(cluster.get_map(), name)
-
-    async def ask(node: str) -> Any:
-        (answer,), _ = await cluster.rpc.call(addresses[node], method, timeout=TIMEOUT)
-        return answer
-
-    return await all_answers(addresses, ask)
+    return await all_answers(addresses, lambda node: _hints_at(cluster.rpc, addresses[node]))
 
 
-async def lsm_statistics(file: Path, name: str | None) -> dict[str, Any]:
+async def lsm_statistics(file: Path, name: str | None) -> dict[str, lsm_rpc.LsmReport | DfsError]:
     """Return the storage engine's statistics, or the error, of one metadata node or of all."""
     async with reached(file) as cluster:
-        return await _ask_metadata_nodes(cluster, name, "node.lsm")
+        addresses = metadata_addresses(cluster.get_map(), name)
+
+        async def ask(node: str) -> lsm_rpc.LsmReport:
+            reply, _ = await calls.call(
+                cluster.rpc, addresses[node], lsm_rpc.REPORT, (), timeout=TIMEOUT
+            )
+            return reply.report
+
+        return await all_answers(addresses, ask)
 
 
-async def list_hints(file: Path, name: str | None) -> tuple[dict[int, str], dict[str, Any]]:
+async def list_hints(file: Path, name: str | None) -> tuple[dict[int, str], HintLists]:
     """Return the node names by number, and the hints or the error of one metadata node or all."""
     async with reached(file) as cluster:
         names = {node.number: node.name for node in cluster.get_map().nodes}
-        return names, await _ask_metadata_nodes(cluster, name, "hints.list")
+        return names, await _hint_lists(cluster, name)
 
 
 class DroppedHints(NamedTuple):
@@ -88,20 +101,20 @@ async def drop_safe_hints(file: Path, target: str, name: str | None) -> DroppedH
                 f"there is no node {target}; the nodes are {', '.join(numbers)}. For a removed "
                 "node, give the number that `dfs hints list` shows"
             )
-        for node, hints in (await _ask_metadata_nodes(cluster, name, "hints.list")).items():
+        for node, hints in (await _hint_lists(cluster, name)).items():
             if isinstance(hints, DfsError):
                 errors.append(f"{node}: {hints}")
             elif found := [each for each in hints if each["node"] == number and each["count"]]:
-                (dropped[node],), _ = await cluster.rpc.call(
-                    addresses[node], "hints.drop", (number,), timeout=DROP_TIMEOUT
+                request = hints_rpc.HintsDropRequest(target=number)
+                reply, _ = await calls.call(
+                    cluster.rpc, addresses[node], hints_rpc.DROP, request, timeout=DROP_TIMEOUT
                 )
+                dropped[node] = reply.dropped
                 # Only the nodes that ask the replicas before they drop a hint report this field.
                 if not found[0].get("lasting"):
                     unchecked.append(node)
                 elif dropped[node] < found[0]["count"]:
-                    (remaining,), _ = await cluster.rpc.call(
-                        addresses[node], "hints.list", timeout=TIMEOUT
-                    )
+                    remaining = await _hints_at(cluster.rpc, addresses[node])
                     if left := sum(each["count"] for each in remaining if each["node"] == number):
                         kept[node] = left
     if not dropped:
@@ -112,18 +125,18 @@ async def drop_safe_hints(file: Path, target: str, name: str | None) -> DroppedH
 
 async def gossip_view(
     file: Path, name: str | None
-) -> tuple[ClusterMap, str, tuple[dict[str, Any], ...]]:
+) -> tuple[ClusterMap, str, tuple[MemberStatus, ...]]:
     """Return the map, and the name and member list of the named node or the first that answers."""
     failures: dict[str, DfsError] = {}
     async with reach(file) as cluster:
         known = cluster.get_map()
         addresses = metadata_addresses(known, name)
 
-        async def ask(node: str) -> Any:
-            (rows,), _ = await cluster.rpc.call(
-                addresses[node], "node.members", timeout=PING_TIMEOUT
+        async def ask(node: str) -> tuple[MemberStatus, ...]:
+            reply, _ = await calls.call(
+                cluster.rpc, addresses[node], node_rpc.MEMBERS, (), timeout=PING_TIMEOUT
             )
-            return rows
+            return reply.members
 
         found = await first_answer(addresses, ask, failures)
     if found is not None:
@@ -158,37 +171,43 @@ async def list_workers(file: Path, name: str | None) -> tuple[ClusterMap, Worker
 
 async def _ask_workers(rpc: Rpc, node: ClusterNode, role: str, found: WorkerLists) -> None:
     try:
-        (workers,), _ = await rpc.call(node.address(role), "node.workers", timeout=PING_TIMEOUT)
-        found[node.number, role] = workers
+        reply, _ = await calls.call(
+            rpc, node.address(role), node_rpc.WORKERS, (), timeout=PING_TIMEOUT
+        )
+        found[node.number, role] = reply.workers
     except DfsError as e:
         found[node.number, role] = e
 
 
 async def control_worker(
     file: Path, name: str, worker: str, action: str
-) -> list[tuple[str, dict[str, Any]]]:
+) -> list[tuple[str, WorkerStatus]]:
     """Run, pause or resume a worker; return each role that has it, with its new status.
 
     If one daemon fails, the other still gets the request before the error is raised.
     """
     async with reach(file) as cluster:
         (node,) = named_nodes(cluster.get_map(), name)
-        done: list[tuple[str, dict[str, Any]]] = []
+        done: list[tuple[str, WorkerStatus]] = []
         absent: list[str] = []
         failures: list[DfsError] = []
         for role in ROLES:
             if not node.address(role):
                 continue
             try:
-                (status,), _ = await cluster.rpc.call(
-                    node.address(role), "node.steer", (worker, action), timeout=PING_TIMEOUT
+                reply, _ = await calls.call(
+                    cluster.rpc,
+                    node.address(role),
+                    node_rpc.STEER,
+                    node_rpc.NodeSteerRequest(worker, action),
+                    timeout=PING_TIMEOUT,
                 )
             except NotFound as e:
                 absent.append(f"{PROGRAMS[role]}: {e}")
             except DfsError as e:
                 failures.append(e)
             else:
-                done.append((role, status))
+                done.append((role, reply.worker))
         if failures:
             for role, _ in done:
                 log.warning(f"only {name} {PROGRAMS[role]} has applied `{action}` to {worker}")

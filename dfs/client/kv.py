@@ -20,7 +20,7 @@ from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, NamedTuple, TypedDict, TypeVar, Unpack
+from typing import Final, Generic, NamedTuple, TypedDict, TypeVar, Unpack
 
 import trio
 
@@ -50,12 +50,26 @@ from dfs.errors import (
     Unreachable,
     WrongKeyspace,
 )
+from dfs.rpc import calls
 from dfs.rpc.cluster_keys import ANY_REPLICA
 from dfs.rpc.transport import REFUSED
 from dfs.rpc.unresponsive import unresponsive_nodes_of
 from dfs.system.forkguard import ForkGuard
+from dfs.wire.method import Method, ReplyT, RequestT
+from dfs.wire.methods import kv_rpc
+from dfs.wire.methods.kv_rpc import (
+    NO_OPTIONS,
+    KeyPrefixRequest,
+    KvGetReply,
+    KvGetRequest,
+    KvPutReply,
+    KvPutRequest,
+    KvRequestOptions,
+    KvScanRequest,
+)
 
 T = TypeVar("T")
+_KvRequestT = TypeVar("_KvRequestT", KvGetRequest, KvPutRequest, KvScanRequest, KeyPrefixRequest)
 MAX_KEY = 1024  # bytes
 MAX_VALUE = 1 << 20
 BLIND = b""  # a context that has seen nothing
@@ -67,6 +81,8 @@ SEARCH_TIMEOUT = 0.3  # seconds that each further node then gets at least
 QUORUM_SHARE = 0.25  # of the timeout, after which `get_or_stale` settles for one replica
 OLD_NODE_MEMORY = 60.0  # seconds for which a node that has refused the option `zone` gets none
 PAGE = 500  # keys of a scan fetched at once
+_EXPIRIES: Final = 3  # the positions of the optional fields of a `ScanItem`
+_CALLS: Final = 4
 _ELSEWHERE = (Unreachable, DeadlineExceeded, Busy, NotHome, StaleEpoch)
 _REFUSALS = (InvalidArgument, Forbidden, TooManySiblings, WrongKeyspace)  # Nothing was written.
 
@@ -91,6 +107,16 @@ class Options(TypedDict, total=False):
     eventual: bool
 
 
+class EntryInfo(kv_rpc.KvReplyInfo, total=False):
+    """The keys that `Entry.info` can have: those that the coordinator reports, and these."""
+
+    type: str
+    version: str
+
+
+_NO_INFO: EntryInfo = {}  # It serves the same purpose as `NO_OPTIONS`.
+
+
 class Entry(NamedTuple):
     """The state of a key.
 
@@ -104,7 +130,7 @@ class Entry(NamedTuple):
     key: bytes
     values: tuple[bytes, ...]
     context: bytes
-    info: dict[str, Any]
+    info: EntryInfo
 
     @property
     def value(self) -> bytes | None:
@@ -114,7 +140,7 @@ class Entry(NamedTuple):
     @property
     def type(self) -> str:
         """The type of the key's keyspace, or "" for a plain key."""
-        return str(self.info.get("type", ""))
+        return self.info.get("type", "")
 
     @property
     def expires(self) -> tuple[float | None, ...]:
@@ -125,15 +151,15 @@ class Entry(NamedTuple):
     @property
     def version(self) -> str:
         """The version of a strict key, for `if_version`. It is "" for an absent or other key."""
-        return str(self.info.get("version", ""))
+        return self.info.get("version", "")
 
 
 @dataclass(slots=True)
-class KvCall:
+class KvCall(Generic[RequestT, ReplyT]):
     """A request that is sent until it has a final answer."""
 
-    method: str
-    args: tuple[Any, ...]
+    method: Method[RequestT, ReplyT]
+    args: RequestT
     deadline: float  # monotonic seconds
     attempts: int = 0  # not counting those that a full coordinator has refused
     unsent: int = 0  # attempts whose connection was refused
@@ -182,7 +208,7 @@ def check_level(options: Options) -> None:
         )
 
 
-def _may_be_local(options: dict[str, Any]) -> bool:
+def _may_be_local(options: KvRequestOptions) -> bool:
     """Whether a request has the level `local-quorum`, or that of a keyspace, which can change."""
     level = options.get("level")
     return level == LOCAL_QUORUM or (level is None and "keyspace" in options)
@@ -216,23 +242,25 @@ class KV:
 
     async def get(self, key: bytes, **options: Unpack[Options]) -> Entry:
         """Read a key. Raises `NoQuorum`, `Unreachable` or `InvalidArgument`."""
-        key = checked_key(key, options)
-        values, context, info = await self._read(key, options, self._deadline())
-        return self._entry(key, values, context, info)
+        return await self._get(checked_key(key, options), {**NO_OPTIONS, **options})
+
+    async def _get(self, key: bytes, options: KvRequestOptions) -> Entry:
+        reply = await self._read(key, options, self._deadline())
+        return self._entry(key, reply.values, reply.context, {**_NO_INFO, **reply.info})
 
     def _entry(
-        self, key: bytes, values: tuple[bytes, ...], context: bytes, info: dict[str, Any]
+        self, key: bytes, values: tuple[bytes, ...], context: bytes, info: EntryInfo
     ) -> Entry:
         """Equal values are attempts of one call, unless the node lists their `calls`.
 
         The cluster's own records are states, so equal ones are no conflict.
         """
-        calls = info.pop("calls", ())
-        if not calls or self._space != USER_SPACE:
+        writes = info.pop("calls", ())
+        if not writes or self._space != USER_SPACE:
             return Entry(key, tuple(dict.fromkeys(values)), seal(key, context), info)
         if "expires" in info:
-            info["expires"] = tuple(expires for _, expires in calls)
-        return Entry(key, tuple(values[at] for at, _ in calls), seal(key, context), info)
+            info["expires"] = tuple(expires for _, expires in writes)
+        return Entry(key, tuple(values[at] for at, _ in writes), seal(key, context), info)
 
     async def get_or_stale(self, key: bytes) -> Entry:
         """Read a key by quorum, or else from any one replica, which may lack recent writes."""
@@ -241,12 +269,12 @@ class KV:
     async def scan_or_stale(self, prefix: bytes) -> list[Entry]:
         """Return the entries of a `scan` by quorum, or else from one replica of each partition."""
 
-        async def scan(kv: KV, options: dict[str, Any]) -> list[Entry]:
+        async def scan(kv: KV, options: Options) -> list[Entry]:
             return [entry async for entry in kv.scan(prefix, **options)]
 
         return await self._or_stale(scan)
 
-    async def _or_stale(self, read: Callable[["KV", dict[str, Any]], Awaitable[T]]) -> T:
+    async def _or_stale(self, read: Callable[["KV", Options], Awaitable[T]]) -> T:
         self._guard.check()
         share = QUORUM_SHARE * self._timeout
         try:
@@ -272,7 +300,7 @@ class KV:
         unknown, and the value may still appear later. Repeat the write with the same context, or
         read the key.
         """
-        return await self._write(key, checked_value(key, value), context, options)
+        return await self._write(key, checked_value(key, value), context, {**NO_OPTIONS, **options})
 
     async def delete(
         self, key: bytes, *, context: bytes | None = None, **options: Unpack[Options]
@@ -281,7 +309,7 @@ class KV:
 
         The result and the errors are those of `put`.
         """
-        return await self._write(key, None, context, options)
+        return await self._write(key, None, context, {**NO_OPTIONS, **options})
 
     async def scan(
         self, prefix: bytes = b"", **options: Unpack[Options]
@@ -293,44 +321,60 @@ class KV:
         prefix = as_bytes(prefix, "prefix")
         cursor = b""
         while True:
-            entries, cursor = await self._page(prefix, cursor, PAGE, options)
+            entries, cursor = await self._page(prefix, cursor, PAGE, {**NO_OPTIONS, **options})
             for entry in entries:
                 yield entry
             if not cursor:
                 return
 
-    async def list_keyspaces(self, prefix: bytes = b"") -> tuple[list[tuple[Keyspace, Any]], int]:
+    async def list_keyspaces(
+        self, prefix: bytes = b""
+    ) -> tuple[list[tuple[Keyspace, tuple[int, int] | None]], int]:
         """The reply to `kv.keyspaces`. `KeyStore.keyspaces` is the method for programs."""
         try:
-            listed, time = await self._call(KvCall("kv.keyspaces", (prefix,), self._deadline()))
+            reply = await self._call(
+                KvCall(kv_rpc.KEYSPACES, KeyPrefixRequest(prefix), self._deadline())
+            )
         except UnknownMethod:  # COMPAT(0.3): no keyspace can exist beside such a node
             return [], 0
-        return [(Keyspace.from_record(record), usage) for record, usage in listed], time
+        listed = [(Keyspace.from_record(record), usage) for record, usage in reply.keyspaces]
+        return listed, reply.time
 
     async def _page(
-        self, prefix: bytes, cursor: bytes, limit: int, options: Options, group: bytes = b""
+        self,
+        prefix: bytes,
+        cursor: bytes,
+        limit: int,
+        options: KvRequestOptions,
+        group: bytes = b"",
     ) -> tuple[list[Entry], bytes]:
-        args = (self._space, prefix, cursor, limit, dict(options))
-        items, cursor = await self._call(KvCall("kv.scan", args, self._deadline()), group)
+        request = KvScanRequest(self._space, prefix, cursor, limit, options)
+        page = await self._call(KvCall(kv_rpc.SCAN, request, self._deadline()), group)
         entries = []
-        for key, values, context, *details in items:
-            info = dict(zip(("expires", "calls"), details, strict=False))
+        for item in page.items:
+            key, values, context = item[:_EXPIRIES]
+            info: EntryInfo = {}
+            if len(item) > _EXPIRIES:
+                info["expires"] = item[_EXPIRIES]
+            if len(item) > _CALLS:
+                info["calls"] = item[_CALLS]
             entry = self._entry(key, values, context, info)
             # COMPAT(0.3): its clients accept no `calls` in the item of a plain key.
             if len(entry.values) < len(values) and self._space == USER_SPACE:
-                entry = await KV.get(self, key, **options)
+                entry = await self._get(key, options)
             entries += [entry] if entry.values else []
-        return entries, cursor
+        return entries, page.cursor
 
     def _deadline(self) -> float:
         self._guard.check()
         return self._cluster.clock.monotonic() + self._timeout
 
-    async def _read(self, key: bytes, options: Options, deadline: float) -> Any:
-        return await self._call(KvCall("kv.get", (self._space, key, options), deadline), key)
+    async def _read(self, key: bytes, options: KvRequestOptions, deadline: float) -> KvGetReply:
+        request = KvGetRequest(self._space, key, options)
+        return await self._call(KvCall(kv_rpc.GET, request, deadline), key)
 
     async def _write(
-        self, key: bytes, value: bytes | None, context: bytes | None, options: Options
+        self, key: bytes, value: bytes | None, context: bytes | None, options: KvRequestOptions
     ) -> Entry:
         key = checked_key(key, options)
         deadline = self._deadline()
@@ -338,7 +382,7 @@ class KV:
         refusals = 0
         while True:
             try:
-                new, siblings, info = await self._call(call, key)
+                reply = await self._call(call, key)
                 break
             except DfsError as e:
                 e.outcome_unknown = call.attempts - call.unsent > isinstance(e, _REFUSALS)
@@ -350,19 +394,20 @@ class KV:
             refusals += 1
             if call.attempts == 1:  # Nothing was written, so the call can begin again.
                 call = await self._prepare(key, value, None, options, deadline)
+        new = reply.context
         # COMPAT(0.3): its nodes return a context that covers siblings that the caller has not seen.
-        if siblings > (value is not None) and "siblings" not in info:
-            new = call.args[3]
-        return Entry(key, (), seal(key, new), info)
+        if reply.siblings > (value is not None) and "siblings" not in reply.info:
+            new = call.args.context or BLIND
+        return Entry(key, (), seal(key, new), {**_NO_INFO, **reply.info})
 
     async def _prepare(
         self,
         key: bytes,
         value: bytes | None,
         context: bytes | None,
-        options: Options,
+        options: KvRequestOptions,
         deadline: float,
-    ) -> KvCall:
+    ) -> KvCall[KvPutRequest, KvPutReply]:
         """Fix the ID and the context that all attempts of a write carry.
 
         A coordinator must not read the context itself. It may stand still until the call is over,
@@ -370,15 +415,17 @@ class KV:
         """
         if context is None:
             # The write replaces what is read, so it needs no read repair, which full disks refuse.
-            _, seen, _ = await self._read(key, {**options, "eventual": True}, deadline)
+            current = await self._read(key, {**options, "eventual": True}, deadline)
+            seen = current.context
         else:
             seen = unseal(key, as_bytes(context, "context"))
-        request = self._cluster.random.getrandbits(128).to_bytes(16, "big")
-        return KvCall(
-            "kv.put", (self._space, key, value, seen, {**options, "request": request}), deadline
+        call_id = self._cluster.random.getrandbits(128).to_bytes(16, "big")
+        request = KvPutRequest(
+            self._space, key, value, context=seen, options={**options, "request": call_id}
         )
+        return KvCall(kv_rpc.PUT, request, deadline)
 
-    async def _call(self, call: KvCall, key: bytes = b"") -> Any:
+    async def _call(self, call: KvCall[_KvRequestT, ReplyT], key: bytes = b"") -> ReplyT:
         """Try the nodes, the replicas of `key` first, until a final answer or the deadline."""
         clock = self._cluster.clock
         now = clock.monotonic()
@@ -397,7 +444,7 @@ class KV:
                 raise error or Unreachable("the cluster map names no metadata node")
             if left <= 0:
                 raise error or DeadlineExceeded(
-                    f"{call.method} did not finish within {self._timeout:g} s: try again"
+                    f"{call.method.name} did not finish within {self._timeout:g} s: try again"
                 )
             # the timeout doubles only after every node has been tried
             limit = backoff(attempt // len(order), ATTEMPT_TIMEOUT, left)
@@ -423,7 +470,8 @@ class KV:
                 tried += 1
                 without.add(node)
                 # All nodes share a quota, but another one may have the value that a delete frees.
-                is_final = isinstance(e, QuotaExceeded) and call.args[2] is not None
+                is_delete = isinstance(call.args, KvPutRequest) and call.args.value is None
+                is_final = isinstance(e, QuotaExceeded) and not is_delete
                 if isinstance(error, DiskFull) and self._space == USER_SPACE:  # Spare the wait.
                     is_final |= all(
                         n in without or self._silence.avoids(METADATA, n) for n in order
@@ -453,18 +501,20 @@ class KV:
         """See `Keyspace.placed_by`. It only selects a coordinator, because nodes place the keys."""
         return key
 
-    def _needed_replica(self, call: KvCall, partition: int, order: Sequence[int]) -> int | None:
+    def _needed_replica(
+        self, call: KvCall[_KvRequestT, ReplyT], partition: int, order: Sequence[int]
+    ) -> int | None:
         """The first replica in the client's zone, if the call has the level `local-quorum`.
 
         In a zone that is cut off, a node seems unresponsive after any call that needed other zones.
         Trying it last would make this call wait for the nodes that are really out of reach.
         """
-        if not self._is_local(call.args[-1]):
+        if isinstance(call.args, KeyPrefixRequest) or not self._is_local(call.args.options):
             return None
         replicas = self._cluster.get_map().read_replicas(METADATA, partition)
         return next((node for node in self._zone.among(order) if node in replicas), None)
 
-    def _is_local(self, options: dict[str, Any]) -> bool:
+    def _is_local(self, options: KvRequestOptions) -> bool:
         """Whether a request has the level `local-quorum`, as far as the client knows."""
         level = options.get("level")
         if level is None and "keyspace" in options:
@@ -482,47 +532,51 @@ class KV:
         left = max(0.0, deadline - self._cluster.clock.monotonic())
         await trio.sleep(min(left, pause * self._cluster.random.uniform(0.5, 1.0)))
 
-    async def _send(self, node: int, call: KvCall, timeout: float) -> Any:
+    async def _send(self, node: int, call: KvCall[_KvRequestT, ReplyT], timeout: float) -> ReplyT:
         call.attempts += 1
-        if call.method == "kv.put" and call.attempts - call.unsent > 1:
-            *args, options = call.args
+        if isinstance(call.args, KvPutRequest) and call.attempts - call.unsent > 1:
+            resent = call.args._replace(options={**call.args.options, "resent": True})
             # COMPAT(0.3): its nodes refuse the option. Any other invalid argument is refused again.
             with contextlib.suppress(InvalidArgument):
-                resent = (*args, {**options, "resent": True})
                 return await self._attempt(node, call.method, resent, timeout)
         return await self._attempt(node, call.method, call.args, timeout)
 
-    async def _attempt(self, node: int, method: str, args: tuple[Any, ...], timeout: float) -> Any:
+    async def _attempt(
+        self, node: int, method: Method[_KvRequestT, ReplyT], request: _KvRequestT, timeout: float
+    ) -> ReplyT:
         """Send a request once, with the client's zone if its level can depend on that."""
-        *head, options = args
-        if not isinstance(options, dict) or not _may_be_local(options):
-            return await self._request(node, method, args, timeout)
+        if isinstance(request, KeyPrefixRequest) or not _may_be_local(request.options):
+            return await self._request(node, method, request, timeout)
+        options = request.options
         now = self._cluster.clock.monotonic()
         is_old = now < self._without_zones.get(node, -math.inf)
         # COMPAT(0.4): its nodes refuse the option. Any other invalid argument is refused again.
         if not is_old:
             with contextlib.suppress(InvalidArgument):
-                located = {**options, "zone": self._zone.name}
-                return await self._request(node, method, (*head, located), timeout)
+                located = request._replace(options={**options, "zone": self._zone.name})
+                return await self._request(node, method, located, timeout)
         if self._is_local(options):
-            is_scan = method not in ("kv.get", "kv.put")
-            partition = None if is_scan else partition_of_key(self._placed_by(head[1]), self._space)
+            partition = None
+            if not isinstance(request, KvScanRequest):
+                partition = partition_of_key(self._placed_by(request.key), self._space)
             options = {**options, "level": self._zone.level_without_option(node, partition)}
         left = max(now + timeout - self._cluster.clock.monotonic(), 0.001)
-        result = await self._request(node, method, (*head, options), left)
+        result = await self._request(node, method, request._replace(options=options), left)
         if not is_old:
             self._without_zones[node] = now + OLD_NODE_MEMORY
         return result
 
-    def _default_level(self, options: dict[str, Any]) -> str:
+    def _default_level(self, options: KvRequestOptions) -> str:
         """The level of the keyspace that a request names."""
         return ""
 
-    async def _request(self, node: int, method: str, args: tuple[Any, ...], timeout: float) -> Any:
+    async def _request(
+        self, node: int, method: Method[RequestT, ReplyT], request: RequestT, timeout: float
+    ) -> ReplyT:
         cluster_map = self._cluster.get_map()
         address = cluster_map.address(METADATA, node)
-        result, _ = await self._cluster.rpc.call(
-            address, method, args, timeout=timeout, epoch=cluster_map.epoch
+        result, _ = await calls.call(
+            self._cluster.rpc, address, method, request, timeout=timeout, epoch=cluster_map.epoch
         )
         self._silence.answered(METADATA, node)
         return result

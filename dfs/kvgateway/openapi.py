@@ -1,6 +1,6 @@
 """The OpenAPI description, derived from the routes, the error codes and the limits."""
 
-from typing import Any
+from collections.abc import Mapping
 
 from dfs.client.keys.operations import MAX_PAGE
 from dfs.client.kv import MAX_KEY
@@ -33,7 +33,7 @@ from dfs.kvgateway.request import (
 from dfs.kvgateway.responses import BINARY, JSON
 from dfs.version import VERSION
 
-_Json = dict[str, Any]
+_Json = Mapping[str, object]
 
 
 def _ref(name: str, section: str = "schemas") -> _Json:
@@ -277,7 +277,7 @@ def _operation(path: str, method: str, route: routes.KvRoute) -> _Json:
         bare = successes | {status: _error(status) for status in errors}
         responses = {s: {k: v for k, v in r.items() if k != "content"} for s, r in bare.items()}
     described = _READ_CONDITIONS if route is routes.GET else _PARAMETERS
-    operation: _Json = {
+    operation: dict[str, object] = {
         "operationId": "head" if method == "HEAD" else route.name,
         "summary": summary,
         "parameters": [
@@ -295,7 +295,7 @@ def _operation(path: str, method: str, route: routes.KvRoute) -> _Json:
 
 
 def _parameter(
-    name: str, place: str, described: dict[str, tuple[str, _Json]] = _PARAMETERS
+    name: str, place: str, described: Mapping[str, tuple[str, _Json]] = _PARAMETERS
 ) -> _Json:
     text, schema = described[name]
     required = place == "path"

@@ -8,7 +8,7 @@ conditional writes. A *group* is a range of keys in an ordered keyspace that lie
 
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import trio
 
@@ -130,7 +130,7 @@ class KvOperations:
             message = f"The operation {operation} takes no {IDEMPOTENCY_KEY}."
             raise KvHttpError("invalid_header", message)
         async with self._explaining(key, operation):
-            if operation == INCREMENT:
+            if isinstance(operand, int):  # an increment
                 total = await self._store.increment(
                     key, operand, ttl=ttl, request_id=request_id, **options
                 )
@@ -212,7 +212,7 @@ def _headers(entry: Entry) -> dict[str, str]:
     return headers
 
 
-def _entry_json(entry: Entry) -> dict[str, Any]:
+def _entry_json(entry: Entry) -> dict[str, object]:
     return {
         "key": to_json(entry.key),
         "type": entry.type or None,
@@ -225,7 +225,7 @@ def _entry_json(entry: Entry) -> dict[str, Any]:
     }
 
 
-def _keyspace_json(status: KeyspaceStatus, caller: KvCaller) -> dict[str, Any]:
+def _keyspace_json(status: KeyspaceStatus, caller: KvCaller) -> dict[str, object]:
     keyspace = status.keyspace
     whole = caller.may_read_all(keyspace.prefix)  # Otherwise the usage includes other users' keys.
     return {

@@ -10,7 +10,6 @@ import json
 import math
 import re
 from dataclasses import dataclass
-from typing import Any
 from urllib.parse import unquote_to_bytes
 
 import h11
@@ -183,7 +182,7 @@ def cursor_text(cursor: bytes) -> str:
     return base64.urlsafe_b64encode(cursor).decode().rstrip("=")
 
 
-def parse_update(body: bytes) -> tuple[str, Any]:
+def parse_update(body: bytes) -> tuple[str, int | tuple[bytes, ...]]:
     """The operation in the body of a POST, and its amount or its tuple of members."""
     try:
         document = json.loads(body.decode(), object_pairs_hook=_unique_fields)
@@ -202,7 +201,7 @@ def parse_update(body: bytes) -> tuple[str, Any]:
     )
 
 
-def _unique_fields(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _unique_fields(pairs: list[tuple[str, object]]) -> dict[str, object]:
     if len(fields := dict(pairs)) < len(pairs):
         raise ValueError("a field is repeated")
     return fields

@@ -25,9 +25,9 @@ coordinators and restarts, `receipts.py` makes it the same write.
 """
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Hashable, Iterable
 from math import inf
-from typing import Any
+from typing import Any, Final, Literal
 
 from dfs.base.ids import USER_SPACE
 from dfs.cluster.keyspaces import ADD, EACH_ZONE, PUT
@@ -36,13 +36,19 @@ from dfs.errors import Busy, DfsError, InvalidArgument, NotHome
 from dfs.metadata.kv import receipts
 from dfs.metadata.kv.keyspaces import ledger
 from dfs.metadata.kv.keyspaces.datatypes import KeyspaceWrite
-from dfs.metadata.kv.operation import MINTING, OVER, KvOperation, Ticket
+from dfs.metadata.kv.operation import MINTING, OVER, KvOperation, Outcome, Success, Ticket
 from dfs.metadata.kv.quorum import QuorumOptions, QuorumPlan, Requirement
 from dfs.metadata.kv.regained import replica_since
-from dfs.metadata.kv.replica import Request, partition_of_row
+from dfs.metadata.kv.replica import Reply, Request, partition_of_row
 
-SEND, DONE, OFFER = range(3)
-Effect = tuple[Any, ...]
+SEND: Final = 0
+DONE: Final = 1
+OFFER: Final = 2
+Effect = (
+    tuple[Literal[0], int, int, Request, Ticket]
+    | tuple[Literal[1], Any, Outcome]  # Only the driver knows the type of its token.
+    | tuple[Literal[2], bytes]
+)
 
 ATTEMPT_TIMEOUT = 2.0  # seconds after which the driver gives up on one request
 TICK = 0.01  # seconds: how exact times are
@@ -72,8 +78,8 @@ class _Memory:
         self.expires = expires
         self.register = b""  # as minted; b"" before the mint and after a success
         self.epoch = 0  # the `register_epoch` of the operation
-        self.minted: Any = None  # the reply that goes with `register`
-        self.reply: Any = None  # the result, once the put has succeeded
+        self.minted: Success  # the reply, which is set together with `register`
+        self.reply: Success | None = None  # the result, once the put has succeeded
 
 
 class KvCoordinator:
@@ -104,7 +110,7 @@ class KvCoordinator:
         self._out: list[Effect] = []
         self._operations: dict[KvOperation, float] = {}  # -> when its timer is due, or `inf`
         self._begun_alone = 0  # operations in a row that found no other one under way
-        self._plans: dict[tuple[tuple[Row, ...], Any], QuorumPlan] = {}
+        self._plans: dict[tuple[tuple[Row, ...], Hashable], QuorumPlan] = {}
         self._wheel: dict[float, dict[KvOperation, None]] = {}  # by multiple of `TICK`
         self._next_tick = inf  # the least key of `_wheel`
         self._orders: dict[Row, tuple[int, ...]] = {}
@@ -120,13 +126,13 @@ class KvCoordinator:
     def start_get(
         self,
         now: float,
-        token: Any,
+        token: object,
         row: bytes,
         options: QuorumOptions,
         deadline: float,
         typed: tuple[str, int] | None = None,
     ) -> list[Effect]:
-        """Read a register; DONE has (values, context, info).
+        """Read a register; DONE has a `KvGetReply`.
 
         `typed` is the type of the key's keyspace, and the time by which values expire.
         Raises `InvalidArgument`, or `NotHome` with the replicas if this node is not one of them.
@@ -146,14 +152,14 @@ class KvCoordinator:
     def start_put(
         self,
         now: float,
-        token: Any,
+        token: object,
         row: bytes,
         context: bytes | None,
         value: bytes | KeyspaceWrite | None,
         options: QuorumOptions,
         deadline: float,
     ) -> list[Effect]:
-        """Write a register; DONE has (context, siblings, info). Raises as `start_get` does.
+        """Write a register; DONE has a `KvPutReply`. Raises as `start_get` does.
 
         A `value` of None deletes. With a `context` of None, the put reads first and supersedes what
         it finds.
@@ -217,7 +223,7 @@ class KvCoordinator:
             self.wake(operation, min(deadline, now + _POLL_INTERVAL))
         return self._effects()
 
-    def on_reply(self, now: float, ticket: Ticket, answer: Any) -> list[Effect]:
+    def on_reply(self, now: float, ticket: Ticket, answer: Reply) -> list[Effect]:
         """Handle the reply to a request, or its `DfsError`."""
         operation = ticket[0]
         operation.on_reply(now, ticket, answer)
@@ -299,7 +305,7 @@ class KvCoordinator:
         """Emit OFFER."""
         self._out.append((OFFER, data))
 
-    def finish(self, operation: KvOperation, result: Any) -> None:
+    def finish(self, operation: KvOperation, result: Outcome) -> None:
         """Emit DONE for every caller that waits for the operation."""
         for token in operation.tokens:
             self._out.append((DONE, token, result))
@@ -430,7 +436,7 @@ class KvCoordinator:
     def _begin(
         self,
         now: float,
-        token: Any,
+        token: object,
         row: bytes,
         partition: int,
         plan: QuorumPlan,
@@ -478,7 +484,7 @@ class KvCoordinator:
         self._memory[request] = _Memory(row, operation, now + MEMORY_AGE)
         self._memory_order.append((now + MEMORY_AGE, request))
 
-    def _conclude(self, request: bytes, operation: KvOperation, result: Any) -> None:
+    def _conclude(self, request: bytes, operation: KvOperation, result: Outcome) -> None:
         """Update the record of a put whose callers have just got `result`."""
         known = self._memory.get(request)
         if known is None or known.operation is not operation:

@@ -9,16 +9,17 @@ The row `nformat` holds (the format in use, the newest format when the node's st
 
 import logging
 from collections.abc import Callable
-from typing import Any
 
 import trio
 
 from dfs.base.codec import pack, unpack
 from dfs.cluster.map import ClusterMap, ClusterNode
-from dfs.env import Reply, RequestContext, Rpc
+from dfs.env import Answer, RequestContext, Rpc
 from dfs.errors import ConfigError, DfsError, UnknownMethod
 from dfs.metadata.kv.actors import ACTORS_ROW
 from dfs.metadata.store.engine import Store
+from dfs.rpc import calls
+from dfs.wire.methods import kv_rpc, reg_rpc
 
 log = logging.getLogger(__name__)
 
@@ -29,8 +30,6 @@ ORDERED = 3  # Keyspaces can be ordered, and counters have marks (`keyspaces/cou
 NEWEST = ORDERED
 TIMEOUT = 2.0  # seconds for one node's reply
 SURVEY_INTERVAL = (0.1, 60.0)  # seconds between the first surveys, and between later ones
-
-_Formats = tuple[int, int, int]  # of a node: in use, at its creation, and the newest that it knows
 
 
 class RegisterFormatSwitch:
@@ -64,8 +63,8 @@ class RegisterFormatSwitch:
             try:
                 await self._adopt(self.in_use)
                 found, failed = await self._survey()
-                await self._adopt(max((formats[0] for formats in found), default=PLAIN))
-                if not failed and all(formats[1] >= NEWEST for formats in found):
+                await self._adopt(max((formats.in_use for formats in found), default=PLAIN))
+                if not failed and all(formats.created_with >= NEWEST for formats in found):
                     await self._switch()
             except DfsError as e:
                 log.warning("cannot record the format of KV entries, and will try again: %s", e)
@@ -73,15 +72,15 @@ class RegisterFormatSwitch:
             pause = min(2 * pause, longest)
 
     async def on_survey(
-        self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
-    ) -> Reply:
+        self, _ctx: RequestContext, request: reg_rpc.RegFormatRequest, _data: memoryview
+    ) -> Answer[reg_rpc.RegFormatReply]:
         """Handle `reg.format`."""
-        await self._adopt(args[0])
-        return (self.in_use, self._created_with, NEWEST), b""
+        await self._adopt(request.in_use)
+        return reg_rpc.RegFormatReply(self.in_use, self._created_with, NEWEST), b""
 
     async def on_upgrade(
-        self, _ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview
-    ) -> Reply:
+        self, _ctx: RequestContext, _request: tuple[()], _data: memoryview
+    ) -> Answer[kv_rpc.KvUpgradeReply]:
         """Handle `kv.upgrade`."""
         _, failed = await self._survey()
         if self.in_use < NEWEST:
@@ -91,7 +90,7 @@ class RegisterFormatSwitch:
                     " upgrade and start all metadata nodes, then try again"
                 )
             await self._switch()
-        return (self.in_use,), b""
+        return kv_rpc.KvUpgradeReply(format=self.in_use), b""
 
     async def _switch(self) -> None:
         await self._adopt(NEWEST)
@@ -104,23 +103,24 @@ class RegisterFormatSwitch:
         if self._store.get(ROW) != state:
             await self._store.batch([(ROW, state)])
 
-    async def _survey(self) -> tuple[list[_Formats], list[str]]:
+    async def _survey(self) -> tuple[list[reg_rpc.RegFormatReply], list[str]]:
         """Exchange formats with all nodes. Also return what prevents a switch."""
-        found: list[_Formats] = []
+        found: list[reg_rpc.RegFormatReply] = []
         failed: list[str] = []
 
         async def ask(node: ClusterNode) -> None:
+            request = reg_rpc.RegFormatRequest(self.in_use)
             try:
-                formats, _ = await self._rpc.call(
-                    node.metadata_addr, "reg.format", (self.in_use,), timeout=TIMEOUT
+                formats, _ = await calls.call(
+                    self._rpc, node.metadata_addr, reg_rpc.FORMAT, request, timeout=TIMEOUT
                 )
             except UnknownMethod:  # COMPAT(0.3)
-                formats = PLAIN, PLAIN, PLAIN
+                formats = reg_rpc.RegFormatReply(in_use=PLAIN, created_with=PLAIN, newest=PLAIN)
             except DfsError as e:
                 failed.append(f"{node.name} does not answer ({e})")
                 return
             found.append(formats)
-            if formats[2] < NEWEST:
+            if formats.newest < NEWEST:
                 failed.append(f"{node.name} runs an older release")
 
         async with trio.open_nursery() as nursery:

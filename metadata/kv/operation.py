@@ -25,7 +25,7 @@ the replicas have deleted and forgotten (`horizon.py`).
 
 from collections.abc import Callable, Iterable
 from math import inf
-from typing import Any, Protocol
+from typing import Protocol
 
 from dfs.cluster.map import METADATA, ClusterMap, Row
 from dfs.errors import (
@@ -40,7 +40,18 @@ from dfs.errors import (
 from dfs.metadata.kv import horizon, readout, versions
 from dfs.metadata.kv.keyspaces import datatypes
 from dfs.metadata.kv.quorum import QuorumOptions, QuorumPlan, Requirement, satisfied
-from dfs.metadata.kv.replica import GET, HINT, LONE_GET, LONE_MINT, MERGE, MINT, Request
+from dfs.metadata.kv.replica import (
+    GET,
+    HINT,
+    LONE_GET,
+    LONE_MINT,
+    MERGE,
+    MINT,
+    Minting,
+    Reply,
+    Request,
+)
+from dfs.wire.methods.kv_rpc import KvGetReply, KvPutReply, KvReplyInfo
 
 READING, MINTING, WRITING, OVER = range(4)
 TRIES = 3  # requests to one node for one step before it counts as failed
@@ -54,6 +65,8 @@ _WORDS: dict[type[DfsError], str] = {
     StaleEpoch: "has a newer map",
 }
 
+Success = KvGetReply | KvPutReply
+Outcome = Success | DfsError
 Ticket = tuple[
     "KvOperation", int, int, str, int
 ]  # operation, generation, node, kind, the replica that a hint is for (0 for other requests)
@@ -73,7 +86,7 @@ class OperationOwner(Protocol):
 
     def send(self, node: int, epoch: int, request: Request, ticket: Ticket) -> None: ...  # noqa: D102 - see the implementation
     def offer(self, data: bytes) -> None: ...  # noqa: D102 - see the implementation
-    def finish(self, operation: "KvOperation", result: Any) -> None: ...  # noqa: D102 - see the implementation
+    def finish(self, operation: "KvOperation", result: Outcome) -> None: ...  # noqa: D102 - see the implementation
     def plan(self, partition: int, options: QuorumOptions) -> QuorumPlan: ...  # noqa: D102 - see the implementation
     def order(self, members: Row) -> tuple[int, ...]: ...  # noqa: D102 - see the implementation
     def hedge_delay(self, nodes: Iterable[int]) -> float: ...  # noqa: D102 - see the implementation
@@ -95,7 +108,7 @@ class KvOperation:
     )  # fmt: skip
 
     def __init__(
-        self, core: OperationOwner, token: Any, row: bytes, partition: int, plan: QuorumPlan,
+        self, core: OperationOwner, token: object, row: bytes, partition: int, plan: QuorumPlan,
         options: QuorumOptions, deadline: float,
     ) -> None:  # fmt: skip
         self.core = core
@@ -117,7 +130,8 @@ class KvOperation:
         # This is the epoch of the map under which `register` was read or minted. It stays 0 after a
         # lone mint.
         self.register_epoch = 0
-        self.reply: Any = None  # what DONE will say, once the quotas are met
+        # The read or the mint sets the reply, which DONE carries once the quotas are met.
+        self.reply: Success
         self.generation = 0
         self.waiting = 0  # requests of this generation without an answer
         self.phase = READING
@@ -220,7 +234,7 @@ class KvOperation:
             self.context = versions.encode_context(register[0])
             self.mint()
             return
-        info: dict[str, Any] = {"acked": tuple(answers), "coordinator": self.core.number}
+        info: KvReplyInfo = {"acked": tuple(answers), "coordinator": self.core.number}
         same = len(different) == 1
         if self.typed is None:
             found = readout.of_plain_key(register)
@@ -234,7 +248,7 @@ class KvOperation:
             info["expires"] = found.expires
         if found.calls:
             info["calls"] = found.calls
-        self.reply = (found.values, found.context, info)
+        self.reply = KvGetReply(found.values, found.context, info)
         # While the replicas change (`joint`), even equal copies are written back, because the next
         # read may ask the other set.
         if self.is_lone or (same and (not data or not self.plan.joint or self._weak())):
@@ -265,18 +279,20 @@ class KvOperation:
         self._send_mint()
 
     def _send_mint(self) -> None:
-        request = (LONE_MINT if self.is_lone else MINT, self.row, self.context, self.value)
-        self._send(self.core.number, MINT, (*request, *self.call), 0)
+        assert self.context is not None  # noqa: S101 - a put without one has read it by now
+        kind: Minting = LONE_MINT if self.is_lone else MINT
+        request = (kind, self.row, self.context, self.value)
+        self._send(self.core.number, MINT, (*request, *self.call) if self.call else request, 0)
 
     def _on_minted(self, now: float, minted: tuple[bytes, bytes, int]) -> None:
         core = self.core
         self.register, context, siblings = minted
         self.register_epoch = 0 if self.is_lone else self.plan.epoch
-        info = {"coordinator": core.number}
+        info: KvReplyInfo = {"coordinator": core.number}
         # Report the siblings if there are more than this write has added: 1, or 0 without a value.
         if siblings > (self.value is not None):
             info["siblings"] = siblings
-        self.reply = (context, siblings, info)
+        self.reply = KvPutReply(context, siblings, info)
         core.minted(now, self)
         if self.done:  # too late for the caller; a resend sends this register
             self.phase = OVER
@@ -311,7 +327,7 @@ class KvOperation:
         self.asked = {}
         self.failures = {}
         self.retry_at = {}
-        request = (MERGE, self.row, self.register)
+        request: Request = (MERGE, self.row, self.register)
         acked = self.acked
         for node in plan.writers:
             if node not in acked:
@@ -379,12 +395,12 @@ class KvOperation:
             if node in tried or target == node:
                 return
         tried.append(node)
-        request = (HINT, self.row, self.register, target, core.wall_us)
+        request: Request = (HINT, self.row, self.register, target, core.wall_us)
         self._send(node, HINT, request, target)
 
     # --------------------------------------------------------------------------------- replies
 
-    def on_reply(self, now: float, ticket: Ticket, answer: Any) -> None:
+    def on_reply(self, now: float, ticket: Ticket, answer: Reply) -> None:
         """Handle the reply to one request."""
         _, generation, node, kind, target = ticket
         if generation != self.generation or self.phase == OVER:
@@ -393,10 +409,12 @@ class KvOperation:
         if isinstance(answer, DfsError):
             self._on_failure(now, node, kind, target, answer)
         elif kind == GET:
+            assert isinstance(answer, bytes)  # noqa: S101 - the kind decides the type
             self._on_answer(now, node, answer)
         elif kind == MERGE:
             self._on_copy(node)
         elif kind == MINT:
+            assert isinstance(answer, tuple)  # noqa: S101 - the kind decides the type
             self._on_minted(now, answer)
         else:
             if node != self.core.number:
@@ -515,17 +533,17 @@ class KvOperation:
 
     # ------------------------------------------------------------------------------------- ends
 
-    def _send(self, node: int, kind: str, request: tuple[Any, ...], target: int) -> None:
+    def _send(self, node: int, kind: str, request: Request, target: int) -> None:
         if kind != HINT:
             self.asked[node] = self.asked.get(node, 0) + 1
         self.waiting += 1
         ticket = (self, self.generation, node, kind, target)
         self.core.send(node, self.plan.epoch, request, ticket)
 
-    def _answer(self, result: Any) -> None:
+    def _answer(self, result: Outcome) -> None:
         self.done = True
         if not isinstance(result, DfsError):
-            info = result[2]
+            info = result.info
             if self.phase == WRITING:
                 info["acked"] = tuple(self.acked)
                 if self.hinted:

@@ -11,7 +11,7 @@ coordinator stores hints instead.
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Final
 
 from trio.lowlevel import Abort, Task, current_task, reschedule, wait_task_rescheduled
 
@@ -21,20 +21,24 @@ from dfs.env import Buffer, Rpc
 from dfs.errors import Busy, DfsError, ProtocolError, from_wire
 from dfs.metadata.kv.coordinator import ATTEMPT_TIMEOUT
 from dfs.metadata.kv.operation import Ticket
-from dfs.metadata.kv.replica import GET, Request
+from dfs.metadata.kv.replica import GET, Reply
+from dfs.rpc import calls
 from dfs.rpc.budget import WriteBudget, WriteCharge
+from dfs.wire.methods import reg_rpc
+from dfs.wire.methods.reg_rpc import PeerRequest
 
 # Fields of a request (`replica.py`). Only writes have a register.
-_KIND = 0
-_REGISTER = 2
+_KIND: Final = 0
+_REGISTER: Final = 2
 
 BATCH_REQUESTS = 256
 BATCH_READS = 16  # so that the reply fits into one message, even if all registers are large
 BATCH_BYTES = 4 << 20
-ERROR = "!"  # first of the reply to a request that was refused: code, text, details
+ERROR: Final = "!"  # first of the reply to a request that was refused: code, text, details
 
+BatchAnswer = tuple[reg_rpc.RegBatchReply, Buffer] | DfsError
 _Lane = tuple[int, int, bool]  # node, map epoch, whether it is for reads
-_Held = tuple[int, list[Request], list[Ticket]]  # map epoch
+_Held = tuple[int, list[PeerRequest], list[Ticket]]  # map epoch
 
 
 class Outbox:
@@ -50,10 +54,10 @@ class Outbox:
         number: int,
         get_map: Callable[[], ClusterMap],
         *,
-        on_reply: Callable[[float, Ticket, Any], None],
+        on_reply: Callable[[float, Ticket, Reply], None],
         observe: Callable[[int, float], None],
         inflight: WriteBudget | None = None,
-        on_written: Callable[[int, Any], None] = lambda node, answer: None,
+        on_written: Callable[[int, BatchAnswer], None] = lambda node, answer: None,
         is_sequential: Callable[[], bool] = lambda: False,
     ) -> None:
         """`observe(node, seconds)` receives the latency of each batch.
@@ -72,13 +76,13 @@ class Outbox:
         self._get_map = get_map
         self._on_reply = on_reply
         self._observe = observe
-        self._lanes: dict[_Lane, tuple[list[Request], list[Ticket]]] = {}
+        self._lanes: dict[_Lane, tuple[list[PeerRequest], list[Ticket]]] = {}
         self._flusher: Task | None = None  # parked: nothing is queued
         self.batches = 0
         self.refused = 0  # requests for peers that were slow
         self.requests = 0
 
-    def put(self, node: int, epoch: int, request: Request, ticket: Ticket) -> None:
+    def put(self, node: int, epoch: int, request: PeerRequest, ticket: Ticket) -> None:
         """Queue or send a request. If it is refused, `on_reply` may run before this returns."""
         lane = self._lanes.get((node, epoch, request[_KIND] == GET))
         if lane is None:
@@ -113,7 +117,9 @@ class Outbox:
         self._flusher = None
         return Abort.SUCCEEDED
 
-    def _send(self, node: int, epoch: int, requests: list[Request], tickets: list[Ticket]) -> None:
+    def _send(
+        self, node: int, epoch: int, requests: list[PeerRequest], tickets: list[Ticket]
+    ) -> None:
         if node in self._held and requests[0][_KIND] != GET:
             self._held[node].append((epoch, requests, tickets))
             self.inflight.has_room(node, BATCH_BYTES, self._clock.monotonic())  # still wanted
@@ -158,7 +164,7 @@ class Outbox:
         self,
         node: int,
         epoch: int,
-        requests: tuple[Request, ...],
+        requests: tuple[PeerRequest, ...],
         tickets: list[Ticket],
         size: int,
     ) -> None:
@@ -171,10 +177,11 @@ class Outbox:
         done = partial(self._answered, node, tickets, sent, flight)
         self.batches += 1
         self.requests += len(requests)
-        self._rpc.request(
+        calls.call_with_callback(
+            self._rpc,
             self._get_map().address(METADATA, node),
-            "reg.batch",
-            (self._number, requests),
+            reg_rpc.BATCH,
+            reg_rpc.RegBatchRequest(from_node=self._number, requests=requests),
             timeout=ATTEMPT_TIMEOUT,
             on_reply=done,
             epoch=epoch,
@@ -186,7 +193,7 @@ class Outbox:
         tickets: list[Ticket],
         sent: float,
         flight: WriteCharge | None,
-        answer: tuple[Any, Buffer] | DfsError,
+        answer: BatchAnswer,
     ) -> None:
         if flight is not None:
             flight.ended(node)
@@ -199,15 +206,15 @@ class Outbox:
                 on_reply(now, ticket, answer)
             return
         result, _ = answer
-        replies = result[0] if result else ()
+        replies = result.replies
         if len(replies) != len(tickets):
             name = self._get_map().name_of(node)
             error = ProtocolError(f"{name} gave {len(replies)} replies to {len(tickets)}")
-            replies = [error] * len(tickets)
+            for ticket in tickets:
+                on_reply(now, ticket, error)
+            return
         for ticket, reply in zip(tickets, replies, strict=True):
-            if reply.__class__ is tuple:
-                reply = from_wire(*reply[1:])
-            on_reply(now, ticket, reply)
+            on_reply(now, ticket, from_wire(*reply[1:]) if isinstance(reply, tuple) else reply)
 
     def statistics(self) -> dict[str, int]:
         """Counters since the start."""

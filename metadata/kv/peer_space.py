@@ -6,11 +6,13 @@ its replies instead, and the coordinator refuses the next values.
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.env import Env
 from dfs.errors import DfsError, DiskFull
+from dfs.metadata.kv.outbox import BatchAnswer
+from dfs.rpc import calls
+from dfs.wire.methods import reg_rpc
 
 RECHECK = 2.0  # seconds after which a nearly full peer is asked again
 
@@ -24,9 +26,10 @@ class PeerSpace:
         self._get_map = get_map
         self._asked_at: dict[int, float] = {}  # by nearly full peer
 
-    def note(self, node: int, answer: tuple[Any, Any] | DfsError) -> None:
+    def note(self, node: int, answer: BatchAnswer) -> None:
         """Learn from a `reg.batch` with writes. A peer that does not answer takes no writes."""
-        if not isinstance(answer, DfsError) and answer[0][1:] == (True,):
+        reply, _ = (None, b"") if isinstance(answer, DfsError) else answer
+        if reply is not None and reply.is_nearly_full:
             self._asked_at[node] = self._env.clock.monotonic()
         elif self._asked_at:
             self._asked_at.pop(node, None)
@@ -42,10 +45,15 @@ class PeerSpace:
         for node in full:
             if now >= self._asked_at[node] + RECHECK:
                 self._asked_at[node] = now
-                self._env.rpc.request(
-                    cluster.address(METADATA, node), "reg.batch", (self._number, ()),
-                    timeout=RECHECK, on_reply=partial(self.note, node), epoch=cluster.epoch,
-                )  # fmt: skip
+                calls.call_with_callback(
+                    self._env.rpc,
+                    cluster.address(METADATA, node),
+                    reg_rpc.BATCH,
+                    reg_rpc.RegBatchRequest(from_node=self._number, requests=()),
+                    timeout=RECHECK,
+                    on_reply=partial(self.note, node),
+                    epoch=cluster.epoch,
+                )
         if full and 2 * len(full) >= len(replicas):
             raise DiskFull(
                 f"the disks of {', '.join(map(cluster.name_of, full))} are nearly full, and the"

@@ -11,6 +11,8 @@ import trio
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.env import Rpc
 from dfs.errors import Busy, DeadlineExceeded, DfsError, Unreachable
+from dfs.rpc import calls
+from dfs.wire.methods import reg_rpc
 
 PROBE_TIMEOUT = 0.5  # seconds at most
 
@@ -20,10 +22,13 @@ async def first_serving(
 ) -> int | None:
     """Send an empty batch to all nodes at once, and return the first that serves it, if any."""
     found: list[int] = []
+    empty = reg_rpc.RegBatchRequest(from_node=me, requests=())
 
     async def probe(node: int) -> None:
         try:
-            await rpc.call(cluster.address(METADATA, node), "reg.batch", (me, ()), timeout=timeout)
+            await calls.call(
+                rpc, cluster.address(METADATA, node), reg_rpc.BATCH, empty, timeout=timeout
+            )
         except DfsError as e:
             if isinstance(e, Unreachable | DeadlineExceeded | Busy):
                 return

@@ -10,12 +10,12 @@ which keeps a copy as a *hint* for a replica. A `Row` is a replica set, as a tup
 `quotas` are requirements, and have nothing to do with disk space.
 """
 
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Container, Hashable, Mapping
 
 from dfs.cluster.keyspaces import LEVELS, LOCAL_QUORUM
 from dfs.cluster.map import METADATA, ClusterMap, Row
 from dfs.errors import InvalidArgument
+from dfs.wire.methods.kv_rpc import KvRequestOptions
 
 _NUMBERS = ("n", "r", "w", "pr", "pw")
 _KNOWN = frozenset((*_NUMBERS, "level", "eventual", "request", "resent", "zone"))
@@ -32,7 +32,7 @@ class QuorumOptions:
 
     __slots__ = ("eventual", "key", "level", "n", "pr", "pw", "r", "request", "resent", "w", "zone")
 
-    def __init__(self, given: Mapping[str, Any]) -> None:
+    def __init__(self, given: KvRequestOptions) -> None:
         unknown = [name for name in given if name not in _KNOWN]
         if unknown:
             raise InvalidArgument(
@@ -64,7 +64,7 @@ class QuorumOptions:
         self.request: bytes = request
         self.resent = bool(given.get("resent", False))  # an earlier attempt of the put may exist
         numbers = (self.n, self.r, self.w, self.pr, self.pw)
-        self.key: Any = None  # the defaults
+        self.key: Hashable = None  # the defaults
         if level is not None or self.eventual or numbers != (None,) * 5:
             self.key = (level, self.eventual, numbers, self.zone)
 
@@ -127,7 +127,7 @@ class QuorumPlan:
 
 
 def satisfied(
-    quotas: tuple[Requirement, ...], holders: Mapping[int, Any], hinted: Mapping[int, Any]
+    quotas: tuple[Requirement, ...], holders: Container[int], hinted: Container[int]
 ) -> bool:
     """Whether the copies on `holders` and the hints for `hinted` meet every requirement."""
     for members, total, homes in quotas:

@@ -28,7 +28,7 @@ about to replace.
 
 from collections.abc import Callable, Iterable, Sequence
 from struct import pack, unpack_from
-from typing import Any, Protocol
+from typing import Final, Literal, Protocol
 
 from dfs.base.hashing import PARTITIONS, digest, partition_of
 from dfs.base.ids import USER_SPACE
@@ -50,6 +50,7 @@ from dfs.metadata.kv.keyspaces.datatypes import KeyspaceWrite
 from dfs.metadata.kv.receipts import WriteOrigin
 from dfs.metadata.kv.regained import RegainedPartitions
 from dfs.metadata.kv.versions import F_ACTOR, F_SIBLINGS, F_VECTOR
+from dfs.wire.methods.reg_rpc import PeerRequest
 
 PREFIX = b"r"
 SEALED_ROW = b"nsealed"
@@ -60,23 +61,41 @@ _PARTITION_AT = 1  # the offset of the partition in a row, a big-endian u16
 _SPACE_AT = 3  # the offset of the space, one byte
 
 # Requests, of peers or of this node itself, and their replies (a `DfsError` is one, too)
-GET = "g"  # row -> register bytes, b"" if there is none
-MERGE = "m"  # row, register -> None, durable
-HINT = "h"  # row, register, target, written -> None, durable: keep it for node `target`
-# row, context, value or None or `KeyspaceWrite`[, tag, resent] -> (register, context, siblings)
-MINT = "p"  # own node only
-LONE_GET, LONE_MINT = "G", "P"  # the same on a node that reaches no replica, whatever its own role
-PURGE = "x"  # row, BLAKE3 of the register -> whether it was that and is gone; own node only
-DISCARD = "d"  # the same for any register, once its replicas have it
-SETTLE = "j"  # row, BLAKE3 of the register, another or b"" -> whether it replaced it; own node only
-RAW = "o"  # ops, or a function that makes them at its turn -> None; own node only, no registers
+GET: Final = "g"  # row -> register bytes, b"" if there is none
+MERGE: Final = "m"  # row, register -> None, durable
+HINT: Final = "h"  # row, register, target, written -> None, durable: keep it for node `target`
+# Only this node itself makes the following requests.
+MINT: Final = "p"  # row, context, value[, tag, resent] -> (register, context, siblings)
+LONE_GET: Final = "G"  # GET on a node that reaches no replica, whatever its own role
+LONE_MINT: Final = "P"  # MINT on such a node
+PURGE: Final = "x"  # row, BLAKE3 of the register -> whether it was that and is gone
+DISCARD: Final = "d"  # the same for any register, once its replicas have it
+SETTLE: Final = "j"  # row, BLAKE3 of the register, another or b"" -> whether it replaced it
+RAW: Final = "o"  # ops, or a function that makes them at its turn -> None; no registers
 
 CLEARED_AT_ONCE = 5000  # old rows of regained partitions that one batch drops
 CLEARED_BYTES = 8 << 20  # the same for their values
 
-Request = tuple[Any, ...]
-Reply = Any
-_KIND, _ROW, _OPERAND = range(3)  # the first fields of a request
+Minting = Literal["p", "P"]
+Removal = Literal["x", "d"]
+_MintRequest = (
+    tuple[Minting, bytes, bytes, bytes | KeyspaceWrite | None]
+    | tuple[Minting, bytes, bytes, bytes | KeyspaceWrite | None, bytes, bool]
+)
+Request = (
+    PeerRequest
+    | _MintRequest
+    | tuple[Literal["G"], bytes]
+    | tuple[Removal, bytes, bytes]
+    | tuple[Literal["j"], bytes, bytes, bytes]
+    | tuple[Literal["o"], Sequence[Op] | Callable[[], Sequence[Op]]]
+)
+Reply = bytes | bool | tuple[bytes, bytes, int] | DfsError | None
+# Positions in a request. Comparing `request[_KIND]` itself tells mypy the types of the rest.
+_KIND: Final = 0
+_ROW: Final = 1
+_OPERAND: Final = 2
+_ORIGIN: Final = 4  # of a mint: tag, resent
 
 
 class DigestUpdater(Protocol):
@@ -128,7 +147,7 @@ def row_of(space: int, key: bytes) -> bytes:
     return PREFIX + partition_of(digest(spaced)).to_bytes(2, "big") + spaced
 
 
-def partition_of_row(row: Any) -> int:
+def partition_of_row(row: bytes) -> int:
     """The partition in a row's name; raises `InvalidArgument`."""
     if row.__class__ is not bytes or row[:1] != PREFIX or not HEAD < len(row) <= HEAD + MAX_KEY:
         raise InvalidArgument(f"not the row of a KV entry: {row!r:.60}")
@@ -138,11 +157,14 @@ def partition_of_row(row: Any) -> int:
     return partition
 
 
-def _has_row(request: Request) -> bool:
-    if len(request) <= _ROW:
-        return False
-    row = request[_ROW]
-    return row.__class__ is bytes and row[:1] == PREFIX and len(row) > HEAD
+def _partitions_in(work: Sequence[tuple[int, Request]]) -> list[int]:
+    """The partitions of the requests that have a row. A peer's request may be malformed."""
+    rows = (request[_ROW] for _, request in work if len(request) > _ROW)
+    return [
+        unpack_from(">H", row, _PARTITION_AT)[0]
+        for row in rows
+        if isinstance(row, bytes) and row[:1] == PREFIX and len(row) > HEAD
+    ]
 
 
 class KvReplica:
@@ -362,8 +384,7 @@ class KvReplica:
         """
         rows_left = CLEARED_AT_ONCE
         bytes_left = CLEARED_BYTES
-        touched = [unpack_from(">H", r[_ROW], _PARTITION_AT)[0] for _, r in work if _has_row(r)]
-        for partition in self.regained.take(touched):
+        for partition in self.regained.take(_partitions_in(work)):
             prefix = PREFIX + pack(">H", partition)
             try:
                 rows = self._table.scan(prefix, b"", rows_left, max_bytes=bytes_left)
@@ -406,7 +427,7 @@ class KvReplica:
         ops: list[Op],
     ) -> Reply:
         kind = request[_KIND]
-        if kind == RAW:
+        if request[_KIND] == RAW:
             made = request[_ROW]  # RAW has its operations in place of a row.
             ops += made() if callable(made) else made
             return None
@@ -416,29 +437,29 @@ class KvReplica:
         if partition in self.regained.pending:
             name = self._map.name_of(self._number)
             raise Busy(f"{name} cannot clear partition {partition} of its old rows yet")
-        if kind == MERGE:
+        if request[_KIND] == MERGE:
             self._merge(now_us, row, partition, request[_OPERAND], before)
             return None
-        if kind == GET:
+        if request[_KIND] == GET:
             self._check_shown(partition)
             return self._answer(row, partition, self._current(row))
-        if kind == LONE_GET:
+        if request[_KIND] == LONE_GET:
             return self._current(row) or b""
-        if kind == MINT:
+        if request[_KIND] == MINT:
             self._minting_alone = None
             self._check_shown(partition)
             return self._mint_any(now_us, partition, request, before)
-        if kind == LONE_MINT:
+        if request[_KIND] == LONE_MINT:
             return self._mint_alone(now_us, partition, request, before, ops)
-        if kind == HINT:
+        if request[_KIND] == HINT:
             self._check_staying()
             _, _, register, target, written = request
             versions.decode(register)
             ops += self._hints.add(row, register, target, written)
             return None
-        if kind in {PURGE, DISCARD}:
+        if request[_KIND] == PURGE or request[_KIND] == DISCARD:
             return self._purge(kind, row, partition, request[_OPERAND], before)
-        if kind == SETTLE:
+        if request[_KIND] == SETTLE:
             _, _, wanted, register = request
             return self._replace(row, partition, wanted, register, before)
         raise InvalidArgument(f"no request {kind!r}; is the caller of another version?")
@@ -458,7 +479,7 @@ class KvReplica:
         self,
         now_us: int,
         partition: int,
-        request: Request,
+        request: _MintRequest,
         before: dict[bytes, bytes | None],
         ops: list[Op],
     ) -> tuple[bytes, bytes, int]:
@@ -474,12 +495,13 @@ class KvReplica:
         return minted
 
     def _mint_any(
-        self, now_us: int, partition: int, request: Request, before: dict[bytes, bytes | None]
+        self, now_us: int, partition: int, request: _MintRequest, before: dict[bytes, bytes | None]
     ) -> tuple[bytes, bytes, int]:
-        _, row, context, value, *call = request
-        if value.__class__ is KeyspaceWrite:
-            return self._mint_typed(now_us, row, partition, context, value, before, *call)
-        return self._mint(now_us, row, partition, context, value, before, *call)
+        _, row, context, value = request[:_ORIGIN]
+        tag, resent = request[_ORIGIN:] or (b"", False)
+        if isinstance(value, KeyspaceWrite):
+            return self._mint_typed(now_us, row, partition, context, value, before, tag, resent)
+        return self._mint(now_us, row, partition, context, value, before, tag, resent)
 
     def _current(self, row: bytes) -> bytes | None:
         overlay = self._unstored

@@ -34,10 +34,10 @@ from dfs.metadata.kv.keyspaces.datatypes import NEVER, STAMP_EPOCH, KeyspaceWrit
 from dfs.metadata.kv.keyspaces.keeper import KeyspaceKeeper
 from dfs.metadata.kv.quorum import DEFAULTS, REQUEST_SIZE, QuorumOptions, defaults_with
 from dfs.metadata.kv.replica import MAX_KEY, row_of
+from dfs.wire.methods.kv_rpc import KvRequestOptions
 
 MAX_AHEAD = 3600_000_000  # us by which the clock of a last-writer-wins client may be ahead
 LAST_TOMBSTONES = 1 << 20  # bytes of tombstones that a keyspace may have on a nearly full disk
-_OWN_OPTIONS = ("keyspace", "write", "request_id")
 
 
 class KeyRoute(NamedTuple):
@@ -61,7 +61,7 @@ class KeyRouter:
         self._keeper = keeper
         self._is_nearly_full = is_nearly_full
 
-    def route(self, space: int, key: bytes, given: Any) -> KeyRoute:
+    def route(self, space: int, key: bytes, given: KvRequestOptions) -> KeyRoute:
         """Raises `InvalidArgument`, `WrongKeyspace`, or `Busy` if another node may succeed."""
         keyspace = self._keyspace(space, key, given)
         if keyspace is None:
@@ -77,7 +77,7 @@ class KeyRouter:
             )
         return KeyRoute(row_in(keyspace, key), parse_options(given, keyspace), keyspace)
 
-    def scanned(self, space: int, prefix: bytes, given: Any) -> Keyspace | None:
+    def scanned(self, space: int, prefix: bytes, given: KvRequestOptions) -> Keyspace | None:
         """The keyspace that a scan covers, or None for plain keys. Raises as `route` does.
 
         While a keyspace is being created, both scans are allowed. The creator needs the plain one.
@@ -90,7 +90,7 @@ class KeyRouter:
             _require_active(keyspace)
         return keyspace
 
-    def _keyspace(self, space: int, key: bytes, given: Any) -> Keyspace | None:
+    def _keyspace(self, space: int, key: bytes, given: KvRequestOptions) -> Keyspace | None:
         found = self._keeper.catalog().find(key) if space == USER_SPACE else None
         named = given.get("keyspace") if given else None
         if found is None:
@@ -107,7 +107,9 @@ class KeyRouter:
             )
         return found
 
-    def write(self, keyspace: Keyspace, value: bytes | None, given: Any) -> KeyspaceWrite:
+    def write(
+        self, keyspace: Keyspace, value: bytes | None, given: KvRequestOptions
+    ) -> KeyspaceWrite:
         """Check a write, whose option `write` is (operation, time to live, the client's clock)."""
         try:
             operation, ttl, stamp = given["write"]
@@ -134,7 +136,7 @@ class KeyRouter:
             return write._replace(room=max(0, spare))
         return self._within_quota(write) if keyspace.quota else write
 
-    def _counting(self, write: KeyspaceWrite, request_id: Any) -> KeyspaceWrite:
+    def _counting(self, write: KeyspaceWrite, request_id: str | None) -> KeyspaceWrite:
         """Add what a counter's write needs: the tag of its request ID, or `may_mark`."""
         in_use = self._format_in_use()
         if request_id is None:
@@ -194,14 +196,17 @@ def _require_active(keyspace: Keyspace) -> None:
         )
 
 
-def parse_options(given: Any, keyspace: Keyspace | None = None) -> QuorumOptions:
+def parse_options(given: KvRequestOptions, keyspace: Keyspace | None = None) -> QuorumOptions:
     """The quorum options of a request, with the default level of its keyspace."""
     if not given:
         return DEFAULTS
     if given.__class__ is not dict:
         raise InvalidArgument(f"options must be a map, not {given!r:.60}")
     if keyspace is not None:
-        given = {name: value for name, value in given.items() if name not in _OWN_OPTIONS}
+        given = given.copy()
+        given.pop("keyspace", None)
+        given.pop("write", None)
+        given.pop("request_id", None)
         if keyspace.level and given.get("level") is None:
             given["level"] = keyspace.level
     if len(given) == 1:

@@ -19,7 +19,7 @@ reply. A *copy* is one replica's encoded register for a row, or b"" if the repli
 from collections.abc import Awaitable, Callable
 from functools import partial
 from struct import pack, unpack
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import trio
 
@@ -33,7 +33,11 @@ from dfs.metadata.kv import readout, versions
 from dfs.metadata.kv.coordinator import KvCoordinator
 from dfs.metadata.kv.keyspaces import datatypes, ledger
 from dfs.metadata.kv.quorum import QuorumOptions, Requirement
+from dfs.metadata.kv.readout import RegisterReadout
 from dfs.metadata.kv.replica import HEAD, MAX_KEY, PREFIX, KvReplica
+from dfs.rpc import calls
+from dfs.wire.methods import kv_rpc, reg_rpc
+from dfs.wire.methods.kv_rpc import KvScanReply
 
 WINDOW = 256  # partitions asked for at first
 MAX_LIMIT = 1000  # keys in a page
@@ -44,7 +48,6 @@ PARALLEL_READS = 32  # rows that are read again in parallel
 RETRIES = 5  # of a window, when nodes fail or the map changes
 _YIELD = 64  # partitions that are listed without yielding to other tasks
 
-Items = tuple[tuple[Any, ...], ...]  # (key, values, context), and in a keyspace the expiries
 Rows = dict[bytes, bytes]
 
 
@@ -59,6 +62,15 @@ class ScannedKeyspace(NamedTuple):
         return self.keyspace.prefix + row[HEAD + ID_SIZE :]
 
 
+def scan_item(
+    row: bytes, found: RegisterReadout, within: ScannedKeyspace | None
+) -> kv_rpc.ScanItem:
+    """The form in which a page has a row."""
+    if within is None:
+        return row[HEAD:], found.values, found.context
+    return within.key_of(row), found.values, found.context, found.expires, found.calls
+
+
 class Scanner:
     """Builds scan pages on a coordinator, which need not be a replica of any partition."""
 
@@ -69,7 +81,9 @@ class Scanner:
         core: KvCoordinator,
         get_map: Callable[[], ClusterMap],
         offer: Callable[[bytes], None],
-        read: Callable[[bytes, QuorumOptions, float, tuple[str, int] | None], Awaitable[Any]],
+        read: Callable[
+            [bytes, QuorumOptions, float, tuple[str, int] | None], Awaitable[kv_rpc.KvGetReply]
+        ],
     ) -> None:
         """`read` gets a row of which this node is a replica; other rows are read by RPC."""
         self._rpc = rpc
@@ -88,7 +102,7 @@ class Scanner:
         options: QuorumOptions,
         deadline: float,
         within: ScannedKeyspace | None = None,
-    ) -> tuple[Items, bytes]:
+    ) -> KvScanReply:
         """Up to `limit` keys after the cursor `after` (b"" = the beginning), and the next cursor.
 
         Raises `NoQuorum`, `InvalidArgument`.
@@ -100,14 +114,14 @@ class Scanner:
             prefix = keyspace.id + prefix[len(keyspace.prefix) :]
         limit = min(limit, MAX_LIMIT)
         row = PREFIX + after if after else b""
-        items: list[tuple[Any, ...]] = []
+        items: list[kv_rpc.ScanItem] = []
         window = WINDOW
         size = 0
         until = trio.current_time() + PAGE_TIME
         while size < PAGE_BYTES and trio.current_time() < until:
             first = unpack(">H", row[1:3])[0] if row else 0
             if first >= PARTITIONS:
-                return tuple(items), b""
+                return KvScanReply(tuple(items), cursor=b"")
             last = min(first + window, PARTITIONS)
             answers, row = await self._window(
                 space, prefix, row, first, last, limit - len(items), options, deadline
@@ -119,16 +133,15 @@ class Scanner:
                 batch = {found: answers[found] for found in rows[start : start + PARALLEL_READS]}
                 agreed = await self.agree(batch, options, deadline, within)
                 for found in batch:
-                    if values := agreed[found][0]:
-                        key = within.key_of(found) if within else found[HEAD:]
-                        items.append((key, *agreed[found]))
+                    if values := agreed[found].values:
+                        items.append(scan_item(found, agreed[found], within))
                         size += len(found) + sum(len(value) for value in values)
                         if len(items) == limit:
-                            return tuple(items), found[1:]
+                            return KvScanReply(tuple(items), cursor=found[1:])
                 if start + PARALLEL_READS < len(rows) and trio.current_time() >= cut_at:
-                    return tuple(items), max(batch)[1:]
+                    return KvScanReply(tuple(items), cursor=max(batch)[1:])
             window *= 2
-        return tuple(items), row[1:]
+        return KvScanReply(tuple(items), cursor=row[1:])
 
     async def agree(
         self,
@@ -136,19 +149,23 @@ class Scanner:
         options: QuorumOptions,
         deadline: float,
         within: ScannedKeyspace | None,
-    ) -> dict[bytes, tuple[Any, ...]]:
-        """Turn the copies of each row from a read quorum into its item, without the key."""
-        agreed: dict[bytes, tuple[Any, ...]] = {}
+    ) -> dict[bytes, RegisterReadout]:
+        """Turn the copies of each row from a read quorum into the result of a read."""
+        agreed: dict[bytes, RegisterReadout] = {}
         errors: list[DfsError] = []
 
         async def read_again(row: bytes, readers: Row) -> None:
             try:
-                values, context, info = await self._get(row, readers, options, deadline, within)
+                reply = await self._get(row, readers, options, deadline, within)
             except DfsError as e:
                 errors.append(e)
             else:
-                typed = (info["expires"], info.get("calls", ())) if within else ()
-                agreed[row] = (values, context, *typed)
+                agreed[row] = RegisterReadout(
+                    reply.values,
+                    reply.context,
+                    expires=reply.info["expires"] if within else (),
+                    calls=reply.info.get("calls", ()),
+                )
 
         doubtful = []
         for row, answers in copies.items():
@@ -160,9 +177,10 @@ class Scanner:
             if within is None:
                 context = versions.encode_context(register[versions.F_VECTOR])
                 siblings = register[versions.F_SIBLINGS]
-                agreed[row] = tuple([value for _, _, value in siblings]), context
+                values = tuple([value for _, _, value in siblings])
+                agreed[row] = RegisterReadout(values, context, expires=(), calls=())
             elif datatypes.settle(within.keyspace.type, register, within.now) is register:
-                agreed[row] = tuple(readout.of_typed_key(within.keyspace.type, register))
+                agreed[row] = readout.of_typed_key(within.keyspace.type, register)
             else:  # A get makes the expiry permanent.
                 doubtful.append((row, plan.readers))
         if doubtful:
@@ -180,11 +198,11 @@ class Scanner:
         options: QuorumOptions,
         deadline: float,
         within: ScannedKeyspace | None,
-    ) -> Any:
+    ) -> kv_rpc.KvGetReply:
         if self._number in readers:
             typed = within and (within.keyspace.type, within.now)
             return await self._read(row, options, deadline, typed)
-        given: dict[str, Any] = {} if options.level is None else {"level": options.level}
+        given: kv_rpc.KvRequestOptions = {} if options.level is None else {"level": options.level}
         for name in ("n", "r", "w", "pr", "pw", "zone"):
             if getattr(options, name) is not None:
                 given[name] = getattr(options, name)
@@ -197,10 +215,11 @@ class Scanner:
             key = within.key_of(row)
             given["keyspace"] = within.keyspace.id
         cluster = self._get_map()
-        reply, _ = await self._rpc.call(
+        reply, _ = await calls.call(
+            self._rpc,
             cluster.address(METADATA, self._core.order(readers)[0]),
-            "kv.get",
-            (space, key, given),
+            kv_rpc.GET,
+            kv_rpc.KvGetRequest(space, key, options=given),
             timeout=REPLY_TIMEOUT,
             epoch=cluster.epoch,
         )
@@ -225,15 +244,15 @@ class Scanner:
             replies: dict[int, tuple[Rows, bytes]] = {}
             async with trio.open_nursery() as nursery:
                 for node, partitions in wanted.items():
-                    args = (
-                        self._number,
-                        space,
-                        prefix,
-                        (pack(f">{len(partitions)}H", *partitions), row),
-                        limit,
+                    request = reg_rpc.RegScanRequest(
+                        from_node=self._number,
+                        space=space,
+                        prefix=prefix,
+                        place=(pack(f">{len(partitions)}H", *partitions), row),
+                        limit=limit,
                     )
                     nursery.start_soon(
-                        partial(self._ask, cluster, node, args, deadline, replies, failed)
+                        partial(self._ask, cluster, node, request, deadline, replies, failed)
                     )
             if len(replies) == len(wanted):
                 return _join(wanted, replies, pack(">H", last) + bytes((space,)))
@@ -276,17 +295,22 @@ class Scanner:
         self,
         cluster: ClusterMap,
         node: int,
-        args: tuple[Any, ...],
+        request: reg_rpc.RegScanRequest,
         deadline: float,
         replies: dict[int, tuple[Rows, bytes]],
         failed: dict[int, DfsError],
     ) -> None:
         left = max(min(deadline - trio.current_time(), REPLY_TIMEOUT), 0.001)
         try:
-            (rows, upto), _ = await self._rpc.call(
-                cluster.address(METADATA, node), "reg.scan", args, timeout=left, epoch=cluster.epoch
+            reply, _ = await calls.call(
+                self._rpc,
+                cluster.address(METADATA, node),
+                reg_rpc.SCAN,
+                request,
+                timeout=left,
+                epoch=cluster.epoch,
             )
-            replies[node] = (dict(rows), upto)
+            replies[node] = (dict(reply.rows), reply.last_row)
         except StaleEpoch as e:
             if e.details:
                 self._offer(e.details[0])
@@ -325,8 +349,13 @@ def _join(
 
 
 async def scan_rows(
-    registers: KvReplica, epoch: int, space: int, prefix: bytes, wanted: Any, limit: int
-) -> tuple[tuple[tuple[bytes, bytes], ...], bytes]:
+    registers: KvReplica,
+    epoch: int,
+    space: int,
+    prefix: bytes,
+    wanted: tuple[bytes, bytes],
+    limit: int,
+) -> reg_rpc.RegScanReply:
     """The replica's part: rows of some partitions, and the last one if more would follow.
 
     Raises `StaleEpoch`, `Corrupt`.
@@ -358,11 +387,11 @@ async def scan_rows(
                 break
         if rows and (len(rows) >= limit or size >= PAGE_BYTES):
             last_row, _ = rows[-1]
-            return tuple(rows), last_row
-    return tuple(rows), b""
+            return reg_rpc.RegScanReply(tuple(rows), last_row)
+    return reg_rpc.RegScanReply(tuple(rows), last_row=b"")
 
 
-def _check(space: Any, prefix: Any, after: Any, limit: Any) -> None:
+def _check(space: int, prefix: bytes, after: bytes, limit: int) -> None:
     if space.__class__ is not int or not 0 <= space < 256:
         raise InvalidArgument(f"a space must be 0 to 255, not {space!r}")
     if prefix.__class__ is not bytes or len(prefix) > MAX_KEY:

@@ -5,23 +5,22 @@ operation has a task of its own: handlers return a `Deferred`, and replies arriv
 Three tasks do the writing (`writer.py`), the sending (`outbox.py`) and the timers. A coordinator
 reads its own copy inline.
 
-A node that is no replica of a key forwards the request, and appends the argument True. The handlers
-see that argument in `rest`, and do not forward such a request again. `given` is the request's map
-of options. A *lone* write is one that this node stores because it reaches no replica.
+A node that is no replica of a key forwards the request, unless it is already `forwarded`. A *lone*
+write is one that this node stores because it reaches no replica.
 """
 
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from math import inf
-from typing import Any
+from typing import TypeVar
 
 import trio
 
 from dfs.base.ids import USER_SPACE
 from dfs.cluster.keyspaces import ID_SIZE, INCREMENT
 from dfs.cluster.map import METADATA, ClusterMap
-from dfs.env import Deferred, Env, Handler, Reply, RequestContext
+from dfs.env import Answer, Deferred, Env, Handler, HandlerResult, MethodHandler, RequestContext
 from dfs.errors import (
     Busy,
     DeadlineExceeded,
@@ -52,14 +51,19 @@ from dfs.metadata.kv.replica import (
     DigestUpdater,
     HintSink,
     KvReplica,
+    Reply,
     Request,
 )
 from dfs.metadata.kv.routing import KeyRouter, parse_options
 from dfs.metadata.kv.scan import ScannedKeyspace, Scanner, scan_rows
 from dfs.metadata.kv.writer import KvWriter
 from dfs.metadata.store.engine import Store
+from dfs.rpc import calls
 from dfs.rpc.budget import WriteBudget
 from dfs.rpc.mapkeeper import MapKeeper
+from dfs.wire.method import Method, ReplyT, RequestT
+from dfs.wire.methods import kv_rpc, reg_rpc
+from dfs.wire.methods.kv_rpc import KvGetReply, KvGetRequest, KvPutReply, KvPutRequest
 
 log = logging.getLogger(__name__)
 
@@ -69,7 +73,7 @@ _ALARM_SLACK = TICK / 2  # seconds; rounding must not let the alarm ring before 
 _REMOTE = frozenset((GET, MERGE, HINT))  # the requests that a peer may send
 _ELSEWHERE = (Unreachable, DeadlineExceeded, Busy)  # errors after which the next replica is tried
 
-Answer = Reply | Deferred | Awaitable[Reply]
+_ForwardableT = TypeVar("_ForwardableT", KvGetRequest, KvPutRequest)
 
 
 class KvService:
@@ -143,19 +147,21 @@ class KvService:
 
     def handlers(self) -> dict[str, Handler]:
         """For the node's dispatch table; see `metadata/kv/README.md`."""
-        return {
-            "kv.get": self._get,
-            "kv.put": self._put,
-            "kv.scan": self._scan,
-            "kv.keyspaces": self.keyspaces.on_list,
-            "kv.define": self.keyspaces.on_define,
-            "reg.keyspaces": self.keyspaces.on_exchange,
-            "kv.upgrade": self.format.on_upgrade,
-            "reg.format": self.format.on_survey,
-            "reg.batch": self._batch,
-            "reg.scan": self._scan_rows,
-            "reg.range": self._range_rows,
-        }
+        return dict(
+            [
+                calls.serve(kv_rpc.GET, self._get),
+                calls.serve(kv_rpc.PUT, self._put),
+                calls.serve(kv_rpc.SCAN, self._scan),
+                calls.serve(kv_rpc.KEYSPACES, self.keyspaces.on_list),
+                calls.serve(kv_rpc.DEFINE, self.keyspaces.on_define),
+                calls.serve(reg_rpc.KEYSPACES, self.keyspaces.on_exchange),
+                calls.serve(kv_rpc.UPGRADE, self.format.on_upgrade),
+                calls.serve(reg_rpc.FORMAT, self.format.on_survey),
+                calls.serve(reg_rpc.BATCH, self._batch),
+                calls.serve(reg_rpc.SCAN, self._scan_rows),
+                calls.serve(reg_rpc.RANGE, self._range_rows),
+            ]
+        )
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled; raises `StoreFailed`."""
@@ -172,7 +178,7 @@ class KvService:
             if unsubscribe is not None:
                 unsubscribe()
 
-    async def submit(self, requests: Sequence[Request]) -> list[Any]:
+    async def submit(self, requests: Sequence[Request]) -> list[Reply]:
         """Carry out requests of this node's background protocols; see `KvWriter.write`."""
         return await self.replica.write(requests)
 
@@ -186,55 +192,71 @@ class KvService:
 
     # ------------------------------------------------------------------------------------ clients
 
-    def _get(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Answer:
-        space, key, given, *rest = args
+    def _get(
+        self, ctx: RequestContext, request: KvGetRequest, _data: memoryview
+    ) -> HandlerResult[KvGetReply]:
         if self._keeper is not None and ctx.epoch > self._keeper.current.epoch:
-            return self._late(self._get, ctx, args)
-        row, options, keyspace = self._router.route(space, key, given)
+            return self._late(self._get, ctx, request)
+        row, options, keyspace = self._router.route(request.space, request.key, request.options)
         typed = keyspace and (keyspace.type, self.keyspaces.now())
-        answer = Deferred()
+        answer: Deferred[KvGetReply] = Deferred()
         now = self._env.clock.monotonic()
         try:
             effects = self.core.start_get(
                 now, answer, row, options, _answer_by(now, ctx.deadline), typed
             )
         except NotHome as e:
-            if not rest and self.core.may_serve_alone(row, options, is_write=False):
-                return self._forward_or_serve(self._get, ctx, "kv.get", args, e.details)
-            return self._forward(ctx, "kv.get", args, rest, e)
+            if request.forwarded is not None:  # A second `NotHome` means that the maps differ.
+                raise
+            if self.core.may_serve_alone(row, options, is_write=False):
+                return self._forward_or_serve(self._get, ctx, kv_rpc.GET, request, e.details)
+            return self._forward(ctx, kv_rpc.GET, request, self.core.order(e.details))
         self._do(now, effects)
         return answer
 
-    def _put(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Answer:
-        space, key, value, context, given, *rest = args
+    def _put(
+        self, ctx: RequestContext, request: KvPutRequest, _data: memoryview
+    ) -> HandlerResult[KvPutReply]:
         keeper = self._keeper
         if keeper is not None:
             if ctx.epoch > keeper.current.epoch:
-                return self._late(self._put, ctx, args)
+                return self._late(self._put, ctx, request)
             if keeper.forked:
                 raise Busy(keeper.alarm)
-        row, options, keyspace = self._router.route(space, key, given)
-        write = value
+        row, options, keyspace = self._router.route(request.space, request.key, request.options)
+        space = request.space
+        value = request.value
+        may_forward = request.forwarded is None
+        write = None
         if keyspace is not None:
-            write = self._router.write(keyspace, value, given)
-            if not write.removes:
+            write = self._router.write(keyspace, value, request.options)
+            if value is not None and not write.removes:
                 self._admit_value(space, row, len(value))
             if write.operation == INCREMENT:  # Forwarding could count it on several nodes.
-                rest = [True]
+                may_forward = False
         elif value is not None:
             self._admit_value(space, row, len(value))
-        elif context == b"" and space == USER_SPACE and self._is_nearly_full():
-            return (b"", 0, {"coordinator": self._number}), b""  # It would only add a tombstone.
-        answer = Deferred()
+        elif request.context == b"" and space == USER_SPACE and self._is_nearly_full():
+            # This delete would only add a tombstone.
+            return KvPutReply(context=b"", siblings=0, info={"coordinator": self._number}), b""
+        answer: Deferred[KvPutReply] = Deferred()
         now = self._env.clock.monotonic()
         try:
             effects = self.core.start_put(
-                now, answer, row, context, write, options, _answer_by(now, ctx.deadline)
+                now,
+                answer,
+                row,
+                request.context,
+                write or value,
+                options,
+                _answer_by(now, ctx.deadline),
             )
         except NotHome as e:
-            if not rest and self.core.may_serve_alone(row, options, is_write=True):
-                return self._forward_or_serve(self._put, ctx, "kv.put", args, e.details)
-            return self._forward(ctx, "kv.put", args, rest, e)
+            if not may_forward:
+                raise
+            if self.core.may_serve_alone(row, options, is_write=True):
+                return self._forward_or_serve(self._put, ctx, kv_rpc.PUT, request, e.details)
+            return self._forward(ctx, kv_rpc.PUT, request, self.core.order(e.details))
         self._do(now, effects)
         return answer
 
@@ -246,40 +268,45 @@ class KvService:
         self._peer_space.check(int.from_bytes(row[1:3]))  # the row's partition
 
     async def _late(
-        self,
-        handler: Callable[[RequestContext, tuple[Any, ...], memoryview], Answer],
-        ctx: RequestContext,
-        args: tuple[Any, ...],
-    ) -> Reply:
+        self, handler: MethodHandler[RequestT, ReplyT], ctx: RequestContext, request: RequestT
+    ) -> Answer[ReplyT]:
         """Fetch the caller's newer map, and then run the handler."""
         assert self._keeper is not None  # noqa: S101 - only a keeper is late
         await self._keeper.catch_up(ctx.epoch)
-        return await _reply_of(handler(ctx, args, memoryview(b"")))
+        return await _reply_of(handler(ctx, request, memoryview(b"")))
 
     async def _forward_or_serve(
         self,
-        handler: Callable[[RequestContext, tuple[Any, ...], memoryview], Answer],
+        handler: MethodHandler[_ForwardableT, ReplyT],
         ctx: RequestContext,
-        method: str,
-        args: tuple[Any, ...],
+        method: Method[_ForwardableT, ReplyT],
+        request: _ForwardableT,
         replicas: tuple[int, ...],
-    ) -> Reply:
+    ) -> Answer[ReplyT]:
         """Forward a request if a replica is within reach, or else run its handler again."""
         clock = self._env.clock
         timeout = min((ctx.deadline - clock.monotonic()) / 2, PROBE_TIMEOUT)
         if timeout <= 0:
-            raise DeadlineExceeded(f"{method} has waited until its deadline: try again")
+            raise DeadlineExceeded(f"{method.name} has waited until its deadline: try again")
         first = await first_serving(self._env.rpc, self._get_map(), self._number, replicas, timeout)
         if first is not None:
-            others = (node for node in self.core.order(replicas) if node != first)
-            return await self._forward_on(ctx, method, args, (first, *others))
+            order = (first, *(node for node in self.core.order(replicas) if node != first))
+            forwarding = self._forward(ctx, method, request, order)
+            return await forwarding
         for node in replicas:
             self.core.observe_silence(clock.monotonic(), node)
-        return await _reply_of(handler(ctx, args, memoryview(b"")))
+        return await _reply_of(handler(ctx, request, memoryview(b"")))
 
-    async def _forward_on(
-        self, ctx: RequestContext, method: str, args: tuple[Any, ...], replicas: tuple[int, ...]
-    ) -> Reply:
+    async def _forward(
+        self,
+        ctx: RequestContext,
+        method: Method[_ForwardableT, ReplyT],
+        request: _ForwardableT,
+        replicas: tuple[int, ...],
+    ) -> Answer[ReplyT]:
+        """Forward a request to the replicas in turn, until one of them serves it."""
+        request = request._replace(forwarded=True)
+        is_put = isinstance(request, KvPutRequest)
         clock = self._env.clock
         core = self.core
         cluster = self._get_map()
@@ -289,17 +316,21 @@ class KvService:
             if left <= 0:
                 break
             try:
-                result, _ = await self._env.rpc.call(
-                    cluster.address(METADATA, node), method, (*args, True), timeout=left,
+                result, _ = await calls.forward(
+                    self._env.rpc,
+                    cluster.address(METADATA, node),
+                    method,
+                    request,
+                    timeout=left,
                     epoch=cluster.epoch,
-                )  # fmt: skip
+                )
             except _ELSEWHERE as e:
                 error = e
-                if method == "kv.put" and core.keeps_receipts():
-                    # The failed attempt may have been applied. Argument 4 has the options.
-                    args = (*args[:4], {**args[4], "resent": True})
+                if is_put and core.keeps_receipts():
+                    # The failed attempt may have been applied.
+                    request = request._replace(options={**request.options, "resent": True})
             except (TooManySiblings, WrongKeyspace, InvalidArgument) as e:
-                if tried and method == "kv.put":  # The client would conclude that none was applied.
+                if tried and is_put:  # The client would conclude that none was applied.
                     raise Busy(f"the outcome of a forwarded put is unknown: {error}; {e}") from e
                 raise
             except DiskFull as e:
@@ -311,51 +342,49 @@ class KvService:
         # The details of a refused connection would say that no attempt was made.
         raise Unreachable(str(error)) if isinstance(error, Unreachable) else error
 
-    def _forward(
-        self,
-        ctx: RequestContext,
-        method: str,
-        args: tuple[Any, ...],
-        rest: list[Any],
-        error: NotHome,
-    ) -> Awaitable[Reply]:
-        """Forward the operation to a replica, once. A second `NotHome` means the maps differ."""
-        if rest:
-            raise error
-        return self._forward_on(ctx, method, args, self.core.order(tuple(error.details)))
-
-    async def _scan(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
-        space, prefix, after, limit, given = args
+    async def _scan(
+        self, ctx: RequestContext, request: kv_rpc.KvScanRequest, _data: memoryview
+    ) -> Answer[kv_rpc.KvScanReply]:
+        prefix = request.prefix
+        given = request.options
         deadline = min(ctx.deadline, self._env.clock.monotonic() + MAX_TIMEOUT)
-        keyspace = self._router.scanned(space, prefix, given)
+        keyspace = self._router.scanned(request.space, prefix, given)
         within = keyspace and ScannedKeyspace(keyspace, self.keyspaces.now())
         if within is not None and within.keyspace.group_of(prefix):
             now = self._env.clock.monotonic()
-            given = dict(given)
+            given = given.copy()
             bounds = given.pop("range", None)
             options = parse_options(given, keyspace)
             deadline = _answer_by(now, ctx.deadline)
-            page = await self._ranges.page(within, prefix, bounds, after, limit, options, deadline)
+            page = await self._ranges.page(
+                within, prefix, bounds, request.cursor, request.limit, options, deadline
+            )
         else:
             options = parse_options(given, keyspace)
-            page = await self._scanner.page(space, prefix, after, limit, options, deadline, within)
+            page = await self._scanner.page(
+                request.space, prefix, request.cursor, request.limit, options, deadline, within
+            )
         if keyspace is not None:
             self.registers.ledger.require_kept(keyspace.id)
         return page, b""
 
     async def _read(
         self, row: bytes, options: QuorumOptions, deadline: float, typed: tuple[str, int] | None
-    ) -> Any:
-        """Run a get for this node itself, and return (values, context, info)."""
-        answer = Deferred()
+    ) -> KvGetReply:
+        """Run a get for this node itself."""
+        answer: Deferred[KvGetReply] = Deferred()
         now = self._env.clock.monotonic()
         self._do(now, self.core.start_get(now, answer, row, options, deadline, typed))
-        return (await _wait(answer))[0]
+        answered = await _wait(answer)
+        fields, _ = answered
+        return kv_rpc.GET.reply.decode(fields)
 
     # -------------------------------------------------------------------------------------- peers
 
-    def _batch(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Answer:
-        _from_node, requests = args
+    def _batch(
+        self, ctx: RequestContext, batch: reg_rpc.RegBatchRequest, _data: memoryview
+    ) -> HandlerResult[reg_rpc.RegBatchReply]:
+        requests = batch.requests
         keeper = self._keeper
         epoch = ctx.epoch
         only_reads = True
@@ -367,26 +396,28 @@ class KvService:
                 only_reads = False
         if keeper is not None:
             if epoch > keeper.current.epoch:
-                return self._late(self._batch, ctx, args)
+                return self._late(self._batch, ctx, batch)
             if keeper.forked and not only_reads:
                 raise Busy(keeper.alarm)
         # The reply to a write or to an empty batch says if this disk is nearly full
         # (`peer_space.py`).
-        mark = (True,) if not (only_reads and requests) and self._is_nearly_full() else ()
+        is_nearly_full = not (only_reads and requests) and self._is_nearly_full()
         if only_reads:
             replies = self._read_now(epoch, requests)
             if replies is not None:
-                return (_encoded(replies), *mark), b""
-        answer = Deferred()
+                return _batch_reply(replies, is_nearly_full), b""
+        answer: Deferred[reg_rpc.RegBatchReply] = Deferred()
         self.replica.submit(
-            epoch, requests, lambda found: answer.answer(((_encoded(found), *mark), b""))
+            epoch, requests, lambda found: answer.answer((_batch_reply(found, is_nearly_full), b""))
         )
         return answer
 
-    def _read_now(self, epoch: int, requests: tuple[Request, ...]) -> list[Any] | None:
+    def _read_now(
+        self, epoch: int, requests: tuple[reg_rpc.PeerRequest, ...]
+    ) -> list[Reply] | None:
         """Answer directly from the store, or return None if one of the rows is being written."""
         read = self.registers.read
-        replies: list[Any] = []
+        replies: list[Reply] = []
         for request in requests:
             try:
                 found = read(epoch, request[1])
@@ -399,16 +430,17 @@ class KvService:
         return replies
 
     async def _scan_rows(
-        self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
-    ) -> Reply:
-        _from_node, space, prefix, wanted, limit = args
+        self, ctx: RequestContext, request: reg_rpc.RegScanRequest, _data: memoryview
+    ) -> Answer[reg_rpc.RegScanReply]:
         if self._keeper is not None and ctx.epoch > self._keeper.current.epoch:
             await self._keeper.catch_up(ctx.epoch)
         if self.registers.unstored:
             await self.replica.write(())
-        rows = await scan_rows(self.registers, ctx.epoch, space, prefix, wanted, limit)
-        if space == ledger.SPACE:
-            self.registers.ledger.require_kept(prefix[:ID_SIZE])
+        rows = await scan_rows(
+            self.registers, ctx.epoch, request.space, request.prefix, request.place, request.limit
+        )
+        if request.space == ledger.SPACE:
+            self.registers.ledger.require_kept(request.prefix[:ID_SIZE])
         # The writer may have begun another batch since the wait above, and the store shows a batch
         # before it is durable.
         if self.registers.unstored:
@@ -416,12 +448,12 @@ class KvService:
         return rows, b""
 
     async def _range_rows(
-        self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
-    ) -> Reply:
-        _from_node, start, end, reverse, count = args
+        self, ctx: RequestContext, request: reg_rpc.RegRangeRequest, _data: memoryview
+    ) -> Answer[reg_rpc.SpanReply]:
         if self._keeper is not None and ctx.epoch > self._keeper.current.epoch:
             await self._keeper.catch_up(ctx.epoch)
-        return tuple(await self._spans.read(ctx.epoch, RowSpan(start, end, reverse), count)), b""
+        span = RowSpan(request.start, request.end, request.reverse)
+        return await self._spans.read(ctx.epoch, span, request.limit), b""
 
     # ------------------------------------------------------------------------------------ effects
 
@@ -430,14 +462,14 @@ class KvService:
         core = self.core
         me = self._number
         for effect in effects:  # grows while it is worked off
-            kind = effect[0]
-            if kind == SEND:
+            if effect[0] == SEND:
                 _, node, epoch, request, ticket = effect
                 if node != me:
-                    self._outbox.put(node, epoch, request, ticket)
+                    # A coordinator sends its peers only gets, merges and hints.
+                    self._outbox.put(node, epoch, request, ticket)  # type: ignore[arg-type]
                     continue
                 if request[0] == GET:
-                    found: Any
+                    found: Reply
                     try:
                         found = self.registers.read(epoch, request[1])
                     except DfsError as e:
@@ -448,7 +480,7 @@ class KvService:
                 self.replica.submit(epoch, (request,), partial(self._on_own, ticket))
                 if request[0] == LONE_MINT:
                     self.replica.submit(epoch, (), lambda _: self._on_lone_write())
-            elif kind == DONE:
+            elif effect[0] == DONE:
                 _, answer, result = effect
                 answer.answer(result if isinstance(result, DfsError) else (result, b""))
             else:
@@ -457,10 +489,10 @@ class KvService:
         if due != self._alarm_due:
             self._set_alarm(due)
 
-    def _on_own(self, ticket: Ticket, replies: list[Any]) -> None:
+    def _on_own(self, ticket: Ticket, replies: list[Reply]) -> None:
         self._on_reply(self._env.clock.monotonic(), ticket, replies[0])
 
-    def _on_reply(self, now: float, ticket: Ticket, reply: Any) -> None:
+    def _on_reply(self, now: float, ticket: Ticket, reply: Reply) -> None:
         self._do(now, self.core.on_reply(now, ticket, reply))
 
     def _offer(self, data: bytes) -> None:
@@ -512,9 +544,9 @@ def _answer_by(now: float, deadline: float) -> float:
     return now + min(left - margin, MAX_TIMEOUT)
 
 
-def _encoded(replies: list[Any]) -> tuple[Any, ...]:
+def _batch_reply(replies: list[Reply], is_nearly_full: bool) -> reg_rpc.RegBatchReply:
     """Encode replies for the wire. A batch carries the cluster map at most once."""
-    found = []
+    found: list[reg_rpc.PeerReply] = []
     map_sent = False
     for reply in replies:
         if isinstance(reply, DfsError):
@@ -524,11 +556,12 @@ def _encoded(replies: list[Any]) -> tuple[Any, ...]:
             map_sent = map_sent or bool(details)
             found.append((ERROR, code, text, details))
         else:
+            assert reply is None or isinstance(reply, bytes)  # noqa: S101 - see `_REMOTE`
             found.append(reply)
-    return tuple(found)
+    return reg_rpc.RegBatchReply(replies=tuple(found), is_nearly_full=is_nearly_full or None)
 
 
-async def _reply_of(answer: Answer) -> Reply:
+async def _reply_of(answer: HandlerResult[ReplyT]) -> Answer[ReplyT]:
     """Await whatever a handler has returned."""
     if isinstance(answer, tuple):
         return answer
@@ -537,12 +570,12 @@ async def _reply_of(answer: Answer) -> Reply:
     return await answer
 
 
-async def _wait(answer: Deferred) -> Reply:
+async def _wait(answer: Deferred[ReplyT]) -> Answer[ReplyT]:
     """Await a deferred answer, for the few callers that are tasks."""
     done = trio.Event()
-    found: list[Reply | Exception] = []
+    found: list[Answer[ReplyT] | Exception] = []
 
-    def take(result: Reply | Exception) -> None:
+    def take(result: "Answer[ReplyT] | Exception") -> None:
         found.append(result)
         done.set()
 

@@ -20,7 +20,7 @@ format 1 encodes a vv. One of format 2 has the tag of a call, whose value it als
 of a context of format 1. Format 3 is that of `keyspaces/counters.py`.
 """
 
-from typing import Any, Final
+from typing import Final
 
 from dfs.base import codec
 from dfs.errors import Corrupt, InvalidArgument, RemoteProtocolError, TooManySiblings
@@ -352,7 +352,7 @@ def split_context(data: bytes) -> tuple[bytes, bytes]:
     return b"", data
 
 
-def decode_context(data: Any) -> Vector:
+def decode_context(data: bytes) -> Vector:
     """Decode a client's context; raises `InvalidArgument`."""
     if data == b"":
         return ()

@@ -25,12 +25,11 @@ from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import Corrupt
 from dfs.metadata.kv.quorum import majority
 from dfs.metadata.kv.regained import replica_since
+from dfs.wire.methods.sync_rpc import ZoneMoveFields
 
 ROW = b"nzones"
 FORMAT = 1
 _ALL = (1 << PARTITIONS) - 1
-
-MoveFields = tuple[str, tuple[int, ...] | None, bytes]
 
 
 class ZoneMove(NamedTuple):
@@ -60,7 +59,7 @@ def decode_mask(data: bytes) -> int:
     return int.from_bytes(data[:BITMAP_SIZE], "little")
 
 
-def moves_from(fields: Iterable[MoveFields]) -> dict[ZoneMove, int]:
+def moves_from(fields: Iterable[ZoneMoveFields]) -> dict[ZoneMove, int]:
     """The opposite of `UnsettledZones.fields`."""
     return {
         ZoneMove(zone, None if former is None else frozenset(former)): decode_mask(bitmap)
@@ -107,7 +106,7 @@ class UnsettledZones:
         labels = tuple(self._zones.items())
         return bytes((FORMAT,)) + codec.pack((self.map.epoch, labels, self.fields()))
 
-    def fields(self) -> tuple[MoveFields, ...]:
+    def fields(self) -> tuple[ZoneMoveFields, ...]:
         """The moves as a `dfs.base.codec` value."""
         return tuple(
             (zone, None if former is None else tuple(sorted(former)), encode_mask(mask))

@@ -7,18 +7,20 @@ dies therefore leaves garbage but no damage.
 
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from dfs.disk.real import disk_at
 from dfs.env import Disk
 from dfs.errors import Corrupt
 from dfs.metadata.store.losses import Loss, in_ranges
 from dfs.metadata.store.memtable import Memtable, Value
-from dfs.metadata.store.tables.table import Block, SSTable, TableMeta, open_table
+from dfs.metadata.store.tables.cache import Block
+from dfs.metadata.store.tables.table import MetaFields, SSTable, TableMeta, open_table
 from dfs.metadata.store.tables.tablewriter import write_table
 from dfs.metadata.store.wal import read_batches
 
-Result = tuple[tuple[Any, ...] | None, bytes | None]  # a table's Meta; the first key that is left
+SpecFields = tuple[str, int, int, float, int, bool]  # of a `TableSpec`
+Result = tuple[MetaFields | None, bytes | None]  # a table's Meta; the first key that is left
 
 
 class TableSpec(NamedTuple):
@@ -32,9 +34,7 @@ class TableSpec(NamedTuple):
     drop: bool  # nothing older exists: deletions hide nothing and are left out
 
 
-def flush_segments(
-    root: str, prefix: str, segments: Sequence[int], target: tuple[Any, ...]
-) -> Result:
+def flush_segments(root: str, prefix: str, segments: Sequence[int], target: SpecFields) -> Result:
     """Make a table of the batches in complete log segments; raises `Corrupt` for a bad record."""
     disk = disk_at(root)
     memtable = Memtable([])
@@ -43,7 +43,7 @@ def flush_segments(
     return flush_memtable(disk, prefix, memtable, target)
 
 
-def flush_memtable(disk: Disk, prefix: str, memtable: Memtable, target: tuple[Any, ...]) -> Result:
+def flush_memtable(disk: Disk, prefix: str, memtable: Memtable, target: SpecFields) -> Result:
     """Write a frozen memtable as a table."""
     data = memtable.data
     items = ((k, data[k]) for k in memtable.sorted_keys())
@@ -73,7 +73,7 @@ def _write(
         table_bytes=table_bytes,
         bits_per_key=target.bits_per_key,
     )
-    return (None if meta is None else tuple(meta)), rest
+    return meta, rest
 
 
 def bury(items: Iterator[tuple[bytes, Value]], expired: int) -> Iterator[tuple[bytes, Value]]:
@@ -88,10 +88,10 @@ def bury(items: Iterator[tuple[bytes, Value]], expired: int) -> Iterator[tuple[b
 def merge_tables(
     root: str,
     prefix: str,
-    runs: Sequence[tuple[Sequence[tuple[Any, ...]], Sequence[Loss]]],
+    runs: Sequence[tuple[Sequence[MetaFields], Sequence[Loss]]],
     start: bytes,
     table_bytes: int,
-    target: tuple[Any, ...],
+    target: SpecFields,
 ) -> Result:
     """Merge runs (tables, losses), newest first, from key `start` on, into one table.
 
@@ -169,12 +169,12 @@ def _merge(cursors: list[_Cursor]) -> Iterator[tuple[bytes, Value]]:
 def salvage_table(
     root: str,
     prefix: str,
-    table: tuple[Any, ...],
+    table: MetaFields,
     output: str,
     block_bytes: int,
     compression: int,
     bits_per_key: float,
-) -> tuple[tuple[Any, ...] | None, tuple[Loss, ...]]:
+) -> tuple[MetaFields | None, tuple[Loss, ...]]:
     """Copy the intact blocks of a damaged table; returns the copy and the ranges that are lost."""
     disk = disk_at(root)
     meta = TableMeta(*table)
@@ -205,10 +205,10 @@ def salvage_table(
         compression=compression,
         bits_per_key=bits_per_key,
     )
-    return (None if copy is None else tuple(copy)), tuple(lost)
+    return copy, tuple(lost)
 
 
-def check_table(root: str, prefix: str, table: tuple[Any, ...]) -> tuple[tuple[int, str], ...]:
+def check_table(root: str, prefix: str, table: MetaFields) -> tuple[tuple[int, str], ...]:
     """Read every block of a table; returns (block, what is wrong) of the bad ones.
 
     Block -1 is the whole table: it cannot be opened.

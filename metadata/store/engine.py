@@ -10,7 +10,7 @@ because both must have the same order.
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import Any, Self
+from typing import Self
 
 import trio
 
@@ -26,6 +26,7 @@ from dfs.metadata.store.options import LsmOptions
 from dfs.metadata.store.snapshot import SCAN_LIMIT, Item, StoreSnapshot, bounds
 from dfs.metadata.store.state import OnLoss, StoreState
 from dfs.metadata.store.wal import pack_batch
+from dfs.wire.methods.lsm_rpc import LsmReport
 
 DEFAULTS = LsmOptions()
 FREED = 4  # times that deletes wait for a merge to give space back
@@ -340,10 +341,10 @@ class Store:
 
     # -- what operators see
 
-    def statistics(self) -> dict[str, Any]:
+    def statistics(self) -> report.StoreStatistics:
         """Sizes in bytes and counts since the store was opened."""
         return report.statistics(self._state, self._maintenance, self._counts)
 
-    def lsm(self) -> dict[str, Any]:
+    def lsm(self) -> LsmReport:
         """The tree as `dfs kv lsm` shows it, in values of `dfs.base.codec`; see `report.lsm`."""
         return report.lsm(self._state, self._maintenance, self._counts)

@@ -18,9 +18,9 @@ from collections.abc import Callable, Iterator, Sequence
 from dfs.errors import Corrupt
 from dfs.metadata.store.losses import in_ranges
 from dfs.metadata.store.memtable import Memtable, Value
-from dfs.metadata.store.tables.cache import BlockCache
+from dfs.metadata.store.tables.cache import Block, BlockCache
 from dfs.metadata.store.tables.sorted_run import SortedRun
-from dfs.metadata.store.tables.table import Block, SSTable
+from dfs.metadata.store.tables.table import SSTable
 
 CHUNK = 256  # keys of a memtable at hand
 

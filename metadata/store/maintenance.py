@@ -19,7 +19,6 @@ import math
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from itertools import pairwise
-from typing import Any
 
 import trio
 
@@ -33,7 +32,7 @@ from dfs.metadata.store.recovery import table_number
 from dfs.metadata.store.state import StoreState
 from dfs.metadata.store.tables import filters
 from dfs.metadata.store.tables.sorted_run import SortedRun, shares_of
-from dfs.metadata.store.tables.table import SSTable, TableMeta, open_table
+from dfs.metadata.store.tables.table import MetaFields, SSTable, TableMeta, open_table
 
 JOBS = "dfs.metadata.store.compaction:"
 MAX_PAUSE = 60.0  # seconds between attempts of a job that fails
@@ -174,7 +173,7 @@ class Maintenance:
             s.note(f"flush from the log failed, flushing from memory: {e}")
             try:
                 result, _ = await s.env.disk.run(
-                    compaction.flush_memtable, s.env.disk, s.prefix, memtable, tuple(target)
+                    compaction.flush_memtable, s.env.disk, s.prefix, memtable, target
                 )
             except DiskFull:
                 self._remove_output(target.output)
@@ -204,7 +203,7 @@ class Maintenance:
                 self._remove_output(meta.name)
             raise
 
-    def _count(self, result: tuple[Any, ...] | None) -> TableMeta | None:
+    def _count(self, result: MetaFields | None) -> TableMeta | None:
         """Decode and account for the table that a job wrote. None means that it wrote none."""
         if result is None:
             return None

@@ -6,7 +6,6 @@ after a write sorts the keys, and timsort merges the new ones in one pass.
 
 from bisect import insort
 from collections.abc import Iterable
-from typing import Any
 
 OVERHEAD = 120  # bytes of a dict slot, two object headers and a place in the key list
 _FEW = 32  # new keys that are cheaper to insert than a pass that compares all keys
@@ -32,7 +31,7 @@ class Memtable:
         self._sorted: list[bytes] = []
         self._new: list[bytes] = []
 
-    def apply(self, ops: Iterable[tuple[bytes, Any]]) -> None:
+    def apply(self, ops: Iterable[tuple[bytes, Value]]) -> None:
         """Apply one batch."""
         data = self.data
         new = self._new
@@ -47,7 +46,7 @@ class Memtable:
                 size += len(key) + OVERHEAD
                 if value is None:
                     self.deleted[key[:1]] = self.deleted.get(key[:1], 0) + 1
-            if value.__class__ is bytes:
+            if isinstance(value, bytes):
                 size += len(value)
             elif value is not None:
                 size += _EXPIRY + len(value[0])

@@ -42,7 +42,7 @@ def _sizes(pairs: Sequence[Any]) -> tuple[int, int]:
     return size, puts
 
 
-def _data(key: bytes, value: Any) -> bytes:
+def _data(key: bytes, value: object) -> bytes:
     if value.__class__ is tuple and value[0].__class__ is bytes:
         data: bytes = value[0]
         expiry.check(value[1], key)
@@ -50,9 +50,9 @@ def _data(key: bytes, value: Any) -> bytes:
     raise InvalidArgument(f"value of {key[:40]!r}: {value!r:.40} is not bytes")
 
 
-def _value(op: Any) -> tuple[bytes, Value]:
+def _value(op: Op) -> tuple[bytes, Value]:
     if len(op) == 2:
-        return op  # type: ignore[no-any-return]
+        return op
     if len(op) != 3 or op[1].__class__ is not bytes:
         raise InvalidArgument(f"not (key, value) nor (key, bytes, expiry): {op!r:.80}")
     key, value, expires = op

@@ -16,7 +16,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 from weakref import ref
 
 from dfs.errors import Corrupt
@@ -120,11 +120,11 @@ class StoreReader:
                 table = run.tables[i]
                 if key <= table.last:
                     try:
-                        value = table.find(key, hashed, self._cache)
+                        found = table.find(key, hashed, self._cache)
                     except Corrupt as e:
                         raise self._report(run, table, e) from e
-                    if value is not MISSING:
-                        return self._alive(value) if isinstance(value, tuple) else value
+                    if found is not MISSING:
+                        return self._alive(found) if isinstance(found, tuple) else found
             if run.lost and run.is_lost(key, key + b"\0"):
                 raise Corrupt(f"the newest value of key {key[:40]!r} was in a damaged table")
         return None
@@ -134,9 +134,8 @@ class StoreReader:
         self._damaged(run, table, block_index, error)
         return Corrupt(f"{error}; the table is quarantined")
 
-    def _alive(self, value: Any) -> bytes | None:
+    def _alive(self, value: tuple[bytes, int]) -> bytes | None:
         """Return the bytes of a value with an expiry time, or None if it has expired."""
-        data: bytes
         data, expires = value
         return data if expires > self._now() else None
 

@@ -5,13 +5,14 @@ A *retired* table has been removed, but takes disk space while a reader holds it
 lookup that a table's Bloom filter has answered with "absent".
 """
 
-from typing import Any
+from typing import TypedDict
 
 from dfs.metadata.store.maintenance import Maintenance
 from dfs.metadata.store.state import StoreState
 from dfs.metadata.store.tables.bloom import BLOCK_BITS
 from dfs.metadata.store.tables.sorted_run import SortedRun
 from dfs.metadata.store.tables.table import FilterReads
+from dfs.wire.methods.lsm_rpc import LsmLevelReport, LsmReport
 
 
 class StoreCounters:
@@ -26,7 +27,41 @@ class StoreCounters:
         self.tail_cut = tail_cut
 
 
-def statistics(s: StoreState, maintenance: Maintenance, counts: StoreCounters) -> dict[str, Any]:
+class StoreStatistics(TypedDict):
+    """The result of `statistics`."""
+
+    bytes: int
+    plain_bytes: int
+    entries: int
+    tombstones: int
+    tables: int
+    runs: int
+    levels: int
+    memtable_bytes: int
+    frozen: int
+    snapshot_bytes: int
+    index_bytes: int
+    index_needed: int
+    index_budget: int
+    index_evictions: int
+    cache_bytes: int
+    cache_hits: int
+    cache_misses: int
+    filtered: int
+    searched: int
+    puts: int
+    user_bytes: int
+    flushes: int
+    merges: int
+    write_amplification: float
+    syncs: int
+    sync_calls: int
+    tail_cut: int
+    lost_ranges: int
+    quarantined: int
+
+
+def statistics(s: StoreState, maintenance: Maintenance, counts: StoreCounters) -> StoreStatistics:
     """Sizes in bytes and counts since the store was opened."""
     tables = [t for r in s.runs for t in r.tables]
     cache = s.cache.statistics()
@@ -64,7 +99,7 @@ def statistics(s: StoreState, maintenance: Maintenance, counts: StoreCounters) -
     }
 
 
-def lsm(s: StoreState, maintenance: Maintenance, counts: StoreCounters) -> dict[str, Any]:
+def lsm(s: StoreState, maintenance: Maintenance, counts: StoreCounters) -> LsmReport:
     """The tree: its levels, youngest first, and what it costs; sizes in bytes.
 
     `write_amplification` is bytes written, log and tables, per byte of keys and values since the
@@ -78,18 +113,21 @@ def lsm(s: StoreState, maintenance: Maintenance, counts: StoreCounters) -> dict[
     cache = s.cache.statistics()
     cache_lookups = cache["hits"] + cache["misses"]
     pending = maintenance.pending()
-    memory = {
-        "memtables": s.memtable.bytes + sum(m.bytes for m in s.frozen),
-        "snapshots": s.snapshot_bytes(),
-        "cache": cache["bytes"],
-        "indexes": s.indexes.bytes,
-    }
+    memtables = s.memtable.bytes + sum(m.bytes for m in s.frozen)
+    snapshots = s.snapshot_bytes()
     return {
         "levels": [_level(n, runs, s.reads[n]) for n, runs in sorted(levels.items())],
         "write_amplification": round(_write_amplification(s, counts), 2),
         "space_amplification": round(sum(plain) / max(1, *plain, 1), 2) if plain else 1.0,
         "cache_hit_rate": round(cache["hits"] / cache_lookups, 4) if cache_lookups else 0.0,
-        "memory": {**memory, "total": sum(memory.values()), "budget": s.options.memory_bytes},
+        "memory": {
+            "memtables": memtables,
+            "snapshots": snapshots,
+            "cache": cache["bytes"],
+            "indexes": s.indexes.bytes,
+            "total": memtables + snapshots + cache["bytes"] + s.indexes.bytes,
+            "budget": s.options.memory_bytes,
+        },
         "frozen_memtables": len(s.frozen),
         "pending_merge": 0 if pending is None else pending.end - pending.start,
         "flushes": maintenance.flushes,
@@ -110,7 +148,7 @@ def _write_amplification(s: StoreState, counts: StoreCounters) -> float:
     return (counts.user_bytes + s.table_bytes_written) / max(1, counts.user_bytes)
 
 
-def _level(number: int, runs: list[SortedRun], reads: FilterReads) -> dict[str, Any]:
+def _level(number: int, runs: list[SortedRun], reads: FilterReads) -> LsmLevelReport:
     metas = [t.meta for r in runs for t in r.tables]
     loaded = [t for r in runs for t in r.tables if t.filter is not None]
     bits = BLOCK_BITS * sum(len(t.filter or ()) for t in loaded)

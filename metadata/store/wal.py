@@ -19,7 +19,7 @@ place in one file. A *proof* is the highest `durable` among some intact records,
 import struct
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import trio
 
@@ -409,7 +409,9 @@ def _read(disk: Disk, prefix: str, number: int) -> bytes:
     return data
 
 
-def read_batches(disk: Disk, prefix: str, segments: list[int]) -> Iterator[Any]:
+def read_batches(
+    disk: Disk, prefix: str, segments: list[int]
+) -> Iterator[tuple[tuple[bytes, Value], ...]]:
     """Batches of complete segments, for a flush; raises `Corrupt` when any record is bad."""
     for number in segments:
         found = read_segment(_read(disk, prefix, number), number, None)

@@ -14,7 +14,6 @@ before serving it (`rejoin.py`). `yield from ()` makes a generator of a method w
 """
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any
 
 from dfs.base.hashing import PARTITIONS
 from dfs.cluster.map import METADATA, ClusterMap
@@ -36,13 +35,15 @@ from dfs.metadata.sync.exchange import (
     BATCH_BYTES,
     BATCH_ITEMS,
     Exchange,
+    ExchangeArguments,
     ExchangeResult,
     Key,
     Want,
     pack_sums,
 )
 from dfs.metadata.sync.rejoin import PullFirst
-from dfs.metadata.sync.steps import Call, Item, Merge, Steps
+from dfs.metadata.sync.steps import Item, Merge, Steps, ask
+from dfs.wire.methods import sync_rpc
 
 GROUP = 32  # partitions compared at once
 SCAN_ROWS = 2000  # looked at for one answer
@@ -59,7 +60,7 @@ def members(cluster: ClusterMap, partition: int) -> tuple[int, ...]:
 
 
 class AntiEntropy:
-    """One node's side of anti-entropy, which answers peers (`handle`) and drives exchanges.
+    """One node's side of anti-entropy, which answers peers (`on_*`) and drives exchanges.
 
     `newest` returns the timestamp, in microseconds, of the newest write in an encoded register.
     """
@@ -112,26 +113,6 @@ class AntiEntropy:
 
     # ------------------------------------------------------------------------------------ answering
 
-    def handle(
-        self, method: str, sender: int, epoch: int, args: tuple[Any, ...], now: int
-    ) -> Steps[tuple[Any, ...]]:
-        """Answer `sync.METHOD` of another node; see `dfs.wire.catalogue`."""
-        cluster = self.get_map()
-        if args[0] not in TABLES:
-            raise InvalidArgument(f"there is no table {args[0]!r}")
-        if method == "sync.totals":
-            return self._totals(cluster, sender, epoch, *args)
-        if method == "sync.buckets":
-            return self._buckets(cluster, sender, epoch, *args)
-        if method == "sync.keys":
-            return self._keys(cluster, sender, epoch, *args, now=now)
-        if method == "sync.items":
-            return self._items(cluster, sender, epoch, *args, now=now)
-        # A salvage also returns the old rows that `holds_back` would withhold.
-        if method == "sync.salvage":
-            return self._items(cluster, sender, epoch, *args, now=0)  # No value is old at time 0.
-        return self._push(cluster, sender, epoch, *args, now=now)
-
     def _check(
         self, cluster: ClusterMap, epoch: int, table: int, partition: int, sender: int
     ) -> None:
@@ -153,14 +134,14 @@ class AntiEntropy:
                 replicas,
             )
 
-    def _totals(
-        self, cluster: ClusterMap, sender: int, epoch: int, table: int, packed: bytes, some: Any
-    ) -> Steps[tuple[Any, ...]]:
-        """Answer `sync.totals` with the partitions whose totals differ from the sender's.
-
-        `packed` has 2 bytes of partition and 32 bytes of total for each total that is not 0. `some`
-        lists the partitions to compare, or is None for all shared ones.
-        """
+    def on_totals(
+        self, epoch: int, request: sync_rpc.SyncTotalsRequest
+    ) -> Steps[sync_rpc.SyncTotalsReply]:
+        """Answer `sync.totals` with the partitions whose totals differ from the sender's."""
+        cluster = self.get_map()
+        table = _checked_table(request.table)
+        packed = request.packed  # Each entry has 2 bytes of partition and 32 bytes of total.
+        asked = request.partitions
         if not self.digests.built(table):
             raise Busy(f"the digests of {cluster.name_of(self.me)} are not complete yet")
         theirs = {
@@ -168,81 +149,78 @@ class AntiEntropy:
             for i in range(0, len(packed), 34)
         }
         differing = []
-        for partition in self.shared(cluster, sender) if some is None else some:
+        for partition in self.shared(cluster, request.from_node) if asked is None else asked:
             if epoch < cluster.last_change(METADATA, partition):
                 continue
             if self.digests.total(table, partition) != theirs.get(partition, 0):
                 differing.append(partition)
         yield from ()
-        return (tuple(differing),)
+        return sync_rpc.SyncTotalsReply(differing=tuple(differing))
 
-    def _buckets(
-        self, cluster: ClusterMap, sender: int, epoch: int, table: int, partitions: Sequence[int]
-    ) -> Steps[tuple[Any, ...]]:
+    def on_buckets(
+        self, epoch: int, request: sync_rpc.SyncBucketsRequest
+    ) -> Steps[sync_rpc.SyncBucketsReply]:
+        """Answer `sync.buckets`."""
+        cluster = self.get_map()
+        table = _checked_table(request.table)
+        partitions = request.partitions[:GROUP]
         found = []
-        for partition in partitions[:GROUP]:
-            self._check(cluster, epoch, table, partition, sender)
+        for partition in partitions:
+            self._check(cluster, epoch, table, partition, request.from_node)
             found.append(pack_sums(self.digests.buckets(table, partition)))
-        waiting = tuple(self.pull_first.waiting(p) for p in partitions[:GROUP])
+        waiting = tuple(self.pull_first.waiting(p) for p in partitions)
         yield from ()
-        return (tuple(found), waiting)
+        return sync_rpc.SyncBucketsReply(packed=tuple(found), waiting=waiting)
 
-    def _keys(
-        self,
-        cluster: ClusterMap,
-        sender: int,
-        epoch: int,
-        table: int,
-        wants: Sequence[Want],
-        after: bytes,
-        until: bytes,
-        forced: bool,
-        *,
-        now: int,
-    ) -> Steps[tuple[Any, ...]]:
-        for partition, _ in wants:
-            self._check(cluster, epoch, table, partition, sender)
-        if forced:  # the caller concludes from it that we hold the rows, so they must be durable
+    def on_keys(
+        self, epoch: int, request: sync_rpc.SyncKeysRequest, now: int
+    ) -> Steps[sync_rpc.SyncKeysReply]:
+        """Answer `sync.keys`."""
+        cluster = self.get_map()
+        table = _checked_table(request.table)
+        for partition, _ in request.wants:
+            self._check(cluster, epoch, table, partition, request.from_node)
+        if request.forced:  # The caller concludes that this node has the rows durably.
             yield Merge(table, ())
-        keys, cursor = self.listing(table, wants, after, until, None if forced else now)
-        return (tuple(keys), cursor)
+        keys, cursor = self.listing(
+            table, request.wants, request.after, request.until, None if request.forced else now
+        )
+        return sync_rpc.SyncKeysReply(keys=tuple(keys), cursor=cursor)
 
-    def _items(
-        self,
-        cluster: ClusterMap,
-        sender: int,
-        epoch: int,
-        table: int,
-        rows: Sequence[bytes],
-        *,
-        now: int,
-    ) -> Steps[tuple[Any, ...]]:
-        for row in rows:
-            self._check(cluster, epoch, table, _partition(table, row), sender)
+    def on_items(
+        self, epoch: int, request: sync_rpc.SyncItemsRequest, now: int
+    ) -> Steps[sync_rpc.SyncItemsReply]:
+        """Answer `sync.items`."""
+        cluster = self.get_map()
+        table = _checked_table(request.table)
+        for row in request.rows:
+            self._check(cluster, epoch, table, _partition(table, row), request.from_node)
         yield from ()
-        items, taken = self.read(table, rows, now)
-        return (tuple(items), taken)
+        items, answered = self.read(table, request.rows, now)
+        return sync_rpc.SyncItemsReply(items=tuple(items), answered=answered)
 
-    def _push(
-        self,
-        cluster: ClusterMap,
-        sender: int,
-        epoch: int,
-        table: int,
-        items: Sequence[Item],
-        sent: int,
-        *,
-        now: int,
-    ) -> Steps[tuple[Any, ...]]:
-        if now - sent > OLDEST:
-            raise StaleEpoch(f"rows that were sent {(now - sent) // 1_000_000} s ago are refused")
-        for row, _ in items:
+    def on_salvage(
+        self, epoch: int, request: sync_rpc.SyncItemsRequest
+    ) -> Steps[sync_rpc.SyncItemsReply]:
+        """Answer `sync.salvage`, which also returns the rows that `holds_back` would withhold."""
+        return self.on_items(epoch, request, now=0)  # No value is old at time 0.
+
+    def on_push(
+        self, epoch: int, request: sync_rpc.SyncPushRequest, now: int
+    ) -> Steps[sync_rpc.SyncPushReply]:
+        """Answer `sync.push`."""
+        cluster = self.get_map()
+        table = _checked_table(request.table)
+        age = now - request.sent
+        if age > OLDEST:
+            raise StaleEpoch(f"rows that were sent {age // 1_000_000} s ago are refused")
+        for row, _ in request.items:
             partition = _partition(table, row)
-            self._check(cluster, epoch, table, partition, sender)
+            self._check(cluster, epoch, table, partition, request.from_node)
             if self.me not in members(cluster, partition):
                 raise NotHome(f"node {self.me} is not a replica of partition {partition}")
-        changed = yield Merge(table, items)
-        return (changed,)
+        taken = yield Merge(table, request.items)
+        return sync_rpc.SyncPushReply(taken)
 
     # -------------------------------------------------------------------------------------- reading
 
@@ -318,7 +296,7 @@ class AntiEntropy:
         forced: bool = False,
         pull: bool = True,
         push: bool = True,
-        kind: Callable[..., Exchange] = Exchange,
+        kind: Callable[[*ExchangeArguments], Exchange] = Exchange,
     ) -> Steps[ExchangeResult]:
         """Synchronise this node and `peer` in all or some of their shared partitions.
 
@@ -352,9 +330,11 @@ class AntiEntropy:
             if total
         )
         some = None if partitions is None else tuple(partitions)
-        (found,) = yield Call(peer, "sync.totals", (table, packed, some), cluster.epoch)
-        differing: Sequence[int] = found
-        return differing
+        request = sync_rpc.SyncTotalsRequest(
+            from_node=self.me, table=table, packed=packed, partitions=some
+        )
+        reply = yield from ask(peer, sync_rpc.TOTALS, request, cluster.epoch)
+        return reply.differing
 
     def push_partition(
         self, partition: int, to: int, now: int, *, tables: Sequence[int] = TABLES
@@ -390,7 +370,10 @@ class AntiEntropy:
             )
             cluster = self.get_map()
             for table in tables:  # what digests call equal may be on its way to the disk there
-                yield Call(to, "sync.push", (table, (), now), cluster.epoch)
+                barrier = sync_rpc.SyncPushRequest(
+                    from_node=self.me, table=table, items=(), sent=now
+                )
+                yield from ask(to, sync_rpc.PUSH, barrier, cluster.epoch)
         if REGISTERS in tables and self.pull_first.begins != waits_before:
             late = list(partitions)  # some rows may have been missing for a part of the time
         if late:
@@ -408,7 +391,13 @@ class AntiEntropy:
         return not self.pull_first.waiting(partition)
 
 
-def _partition(table: int, row: Any) -> int:
+def _checked_table(table: int) -> int:
+    if table not in TABLES:
+        raise InvalidArgument(f"there is no table {table!r}")
+    return table
+
+
+def _partition(table: int, row: bytes) -> int:
     try:
         return partition_of_row(table, row)
     except (ValueError, TypeError) as e:

@@ -6,13 +6,12 @@ partitions. A command that would hide or remove such a copy asks here first.
 
 from collections.abc import Callable, Container, Iterator
 from functools import partial
-from typing import Any, NamedTuple
 
 import trio
 
 from dfs.base.hashing import PARTITIONS
 from dfs.base.ids import USER_SPACE
-from dfs.env import Handler, Reply, RequestContext
+from dfs.env import Answer, Handler, RequestContext
 from dfs.errors import Busy
 from dfs.metadata.digests import REGISTERS, Op, OrderedRows
 from dfs.metadata.kv import versions
@@ -22,18 +21,12 @@ from dfs.metadata.sync.antientropy import members
 from dfs.metadata.sync.exchange import BATCH_BYTES, BATCH_ITEMS
 from dfs.metadata.sync.steps import Steps, WriteLocal
 from dfs.metadata.sync.synchronise import Synchroniser
+from dfs.rpc import calls
 from dfs.rpc.mapkeeper import MapKeeper
+from dfs.wire.methods import hints_rpc, kv_rpc
 
 _ROWS = b"r"
 _SPACE_AT = HEAD - 1  # in a row, after the partition
-
-
-class _UnsettledCopies(NamedTuple):
-    """What this node has yet to hand over."""
-
-    partitions: int
-    hints: int
-    has_doubtful: bool
 
 
 class CopyService:
@@ -51,43 +44,48 @@ class CopyService:
         self._seal = seal
 
     def handlers(self) -> dict[str, Handler]:
-        """For the node's dispatch table; see `dfs.wire.catalogue`."""
-        return {
-            "hints.find": self._find,
-            "hints.remaining": self._on_remaining,
-            "hints.seal": self._on_seal,
-        }
+        """For the node's dispatch table."""
+        return dict(
+            [
+                calls.serve(hints_rpc.FIND, self._find),
+                calls.serve(hints_rpc.REMAINING, self._on_remaining),
+                calls.serve(hints_rpc.SEAL, self._on_seal),
+            ]
+        )
 
-    async def _find(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _find(
+        self, _ctx: RequestContext, request: kv_rpc.KeyPrefixRequest, _data: memoryview
+    ) -> Answer[hints_rpc.HintsFindReply]:
         """Search one snapshot, because a copy can move between rows, hints and doubtful values."""
-        wanted = bytes((USER_SPACE,)) + args[0]
+        wanted = bytes((USER_SPACE,)) + request.prefix
         for number, (row, is_doubtful) in enumerate(_values(self._sync.store.snapshot(), wanted)):
             if row[_SPACE_AT:].startswith(wanted):
-                return (row[HEAD:], is_doubtful), b""
+                return hints_rpc.HintsFindReply(key=row[HEAD:], is_doubtful=is_doubtful), b""
             if number % BATCH_ITEMS == 0:
                 await trio.lowlevel.checkpoint()
-        return (b"", False), b""
+        return hints_rpc.HintsFindReply(key=b"", is_doubtful=False), b""
 
     async def _on_remaining(
-        self, ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview
-    ) -> Reply:
+        self, ctx: RequestContext, _request: tuple[()], _data: memoryview
+    ) -> Answer[hints_rpc.HintsRemainingReply]:
         await self._catch_up(ctx.epoch)
-        return (self._sync.me, *self._unsettled()), b""
+        return self._unsettled(), b""
 
     async def _on_seal(
-        self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
-    ) -> Reply:
+        self, ctx: RequestContext, request: hints_rpc.HintsSealRequest, _data: memoryview
+    ) -> Answer[hints_rpc.HintsRemainingReply]:
         """Seal only an empty node, so that a removal which gives up costs no availability.
 
         A write may be queued ahead of the seal, so only the second count is final.
         """
         sync = self._sync
         await self._catch_up(ctx.epoch)
-        if args[0] == sync.me:  # A replacement reuses the address.
-            if any(before := self._unsettled()):
-                return (sync.me, *before), b""
+        if request.node == sync.me:  # A replacement reuses the address.
+            before = self._unsettled()
+            if before.partitions or before.hints or before.has_doubtful:
+                return before, b""
             await sync.run(self._sealing(ctx.epoch))
-        return (sync.me, *self._unsettled()), b""
+        return self._unsettled(), b""
 
     async def _catch_up(self, epoch: int) -> None:
         """Raise `Busy` unless this node can count its copies under the caller's map."""
@@ -100,13 +98,14 @@ class CopyService:
     def _sealing(self, epoch: int) -> Steps[None]:
         yield WriteLocal(partial(self._seal, epoch))
 
-    def _unsettled(self) -> _UnsettledCopies:
+    def _unsettled(self) -> hints_rpc.HintsRemainingReply:
         """A partition that is moving away keeps its rows, so it counts only until it is pushed."""
         sync = self._sync
         cluster = sync.get_map()
         unpushed = self._unpushed()
         stored = (p for p in range(PARTITIONS) if sync.digests.total(REGISTERS, p))
-        return _UnsettledCopies(
+        return hints_rpc.HintsRemainingReply(
+            node=sync.me,
             partitions=sum(
                 p in unpushed or sync.me not in members(cluster, p) or sync.pull_first.waiting(p)
                 for p in stored

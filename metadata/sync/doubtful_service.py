@@ -14,12 +14,11 @@ write on the hybrid logical clock.
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
 
 from dfs.base.formatting import count
 from dfs.base.ids import USER_SPACE
 from dfs.cluster.keyspaces import KeyspaceCatalog
-from dfs.env import Handler, Reply, RequestContext
+from dfs.env import Answer, Handler, RequestContext
 from dfs.errors import InvalidArgument
 from dfs.metadata.digests import Op
 from dfs.metadata.kv import versions
@@ -29,6 +28,8 @@ from dfs.metadata.sync.doubtful import ID_SIZE, PREFIX, DoubtfulValue
 from dfs.metadata.sync.exchange import BATCH_BYTES, BATCH_ITEMS
 from dfs.metadata.sync.steps import Steps, WriteLocal
 from dfs.metadata.sync.synchronise import Synchroniser
+from dfs.rpc import calls
+from dfs.wire.methods import hints_rpc
 
 
 def _is_users(kept: DoubtfulValue) -> bool:
@@ -43,8 +44,13 @@ class DoubtfulService:
         self._catalog = catalog
 
     def handlers(self) -> dict[str, Handler]:
-        """For the node's dispatch table; see `dfs.wire.catalogue`."""
-        return {"hints.doubtful": self._list, "hints.resolve": self._resolve}
+        """For the node's dispatch table."""
+        return dict(
+            [
+                calls.serve(hints_rpc.DOUBTFUL, self._list),
+                calls.serve(hints_rpc.RESOLVE, self._resolve),
+            ]
+        )
 
     def warning(self) -> str:
         """The text for `dfs health`, or "" if this node keeps no such value."""
@@ -55,14 +61,16 @@ class DoubtfulService:
             return ""
         return f"keeps at least {count(len(found), 'value')} that may have been deleted"
 
-    def _list(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
-        (after,) = args
+    def _list(
+        self, _ctx: RequestContext, request: hints_rpc.HintsDoubtfulRequest, _data: memoryview
+    ) -> Answer[hints_rpc.HintsDoubtfulReply]:
         rows = self._sync.store.scan(
-            PREFIX, PREFIX + after, BATCH_ITEMS, skip_lost=True, max_bytes=BATCH_BYTES
+            PREFIX, PREFIX + request.after, BATCH_ITEMS, skip_lost=True, max_bytes=BATCH_BYTES
         )
-        return (tuple(self._describe(DoubtfulValue.decode(data)) for _, data in rows),), b""
+        values = tuple(self._describe(DoubtfulValue.decode(data)) for _, data in rows)
+        return hints_rpc.HintsDoubtfulReply(values), b""
 
-    def _describe(self, kept: DoubtfulValue) -> dict[str, Any]:
+    def _describe(self, kept: DoubtfulValue) -> hints_rpc.DoubtfulValueReport:
         key = kept.row[HEAD:]
         kind, value = ("plain", kept.value) if _is_users(kept) else ("system", b"")
         if kept.row[3] == ledger.SPACE:
@@ -75,12 +83,13 @@ class DoubtfulService:
         return {"id": kept.id, "key": key, "type": kind, "value": value, "written": kept.hlc}
 
     async def _resolve(
-        self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
-    ) -> Reply:
-        ids, restore = args
+        self, _ctx: RequestContext, request: hints_rpc.HintsResolveRequest, _data: memoryview
+    ) -> Answer[hints_rpc.HintsResolveReply]:
+        ids = request.ids
         if len(ids) > BATCH_ITEMS or any(len(each) != ID_SIZE for each in ids):
             raise InvalidArgument(f"give at most {BATCH_ITEMS} IDs of {ID_SIZE} bytes each")
-        return (await self._sync.run(self._remove(ids, restore=restore)),), b""
+        found = await self._sync.run(self._remove(ids, restore=request.restore))
+        return hints_rpc.HintsResolveReply(found), b""
 
     def _read_counters(self, ids: Sequence[bytes]) -> Steps[dict[bytes, versions.Register]]:
         """What the replicas have of the counters among these values, by row."""

@@ -10,12 +10,13 @@ recently that the write may still be on its way. It is skipped unless the exchan
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any, Protocol
+from typing import Protocol
 
 from dfs.cluster.map import ClusterMap
 from dfs.errors import Corrupt
 from dfs.metadata.digests import BUCKETS, DIGEST, OrderedRows, PartitionDigests, value_digest
-from dfs.metadata.sync.steps import Call, Item, Merge, Pause, Steps
+from dfs.metadata.sync.steps import Item, Merge, Pause, Steps, ask
+from dfs.wire.methods import sync_rpc
 
 BATCH_ITEMS = 256
 BATCH_BYTES = 1 << 20  # of values; a batch holds at least one item
@@ -67,10 +68,13 @@ class ExchangeSide(Protocol):
         """Whether a row may be a purged entry (a *ghost*), and must not be sent or merged."""
 
 
+ExchangeArguments = tuple[ExchangeSide, ClusterMap, int, int, int, bool, bool, bool]
+
+
 class Exchange:
     """Compares and exchanges the rows of one table in a few partitions."""
 
-    fetch_method = "sync.items"
+    fetch_method = sync_rpc.ITEMS
 
     def __init__(
         self,
@@ -111,10 +115,13 @@ class Exchange:
     def _compare(self, partitions: Sequence[int]) -> Steps[None]:
         node = self.node
         table = self.table
-        packed, _ = yield self._call("sync.buckets", tuple(partitions))
+        request = sync_rpc.SyncBucketsRequest(
+            from_node=node.me, table=table, partitions=tuple(partitions)
+        )
+        reply = yield from ask(self.peer, sync_rpc.BUCKETS, request, self.epoch)
         both_ways: list[Want] = []
         pull_only: list[Want] = []
-        for partition, sums in zip(partitions, packed, strict=True):
+        for partition, sums in zip(partitions, reply.packed, strict=True):
             mine, theirs = node.digests.buckets(table, partition), unpack_sums(sums)
             mask = sum(1 << b for b in range(BUCKETS) if mine[b] != theirs[b])
             if not mask:
@@ -145,12 +152,20 @@ class Exchange:
             mine, until = node.listing(table, wants, after, b"", now)
             at = 0
             while True:
-                args = wants, after, until, self.forced
-                theirs, cursor = yield self._call("sync.keys", *args)
+                request = sync_rpc.SyncKeysRequest(
+                    from_node=node.me,
+                    table=table,
+                    wants=wants,
+                    after=after,
+                    until=until,
+                    forced=self.forced,
+                )
+                theirs = yield from ask(self.peer, sync_rpc.KEYS, request, self.epoch)
+                cursor = theirs.cursor
                 end = at
                 while end < len(mine) and (not cursor or mine[end][0] <= cursor):
                     end += 1
-                yield from self._reconcile(mine[at:end], theirs, pull, push)
+                yield from self._reconcile(mine[at:end], theirs.keys, pull, push)
                 at = end
                 if not cursor:
                     break
@@ -190,11 +205,13 @@ class Exchange:
 
     def _fetch(self, rows: list[bytes]) -> Steps[None]:
         while rows:
-            # `taken` counts the rows that the reply covers, including absent and withheld ones.
-            items, taken = yield self._call(self.fetch_method, tuple(rows[:BATCH_ITEMS]))
-            yield from self._take(items)
-            yield Pause(_size(items))
-            del rows[: max(1, taken)]
+            request = sync_rpc.SyncItemsRequest(
+                from_node=self.node.me, table=self.table, rows=tuple(rows[:BATCH_ITEMS])
+            )
+            reply = yield from ask(self.peer, self.fetch_method, request, self.epoch)
+            yield from self._take(reply.items)
+            yield Pause(_size(reply.items))
+            del rows[: max(1, reply.answered)]  # It includes the absent and withheld rows.
 
     def _take(self, items: Sequence[Item]) -> Steps[None]:
         """Merge pulled rows, except those that would merge into a possible ghost."""
@@ -225,13 +242,13 @@ class Exchange:
         while rows:
             items, taken = self.node.read(table, rows, self.now)
             if items:
-                (changed,) = yield self._call("sync.push", tuple(items), self.now)
-                self.outcome.pushed += changed
+                request = sync_rpc.SyncPushRequest(
+                    from_node=self.node.me, table=table, items=tuple(items), sent=self.now
+                )
+                reply = yield from ask(self.peer, sync_rpc.PUSH, request, self.epoch)
+                self.outcome.pushed += reply.taken
                 yield Pause(_size(items))
             del rows[:taken]
-
-    def _call(self, method: str, *args: Any) -> Call:
-        return Call(self.peer, method, (self.table, *args), self.epoch)
 
 
 def _size(items: Sequence[Item]) -> int:

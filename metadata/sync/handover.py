@@ -37,7 +37,6 @@ from dfs.metadata.sync import doubtful
 from dfs.metadata.sync.antientropy import members
 from dfs.metadata.sync.exchange import BATCH_ITEMS
 from dfs.metadata.sync.steps import (
-    Call,
     Item,
     Merge,
     Pause,
@@ -46,7 +45,9 @@ from dfs.metadata.sync.steps import (
     ReplaceRows,
     Steps,
     WriteLocal,
+    ask,
 )
+from dfs.wire.methods import hints_rpc
 
 ROWS = 15  # read at once; with the horizon, the reply fits into a message even if all are large
 
@@ -69,8 +70,9 @@ def deliver(
     if node == me:
         yield Merge(REGISTERS, [(row, register) for row, register, _ in items])
         return
-    _, refused = yield Call(node, "hints.deliver", (tuple(items),), epoch)
-    if refused:
+    request = hints_rpc.HintsDeliverRequest(from_node=me, items=tuple(items))
+    reply = yield from ask(node, hints_rpc.DELIVER, request, epoch)
+    if refused := reply.refused:
         raise Busy(f"{refused} KV entries were hours old on arrival: compare the nodes' clocks")
 
 

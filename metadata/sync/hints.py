@@ -24,7 +24,6 @@ a `register` is its encoded value. A *ghost* is a deleted value whose tombstone 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
 
 from dfs.base import codec
 from dfs.cluster.map import METADATA, ClusterMap
@@ -43,6 +42,7 @@ from dfs.metadata.sync.antientropy import MAX_CLOCK_SKEW, members
 from dfs.metadata.sync.exchange import BATCH_BYTES, BATCH_ITEMS
 from dfs.metadata.sync.handover import Handover, deliver
 from dfs.metadata.sync.steps import Merge, Pause, Steps, WriteLocal
+from dfs.wire.methods import hints_rpc
 
 TTL = 3 * 3600_000_000  # us after which a receiver refuses a message with hints
 TARGET_BYTES = 1 << 30
@@ -366,9 +366,9 @@ class HintStore:
     # -- taking
 
     def handle(
-        self, sender: int, epoch: int, items: Sequence[tuple[Any, ...]], now: int
-    ) -> Steps[tuple[Any, ...]]:
-        """Answer `hints.deliver`: merge what is not too old.  Returns (taken, refused)."""
+        self, sender: int, epoch: int, items: Sequence[tuple[bytes, bytes, int]], now: int
+    ) -> Steps[hints_rpc.HintsDeliverReply]:
+        """Answer `hints.deliver`: merge what is not too old."""
         cluster = self.get_map()
         taken = []
         for row, register, written in items:
@@ -389,15 +389,12 @@ class HintStore:
                 raise NotHome(f"node {self.me} is not a replica of partition {partition}")
             taken.append((row, register))
         yield Merge(REGISTERS, taken)
-        return (len(taken), len(items) - len(taken))
+        return hints_rpc.HintsDeliverReply(taken=len(taken), refused=len(items) - len(taken))
 
     # -- what operators see
 
-    def status(self, now: int) -> list[dict[str, Any]]:
-        """For each target: node, count, bytes, age (s), dirty, stored, delivered, dropped.
-
-        COMPAT(0.4): `lasting` is absent on its nodes, which drop even the only copy of a write.
-        """
+    def status(self, now: int) -> list[hints_rpc.HintTargetReport]:
+        """Describe the hints for each target."""
         return [
             {
                 "node": number,

@@ -20,7 +20,6 @@ The functions yield the effects of `steps.py`. `now` is wall time in microsecond
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
 
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import Busy, Corrupt, DeadlineExceeded, DfsError, NotHome, StaleEpoch, Unreachable
@@ -28,9 +27,10 @@ from dfs.metadata.digests import REGISTERS, Op, value_digest
 from dfs.metadata.kv import horizon, versions
 from dfs.metadata.sync import doubtful
 from dfs.metadata.sync.antientropy import AntiEntropy, members
-from dfs.metadata.sync.exchange import Exchange, Key
+from dfs.metadata.sync.exchange import Exchange, ExchangeArguments, Key
 from dfs.metadata.sync.handover import merge_all
-from dfs.metadata.sync.steps import Call, Merge, ReadRows, ReplaceRows, Steps, WriteLocal
+from dfs.metadata.sync.steps import Merge, ReadRows, ReplaceRows, Steps, WriteLocal, ask
+from dfs.wire.methods import sync_rpc
 
 # After these errors, a replica counts as not having answered.
 _ABSENT = (Unreachable, DeadlineExceeded, Busy, StaleEpoch, NotHome)
@@ -51,11 +51,11 @@ class PullAnswers:
 class Pull(Exchange):
     """An exchange that only pulls, and records the peer's copies of old rows."""
 
-    def __init__(self, asked: PullAnswers, *args: Any) -> None:
+    def __init__(self, asked: PullAnswers, *args: *ExchangeArguments) -> None:
         super().__init__(*args)
         self.asked = asked
         if not asked.witnesses:
-            self.fetch_method = "sync.salvage"  # It also returns the rows that the peer withholds.
+            self.fetch_method = sync_rpc.SALVAGE  # It includes the rows that the peer withholds.
 
     def _reconcile(
         self, mine: Sequence[Key], theirs: Sequence[Key], pull: bool, push: bool
@@ -163,7 +163,7 @@ def _survey(
             told.append(f"partition {partition}: {cluster.name_of(peer)} is down")
             continue
         try:
-            is_waiting = yield from _waits(peer, partition, cluster.epoch)
+            is_waiting = yield from _waits(node.me, peer, partition, cluster.epoch)
         except (*_ABSENT, Corrupt) as e:
             told.append(_absence(cluster, partition, peer, e, away))
             continue
@@ -218,7 +218,7 @@ def _validate_old_rows(
     if suspects:
         for peer in asked.witnesses:
             # It may have lost rows, or been restored, since the survey.
-            if (yield from _waits(peer, partition, node.get_map().epoch)):
+            if (yield from _waits(node.me, peer, partition, node.get_map().epoch)):
                 return None
         purged = yield from _horizon(node, partition, asked.witnesses, now)
     items: dict[bytes, tuple[bytes, bytes, bytes]] = {}
@@ -247,7 +247,9 @@ def _horizon(
     return horizon.with_unrecorded(merge_all(found), node.view, now)
 
 
-def _waits(peer: int, partition: int, epoch: int) -> Steps[bool]:
+def _waits(me: int, peer: int, partition: int, epoch: int) -> Steps[bool]:
     """Whether the partition is waiting on the peer too."""
-    _, (waits,) = yield Call(peer, "sync.buckets", (REGISTERS, (partition,)), epoch)
-    return bool(waits)
+    request = sync_rpc.SyncBucketsRequest(from_node=me, table=REGISTERS, partitions=(partition,))
+    reply = yield from ask(peer, sync_rpc.BUCKETS, request, epoch)
+    (waits,) = reply.waiting
+    return waits

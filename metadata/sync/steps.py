@@ -8,23 +8,33 @@ anything may change across one.
 
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any, Generic, TypeVar
+
+from dfs.wire.method import Method, ReplyT, RequestT
 
 T = TypeVar("T")
-Steps = Generator[Any, Any, T]
+Steps = Generator[object, Any, T]  # Each kind of effect has its own type of result.
 Ops = Sequence[tuple[bytes, bytes | None]]
 
 Item = tuple[bytes, bytes]  # row key, value
 
 
 @dataclass(frozen=True, slots=True)
-class Call:
+class Call(Generic[RequestT, ReplyT]):
     """Call a node and return its reply. `epoch` is that of the map on which the call is based."""
 
     node: int
-    method: str
-    args: tuple[Any, ...]
+    method: Method[RequestT, ReplyT]
+    request: RequestT
     epoch: int
+
+
+def ask(
+    node: int, method: Method[RequestT, ReplyT], request: RequestT, epoch: int
+) -> Steps[ReplyT]:
+    """Yield a `Call`. Unlike a plain `yield`, this gives the reply its type."""
+    reply: ReplyT = yield Call(node, method, request, epoch)
+    return reply
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,19 +8,18 @@ partition has returned to this node, which first clears its old rows (`kv/regain
 """
 
 from collections.abc import Awaitable, Callable, Sequence
-from functools import partial
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import trio
 
 from dfs.cluster.map import METADATA, ClusterMap
-from dfs.env import Env, Handler, Priority, Reply, RequestContext
+from dfs.env import Answer, Env, Handler, Priority, RequestContext
 from dfs.errors import Busy, DeadlineExceeded, DfsError, DiskFull, InvalidArgument, from_wire
 from dfs.metadata.blobs import BlobService
 from dfs.metadata.digests import BLOBS, REGISTERS, Op, PartitionDigests
 from dfs.metadata.kv import versions
 from dfs.metadata.kv.keyspaces import counters
-from dfs.metadata.kv.replica import DISCARD, GET, MERGE, PURGE, RAW, SETTLE, Request
+from dfs.metadata.kv.replica import DISCARD, GET, MERGE, PURGE, RAW, SETTLE, Removal, Reply, Request
 from dfs.metadata.store.engine import Store
 from dfs.metadata.sync.antientropy import AntiEntropy
 from dfs.metadata.sync.exchange import ExchangeResult
@@ -41,7 +40,10 @@ from dfs.metadata.sync.steps import (
     WriteLocal,
 )
 from dfs.metadata.sync.tombstones import Tombstones
+from dfs.rpc import calls
 from dfs.rpc.mapkeeper import MapKeeper
+from dfs.wire.method import Method, ReplyT, RequestT
+from dfs.wire.methods import hints_rpc, reg_rpc, sync_rpc, tomb_rpc
 
 T = TypeVar("T")
 TIMEOUT = 60.0  # seconds for one call; a later reply counts as none
@@ -49,7 +51,7 @@ TIMEOUT = 60.0  # seconds for one call; a later reply counts as none
 # message must cost little, while a slow replica gets more time.
 ATTEMPTS = (2.0, 4.0, 8.0, 16.0, TIMEOUT)
 Resting = Callable[[int, int], Awaitable[None]]  # bytes moved, bytes to go
-RowWriter = Callable[[Sequence[Request]], Awaitable[list[Any]]]  # `KvWriter.write`
+RowWriter = Callable[[Sequence[Request]], Awaitable[list[Reply]]]  # `KvWriter.write`
 
 
 def newest(register: bytes) -> int:
@@ -170,7 +172,7 @@ class Synchroniser:
                 self._marked = True
                 raise
 
-    def statistics(self) -> dict[str, Any]:
+    def statistics(self) -> dict[str, float]:
         """Return the hint totals of all targets, and the sync counters since the start."""
         hints = self.hints.status(self.now())
         return {
@@ -229,7 +231,7 @@ class Synchroniser:
         `attempts` are the timeouts, in seconds, of the successive tries of each call. All calls of
         these protocols are idempotent.
         """
-        effect_result: Any = None
+        effect_result: object = None
         error: DfsError | None = None
         try:
             while True:
@@ -250,13 +252,14 @@ class Synchroniser:
         finally:
             steps.close()
 
-    async def _call(self, call: Call, attempts: Sequence[float]) -> Any:
+    async def _call(self, call: Call[RequestT, ReplyT], attempts: Sequence[float]) -> ReplyT:
         for timeout in attempts:
             try:
-                result, _ = await self._env.rpc.call(
+                result, _ = await calls.call(
+                    self._env.rpc,
                     self.get_map().address(METADATA, call.node),
                     call.method,
-                    (self.me, *call.args),
+                    call.request,
                     timeout=timeout,
                     priority=Priority.BACKGROUND,
                     epoch=call.epoch,
@@ -268,7 +271,7 @@ class Synchroniser:
                 return result
         raise ValueError("no attempts")
 
-    async def _execute(self, effect: Any, attempts: Sequence[float]) -> Any:
+    async def _execute(self, effect: object, attempts: Sequence[float]) -> object:
         if isinstance(effect, Call):
             return await self._call(effect, attempts)
         if isinstance(effect, ReadRows):
@@ -276,7 +279,7 @@ class Synchroniser:
         if isinstance(effect, Merge):
             return await self._merge(effect)
         if isinstance(effect, Purge):
-            kind = DISCARD if effect.ghosts else PURGE
+            kind: Removal = DISCARD if effect.ghosts else PURGE
             was_present = [self.store.get(row) is not None for row, _ in effect.items]
             replies = await self._submit([(kind, row, wanted) for row, wanted in effect.items])
             # The result says for each row whether it is absent now.
@@ -287,24 +290,27 @@ class Synchroniser:
             await self._submit([(RAW, effect.ops)])
             return None
         if isinstance(effect, CorrectDigests):
-            return await self._correct(effect)
+            await self._correct(effect)
+            return None
         if isinstance(effect, AcceptLoss):
             await self.store.accept_losses(effect.first, effect.last)
             return None
         raise TypeError(f"no such effect: {effect!r}")
 
-    async def _read_rows(self, effect: ReadRows, attempts: Sequence[float]) -> Sequence[bytes]:
-        requests = tuple((GET, row) for row in effect.rows)
+    async def _read_rows(self, effect: ReadRows, attempts: Sequence[float]) -> Sequence[Reply]:
+        requests: tuple[reg_rpc.PeerRequest, ...] = tuple((GET, row) for row in effect.rows)
         if effect.node == self.me:
             if self.get_map().epoch != effect.epoch:
                 raise Busy("the cluster map has changed: try again")
             return await self._submit(requests)
-        call = Call(effect.node, "reg.batch", (requests,), effect.epoch)
-        replies: Sequence[Any] = (await self._call(call, attempts))[0]
-        for reply in replies:
-            if reply.__class__ is not bytes:
+        request = reg_rpc.RegBatchRequest(from_node=self.me, requests=requests)
+        batch = await self._call(Call(effect.node, reg_rpc.BATCH, request, effect.epoch), attempts)
+        registers = []
+        for reply in batch.replies:
+            if isinstance(reply, tuple):
                 raise from_wire(*reply[1:])
-        return replies
+            registers.append(reply)
+        return registers
 
     async def _merge(self, effect: Merge) -> int:
         if not effect.items:  # An empty merge makes everything durable that reads can see.
@@ -327,7 +333,7 @@ class Synchroniser:
         else:
             await self.blobs.change_digests(make)
 
-    async def _submit(self, requests: Sequence[Request]) -> list[Any]:
+    async def _submit(self, requests: Sequence[Request]) -> list[Reply]:
         """Run requests through the KV writer, and raise the first error among the replies."""
         replies = await self._write(requests)
         for reply in replies:
@@ -343,53 +349,75 @@ class Synchroniser:
     # -- answering
 
     def handlers(self) -> dict[str, Handler]:
-        """For the node's dispatch table; see `dfs.wire.catalogue`."""
-        found: dict[str, Handler] = {
-            "hints.list": self._list_hints,
-            "hints.drop": self._drop_hints,
-            "hints.deliver": self._serve(self._take_hints),
-        }
-        for name in ("totals", "buckets", "keys", "items", "salvage", "push"):
-            found[f"sync.{name}"] = self._serve(partial(self._answer, f"sync.{name}"))
-        for name in ("tomb.prepare", "tomb.purge"):
-            found[name] = self._serve(partial(self._purge, name))
-        return found
+        """For the node's dispatch table."""
+        antientropy = self.antientropy
+        return dict(
+            [
+                calls.serve(hints_rpc.LIST, self._list_hints),
+                calls.serve(hints_rpc.DROP, self._drop_hints),
+                self._serve(hints_rpc.DELIVER, self._take_hints),
+                self._serve(sync_rpc.TOTALS, self._compare_totals),
+                self._serve(sync_rpc.BUCKETS, antientropy.on_buckets),
+                self._serve(sync_rpc.KEYS, self._list_keys),
+                self._serve(sync_rpc.ITEMS, self._read_items),
+                self._serve(sync_rpc.SALVAGE, antientropy.on_salvage),
+                self._serve(sync_rpc.PUSH, self._take_push),
+                self._serve(tomb_rpc.PREPARE, self.tombstones.on_prepare),
+                self._serve(tomb_rpc.PURGE, self.tombstones.on_purge),
+            ]
+        )
 
-    def _serve(self, begin: Callable[..., Steps[tuple[Any, ...]]]) -> Handler:
-        """Make a handler that drives a protocol. It fetches newer maps, and counts as work."""
+    def _serve(
+        self, method: Method[RequestT, ReplyT], begin: Callable[[int, RequestT], Steps[ReplyT]]
+    ) -> tuple[str, Handler]:
+        """Serve a method by driving `begin(epoch, request)`.
 
-        async def answer(ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        The handler fetches newer maps, and counts as work.
+        """
+
+        async def answer(
+            ctx: RequestContext, request: RequestT, _data: memoryview
+        ) -> Answer[ReplyT]:
             try:
-                return await self.run(begin(ctx.epoch, *args)), b""
+                return await self.run(begin(ctx.epoch, request)), b""
             except (TypeError, ValueError, IndexError) as e:
                 raise InvalidArgument(f"malformed request: {e}") from e
 
         keeper = self.get_map
         if isinstance(keeper, MapKeeper):  # the protocols compare epochs themselves
-            return keeper.guard(answer, lambda _: ())
-        return answer
+            return calls.serve(method, keeper.guard(answer, lambda _: ()))
+        return calls.serve(method, answer)
 
-    def _answer(self, method: str, epoch: int, sender: int, *args: Any) -> Steps[tuple[Any, ...]]:
-        if method == "sync.push":
-            return self._take_push(epoch, sender, *args)
-        if method == "sync.totals" and args[0] == REGISTERS and (old := self.uncleared()):
-            asked = args[2]  # the partitions to compare, or None for all shared ones
+    def _compare_totals(
+        self, epoch: int, request: sync_rpc.SyncTotalsRequest
+    ) -> Steps[sync_rpc.SyncTotalsReply]:
+        if request.table == REGISTERS and (old := self.uncleared()):
+            asked = request.partitions  # None stands for all shared ones.
             if asked is None or old.intersection(asked):
                 name = self.get_map().name_of(self.me)
                 raise Busy(f"{name} is still clearing {len(old)} partitions of their old rows")
-        return self.antientropy.handle(method, sender, epoch, args, self.now())
+        return self.antientropy.on_totals(epoch, request)
+
+    def _list_keys(
+        self, epoch: int, request: sync_rpc.SyncKeysRequest
+    ) -> Steps[sync_rpc.SyncKeysReply]:
+        return self.antientropy.on_keys(epoch, request, self.now())
+
+    def _read_items(
+        self, epoch: int, request: sync_rpc.SyncItemsRequest
+    ) -> Steps[sync_rpc.SyncItemsReply]:
+        return self.antientropy.on_items(epoch, request, self.now())
 
     def _take_push(
-        self, epoch: int, sender: int, table: int, items: Sequence[Item], sent: int
-    ) -> Steps[tuple[Any, ...]]:
+        self, epoch: int, request: sync_rpc.SyncPushRequest
+    ) -> Steps[sync_rpc.SyncPushReply]:
         """Handle a peer's push. A nearly full disk accepts only deletes, which free space."""
 
-        def take(some: Sequence[Item]) -> Steps[tuple[Any, ...]]:
-            return self.antientropy.handle(
-                "sync.push", sender, epoch, (table, some, sent), self.now()
-            )
+        def take(some: Sequence[Item]) -> Steps[sync_rpc.SyncPushReply]:
+            return self.antientropy.on_push(epoch, request._replace(items=tuple(some)), self.now())
 
-        deletes = [item for item in items if table == REGISTERS and is_tombstone(item[1])]
+        items = request.items
+        deletes = [item for item in items if request.table == REGISTERS and is_tombstone(item[1])]
         size = sum(len(value) for _, value in items) - sum(len(value) for _, value in deletes)
         try:
             if size:
@@ -400,11 +428,12 @@ class Synchroniser:
             raise
         return (yield from take(items))
 
-    def _purge(self, method: str, epoch: int, sender: int, *args: Any) -> Steps[tuple[Any, ...]]:
-        return self.tombstones.handle(method, sender, epoch, args)
-
-    def _take_hints(self, epoch: int, sender: int, items: Any) -> Steps[tuple[Any, ...]]:
+    def _take_hints(
+        self, epoch: int, request: hints_rpc.HintsDeliverRequest
+    ) -> Steps[hints_rpc.HintsDeliverReply]:
         """Handle (row, register, time) hints. A nearly full disk accepts only deletes."""
+        sender = request.from_node
+        items = request.items
         deletes = [item for item in items if is_tombstone(item[1])]
         size = sum(len(item[1]) for item in items) - sum(len(item[1]) for item in deletes)
         try:
@@ -416,15 +445,18 @@ class Synchroniser:
             raise
         return (yield from self.hints.handle(sender, epoch, items, self.now()))
 
-    def _list_hints(self, _ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
-        return (tuple(self.hints.status(self.now())),), b""
+    def _list_hints(
+        self, _ctx: RequestContext, _request: tuple[()], _data: memoryview
+    ) -> Answer[hints_rpc.HintsListReply]:
+        return hints_rpc.HintsListReply(targets=tuple(self.hints.status(self.now()))), b""
 
     async def _drop_hints(
-        self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
-    ) -> Reply:
-        (target,) = args
+        self, _ctx: RequestContext, request: hints_rpc.HintsDropRequest, _data: memoryview
+    ) -> Answer[hints_rpc.HintsDropReply]:
+        target = request.target
         if target not in self.hints.targets:
             known = ", ".join(map(str, sorted(self.hints.targets))) or "nobody"
             raise InvalidArgument(f"no hints for node {target!r} are kept here, only for {known}")
         async with self.hints_lock:
-            return (await self.run(self.hints.drop(target, self.now())),), b""
+            dropped = await self.run(self.hints.drop(target, self.now()))
+        return hints_rpc.HintsDropReply(dropped), b""

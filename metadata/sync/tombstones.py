@@ -15,7 +15,6 @@ The methods yield the effects of `steps.py`. `now` is wall time in microseconds.
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any
 
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import InvalidArgument, NotHome, StaleEpoch
@@ -29,7 +28,8 @@ from dfs.metadata.digests import (
 from dfs.metadata.sync.antientropy import OLDEST
 from dfs.metadata.sync.exchange import BATCH_BYTES, BATCH_ITEMS
 from dfs.metadata.sync.rejoin import PullFirst
-from dfs.metadata.sync.steps import Call, Item, Merge, Pause, Purge, Steps
+from dfs.metadata.sync.steps import Item, Merge, Pause, Purge, Steps, ask
+from dfs.wire.methods import tomb_rpc
 
 GRACE = 24 * 3600_000_000  # us
 SETTLE = OLDEST + 3600_000_000  # us: older than any message, whatever the clocks say
@@ -156,8 +156,11 @@ class Tombstones:
                 yield Merge(REGISTERS, ())  # what was read may be on its way to the disk only
                 digests = _digests(self._view, [row for row, _ in doomed])
             else:
-                args = partition, tuple(items)
-                (digests,) = yield Call(node, "tomb.prepare", args, cluster.epoch)
+                request = tomb_rpc.TombPrepareRequest(
+                    from_node=self.me, partition=partition, items=tuple(items)
+                )
+                reply = yield from ask(node, tomb_rpc.PREPARE, request, cluster.epoch)
+                digests = reply.digests
             doomed = [pair for pair, d in zip(doomed, digests, strict=True) if pair[1] == d]
             kept = {row for row, _ in doomed}
             items = [item for item in items if item[0] in kept]
@@ -195,10 +198,12 @@ class Tombstones:
         for node in cluster.replicas(METADATA, batch.partition):
             if node == self.me or not rows:
                 continue
-            args = batch.partition, tuple(rows)
-            (gone,) = yield Call(node, "tomb.purge", args, cluster.epoch)
-            self.kept += len(rows) - sum(gone)
-            rows = [pair for pair, ok in zip(rows, gone, strict=True) if ok]
+            request = tomb_rpc.TombPurgeRequest(
+                from_node=self.me, partition=batch.partition, items=tuple(rows)
+            )
+            reply = yield from ask(node, tomb_rpc.PURGE, request, cluster.epoch)
+            self.kept += len(rows) - sum(reply.gone)
+            rows = [pair for pair, ok in zip(rows, reply.gone, strict=True) if ok]
         if self.get_map().epoch != batch.epoch or not rows:
             return 0
         gone = yield Purge(rows)  # ours last: so that a pass that fails is repeated
@@ -208,20 +213,29 @@ class Tombstones:
 
     # -- answering
 
-    def handle(
-        self, method: str, sender: int, epoch: int, args: tuple[Any, ...]
-    ) -> Steps[tuple[Any, ...]]:
-        """Answer `tomb.prepare` and `tomb.purge`; raises `StaleEpoch` or `NotHome` to refuse."""
-        partition, items = args
-        self._check(sender, epoch, partition, items)
-        if method == "tomb.prepare":
-            yield Merge(REGISTERS, items)
-            self._check(sender, epoch, partition, items)  # the map may have changed meanwhile
-            return (tuple(_digests(self._view, [row for row, _ in items])),)
-        gone = yield Purge(items)
-        return (tuple(gone),)
+    def on_prepare(
+        self, epoch: int, request: tomb_rpc.TombPrepareRequest
+    ) -> Steps[tomb_rpc.TombPrepareReply]:
+        """Answer `tomb.prepare`; raises `StaleEpoch` or `NotHome` to refuse."""
+        self._check(epoch, request)
+        yield Merge(REGISTERS, request.items)
+        self._check(epoch, request)  # the map may have changed meanwhile
+        digests = _digests(self._view, [row for row, _ in request.items])
+        return tomb_rpc.TombPrepareReply(digests)
 
-    def _check(self, sender: int, epoch: int, partition: int, items: Sequence[Any]) -> None:
+    def on_purge(
+        self, epoch: int, request: tomb_rpc.TombPurgeRequest
+    ) -> Steps[tomb_rpc.TombPurgeReply]:
+        """Answer `tomb.purge`; raises `StaleEpoch` or `NotHome` to refuse."""
+        self._check(epoch, request)
+        gone = yield Purge(request.items)
+        return tomb_rpc.TombPurgeReply(gone=tuple(gone))
+
+    def _check(
+        self, epoch: int, request: tomb_rpc.TombPrepareRequest | tomb_rpc.TombPurgeRequest
+    ) -> None:
+        sender = request.from_node
+        partition = request.partition
         cluster = self.get_map()
         if epoch != cluster.epoch or cluster.phase(METADATA) != 0:
             raise StaleEpoch(
@@ -236,7 +250,7 @@ class Tombstones:
             )
         if self._pull_first.waiting(partition):
             raise NotHome(f"node {self.me} is pulling partition {partition} itself")
-        for row, _ in items:
+        for row, _ in request.items:
             try:
                 right = partition_of_row(REGISTERS, row) == partition
             except ValueError as e:
@@ -249,10 +263,10 @@ def _mark(row: bytes, value: bytes) -> bytes:
     return value_digest(REGISTERS, row, value)[:MARK]
 
 
-def _digests(view: OrderedRows, rows: Sequence[bytes]) -> list[bytes]:
+def _digests(view: OrderedRows, rows: Sequence[bytes]) -> tuple[bytes, ...]:
     """Value digests; b"" for absent rows."""
     found = []
     for row in rows:
         value = view.get(row)
         found.append(b"" if value is None else value_digest(REGISTERS, row, value))
-    return found
+    return tuple(found)

@@ -20,14 +20,14 @@ may have writes that the pull of step 2 would miss.
 import logging
 import math
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import trio
 
 from dfs.cluster.keyspaces import EACH_ZONE, LOCAL_QUORUM
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.daemon.workers import FAILED, Worker
-from dfs.env import Env, Handler, Reply, RequestContext
+from dfs.env import Answer, Env, Handler, RequestContext
 from dfs.errors import Busy, DfsError, UnknownMethod
 from dfs.metadata.digests import REGISTERS
 from dfs.metadata.kv.quorum import majority
@@ -46,7 +46,9 @@ from dfs.metadata.kv.zone_moves import (
 from dfs.metadata.sync.discard import Discard
 from dfs.metadata.sync.steps import Steps, WriteLocal
 from dfs.metadata.sync.synchronise import ATTEMPTS, Synchroniser
+from dfs.rpc import calls
 from dfs.rpc.mapkeeper import MapKeeper, stale_epoch_error
+from dfs.wire.methods import sync_rpc
 
 log = logging.getLogger(__name__)
 
@@ -265,20 +267,25 @@ class ZoneSettlement(Worker):
     ) -> dict[int, _ZoneReport]:
         """The reports of those nodes that have the same map."""
         reports: dict[int, _ZoneReport] = {}
+        request = sync_rpc.SyncZonesRequest(asked=encode_mask(asked), wanted=encode_mask(wanted))
 
         async def ask(node: int) -> None:
             try:
-                (unready, moves), _ = await self._env.rpc.call(
-                    cluster.address(METADATA, node), "sync.zones",
-                    (encode_mask(asked), encode_mask(wanted)), timeout=TIMEOUT, epoch=cluster.epoch,
-                )  # fmt: skip
+                reply, _ = await calls.call(
+                    self._env.rpc,
+                    cluster.address(METADATA, node),
+                    sync_rpc.ZONES,
+                    request,
+                    timeout=TIMEOUT,
+                    epoch=cluster.epoch,
+                )
             except UnknownMethod:  # COMPAT(0.4): it hands nothing over
                 reports[node] = _ZoneReport(0, None)
             except DfsError as e:
                 self._keeper.learn(e)
                 log.debug("%s does not report its zones: %s", cluster.name_of(node), e)
             else:
-                reports[node] = _ZoneReport(decode_mask(unready), moves_from(moves))
+                reports[node] = _ZoneReport(decode_mask(reply.unready), moves_from(reply.moves))
 
         async with trio.open_nursery() as nursery:
             for node in nodes:
@@ -286,12 +293,15 @@ class ZoneSettlement(Worker):
         return dict(sorted(reports.items()))
 
     def handlers(self) -> dict[str, Handler]:
-        """For the node's dispatch table; see `dfs.wire.catalogue`."""
-        return {"sync.zones": self._on_ask}
+        """For the node's dispatch table."""
+        return dict([calls.serve(sync_rpc.ZONES, self._on_ask)])
 
-    async def _on_ask(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _on_ask(
+        self, ctx: RequestContext, request: sync_rpc.SyncZonesRequest, _data: memoryview
+    ) -> Answer[sync_rpc.SyncZonesReply]:
         sync = self._sync
-        asked, wanted = map(decode_mask, args)
+        asked = decode_mask(request.asked)
+        wanted = decode_mask(request.wanted)
         await self._keeper.catch_up(ctx.epoch)
         # After this, the writes that an older map has admitted are in the store.
         await sync.run(_storing(None))
@@ -304,7 +314,8 @@ class ZoneSettlement(Worker):
         if sync.me not in sync.hints.waiting():  # Those are the old rows of regained partitions.
             unready = mask_of(p for p in partitions_in(asked) if self._is_unready(cluster, p))
         self._discard.hurry(partitions_in(unready & wanted))
-        return (encode_mask(unready), self._zones.fields()), b""
+        reply = sync_rpc.SyncZonesReply(unready=encode_mask(unready), moves=self._zones.fields())
+        return reply, b""
 
     def _is_unready(self, cluster: ClusterMap, partition: int) -> bool:
         """Whether this node may have writes that no pull from the read replicas would find."""

@@ -39,7 +39,7 @@ def row_whose_first_replica_is_node_1():
 
 def deliver(nodes, call, now):
     """Pass a call of the sender to the receiver, and return the reply."""
-    steps = nodes[RECEIVER].answer(call.method, SENDER, call.epoch, call.args, now)
+    steps = nodes[RECEIVER].answer(call.method.name, call.epoch, call.request, now)
     return run(nodes, RECEIVER, steps, now)
 
 
@@ -63,7 +63,7 @@ def late_message(mutant, kind):
     else:
         steps = sender.sync.exchange(RECEIVER, now, forced=True, partitions=(partition,))
         call = next(steps)
-        while call.method != "sync.push":
+        while call.method.name != "sync.push":
             call = steps.send(deliver(nodes, call, now))
         until_prepare = HALF_MINUTE
         until_purge = 0

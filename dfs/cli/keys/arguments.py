@@ -3,7 +3,7 @@
 import math
 import os
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, TypedDict, TypeVar, cast
 
 import click
 
@@ -15,6 +15,7 @@ from dfs.errors import DfsError, InvalidArgument
 
 if TYPE_CHECKING:
     from dfs.client.keys.store import KeyStore
+    from dfs.client.kv import Options
 
 T = TypeVar("T")
 _NUMBERS = {
@@ -24,6 +25,18 @@ _NUMBERS = {
     "pr": "Replies that must come from the key's own replicas, not from fallback nodes (PR).",
     "pw": "Durable copies that must be on the key's own replicas, not on fallback nodes (PW).",
 }
+
+
+class QuorumFlags(TypedDict, total=False):
+    """The values of the options that `quorum_options` adds."""
+
+    level: str | None
+    n: int | None
+    r: int | None
+    w: int | None
+    pr: int | None
+    pw: int | None
+    eventual: bool
 
 
 def quorum_options(*names: str) -> Callable[[F], F]:
@@ -73,11 +86,12 @@ def argument_bytes(text: str, what: str, *, as_hex: bool) -> bytes:
         ) from e
 
 
-def chosen(options: dict[str, Any]) -> dict[str, Any]:
+def chosen(options: QuorumFlags) -> "Options":
     """The options that the user has given."""
-    return {
+    given = {
         name: value for name, value in options.items() if value is not None and value is not False
     }
+    return cast("Options", given)  # The two types differ only in None.
 
 
 def _lifetime(text: str) -> float:

@@ -1,7 +1,7 @@
 """`dfs kv export` and `dfs kv import`."""
 
 import os
-from typing import Any, BinaryIO
+from typing import BinaryIO, Unpack
 
 import click
 
@@ -14,14 +14,14 @@ from dfs.cli.common.invocation import (
     warn,
     writing_stdout,
 )
-from dfs.cli.keys.arguments import chosen, quorum_options, with_store
+from dfs.cli.keys.arguments import QuorumFlags, chosen, quorum_options, with_store
 
 
 @click.command()
 @cluster_option
 @quorum_options("n", "r", "pr")
 @click.argument("prefix", default="")
-def export(cluster_path: str | None, prefix: str, **options: Any) -> None:
+def export(cluster_path: str | None, prefix: str, **options: Unpack[QuorumFlags]) -> None:
     """Write the keys with PREFIX to standard output.
 
     The export is JSON lines with the settings of their keyspaces, all siblings and the expiries. It

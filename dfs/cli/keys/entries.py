@@ -1,12 +1,12 @@
 """How the `dfs kv` commands show keys, values and the results of writes."""
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
 from dfs.base.formatting import count, human_size
 from dfs.base.json_bytes import to_json
-from dfs.cli.common.invocation import echo_json
+from dfs.cli.common.invocation import JsonObject, echo_json
 
 if TYPE_CHECKING:
     from dfs.client.kv import Entry
@@ -50,7 +50,7 @@ def key_text(key: bytes) -> str:
     return text if text.isprintable() else text.encode("unicode_escape").decode()
 
 
-def entry_json(entry: "Entry") -> dict[str, Any]:
+def entry_json(entry: "Entry") -> JsonObject:
     """Key and values that are text as text, others as {"hex": ...}."""
     info = {name: value for name, value in entry.info.items() if name not in _OWN_FIELDS}
     return {

@@ -3,7 +3,7 @@
 import json
 from collections.abc import Callable
 from datetime import UTC, datetime
-from typing import Any
+from typing import TYPE_CHECKING
 
 import click
 
@@ -22,6 +22,10 @@ from dfs.cli.common.invocation import (
 from dfs.cli.common.spellings import AliasedOption, CommandGroup
 from dfs.cli.display.tables import print_table
 from dfs.errors import DfsError, InvalidArgument, NotFound, Unreachable
+
+if TYPE_CHECKING:
+    from dfs.admin.doubtful_values import LocatedDoubtfulValue
+    from dfs.admin.node_queries import HintLists
 
 _SHOWN = 40  # characters of a value in a table
 
@@ -137,7 +141,7 @@ def doubtful(cluster_path: str | None, as_json: bool, node: str) -> None:
 
     rows = [["id", "kept at", "written", "type", "key", "value"]]
 
-    def show(found: dict[str, Any]) -> None:
+    def show(found: "LocatedDoubtfulValue") -> None:
         key = to_json(found["key"])
         value = to_json(found["value"])
         name = found["id"].hex()
@@ -234,7 +238,7 @@ def _name(names: dict[int, str], number: int) -> str:
     return names.get(number, str(number))
 
 
-def _print(names: dict[int, str], found: dict[str, Any]) -> None:
+def _print(names: dict[int, str], found: "HintLists") -> None:
 
     rows = [["kept at", "for", "hints", "size", "oldest", "stored", "delivered", "dropped", ""]]
     errors = []

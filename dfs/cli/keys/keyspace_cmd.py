@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
@@ -108,9 +108,18 @@ def create(
     """
     if separator == "":
         raise click.UsageError("--separator needs at least one character")
-    settings: dict[str, Any] = {"level": level or "", "ttl": ttl or 0, "quota": quota or 0}
-    settings |= {"volume": volume, "separator": os.fsencode(separator or "")}
-    new = _define(cluster_path, lambda store: store.create_keyspace(prefix, kind, **settings))
+    new = _define(
+        cluster_path,
+        lambda store: store.create_keyspace(
+            prefix,
+            kind,
+            level=level or "",
+            ttl=ttl or 0,
+            quota=quota or 0,
+            volume=volume,
+            separator=os.fsencode(separator or ""),
+        ),
+    )
     click.echo(f"created keyspace {new.name}" + (new.volume and f" in volume {new.volume}"))
     return _as_json(new)
 
@@ -122,14 +131,22 @@ def create(
 @_ttl_option
 @_quota_option
 @_prefix_argument
-def set_(cluster_path: str | None, prefix: bytes, **settings: Any) -> JsonObject:
+def set_(
+    cluster_path: str | None,
+    prefix: bytes,
+    level: str | None = None,
+    ttl: float | None = None,
+    quota: int | None = None,
+) -> JsonObject:
     """Change the settings of the keyspace PREFIX.
 
     Existing values keep their expiry. To write a value, use `dfs kv put`.
     """
-    if all(value is None for value in settings.values()):
+    if level is None and ttl is None and quota is None:
         raise click.UsageError("nothing to change: give --level, --ttl or --quota")
-    new = _define(cluster_path, lambda store: store.change_keyspace(prefix, **settings))
+    new = _define(
+        cluster_path, lambda store: store.change_keyspace(prefix, level=level, ttl=ttl, quota=quota)
+    )
     click.echo(f"changed keyspace {new.name}")
     return _as_json(new)
 
@@ -169,7 +186,7 @@ def list_(cluster_path: str | None, as_json: bool) -> None:
     """
     found = with_store(cluster_path, lambda store: store.keyspaces())
     if as_json:
-        echo_json([_as_json(k) | {"used": used, "entries": entries} for k, used, entries in found])
+        echo_json([{**_as_json(k), "used": used, "entries": entries} for k, used, entries in found])
     elif found:
         head = ("PREFIX", "TYPE", "LEVEL", "TTL", "ENTRIES", "USED", "QUOTA")
         print_table([head, *map(_row, found)], right=(4, 5, 6))

@@ -3,7 +3,7 @@
 import shlex
 import sys
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Unpack
 
 import click
 
@@ -23,6 +23,7 @@ from dfs.cli.common.invocation import (
 from dfs.cli.common.spellings import CommandGroup
 from dfs.cli.keys import bulk_cmd, keyspace_cmd, serve_cmd, typed_cmd
 from dfs.cli.keys.arguments import (
+    QuorumFlags,
     argument_bytes,
     chosen,
     hex_option,
@@ -32,6 +33,7 @@ from dfs.cli.keys.arguments import (
     with_store,
 )
 from dfs.cli.keys.entries import context_text, entry_json, key_text, print_write, value_text
+from dfs.cli.keys.zone_output import KeyPlacement
 from dfs.cluster.keyspaces import COUNTER, SET
 from dfs.errors import ConditionFailed, NotFound
 
@@ -68,7 +70,9 @@ for _command in (*keyspace_cmd.COMMANDS, *typed_cmd.COMMANDS, *bulk_cmd.COMMANDS
 @quorum_options("n", "r", "pr")
 @hex_option
 @click.argument("key")
-def get(cluster_path: str | None, as_json: bool, as_hex: bool, key: str, **options: Any) -> None:
+def get(
+    cluster_path: str | None, as_json: bool, as_hex: bool, key: str, **options: Unpack[QuorumFlags]
+) -> None:
     """Print the value of KEY.
 
     If the key has siblings, the command prints them one per line, newest first, and prints
@@ -148,7 +152,7 @@ def put(
     as_hex: bool,
     key: str,
     value: str,
-    **options: Any,
+    **options: Unpack[QuorumFlags],
 ) -> None:
     """Set KEY to VALUE.
 
@@ -215,7 +219,7 @@ def delete(
     is_prefix: bool,
     as_hex: bool,
     key: str,
-    **options: Any,
+    **options: Unpack[QuorumFlags],
 ) -> None:
     """Delete the values of KEY.
 
@@ -268,7 +272,7 @@ def scan(
     only_keys: bool,
     as_hex: bool,
     prefix: str,
-    **options: Any,
+    **options: Unpack[QuorumFlags],
 ) -> None:
     """List the keys that start with PREFIX, with their values.
 
@@ -326,7 +330,7 @@ def where(cluster_path: str | None, as_json: bool, as_hex: bool, key: str) -> No
 
     name = argument_bytes(key, "the key", as_hex=as_hex)
 
-    async def work(store: "KeyStore") -> dict[str, Any]:
+    async def work(store: "KeyStore") -> KeyPlacement:
         keyspace = await store.keyspace_of(name)
         newest = store.cluster.get_map()
         partition = partition_of_key(name if keyspace is None else keyspace.placed_by(name))

@@ -1,7 +1,6 @@
 """`dfs kv lsm`, which shows the storage engine statistics of the metadata nodes."""
 
 from pathlib import Path
-from typing import Any
 
 import click
 
@@ -10,6 +9,7 @@ from dfs.base.formatting import count, human_size
 from dfs.cli.common.invocation import echo_json, run_async
 from dfs.cli.display.tables import print_table
 from dfs.errors import DfsError
+from dfs.wire.methods.lsm_rpc import LsmReport
 
 
 def show_lsm(file: Path, name: str, *, as_json: bool) -> None:
@@ -32,7 +32,7 @@ def show_lsm(file: Path, name: str, *, as_json: bool) -> None:
             _print(node, state)
 
 
-def _print(node: str, state: dict[str, Any]) -> None:
+def _print(node: str, state: LsmReport) -> None:
     filters = "filter passed", "stopped", "false positives"
     rows = [["level", "runs", "tables", "size", "entries", "deleted", "bits/key", *filters]]
     for level in state["levels"]:
@@ -78,7 +78,7 @@ def _print(node: str, state: dict[str, Any]) -> None:
         click.echo("  FULL DISK      the reserve is in use: puts are refused, deletes are not")
     for name in state["quarantined"]:
         click.echo(f"  QUARANTINED    {name}")
-    for first, last, name in state["lost"]:
+    for first, last, table in state["lost"]:
         click.echo(
-            f"  LOST           {first!r} to {last!r} of {name}: fetching from other replicas"
+            f"  LOST           {first!r} to {last!r} of {table!s}: fetching from other replicas"
         )

@@ -1,17 +1,22 @@
 """`dfs kv serve`, the key-value gateway."""
 
-from typing import Any
+from typing import Unpack
 
 import click
 
 from dfs.cli.common.invocation import chosen_zone, cluster_file, cluster_option
-from dfs.cli.servers.gateway_options import gateway_options, run_gateway, settings_fields
+from dfs.cli.servers.gateway_options import (
+    ListenOptions,
+    gateway_options,
+    run_gateway,
+    settings_fields,
+)
 
 
 @click.command()
 @cluster_option
 @gateway_options(9010, "refused requests", "503")
-def serve(cluster_path: str | None, **options: Any) -> None:
+def serve(cluster_path: str | None, **options: Unpack[ListenOptions]) -> None:
     """Serve the key-value store over HTTP.
 
     Clients send a key from `dfs user key add` as Basic authentication, and get the grants of its

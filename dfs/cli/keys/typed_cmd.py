@@ -1,11 +1,12 @@
 """The `dfs kv` commands that change counters and sets."""
 
-from typing import Any
+from typing import Unpack
 
 import click
 
 from dfs.cli.common.invocation import cluster_option, echo_json, json_option
 from dfs.cli.keys.arguments import (
+    QuorumFlags,
     argument_bytes,
     chosen,
     hex_option,
@@ -41,7 +42,7 @@ def increment(
     request_id: str | None,
     as_hex: bool,
     key: str,
-    **options: Any,
+    **options: Unpack[QuorumFlags],
 ) -> None:
     """Add to the counter KEY, and print its sum.
 
@@ -79,7 +80,7 @@ def add(
     as_hex: bool,
     key: str,
     members: tuple[str, ...],
-    **options: Any,
+    **options: Unpack[QuorumFlags],
 ) -> None:
     """Add members to the set KEY.
 
@@ -111,7 +112,7 @@ def discard(
     as_hex: bool,
     key: str,
     members: tuple[str, ...],
-    **options: Any,
+    **options: Unpack[QuorumFlags],
 ) -> None:
     """Remove members from the set KEY.
 

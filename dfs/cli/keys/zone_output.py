@@ -1,7 +1,7 @@
 """What the `dfs kv` commands say about the level `local-quorum`."""
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, TypedDict
 
 from dfs.cli.common.invocation import chosen_zone, warn
 from dfs.cluster.keyspaces import LOCAL_QUORUM, Keyspace
@@ -10,7 +10,22 @@ if TYPE_CHECKING:
     from dfs.client.connect import Cluster
 
 
-def local_quorum_fields(cluster: "Cluster", replicas: Sequence[int]) -> dict[str, Any]:
+class LocalQuorumFields(TypedDict):
+    """The client's zone, and the names of a key's replicas in it."""
+
+    zone: str | None
+    local_replicas: list[str]
+
+
+class KeyPlacement(LocalQuorumFields):
+    """The nodes of a key, by name. `homes` are its replicas."""
+
+    partition: int
+    homes: list[str]
+    fallbacks: list[str]
+
+
+def local_quorum_fields(cluster: "Cluster", replicas: Sequence[int]) -> LocalQuorumFields:
     """The client's zone, and the replicas of which `local-quorum` needs a majority."""
     from dfs.client.cluster.zones import ClientZone
 

@@ -5,10 +5,10 @@ It writes values and never dots, and does only what is missing, so every step ca
 
 import math
 from collections import Counter, defaultdict
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from dfs.client.keys.operations import TypedKeyClient
-from dfs.client.kv import BLIND, MAX_VALUE, Entry
+from dfs.client.kv import BLIND, MAX_VALUE, Entry, Options
 from dfs.cluster.keyspaces import (
     COUNTER,
     LWW,
@@ -20,11 +20,13 @@ from dfs.cluster.keyspaces import (
     STRICT,
 )
 from dfs.errors import InvalidArgument
+from dfs.wire.methods.kv_rpc import KvRequestOptions
 
 WRITTEN, UNCHANGED, KEPT, EXPIRED = "written", "unchanged", "kept", "expired"
 SAME_EXPIRY = 2_000_000  # us by which a written expiry may differ from the saved one
 _MAX_SIBLINGS = 32  # that a node accepts from one writer
 _OVERHEAD = 8  # bytes that a node adds to a value in a keyspace
+_AS_RESENT = KvRequestOptions(level="quorum", resent=True)
 
 
 class SavedEntry(NamedTuple):
@@ -129,7 +131,7 @@ class _EntryWriter:
         self._store = store
         self._saved = saved
         self._present = present
-        self._options: dict[str, Any] = {"level": "quorum"}
+        self._options: Options = {"level": "quorum"}
 
     def _ttl(self, expires: int) -> float | None:
         if not expires:
@@ -139,7 +141,7 @@ class _EntryWriter:
     def _make_room(self, *, needed: bool) -> None:
         """Merges can take a key beyond the limits of one writer. A resend has room for that."""
         if needed:
-            self._options["resent"] = True
+            self._options = _AS_RESENT
 
     async def put(self, values: dict[_Sibling, int], context: bytes) -> None:
         saved = self._saved.values

@@ -10,7 +10,6 @@ node thus decides between concurrent creations. Only the creator activates its k
 import contextlib
 import re
 from collections.abc import Mapping
-from typing import Any
 
 import trio
 
@@ -49,8 +48,10 @@ from dfs.errors import (
     VolumeNotFound,
     WrongVersion,
 )
+from dfs.rpc import calls
 from dfs.rpc.hedging import all_answers
 from dfs.volume.parameters import KEYSPACE
+from dfs.wire.methods import hints_rpc, kv_rpc
 
 NODE_TIMEOUT = 5.0  # seconds for a node that a step can do without
 BYTES_PER_KEY = 512  # of a strict keyspace's quota, which also limits the number of its keys
@@ -152,11 +153,14 @@ class KeyspaceAdmin:
         """Describe a plain value under the prefix that some node stores, in whatever form."""
         nodes = {node.name: node for node in self._nodes()}
 
-        async def find(name: str) -> Any:
-            found, _ = await self._cluster.rpc.call(
-                nodes[name].metadata_addr, "hints.find", (new.prefix,),
+        async def find(name: str) -> hints_rpc.HintsFindReply:
+            found, _ = await calls.call(
+                self._cluster.rpc,
+                nodes[name].metadata_addr,
+                hints_rpc.FIND,
+                kv_rpc.KeyPrefixRequest(new.prefix),
                 timeout=max(NODE_TIMEOUT, self._timeout),
-            )  # fmt: skip
+            )
             return found
 
         copy = None
@@ -168,8 +172,8 @@ class KeyspaceAdmin:
                 raise _incomplete(f"keyspace {new.name} is not created", {name: answer})
             if isinstance(answer, DfsError):
                 raise answer
-            key, is_doubtful = answer
-            if is_doubtful:
+            key = answer.key
+            if answer.is_doubtful:
                 raise AlreadyExists(
                     f"a keyspace must begin empty, but {name} keeps a doubtful value of the key"
                     f" {key!r:.80}: choose another prefix, or see `dfs hints doubtful` and run `dfs"
@@ -189,7 +193,7 @@ class KeyspaceAdmin:
                     f" {new.name}`, and import them afterwards"
                 )
 
-    async def change(self, prefix: bytes, changes: Mapping[str, Any]) -> Keyspace:
+    async def change(self, prefix: bytes, changes: Mapping[str, str | float]) -> Keyspace:
         """Change settings. Of concurrent changes to one setting, the later one wins."""
         known = await self._read_catalog("the keyspace is not changed")
         old = _find(known, prefix)
@@ -294,10 +298,13 @@ class KeyspaceAdmin:
         attempt = 0
         while True:
             try:
-                (data, epoch), _ = await self._cluster.rpc.call(
-                    node.metadata_addr, "kv.define", (catalog.encode(), reserved),
+                reply, _ = await calls.call(
+                    self._cluster.rpc,
+                    node.metadata_addr,
+                    kv_rpc.DEFINE,
+                    kv_rpc.KvDefineRequest(catalog.encode(), reserved),
                     timeout=timeout,
-                )  # fmt: skip
+                )
             except (UnknownMethod, WrongVersion):  # COMPAT(0.3), COMPAT(0.4)
                 raise ConfigError(
                     f"{node.name} runs an older release: upgrade all metadata nodes, and run `dfs"
@@ -309,11 +316,11 @@ class KeyspaceAdmin:
                 attempt += 1
                 await trio.sleep(backoff(attempt, 0.05, 0.5))
             else:
-                return KeyspaceCatalog.decode(data), epoch
+                return KeyspaceCatalog.decode(reply.catalog), reply.map_epoch
 
     async def _merge_at_all(
         self, catalog: KeyspaceCatalog, *, needed: bool = False
-    ) -> dict[str, Any]:
+    ) -> dict[str, tuple[KeyspaceCatalog, int] | DfsError]:
         nodes = {node.name: node for node in self._nodes()}
         return await all_answers(
             nodes,

@@ -16,7 +16,7 @@ An import also takes files without the first and the last line, and the simpler 
 import json
 import logging
 from collections.abc import Callable, Iterator
-from typing import Any, BinaryIO
+from typing import BinaryIO
 
 from blake3 import blake3
 
@@ -62,7 +62,7 @@ class ExportEncoder:
         """The last line."""
         return self._line(count=self.count, blake3=self._hash.hexdigest())
 
-    def _line(self, **fields: Any) -> bytes:
+    def _line(self, **fields: object) -> bytes:
         line = json.dumps(fields).encode()
         self._hash.update(line)
         return line + b"\n"
@@ -136,7 +136,7 @@ class ExportReader:
             self._again = ExportEncoder()
             self._again.header()
 
-    def _item(self, fields: dict[str, Any]) -> Keyspace | SavedEntry:
+    def _item(self, fields: dict[str, object]) -> Keyspace | SavedEntry:
         if not self._header or "value" in fields:  # A later release may add fields to exports.
             check_names(fields)
         if "keyspace" in fields:

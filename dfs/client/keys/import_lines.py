@@ -23,7 +23,7 @@ _KEYSPACE_FIELDS = ("keyspace", "type", "level", "ttl", "quota", "separator")
 _READ_FIELDS = ("context", "version", "etag", "info")  # in the JSON of a get or a scan
 
 
-def check_names(fields: dict[str, Any]) -> None:
+def check_names(fields: dict[str, object]) -> None:
     """Raise `ValueError` for a field that the import would ignore."""
     known = _KEYSPACE_FIELDS if "keyspace" in fields else _KEY_FIELDS
     for name in fields:
@@ -40,7 +40,7 @@ def parse_keyspace(fields: dict[str, Any]) -> Keyspace:
     return keyspace._replace(ttl=float(keyspace.ttl))
 
 
-def parse_entry(fields: dict[str, Any], targets: KeyspaceCatalog, now: int) -> SavedEntry:
+def parse_entry(fields: dict[str, object], targets: KeyspaceCatalog, now: int) -> SavedEntry:
     """Raises `KeyError`, `TypeError` or `ValueError`.
 
     Without a type, a line suits its keyspace in `targets`, whose time to live begins at `now` (us).
@@ -52,7 +52,7 @@ def parse_entry(fields: dict[str, Any], targets: KeyspaceCatalog, now: int) -> S
         kind = target.type
         if target.ttl and "expires" not in fields:  # A null means "never".
             default_expiry = now + round(target.ttl * 1e6)
-    if kind not in (None, "", *TYPES):
+    if not isinstance(kind, str | None) or kind not in (None, "", *TYPES):
         raise ValueError(f"the type {kind!r:.60} is unknown; the types are {', '.join(TYPES)}")
     values = tuple(map(_value, _listed(fields, is_set=kind == SET)))
     limit = MAX_MEMBER if kind == SET else MAX_VALUE
@@ -67,14 +67,14 @@ def parse_entry(fields: dict[str, Any], targets: KeyspaceCatalog, now: int) -> S
     return SavedEntry(key, kind or "", values, _expiries(fields, len(values), default_expiry))
 
 
-def _name(fields: dict[str, Any], name: str) -> bytes:
+def _name(fields: dict[str, object], name: str) -> bytes:
     try:
         return from_json(fields[name])
     except ValueError as e:
         raise ValueError(f"its {name} is wrong: {e}") from e
 
 
-def _listed(fields: dict[str, Any], *, is_set: bool) -> list[Any]:
+def _listed(fields: dict[str, object], *, is_set: bool) -> list[object]:
     if ("value" in fields) == ("values" in fields):
         raise ValueError("it must have either `value` or `values`")
     listed = fields["values"] if "values" in fields else fields["value"]
@@ -85,7 +85,7 @@ def _listed(fields: dict[str, Any], *, is_set: bool) -> list[Any]:
     return listed
 
 
-def _value(value: Any) -> bytes:
+def _value(value: object) -> bytes:
     if value is None:  # `jq` writes this for a misspelled field.
         raise ValueError('a value is null; write "null" to store that text')
     if isinstance(value, str) or (isinstance(value, dict) and [*value] == ["hex"]):

@@ -5,7 +5,7 @@ import io
 import json
 from collections.abc import Iterator
 from functools import partial
-from typing import Any, BinaryIO, NamedTuple, NoReturn
+from typing import BinaryIO, NamedTuple, NoReturn
 
 from dfs.errors import Corrupt
 
@@ -27,7 +27,7 @@ class JsonLine(NamedTuple):
 
     number: int
     text: bytes
-    fields: dict[str, Any]
+    fields: dict[str, object]
 
 
 def invalid_line(number: int, why: object) -> Corrupt:
@@ -44,7 +44,7 @@ def read_objects(file: BinaryIO) -> Iterator[JsonLine]:
             yield _parse(number, text)
 
 
-def compact(value: Any) -> str:
+def compact(value: object) -> str:
     """A part of a line as JSON without spaces, with each number as it was written."""
     parts, left = list[str](), [value]  # Recursion would refuse documents that the decoder takes.
     while left:
@@ -62,7 +62,7 @@ class _Punctuation(NamedTuple):
     text: str
 
 
-def _tokens(container: list[Any] | dict[str, Any]) -> Iterator[Any]:
+def _tokens(container: list[object] | dict[object, object]) -> Iterator[object]:
     """The members of a list or an object, with the punctuation around them."""
     opening, closing = ("[", "]") if isinstance(container, list) else ("{", "}")
     yield _Punctuation(opening)
@@ -132,8 +132,8 @@ def _parse(number: int, line: str) -> JsonLine:
     return JsonLine(number, data, fields)
 
 
-def _unique_fields(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    fields: dict[str, Any] = {}
+def _unique_fields(pairs: list[tuple[str, object]]) -> dict[str, object]:
+    fields: dict[str, object] = {}
     for name, value in pairs:
         if name in fields:
             raise ValueError(f"the field {name!r:.60} is repeated")

@@ -6,7 +6,7 @@ The client learns a key's keyspace from the first refusal (`WrongKeyspace`), and
 import math
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, NoReturn, TypeVar
 
 import trio
 
@@ -29,6 +29,7 @@ from dfs.errors import (
     VolumeDeleted,
     WrongKeyspace,
 )
+from dfs.wire.methods.kv_rpc import KvRequestOptions
 
 if TYPE_CHECKING:
     from dfs.client.keys.strict_volumes import StrictVolumes
@@ -115,7 +116,7 @@ class KeyspaceClient(KV):
         keyspace = self._known.find(key)
         return key if keyspace is None else keyspace.placed_by(key)
 
-    def _default_level(self, options: dict[str, Any]) -> str:
+    def _default_level(self, options: KvRequestOptions) -> str:
         keyspace = self._known.by_id.get(options["keyspace"])
         return keyspace.level if keyspace else ""
 
@@ -130,7 +131,7 @@ class KeyspaceClient(KV):
         kept = [k for k in self._known.by_id.values() if not any(map(k.overlaps, outdated))]
         self._known = KeyspaceCatalog((*kept, *found))
 
-    async def _refuse(self, key: bytes, assumed: Keyspace | None, why: str) -> None:
+    async def _refuse(self, key: bytes, assumed: Keyspace | None, why: str) -> NoReturn:
         """Raise `InvalidArgument`, or `WrongKeyspace` if the key's keyspace is another one."""
         found = await self.keyspace_of(key)
         if found is not None and found.state != ACTIVE:
@@ -255,7 +256,7 @@ class KeyspaceClient(KV):
         """
         from dfs.client.keys.definitions import KeyspaceAdmin
 
-        given: dict[str, Any] = {"level": level, "ttl": ttl, "quota": quota}
+        given: dict[str, str | float | None] = {"level": level, "ttl": ttl, "quota": quota}
         changes = {name: value for name, value in given.items() if value is not None}
         admin = KeyspaceAdmin(self.cluster, self.timeout)
         changed = await admin.change(as_bytes(prefix, "prefix"), changes)

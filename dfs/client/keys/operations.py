@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import AsyncGenerator, Iterable
-from typing import NamedTuple, Unpack, cast
+from typing import NamedTuple, Unpack
 
 from dfs.base.backoff import backoff
 from dfs.base.codec import pack
@@ -17,7 +17,7 @@ from dfs.client.keys.keyspace_client import (
     dropped_meanwhile,
     refuse_quorum_options,
 )
-from dfs.client.kv import KV, Entry, KvCall, Options, as_bytes, checked_key, checked_value
+from dfs.client.kv import Entry, KvCall, Options, as_bytes, checked_key, checked_value
 from dfs.client.kv_contexts import covers, seal, unseal
 from dfs.cluster.keyspaces import (
     ACTIVE,
@@ -46,6 +46,8 @@ from dfs.errors import (
     VolumeDeleted,
     WrongKeyspace,
 )
+from dfs.wire.methods import kv_rpc
+from dfs.wire.methods.kv_rpc import NO_OPTIONS, KvRequestOptions
 
 MAX_PAGE = 1000  # entries
 PAGE_BYTES = 4 << 20  # of keys and values, at which the page of a range ends
@@ -81,7 +83,7 @@ class TypedKeyClient(KeyspaceClient):
             if keyspace is not None and keyspace.type == STRICT:
                 keyspace = await self._current(keyspace, options)
                 return await self._strict().get(keyspace, key)
-            entry = await KV.get(self, key, **_naming(keyspace, options))
+            entry = await self._get(key, _naming(keyspace, options))
             if keyspace is not None:
                 entry.info["type"] = keyspace.type
             return entry
@@ -177,7 +179,7 @@ class TypedKeyClient(KeyspaceClient):
     ) -> KeyPage:
         """A node bounds the work of a request, so a page may need several to pass dead keys."""
         bounds = wanted.start or b"", wanted.end, wanted.reverse
-        given = cast("Options", {**_naming(keyspace, options), "range": bounds})
+        given: KvRequestOptions = {**_naming(keyspace, options), "range": bounds}
         prefix = wanted.prefix
         group = keyspace.group_of(wanted.prefix)
         clock = self.cluster.clock
@@ -214,8 +216,9 @@ class TypedKeyClient(KeyspaceClient):
             entries, after = await self._strict().page(keyspace, prefix, after, limit)
         else:
             entries, after = await self._page(prefix, after, limit, _naming(keyspace, options))
-            for entry in entries if keyspace else ():
-                entry.info["type"] = cast("Keyspace", keyspace).type
+            if keyspace is not None:
+                for entry in entries:
+                    entry.info["type"] = keyspace.type
         if after:
             begun = keyspace.id if keyspace else b""
             return KeyPage(entries, ScanCursor(left[0], after, begun).encode())
@@ -281,7 +284,7 @@ class TypedKeyClient(KeyspaceClient):
             if keyspace is None:
                 if ttl not in (None, math.inf):
                     await self._refuse(key, None, "only the keys of a keyspace can expire")
-                return await self._write(key, value, context, options)
+                return await self._write(key, value, context, {**NO_OPTIONS, **options})
             entry = await self._write(
                 key, value, context, await self._writing(key, keyspace, operation, ttl, options)
             )
@@ -314,17 +317,18 @@ class TypedKeyClient(KeyspaceClient):
         """
         key = checked_key(key, _public(options))
         check_increment(amount)
+        identified: KvRequestOptions = {**NO_OPTIONS, **options}
         if request_id is not None:
             check_request_id(request_id)
-            options = cast("Options", {**options, "request_id": request_id})
+            identified["request_id"] = request_id
 
         async def write(keyspace: Keyspace | None) -> int:
-            given = await self._writing(key, keyspace, INCREMENT, ttl, options)
+            given = await self._writing(key, keyspace, INCREMENT, ttl, identified)
             return await self._increment(key, amount, given)
 
         return await self._routed(key, write)
 
-    async def _increment(self, key: bytes, amount: int, options: Options) -> int:
+    async def _increment(self, key: bytes, amount: int, options: KvRequestOptions) -> int:
         """Send an increment until it is done. After an unknown outcome, that needs a request ID."""
         deadline = self._deadline()
         clock = self.cluster.clock
@@ -336,11 +340,14 @@ class TypedKeyClient(KeyspaceClient):
             node = None
             try:
                 node, seen = await self._coordinator_of_increment(key, options, failures, deadline)
-                given = {**options, "request": self.cluster.random.randbytes(16)}
-                args = (USER_SPACE, key, pack(amount), seen, given)
+                given: KvRequestOptions = {**options, "request": self.cluster.random.randbytes(16)}
+                request = kv_rpc.KvPutRequest(
+                    USER_SPACE, key, value=pack(amount), context=seen, options=given
+                )
                 left = max(deadline - clock.monotonic(), 0.001)
                 limit = backoff(unanswered // 2, kv.ATTEMPT_TIMEOUT, left) if may_resend else left
-                return int((await self._attempt(node, "kv.put", args, limit))[0])
+                reply = await self._attempt(node, kv_rpc.PUT, request, limit)
+                return int(reply.context)  # The sum takes the place of the context.
             except DfsError as e:
                 is_full = isinstance(e, DiskFull) and not e.details
                 is_unknown = not (node is None or is_full or isinstance(e, _NOT_APPLIED + _REFUSED))
@@ -357,14 +364,14 @@ class TypedKeyClient(KeyspaceClient):
                     raise
 
     async def _coordinator_of_increment(
-        self, key: bytes, options: Options, skipped: int, deadline: float
+        self, key: bytes, options: KvRequestOptions, skipped: int, deadline: float
     ) -> tuple[int, bytes]:
         """A read finds a live coordinator, and shows it the writes that it has missed."""
-        given = {name: value for name, value in options.items() if name != "request_id"}
-        read = KvCall("kv.get", (USER_SPACE, key, {**given, "eventual": True}), deadline)
-        read.skipped = skipped
-        _, seen, info = await self._call(read, key)
-        return info["coordinator"], seen
+        given: KvRequestOptions = {**options, "eventual": True}
+        given.pop("request_id", None)
+        request = kv_rpc.KvGetRequest(USER_SPACE, key, options=given)
+        reply = await self._call(KvCall(kv_rpc.GET, request, deadline, skipped=skipped), key)
+        return reply.info["coordinator"], reply.context
 
     async def add(
         self, key: bytes, *members: bytes, ttl: float | None = None, **options: Unpack[Options]
@@ -401,13 +408,13 @@ class TypedKeyClient(KeyspaceClient):
         async def write(keyspace: Keyspace | None) -> None:
             given = await self._writing(key, keyspace, operation, ttl, options)
             # Even with a context, the read brings the coordinator's copy up to date.
-            _, seen, _ = await self._read(key, {**given, "eventual": True}, self._deadline())
-            if not covers(seen, earlier):
+            current = await self._read(key, {**given, "eventual": True}, self._deadline())
+            if not covers(current.context, earlier):
                 raise InvalidArgument(
                     f"the context of {key!r:.60} covers writes that the replicas within reach"
                     " lack: get the key again"
                 )
-            used = seal(key, seen) if context is None else context
+            used = seal(key, current.context) if context is None else context
             await self._write(key, pack(listed), used, given)
 
         await self._routed(key, write)
@@ -419,14 +426,14 @@ class TypedKeyClient(KeyspaceClient):
         operation: str,
         ttl: float | None,
         options: Options,
-    ) -> Options:
+    ) -> KvRequestOptions:
         """Check a write to a leaderless keyspace, and return the options of all its attempts."""
         if keyspace is None or operation not in OPERATIONS[keyspace.type]:
             kinds = [kind for kind, names in OPERATIONS.items() if operation in names]
             await self._refuse(key, keyspace, f"{operation} needs the type {' or '.join(kinds)}")
-        cast("Keyspace", keyspace).lifetime(ttl)
+        keyspace.lifetime(ttl)
         write = operation, ttl, self.cluster.clock.time_ns() // 1000
-        return cast("Options", {**_naming(keyspace, options), "write": write})
+        return {**_naming(keyspace, options), "write": write}
 
 
 def _public(options: Options) -> Options:
@@ -439,5 +446,8 @@ def _public(options: Options) -> Options:
     return options
 
 
-def _naming(keyspace: Keyspace | None, options: Options) -> Options:
-    return options if keyspace is None else cast("Options", {**options, "keyspace": keyspace.id})
+def _naming(keyspace: Keyspace | None, options: Options) -> KvRequestOptions:
+    given: KvRequestOptions = {**NO_OPTIONS, **options}
+    if keyspace is not None:
+        given["keyspace"] = keyspace.id
+    return given

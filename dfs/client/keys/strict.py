@@ -27,7 +27,7 @@ from dfs.base.ids import ROOT_INO
 from dfs.client.data.contents import INLINE
 from dfs.client.filesystem import FileSystem
 from dfs.client.keys.conditions import WriteCondition, context_of
-from dfs.client.kv import Entry
+from dfs.client.kv import Entry, EntryInfo
 from dfs.client.posix.attributes import get_inode, set_xattr
 from dfs.client.posix.namespace import Caller
 from dfs.cluster.keyspaces import STRICT
@@ -306,5 +306,5 @@ def record_of(txn: Txn, ino: int) -> KeyRecord | None:
 
 def _entry(key: bytes, values: tuple[bytes, ...], record: KeyRecord | None) -> Entry:
     version, expires = (record.version, record.expires) if record else ("", 0)
-    info = {"type": STRICT, "version": version, "expires": (expires,) * len(values)}
+    info: EntryInfo = {"type": STRICT, "version": version, "expires": (expires,) * len(values)}
     return Entry(key, values, context_of(key, version), info)

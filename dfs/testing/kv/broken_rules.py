@@ -210,7 +210,7 @@ class _LastingGuest(Actors):
         pass
 
 
-def _always_waits(_peer: int, _partition: int, _epoch: int) -> steps.Steps[bool]:
+def _always_waits(_me: int, _peer: int, _partition: int, _epoch: int) -> steps.Steps[bool]:
     yield from ()
     return True
 

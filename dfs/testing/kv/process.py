@@ -32,6 +32,7 @@ from dfs.metadata.sync import steps
 from dfs.testing.kv.protocols import KvHost
 from dfs.testing.kv.store import Op
 from dfs.testing.kv.writer import KvSimWriter
+from dfs.testing.sync.answering import answer_call
 
 Callback = Callable[[Any], None]
 SUSPECTED = 5.0  # seconds for which a node that did not answer counts as down
@@ -373,16 +374,7 @@ class KvRequestServer:
 
     def _protocol(self, source: int, number: int, epoch: int, method: str, args: Any) -> None:
         now = self.node.wall_us()
-        try:
-            if method.startswith("sync."):
-                todo: Any = self.anti.handle(method, source, epoch, args, now)
-            elif method == "hints.deliver":
-                todo = self.hints.handle(source, epoch, args[0], now)
-            else:
-                todo = self.tombstones.handle(method, source, epoch, args)
-        except DfsError as e:
-            self._reply(source, number, e)
-            return
+        todo = answer_call(self.anti, self.hints, self.tombstones, method, epoch, args, now)
         self.run(todo, lambda result: self._reply(source, number, result))
 
     def _reply(self, source: int, number: int, reply: Any) -> None:
@@ -417,8 +409,10 @@ class KvRequestServer:
         if isinstance(effect, steps.Call):
             if effect.node == self.number:
                 raise AssertionError(f"a protocol calls its own node: {effect!r}")
-            self.world.leaving(("call", effect.args))
-            self.call(effect.node, effect.epoch, effect.method, effect.args, go_on, BACKGROUND)
+            self.world.leaving(("call", effect.request))
+            self.call(
+                effect.node, effect.epoch, effect.method.name, effect.request, go_on, BACKGROUND
+            )
         elif isinstance(effect, steps.ReadRows):
             self._read_rows(effect, go_on)
         elif isinstance(effect, steps.Merge):

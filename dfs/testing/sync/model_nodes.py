@@ -32,6 +32,8 @@ from dfs.metadata.sync.steps import (
 )
 from dfs.metadata.sync.tombstones import Tombstones
 from dfs.testing.kv.store import cut_page
+from dfs.testing.sync.answering import answer_call
+from dfs.wire.message_format import WireTuple
 
 T = TypeVar("T")
 Op = tuple[bytes, bytes | None]
@@ -245,16 +247,9 @@ class SyncNode:
 
     # -- answering
 
-    def answer(
-        self, method: str, sender: int, epoch: int, args: tuple[Any, ...], now: int
-    ) -> Steps[tuple[Any, ...]]:
+    def answer(self, method: str, epoch: int, fields: WireTuple, now: int) -> Steps[WireTuple]:
         """Return the protocol that answers a call."""
-        if method == "hints.deliver":
-            (items,) = args
-            return self.hints.handle(sender, epoch, items, now)
-        if method.startswith("tomb."):
-            return self.tombstones.handle(method, sender, epoch, args)
-        return self.sync.handle(method, sender, epoch, args, now)
+        return answer_call(self.sync, self.hints, self.tombstones, method, epoch, fields, now)
 
     def total(self, row_or_partition: bytes | int, table: int = REGISTERS) -> int:
         if isinstance(row_or_partition, bytes):
@@ -296,11 +291,11 @@ def run(
         try:
             if isinstance(effect, Call):
                 if calls is not None:
-                    calls.append(effect.method)
+                    calls.append(effect.method.name)
                 if effect.node in down:
                     raise Unreachable(f"node {effect.node} is down")
                 other = nodes[effect.node]
-                answer = other.answer(effect.method, number, effect.epoch, effect.args, now)
+                answer = other.answer(effect.method.name, effect.epoch, effect.request, now)
                 send = run(nodes, effect.node, answer, now, down=down, calls=calls)
             elif isinstance(effect, ReadRows):
                 if effect.node in down:

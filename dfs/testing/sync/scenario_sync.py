@@ -26,6 +26,7 @@ from dfs.testing.kv.broken_rules import one_home
 from dfs.testing.sync.model_nodes import SyncNode, row_in
 from dfs.testing.sync.model_nodes import run as drive
 from dfs.testing.sync.small_maps import NOW, moved_row, transition
+from dfs.wire.methods import hints_rpc, sync_rpc
 
 NAME = "sync"
 HOUR = 3600_000_000  # in microseconds, like `SyncTrace.now`
@@ -141,7 +142,7 @@ class SyncTrace:
         self.serial = 0
         self.live: dict[bytes, set[bytes]] = {k: set() for k in self.keys}  # acknowledged, not dead
         self.dead: dict[bytes, set[bytes]] = {k: set() for k in self.keys}  # superseded or deleted
-        self.late: list[tuple[int, int, Call]] = []  # due, sender, message
+        self.late: list[tuple[int, Call[Any, Any]]] = []  # due, message
 
     def replicas(self) -> list[int]:
         """Return the nodes that currently accept writes."""
@@ -149,9 +150,9 @@ class SyncTrace:
 
     def drive(self, number: int, steps: Steps[Any]) -> Any:
         """Run a protocol; some of its messages are duplicated and arrive much later."""
-        return drive(self.nodes, number, self._watched(number, steps), self.now, down=[*self.down])
+        return drive(self.nodes, number, self._watched(steps), self.now, down=[*self.down])
 
-    def _watched(self, number: int, steps: Steps[Any]) -> Steps[Any]:
+    def _watched(self, steps: Steps[Any]) -> Steps[Any]:
         """Pass a protocol's effects through, and queue copies of some calls in `late`."""
         send = None
         error = None
@@ -161,10 +162,13 @@ class SyncTrace:
             except StopIteration as e:
                 return e.value
             send = error = None
-            late = isinstance(effect, Call) and effect.method in {"sync.push", "hints.deliver"}
-            if late and self.random.random() < 0.6:
+            if (
+                isinstance(effect, Call)
+                and effect.method in {sync_rpc.PUSH, hints_rpc.DELIVER}
+                and self.random.random() < 0.6
+            ):
                 delay = self.random.choice((0.02, 3.5, 30, 60))
-                self.late.append((self.now + int(delay * HOUR), number, effect))
+                self.late.append((self.now + int(delay * HOUR), effect))
             try:
                 send = yield effect
             except DfsError as e:
@@ -297,11 +301,11 @@ class SyncTrace:
         """Deliver the late messages that are due."""
         due = [x for x in self.late if x[0] <= until]
         self.late = [x for x in self.late if x[0] > until]
-        for _, sender, call in due:
+        for _, call in due:
             if call.node in self.down:
                 continue
             steps = self.nodes[call.node].answer(
-                call.method, sender, call.epoch, call.args, self.now
+                call.method.name, call.epoch, call.request, self.now
             )
             try:
                 drive(self.nodes, call.node, steps, self.now)

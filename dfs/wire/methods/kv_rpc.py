@@ -5,7 +5,7 @@ from typing import Annotated, NamedTuple, TypedDict
 from dfs.base.ids import CLUSTER_SPACE, USER_SPACE
 from dfs.wire.arguments import BYTES, OPTIONS, or_none
 from dfs.wire.fields import Bytes, Count, Flag
-from dfs.wire.message_format import NO_FIELDS, WireTuple
+from dfs.wire.message_format import NO_FIELDS
 from dfs.wire.method import ANYBODY, OPERATOR, Method, Permission
 
 Values = tuple[bytes, ...]
@@ -31,6 +31,9 @@ class KvRequestOptions(TypedDict, total=False):
     write: tuple[str, float | None, int]
     request_id: str
     range: RangeBounds
+
+
+NO_OPTIONS: KvRequestOptions = {}  # `{**NO_OPTIONS, **x}` widens a type that has fewer keys.
 
 
 class KvReplyInfo(TypedDict, total=False):
@@ -159,12 +162,16 @@ SCAN = Method(
 )
 
 
+# See `dfs.cluster.keyspaces.Keyspace.record`.
+_KeyspaceRecord = tuple[bytes, int, bytes, str, str, float, int, str, tuple[int, ...]]
+
+
 class KeyPrefixRequest(NamedTuple):
     prefix: Bytes
 
 
 class KvKeyspacesReply(NamedTuple):
-    keyspaces: tuple[tuple[WireTuple, tuple[int, int] | None], ...]
+    keyspaces: tuple[tuple[_KeyspaceRecord, tuple[int, int] | None], ...]
     time: int
 
 

@@ -67,7 +67,7 @@ class LsmReport(TypedDict):
     retired_bytes: int
     reserve: LsmReserveReport
     quarantined: Sequence[str]
-    lost: Sequence[Sequence[bytes]]  # the bounds of each lost range of keys
+    lost: Sequence[Sequence[bytes | str]]  # of each lost range of keys: its bounds, and its table
 
 
 class LsmReply(NamedTuple):

@@ -14,14 +14,14 @@ partitions. It includes the *lone* writes, which the node has accepted while it 
 import logging
 import math
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple, TypedDict
 
 import trio
 
 from dfs.base.hashing import PARTITIONS, digest
 from dfs.cluster.keyspaces import ID_SIZE, MAX_KEYSPACES, STATE_NAMES, STRICT, KeyspaceCatalog
 from dfs.cluster.map import METADATA, ClusterMap, ClusterNode
-from dfs.env import Env, Reply, RequestContext
+from dfs.env import Answer, Env, RequestContext
 from dfs.errors import (
     AlreadyExists,
     Busy,
@@ -36,7 +36,10 @@ from dfs.metadata.kv.format_switch import ORDERED, RECEIPTS
 from dfs.metadata.kv.keyspaces.cluster_time import ClusterTime
 from dfs.metadata.kv.keyspaces.ledger import KeyspaceLedger, RowUsage, foreign_of
 from dfs.metadata.kv.writer import KvWriter
+from dfs.rpc import calls
 from dfs.rpc.mapkeeper import MapKeeper
+from dfs.wire.methods import kv_rpc, reg_rpc
+from dfs.wire.reports.node_status import KeyspaceStatus
 
 log = logging.getLogger(__name__)
 
@@ -44,6 +47,11 @@ FILE = "keyspaces"
 INTERVAL = 2.0  # seconds between exchanges
 RETRY_DELAY = 0.2  # seconds, while the node cannot serve keys
 TIMEOUT = 2.0  # seconds for a peer's reply
+
+
+class _KnownSizes(TypedDict, total=False):
+    bytes: int
+    entries: int
 
 
 class _Report(NamedTuple):
@@ -207,14 +215,21 @@ class KeyspaceKeeper:
 
         return RowUsage(estimate(size, own.size, then.size), estimate(rows, own.rows, then.rows))
 
-    def statistics(self) -> tuple[dict[str, Any], ...]:
+    def statistics(self) -> tuple[KeyspaceStatus, ...]:
         """The keyspaces for `node.status`. A strict one has the usage and quota of its volume."""
-        found = []
+        found: list[KeyspaceStatus] = []
         for keyspace in self.ledger.catalog.overlapping(b""):
             usage = None if keyspace.type == STRICT else self.usage(keyspace.id)
-            row = {"name": keyspace.name, "state": STATE_NAMES[keyspace.state]}
-            sizes = {"bytes": usage.size, "entries": usage.rows} if usage is not None else {}
-            found.append({**row, **sizes, "quota": keyspace.quota, "volume": keyspace.volume})
+            sizes: _KnownSizes = {"bytes": usage.size, "entries": usage.rows} if usage else {}
+            found.append(
+                {
+                    "name": keyspace.name,
+                    "state": STATE_NAMES[keyspace.state],
+                    **sizes,
+                    "quota": keyspace.quota,
+                    "volume": keyspace.volume,
+                }
+            )
         return tuple(found)
 
     def recounted(self) -> None:
@@ -270,24 +285,29 @@ class KeyspaceKeeper:
         peers = self._peers()
         epoch = self._get_map().epoch
         self.time.keep_only({node.number for node in peers})
-        # Each peer sends its catalog and its usage. `on_exchange` explains b"" and None.
+        # Each peer sends its catalog and its usage. `reg_rpc.KEYSPACES` explains b"" and None.
         answers: dict[int, tuple[bytes | None, _Report | None]] = {}
 
         async def ask(node: ClusterNode) -> None:
             asked_at = self._env.clock.monotonic()
             try:
-                (data, time, partitions, usage), _ = await self._env.rpc.call(
-                    node.metadata_addr, "reg.keyspaces", (digest(self._encoded),),
-                    timeout=TIMEOUT, epoch=epoch,
-                )  # fmt: skip
+                reply, _ = await calls.call(
+                    self._env.rpc,
+                    node.metadata_addr,
+                    reg_rpc.KEYSPACES,
+                    reg_rpc.RegKeyspacesRequest(digest=digest(self._encoded)),
+                    timeout=TIMEOUT,
+                    epoch=epoch,
+                )
             except UnknownMethod:  # COMPAT(0.3): no keyspace can exist beside such a node
                 answers[node.number] = b"", None
             except DfsError as e:
                 log.debug("%s does not share its keyspaces: %s", node.name, e)
             else:
-                self.time.observe(node.number, time, asked_at)
-                counts = {account: (size, rows) for account, size, rows in usage}
-                answers[node.number] = data, _Report(partitions, counts) if partitions else None
+                self.time.observe(node.number, reply.time, asked_at)
+                counts = {account: (size, rows) for account, size, rows in reply.usage}
+                report = _Report(reply.partitions, counts) if reply.partitions else None
+                answers[node.number] = reply.catalog, report
 
         self.recounted()
         async with trio.open_nursery() as nursery:
@@ -316,17 +336,12 @@ class KeyspaceKeeper:
     # ----------------------------------------------------------------------------------- handlers
 
     async def on_exchange(
-        self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
-    ) -> Reply:
-        """Handle `reg.keyspaces`.
-
-        The argument is the hash of the caller's catalog. The reply is (catalog, wall clock in
-        microseconds, number of partitions, usage). The catalog is b"" if it equals the caller's,
-        and None if it is incomplete. The number of partitions is 0 until the rows are counted.
-        """
+        self, ctx: RequestContext, request: reg_rpc.RegKeyspacesRequest, _data: memoryview
+    ) -> Answer[reg_rpc.RegKeyspacesReply]:
+        """Handle `reg.keyspaces`."""
         if isinstance(self._get_map, MapKeeper):  # so that `kv.define` reports a new member
             await self._get_map.catch_up(ctx.epoch)
-        data = b"" if args[0] == digest(self._encoded) else self._encoded
+        data = b"" if request.digest == digest(self._encoded) else self._encoded
         ledger = self.ledger
         if data and not ledger.catalog:
             self._unknown_since = min(self._unknown_since, self._env.clock.monotonic())
@@ -335,18 +350,15 @@ class KeyspaceKeeper:
         usage = tuple((key, *ledger.of(key)) for key in ledger.accounts())
         time = self._env.clock.time_ns() // 1000
         partitions = self._partitions() if ledger.counted else 0
-        return (data if self.complete else None, time, partitions, usage), b""
+        catalog = data if self.complete else None
+        return reg_rpc.RegKeyspacesReply(catalog, time, partitions, usage), b""
 
     async def on_define(
-        self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
-    ) -> Reply:
-        """Handle `kv.define`.
-
-        The arguments are a catalog to merge, and the ID of the keyspace whose prefix the caller
-        reserves, if any.
-        """
-        given = KeyspaceCatalog.decode(args[0])
-        reserved = args[1]
+        self, _ctx: RequestContext, request: kv_rpc.KvDefineRequest, _data: memoryview
+    ) -> Answer[kv_rpc.KvDefineReply]:
+        """Handle `kv.define`."""
+        given = KeyspaceCatalog.decode(request.catalog)
+        reserved = request.reserved
         async with self._lock:
             merged = self.catalog().merge(given)
             if (new := merged.by_id.get(reserved)) is not None:
@@ -364,13 +376,16 @@ class KeyspaceKeeper:
             await self._adopt(given)
         if reserved:  # The creator's scan must see the plain writes that were already accepted.
             await self._writer.write(())
-        return (self.ledger.catalog.encode_for_clients(), self._get_map().epoch), b""
+        catalog = self.ledger.catalog.encode_for_clients()
+        return kv_rpc.KvDefineReply(catalog, map_epoch=self._get_map().epoch), b""
 
-    def on_list(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def on_list(
+        self, ctx: RequestContext, request: kv_rpc.KeyPrefixRequest, _data: memoryview
+    ) -> Answer[kv_rpc.KvKeyspacesReply]:
         """Handle `kv.keyspaces`."""
-        found = self.catalog().overlapping(args[0])
+        found = self.catalog().overlapping(request.prefix)
         readable = (b"",) if ctx.grants is None else tuple(ctx.grants.readable_keys)
         found = [k for k in found if any(map(k.overlaps, readable))]
         usages = (self.usage(k.id) if k.prefix.startswith(readable) else None for k in found)
-        listed = tuple((k.record(), u and tuple(u)) for k, u in zip(found, usages, strict=True))
-        return (listed, self.now() if found else 0), b""
+        listed = tuple((k.record(), u) for k, u in zip(found, usages, strict=True))
+        return kv_rpc.KvKeyspacesReply(keyspaces=listed, time=self.now() if found else 0), b""

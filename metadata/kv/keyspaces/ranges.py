@@ -16,12 +16,12 @@ Rounds grow while dead rows keep the page from filling. A page ends early at `PA
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import trio
 
 from dfs.cluster.map import METADATA
-from dfs.env import Rpc
+from dfs.env import Buffer, Rpc
 from dfs.errors import DeadlineExceeded, DfsError, InvalidArgument, NoQuorum, StaleEpoch
 from dfs.metadata.kv.coordinator import ATTEMPT_TIMEOUT, KvCoordinator
 from dfs.metadata.kv.keyspaces.ledger import ID
@@ -34,13 +34,17 @@ from dfs.metadata.kv.scan import (
     PAGE_TIME,
     PARALLEL_READS,
     RETRIES,
-    Items,
     ScannedKeyspace,
     Scanner,
+    scan_item,
 )
 from dfs.metadata.kv.writer import KvWriter
 from dfs.metadata.store.engine import Store
 from dfs.metadata.store.snapshot import prefix_end
+from dfs.rpc import calls
+from dfs.wire.methods import reg_rpc
+from dfs.wire.methods.kv_rpc import KvScanReply, RangeBounds, ScanItem
+from dfs.wire.methods.reg_rpc import SpanReply
 
 PAGE_ROWS = 10_000  # that one page examines, dead or alive
 GROWTH = 8  # of the number of rows from one round to the next
@@ -64,13 +68,6 @@ class RowSpan(NamedTuple):
         if self.reverse:
             return RowSpan(self.start, min(self.end, row), self.reverse)
         return RowSpan(max(self.start, row + b"\0"), self.end, self.reverse)
-
-
-class SpanReply(NamedTuple):
-    """A replica's next rows with their registers, and whether it may have more."""
-
-    rows: tuple[tuple[bytes, bytes], ...]
-    has_more: bool
 
 
 class SpanSource:
@@ -112,11 +109,11 @@ class _Round:
         self.failures: dict[int, DfsError] = {}
         self.changed = trio.Event()
 
-    def on_reply(self, node: int, answer: Any) -> None:
+    def on_reply(self, node: int, answer: tuple[SpanReply, Buffer] | DfsError) -> None:
         if isinstance(answer, DfsError):
             self.failures[node] = answer
         else:
-            self.replies[node] = SpanReply(*answer[0])
+            self.replies[node], _ = answer
         self.changed.set()
 
 
@@ -142,12 +139,12 @@ class RangeScanner:
         self,
         within: ScannedKeyspace,
         prefix: bytes,
-        bounds: Any,
+        bounds: RangeBounds | None,
         cursor: bytes,
         limit: int,
         options: QuorumOptions,
         deadline: float,
-    ) -> tuple[Items, bytes]:
+    ) -> KvScanReply:
         """Up to `limit` keys after the cursor, and the next cursor, which is b"" at the end.
 
         `prefix` must begin with a group. `bounds` is the request's option `range`, or None.
@@ -158,7 +155,7 @@ class RangeScanner:
         span = _span(within, prefix, bounds, cursor)
         limit = min(limit, MAX_LIMIT)
         direction = _BACKWARDS if span.reverse else _FORWARDS
-        items: list[tuple[Any, ...]] = []
+        items: list[ScanItem] = []
         count = limit + 1  # The extra row tells whether a full page is the last one.
         examined = size = 0
         until = trio.current_time() + PAGE_TIME
@@ -173,20 +170,20 @@ class RangeScanner:
                 is_late = trio.current_time() >= cut_at
                 for row in batch:
                     examined += 1
-                    if values := agreed[row][0]:
-                        items.append((within.key_of(row), *agreed[row]))
+                    if values := agreed[row].values:
+                        items.append(scan_item(row, agreed[row], within))
                         size += len(row) + sum(map(len, values))
                     if row == rows[-1] and not has_more:
-                        return tuple(items), b""
+                        return KvScanReply(tuple(items), cursor=b"")
                     if len(items) == limit or size >= PAGE_BYTES or examined >= PAGE_ROWS:
-                        return tuple(items), direction + within.key_of(row)
+                        return KvScanReply(tuple(items), cursor=direction + within.key_of(row))
                 if is_late or (row == rows[-1] and trio.current_time() >= until):
-                    return tuple(items), direction + within.key_of(row)
+                    return KvScanReply(tuple(items), cursor=direction + within.key_of(row))
             if not rows:
                 break
             span = span.beyond(rows[-1])
             count = min(count * GROWTH, MAX_LIMIT + 1)
-        return tuple(items), b""
+        return KvScanReply(tuple(items), cursor=b"")
 
     async def _round(
         self, span: RowSpan, count: int, options: QuorumOptions, deadline: float
@@ -221,6 +218,9 @@ class RangeScanner:
         """
         core = self._core
         cluster = self._core.map
+        request = reg_rpc.RegRangeRequest(
+            from_node=core.number, start=span.start, end=span.end, reverse=span.reverse, limit=count
+        )
         spare = 0  # replicas to ask beyond the quorum
         hedge_at = 0.0  # when to ask all replicas; 0 until the first requests are sent
         while not satisfied(plan.reads, state.replies, {}):
@@ -235,11 +235,15 @@ class RangeScanner:
             state.changed = trio.Event()
             for node in new:
                 if node != core.number:
-                    self._rpc.request(
-                        cluster.address(METADATA, node), "reg.range", (core.number, *span, count),
-                        timeout=ATTEMPT_TIMEOUT, on_reply=partial(state.on_reply, node),
+                    calls.call_with_callback(
+                        self._rpc,
+                        cluster.address(METADATA, node),
+                        reg_rpc.RANGE,
+                        request,
+                        timeout=ATTEMPT_TIMEOUT,
+                        on_reply=partial(state.on_reply, node),
                         epoch=plan.epoch,
-                    )  # fmt: skip
+                    )
             hedge_at = hedge_at or trio.current_time() + core.hedge_delay(state.asked)
             if core.number in new:
                 try:
@@ -270,7 +274,9 @@ def join(replies: list[SpanReply], reverse: bool) -> tuple[dict[bytes, list[byte
     return {row: [table.get(row, b"") for table in tables] for row in rows}, bool(stops)
 
 
-def _span(within: ScannedKeyspace, prefix: bytes, bounds: Any, cursor: bytes) -> RowSpan:
+def _span(
+    within: ScannedKeyspace, prefix: bytes, bounds: RangeBounds | None, cursor: bytes
+) -> RowSpan:
     """The rows of the keys that have the prefix, are within the bounds, and follow the cursor."""
     match (b"", None, False) if bounds is None else bounds:
         case (bytes() as start, bytes() | None as end, bool() as reverse):

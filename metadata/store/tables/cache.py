@@ -5,7 +5,9 @@ the block. When the young generation fills half of the budget, it replaces the o
 approximates LRU without reordering on every hit.
 """
 
-from typing import Any
+from dfs.metadata.store.memtable import Value
+
+Block = tuple[tuple[bytes, ...], tuple[Value, ...]]  # keys, ascending, and their values
 
 
 class BlockCache:
@@ -15,14 +17,14 @@ class BlockCache:
 
     def __init__(self, budget: int) -> None:
         self._half = budget // 2
-        self._young: dict[int, tuple[int, Any]] = {}
-        self._old: dict[int, tuple[int, Any]] = {}
+        self._young: dict[int, tuple[int, Block]] = {}
+        self._old: dict[int, tuple[int, Block]] = {}
         self._young_bytes = 0
         self._old_bytes = 0
         self.hits = 0
         self.misses = 0
 
-    def get(self, key: int) -> Any:
+    def get(self, key: int) -> Block | None:
         """The block, or None."""
         entry = self._young.get(key)
         if entry is None:
@@ -34,18 +36,18 @@ class BlockCache:
         self.hits += 1
         return entry[1]
 
-    def peek(self, key: int) -> Any:
+    def peek(self, key: int) -> Block | None:
         """Return the block or None, without counting a hit or promoting the block."""
         entry = self._young.get(key) or self._old.get(key)
         return None if entry is None else entry[1]
 
-    def put(self, key: int, size: int, block: Any) -> None:
+    def put(self, key: int, size: int, block: Block) -> None:
         """Cache a block of about `size` bytes after a miss, unless it exceeds half the budget."""
         self.misses += 1
         if size <= self._half:
             self._put(key, (size, block))
 
-    def _put(self, key: int, entry: tuple[int, Any]) -> None:
+    def _put(self, key: int, entry: tuple[int, Block]) -> None:
         if self._young_bytes + entry[0] > self._half:
             self._old, self._old_bytes = self._young, self._young_bytes
             self._young = {}

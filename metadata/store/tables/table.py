@@ -21,7 +21,8 @@ import threading
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator
 from copy import copy
-from typing import Any, Literal, NamedTuple
+from enum import Enum, auto
+from typing import Any, Final, Literal, NamedTuple
 
 import zstandard
 
@@ -32,7 +33,7 @@ from dfs.errors import Corrupt, DfsError, NotFound, RemoteProtocolError, StoreFa
 from dfs.metadata.store.memtable import Value
 from dfs.metadata.store.tables import bloom
 from dfs.metadata.store.tables.block_index import BYTES_PER_BLOCK, TableIndex
-from dfs.metadata.store.tables.cache import BlockCache
+from dfs.metadata.store.tables.cache import Block, BlockCache
 
 MAGIC = b"dfs-sst\0"
 VERSIONS = (1, 2)
@@ -42,14 +43,19 @@ FOOTER = struct.Struct("<8sI4Q3QI")  # then the crc
 FOOTER_SIZE = FOOTER.size + 4
 PLAIN, ZSTD = 0, 1
 
-Block = tuple[tuple[bytes, ...], tuple[Value, ...]]  # keys, ascending, and their values
 ENTRY = 84  # bytes of two object headers and two places in tuples
 FILTER_BLOCK = 104  # bytes of an int of 512 bits and its place in a list
 Part = Literal["index", "filter"]  # the attributes of a table that are loaded on demand
-MISSING = object()  # absent, as opposed to deleted
 
+
+class _Absence(Enum):
+    MISSING = auto()
+
+
+MISSING: Final = _Absence.MISSING  # absent, as opposed to deleted
 
 Shares = tuple[tuple[int, int, int, int], ...]  # kind, values, bytes, deletions: `policy.KeyShare`
+MetaFields = tuple[str, int, int, int, int, bytes, bytes, int, int, Shares]  # of a `TableMeta`
 
 
 class TableMeta(NamedTuple):
@@ -184,7 +190,7 @@ class SSTable:
             raise Corrupt(f"{self.path}: the {what} is truncated")
         return data
 
-    def _decode(self, at: int, length: int, what: str) -> tuple[tuple[Any, ...], int]:
+    def _decode(self, at: int, length: int, what: str) -> tuple[Any, int]:
         data = self._pread(at, length, what)
         crc, codec = BLOCK.unpack_from(data)
         payload = data[BLOCK.size :]
@@ -233,7 +239,7 @@ class SSTable:
         end = first_keys[i + 1] if i + 1 < len(first_keys) else self.meta.last + b"\0"
         return max(first_keys[i], self.meta.first), end
 
-    def find(self, key: bytes, hashed: list[bloom.KeyHash], cache: BlockCache) -> Any:
+    def find(self, key: bytes, hashed: list[bloom.KeyHash], cache: BlockCache) -> Value | _Absence:
         """Return the value, None for a deletion, or `MISSING`. Raises `Corrupt`.
 
         `hashed` caches the key's hash between tables, and starts empty. A cached block saves
@@ -241,7 +247,7 @@ class SSTable:
         """
         index = self.index
         if index is not None and not hashed:
-            block: Block | None = cache.get(self.base + index.last_candidate(key))
+            block = cache.get(self.base + index.last_candidate(key))
             if block is not None:
                 keys, values = block
                 at = bisect_right(keys, key)
@@ -265,7 +271,7 @@ class SSTable:
     def _block_of(self, key: bytes, cache: BlockCache) -> Block:
         i = max(0, self.load().last_candidate(key))
         try:
-            block: Block = cache.get(self.base + i) or self.cached_block(i, cache)
+            block = cache.get(self.base + i) or self.cached_block(i, cache)
         except Corrupt:
             if self.range_of(i)[0] <= key:  # otherwise the damage does not concern this key
                 raise
@@ -276,7 +282,7 @@ class SSTable:
 
     def cached_block(self, i: int, cache: BlockCache) -> Block:
         """Return block `i` through the cache."""
-        block: Block | None = cache.peek(self.base + i)
+        block = cache.peek(self.base + i)
         if block is None:
             block, plain = self._block(i)
             cache.put(self.base + i, plain + ENTRY * len(block[0]), block)

@@ -1,25 +1,18 @@
-"""The arguments and replies of `kv.get`, `kv.put` and `kv.scan`, with names for their fields.
+"""Reads the requests of `kv.get`, `kv.put` and `kv.scan`, and builds their replies."""
 
-`dfs.wire.catalogue` explains the fields.
-"""
+from dfs.wire.methods import kv_rpc
 
-from collections import namedtuple
-
-GetArgs = namedtuple("GetArgs", "space key options")
-PutArgs = namedtuple("PutArgs", "space key value context options")
-ScanArgs = namedtuple("ScanArgs", "space prefix cursor limit options")
-
-_ARGS = {"kv.get": GetArgs, "kv.put": PutArgs, "kv.scan": ScanArgs}
+_METHODS = {method.name: method for method in (kv_rpc.GET, kv_rpc.PUT, kv_rpc.SCAN)}
 
 
 def named_args(method, args):
-    """A tuple with names that equals the arguments of a client's request."""
-    return _ARGS[method](*args)
+    """The request whose fields a client has sent to the method of this name."""
+    return _METHODS[method].request.kind(*args)
 
 
 def get_reply(*values, context=b"", **info):
-    return values, context, info
+    return kv_rpc.KvGetReply(values, context, info)
 
 
 def put_reply(*, context, siblings=1, **info):
-    return context, siblings, info
+    return kv_rpc.KvPutReply(context, siblings, info)

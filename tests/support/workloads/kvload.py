@@ -27,6 +27,7 @@ import trio
 from dfs.client.connect import ClusterRef, connect
 from dfs.client.kv import BLIND, KV
 from dfs.errors import DfsError
+from dfs.wire.methods import kv_rpc
 from tests.support.rig.commands import entered
 
 CART_SIZE = 120  # elements, then its client begins another cart
@@ -68,9 +69,9 @@ class CountingKV(KV):
 
     attempts = 0
 
-    async def _attempt(self, *args):
-        self.attempts += args[1] == "kv.put"
-        return await super()._attempt(*args)
+    async def _attempt(self, node, method, *rest):
+        self.attempts += method is kv_rpc.PUT
+        return await super()._attempt(node, method, *rest)
 
 
 class Load:

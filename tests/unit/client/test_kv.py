@@ -25,7 +25,8 @@ from dfs.errors import (
     TooManySiblings,
     Unreachable,
 )
-from tests.support.protocol.kv_calls import GetArgs, PutArgs, ScanArgs, get_reply, put_reply
+from dfs.wire.methods.kv_rpc import KvGetRequest, KvPutRequest, KvScanRequest
+from tests.support.protocol.kv_calls import get_reply, put_reply
 from tests.unit.client.fake_kv import world
 
 
@@ -40,7 +41,7 @@ async def test_a_request_goes_to_a_replica_and_carries_the_epoch() -> None:
         ((node, method, args, epoch),) = w.asked
         assert node == w.homes(b"colour")[0]
         assert method == "kv.get"
-        assert args == GetArgs(USER_SPACE, b"colour", options={"level": "all"})
+        assert args == (USER_SPACE, b"colour", {"level": "all"})
         assert epoch == 1
 
 
@@ -56,7 +57,7 @@ async def test_a_retry_goes_to_another_replica_with_the_same_request_id() -> Non
         w.answer = answer
         assert (await w.kv.put(b"k", b"v", context=BLIND, w=1)).context == seal(b"k", b"new")
         assert [node for node, *_ in w.asked] == list(w.homes(b"k")[:2])
-        original, retry = (PutArgs(*args) for _, _, args, _ in w.asked)
+        original, retry = (KvPutRequest(*args) for _, _, args, _ in w.asked)
         assert retry == original._replace(options={**original.options, "resent": True})
         assert (original.space, original.key) == (USER_SPACE, b"k")
         assert (original.value, original.context) == (b"v", b"")
@@ -68,7 +69,7 @@ async def test_a_call_reaches_a_node_at_which_other_calls_keep_failing(place) ->
     """A node passes on `Unreachable` for the keys whose replicas it cannot reach."""
 
     def answer(node: int, _method: str, args: Any) -> Any:
-        if node == survivor and GetArgs(*args).key == b"near":
+        if node == survivor and KvGetRequest(*args).key == b"near":
             return get_reply(b"found")
         raise Unreachable("no replica answers")
 
@@ -175,14 +176,16 @@ async def test_scan_follows_the_cursor() -> None:
 
     def answer(_node: int, method: str, args: tuple[Any, ...]) -> Any:
         if method == "kv.scan":
-            return pages[ScanArgs(*args).cursor]
+            return pages[KvScanRequest(*args).cursor]
         return get_reply(b"2", b"2", context=context)
 
     async with world(answer) as w:
         found = [entry async for entry in w.kv.scan(b"p", r=1)]
         assert [(e.key, e.values) for e in found] == [(b"a", (b"1",)), (b"b", (b"2",))]
         _node, _method, args, _epoch = w.asked[0]
-        assert args == ScanArgs(USER_SPACE, prefix=b"p", cursor=b"", limit=500, options={"r": 1})
+        assert args == KvScanRequest(
+            USER_SPACE, prefix=b"p", cursor=b"", limit=500, options={"r": 1}
+        )
 
 
 @pytest.mark.parametrize(
@@ -205,7 +208,7 @@ async def test_all_coordinators_are_tried_before_any_long_wait(monkeypatch: Any)
     """With two of three coordinators partitioned, the third still has time to name them."""
     asked: list[tuple[int, float]] = []
 
-    async def attempt(self: KV, node: int, _method: str, _args: Any, timeout: float) -> Any:
+    async def attempt(self: KV, node: int, _method: Any, _request: Any, timeout: float) -> Any:
         asked.append((node, timeout))
         await trio.sleep(timeout)
         raise DeadlineExceeded("nothing heard")
@@ -250,7 +253,7 @@ async def test_a_plain_put_is_safe_with_nodes_of_release_0_3() -> None:
     def answer(node: int, method: str, args: Any) -> Any:
         if method == "kv.get":
             return get_reply(b"old", context=b"read")
-        if "resent" in PutArgs(*args).options:
+        if "resent" in KvPutRequest(*args).options:
             raise InvalidArgument("unknown option 'resent'")
         if node == w.homes(b"k")[0]:
             raise Busy("not now")
@@ -258,7 +261,7 @@ async def test_a_plain_put_is_safe_with_nodes_of_release_0_3() -> None:
 
     async with world(answer) as w:
         assert (await w.kv.put(b"k", b"v")).context == seal(b"k", b"read")
-        assert [PutArgs(*args).context for _, _, args, _ in w.asked[1:]] == [b"read"] * 3
+        assert [KvPutRequest(*args).context for _, _, args, _ in w.asked[1:]] == [b"read"] * 3
 
 
 @pytest.mark.parametrize(
@@ -280,5 +283,5 @@ async def test_a_refused_plain_put_reads_again_unless_it_may_be_stored(
 
     async with world(answer) as w:
         await w.kv.put(b"k", b"v")
-        puts = [PutArgs(*args) for _, method, args, _ in w.asked if method == "kv.put"]
+        puts = [KvPutRequest(*args) for _, method, args, _ in w.asked if method == "kv.put"]
         assert len({put.context for put in puts}) == reads

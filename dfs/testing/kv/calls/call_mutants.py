@@ -13,7 +13,7 @@ async def _coordinator_reads(
 ) -> Any:
     call = await real(client, key, value, context or kv.BLIND, *rest)
     if context is None:
-        call.args = (*call.args[:3], None, call.args[4])
+        call.args = call.args._replace(context=None)
     return call
 
 

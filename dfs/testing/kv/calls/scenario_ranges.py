@@ -43,6 +43,7 @@ from dfs.testing.kv.calls.pausing_network import PausingNetwork
 from dfs.testing.kv.oracle import KvViolation
 from dfs.testing.simulator.seeded import run_judged
 from dfs.testing.simulator.wrapping import Wrapper, wrapped
+from dfs.wire.methods.reg_rpc import SpanReply
 
 NAME = "ranges"
 GROUPS = (b"q/a/", b"q/a\xff/")
@@ -52,7 +53,7 @@ SKEW = 2.0  # seconds by which an expiry may be early or late
 WAIT_TIMEOUT = 300.0  # seconds
 
 
-def _without_stops(real: Any, replies: list[ranges.SpanReply], reverse: bool) -> Any:
+def _without_stops(real: Any, replies: list[SpanReply], reverse: bool) -> Any:
     copies, _ = real([reply._replace(has_more=False) for reply in replies], reverse)
     return copies, real(replies, reverse)[1]
 

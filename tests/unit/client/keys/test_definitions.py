@@ -14,6 +14,7 @@ from dfs.cluster.map import METADATA
 from dfs.errors import AlreadyExists, Busy, InvalidArgument, NoQuorum, NotFound, WrongKeyspace
 from dfs.metadata.kv.keyspaces.keeper import FILE
 from dfs.testing.simulator.disk import SimDisk
+from dfs.wire.methods import kv_rpc
 from tests.unit.client.keys.world import running, stored
 
 pytestmark = pytest.mark.full
@@ -138,7 +139,9 @@ async def test_a_damaged_catalog_is_fetched_again_before_keys_are_served():
         world.machines[0].disks["metadata"].flip(FILE, 50)
         await world.machines[0].start()
         with pytest.raises(Busy, match="has yet to fetch"):
-            await keys._attempt(1, "kv.put", (0, b"counter/k", b"", b"", {"level": "one"}), 5)
+            await keys._attempt(
+                1, kv_rpc.PUT, kv_rpc.KvPutRequest(0, b"counter/k", b"", b"", {"level": "one"}), 5
+            )
         await world.machines[1].start()
         await trio.sleep(1)
         world.machines[1].crash()

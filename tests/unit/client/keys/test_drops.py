@@ -15,6 +15,7 @@ from dfs.cluster.keyspaces import DROPPING, KeyspaceCatalog
 from dfs.cluster.map import METADATA
 from dfs.errors import InvalidArgument, KeyspaceChanged, NoQuorum, WrongKeyspace
 from dfs.testing.clusters.chunk_cluster import inline
+from dfs.wire.methods.kv_rpc import KvDefineRequest
 from tests.unit.client.keys.world import before_request, running
 
 full = pytest.mark.full
@@ -69,7 +70,7 @@ async def test_a_page_fails_if_only_a_replica_has_learnt_of_a_drop():
             args = USER_SPACE, prefix, b"", 10, {"keyspace": keyspace.id, "level": "all"}
             await keys.cluster.rpc.call(address, "kv.scan", args, timeout=5)
 
-        await informed.kv.keyspaces.on_define(None, (closed, b""), b"")
+        await informed.kv.keyspaces.on_define(None, KvDefineRequest(closed, reserved=b""), b"")
         for prefix in (b"lww/g/", b"lww/"):
             with pytest.raises((NoQuorum, WrongKeyspace), match="dropped during the scan"):
                 await scan(prefix)

@@ -21,7 +21,7 @@ from dfs.metadata.kv.keyspaces import ranges
 from dfs.metadata.kv.replica import MERGE
 from dfs.metadata.kv.routing import row_in
 from dfs.metadata.store.engine import Store
-from tests.support.protocol.kv_calls import ScanArgs
+from dfs.wire.methods.kv_rpc import KvDefineRequest, KvScanRequest
 from tests.unit.client.keys.world import running, stored
 
 # A stored value begins with the time at which it expires.
@@ -38,7 +38,9 @@ async def define(world, keyspace=QUEUE):
     """Cheaper than `create_keyspace`, which scans all partitions twice."""
     await trio.sleep(3)
     for node in world.nodes(METADATA):
-        await node.kv.keyspaces.on_define(None, (KeyspaceCatalog([keyspace]).encode(), b""), b"")
+        await node.kv.keyspaces.on_define(
+            None, KvDefineRequest(KeyspaceCatalog([keyspace]).encode(), reserved=b""), b""
+        )
     await trio.sleep(3)
 
 
@@ -96,7 +98,9 @@ async def test_a_queue_has_full_pages_behind_dead_keys_and_each_request_is_bound
         assert numbers((await keys.page(b"q/g/", limit=2, reverse=True)).entries) == [429, 428]
         reads.clear()
         options = {"keyspace": QUEUE.id, "level": "one"}
-        args = tuple(ScanArgs(USER_SPACE, prefix=b"q/g/", cursor=b"", limit=1, options=options))
+        args = tuple(
+            KvScanRequest(USER_SPACE, prefix=b"q/g/", cursor=b"", limit=1, options=options)
+        )
         address = keys.cluster.get_map().nodes[0].metadata_addr
         page, _ = await keys.cluster.rpc.call(address, "kv.scan", args, timeout=5)
         assert page == ((), b">q/g/00099")  # no entries, and a cursor after 100 rows

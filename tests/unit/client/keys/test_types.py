@@ -20,6 +20,7 @@ from dfs.errors import DiskFull, InvalidArgument, NoQuorum, QuotaExceeded
 from dfs.metadata.kv import routing, versions
 from dfs.metadata.kv.keyspaces.keeper import KeyspaceKeeper
 from dfs.metadata.sync.tombstones import GRACE
+from dfs.wire.methods import kv_rpc
 from tests.unit.client.keys.world import running, stored
 
 full = pytest.mark.full
@@ -104,7 +105,7 @@ async def test_an_increment_whose_reply_is_lost_counts_once_and_says_so():
         attempt = keys._attempt
 
         async def unanswered(node, method, *rest):
-            if method == "kv.put":
+            if method is kv_rpc.PUT:
                 world.network.block(f"m{node}", "client")
             return await attempt(node, method, *rest)
 
@@ -122,7 +123,7 @@ async def test_an_increment_with_a_request_id_is_resent_until_a_reply_arrives():
         asked = []
 
         async def first_is_cut_off(node, method, *rest):
-            if method == "kv.put":
+            if method is kv_rpc.PUT:
                 asked.append(node)
                 if len(asked) == 1:
                     for other in ("client", "m1", "m2", "m3", "m4"):

@@ -30,9 +30,9 @@ class Rpc:
     def __init__(self):
         self.sent = []
 
-    def request(self, address, method, args, *, timeout, on_reply, epoch):
+    def request(self, address, method, args, data, *, timeout, on_reply, priority, epoch):
         assert (method, timeout) == ("reg.batch", ATTEMPT_TIMEOUT)
-        self.sent.append((address, args[1], on_reply, epoch))
+        self.sent.append((address, args.requests, on_reply, epoch))
 
     def answer(self, index, error=None):
         _, requests, on_reply, _ = self.sent[index]

@@ -92,7 +92,7 @@ def totals_request(*, table, packed=b"", partitions=None):
 
 def send(nodes, request, *, sender, to, epoch):
     method, args = request
-    return run(nodes, to, nodes[to].answer(method, sender, epoch, args, NOW), NOW)
+    return run(nodes, to, nodes[to].answer(method, epoch, (sender, *args), NOW), NOW)
 
 
 def test_equal_nodes_need_one_call_per_table():
@@ -522,5 +522,4 @@ def test_push_partition_needs_complete_digests():
     effects = nodes[1].sync.exchange(2, NOW)
     first = next(effects)
     assert isinstance(first, Call)
-    table, *_ = first.args
-    assert table == REGISTERS
+    assert first.request.table == REGISTERS

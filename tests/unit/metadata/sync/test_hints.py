@@ -126,7 +126,7 @@ def test_a_lost_answer_is_harmless():
     keep(nodes[1], row, data, target=3)
     steps = nodes[1].hints.deliver(3, NOW)
     call = next(steps)
-    run(nodes, 3, nodes[3].answer(call.method, 1, call.epoch, call.args, NOW), NOW)
+    run(nodes, 3, nodes[3].answer(call.method.name, call.epoch, call.request, NOW), NOW)
     with pytest.raises(Unreachable):
         steps.throw(Unreachable("the answer was lost"))
     assert nodes[1].hints.targets[3].count == 1

@@ -49,7 +49,7 @@ def purge(nodes, number, now=NOW + SETTLE, **options):
 
 
 def send(nodes, method, partition, items, *, sender, to, epoch):
-    steps = nodes[to].answer(method, sender, epoch, (partition, items), NOW)
+    steps = nodes[to].answer(method, epoch, (sender, partition, items), NOW)
     return run(nodes, to, steps, NOW)
 
 
