@@ -15,7 +15,6 @@ file, before any unlock, or after one second (`dfs.client.data`).
 import builtins
 import errno
 from collections.abc import Callable, Collection, Container
-from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, TypedDict, TypeVar, Unpack
 
@@ -26,7 +25,6 @@ from dfs.base.codec import Buffer
 from dfs.base.disk_limits import LAST_WRITES_SHARE
 from dfs.base.ids import HISTORY_INO, ROOT_INO
 from dfs.client.chunks.store import ChunkStore, using_reserve
-from dfs.client.connect import Cluster
 from dfs.client.data.cache import BUDGET
 from dfs.client.data.contents import find_data
 from dfs.client.data.filelocks import FileLocks, LockSpec
@@ -40,7 +38,6 @@ from dfs.client.data.writing.earlier_writes import EarlierWrites
 from dfs.client.data.writing.write_failures import WriteFate
 from dfs.client.hard.outage_watch import GAVE_UP, OutageWatch
 from dfs.client.lookups import CurrentNames
-from dfs.client.options import FileSystemOptions
 from dfs.client.posix import attributes, listing, namespace, privileges
 from dfs.client.posix.attributes import Attr, fs_error
 from dfs.client.posix.held_bytes import reserved_end
@@ -1056,6 +1053,10 @@ class FileSystem:
 
 __all__ = ["ROOT_INO", "Attr", "Caller", "Entry", "FileSystem", "FsStats"]
 if TYPE_CHECKING:  # COMPAT(0.1): an import of the function would be a cycle.
+    from contextlib import AbstractAsyncContextManager
+
+    from dfs.client.connect import Cluster
+    from dfs.client.options import FileSystemOptions
 
     def open_filesystem(
         cluster: Cluster,

@@ -24,9 +24,7 @@ from dfs.errors import DfsError, Fenced, FsError, NotFound
 from dfs.volume import entries
 from dfs.wire.method import Method, ReplyT, RequestT
 from dfs.wire.methods import session_rpc
-from dfs.wire.volume_fields import (
-    SessionRequest,
-)
+from dfs.wire.volume_fields import SessionRequest
 
 log = logging.getLogger(__name__)
 

@@ -76,7 +76,7 @@ class WriteFailures:
             self.base_version += 1
 
     def write_back_failed(self, error: FsError) -> None:
-        """Record the failure of a commit that no writer of the file was waiting for."""
+        """Record the failure of a commit whose error may not reach the file's writers."""
         self.error = self.error or error
 
     def refuse_write(self) -> None:

@@ -83,8 +83,10 @@ class TransactionRunner:
                 # The leader validates reads of an older view, but a lease must be valid right now.
                 stale_at = stale_at or self._clock.monotonic()
                 since = stale_at if self._state.hard else began
-                has_volume = pending.lease_kind is WriteLeaseKind.VOLUME
-                await self._state.wait_fresh(give_up, None if has_volume else since)
+                if pending.lease_kind is WriteLeaseKind.VOLUME:
+                    await self._state.wait_fresh(give_up)
+                else:
+                    await self._state.wait_fresh(give_up, since)
                 if pending.lease_kind is WriteLeaseKind.VOLUME or (
                     own_leases.subtrees and self._freshness.age <= FRESH_SECONDS
                 ):
@@ -200,10 +202,10 @@ class TransactionRunner:
         pending = self._pending
         if pending.lease_kind is WriteLeaseKind.NONE or pending.backlogged:
             return None
-        try:  # Under subtree leases, a sync cannot send a batch without the commit task.
-            return self._try_locally(
-                op, oldest, wake=pending.lease_kind is WriteLeaseKind.SUBTREES or not settling
-            )
+        # Under subtree leases, a sync cannot send a batch without the commit task.
+        wake = pending.lease_kind is WriteLeaseKind.SUBTREES or not settling
+        try:
+            return self._try_locally(op, oldest, wake=wake)
         except Missing:
             return None
 

@@ -17,10 +17,7 @@ from dfs.errors import DfsError, Forbidden, UnknownMethod
 from dfs.rpc import calls
 from dfs.rpc.unresponsive import unresponsive_nodes_of
 from dfs.wire.methods import lease_rpc
-from dfs.wire.volume_fields import (
-    LeaderReply,
-    ReplicaRequest,
-)
+from dfs.wire.volume_fields import LeaderReply, ReplicaRequest
 
 if TYPE_CHECKING:
     from collections.abc import Callable

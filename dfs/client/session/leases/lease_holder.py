@@ -21,10 +21,7 @@ from dfs.client.session.view.follower import JournalFollower
 from dfs.errors import DfsError, Fenced
 from dfs.volume.grants.leases import Lease
 from dfs.wire.methods import lease_rpc
-from dfs.wire.volume_fields import (
-    SessionRequest,
-    VolumeLeaseState,
-)
+from dfs.wire.volume_fields import SessionRequest, VolumeLeaseState
 
 log = logging.getLogger(__name__)
 

@@ -13,9 +13,7 @@ from dfs.client.session.session import DEADLINE
 from dfs.errors import DfsError, InvalidArgument, UnknownMethod, VolumeDeleted, VolumeNotFound
 from dfs.volume.entries import BARRIER, NEXT, SAME
 from dfs.wire.methods import volume_rpc
-from dfs.wire.volume_fields import (
-    VolumeRequest,
-)
+from dfs.wire.volume_fields import VolumeRequest
 
 LEADER_WAIT = 0.5  # seconds that the leader waits for the checkpoint before it replies
 

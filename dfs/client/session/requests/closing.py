@@ -12,9 +12,7 @@ from dfs.client.session.router import ATTEMPT_TIMEOUT, VolumeRouter
 from dfs.errors import DeadlineExceeded, DfsError, NotFound, UnknownMethod
 from dfs.wire.method import Method, ReplyT, RequestT
 from dfs.wire.methods import session_rpc
-from dfs.wire.volume_fields import (
-    SessionRequest,
-)
+from dfs.wire.volume_fields import SessionRequest
 
 log = logging.getLogger(__name__)
 

@@ -19,9 +19,7 @@ from dfs.volume import entries
 from dfs.volume.gaps import PartId
 from dfs.volume.grants.leases import LeaseStep
 from dfs.wire.methods import lease_rpc, watch_rpc
-from dfs.wire.volume_fields import (
-    SessionRequest,
-)
+from dfs.wire.volume_fields import SessionRequest
 
 log = logging.getLogger(__name__)
 

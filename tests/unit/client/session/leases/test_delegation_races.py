@@ -121,7 +121,7 @@ async def test_a_holder_that_gets_the_recall_after_the_revocation_overwrites_not
             async with filesystem(leader, seed=2) as other:
                 await write_back(other, attr.ino, b"the other's")
             fs.rpc.down = set()
-            return await leader.handle(method, *args)  # before any other answer
+            return await leader.handle(method, args[0])  # before any other answer
 
         fs.rpc.call = stopped
         leader.recall(VOLUME)
