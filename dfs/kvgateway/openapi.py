@@ -36,15 +36,15 @@ from dfs.version import VERSION
 _Json = Mapping[str, object]
 
 
-def _ref(name: str, section: str = "schemas") -> _Json:
+def _ref(name: str, section: str = "schemas") -> dict[str, object]:
     return {"$ref": f"#/components/{section}/{name}"}
 
 
-def _object(**properties: _Json) -> _Json:
+def _object(**properties: _Json) -> dict[str, object]:
     return {"type": "object", "properties": properties, "required": [*properties]}
 
 
-def _array(items: _Json, **limits: int) -> _Json:
+def _array(items: _Json, **limits: int) -> dict[str, object]:
     return {"type": "array", "items": items, **limits}
 
 
@@ -53,7 +53,7 @@ def _nullable(kind: str, text: str) -> _Json:
 
 
 def _response(text: str, content: _Json | None = None, headers: tuple[str, ...] = ()) -> _Json:
-    response: _Json = {"description": text}
+    response: dict[str, object] = {"description": text}
     if content:
         response["content"] = {kind: {"schema": schema} for kind, schema in content.items()}
     if headers:

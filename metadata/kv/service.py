@@ -288,9 +288,14 @@ class KvService:
         timeout = min((ctx.deadline - clock.monotonic()) / 2, PROBE_TIMEOUT)
         if timeout <= 0:
             raise DeadlineExceeded(f"{method.name} has waited until its deadline: try again")
-        first = await first_serving(self._env.rpc, self._get_map(), self._number, replicas, timeout)
+        first: int | None = await first_serving(
+            self._env.rpc, self._get_map(), self._number, replicas, timeout
+        )
         if first is not None:
-            order = (first, *(node for node in self.core.order(replicas) if node != first))
+            order: tuple[int, ...] = (
+                first,
+                *(node for node in self.core.order(replicas) if node != first),
+            )
             forwarding = self._forward(ctx, method, request, order)
             return await forwarding
         for node in replicas:

@@ -223,13 +223,13 @@ async def a_plain_key_is_written_just_before_its_prefix_is_reserved(seed):
         call, keys = creator.cluster.rpc.call, [b"race/1"]
         written = trio.Event()
 
-        async def after_the_write(address, method, args=(), **options):
+        async def after_the_write(address, method, args=(), data=b"", **options):
             if method == "kv.define" and KeyspaceCatalog.decode(args[0]).find(b"race/"):
                 if keys:
                     await writer.put(keys.pop(), b"v")
                     written.set()
                 await written.wait()
-            return await call(address, method, args, **options)
+            return await call(address, method, args, data, **options)
 
         creator.cluster.rpc.call = after_the_write
         with contextlib.suppress(AlreadyExists):

@@ -48,7 +48,7 @@ class ZonedClient:
         numbers = {node.metadata_addr: node.number for node in world.map.nodes}
         send = store.cluster.rpc.call
 
-        async def call(address, method, args=(), **more):
+        async def call(address, method, args=(), data=b"", **more):
             if numbers[address] in self.unreachable:
                 raise Unreachable("the link is cut")
             if args and isinstance(args[-1], dict) and "zone" in args[-1]:
@@ -56,7 +56,7 @@ class ZonedClient:
                     args = (*args[:-1], {k: v for k, v in args[-1].items() if k != "zone"})
                 elif numbers[address] in old_nodes:
                     raise InvalidArgument("unknown option 'zone'")
-            return await send(address, method, args, **more)
+            return await send(address, method, args, data, **more)
 
         store.cluster.rpc.call = call
 
