@@ -54,7 +54,7 @@ _PART_EFFECTS = 3  # the position of the effects in one session's part of a DATA
 
 Change = tuple[int, int, object]  # (field, op, operand)
 Charge = tuple[int, int, int]  # an operation's number, and the bytes and inodes that it adds
-# A comparison of `effect[OP]` selects one of these types.
+# A comparison of `effect[OP]` selects one of these types. For that, mypy needs `OP` as a bare name.
 PutEffect = tuple[Literal[0], bytes, bytes]
 PatchEffect = tuple[Literal[1], bytes, tuple[Change, ...]]
 DeleteEffect = tuple[Literal[2], bytes]

@@ -9,6 +9,7 @@ from dfs.metadata.leader.clients.open_orphans import OpenOrphanReports
 from dfs.volume import effects as fx
 from dfs.volume import entries, items
 from dfs.volume.conflict_window import ConflictWindow
+from dfs.volume.effects import OP
 
 # The fields of a session: the number of its last commit that wrote, the answer to its last commit,
 # and the mode and the nonce with which it was opened.
@@ -19,7 +20,7 @@ def chunks_named(effects: Iterable[fx.Effect]) -> set[bytes]:
     """The IDs of the chunks to which the effects add references."""
     named = set()
     for effect in effects:
-        if effect[fx.OP] != fx.PUT:
+        if effect[OP] != fx.PUT:
             continue
         _, kind, *_ = items.split_key(effect[fx.KEY])
         if kind == items.EXTENT:

@@ -13,6 +13,7 @@ from unittest import mock
 from dfs.base.ids import ROOT_INO
 from dfs.metadata.leader.replica import VolumeReplica
 from dfs.volume import effects, entries, items
+from dfs.volume.effects import OP
 from dfs.volume.fsck.check import check
 from dfs.volume.grants.leases import LeaseStep, LeaseTable
 
@@ -90,7 +91,7 @@ class JournalAudit:
             sharers = self.table.shared.get(int.from_bytes(key[:_INO_SIZE]))
             if sharers and sid not in sharers and key[_INO_SIZE] == items.ENTRY:
                 yield f"L4: entry {seq} of session {sid:x} changes a directory that others share"
-            if effect[effects.OP] == effects.PUT and key[_INO_SIZE] == items.ENTRY:
+            if effect[OP] == effects.PUT and key[_INO_SIZE] == items.ENTRY:
                 for name, _, _ in items.decode_entries(effect[effects.VALUE]):
                     self.created.setdefault(name, seq)
                     self.creator.setdefault(name, sid)

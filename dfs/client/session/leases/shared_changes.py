@@ -11,6 +11,7 @@ from dfs.client.session.leases.subtree_leases import SubtreeLeases
 from dfs.client.session.state import SessionState
 from dfs.volume import effects as fx
 from dfs.volume import items
+from dfs.volume.effects import OP
 from dfs.volume.grants.coverage import inodes_in
 from dfs.volume.grants.sharing import (
     MAX_KEYS,
@@ -227,7 +228,7 @@ def _with_changed_names(txn: Txn) -> set[Ino]:
 
 def _commutes(effect: fx.Effect) -> bool:
     """Whether an effect changes at most an access time, and so commutes with the holders' sums."""
-    if effect[fx.OP] != fx.PATCH:
+    if effect[OP] != fx.PATCH:
         return False
     changes = effect[fx.CHANGES]
     return all(

@@ -17,6 +17,7 @@ from dfs.client.session.view.omissions import Omissions
 from dfs.errors import DfsError, NoQuorum, UnknownMethod
 from dfs.volume import effects as fx
 from dfs.volume import entries
+from dfs.volume.effects import OP
 from dfs.volume.gaps import is_gap
 from dfs.volume.thin import changed_keys, is_private
 from dfs.volume.view import Missing, NodeCache
@@ -158,7 +159,7 @@ class JournalFollower:
         found = []
         for sid, number, _, effects in entry.body[entries.DATA_PARTS]:
             if sid == state.sid and state.pending.is_pending(number):
-                found += [effect for effect in effects if effect[fx.OP] == fx.PATCH]  # the sums
+                found += [effect for effect in effects if effect[OP] == fx.PATCH]  # the sums
                 continue
             if self._breaks_lease(effects):
                 state.lose("another client changed what this session had a write lease on")
@@ -176,7 +177,7 @@ class JournalFollower:
             return True
         keys = [effect[fx.KEY] for effect in effects]
         first = effects[0] if effects else None
-        if first is not None and first[fx.OP] == fx.OMITTED:
+        if first is not None and first[OP] == fx.OMITTED:
             keys += changed_keys(first)
         return not all(map(state.view.journaled, keys))
 
@@ -188,7 +189,7 @@ class JournalFollower:
             if sid != state.sid:
                 foreign = True
                 self.feed.warmup.note_foreign(effects)
-                if effects and effects[0][fx.OP] != fx.OMITTED:
+                if effects and effects[0][OP] != fx.OMITTED:
                     self.omissions.note_full_part()
                 if not is_private(sid, effects, state.lease_table):
                     state.planner.note_foreign(effects, state.clock.monotonic())
