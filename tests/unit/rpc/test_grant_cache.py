@@ -21,14 +21,14 @@ def knowing():
     """Make `GrantCache` of a cluster in which some nodes hang and the others know alice."""
 
     def make(nodes, hanging=(), down=(), seed=1):
-        async def call(address, _method, _args, *, timeout, epoch):
+        async def call(address, _method, _args, _data, *, timeout, priority, epoch):
             if address in hanging:
                 await trio.sleep(timeout)
                 raise DeadlineExceeded(f"{address} does not answer")
             await trio.lowlevel.checkpoint()
             if address in down:
                 raise Unreachable(f"{address} is down")
-            return ((ALICE.encode(),), b""), b""
+            return ((ALICE.encode(),), b"", {}), b""
 
         known = SimpleNamespace(epoch=1, nodes=[SimpleNamespace(metadata_addr=n) for n in nodes])
         rpc = SimpleNamespace(call=call)
