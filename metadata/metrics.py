@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 
 from dfs.cluster.map import METADATA, ROLES, ClusterMap
 from dfs.daemon.metrics import COUNTER, GAUGE, MetricsPage, MetricSpec
-from dfs.wire.reports.node_status import KeyspaceStatus
+from dfs.wire.reports.node_status import KeyspaceEstimate
 
 STORE = (
     MetricSpec("bytes", GAUGE, "lsm_bytes", "Size of the metadata store's tables"),
@@ -199,7 +199,7 @@ def measure(
     page.table(COLLECTOR, collector or {})
 
 
-def measure_keyspaces(page: MetricsPage, keyspaces: Iterable[KeyspaceStatus]) -> None:
+def measure_keyspaces(page: MetricsPage, keyspaces: Iterable[KeyspaceEstimate]) -> None:
     """This node's estimate of the usage of each keyspace that is not strict."""
     for row in keyspaces:
         if "bytes" in row:

@@ -8,12 +8,12 @@ from dfs.monitor.health.volume_checks import NEAR
 from dfs.monitor.observation import ClusterObservation, Finding
 
 if TYPE_CHECKING:
-    from dfs.wire.reports.node_status import KeyspaceStatus
+    from dfs.wire.reports.node_status import KeyspaceEstimate
 
 
 def check_keyspaces(seen: ClusterObservation) -> Iterator[Finding]:
     """Yield the findings about keyspaces, from the highest estimate of any node."""
-    reports: dict[str, list[KeyspaceStatus]] = {}
+    reports: dict[str, list[KeyspaceEstimate]] = {}
     for daemon in seen.daemons():
         for row in daemon.status.get("keyspaces", ()):
             reports.setdefault(row["name"], []).append(row)

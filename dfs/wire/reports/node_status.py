@@ -43,7 +43,7 @@ class ScrubStatus(TypedDict):
     fraction: float
 
 
-class KeyspaceStatus(TypedDict):
+class KeyspaceEstimate(TypedDict):
     """One node's estimate of a keyspace. A strict keyspace has the usage of its volume."""
 
     name: str
@@ -142,7 +142,7 @@ class NodeStatus(NodeSpace, total=False):
     volumes: tuple[tuple[bytes, int, int], ...]  # volume, last chosen seq, leader or -1
     limits: tuple[LimitUse, ...]
     kv: Mapping[str, int]  # counters
-    keyspaces: tuple[KeyspaceStatus, ...]
+    keyspaces: tuple[KeyspaceEstimate, ...]
     sync: Mapping[str, float]  # counters
     life: MembershipStatus
     redundancy: RedundancyStatus

@@ -39,7 +39,7 @@ from dfs.metadata.kv.writer import KvWriter
 from dfs.rpc import calls
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.wire.methods import kv_rpc, reg_rpc
-from dfs.wire.reports.node_status import KeyspaceStatus
+from dfs.wire.reports.node_status import KeyspaceEstimate
 
 log = logging.getLogger(__name__)
 
@@ -215,9 +215,9 @@ class KeyspaceKeeper:
 
         return RowUsage(estimate(size, own.size, then.size), estimate(rows, own.rows, then.rows))
 
-    def statistics(self) -> tuple[KeyspaceStatus, ...]:
+    def statistics(self) -> tuple[KeyspaceEstimate, ...]:
         """The keyspaces for `node.status`. A strict one has the usage and quota of its volume."""
-        found: list[KeyspaceStatus] = []
+        found: list[KeyspaceEstimate] = []
         for keyspace in self.ledger.catalog.overlapping(b""):
             usage = None if keyspace.type == STRICT else self.usage(keyspace.id)
             sizes: _KnownSizes = {"bytes": usage.size, "entries": usage.rows} if usage else {}
