@@ -16,6 +16,7 @@ from dfs.metadata.sync.hints import OVERHEAD, TTL, decode, encode
 from dfs.metadata.sync.steps import Call
 from dfs.testing.sync.model_nodes import SyncNode, key_row, run
 from dfs.testing.sync.small_maps import NOW, make, moved_row, transition
+from dfs.wire.methods.hints_rpc import HintsDeliverReply
 
 MINUTE = 60_000_000
 
@@ -38,10 +39,6 @@ def hinted(node):
 
 def deliver(nodes, number, target, now=NOW, **options):
     return run(nodes, number, nodes[number].hints.deliver(target, now), now, **options)
-
-
-def delivery_reply(*, taken, refused):
-    return (taken, refused)
 
 
 def write_local(node, effect):
@@ -76,7 +73,7 @@ def test_a_hint_that_comes_while_others_are_delivered_is_not_forgotten():
 
     steps = node.hints.deliver(3, NOW)
     assert isinstance(steps.send(None), Call)
-    effect = steps.send(delivery_reply(taken=1, refused=0))
+    effect = steps.send(HintsDeliverReply(taken=1, refused=0))
     keep(node, late_row, late_data, target=3)  # stored before the delivery's own write
     write_local(node, effect)
     again = SyncNode(1, node.get_map, rows=node.store.rows)  # after a restart
@@ -204,7 +201,7 @@ def test_an_old_hint_is_delivered_but_a_late_message_is_refused():
     # a message that was on its way for hours
     row, data = register(node, b"other")
     answer = nodes[3].hints.handle(1, nodes[1].get_map().epoch, ((row, data, NOW),), late)
-    assert run(nodes, 3, answer, late) == delivery_reply(taken=0, refused=1)
+    assert run(nodes, 3, answer, late) == HintsDeliverReply(taken=0, refused=1)
     assert nodes[3].values(row) == []
     assert nodes[3].hints.refused == 1
 
@@ -268,7 +265,7 @@ def test_a_failed_removal_leaves_the_counters_unchanged():
     before = node.hints.status(NOW)
     steps = node.hints.deliver(3, NOW)
     assert isinstance(next(steps), Call)
-    removal = steps.send(delivery_reply(taken=2, refused=0))
+    removal = steps.send(HintsDeliverReply(taken=2, refused=0))
     removal.ops()
     with pytest.raises(DiskFull):
         steps.throw(DiskFull("full"))
