@@ -32,12 +32,13 @@ from dfs.system.scheduling.trio_thread import TrioThread
 P = ParamSpec("P")
 T = TypeVar("T")
 S = TypeVar("S")
+S_co = TypeVar("S_co", covariant=True)  # `KeyStore` inherits methods that `BlockingKeys` wraps.
 
 
-class _Twin(Generic[S]):
+class _Twin(Generic[S_co]):
     """Something asynchronous, and the thread that it lives in."""
 
-    def __init__(self, thread: TrioThread[S], inner: S) -> None:
+    def __init__(self, thread: TrioThread[object], inner: S_co) -> None:
         self._thread = thread
         self._inner = inner
 

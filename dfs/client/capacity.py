@@ -35,10 +35,7 @@ from dfs.errors import DfsError, UnknownMethod
 from dfs.rpc import calls
 from dfs.rpc.hedging import all_answers
 from dfs.rpc.latency import latencies_of
-from dfs.wire.methods import (
-    gc_rpc,
-    node_rpc,
-)
+from dfs.wire.methods import gc_rpc, node_rpc
 from dfs.wire.reports.node_status import NodeSpace, NodeStatus
 
 log = logging.getLogger(__name__)

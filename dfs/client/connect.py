@@ -31,9 +31,7 @@ from dfs.rpc.hedging import first_answer
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.rpc.unresponsive import AVOIDED, UnresponsiveNodes, unresponsive_nodes_of
 from dfs.system.usertext import split_pem
-from dfs.wire.methods import (
-    map_rpc,
-)
+from dfs.wire.methods import map_rpc
 
 FILE_FORMAT = 1
 CLUSTER_ID_SIZE = 16

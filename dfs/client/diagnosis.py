@@ -35,9 +35,7 @@ from dfs.errors import (
 from dfs.rpc import calls
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.rpc.grant_cache import UNKNOWN
-from dfs.wire.methods import (
-    node_rpc,
-)
+from dfs.wire.methods import node_rpc
 
 T = TypeVar("T")
 PING_TIMEOUT = 1.5  # seconds

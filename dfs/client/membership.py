@@ -56,10 +56,7 @@ from dfs.errors import (
 from dfs.rpc import calls
 from dfs.rpc.amendment_support import require_amendments
 from dfs.rpc.hedging import all_answers
-from dfs.wire.methods import (
-    map_rpc,
-    node_rpc,
-)
+from dfs.wire.methods import map_rpc, node_rpc
 from dfs.wire.reports.node_status import NodeStatus
 
 STAGED = b"map/staged"  # key of the KV entry

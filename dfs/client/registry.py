@@ -55,9 +55,7 @@ from dfs.volume.items import DIR, Inode
 from dfs.volume.parameters import KEYSPACE, parse_params
 from dfs.volume.redundancy import stored_params
 from dfs.volume.view import Txn
-from dfs.wire.methods import (
-    journal_rpc,
-)
+from dfs.wire.methods import journal_rpc
 
 T = TypeVar("T")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")

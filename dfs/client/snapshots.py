@@ -162,7 +162,7 @@ async def clone_volume(
     `AlreadyExists`, `NoQuorum`, and `NotFound` if `state` has expired.
     """
     info = await volumes.find(volume)
-    params = dict(parse_params(params or {}))
+    params = parse_params(params or {})
     if params.pop("encrypt", False) and not info.params.get(SEALED_KEY):
         raise InvalidArgument(f"a clone of {volume} cannot be encrypted, because {volume} is not")
     if "erasure" in params:

@@ -23,6 +23,7 @@ from dfs.client.session.view.fixed import FixedSession
 from dfs.errors import Corrupt, DfsError, FsError, NoQuorum, NotFound
 from dfs.volume import items
 from dfs.volume.effects import TYPE_BYTE
+from dfs.volume.items import IN_CHUNK
 from dfs.volume.trees.node import Missing
 from dfs.volume.trees.paged_diff import changes
 from dfs.volume.trees.tree import EMPTY, Difference
@@ -298,7 +299,7 @@ async def differences(
 def chunk_of(extent: bytes) -> tuple[bytes, int] | None:
     """Return (ID, plain length) of an EXTENT's chunk, or None if the data is inline."""
     fields = items.decode_extent(extent)
-    if fields[1] == 0:  # The data is inline.
+    if fields[IN_CHUNK] == 0:  # The data is inline.
         return None
     _, _, chunk_id, _, length = fields
     return chunk_id, length

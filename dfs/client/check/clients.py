@@ -16,10 +16,7 @@ from dfs.volume.grants.evictions import client_id, client_of
 from dfs.volume.grants.host_fences import session_host
 from dfs.volume.grants.lock_requests import SURVEY_WAIT
 from dfs.volume.grants.locks import END, EXCLUSIVE
-from dfs.wire.methods import (
-    lock_rpc,
-    volume_rpc,
-)
+from dfs.wire.methods import lock_rpc, volume_rpc
 from dfs.wire.volume_fields import VolumeRequest
 
 EVICTION_POLL = 0.25  # seconds between the checks whether an evicted client's sessions have ended

@@ -18,9 +18,7 @@ from dfs.cluster.retention_clock import Reading
 from dfs.errors import DfsError, UnknownMethod
 from dfs.rpc import calls
 from dfs.volume.dates import MARGIN, TOLERANCE
-from dfs.wire.methods import (
-    node_rpc,
-)
+from dfs.wire.methods import node_rpc
 
 log = logging.getLogger(__name__)
 

@@ -18,10 +18,7 @@ from dfs.errors import Busy, ConfigError, DeadlineExceeded, DfsError, UnknownMet
 from dfs.rpc import calls
 from dfs.rpc.hedging import all_answers
 from dfs.rpc.transport import REFUSED
-from dfs.wire.methods import (
-    hints_rpc,
-    node_rpc,
-)
+from dfs.wire.methods import hints_rpc, node_rpc
 
 log = logging.getLogger(__name__)
 

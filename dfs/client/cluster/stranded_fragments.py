@@ -12,9 +12,7 @@ from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Rpc
 from dfs.errors import DfsError
 from dfs.rpc import calls
-from dfs.wire.methods import (
-    chunk_rpc,
-)
+from dfs.wire.methods import chunk_rpc
 
 PAGE = 1000  # chunks per request, which is the limit of `chunk.locate`
 

@@ -54,7 +54,7 @@ from dfs.volume import items
 from dfs.volume.directory_quotas import decode_quotas
 from dfs.volume.grants.coverage import ancestry
 from dfs.volume.held import RESERVED, attribute_bytes, data_bytes, extra_bytes
-from dfs.volume.items import DIR, LNK, REG, Inode
+from dfs.volume.items import DIR, IN_CHUNK, LNK, REG, Inode
 from dfs.volume.view import Txn
 
 PAGE = 1000  # entries of a directory, or extents of a file, that are read at once
@@ -564,7 +564,7 @@ def _chunk(key: bytes, value: bytes) -> tuple[bytes, int, int] | None:
     if key[fx.TYPE_BYTE] != items.EXTENT:
         return None
     fields = items.decode_extent(value)
-    if fields[1] == 0:  # The data is inline.
+    if fields[IN_CHUNK] == 0:  # The data is inline.
         return None
     _, _, chunk_id, offset, length = fields
     return chunk_id, offset, length

@@ -21,6 +21,7 @@ from dfs.errors import Corrupt, NotFound
 from dfs.system.scratch import Scratch, ScratchSet
 from dfs.volume import items
 from dfs.volume.fsck.check import Range
+from dfs.volume.items import IN_CHUNK
 from dfs.volume.trees.node import TreeNode, decode
 from dfs.volume.trees.nodecache import NodeCache
 from dfs.volume.view import Txn
@@ -43,7 +44,7 @@ def chunk_uses(page: ItemPage) -> Iterator[tuple[bytes, Range]]:
         ino, kind, _ = items.split_key(key)
         if ino != items.ADMIN_INO and kind == items.EXTENT:
             extent = items.decode_extent(value)
-            if extent[1] == 1:
+            if extent[IN_CHUNK] == 1:
                 length, _, chunk_id, _, _ = extent
                 yield chunk_id, (ino, items.suffix_u64(key), length)
 

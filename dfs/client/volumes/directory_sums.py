@@ -10,10 +10,7 @@ from dfs.rpc import calls
 from dfs.volume.dead_space import DataSpace
 from dfs.volume.directory_quotas import MAX_SUMS_WAIT
 from dfs.wire.method import Method, ReplyT, RequestT
-from dfs.wire.methods import (
-    node_rpc,
-    sums_rpc,
-)
+from dfs.wire.methods import node_rpc, sums_rpc
 from dfs.wire.volume_fields import ReplicaRequest
 
 PING_TIMEOUT = 1.0  # seconds

@@ -8,9 +8,7 @@ from dfs.errors import DfsError, Forbidden, UnknownMethod
 from dfs.rpc import calls
 from dfs.rpc.hedging import all_answers
 from dfs.volume.history_budget import HistoryUsage
-from dfs.wire.methods import (
-    gc_rpc,
-)
+from dfs.wire.methods import gc_rpc
 
 TIMEOUT = 3.0  # seconds for the collector's reply
 

@@ -28,9 +28,7 @@ from dfs.errors import (
 from dfs.rpc import calls
 from dfs.volume import items
 from dfs.volume.parameters import parse_params, stored_limit
-from dfs.wire.methods import (
-    volume_rpc,
-)
+from dfs.wire.methods import volume_rpc
 
 TIMEOUT = 10.0  # seconds for one request
 BATCH = 128  # volumes in one request

@@ -10,10 +10,7 @@ from dfs.client.states import State
 from dfs.rpc import calls
 from dfs.rpc.hedging import first_answer
 from dfs.wire.method import Method, ReplyT, RequestT
-from dfs.wire.methods import (
-    auth_rpc,
-    volume_rpc,
-)
+from dfs.wire.methods import auth_rpc, volume_rpc
 from dfs.wire.volume_fields import ReplicaRequest
 
 if TYPE_CHECKING:

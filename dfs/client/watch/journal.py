@@ -17,9 +17,7 @@ from dfs.volume import effects, entries
 from dfs.volume.effects import Effect
 from dfs.volume.trees import tree
 from dfs.volume.view import Missing, NodeCache, View
-from dfs.wire.methods import (
-    watch_rpc,
-)
+from dfs.wire.methods import watch_rpc
 
 T = TypeVar("T")
 NODE_BYTES = 32 << 20
