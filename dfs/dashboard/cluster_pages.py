@@ -10,9 +10,7 @@ from collections import Counter
 from starlette.responses import RedirectResponse, Response
 
 from dfs.admin.status import by_owner
-from dfs.admin.status_report import (
-    StatusNode,
-)
+from dfs.admin.status_report import StatusNode
 from dfs.base import durations
 from dfs.dashboard import charts
 from dfs.dashboard.visit import PageVisit

@@ -7,9 +7,7 @@ from collections.abc import Iterable
 from math import inf
 from typing import TypedDict
 
-from dfs.admin.status_report import (
-    StatusDaemon,
-)
+from dfs.admin.status_report import StatusDaemon
 from dfs.base.clock import SystemClock
 from dfs.client.registry import CREATED
 from dfs.cluster.address import is_local

@@ -7,9 +7,7 @@ from typing import NamedTuple
 
 from dfs.admin.nodes import TimedStatus
 from dfs.admin.status import Answers, availability
-from dfs.admin.status_report import (
-    ClusterStatus,
-)
+from dfs.admin.status_report import ClusterStatus
 from dfs.client.session.naming import SessionNameParts
 from dfs.cluster.availability import Availability, DaemonKey
 from dfs.cluster.map import ClusterMap

@@ -4,9 +4,7 @@ import shlex
 from dataclasses import dataclass, field
 from enum import IntEnum, StrEnum
 
-from dfs.admin.status_report import (
-    ClusterStatus,
-)
+from dfs.admin.status_report import ClusterStatus
 from dfs.base.formatting import printable
 from dfs.base.ids import Redundancy, Scheme
 from dfs.client.volumes.history_summary import HistorySummary

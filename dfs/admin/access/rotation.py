@@ -25,13 +25,7 @@ from dfs.auth.credentials import OPERATOR
 from dfs.base.hashing import digest
 from dfs.client.connect import ClusterRef
 from dfs.disk.sharedfile import replace_file
-from dfs.errors import (
-    ConfigError,
-    DfsError,
-    Forbidden,
-    StaleEpoch,
-    Unreachable,
-)
+from dfs.errors import ConfigError, DfsError, Forbidden, StaleEpoch, Unreachable
 from dfs.system.usertext import read_pem, split_pem
 
 NOTE = "operator credential rotated"

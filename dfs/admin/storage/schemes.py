@@ -8,9 +8,7 @@ largest number of a stripe's fragments in one failure domain of each kind, such 
 from collections.abc import Mapping
 
 from dfs.admin.nodes import statuses
-from dfs.admin.status_report import (
-    StatusScheme,
-)
+from dfs.admin.status_report import StatusScheme
 from dfs.base.formatting import count
 from dfs.base.hashing import PARTITIONS
 from dfs.base.ids import Scheme, scheme_in

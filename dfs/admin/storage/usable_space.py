@@ -4,10 +4,7 @@ from collections import Counter
 from collections.abc import Mapping
 from itertools import chain
 
-from dfs.admin.status_report import (
-    StatusCapacity,
-    StatusUsableSpace,
-)
+from dfs.admin.status_report import StatusCapacity, StatusUsableSpace
 from dfs.base.hashing import PARTITIONS
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.cluster.node import Table

@@ -7,13 +7,7 @@ import click
 
 from dfs.base.formatting import local_time, printable
 from dfs.cli.common.completion import node_names
-from dfs.cli.common.invocation import (
-    cluster_file,
-    cluster_option,
-    confirm,
-    json_result,
-    run_async,
-)
+from dfs.cli.common.invocation import cluster_file, cluster_option, confirm, json_result, run_async
 from dfs.cli.display.progress_line import ProgressLine
 from dfs.cli.display.tables import print_table
 from dfs.errors import ConfigError

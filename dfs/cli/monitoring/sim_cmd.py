@@ -11,10 +11,7 @@ from typing import Protocol, TypedDict
 
 import click
 
-from dfs.cli.common.invocation import (
-    echo_json,
-    json_option,
-)
+from dfs.cli.common.invocation import echo_json, json_option
 from dfs.cli.common.units import SecondsType
 from dfs.errors import leaves
 

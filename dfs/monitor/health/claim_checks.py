@@ -2,9 +2,7 @@
 
 from collections.abc import Iterator
 
-from dfs.admin.status_report import (
-    ClusterStatus,
-)
+from dfs.admin.status_report import ClusterStatus
 from dfs.base.formatting import count, human_size
 from dfs.base.ids import Redundancy, expansion_of
 from dfs.cluster.map import CHUNK, ClusterMap

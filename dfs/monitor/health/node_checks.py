@@ -10,9 +10,7 @@ from collections.abc import Iterator
 from statistics import median_low
 
 from dfs.admin.status import seconds_until_full, version_of
-from dfs.admin.status_report import (
-    ClusterStatus,
-)
+from dfs.admin.status_report import ClusterStatus
 from dfs.base.disk_limits import DiskLevel
 from dfs.base.formatting import count, human_duration, human_size
 from dfs.base.hashing import PARTITIONS

@@ -101,11 +101,11 @@ class Site:
         transport = httpx.ASGITransport(DashboardApp(cluster, settings, self.feed, self.logins))
         self.client = httpx.AsyncClient(transport=transport, base_url=URL, headers={"Origin": URL})
 
-    async def call(self, _address, method, _args, **_options):
+    async def call(self, _address, method, _args, _data, **_options):
         if method != "kv.get":
             raise NotFound
         grants = Grants(b"\1", until=100 * 10**9, volumes={b"\1": ("photos", True)})
-        return ((grants.encode(),),), b""
+        return ((grants.encode(),), b"", {}), b""
 
     def ask(self, path, method="GET", **options):
         path = path.format(volume="photos", code="DATA_LOST", name="icon.svg")
