@@ -217,5 +217,6 @@ async def test_node_reports_the_index_memory_that_its_store_needs(monkeypatch):
         node = c.nodes[1].node
         await node.store.batch([(b"key", b"value")])
         await node.store.flush()
-        limits = node._limits(node.store.statistics())
+        statistics = node.store.statistics()
+        limits = node._limits(statistics["index_needed"], statistics["index_budget"])
         assert ("MiB of index memory (option index-memory)", 103, 128) in limits
