@@ -226,7 +226,8 @@ async def open_volume(
             await stack.enter_async_context(reading(cluster, info, state, by=name))
             version = info.volume_id, info.params, state.root, state.seq
             fixed = FixedSession(cluster, *version, time=state.time, deadline=deadline)
-            start: StartOptions = options  # `delegate` does not apply to a fixed session.
+            options.pop("delegate", None)  # A past state needs no lease.
+            start: StartOptions = options
             fs = await stack.enter_async_context(filesystem_of(fixed, make_client, **start))
             await _load_key(fs, clients[0], info, key_cache, required=required)
             yield Volume(fs, clients[0])

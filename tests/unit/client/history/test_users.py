@@ -52,7 +52,7 @@ async def test_a_user_reads_the_own_history_through_a_failover_and_no_other():
         leader.crash()
         _, points = await find_history(alice, "v")
         assert (*points.history, *points.snapshots) == kept
-        async with open_volume(alice, "v", at="s", chunks=CHUNKS) as then:
+        async with open_volume(alice, "v", at="s", chunks=CHUNKS, delegate=False) as then:
             assert await then.read_bytes("f") == b"old"
         other, _ = await find_volume(p.cluster, "other")
         for volume in (other.volume_id, SYSTEM_VOLUME):
