@@ -36,6 +36,9 @@ from dfs.metadata.sync.antientropy import members
 from dfs.metadata.sync.handover import Handover
 from dfs.metadata.sync.steps import Steps, WriteLocal
 from dfs.metadata.sync.synchronise import ATTEMPTS, Synchroniser
+from dfs.rpc import calls
+from dfs.wire.method import Method, ReplyT, RequestT
+from dfs.wire.methods import blob_rpc
 
 INTERVAL = 600.0
 RETRY_INTERVAL = 10.0  # seconds, while KV entries wait for their handover
@@ -238,8 +241,9 @@ class Discard(Worker):
         self, cluster: ClusterMap, replica: int, names: Sequence[bytes]
     ) -> Sequence[bool]:
         """Return for each blob whether the replica has it."""
-        (held,) = await self._call(cluster, replica, "blob.has", (tuple(names),), ())
-        return [bool(has) for has in held]
+        request = blob_rpc.BlobsRequest(hashes=tuple(names))
+        reply = await self._call(cluster, replica, blob_rpc.HAS, request, ())
+        return reply.present
 
     async def _give(self, cluster: ClusterMap, replica: int, names: Sequence[bytes]) -> None:
         group: list[tuple[bytes, bytes]] = []
@@ -260,26 +264,26 @@ class Discard(Worker):
     async def _put(
         self, cluster: ClusterMap, replica: int, group: Sequence[tuple[bytes, bytes]]
     ) -> None:
-        wanted = tuple((name, len(data)) for name, data in group)
-        await self._call(cluster, replica, "blob.put", (wanted,), [data for _, data in group])
+        request = blob_rpc.BlobPutRequest(blobs=tuple((name, len(data)) for name, data in group))
+        await self._call(cluster, replica, blob_rpc.PUT, request, [data for _, data in group])
         self.pushed += len(group)
 
     async def _call(
         self,
         cluster: ClusterMap,
         replica: int,
-        method: str,
-        args: tuple[object, ...],
+        method: Method[RequestT, ReplyT],
+        request: RequestT,
         data: Sequence[bytes],
-    ) -> tuple[Sequence[bool]]:
-        result, _ = await self._env.rpc.call(
+    ) -> ReplyT:
+        reply, _ = await calls.call(
+            self._env.rpc,
             cluster.address(METADATA, replica),
             method,
-            args,
+            request,
             data,
             timeout=REPLY_TIMEOUT,
             priority=Priority.BACKGROUND,
             epoch=cluster.epoch,
         )
-        found: tuple[Sequence[bool]] = result
-        return found
+        return reply
