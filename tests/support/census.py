@@ -22,6 +22,7 @@ BOUNDED = {
     "JournalTail._entries": "TAIL_BYTES",
     "KvCoordinator._memory*": "MEMORY_AGE",
     "_Memory": "MEMORY_AGE",
+    "KvPutReply": "MEMORY_AGE",
     "Memtable.*": "memtable_bytes",
     "Namespace._cookies": "COOKIES",
     "NodeCache._*": "the budget in bytes",
