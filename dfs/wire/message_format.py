@@ -11,7 +11,8 @@ append fields, so the two ends can disagree about the length:
 | `x: Annotated[int \\| None, ALWAYS_SENT] = None` | always sends it | None |
 
 A caller drops the fields of a reply that it does not know. A server refuses a longer request,
-because it cannot know what the rest means. So a new field of a request has the third form.
+because it cannot know what the rest means. So a new field of a request has the third form. A
+caller that sets such a field must set all earlier ones too, or the server refuses their None.
 
 A field can itself be a named tuple, a tuple of those, or either of them or None or `()`. The
 receiver gets the names there too, at the cost of a Python call for each value. The sender leaves

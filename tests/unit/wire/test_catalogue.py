@@ -121,6 +121,13 @@ def test_each_request_has_the_field_that_its_permission_concerns():
             assert len(fields & {"key", "prefix"}) == 1, method
 
 
+def test_the_field_that_marks_a_forwarded_request_is_the_last():
+    """Clients leave it out, and a forwarding node replaces the last field."""
+    for method in DECLARATIONS.values():
+        earlier_fields = list(method.request.hints)[:-1]
+        assert not {"hops", "forwarded"}.intersection(earlier_fields), method
+
+
 def test_a_field_without_a_check_is_refused():
     class Unchecked(NamedTuple):
         size: int
