@@ -15,9 +15,11 @@ from tests.support.released import PROGRAMS
 pytestmark = pytest.mark.full
 
 SHORT_NAMES = """
+import sys, types
+sys.meta_path.append(types.SimpleNamespace(find_module=lambda *_: None))  # as an old `six` does
 import chunkserver.boot, fuse.forms, metadata.journal.quorum
 import metadata.requests as moved
-import importlib.util, sys
+import importlib.util
 
 for name in ("chunkserver.boot", "fuse", "fuse.forms", "metadata.journal.quorum"):
     assert sys.modules[name] is sys.modules[f"dfs.{name}"]
