@@ -35,12 +35,7 @@ import trio
 from dfs.base.formatting import count, local_time
 from dfs.base.ids import SYSTEM_VOLUME, redundancy_for, redundancy_of
 from dfs.client.check.losses import list_restore_points
-from dfs.client.chunks.replica_check import (
-    CheckedChunk,
-    Progress,
-    check_replicas,
-    wait_repaired,
-)
+from dfs.client.chunks.replica_check import CheckedChunk, Progress, check_replicas, wait_repaired
 from dfs.client.connect import Cluster
 from dfs.client.diagnosis import known_forks
 from dfs.client.history import pins

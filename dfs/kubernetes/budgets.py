@@ -14,9 +14,7 @@ from dfs.errors import DfsError
 from dfs.kubernetes.api import KubernetesApi, collection
 from dfs.kubernetes.exposure import EvictionExposure
 from dfs.kubernetes.nodes import KubernetesNode
-from dfs.kubernetes.resources import (
-    PodSpec,
-)
+from dfs.kubernetes.resources import PodSpec
 from dfs.kubernetes.workloads import APP, pod_names, workload_pods
 
 log = logging.getLogger(__name__)

@@ -10,9 +10,7 @@ from dfs.base.clock import Clock
 from dfs.errors import DfsError
 from dfs.kubernetes.api import KubernetesApi, WriteConflict, collection
 from dfs.kubernetes.classes import DRIVER
-from dfs.kubernetes.resources import (
-    EventResource,
-)
+from dfs.kubernetes.resources import EventResource
 
 log = logging.getLogger(__name__)
 

@@ -3,9 +3,7 @@
 from typing import NamedTuple
 
 from dfs.kubernetes.api import ApiPath, KubernetesApi
-from dfs.kubernetes.resources import (
-    StorageClassResource,
-)
+from dfs.kubernetes.resources import StorageClassResource
 
 CLASSES: ApiPath[StorageClassResource] = ApiPath("/apis/storage.k8s.io/v1/storageclasses")
 DRIVER = "csi.dfs"

@@ -24,21 +24,13 @@ from dfs.base.clock import Clock, SystemClock
 from dfs.base.formatting import count
 from dfs.cluster.map import ClusterMap, ClusterNode
 from dfs.errors import ConfigError, DfsError
-from dfs.kubernetes.api import (
-    LABELS,
-    NODES,
-    KubernetesApi,
-    WriteConflict,
-    collection,
-)
+from dfs.kubernetes.api import LABELS, NODES, KubernetesApi, WriteConflict, collection
 from dfs.kubernetes.budgets import DisruptionBudgets
 from dfs.kubernetes.daemons import COPIES, DaemonGroup
 from dfs.kubernetes.exposure import read_exposure
 from dfs.kubernetes.identity import MAP, RESTORE, Files, IdentityStore, cluster_file_of
 from dfs.kubernetes.nodes import KubernetesNode
-from dfs.kubernetes.resources import (
-    DataResource,
-)
+from dfs.kubernetes.resources import DataResource
 from dfs.kubernetes.workloads import claim_volumes
 
 log = logging.getLogger(__name__)

@@ -5,12 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 
-from dfs.kubernetes.resources import (
-    NodeResource,
-    PodSpec,
-    Taint,
-    Toleration,
-)
+from dfs.kubernetes.resources import NodeResource, PodSpec, Taint, Toleration
 
 HOSTNAME = "kubernetes.io/hostname"
 _SPOT_LABELS = {

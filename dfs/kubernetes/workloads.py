@@ -6,10 +6,7 @@ from pathlib import PurePosixPath
 
 from dfs.kubernetes.api import PODS, KubernetesApi
 from dfs.kubernetes.daemons import VOLUMES
-from dfs.kubernetes.resources import (
-    PodResource,
-    PodVolume,
-)
+from dfs.kubernetes.resources import PodResource, PodVolume
 
 DRIVER = "csi.dfs"
 DEFAULT_MOUNTS = "/var/lib/dfs/mnt"  # where `mount-default` mounts the volume `default`

@@ -6,9 +6,7 @@ from pathlib import Path
 
 from dfs.base.formatting import human_size
 from dfs.mounts.memory_ledger import VARIABLE, MemoryLedger, max_volumes
-from dfs.mountservice.messages import (
-    CapacityBody,
-)
+from dfs.mountservice.messages import CapacityBody
 from dfs.mountservice.server import Routes
 
 log = logging.getLogger(__name__)

@@ -6,9 +6,7 @@ from pathlib import PurePath
 from dfs.base.idmap import LAST
 from dfs.errors import InvalidArgument
 from dfs.mounts.mount_options import find_conflict
-from dfs.mountservice.messages import (
-    MountStatusBody,
-)
+from dfs.mountservice.messages import MountStatusBody
 
 SECRETS = ("credential", "key")  # fields that must not appear in logs or in the mount list
 

@@ -11,9 +11,7 @@ from pathlib import Path
 import trio
 
 from dfs.errors import DfsError, InvalidArgument, NotFound, UnknownMethod, to_wire
-from dfs.mountservice.messages import (
-    FailureBody,
-)
+from dfs.mountservice.messages import FailureBody
 from dfs.system.network.http_server import HttpRequest, HttpServer
 
 log = logging.getLogger(__name__)

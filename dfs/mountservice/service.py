@@ -21,9 +21,7 @@ from dfs.mountservice.fence_reports import FenceReporter
 from dfs.mountservice.machine import LocalMountBackend
 from dfs.mountservice.manager import MountManager
 from dfs.mountservice.memory import start_budget
-from dfs.mountservice.messages import (
-    MountStatusBody,
-)
+from dfs.mountservice.messages import MountStatusBody
 from dfs.mountservice.metrics import MountMetrics
 from dfs.mountservice.mount import MountRequest
 from dfs.mountservice.mount_list import MountList

@@ -28,15 +28,7 @@ from math import inf
 from typing import Protocol
 
 from dfs.cluster.map import METADATA, ClusterMap, Row
-from dfs.errors import (
-    Busy,
-    DeadlineExceeded,
-    DfsError,
-    DiskFull,
-    NoQuorum,
-    StaleEpoch,
-    Unreachable,
-)
+from dfs.errors import Busy, DeadlineExceeded, DfsError, DiskFull, NoQuorum, StaleEpoch, Unreachable
 from dfs.metadata.kv import horizon, readout, versions
 from dfs.metadata.kv.keyspaces import datatypes
 from dfs.metadata.kv.quorum import QuorumOptions, QuorumPlan, Requirement, satisfied

@@ -34,14 +34,7 @@ from dfs.base.hashing import PARTITIONS, digest, partition_of
 from dfs.base.ids import USER_SPACE
 from dfs.cluster.keyspaces import COUNTER, LWW, SIBLINGS
 from dfs.cluster.map import METADATA, ClusterMap
-from dfs.errors import (
-    Busy,
-    Corrupt,
-    DfsError,
-    InvalidArgument,
-    NotHome,
-    StaleEpoch,
-)
+from dfs.errors import Busy, Corrupt, DfsError, InvalidArgument, NotHome, StaleEpoch
 from dfs.metadata.digests import REGISTERS, Change, Op, OrderedRows
 from dfs.metadata.kv import horizon, versions
 from dfs.metadata.kv.actors import Actors

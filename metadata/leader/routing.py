@@ -11,16 +11,11 @@ import trio
 from dfs.base.ids import NodeNumber
 from dfs.cluster.map import ClusterMap
 from dfs.env import Deferred, Env, Handler, Priority, Reply, RequestContext
-from dfs.errors import (
-    UnknownMethod,
-)
+from dfs.errors import UnknownMethod
 from dfs.metadata.journal.host import MAX_DELETED, JournalHost
 from dfs.metadata.leader.checkpoints.checkpoint import TreeBuilder, inline_builder
 from dfs.metadata.leader.clients.foreign import UnusedSessionIds
-from dfs.metadata.leader.clients.session_owners import (
-    RelayedContext,
-    RestrictedUser,
-)
+from dfs.metadata.leader.clients.session_owners import RelayedContext, RestrictedUser
 from dfs.metadata.leader.clients.sessionids import MAX_SESSION_IDS, SessionIds
 from dfs.metadata.leader.commit.users import UserRestrictions
 from dfs.metadata.leader.control import MAX_SESSIONS

@@ -18,9 +18,7 @@ from dfs.volume.entries import JOURNALED
 from dfs.wire.methods import sums_rpc, volume_rpc
 from dfs.wire.methods.sums_rpc import SumsReply, SumsRequest, WastefulReply
 from dfs.wire.methods.volume_rpc import MarkRequest
-from dfs.wire.volume_fields import (
-    ReplicaRequest,
-)
+from dfs.wire.volume_fields import ReplicaRequest
 
 log = logging.getLogger(__name__)
 

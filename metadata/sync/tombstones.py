@@ -18,13 +18,7 @@ from dataclasses import dataclass, field
 
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import InvalidArgument, NotHome, StaleEpoch
-from dfs.metadata.digests import (
-    REGISTERS,
-    OrderedRows,
-    partition_of_row,
-    rows_of,
-    value_digest,
-)
+from dfs.metadata.digests import REGISTERS, OrderedRows, partition_of_row, rows_of, value_digest
 from dfs.metadata.sync.antientropy import OLDEST
 from dfs.metadata.sync.exchange import BATCH_BYTES, BATCH_ITEMS
 from dfs.metadata.sync.rejoin import PullFirst

@@ -13,11 +13,7 @@ from dfs.errors import FsError, leaves
 from dfs.monitor.fences import FenceTracker
 from dfs.volume.grants.evictions import eviction_behind
 from tests.sim.client_scene import lease_whole_volume, locked_file
-from tests.sim.lease_stories import (
-    lease,
-    mkdir,
-    sync_through_witnesses,
-)
+from tests.sim.lease_stories import lease, mkdir, sync_through_witnesses
 from tests.sim.oplock_stories import share
 
 HOLDS = ("volume", "subtree", "oplocks", "exclusive")

@@ -7,15 +7,7 @@ from dfs.base.json_bytes import from_json
 from dfs.client.keys.copying import SavedEntry
 from dfs.client.keys.json_lines import WrittenNumber, compact
 from dfs.client.kv import MAX_KEY, MAX_VALUE
-from dfs.cluster.keyspaces import (
-    ACTIVE,
-    COUNTER,
-    MAX_MEMBER,
-    SET,
-    TYPES,
-    Keyspace,
-    KeyspaceCatalog,
-)
+from dfs.cluster.keyspaces import ACTIVE, COUNTER, MAX_MEMBER, SET, TYPES, Keyspace, KeyspaceCatalog
 
 _MAX_TIME = 1 << 36  # seconds, so that a time in milliseconds is refused
 _KEY_FIELDS = ("key", "value", "values", "type", "expires")

@@ -14,21 +14,8 @@ from dfs.base.formatting import printable
 from dfs.client import kv
 from dfs.client.connect import Cluster
 from dfs.client.kv import KV, Options, as_bytes
-from dfs.cluster.keyspaces import (
-    ACTIVE,
-    DROPPING,
-    SIBLINGS,
-    STRICT,
-    Keyspace,
-    KeyspaceCatalog,
-)
-from dfs.errors import (
-    Busy,
-    InvalidArgument,
-    KeyspaceChanged,
-    VolumeDeleted,
-    WrongKeyspace,
-)
+from dfs.cluster.keyspaces import ACTIVE, DROPPING, SIBLINGS, STRICT, Keyspace, KeyspaceCatalog
+from dfs.errors import Busy, InvalidArgument, KeyspaceChanged, VolumeDeleted, WrongKeyspace
 from dfs.wire.methods.kv_rpc import KvRequestOptions
 
 if TYPE_CHECKING:

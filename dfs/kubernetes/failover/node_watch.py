@@ -9,10 +9,7 @@ from datetime import datetime
 from enum import Enum, auto
 from math import inf
 
-from dfs.kubernetes.resources import (
-    KubernetesNodeCondition,
-    NodeResource,
-)
+from dfs.kubernetes.resources import KubernetesNodeCondition, NodeResource
 
 ANNOTATION = "csi.dfs/failover"  # of a pod or a node
 OUT_OF_SERVICE = "node.kubernetes.io/out-of-service"

@@ -5,12 +5,7 @@ from dataclasses import dataclass
 
 from dfs.kubernetes.failover.node_watch import ANNOTATION, NodeHealth, parse_time
 from dfs.kubernetes.nodes import tolerates
-from dfs.kubernetes.resources import (
-    PodResource,
-    PodSpec,
-    PodVolume,
-    Taint,
-)
+from dfs.kubernetes.resources import PodResource, PodSpec, PodVolume, Taint
 from dfs.kubernetes.workloads import ClaimVolumes, claim_of
 
 _STATELESS = {"configMap", "downwardAPI", "emptyDir", "image", "projected", "secret"}

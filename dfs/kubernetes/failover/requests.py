@@ -13,9 +13,7 @@ from dfs.errors import DfsError
 from dfs.kubernetes.api import NODES, PODS, KubernetesApi, WriteConflict, collection
 from dfs.kubernetes.failover.node_watch import NodeHealth
 from dfs.kubernetes.failover.pods import FailoverPod
-from dfs.kubernetes.resources import (
-    EventResource,
-)
+from dfs.kubernetes.resources import EventResource
 from dfs.kubernetes.workloads import claim_volumes
 
 log = logging.getLogger(__name__)

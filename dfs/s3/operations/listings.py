@@ -4,15 +4,7 @@ import base64
 from collections.abc import Callable, Iterable
 from urllib.parse import quote_from_bytes
 
-from dfs.s3.documents import (
-    NOT_IN_XML,
-    XmlFields,
-    XmlText,
-    XmlValue,
-    elements,
-    escape,
-    moment,
-)
+from dfs.s3.documents import NOT_IN_XML, XmlFields, XmlText, XmlValue, elements, escape, moment
 from dfs.s3.errors import S3Error
 from dfs.s3.operations.call import S3Call, S3Response, xml_response
 from dfs.s3.operations.conditions import quoted

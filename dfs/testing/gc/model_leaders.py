@@ -13,14 +13,7 @@ from dfs.client.connect import Cluster
 from dfs.client.session.state import SessionState
 from dfs.cluster.map import CHUNK, METADATA
 from dfs.env import Handler, RequestContext
-from dfs.errors import (
-    DeadlineExceeded,
-    DfsError,
-    InUse,
-    NotFound,
-    Unreachable,
-    VolumeNotFound,
-)
+from dfs.errors import DeadlineExceeded, DfsError, InUse, NotFound, Unreachable, VolumeNotFound
 from dfs.metadata.gc.counting import references
 from dfs.metadata.leader.checkpoints.checkpointer import Checkpointer
 from dfs.metadata.leader.clients.exclusion import Excluded

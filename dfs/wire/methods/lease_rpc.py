@@ -3,20 +3,11 @@
 from typing import Annotated, NamedTuple
 
 from dfs.volume.grants.leases import LeaseStep
-from dfs.wire.arguments import (
-    many,
-    number,
-)
+from dfs.wire.arguments import many, number
 from dfs.wire.fields import Count, Id
 from dfs.wire.message_format import NO_FIELDS
 from dfs.wire.method import NODE, PROGRAM, Method, Permission
-from dfs.wire.volume_fields import (
-    Entries,
-    LeaderReply,
-    ReplicaRequest,
-    SeqReply,
-    SessionRequest,
-)
+from dfs.wire.volume_fields import Entries, LeaderReply, ReplicaRequest, SeqReply, SessionRequest
 
 
 class DelegateReply(NamedTuple):

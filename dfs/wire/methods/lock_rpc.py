@@ -3,19 +3,11 @@
 from typing import Annotated, NamedTuple
 
 from dfs.volume.grants.lock_requests import LockRequestTuple, LockResult, SurveyedLock
-from dfs.wire.arguments import (
-    counts,
-    many,
-    number,
-)
+from dfs.wire.arguments import counts, many, number
 from dfs.wire.fields import COUNT, Count, Id, Seconds
 from dfs.wire.message_format import NO_FIELDS
 from dfs.wire.method import NODE, PROGRAM, Method, Permission
-from dfs.wire.volume_fields import (
-    Entries,
-    Label,
-    VolumeRequest,
-)
+from dfs.wire.volume_fields import Entries, Label, VolumeRequest
 
 Asks = Annotated[tuple[LockRequestTuple, ...], many("asks")]
 

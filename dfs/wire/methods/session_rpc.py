@@ -4,12 +4,7 @@ from typing import Annotated, NamedTuple
 
 from dfs.volume.effects import Effect
 from dfs.volume.entries import JournalParams
-from dfs.wire.arguments import (
-    ArgumentType,
-    many,
-    number,
-    one_of,
-)
+from dfs.wire.arguments import ArgumentType, many, number, one_of
 from dfs.wire.fields import ID, Count, Flag, Id, Integer
 from dfs.wire.message_format import NO_FIELDS, WireTuple
 from dfs.wire.method import NODE, OPERATOR, PROGRAM, Method, Permission

@@ -3,15 +3,11 @@
 from typing import Annotated, NamedTuple
 
 from dfs.volume.dead_space import DataSpace
-from dfs.wire.arguments import (
-    many,
-)
+from dfs.wire.arguments import many
 from dfs.wire.fields import COUNT, Id, Seconds
 from dfs.wire.message_format import NO_FIELDS
 from dfs.wire.method import NODE, PROGRAM, Method, Permission
-from dfs.wire.volume_fields import (
-    ReplicaRequest,
-)
+from dfs.wire.volume_fields import ReplicaRequest
 
 
 class SumsRequest(NamedTuple):

@@ -3,14 +3,7 @@
 from typing import Annotated, NamedTuple
 
 from dfs.volume.entries import JOURNALED, SAME
-from dfs.wire.arguments import (
-    BYTES,
-    ArgumentType,
-    blob,
-    many,
-    or_none,
-    text,
-)
+from dfs.wire.arguments import BYTES, ArgumentType, blob, many, or_none, text
 from dfs.wire.fields import Count, Flag, Hash, Id, Integer, VolumeIds
 from dfs.wire.message_format import NO_FIELDS, WireTuple
 from dfs.wire.method import ANYBODY, NODE, OPERATOR, PROGRAM, Method, Permission

@@ -3,22 +3,11 @@
 from typing import Annotated, NamedTuple
 
 from dfs.volume.effects import Effect
-from dfs.wire.arguments import (
-    BYTES,
-    ArgumentType,
-    counts,
-    many,
-)
+from dfs.wire.arguments import BYTES, ArgumentType, counts, many
 from dfs.wire.fields import COUNT, Count, Flag, Id, Integer, Seconds
 from dfs.wire.message_format import NO_FIELDS
 from dfs.wire.method import NODE, PROGRAM, Method, Permission
-from dfs.wire.volume_fields import (
-    Entries,
-    Inodes,
-    LeaderReply,
-    SessionRequest,
-    VolumeLeaseState,
-)
+from dfs.wire.volume_fields import Entries, Inodes, LeaderReply, SessionRequest, VolumeLeaseState
 
 _ECHO = ArgumentType(
     "a tuple of 0, 2 or at least 4 integers",

@@ -21,9 +21,7 @@ from dfs.metadata.leader.routed_methods import SESSION_ARGUMENTS, WITHOUT_RESULT
 from dfs.metadata.leader.sessions import SessionRecord, owned_label
 from dfs.metadata.leader.term import LeaderTerm
 from dfs.wire.message_format import WireTuple
-from dfs.wire.methods import (
-    session_rpc,
-)
+from dfs.wire.methods import session_rpc
 
 _NO_SESSION = b""  # too short to be the nonce of a session
 

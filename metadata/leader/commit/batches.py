@@ -5,9 +5,7 @@ from dataclasses import dataclass
 from dfs.errors import DfsError
 from dfs.metadata.leader.commit.requests import Commit, Request
 from dfs.volume.effects import DataPart, Effect
-from dfs.wire.methods.session_rpc import (
-    LastCommit,
-)
+from dfs.wire.methods.session_rpc import LastCommit
 
 CommitResults = tuple[bool, ...]
 CommitOutcome = tuple[int, CommitResults]  # with the seq of their entry

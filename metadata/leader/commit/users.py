@@ -10,9 +10,7 @@ import logging
 from dfs.errors import InvalidArgument
 from dfs.volume import items
 from dfs.volume.effects import CHARGE, PATCH, PUT
-from dfs.wire.methods.session_rpc import (
-    WireTxn,
-)
+from dfs.wire.methods.session_rpc import WireTxn
 
 log = logging.getLogger(__name__)
 

@@ -18,10 +18,7 @@ from functools import partial
 from dfs.base.ids import NodeNumber
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.env import Env
-from dfs.errors import (
-    DfsError,
-    NotHome,
-)
+from dfs.errors import DfsError, NotHome
 from dfs.metadata.leader.replica import VolumeReplica
 from dfs.rpc.latency import MARGIN, latencies_of
 from dfs.rpc.unresponsive import unresponsive_nodes_of

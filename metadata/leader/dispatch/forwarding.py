@@ -7,11 +7,7 @@ from operator import attrgetter
 from dfs.base.hashing import digest, partition_of
 from dfs.base.ids import NodeNumber
 from dfs.cluster.map import METADATA, ClusterMap
-from dfs.env import (
-    Answer,
-    Env,
-    Priority,
-)
+from dfs.env import Answer, Env, Priority
 from dfs.errors import (
     DeadlineExceeded,
     DiskFull,
@@ -23,26 +19,16 @@ from dfs.errors import (
     Unreachable,
     VolumeNotFound,
 )
-from dfs.metadata.leader.clients.session_owners import (
-    RestrictedUser,
-)
-from dfs.metadata.leader.dispatch.failover import (
-    SUSPECT_TIMEOUT,
-    FailoverPolicy,
-)
+from dfs.metadata.leader.clients.session_owners import RestrictedUser
+from dfs.metadata.leader.dispatch.failover import SUSPECT_TIMEOUT, FailoverPolicy
 from dfs.metadata.leader.dispatch.local_volumes import LocalVolumes
 from dfs.rpc import calls
 from dfs.rpc.latency import latencies_of
 from dfs.rpc.unresponsive import unresponsive_nodes_of
 from dfs.wire.message_format import WireTuple
 from dfs.wire.method import Method, ReplyT, RequestT
-from dfs.wire.methods import (
-    node_rpc,
-    session_rpc,
-)
-from dfs.wire.methods.session_rpc import (
-    RelayRequest,
-)
+from dfs.wire.methods import node_rpc, session_rpc
+from dfs.wire.methods.session_rpc import RelayRequest
 
 FORWARD_TIMEOUT = 1.5  # seconds for one forwarded call, besides what it waits on purpose
 LEAVE = 0.8  # the part of a caller's time that a forwarded call may take

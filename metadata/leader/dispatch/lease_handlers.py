@@ -2,11 +2,7 @@
 
 from dfs.base.ids import NodeNumber
 from dfs.env import Answer, Env, Handler, RequestContext
-from dfs.errors import (
-    Busy,
-    NotHome,
-    UnknownMethod,
-)
+from dfs.errors import Busy, NotHome, UnknownMethod
 from dfs.metadata.leader.commit.users import UserRestrictions
 from dfs.metadata.leader.dispatch.local_volumes import LocalVolumes
 from dfs.metadata.leader.dispatch.serving import LeaderRouter

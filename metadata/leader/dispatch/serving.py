@@ -12,17 +12,9 @@ import trio
 from dfs.base.ids import NodeNumber
 from dfs.cluster.map import ClusterMap
 from dfs.env import Answer, Env, Handler, RequestContext
-from dfs.errors import (
-    DeadlineExceeded,
-    DfsError,
-    NoQuorum,
-    NotHome,
-    Unreachable,
-)
+from dfs.errors import DeadlineExceeded, DfsError, NoQuorum, NotHome, Unreachable
 from dfs.metadata.leader.clients import session_owners
-from dfs.metadata.leader.clients.session_owners import (
-    user_of,
-)
+from dfs.metadata.leader.clients.session_owners import user_of
 from dfs.metadata.leader.deletion import answer_for_deleted
 from dfs.metadata.leader.dispatch.failover import FailoverPolicy
 from dfs.metadata.leader.dispatch.forwarding import UNDECIDED, RequestForwarder, volume_and_hops

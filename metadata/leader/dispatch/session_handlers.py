@@ -3,15 +3,10 @@
 from functools import partial
 
 from dfs.env import Answer, Deferred, Handler, HandlerResult, RequestContext
-from dfs.errors import (
-    DfsError,
-)
+from dfs.errors import DfsError
 from dfs.metadata.leader.clients import session_owners
 from dfs.metadata.leader.clients.foreign import UnusedSessionIds
-from dfs.metadata.leader.clients.session_owners import (
-    label_for,
-    user_of,
-)
+from dfs.metadata.leader.clients.session_owners import label_for, user_of
 from dfs.metadata.leader.commit.requests import Open
 from dfs.metadata.leader.commit.users import UserRestrictions
 from dfs.metadata.leader.dispatch.forwarding import UNDECIDED

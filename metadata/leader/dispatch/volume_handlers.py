@@ -6,12 +6,7 @@ from dataclasses import replace
 import trio
 
 from dfs.env import Answer, Env, Handler, RequestContext
-from dfs.errors import (
-    Busy,
-    DfsError,
-    NoQuorum,
-    to_wire,
-)
+from dfs.errors import Busy, DfsError, NoQuorum, to_wire
 from dfs.metadata.leader.clients.sessionids import SessionIds
 from dfs.metadata.leader.commit.users import UserRestrictions
 from dfs.metadata.leader.dispatch.forwarding import LEAVE

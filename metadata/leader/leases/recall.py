@@ -37,13 +37,8 @@ from dfs.metadata.leader.leases.write_lease import (
 from dfs.metadata.leader.sessions import EXCLUSIVE
 from dfs.system.scheduling.future import ResultWaiter
 from dfs.volume.grants.leases import Lease, LeaseNeed
-from dfs.wire.methods.watch_rpc import (
-    LeaseNotice,
-    Need,
-)
-from dfs.wire.volume_fields import (
-    VolumeLeaseState,
-)
+from dfs.wire.methods.watch_rpc import LeaseNotice, Need
+from dfs.wire.volume_fields import VolumeLeaseState
 
 log = logging.getLogger(__name__)
 

@@ -26,9 +26,7 @@ from dfs.wire.methods.watch_rpc import (
     UnconfirmedBallot,
     WatchReply,
 )
-from dfs.wire.volume_fields import (
-    LeaderReply,
-)
+from dfs.wire.volume_fields import LeaderReply
 
 MAX_WATCH = 0.5  # seconds that a long poll waits
 PACE = 0.25  # seconds for which entries accumulate between two replies to a passive watch

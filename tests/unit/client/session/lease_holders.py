@@ -6,10 +6,7 @@ import trio
 
 from dfs.base.ids import ROOT_INO
 from dfs.errors import FsError
-from tests.unit.client.support import (
-    filesystem,
-    new_leader,
-)
+from tests.unit.client.support import filesystem, new_leader
 
 
 def delegating(**params):
