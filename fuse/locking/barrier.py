@@ -18,7 +18,7 @@ import trio
 
 from dfs.client.filesystem import FileSystem
 from dfs.errors import FsError
-from dfs.fuse.cache.inodes import InodeTable
+from dfs.fuse.cache.inodes import InodeTable, Name
 from dfs.fuse.cache.invalidator import Invalidator
 from dfs.fuse.cache.pages.stale_sizes import StaleSizes
 from dfs.fuse.processes.prober import StatProber
@@ -71,7 +71,7 @@ class LockBarrier:
             await self._invalidator.extend(ino, size)
             if await self._size(ino) < size:  # truncated meanwhile, so the kernel's is too large
                 self._sizes.changed(ino)
-        await self._prober.stat(ino, self._path(ino), pid)
+        await self._prober.stat(ino, self.path(ino), pid)
 
     async def _size(self, ino: int) -> int:
         """The size of a file; 0 if it is gone, which its next use reports."""
@@ -82,13 +82,18 @@ class LockBarrier:
                 raise
             return 0
 
-    def _path(self, ino: int) -> bytes:
+    def name_of(self, ino: int) -> Name | None:
+        """The directory and the name by which the kernel knows an inode, if it has a name."""
+        place = self._inodes.name_of(ino)
+        return place if place is not None and place[1] else None
+
+    def path(self, ino: int) -> bytes:
         """The path inside the mount by which the kernel knows an inode; empty if there is none."""
         path = b""
         while ino != self._inodes.root:
-            place = self._inodes.name_of(ino)
+            place = self.name_of(ino)
             # Renames by other clients can leave a cycle in the table, which the length ends.
-            if place is None or not place[1] or len(path) > LONGEST_PATH:
+            if place is None or len(path) > LONGEST_PATH:
                 return b""
             ino, name = place
             path = b"/" + name + path

@@ -14,6 +14,8 @@ from dfs.client.data.filelocks import LockSpec
 from dfs.client.filesystem import FileSystem
 from dfs.errors import FsError
 from dfs.fuse.locking.barrier import LockBarrier
+from dfs.fuse.locking.memory_files import is_on_presence_byte
+from dfs.fuse.locking.shared_memory import SharedMemoryGuard
 from dfs.volume.grants.locks import SHARED
 
 MAX_PIDS = 4096  # owners whose process IDs are remembered
@@ -38,6 +40,7 @@ class MountLocks:
     def __init__(self, fs: FileSystem, barrier: LockBarrier) -> None:
         self._fs = fs
         self._barrier = barrier
+        self._shared_memory = SharedMemoryGuard(fs, barrier)
         self._pids: dict[int, int] = {}  # by owner
         fs.session.lock_survey.pids = self._pids
 
@@ -71,7 +74,11 @@ class MountLocks:
         self._pids[owner] = lock.pid  # before the wait, because `dfs locks` shows waiters too
         if len(self._pids) > MAX_PIDS:
             del self._pids[next(iter(self._pids))]
-        await self._fs.lock(handle, spec, shared=lock.kind == fcntl.F_RDLCK, wait=wait)
+        shared = lock.kind == fcntl.F_RDLCK
+        if is_on_presence_byte(spec):
+            await self._shared_memory.lock(ino, handle, spec, shared=shared, wait=wait)
+        else:
+            await self._fs.lock(handle, spec, shared=shared, wait=wait)
         if self._barrier.is_clear(ino):
             return
         with trio.CancelScope(shield=True):

@@ -91,7 +91,11 @@ class LoggedLocks(MountLocks):
         held: tuple[EncodedLock, ...] = ()
         if ino in self._files:
             session, session_ino = self._files[ino]
-            held = tuple(_encode(*entry) for entry in session.locks.locks_on(session_ino))
+            held = tuple(
+                _encode(target, lock)
+                for target, lock in session.locks.locks_on(session_ino)
+                if not self._shared_memory.is_unchecked(target, lock)
+            )
         handoff = self._handoff
         number = self._numbers.get(ino)
         if not held:

@@ -1,0 +1,116 @@
+"""Recognizes the files that SQLite and LMDB use as shared memory; see `shared_memory`.
+
+FUSE does not report mappings, and the content of such a file may be only in another machine's
+memory. The evidence is therefore the locked byte, the file's name, and the database beside it.
+"""
+
+import errno
+import sys
+from functools import partial
+from typing import NamedTuple
+
+import trio
+
+from dfs.client.data.filelocks import LockSpec
+from dfs.client.data.inode_paths import InodePaths
+from dfs.client.filesystem import FileSystem
+from dfs.errors import FsError, NotFound
+from dfs.fuse.cache.inodes import Name
+from dfs.fuse.locking.barrier import LockBarrier
+from dfs.volume import items
+
+
+class DatabaseLibrary(NamedTuple):
+    """A library whose processes share memory through a file."""
+
+    name: str
+    suffix: bytes  # turns the name of a database into that of its memory file
+    presence_byte: int  # which each process locks while it uses the memory
+
+
+SQLITE = DatabaseLibrary("SQLite in WAL mode", b"-shm", presence_byte=128)
+LMDB = DatabaseLibrary("LMDB", b"-lock", presence_byte=0)
+_LIBRARIES = {library.presence_byte: library for library in (SQLITE, LMDB)}
+
+LMDB_LOCK_FILE = b"lock.mdb"  # of a database that has a directory to itself
+LMDB_MAGIC = 0xBEEFC0DE.to_bytes(4, sys.byteorder)
+LMDB_HEADER = 32  # bytes that include the magic, whose offset depends on the build
+LMDB_SMALLEST_MEMORY = 192  # bytes, for one reader
+MAX_SEARCHED = 4096  # handles whose names are remembered
+
+
+class MemoryFile(NamedTuple):
+    """A file that is named and locked like the shared memory of a library."""
+
+    library: DatabaseLibrary
+    ino: int
+    parent: int
+    name: bytes
+
+
+def is_on_presence_byte(spec: LockSpec) -> bool:
+    """Whether a lock has exactly the range of some library's presence lock."""
+    return spec.start == spec.end and spec.start in _LIBRARIES and not spec.flock
+
+
+class MemoryFiles:
+    """Tells the memory files of one mount from the files of other programs."""
+
+    def __init__(self, fs: FileSystem, barrier: LockBarrier) -> None:
+        self._fs = fs
+        self._barrier = barrier
+        self._searched: dict[int, Name | None] = {}  # by handle
+
+    async def find(self, ino: int, handle: int, byte: int) -> MemoryFile | None:
+        """Describe an open file, if its name suits the library that locks this byte."""
+        session, _ = self._fs.open_file(handle)
+        if session.locks.is_local:  # The file is in a restore point, where nothing changes.
+            return None
+        place = self._barrier.name_of(ino) or await self._search_name(ino, handle)
+        if place is None:
+            return None
+        parent, name = place
+        library = _LIBRARIES[byte]
+        has_suffix = name.endswith(library.suffix) and name != library.suffix
+        if has_suffix or (library is LMDB and name == LMDB_LOCK_FILE):
+            return MemoryFile(library, ino, parent, name)
+        return None
+
+    async def _search_name(self, ino: int, handle: int) -> Name | None:
+        """Find a name that this process has not given to the kernel, as after `--survive`."""
+        if handle not in self._searched:
+            try:
+                place = await self._fs.session.peek(partial(InodePaths().place, ino))
+            except NotFound:  # The file is removed.
+                place = None
+            if len(self._searched) >= MAX_SEARCHED:
+                del self._searched[next(iter(self._searched))]
+            self._searched[handle] = place
+        return self._searched[handle]
+
+    async def has_database(self, file: MemoryFile) -> bool:
+        """Whether the file belongs to a database. That is so before any process can join."""
+        if file.name == LMDB_LOCK_FILE:
+            return True
+        database = file.name.removesuffix(file.library.suffix)
+        try:
+            if file.library is SQLITE:
+                return await self._fs.find(file.parent, database + b"-wal") is not None
+            return await self._is_lmdb(file, database)
+        except FsError as e:
+            if e.errno not in (errno.ENOENT, errno.ESTALE):
+                raise
+            return False
+
+    async def _is_lmdb(self, file: MemoryFile, database: bytes) -> bool:
+        attr = await self._fs.lookup(file.parent, database)
+        if attr.kind == items.LNK:  # Only the kernel can follow it. Plain lock files are smaller.
+            return (await self._fs.getattr(file.ino)).size >= LMDB_SMALLEST_MEMORY
+        if attr.kind != items.REG:
+            return False
+        handle = await self._fs.open(attr.ino)
+        try:
+            return LMDB_MAGIC in bytes(await self._fs.read(handle, 0, LMDB_HEADER))
+        finally:
+            with trio.CancelScope(shield=True):
+                await self._fs.release(handle)

@@ -1,0 +1,169 @@
+"""Keeps a database that relies on shared memory on one mount at a time.
+
+The processes of SQLite in WAL mode, and those of LMDB, coordinate through a file that they all map.
+Mounts share no memory, so processes on two mounts would overwrite each other's commits.
+
+Both libraries hold a *presence lock* on one byte of that file while they use it. The first process
+locks the byte exclusively, rebuilds the memory from the database, and downgrades its lock. A later
+process *joins*: it takes a shared lock, and trusts the memory. This module adds one rule:
+
+    A process may join only while its own mount has a presence lock.
+
+A mount's first presence lock is therefore an exclusive one, which the leader grants only if no
+other mount has any. These are ordinary locks, so leases, failovers, lost sessions and older leaders
+need no special case.
+
+It would not be enough to refuse a process while another mount has the lock. That mount may die
+after the process has decided to join, and leave a file that lacks the latest state of its memory.
+"""
+
+import errno
+import logging
+import os
+
+import trio
+
+from dfs.client.data.filelocks import LockSpec
+from dfs.client.filesystem import FileSystem
+from dfs.errors import FsError
+from dfs.fuse.locking.barrier import LockBarrier
+from dfs.fuse.locking.memory_files import LMDB, MemoryFile, MemoryFiles
+from dfs.volume.grants.lock_requests import OTHER_SESSION
+from dfs.volume.grants.locks import EXCLUSIVE, LockTarget, RangeLock
+
+log = logging.getLogger(__name__)
+
+OPEN_ATTEMPTS = 40  # on behalf of LMDB, which makes only one
+RETRY_DELAY = 0.05  # seconds between them
+LOG_INTERVAL = 60.0  # seconds between warnings about one file; SQLite tries a hundred times
+
+
+class SharedMemoryGuard:
+    """Takes the locks of one mount that may be presence locks."""
+
+    def __init__(self, fs: FileSystem, barrier: LockBarrier) -> None:
+        self._fs = fs
+        self._barrier = barrier
+        self._files = MemoryFiles(fs, barrier)
+        self._joining: list[tuple[int, LockSpec]] = []  # inodes and locks that await their check
+        self._quiet_until: dict[int, float] = {}  # by inode
+
+    async def lock(
+        self, ino: int, handle: int, spec: LockSpec, *, shared: bool, wait: bool
+    ) -> None:
+        """Like `FileSystem.lock`, but also raise EAGAIN if a process may not join."""
+        file = await self._files.find(ino, handle, spec.start)
+        if file is None or spec.owner in self._present(file):
+            await self._fs.lock(handle, spec, shared=shared, wait=wait)
+        elif shared:
+            if not await self._join(file, handle, spec, wait=wait):
+                await self._log_refusal(file, handle, spec)
+                raise FsError("this mount does not have the database's memory", errno.EAGAIN)
+        elif file.library is LMDB and not wait:
+            await self._open_lmdb(file, handle, spec)
+        else:
+            await self._fs.lock(handle, spec, shared=False, wait=wait)
+
+    def is_unchecked(self, target: LockTarget, lock: RangeLock) -> bool:
+        """Whether a granted lock may still be taken back, and so must not let others join."""
+        _, owner = lock.owner
+        for ino, spec in self._joining:
+            same_holder = target == LockTarget(ino, flock=False) and owner == spec.owner
+            if same_holder and lock.start == lock.end == spec.start:
+                return True
+        return False
+
+    def _present(self, file: MemoryFile) -> set[int]:
+        """The owners on this mount that have a presence lock."""
+        byte = file.library.presence_byte
+        owners = set()
+        for target, lock in self._fs.session.locks.locks_on(file.ino):
+            if target.flock or not lock.start <= byte <= lock.end:
+                continue
+            # A shared lock that goes on is another program's, such as one on the whole file. One
+            # that starts earlier has merged with the locks of SQLite's readers.
+            is_presence = lock.kind == EXCLUSIVE or lock.end == byte
+            if is_presence and not self.is_unchecked(target, lock):
+                _, owner = lock.owner
+                owners.add(owner)
+        return owners
+
+    async def _may_join(self, file: MemoryFile) -> bool:
+        return bool(self._present(file)) or not await self._files.has_database(file)
+
+    async def _join(self, file: MemoryFile, handle: int, spec: LockSpec, *, wait: bool) -> bool:
+        """Take the shared lock; return False, without it, if the rule forbids that.
+
+        While the request is on its way, this mount's last process can leave and another mount can
+        open the database. Only the check after the grant is therefore decisive. The check before it
+        keeps a refused process from obstructing the next exclusive lock.
+        """
+        if not await self._may_join(file):
+            return False
+        self._joining.append((file.ino, spec))
+        try:
+            await self._fs.lock(handle, spec, shared=True, wait=wait)
+            with trio.CancelScope(shield=True):
+                joined = await self._keep_or_unlock(file, handle, spec)
+        finally:
+            self._joining.remove((file.ino, spec))
+        return joined
+
+    async def _keep_or_unlock(self, file: MemoryFile, handle: int, spec: LockSpec) -> bool:
+        allowed = False
+        try:
+            allowed = await self._may_join(file)
+        finally:
+            if not allowed:
+                await self._fs.unlock(handle, spec)
+        return allowed
+
+    async def _open_lmdb(self, file: MemoryFile, handle: int, spec: LockSpec) -> None:
+        """Answer the exclusive attempt with which LMDB finds out whether it is the first process.
+
+        After EAGAIN, LMDB asks to join. If the previous holder has left by then, the rule refuses
+        it, and unlike SQLite it does not start again. The mount therefore repeats both steps here,
+        and a process that may join already has its shared lock when it gets EAGAIN.
+        """
+        for _ in range(OPEN_ATTEMPTS):
+            if await self._try_exclusive(handle, spec):
+                return
+            if not await self._files.has_database(file) or await self._try_join(file, handle, spec):
+                break
+            await trio.sleep(RETRY_DELAY)
+        raise FsError("another process has the lock", errno.EAGAIN)
+
+    async def _try_exclusive(self, handle: int, spec: LockSpec) -> bool:
+        try:
+            await self._fs.lock(handle, spec, shared=False, wait=False)
+        except FsError as e:
+            if e.errno != errno.EAGAIN:
+                raise
+            return False
+        return True
+
+    async def _try_join(self, file: MemoryFile, handle: int, spec: LockSpec) -> bool:
+        try:
+            return await self._join(file, handle, spec, wait=False)
+        except FsError as e:
+            if e.errno != errno.EAGAIN:
+                raise
+            return False
+
+    async def _log_refusal(self, file: MemoryFile, handle: int, spec: LockSpec) -> None:
+        """Log the cause, unless the holder has just left, so that the next attempt succeeds."""
+        now = self._fs.session.cluster.clock.monotonic()
+        self._quiet_until = {ino: end for ino, end in self._quiet_until.items() if end > now}
+        if file.ino in self._quiet_until:
+            return
+        holder = await self._fs.find_lock(handle, spec, shared=False)
+        if holder is None or holder.owner != (0, OTHER_SESSION):
+            return
+        self._quiet_until[file.ino] = now + LOG_INTERVAL
+        log.warning(
+            "refused a lock on %r: another mount has this database open. %s needs shared memory,"
+            " and would lose commits on two mounts. Close the database there first; `dfs locks`"
+            " shows the host and the process",
+            os.fsdecode(self._barrier.path(file.ino) or file.name),
+            file.library.name,
+        )
