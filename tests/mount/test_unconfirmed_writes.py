@@ -12,7 +12,6 @@ from dfs.admin.mounting import unmount as unmounting
 from dfs.admin.processes import stop_nodes
 from dfs.errors import DfsError
 from dfs.mounts.serving import servers_of
-from dfs.mounts.stop_order import END_NOW
 from dfs.system.progress import with_descendants
 from dfs.system.vfs.mountinfo import mounts_at
 from tests.support.waiting import wait_until
@@ -47,7 +46,7 @@ def test_an_unmount_fails_if_the_processes_die_before_the_last_commit(
     with ThreadPoolExecutor(1) as pool:
         command = pool.submit(unmounting.unmount, where, force=force)
         wait_until(
-            lambda: f"{END_NOW.name}: unmounting" in log.read_text() or not mounts_at(where),
+            lambda: ": unmounting" in log.read_text() or not mounts_at(where),
             what="the start of the unmount",
         )
         for process in processes:
