@@ -97,7 +97,8 @@ used them to report replies and changes of its single lease, and today's leases 
 
 Release 0.1 also installed `metadata`, `chunkserver` and `fuse` as top-level packages. They are now inside `dfs`, and
 `import metadata.node` returns the same module object as `import dfs.metadata.node`. If another project provides one of
-these names, as fusepy does with `fuse`, the import returns that project's module. Use the prefix `dfs.` in that case.
+these names, as fusepy does with `fuse`, the import returns that project's module. Use the prefix `dfs.` in that case. As with
+any module, the first import of the name decides for the whole process.
 """
 FUNCTION = ast.FunctionDef | ast.AsyncFunctionDef
 
