@@ -131,6 +131,7 @@ class Rig:
     def __init__(self, base, names, disk_bytes=16 << 30):
         self.base = Path(base).resolve()
         self.network = Network(names)
+        self._disk_bytes = disk_bytes
         self._disks = {name: Disk(self.base / "disks" / name, disk_bytes) for name in names}
         self.machines = {name: Machine(name, self.network, self._disks[name]) for name in names}
 
@@ -153,6 +154,13 @@ class Rig:
             steps.callback(self._abort_mounts)
             for disk in self._disks.values():
                 steps.callback(disk.heal)  # a process cannot end while it waits for a disk
+
+    def add(self, name):
+        """Add a machine to the running rig, and return it."""
+        self.network.add(name)
+        self._disks[name] = Disk(self.base / "disks" / name, self._disk_bytes)
+        self.machines[name] = Machine(name, self.network, self._disks[name])
+        return self.machines[name]
 
     def heal(self):
         """End all faults of links and disks. A machine without power stays off."""

@@ -77,6 +77,18 @@ class Network:
     def __exit__(self, *exc):
         self._cleanup.close()
 
+    def add(self, name):
+        """Link another machine. The cuts that are already active do not apply to it."""
+        number = len(self.addresses) + 1
+        address = f"10.99.0.{number}"
+        assert address != HUB_ADDRESS, f"the subnet has no address left for {name}"
+        run("ip", "netns", "add", self.netns(name))
+        self._cleanup.callback(run, "ip", "netns", "delete", self.netns(name))
+        with self._limits.reapplied():
+            self._ports[name] = f"port{number}"
+            self.addresses[name] = address
+            self._add_link(name)
+
     def netns(self, name):
         """The name of a machine's namespace."""
         return f"{self.hub}-{name}"

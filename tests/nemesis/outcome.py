@@ -1,0 +1,39 @@
+"""The result of a run, with its counts of operations and faults."""
+
+from collections import Counter
+from dataclasses import dataclass
+
+from tests.nemesis.checks import recovery, safety
+from tests.nemesis.history import CALLS, Kind, Operation, Period, acknowledged, select
+
+
+@dataclass(frozen=True)
+class Outcome:
+    history: list[Operation]
+    faults: Period
+    exits: list[str]  # of the daemons that ended by themselves
+
+    def violations(self) -> list[str]:
+        found = [*safety.violations(self.history), *recovery.needless_fences(self.history)]
+        if not recovery.collected_bytes(self.history, self.faults):
+            found.append("garbage collection deleted no file data during the faults")
+        return found
+
+    def summary(self) -> str:
+        calls = [each for each in self.history if each.kind in CALLS]
+        succeeded = Counter(call.workload for call in calls if call.acknowledged)
+        failed = Counter(call.workload for call in calls if not call.acknowledged)
+        faults = Counter(fault.workload for fault in select(self.history, Kind.FAULT))
+        collected = recovery.collected_bytes(self.history, self.faults)
+        lines = [
+            f"operations: {succeeded.total()} acknowledged, {failed.total()} failed or unknown",
+            *(f"  {name:24}{succeeded[name]:7}{failed[name]:7}" for name in succeeded | failed),
+            f"faults: {faults.total()} in {self.faults.end - self.faults.start:.0f} s",
+            *(f"  {name:24}{count:7}" for name, count in sorted(faults.items())),
+            f"completed changes of members: {len(acknowledged(self.history, Kind.CHANGE))}",
+            f"fenced mounts: {len(select(self.history, Kind.FENCE))}",
+            f"garbage deleted during the faults: {collected} bytes",
+            f"daemons that ended by themselves: {len(self.exits)}",
+            *(f"  {line}" for line in dict.fromkeys(self.exits)),
+        ]
+        return "\n".join(lines)

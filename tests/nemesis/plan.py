@@ -1,0 +1,60 @@
+"""What a run does, and how far it has come."""
+
+import logging
+import threading
+import time
+from dataclasses import dataclass
+from math import inf
+from pathlib import Path
+from random import Random
+
+log = logging.getLogger(__name__)
+
+RECOVERY = 120  # seconds after the last fault in which everything must work again
+REPAIR = 300  # seconds in which the cluster must regain its full redundancy
+
+
+@dataclass(frozen=True)
+class Plan:
+    """The options of a run, which `run.py` explains."""
+
+    seed: int
+    faults: tuple[str, ...]
+    clients: tuple[str, ...]
+    minutes: float | None = None  # None stages each fault once, in the given order
+    nodes: int = 5
+    lengths: tuple[float, ...] = (3, 8, 18, 25, 40)  # around the timeouts of 15 s and 30 s
+    slowdown: float = 1
+    out_after: str = "15m"
+    tree: Path | None = None  # the programs of another release
+
+    @property
+    def recovery(self) -> float:
+        return RECOVERY * self.slowdown
+
+    @property
+    def repair(self) -> float:
+        return REPAIR * self.slowdown
+
+
+class Timeline:
+    """The state that the threads of a run share."""
+
+    def __init__(self, plan: Plan) -> None:
+        self.plan = plan
+        self.faults_over = threading.Event()
+        self.run_over = threading.Event()
+        self.last_fault = inf  # when the last fault ended; inf while more may come
+        # A thread holds one of these while it disturbs such machines. It takes them in this order.
+        self.nodes_turn = threading.Lock()
+        self.clients_turn = threading.Lock()
+
+    def hold(self, random: Random, victims: object) -> None:
+        """Let a fault last."""
+        seconds = random.choice(self.plan.lengths)
+        log.info("  for %g s: %s", seconds, victims)
+        self.faults_over.wait(seconds)
+
+    def is_overdue(self, progress: float) -> bool:
+        """Whether the time for recovery has passed since both the last fault and `progress`."""
+        return time.monotonic() > max(self.last_fault, progress) + self.plan.recovery

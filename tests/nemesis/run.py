@@ -1,0 +1,108 @@
+"""Real programs run on a rig of machines while nodes, clients and the members change or fail.
+
+    python -m tests.nemesis.run --minutes 20 --runs 3          # fresh seeds
+    python -m tests.nemesis.run --seed 1 --release 7cfa7bd     # release 0.5, which fails
+
+A run checks that:
+
+- no acknowledged update is lost and no read is stale, in files, keys and snapshots;
+- within two minutes after the last fault, every program runs, every key is readable, and every
+  change of members makes progress;
+- a mount is fenced only if a rival took its lock, its files or its exclusivity;
+- garbage collection deletes file data during the faults;
+- health becomes OK, and the checks of SQLite, git, PostgreSQL and `dfs fsck` pass.
+
+A seed fixes the order, the victims and the lengths of each lane's faults, but not their timing
+against the programs. The command needs root, git and PostgreSQL 15. Start reading at `trial.py`.
+The exit status is 0 for clean runs, 1 for a violation, and 2 if the test itself has failed.
+"""
+
+import argparse
+import logging
+import secrets
+import sys
+import tempfile
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from tests.nemesis.clients import CLIENTS
+from tests.nemesis.plan import Plan
+from tests.nemesis.trial import LANES, play
+from tests.support.clusters.localcluster import end_in_order
+from tests.support.release_trees import unpack
+
+log = logging.getLogger(__name__)
+
+FAULTS = tuple(name for lane in LANES for name in lane.FAULTS)
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    add = parser.add_argument
+    add(
+        "--seed", type=int, default=secrets.randbelow(10**6), help="the first; default: a fresh one"
+    )
+    add("--runs", type=int, default=1, help="with consecutive seeds, until one fails")
+    add("--minutes", type=float, default=20, help="of faults in each run")
+    add("--once", action="store_true", help="stage each fault once, in order, instead")
+    add("--release", metavar="COMMIT", help="test the daemons, mounts and clients of this commit")
+    add("--logs", type=Path, help="the directory for logs and ledgers; default: a temporary one")
+    names = sorted(set(FAULTS))
+    add("--faults", nargs="+", choices=names, default=FAULTS, metavar="FAULT", help="%(choices)s")
+    add("--lengths", nargs="+", type=float, default=Plan.lengths, help="of faults, in seconds")
+    add("--clients", nargs="+", choices=CLIENTS, default=list(CLIENTS), help="see clients.py")
+    add("--nodes", type=int, default=Plan.nodes, help="at least 3, and 4 to drain or remove one")
+    add("--slowdown", type=float, default=1, help="stretch the programs' pauses and the deadlines")
+    add("--out-after", default=Plan.out_after, help="30s lets the faults trigger self-healing")
+    options = parser.parse_args()
+    if "failover" in options.faults and not {"d1", "d2"} <= set(options.clients):
+        parser.error("the fault `failover` needs the clients d1 and d2: add them, or use --faults")
+    if not {"c1", "c2"} & set(options.clients):
+        parser.error("only the clients c1 and c2 produce garbage: add one of them to --clients")
+    return options
+
+
+def run_seeds(options: argparse.Namespace, tree: Path | None) -> int:
+    top = (options.logs or Path(tempfile.mkdtemp(prefix="dfs-nemesis-logs-"))).resolve()
+    for seed in range(options.seed, options.seed + options.runs):
+        plan = Plan(
+            seed,
+            faults=tuple(options.faults),
+            clients=tuple(options.clients),
+            minutes=None if options.once else options.minutes,
+            nodes=options.nodes,
+            lengths=tuple(options.lengths),
+            slowdown=options.slowdown,
+            out_after=options.out_after,
+            tree=tree,
+        )
+        logs = top / f"seed-{seed}"
+        log.info("seed %d, with logs in %s", seed, logs)
+        outcome = play(plan, logs)
+        violations = outcome.violations()
+        print(outcome.summary())
+        print(f"violations of seed {seed}: {len(violations)}", *violations[:40], sep="\n  ")
+        if violations:
+            return 1
+    return 0
+
+
+def main() -> int:
+    options = parse_arguments()
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s", datefmt="%T")
+    end_in_order()
+    try:
+        with tempfile.TemporaryDirectory(prefix="dfs-release-") as directory:
+            factory = SimpleNamespace(mktemp=lambda _name: Path(directory))
+            return run_seeds(options, options.release and unpack(options.release, factory))
+    except (Exception, pytest.skip.Exception):  # The rig skips if the host lacks something.
+        log.exception("the test itself has failed")
+        return 2
+
+
+if __name__ == "__main__":
+    sys.exit(main())
