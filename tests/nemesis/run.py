@@ -1,7 +1,7 @@
 """Real programs run on a rig of machines while nodes, clients and the members change or fail.
 
     python -m tests.nemesis.run --minutes 20 --runs 3          # fresh seeds
-    python -m tests.nemesis.run --seed 1 --release 7cfa7bd     # release 0.5, which fails
+    python -m tests.nemesis.run --seed 1 --release 7cfa7bd     # release 0.5, which must fail
 
 A run checks that:
 
