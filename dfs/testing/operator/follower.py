@@ -89,7 +89,8 @@ class AdviceFollower:
                 await self._replace_machine(Membership(cluster), name)
             case ["cluster", "node", "remove", "--lost", name]:
                 newest = await Membership(cluster).newest()
-                lost = declare_lost(self._room.daemons[name].member)
+                declared = declare_lost(self._room.daemons[name].member)
+                lost = await Membership(cluster).spare_running(newest, declared)
                 await Membership(cluster).change(newest, [lost])
             case ["cluster", "node", "weight", "--role", role, name, weight]:
                 newest = await Membership(cluster).newest()
