@@ -351,7 +351,7 @@ class BootGuard:
         share = 0.5 if name.startswith("kv.") else 1.0
 
         async def wait(ctx: RequestContext, args: WireTuple, data: memoryview) -> Reply:
-            left = ctx.deadline - self._env.clock.monotonic()
+            left = max(0.0, ctx.deadline - self._env.clock.monotonic())
             with trio.move_on_after(min(ADMISSION_TIMEOUT, share * left)):
                 await self.admitted.wait()
             if not self.admitted.is_set():

@@ -86,7 +86,7 @@ class VolumeHandlers:
     ) -> Answer[UsagesReply]:
         """Run `vol.usage` for many volumes. A failed or slow one does not affect the others."""
         now = self._env.clock.monotonic()
-        seconds = min(LEAVE * (ctx.deadline - now), MAX_HANDLING)
+        seconds = min(LEAVE * max(0.0, ctx.deadline - now), MAX_HANDLING)
         each = replace(ctx, deadline=now + LEAVE * seconds)
         late = NoQuorum(f"no leader with a majority answered within {seconds:.1f} s")
         found = dict.fromkeys(request.volumes, UsageOutcome(usage=None, error=to_wire(late)))

@@ -7,7 +7,8 @@ import pytest
 import trio
 
 from dfs.base.clock import SystemClock
-from dfs.errors import ConfigError, DfsError
+from dfs.env import Priority, RequestContext
+from dfs.errors import Busy, ConfigError, DfsError
 from dfs.metadata.maps import boot as module
 from dfs.metadata.maps.boot import BootGuard
 from dfs.metadata.maps.lineage import DirectoryLineage
@@ -55,6 +56,17 @@ async def test_a_whole_cluster_starts_and_one_dead_peer_does_not_matter():
         await cluster.machines[2].start()
         await admitted(cluster.machines[1])
         await admitted(cluster.machines[2])
+
+    await run_cluster(body)
+
+
+async def test_a_starting_node_refuses_a_request_that_is_past_its_deadline():
+    async def body(cluster):
+        await cluster.machines[1].start()
+        (gated,) = cluster.machines[1].node.boot.gate({"kv.get": None}).values()
+        late = RequestContext("client", 0, cluster.clock.monotonic() - 1, Priority.HIGH)
+        with pytest.raises(Busy, match="starting"):
+            await gated(late, (), memoryview(b""))
 
     await run_cluster(body)
 
