@@ -26,6 +26,7 @@ from dfs.errors import (
     DeadlineExceeded,
     DfsError,
     DiskFull,
+    Forbidden,
     InvalidArgument,
     NotHome,
     TooManySiblings,
@@ -334,6 +335,11 @@ class KvService:
                 if is_put and core.keeps_receipts():
                     # The failed attempt may have been applied.
                     request = request._replace(options={**request.options, "resent": True})
+            except Forbidden as e:
+                # The replica refuses this node, which may not know of its own removal yet. The
+                # client would take the refusal for its own, and would try no other node.
+                name = cluster.name_of(self._number)
+                error = Busy(f"{name} may not forward requests ({e}): use another node")
             except (TooManySiblings, WrongKeyspace, InvalidArgument) as e:
                 if tried and is_put:  # The client would conclude that none was applied.
                     raise Busy(f"the outcome of a forwarded put is unknown: {error}; {e}") from e

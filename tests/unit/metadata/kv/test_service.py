@@ -15,7 +15,7 @@ import trio
 from dfs.base import codec
 from dfs.base.hashing import PARTITIONS
 from dfs.cluster.map import METADATA
-from dfs.errors import Busy, DiskFull, InvalidArgument, NoQuorum, NotHome, Unreachable
+from dfs.errors import Busy, DiskFull, Forbidden, InvalidArgument, NoQuorum, NotHome, Unreachable
 from dfs.metadata.kv import versions
 from dfs.metadata.kv.replica import MERGE, RAW, partition_of_row, row_of
 from dfs.metadata.kv.versions import RESENT_LIMITS
@@ -115,6 +115,18 @@ async def test_a_request_is_forwarded_at_most_once():
             w.crash(replica)
         with pytest.raises(Unreachable):
             await w.call(stranger, "kv.get", 0, b"k", {})
+
+
+async def test_a_node_that_the_replicas_refuse_sends_the_client_to_another(monkeypatch):
+    async def refuse(*_args, **_options):
+        raise Forbidden("node 07 was removed from the cluster permanently")
+
+    monkeypatch.setattr("dfs.rpc.calls.forward", refuse)
+    async with running(5) as w:
+        stranger = next(n for n in range(5) if n not in w.replicas(b"k"))
+        for request in (("kv.get", 0, b"k", {}), ("kv.put", 0, b"k", b"v", b"", {})):
+            with pytest.raises(Busy, match=r"was removed .*: use another node"):
+                await w.call(stranger, *request)
 
 
 async def test_a_full_replica_does_not_hide_an_earlier_attempt_of_a_forwarded_put():
