@@ -17,7 +17,6 @@ from dfs.client.cluster.handover_wait import await_handover
 from dfs.client.cluster.stranded_fragments import homes_without_copy
 from dfs.client.connect import Cluster
 from dfs.client.kv import KV
-from dfs.cluster.address import is_nowhere
 from dfs.cluster.changes.cancellation import cancelled
 from dfs.cluster.changes.change_plan import ChangePlan
 from dfs.cluster.changes.change_plan import plan as make_plan
@@ -32,11 +31,12 @@ from dfs.cluster.changes.edits import (
     UnmeasuredNode,
     admit_node,
     apply_edits,
+    declare_lost,
     describe,
     edit_fields,
     edit_from_fields,
 )
-from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
+from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap, ClusterNode
 from dfs.cluster.settings import KEY, ClusterSettings
 from dfs.cluster.settings import decode as decode_settings
 from dfs.cluster.stand_ins import handoff_veto
@@ -172,15 +172,15 @@ class Membership:
         """
         staged = await self.staged()
         present = await self._at(epoch)
-        new = apply_edits(present, staged.edits)
+        edits = [await self.spare_running(present, edit) for edit in staged.edits]
+        new = apply_edits(present, edits)
         await self._check_releases(present, new)
         await self._check_single(present, new)
-        await self._check_lost(present, staged.edits)
-        await self._await_handovers(present, new, staged.edits)
+        await self._await_handovers(present, new, edits)
         # Do this first: the new map's first phase needs quorums of old and new replicas.
         changed = await self._store((), staged.context)
         try:
-            await self._agree(new, staged.edits)
+            await self._agree(new, edits)
         except DfsError:
             await self._store(staged.edits, changed.context)
             raise
@@ -237,19 +237,30 @@ class Membership:
             f" {later.epoch - 1}: amend it with `dfs cluster node` instead"
         )
 
-    async def _check_lost(self, present: ClusterMap, edits: Sequence[Edit]) -> None:
-        """Raise `ConfigError` if a chunkserver that the edits declare lost answers."""
-        lost = _declared_lost(edits)
-        for node in (node for node in present.nodes if node.name in lost):
-            try:
-                status = await self._status(node.chunk_addr)
-            except DfsError:
-                continue
-            if status.get("number") == node.number:
-                raise ConfigError(
-                    f"{node.name} is not lost, because its chunkserver answers: stop it, or run"
-                    " `dfs cluster node reset` and remove the node without --lost"
-                )
+    async def spare_running(self, present: ClusterMap, edit: Edit) -> Edit:
+        """Limit an edit that declares a node lost to the daemons that do not answer.
+
+        Any other edit is returned as it is. Raises `ConfigError` if all those daemons answer.
+        """
+        if not isinstance(edit, SetAddress) or not edit.lost_roles():
+            return edit
+        node = next((node for node in present.nodes if node.name == edit.name), None)
+        if node is None:  # `apply_edits` reports that.
+            return edit
+        down = [role for role in edit.lost_roles() if not await self._is_running(node, role)]
+        if not down:
+            raise ConfigError(
+                f"{node.name} is not lost, because it answers: stop it, or run"
+                " `dfs cluster node reset` and remove the node without --lost"
+            )
+        return declare_lost(node, down)
+
+    async def _is_running(self, node: ClusterNode, role: str) -> bool:
+        try:
+            status = await self._status(node.address(role))
+        except DfsError:
+            return False
+        return status.get("number") == node.number
 
     async def _await_handovers(
         self, present: ClusterMap, new: ClusterMap, edits: Sequence[Edit]
@@ -407,7 +418,7 @@ class Membership:
 
 
 def _declared_lost(edits: Sequence[Edit]) -> set[str]:
-    return {e.name for e in edits if isinstance(e, SetAddress) and is_nowhere(e.chunk_addr)}
+    return {e.name for e in edits if isinstance(e, SetAddress) and e.lost_roles()}
 
 
 def _decode(value: bytes) -> tuple[Edit, ...]:

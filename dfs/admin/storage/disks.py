@@ -374,7 +374,7 @@ class LocalDisks:
             member = newest.node(number)
             edits = list[Edit]()
             if lost and not is_nowhere(member.chunk_addr) and number not in await self._statuses():
-                edits.append(declare_lost(member))
+                edits.append(declare_lost(member, [CHUNK]))
             async with self._attempt():
                 if number not in newest.leaving:
                     await self._check_removal(newest, member.name, lost)
@@ -411,7 +411,7 @@ class LocalDisks:
                     continue
                 log.info(f"{member.name} has failed and supplies no more data, so it is given up")
                 async with self._attempt():
-                    await self._members.change(newest, [declare_lost(member)])
+                    await self._members.change(newest, [declare_lost(member, [CHUNK])])
             self._progress(f"copying what {member.name} can still supply")
             await trio.sleep(2 * _POLL)
 

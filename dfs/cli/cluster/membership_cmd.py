@@ -209,7 +209,7 @@ def undrain(cluster_path: str | None, machine: bool, name: str, weight: float) -
 @click.option(
     "--lost",
     is_flag=True,
-    help="Do not wait for its chunkserver to return. Data that has no other replica is lost.",
+    help="Do not wait for its daemons that are down. Data that has no other replica is lost.",
 )
 @click.argument("name", shell_complete=node_names)
 def remove(cluster_path: str | None, machine: bool, lost: bool, name: str) -> JsonObject:
@@ -443,7 +443,7 @@ def _stage_each(
     def make(cluster: "ClusterMap", staged: "Sequence[Edit]") -> "list[Edit]":
         named = [member for member in cluster.nodes if member.name == name]
         members = machine_of(cluster.nodes, name) if machine else named
-        edits: list[Edit] = [declare_lost(x) for x in members if lost and x.chunk_addr]
+        edits: list[Edit] = [declare_lost(x) for x in members if lost]
         if not machine:
             if disks_of(cluster.nodes, name):
                 click.echo(f"the disks of {name} are included only with --machine", err=True)

@@ -5,10 +5,10 @@ wire and on disk, an edit is a `dfs.base.codec` tuple that starts with its verb.
 
 A *drained* node has weight 0. A node that is *out* keeps its weight, but has no partitions
 (`mark_out.py`). A *leaving* node is removed when the transition ends. The address `nowhere` marks a
-leaving node as *lost*, so that the transition does not wait for it.
+daemon of a leaving node as *lost*, so that the transition does not wait for it.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import astuple, dataclass, replace
 from typing import Any, NoReturn
 
@@ -88,6 +88,11 @@ class SetAddress:
     name: str
     metadata_addr: str
     chunk_addr: str
+
+    def lost_roles(self) -> list[str]:
+        """The roles whose daemons this edit declares lost."""
+        addresses = {METADATA: self.metadata_addr, CHUNK: self.chunk_addr}
+        return [role for role, address in addresses.items() if is_nowhere(address)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,7 +192,7 @@ def describe(edit: Edit) -> str:
             return f"replace {old} by {node.name}"
         case SetAddress(name, metadata, chunk):
             addresses = " and ".join(filter(None, (metadata, chunk)))
-            return f"declare {name} lost" if is_nowhere(chunk) else f"move {name} to {addresses}"
+            return f"declare {name} lost" if edit.lost_roles() else f"move {name} to {addresses}"
         case SetWeight(name, role, by_size=True):
             return f"set the {role} weight of {name} by the size of its disk"
         case SetWeight(name, role, weight):
@@ -230,9 +235,13 @@ def admit_node(m: ClusterMap, new: NewNode) -> ClusterMap:
     return m.begin(draft.nodes, out=out, bend=False)
 
 
-def declare_lost(node: ClusterNode) -> SetAddress:
-    """The edit after which a removal no longer waits for a chunkserver (`lost_nodes.py`)."""
-    return SetAddress(node.name, "", nowhere(node.number))
+def declare_lost(node: ClusterNode, roles: Collection[str] = ROLES) -> SetAddress:
+    """The edit after which nothing waits for these daemons of a leaving node (`lost_nodes.py`)."""
+    metadata, chunk = (
+        f"{nowhere(node.number)}/{role}" if role in roles and node.address(role) else ""
+        for role in ROLES
+    )
+    return SetAddress(node.name, metadata, chunk)
 
 
 def replacement_weights(m: ClusterMap, old: str) -> tuple[float, float]:
@@ -339,12 +348,8 @@ class _Draft:
             node = replace(node, name=f"{node.name} (replaced {node.number})")
         if {node.metadata_addr, node.chunk_addr} & {new.metadata_addr, new.chunk_addr} - {""}:
             # the new process must never be taken for the old one, and so be counted twice
-            gone = nowhere(node.number)
-            node = replace(
-                node,
-                metadata_addr=gone + "/metadata" if node.metadata_addr else "",
-                chunk_addr=gone + "/chunk" if node.chunk_addr else "",
-            )
+            lost = declare_lost(node)
+            node = replace(node, metadata_addr=lost.metadata_addr, chunk_addr=lost.chunk_addr)
         self.nodes[at] = node
         self.leaving.append(node.number)
         self.add(new)
@@ -352,7 +357,7 @@ class _Draft:
     def _set_address(self, name: str, metadata: str, chunk: str) -> None:
         at = self._find(name, departing=True)
         node = self.nodes[at]
-        lost = is_nowhere(chunk)
+        lost = is_nowhere(metadata) or is_nowhere(chunk)
         if not lost and self._moved not in ("", name):
             # A node with the old map learns the new one from the nodes that did not move. If
             # several moved at once, the two groups might never reach each other again.

@@ -176,7 +176,7 @@ class AmendmentRun(GrowthRun):
         await self.until(lambda: self.cluster.newest.transition is None, "the new disks")
         for number in (4, 5):
             self.servers.pop(number).crash()
-        await self.edit(declare_lost(whole_machine(4)), Remove("node4"))
+        await self.edit(declare_lost(whole_machine(4), [CHUNK]), Remove("node4"))
 
     async def mark_out(self) -> None:
         await self.writers[0].kv("kv.put", CLUSTER_SPACE, KEY, ClusterSettings(5.0).encode(), None)

@@ -26,6 +26,7 @@ from dfs.client.connect import Cluster
 from dfs.client.membership import STAGED
 from dfs.cluster import settings
 from dfs.cluster.changes.edits import Drain, SetWeight, edit_from_fields
+from dfs.cluster.changes.lost_nodes import LostNodes
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
 from dfs.errors import (
     ConfigError,
@@ -381,6 +382,16 @@ def test_only_a_node_that_does_not_answer_can_be_declared_lost(cluster):
     assert "is not lost" in run("cluster", "apply", "--epoch", 2, fails=ConfigError)
     cluster.answers["node.status"] = Unreachable("down")
     assert "has begun" in run("cluster", "apply", "--epoch", 2)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("down", [[METADATA], [CHUNK], [METADATA, CHUNK]])
+def test_lost_gives_up_exactly_the_daemons_that_are_down(cluster, down):
+    cluster.answers["node.status"] = ({"number": 4},)
+    cluster.down.update(cluster.map.address(role, 4) for role in down)
+    node("remove", "--lost", "node4")
+    assert "has begun" in run("cluster", "apply", "--epoch", 2)
+    assert [role for role in ROLES if LostNodes().lost(cluster.map, role, 0.0)] == down
 
 
 def test_apply_waits_if_asked(cluster):
