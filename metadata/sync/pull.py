@@ -14,6 +14,15 @@ Without a witness, every copy of the partition is outdated or damaged, and a mis
 nothing. The node then merges all that is left, including the rows that its peers withhold. It must
 take those too, because it becomes their witness when it stops waiting.
 
+A node that has lost data must pull from N - W + 1 other replicas, one of which has each
+acknowledged write. An *intact* copy (`rejoin.py`) lacks no more than that of any replica that was
+down, and only has to be free of ghosts. Either of these proofs needs no unresponsive replica:
+
+- The node and its witnesses are a read quorum, and no value is in doubt. All replicas have a
+  tombstone before it is purged, and each transition copies the tombstone or the raised horizon like
+  a write. Every read quorum therefore knows of every purge, though perhaps only through this node.
+- The node has no old value in the partition.
+
 The functions yield the effects of `steps.py`. `now` is wall time in microseconds.
 """
 
@@ -23,18 +32,19 @@ from functools import partial
 
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import Busy, Corrupt, DeadlineExceeded, DfsError, NotHome, StaleEpoch, Unreachable
-from dfs.metadata.digests import REGISTERS, Op, value_digest
+from dfs.metadata.digests import REGISTERS, Op, rows_of, value_digest
 from dfs.metadata.kv import horizon, versions
+from dfs.metadata.kv.quorum import majority
 from dfs.metadata.sync import doubtful
 from dfs.metadata.sync.antientropy import AntiEntropy, members
 from dfs.metadata.sync.exchange import Exchange, ExchangeArguments, Key
 from dfs.metadata.sync.handover import merge_all
-from dfs.metadata.sync.steps import Merge, ReadRows, ReplaceRows, Steps, WriteLocal, ask
+from dfs.metadata.sync.steps import Merge, Pause, ReadRows, ReplaceRows, Steps, WriteLocal, ask
 from dfs.wire.methods import sync_rpc
 
 # After these errors, a replica counts as not having answered.
 _ABSENT = (Unreachable, DeadlineExceeded, Busy, StaleEpoch, NotHome)
-BATCH = 256  # rows settled at once
+BATCH = 256  # rows read or settled at once
 
 
 @dataclass(slots=True)
@@ -83,19 +93,33 @@ def pull_partition(
     away: set[int] | None = None,
     gone: Collection[int] = (),
 ) -> Steps[bool]:
-    """Pull the KV entries of a waiting partition, and return whether it is complete.
+    """Pull the KV entries of a waiting partition, and return whether the node may serve it.
 
     Messages about obstacles are appended to `told`. Nodes in `away` are skipped, and unresponsive
     ones are added, so each costs only one timeout. Nodes in `gone` were removed for good.
-
-    Complete means that N - W + 1 replicas of each set were compared, which covers every
-    acknowledged write, and that no possible ghost remains. The caller then writes
-    `PullFirst.finish`.
+    After a success, the caller writes `PullFirst.finish`.
     """
     cluster = node.get_map()
-    others = [x for x in members(cluster, partition) if x != node.me and x not in gone]
     told = [] if told is None else told
     away = set() if away is None else away
+    may_serve = yield from _compare(node, partition, now, told, away, gone)
+    if not may_serve and node.pull_first.is_intact(partition):
+        may_serve = not (yield from _has_old_values(node, partition, now))
+    # Check this last, with no yield after it: a newer map may have marked the partition again.
+    return may_serve and not _has_moved(node, cluster, partition)
+
+
+def _compare(
+    node: AntiEntropy,
+    partition: int,
+    now: int,
+    told: list[str],
+    away: set[int],
+    gone: Collection[int],
+) -> Steps[bool]:
+    """Pull from the replicas that answer. Return whether they suffice, and no ghost remains."""
+    cluster = node.get_map()
+    others = [x for x in members(cluster, partition) if x != node.me and x not in gone]
     asked = PullAnswers()
     reached = yield from _survey(node, partition, others, asked, told, away)
     if not asked.witnesses and len(reached) < len(others):  # A silent replica may be a witness.
@@ -117,12 +141,12 @@ def pull_partition(
         told += outcome.errors
         if not outcome.errors:
             asked.answered.append(peer)
-    changed_in_epoch = cluster.last_change(METADATA, partition)
-    if node.get_map().last_change(METADATA, partition) != changed_in_epoch:
-        return False
-    if not enough(cluster, partition, node.me, [*asked.answered, *gone]):
+    if _has_moved(node, cluster, partition):
         return False
     if not set(asked.witnesses or others).issubset(asked.answered):
+        return False
+    has_all_writes = enough(cluster, partition, node.me, [*asked.answered, *gone])
+    if not has_all_writes and not (yield from _quorum_suffices(node, cluster, partition, asked)):
         return False
     judged = yield from _validate_old_rows(node, partition, others, asked, now)
     if judged is None:
@@ -139,8 +163,53 @@ def pull_partition(
                 f"partition {partition}: KV entries changed while they were being validated"
             )
             return False
-    # Check this last, with no yield after it: a newer map may have marked the partition again.
-    return node.get_map().last_change(METADATA, partition) == changed_in_epoch
+    return True
+
+
+def _has_moved(node: AntiEntropy, cluster: ClusterMap, partition: int) -> bool:
+    """Whether the partition's replicas have changed since the map `cluster`."""
+    changed_in_epoch = node.get_map().last_change(METADATA, partition)
+    return changed_in_epoch != cluster.last_change(METADATA, partition)
+
+
+def _quorum_suffices(
+    node: AntiEntropy, cluster: ClusterMap, partition: int, asked: PullAnswers
+) -> Steps[bool]:
+    """Whether this node's copy is intact, and was compared with the rest of a read quorum."""
+    if not node.pull_first.is_intact(partition) or not node.digests.built(REGISTERS):
+        return False
+    if not _is_read_quorum(cluster, partition, {node.me, *asked.witnesses}):
+        return False
+    # A witness that gets a newer map after the survey passes over the partition, which then looks
+    # equal. It refuses this request instead.
+    return (yield from _still_witnesses(node, partition, asked))
+
+
+def _is_read_quorum(cluster: ClusterMap, partition: int, nodes: set[int]) -> bool:
+    replicas = cluster.read_replicas(METADATA, partition)
+    needed = max(majority(len(replicas)), min(cluster.params.r, len(replicas)))
+    return len(nodes.intersection(replicas)) >= needed
+
+
+def _still_witnesses(node: AntiEntropy, partition: int, asked: PullAnswers) -> Steps[bool]:
+    """Whether no witness has lost rows, or was restored, since the survey."""
+    for peer in asked.witnesses:
+        if (yield from _waits(node.me, peer, partition, node.get_map().epoch)):
+            return False
+    return True
+
+
+def _has_old_values(node: AntiEntropy, partition: int, now: int) -> Steps[bool]:
+    """Whether this node has a value in the partition that is old enough to be a ghost."""
+    after = b""
+    while True:
+        rows, more = rows_of(node.view, REGISTERS, partition, after, BATCH)
+        if any(node.holds_back(REGISTERS, row, value, now) for row, value in rows):
+            return True
+        if not more or not rows:
+            return False
+        after, _ = rows[-1]
+        yield Pause(0)
 
 
 def _survey(
@@ -216,10 +285,8 @@ def _validate_old_rows(
         judged[row] = own, known, value
     purged = versions.EMPTY
     if suspects:
-        for peer in asked.witnesses:
-            # It may have lost rows, or been restored, since the survey.
-            if (yield from _waits(node.me, peer, partition, node.get_map().epoch)):
-                return None
+        if not (yield from _still_witnesses(node, partition, asked)):
+            return None
         purged = yield from _horizon(node, partition, asked.witnesses, now)
     items: dict[bytes, tuple[bytes, bytes, bytes]] = {}
     kept: list[Op] = []
@@ -239,12 +306,16 @@ def _validate_old_rows(
 def _horizon(
     node: AntiEntropy, partition: int, peers: Sequence[int], now: int
 ) -> Steps[versions.Register]:
-    """Read the peers' horizon after their rows, because they may have purged some meanwhile."""
+    """The horizon of this node and its peers. Read it after their rows, as they may purge some."""
     epoch = node.get_map().epoch
-    found = []
+    found = [_own_horizon(node, partition)]
     for peer in peers:
         found += yield ReadRows(peer, (horizon.row_for(partition),), epoch)
     return horizon.with_unrecorded(merge_all(found), node.view, now)
+
+
+def _own_horizon(node: AntiEntropy, partition: int) -> bytes:
+    return node.view.get(horizon.row_for(partition)) or b""
 
 
 def _waits(me: int, peer: int, partition: int, epoch: int) -> Steps[bool]:

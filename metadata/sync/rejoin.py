@@ -8,18 +8,27 @@ For a waiting partition, the node answers no reads and coordinates nothing. It s
 that are younger than the tombstone grace period, which cannot have been purged. Its pushes are
 therefore incomplete, and do not count in a transition (`AntiEntropy.push_partitions`). It accepts
 merges, except into older entries; `pull.py` explains how those entries are validated.
+
+A partition that waits only because of a new map is *intact*: the node still has every write that it
+has acknowledged as a replica. Its copy therefore counts towards a quorum in the comparison.
 """
 
 from collections.abc import Callable, Iterable
 
 from dfs.base.hashing import PARTITIONS
+from dfs.cluster.eras import era_of
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import Corrupt
 from dfs.metadata.digests import Op, OrderedRows
 from dfs.metadata.kv.regained import replica_since, stored_current
 
 ROW = b"npullfirst"  # format:u8, epoch of the last map that was followed:u32, bit map of partitions
+INTACT_ROW = b"npullintact"  # bit map of the waiting partitions that are intact
 _FORMAT = 1
+_BITS_AT = 5  # the offset of the bit map in `ROW`
+# COMPAT(0.5): `INTACT_ROW` counts only if this byte follows the bit map in `ROW`. That release
+# ignores the byte, and drops it when it writes `ROW`, as it does to record a loss of data.
+_HAS_INTACT = b"\x00"
 
 
 class PullFirst:
@@ -29,8 +38,10 @@ class PullFirst:
         raw = view.get(ROW) or bytes((_FORMAT, 0, 0, 0, 0))
         if raw[0] != _FORMAT:
             raise Corrupt(f"the list of waiting partitions has format {raw[0]}: upgrade dfs")
-        self._epoch = int.from_bytes(raw[1:5], "big")
-        self._bits = int.from_bytes(raw[5:], "little")
+        self._epoch = int.from_bytes(raw[1:_BITS_AT], "big")
+        self._bits = int.from_bytes(raw[_BITS_AT:], "little")
+        intact = view.get(INTACT_ROW) if raw[_BITS_AT:].endswith(_HAS_INTACT) else None
+        self._intact = int.from_bytes(intact or b"", "little")
         self._held = stored_current(view) or set()  # a restarted node no longer has that map
         self._only_clearing: set[int] = set()  # After a restart, they are pulled like the others.
         self.begins = 0  # times that partitions began to wait since the start
@@ -53,6 +64,10 @@ class PullFirst:
             held = set(old.written_to(METADATA, me))
             has_seen_old = True
         self._epoch = new.epoch
+        # A forced recovery gives up quorums, and its survivors may run on restored directories.
+        is_same_era = known > 0 and era_of(known) == era_of(new.epoch)
+        if not is_same_era:
+            self._intact = 0
         for partition in range(PARTITIONS):
             if new.last_change(METADATA, partition) <= known:
                 continue
@@ -62,6 +77,8 @@ class PullFirst:
                     self._only_clearing.add(partition)
                 else:
                     self._only_clearing.discard(partition)
+                if is_same_era and not self.waiting(partition):
+                    self._intact |= 1 << partition
                 self._bits |= 1 << partition
                 self.begins += 1
         return self.ops()
@@ -70,12 +87,15 @@ class PullFirst:
         """Whether the partition has not been compared with its other replicas yet."""
         return bool(self._bits >> partition & 1)
 
+    def is_intact(self, partition: int) -> bool:
+        """Whether the partition is waiting, but has lost no write that this node acknowledged."""
+        return bool(self._intact >> partition & 1)
+
     def needs_pull(self, partition: int) -> bool:
         """Whether a waiting partition needs more than the clearing of its old rows.
 
         A node that has followed a map without itself clears them (`kv/regained.py`). It is then
-        like any new replica, which the transition fills. A pull would need both other replicas, so
-        the node's return would cost the partition its quorum while one of them is down.
+        like any new replica, which the transition fills. It needs no answer from another replica.
         """
         return partition not in self._only_clearing
 
@@ -84,10 +104,11 @@ class PullFirst:
         return [p for p in range(PARTITIONS) if self._bits >> p & 1] if self._bits else []
 
     def begin(self, partitions: Iterable[int] = range(PARTITIONS)) -> list[Op]:
-        """Mark partitions (default: all) as waiting. Store the result before serving."""
+        """Mark partitions (default: all) that have lost data. Store the result before serving."""
         self.begins += 1
         for partition in partitions:
             self._bits |= 1 << partition
+            self._intact &= ~(1 << partition)
             self._only_clearing.discard(partition)
         return self.ops()
 
@@ -95,14 +116,21 @@ class PullFirst:
         """Return the operations that end the waiting of these partitions."""
         for partition in partitions:
             self._bits &= ~(1 << partition)
+            self._intact &= ~(1 << partition)
             self._only_clearing.discard(partition)
         return self.ops()
 
     def ops(self) -> list[Op]:
         """Operations that store which partitions wait now."""
-        size = (self._bits.bit_length() + 7) // 8
-        head = bytes([_FORMAT]) + self._epoch.to_bytes(4, "big")
-        return [(ROW, head + self._bits.to_bytes(size, "little"))]
+        waiting = bytes([_FORMAT]) + self._epoch.to_bytes(4, "big") + _packed(self._bits)
+        if not self._intact:
+            return [(ROW, waiting)]
+        return [(ROW, waiting + _HAS_INTACT), (INTACT_ROW, _packed(self._intact))]
+
+
+def _packed(bits: int) -> bytes:
+    """A bit map whose last byte is not zero."""
+    return bits.to_bytes((bits.bit_length() + 7) // 8, "little")
 
 
 def _is_replica(cluster: ClusterMap, node: int, partition: int) -> bool:

@@ -229,7 +229,7 @@ class Synchroniser:
         """Drive a protocol to its end, and propagate its errors.
 
         `attempts` are the timeouts, in seconds, of the successive tries of each call. All calls of
-        these protocols are idempotent.
+        these protocols are idempotent. A node that is down in gossip gets no further try.
         """
         effect_result: object = None
         error: DfsError | None = None
@@ -265,7 +265,7 @@ class Synchroniser:
                     epoch=call.epoch,
                 )
             except DeadlineExceeded:
-                if timeout == attempts[-1]:
+                if timeout == attempts[-1] or not self.alive(call.node):
                     raise
             else:
                 return result

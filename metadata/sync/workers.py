@@ -13,7 +13,7 @@ or `BLOBS`, and `where` is (table, partition). A worker with unfinished work sho
 """
 
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 
 import trio
@@ -35,7 +35,7 @@ from dfs.metadata.sync.renewals import Loss, renew_once
 from dfs.metadata.sync.repair import ROW as REBUILD
 from dfs.metadata.sync.repair import rebuild, recall, remember, repair_lost
 from dfs.metadata.sync.steps import CorrectDigests, Ops, Steps, WriteLocal
-from dfs.metadata.sync.synchronise import Synchroniser
+from dfs.metadata.sync.synchronise import TIMEOUT, Synchroniser
 
 log = logging.getLogger(__name__)
 MIB = 1 << 20
@@ -47,6 +47,8 @@ CHECK = b"ndigestcheck"  # row: (format, when the last check ended, table, parti
 RECHECK_DELAY = 45.0  # seconds until rows that were too young to compare are compared
 COMPARE_GRACE = 60.0  # seconds for the first exchange with a peer, before health warns
 PULL_RETRY_DELAY = 3.0  # seconds until partitions that could not be compared yet are tried again
+PULL_ATTEMPTS = (10.0, TIMEOUT)  # seconds; gossip notices a dead peer during the first attempt
+CONCURRENT_PULLS = 16  # of intact partitions
 AFTER_ERROR = 10.0  # seconds until a repair that failed is tried again
 SNAPSHOT_USES = 64  # partitions recomputed on one snapshot
 ACCEPTANCES = 8  # of losses in one round: the first finds more, later ones what reads just met
@@ -495,20 +497,42 @@ class StorageRepair(SyncWorker):
             " is lost"
             for n in gone
         ]
-        for i, partition in enumerate(waiting):
-            self.fraction = i / len(waiting)
-            try:
-                steps = pull_partition(
-                    sync.antientropy, partition, sync.now(), problems, away, gone
-                )
-                if await sync.run(steps, self._rest):
-                    await sync.run(_write(sync.pull_first.finish([partition])))
-                    done += 1
-            except DfsError as e:  # of this partition; the others may fare better
-                problems.append(f"partition {partition}: {e}")
+        intact = [p for p in waiting if sync.pull_first.is_intact(p)]
+        damaged = [p for p in waiting if not sync.pull_first.is_intact(p)]
+        results: list[bool] = []
+
+        async def pull_each(partitions: Iterable[int]) -> None:
+            for partition in partitions:
+                self.fraction = len(results) / len(waiting)
+                results.append(await self._pull_one(partition, problems, away, gone))
+
+        # An intact partition costs round trips and a sync, but little data. There can be thousands,
+        # and their keys have no quorum meanwhile if another replica is down.
+        if intact:
+            queue = iter(intact)
+            async with trio.open_nursery() as nursery:
+                for _ in range(CONCURRENT_PULLS):
+                    nursery.start_soon(pull_each, queue)
+        await pull_each(damaged)
         if problems:
             self.last_error = "; ".join(problems[:3])
-        return done
+        return done + sum(results)
+
+    async def _pull_one(
+        self, partition: int, problems: list[str], away: set[int], gone: set[int]
+    ) -> bool:
+        """Run `pull_partition`, and return whether the partition was released."""
+        sync = self.sync
+        try:
+            steps = pull_partition(sync.antientropy, partition, sync.now(), problems, away, gone)
+            if not await sync.run(steps, self._rest, attempts=PULL_ATTEMPTS):
+                return False
+            sync.pull_first.finish([partition])
+            await sync.run(_write(sync.pull_first.ops))  # Other pulls may finish before its turn.
+        except DfsError as e:  # of this partition; the others may fare better
+            problems.append(f"partition {partition}: {e}")
+            return False
+        return True
 
     def returned(self, _node: int) -> None:
         """Retry the waiting partitions, because a replica is up again."""
@@ -532,7 +556,8 @@ class StorageRepair(SyncWorker):
         for peer in sorted({x for row in replicas.values() for x in row} - {sync.me} - away):
             shared = [p for p in waiting if peer in replicas[p] and sync.me in replicas[p]]
             try:
-                found = await sync.run(sync.antientropy.differing(peer, REGISTERS, shared))
+                steps = sync.antientropy.differing(peer, REGISTERS, shared)
+                found = await sync.run(steps, attempts=PULL_ATTEMPTS)
             except DfsError as e:
                 if isinstance(e, (Unreachable, DeadlineExceeded)):
                     away.add(peer)

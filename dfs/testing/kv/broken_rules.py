@@ -215,6 +215,11 @@ def _always_waits(_me: int, _peer: int, _partition: int, _epoch: int) -> steps.S
     return True
 
 
+def _nothing_is_old(_node: AntiEntropy, _partition: int, _now: int) -> steps.Steps[bool]:
+    yield from ()
+    return False
+
+
 def _unknown_is_ghost(copy: Register, known: Register, _horizon: Register, now: int) -> Any:
     old = [s for s in copy[F_SIBLINGS] if s[F_HLC] < now - horizon.KEEP]
     return tuple(s for s in old if not versions.covers(known[F_VECTOR], s[F_ACTOR], s[F_HLC]))
@@ -522,6 +527,10 @@ PATCHES: dict[str, tuple[Any, str, Callable[..., Any]]] = {
     "oldclock": (registers, "Actors", _OldClock),
     "lastingguest": (registers, "Actors", _LastingGuest),
     "allghosts": (horizon, "doubtful", _unknown_is_ghost),
+    "neverintact": (PullFirst, "is_intact", lambda _self, _partition: False),
+    "alwaysintact": (PullFirst, "is_intact", PullFirst.waiting),
+    "anyage": (pull, "_has_old_values", _nothing_is_old),
+    "peerhorizon": (pull, "_own_horizon", lambda _node, _partition: b""),
     "nowitness": (pull, "_waits", _always_waits),
     "mixesold": (horizon, "has_old_value", _by_newest_write),
     "newestwrite": (horizon, "has_old_value", _by_newest_write),

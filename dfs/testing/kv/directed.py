@@ -389,6 +389,69 @@ def ghost_in_a_write_under_way(mutant: str | None) -> None:
         s.check_quorums(s.row)
 
 
+def _pull_without(s: KvStage, number: int, *absent: int) -> bool:
+    """A node learns the newest map while others are cut off. Return whether it then serves."""
+    s.back()
+    s.away(*absent)
+    s.tell((number,))
+    marks = s.process(number).pull_first
+    assert marks.waiting(s.partition)
+    s.pull(number)
+    s.run_for(61.0 * len(absent))  # Each absent node costs one timeout.
+    s.check_quorums(s.row)
+    return not marks.waiting(s.partition)
+
+
+def missed_changes_and_a_dead_replica(mutant: str | None) -> None:
+    """A replica that has missed changes of members needs only one of the other two."""
+    with stage(ONE, mutant) as s:
+        assert s.ask(2, b"value")
+        s.hours(25.5)
+        s.away(4)
+        s.move(without=4)
+        s.discard(3)
+        s.move(without=4)
+        assert s.ask(2, b"missed", b"")
+        if not (_pull_without(s, 4, 2) and s.get(4) and s.ask(3, b"new value")):
+            raise KvViolation("liveness: a key fails although two intact replicas are up")
+
+
+def restored_and_a_dead_replica(mutant: str | None) -> None:
+    """A replica that has lost a write waits for the only other one that has it."""
+    with stage(ONE, mutant) as s:
+        s.back_up(4)
+        s.away(3)
+        assert s.ask(2, b"value")
+        s.restore(4)
+        assert not _pull_without(s, 4, 2)
+
+
+def ghost_and_dead_replicas(mutant: str | None) -> None:
+    """A node that has lost and regained a partition unawares serves no old value by itself."""
+    with stage(ONE, mutant) as s:
+        _purged_while_out(s)
+        s.move(without=3)
+        assert not _pull_without(s, 3, 2, 4)
+        assert not _pull_without(s, 3, 2)
+        assert _pull_without(s, 3)
+
+
+def ghost_and_an_empty_witness(mutant: str | None) -> None:
+    """The only record of a purge within a read quorum is on the node that has the ghost."""
+    with stage(SWAP, mutant) as s:
+        assert s.ask(2, b"value")
+        s.away(2)
+        s.move(without=2)
+        s.discard(1)
+        assert s.ask(5, None)
+        s.forget(5)
+        s.back()
+        s.away(1)
+        s.move(without=1)
+        s.tell((1,))
+        assert not _pull_without(s, 2, 0)
+
+
 def guest_twice(mutant: str | None) -> None:
     """A node without a replica in reach takes a write, hands it over, and takes another."""
     with stage(ONE, mutant) as s:
@@ -455,6 +518,8 @@ SCHEDULES: dict[str, Schedule] = {
     "settle0": a_push_on_its_way, "nograce": a_push_on_its_way,
     "grace0": restored_young, "mixesold": ghost_beside_a_new_value, "expush": former_home,
     "nowitness": ghost_on_two_restored_replicas,
+    "neverintact": missed_changes_and_a_dead_replica, "alwaysintact": restored_and_a_dead_replica,
+    "anyage": ghost_and_dead_replicas, "peerhorizon": ghost_and_an_empty_witness,
     "keepsold": several_homes_again,
     "discards": only_on_a_former_replica, "allghosts": only_on_a_former_replica,
     "clears": only_on_a_returning_replica,

@@ -55,11 +55,14 @@ MUTANTS = {
     "single_holder": "chunks count as moved while their only holder is down",
     "missed_step": "a replica that missed a step of the transition waits for the lost machine",
 }
-_RULES: dict[str, tuple[object, str, Any]] = {
-    "unfenced": (ClusterMap, "last_change", lambda *_: 1),
-    "one_voter": (cluster_map, "next_voters", lambda _members, voters, *_: voters),
-    "single_holder": (TransitionRules, "holders", lambda *_: 1),
-    "missed_step": (rejoin, "_replica_since", lambda m, _partition: m.epoch),
+_RULES: dict[str, list[tuple[object, str, object]]] = {
+    "unfenced": [(ClusterMap, "last_change", lambda *_: 1)],
+    "one_voter": [(cluster_map, "next_voters", lambda _members, voters, *_: voters)],
+    "single_holder": [(TransitionRules, "holders", lambda *_: 1)],
+    "missed_step": [
+        (rejoin, "replica_since", lambda m, _partition: m.epoch),
+        (rejoin.PullFirst, "is_intact", lambda *_: False),
+    ],
 }
 
 
@@ -299,5 +302,7 @@ class GrowthRun(MapsRun):
 
 
 def run(seed: int, *, mutant: str | None = None) -> list[str]:
-    with mock.patch.object(*_RULES[mutant]) if mutant else contextlib.nullcontext():
+    with contextlib.ExitStack() as patches:
+        for rule in _RULES[mutant] if mutant else ():
+            patches.enter_context(mock.patch.object(*rule))
         return run_judged(GrowthRun(seed).main, seed=seed, name=NAME, wanted=(Violation, DfsError))
