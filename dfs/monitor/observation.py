@@ -9,8 +9,9 @@ from dfs.admin.nodes import TimedStatus
 from dfs.admin.status import Answers, availability
 from dfs.admin.status_report import ClusterStatus
 from dfs.client.session.naming import SessionNameParts
+from dfs.cluster.address import is_nowhere
 from dfs.cluster.availability import Availability, DaemonKey
-from dfs.cluster.map import ClusterMap
+from dfs.cluster.map import METADATA, ClusterMap
 from dfs.daemon.datadir import PROGRAMS
 from dfs.errors import DfsError
 from dfs.monitor.mutes import Mutes
@@ -32,6 +33,11 @@ class RunningDaemon(NamedTuple):
     def program(self) -> str:
         """The role as operators know it."""
         return PROGRAMS[self.role]
+
+    @property
+    def waiting_partitions(self) -> int:
+        """How many partitions it refuses until it has compared them with their other replicas."""
+        return int(self.status.get("sync", {}).get("waiting_partitions", 0))
 
 
 class AuditResult(NamedTuple):
@@ -110,6 +116,16 @@ class ClusterObservation:
     def lacking(self) -> Counter[DaemonKey]:
         """Roughly how many copies each working daemon lacks, according to the audits."""
         return sum((Counter(dict(audit.lacking)) for audit in self.audits.values()), Counter())
+
+    def awaited_by(self, daemon: RunningDaemon) -> list[int]:
+        """The nodes that do not work, and that the daemon's waiting partitions may need."""
+        if not daemon.waiting_partitions:
+            return []
+        m = self.map
+        partitions = m.written_to(METADATA, daemon.number)
+        peers = {peer for p in partitions for row in m.write_sets(METADATA, p) for peer in row}
+        down = peers - self.availability().nodes(METADATA) - {daemon.number}
+        return sorted(peer for peer in down if not is_nowhere(m.address(METADATA, peer)))
 
     def daemons(self) -> Iterator[RunningDaemon]:
         """The daemons that have answered, in the order of their numbers."""

@@ -103,9 +103,9 @@ def _revive(seen: ClusterObservation, node: ClusterNode, code: str) -> Iterator[
     if not model.can_change_map():
         return
     if node.metadata_addr and node.number in seen.map.leaving:
-        if CHUNK in broken:
+        if CHUNK in broken or any(node.number in seen.awaited_by(d) for d in seen.daemons()):
             removal = "dfs", "cluster", "node", "remove", "--lost", name
-            when = "its chunkserver is stopped and lost for good (then run `dfs cluster plan`)"
+            when = "its broken daemons are stopped and lost for good (then run `dfs cluster plan`)"
             yield Advice("remove-node", name, removal, when=when)
     elif pod:
         return  # A replacement has several steps, to which the remedy refers.

@@ -133,7 +133,7 @@ _TYPES = (
         WARNING,
         "Running daemons cannot reach each other",
         "Two daemons both answer the health check, but one has had no contact with the other for"
-        " 10 s, not even through third nodes. From inside one side of a partition, the other side"
+        " 10 s, or only through third nodes. From inside one side of a partition, the other side"
         " appears as NODE_UNRESPONSIVE instead.",
         "Check the routes and firewalls between these machines.",
         "install.md#ports",
@@ -339,7 +339,12 @@ _TYPES = (
         " has been catching up since its start or for over a minute. Up to 32 missing copies are"
         " normal after recent writes, provided that the data can still lose another copy."
         " A metadata node also counts from a minute after it starts or gains partitions, until"
-        " `anti-entropy` has compared its data with every running peer.",
+        " `anti-entropy` has compared its data with every running peer. It always counts while it"
+        " refuses partitions, after it has missed a change of members or lost data to corruption."
+        " A majority of the replicas normally ends that. The node waits for a replica that is down"
+        " only if that replica may have the last copy of a write, or may be the only one to know"
+        " whether an old value was deleted. `dfs cluster node remove --lost` gives that replica"
+        " up. If the cluster cannot spare a node, apply `dfs cluster node replace` first.",
         "Stop no other node until this ends. `dfs node workers` shows errors.",
     ),
     CheckType(

@@ -47,6 +47,7 @@ def check_nodes(seen: ClusterObservation) -> Iterator[Finding]:
     for rule in (_quorum, _absent, _out, _partitions, _clocks, _slow_disks, _setup, _stuck_change):
         yield from rule(seen)
     yield from reported_disk_faults(seen)
+    yield from _waiting_partitions(seen)
     for daemon in seen.daemons():
         for code, text in (*_disk_space(daemon), *_own_problems(daemon), *_work(seen, daemon)):
             yield code, daemon.node, f"{daemon.program}: {text}"
@@ -138,8 +139,30 @@ def _partitions(seen: ClusterObservation) -> Iterator[Finding]:
         for number, role, status, seconds in daemon.status.get("unreachable", ()):
             if (number, role) in settled and (status == "dead" or seconds > PARTITION_AFTER):
                 cut_off[daemon.node].add(settled[number, role].node)
+        for number, role, seconds in daemon.status.get("cut_links", ()):
+            if (number, role) in settled and seconds > PARTITION_AFTER:
+                cut_off[daemon.node].add(settled[number, role].node)
     for node, others in cut_off.items():
         yield "NETWORK_PARTITION", node, f"cannot reach {', '.join(sorted(others))}"
+
+
+def _waiting_partitions(seen: ClusterObservation) -> Iterator[Finding]:
+    """Report the replicas that refuse partitions, also during a change, which they can block."""
+    for daemon in seen.daemons():
+        if not daemon.waiting_partitions:
+            continue
+        way_out = f"see storage-repair in `dfs node workers {daemon.node}`"
+        if awaited := [seen.map.name_of(number) for number in seen.awaited_by(daemon)]:
+            name = awaited[0] if len(awaited) == 1 else "NAME"
+            way_out = (
+                f"start {', '.join(awaited)}, or give up a node that is lost for good with"
+                f" `dfs cluster node remove --lost {name}`"
+            )
+        text = (
+            f"{daemon.program}: refuses {count(daemon.waiting_partitions, 'partition')} pending a"
+            f" comparison with the other replicas; if this lasts, {way_out}"
+        )
+        yield "RECOVERING", daemon.node, text
 
 
 def _clocks(seen: ClusterObservation) -> Iterator[Finding]:

@@ -134,6 +134,8 @@ CASES = [
     ("NODE_OUT node4", {"node_map": OUT}),
     ("NETWORK_PARTITION node1", {"m1": {"unreachable": ((4, CHUNK, "suspect", 11),)}}),
     ("", {"m1": {"unreachable": ((4, CHUNK, "suspect", 3),)}}),
+    ("NETWORK_PARTITION node1", {"m1": {"cut_links": ((4, CHUNK, 11),)}}),
+    ("", {"m1": {"cut_links": ((4, CHUNK, 3),)}}),
     ("", {"m1": {"unreachable": ((4, CHUNK, "dead", 99),)}, "c4": {"awake": 1}}),
     *((f"{code} node2", {"m2": {"problems": ((code, "why"),)}}) for code in OWN),
     ("DAEMON_FAILING node2", {"m2": {"unhealthy": "of an older release"}}),
@@ -398,6 +400,19 @@ def test_a_dead_chunkserver_of_a_departing_node_can_be_given_up_once():
     assert removal not in advised(leaving, m4=DOWN)
     lost = apply_edits(leaving, [declare_lost(MAP.node(4))])
     assert removal not in advised(lost, c4=DOWN, m4=DOWN)
+
+
+@pytest.mark.full
+def test_a_replica_that_refuses_partitions_is_reported_with_the_way_out():
+    waiting = {"sync": {"waiting_partitions": 362}}
+    (check,) = evaluate(observe(m2=waiting))
+    assert "refuses 362 partitions" in check.details["node2"]
+    assert "dfs node workers node2" in check.details["node2"]
+    removal = "dfs cluster node remove --lost node4"
+    for node_map in (MAP, apply_edits(MAP, [Remove("node4")])):
+        checks = {c.code: c for c in evaluate(observe(node_map, m2=waiting, m4=DOWN))}
+        assert removal in checks["RECOVERING"].details["node2"]
+    assert removal in [" ".join(advice.argv) for advice in checks["NODE_DOWN"].commands]
 
 
 @pytest.mark.parametrize(("limit", "expected"), [(5, "LIMIT_NEAR cluster"), (6, "")])
