@@ -189,6 +189,7 @@ class ChunkNode:
         return self._status.fields(self.metrics_address) | {
             "peer_disk_faults": () if self.presence is None else self.presence.disk_faults(),
             "unreachable": unreachable,
+            "cut_links": () if self.presence is None else self.presence.gossip.cut_links(),
             "run": self.run_id,
             "repair_rate": self.settings.current.repair_rate,
             "out_after": self.settings.current.out_after,

@@ -202,7 +202,7 @@ class MetadataNode:
         builder = self._builder or process_builder(env.processes, self._get_map, client)
         self.homes = homes = VolumeDispatcher(
             env, self._number, self._get_map, journals, client, store,
-            builder=builder, is_up=self.is_up,
+            builder=builder, is_up=self.is_up, disk_fault=lambda: self.health.disk_fault,
             is_short_of_space=lambda: self._disk_watch.level() >= DiskLevel.BACKFILL,
         )  # fmt: skip
         self.witness = witness = Witness(
@@ -588,6 +588,7 @@ class MetadataNode:
             **self.health.fields(),
             "peer_disk_faults": () if self.presence is None else self.presence.disk_faults(),
             "unreachable": () if self.presence is None else self.presence.gossip.unreachable(),
+            "cut_links": () if self.presence is None else self.presence.gossip.cut_links(),
             "old_clients": rpc.older_clients() if isinstance(rpc, RpcEndpoint) else (),
             "gc_held_up": self.collector.held_up(),
             "history_counted": self.collector.history_counted,

@@ -17,7 +17,7 @@ from dfs.env import Answer, Disk, Env, Handler, Priority, RequestContext
 from dfs.errors import ConfigError, Corrupt, LocalProtocolError, RemoteProtocolError
 from dfs.gossip import effects
 from dfs.gossip.effects import Effect, MemberChanged, MemberSnapshot, OtherMapSeen, SendGossip
-from dfs.gossip.messages import member_key
+from dfs.gossip.messages import key_number, key_role, member_key
 from dfs.gossip.swim import Swim
 from dfs.rpc import calls
 from dfs.system.scheduling.beat import set_beat
@@ -315,6 +315,11 @@ class GossipDriver:
         now = self._now()
         failed = (m for m in self.members() if m.status in ("suspect", "dead"))
         return tuple((m.number, m.role, m.status, now - m.since) for m in failed)
+
+    def cut_links(self) -> tuple[tuple[int, str, float], ...]:
+        """Return (number, role, seconds) of the members that answer only through third ones."""
+        cuts = sorted(self.core.cut_links().items())
+        return tuple((key_number(key), key_role(key), seconds) for key, seconds in cuts)
 
     def subscribe(self, fn: OnStatus) -> Callable[[], None]:
         """Call `fn(member, old, new)` on each status change; return a function to unsubscribe.

@@ -41,7 +41,7 @@ class RandomSource(Protocol):
 class Member:
     """The table's record of one other member."""
 
-    __slots__ = ("at", "belief", "mapped", "mark", "raw", "since", "vitals", "vitals_raw")
+    __slots__ = ("at", "belief", "cut", "mapped", "mark", "raw", "since", "vitals", "vitals_raw")
 
     def __init__(self, belief: MemberBelief, raw: bytes, now: float) -> None:
         self.belief = belief
@@ -50,6 +50,8 @@ class Member:
         self.vitals: Vitals | None = None
         self.vitals_raw = b""
         self.mapped = False  # the cluster map names it
+        # The times of the first and the last of the probes in a row that only relays have answered.
+        self.cut: tuple[float, float] | None = None
         self.mark = 0  # its contribution to its bucket's sum
         self.at = _NOT_HERE  # index in the list of peers, or of the dead
 
@@ -98,6 +100,8 @@ class MemberTable:
             was = member.belief.status
             if was != belief.status or member.belief.boot != belief.boot:
                 member.since = now
+            if belief.status >= DEAD or member.belief.boot != belief.boot:
+                member.cut = None
             member.belief = belief
             member.raw = raw
         bucket = belief.key % BUCKETS

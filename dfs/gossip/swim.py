@@ -213,7 +213,7 @@ class Swim(Disseminator):
             else:
                 self.counts["misdirected"] += 1
         elif kind == ACK:
-            self._acked(belief.key, serial)
+            self._acked(belief.key, serial, now)
         elif kind == NACK:
             probe = self._probe
             if probe is not None and probe.serial == serial:
@@ -337,6 +337,11 @@ class Swim(Disseminator):
         """All members other than this one, by key."""
         members = self.table.members
         return tuple(snapshot_of(members[key]) for key in sorted(members))
+
+    def cut_links(self) -> dict[int, float]:
+        """The keys of the peers that answer only through relays, with the seconds observed."""
+        cuts = ((peer.belief.key, peer.cut) for peer in self.table.peers if peer.cut is not None)
+        return {key: last - first for key, (first, last) in cuts}
 
     def statistics(self) -> dict[str, int]:
         """Counters, and the number of members in each state."""
@@ -533,18 +538,23 @@ class Swim(Disseminator):
         belief = member.belief._replace(status=SUSPECT, by=self.me.key)
         self._learn(encode(belief), now, relay=True)
 
-    def _acked(self, key: int, serial: int) -> None:
+    def _acked(self, key: int, serial: int, now: float) -> None:
+        member = self.table.members.get(key)
+        if member is not None:  # Even a late ACK shows that the link works in both directions.
+            member.cut = None
         probe = self._probe
         if probe is not None and probe.serial == serial:
             if not probe.acked:
                 probe.acked = True
                 probe.ask_at = inf
                 self.rule_slow(-1)
+                if key != probe.key and (target := self.table.members.get(probe.key)):
+                    since, _ = target.cut or (now, now)
+                    target.cut = (since, now)
             return
         forward = self._forwards.get(serial)
         if forward is not None and forward[3] == key:
             del self._forwards[serial]
-            member = self.table.members.get(key)
             first = b"" if member is None else member.raw
             self._send(forward[1], ACK, forward[2], 0, first=first)
 

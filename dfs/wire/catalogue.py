@@ -85,7 +85,8 @@ _SECTIONS = (
         "Volumes",
         [session_rpc, watch_rpc, lease_rpc, lock_rpc, volume_rpc, sums_rpc],
         "Any replica of a volume accepts these requests. A follower forwards them to the leader"
-        " and increments `hops`. While a session holds the write lease, `vol.sync` and other"
+        " with `hops` set to 1. If it cannot reach the leader, it sends them with 2 to a replica"
+        " that can. While a session holds the write lease, `vol.sync` and other"
         " sessions' `vol.open`, `vol.commit` and `vol.watch` make the leader recall it. Those"
         " requests wait for up to a second and then fail with Busy, and the client retries. See"
         " [the leader's design note](../../metadata/leader/README.md).",

@@ -1,7 +1,7 @@
 """The fields and messages that several groups of `vol.*` methods share.
 
 `have` is the last journal entry that the caller has. `leader` in a reply is the number of the node
-that has served the request. A client leaves out `hops`, which a forwarding replica sets to 1.
+that has served the request. A client leaves out `hops`, which a forwarding replica sets.
 """
 
 from typing import Annotated, NamedTuple, Protocol

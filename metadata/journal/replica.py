@@ -36,7 +36,14 @@ from dfs.metadata.journal.messages import (
 )
 from dfs.metadata.journal.proposer import Proposer
 from dfs.metadata.journal.quorum import JournalQuorum
-from dfs.metadata.journal.records import Ballot, JournalBase, RecoveredState, chain, config_of
+from dfs.metadata.journal.records import (
+    NO_BALLOT,
+    Ballot,
+    JournalBase,
+    RecoveredState,
+    chain,
+    config_of,
+)
 from dfs.metadata.journal.replica_state import TAIL_BYTES, ReplicaState
 from dfs.volume.entries import CONFIG
 from dfs.wire.methods.journal_rpc import BaseFields
@@ -71,6 +78,8 @@ class PaxosReplica:
         self.proposer = proposer = self.proposer_class(
             replica_state, step, learner, acceptor, self.quorum_class(replica_state), jitter=jitter
         )
+        # A replica that missed a take-over may get no ACCEPT for long, but it does get CONFIRM.
+        self._highest_confirm: Ballot = NO_BALLOT
         self._handlers: dict[int, Callable[..., None]] = {
             PREPARE: self._on_prepare,
             PROMISE: proposer.on_promise,
@@ -93,7 +102,7 @@ class PaxosReplica:
     @property
     def leader(self) -> int | None:
         """Node of the highest ballot heard of."""
-        highest = self.proposer.highest
+        highest = max(self.proposer.highest, self._highest_confirm)
         return highest[1] if highest[0] else None
 
     # ---------------------------------------------------------------------------------- events
@@ -136,6 +145,8 @@ class PaxosReplica:
     def _on_confirm(self, sender: int, ballot: Ballot, number: int, seq: int, head: bytes) -> None:
         if self.learner.forked(sender, seq, head):
             return
+        if ballot > self._highest_confirm:
+            self._highest_confirm = ballot
         self.acceptor.on_confirm(sender, ballot, number)
         if self.learner.on_chosen_hash(sender, seq, head):
             self.proposer.learned()

@@ -253,6 +253,11 @@ class VolumeReplica:
 
     # ---------------------------------------------------------------------------------- leadership
 
+    @property
+    def is_taking_over(self) -> bool:
+        """Whether an attempt of `take_over` is in progress."""
+        return self._taking is not None
+
     async def take_over(self, *, prepared: bool = False) -> None:
         """Become the leader and rebuild the core. Concurrent callers share one attempt.
 

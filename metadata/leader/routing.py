@@ -1,7 +1,7 @@
 """The entry point of `vol.*` on a metadata node, which connects the parts in `dispatch/`.
 
 Every replica of a volume accepts its requests. The leader serves them through `VolumeService`.
-Another replica forwards a request to the leader, at most once (`hops`), or takes over.
+Another replica forwards a request to the leader, if necessary through a third, or takes over.
 """
 
 from collections.abc import Awaitable, Callable
@@ -20,12 +20,15 @@ from dfs.metadata.leader.clients.sessionids import MAX_SESSION_IDS, SessionIds
 from dfs.metadata.leader.commit.users import UserRestrictions
 from dfs.metadata.leader.control import MAX_SESSIONS
 from dfs.metadata.leader.dispatch.failover import FAILOVER_TIMEOUT, SUSPECT_TIMEOUT, FailoverPolicy
+from dfs.metadata.leader.dispatch.fitness import LeaderFitness
 from dfs.metadata.leader.dispatch.forwarding import RequestForwarder
 from dfs.metadata.leader.dispatch.lease_handlers import LeaseHandlers
 from dfs.metadata.leader.dispatch.local_volumes import LocalVolumes
 from dfs.metadata.leader.dispatch.lock_handlers import lock_handlers
+from dfs.metadata.leader.dispatch.prevote import LeaderPreVote
 from dfs.metadata.leader.dispatch.serving import MAX_HANDLING, LeaderRouter
 from dfs.metadata.leader.dispatch.session_handlers import SessionHandlers
+from dfs.metadata.leader.dispatch.stepdown import LeaderStepDown
 from dfs.metadata.leader.dispatch.volume_handlers import VolumeHandlers
 from dfs.metadata.leader.dispatch.watch_handlers import WatchHandlers
 from dfs.metadata.leader.inspection import VolumeInspector
@@ -63,23 +66,30 @@ class VolumeDispatcher:
         builder: TreeBuilder | None = None,
         is_up: Callable[[NodeNumber], bool] = lambda number: True,
         is_short_of_space: Callable[[], bool] = lambda: False,
+        disk_fault: Callable[[], str] = lambda: "",
     ) -> None:
         """`builder` builds checkpoints, by default in this process; `is_up` is gossip's view.
 
-        While `is_short_of_space` returns True, the journals keep no entries for watches.
+        While `is_short_of_space` returns True, the journals keep no entries for watches. While
+        `disk_fault` returns a text, this node gives its volumes to other replicas.
         """
         self._env = env
         self._number = number
         self._journals = journals
         builder = builder or inline_builder(blobs)
-        volumes = LocalVolumes(env, number, get_map, journals, builder, is_up, is_short_of_space)
         failover = FailoverPolicy(env, number, get_map, is_up)
+        self.fitness = fitness = LeaderFitness(env.clock.monotonic, disk_fault)
+        step_down = LeaderStepDown(env, journals, failover, fitness)
+        volumes = LocalVolumes(
+            env, number, get_map, journals, builder, is_up, is_short_of_space, fitness, step_down
+        )
+        prevote = LeaderPreVote(env, journals, volumes, failover, fitness)
         self._volumes = volumes
         self._forwarder = RequestForwarder(env, number, get_map, volumes, failover)
         self._sids = SessionIds(store, number)
         self._users = UserRestrictions()
         self.quorum = volumes.quorum
-        router = LeaderRouter(env, number, get_map, volumes, failover, self._forwarder)
+        router = LeaderRouter(env, number, get_map, volumes, failover, self._forwarder, prevote)
         free_ids = UnusedSessionIds(self._sids, blobs)
         usage = UsageReader(blobs)
         self._handlers = {
@@ -87,6 +97,7 @@ class VolumeDispatcher:
             **WatchHandlers(env, router, volumes, journals).handlers(),
             **LeaseHandlers(env, number, router, volumes, self._users).handlers(),
             **lock_handlers(router),
+            **prevote.handlers(),
             **VolumeHandlers(env, router, volumes, self._sids, usage, self._users).handlers(),
             **VolumeInspector(volumes.replica, usage, env.clock).handlers(),
         }

@@ -16,6 +16,7 @@ from dfs.client.diagnosis import VolumeSilent
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.env import Buffer, Priority
 from dfs.errors import (
+    Busy,
     DeadlineExceeded,
     DfsError,
     Fenced,
@@ -29,10 +30,10 @@ from dfs.errors import (
 )
 from dfs.rpc import calls
 from dfs.rpc.hedging import HEAD_START
-from dfs.rpc.latency import MARGIN, latencies_of
+from dfs.rpc.latency import MARGIN, MAX_TIMEOUT, latencies_of
 from dfs.rpc.unresponsive import unresponsive_nodes_of
 from dfs.wire.method import Method, ReplyT, RequestT, by_name
-from dfs.wire.methods import session_rpc, watch_rpc
+from dfs.wire.methods import node_rpc, session_rpc, watch_rpc
 
 ATTEMPT_TIMEOUT = 3.0  # seconds for one replica to reply, unless it was recently slow
 # The leader answers these as soon as it can, apart from `waits`, so they show how busy it is.
@@ -91,6 +92,10 @@ class VolumeRouter:
         self._replicas: tuple[int, ...] = ()
         self._denied_by: set[int] = set()  # replicas that answered `Forbidden`
         self._redirect: int | None = None  # the node that a `NotHome` error named
+        self._answered_by: int | None = None  # the node that sent the last reply
+        self._relay: int | None = None  # the replica that forwards to a leader that is silent here
+        self._relayed_at = -inf  # when it last did
+        self._ping_at = -inf  # when to check again whether that leader answers
 
     def replicas(self) -> tuple[int, ...]:
         """The node numbers of the volume's replicas; during a move, the old ones come last."""
@@ -126,7 +131,42 @@ class VolumeRouter:
         elif node is None or node not in self.replicas():
             node = self._busy_leader()
             node = self._next_replica() if node is None else node
+        elif self._relay is not None:
+            node = self._leader_or_relay(node, self._relay)
         return node, current.address(METADATA, node), current.epoch
+
+    def _leader_or_relay(self, leader: int, relay: int) -> int:
+        """Keep to a replica that reaches the leader, until the leader answers this client again.
+
+        A leader stays while a majority reaches it, so each direct attempt could cost a timeout.
+        A leader whose replies are merely slow is asked directly, as in `_busy_leader`.
+        """
+        if not self._is_silent(leader) or self.latency > BUSY or relay not in self.replicas():
+            self._relay = None
+            return leader
+        self._ping(leader)
+        return relay
+
+    def _is_silent(self, node: int) -> bool:
+        return self._unresponsive.failed_at(METADATA, node) > -inf
+
+    def _ping(self, node: int) -> None:
+        """Find out in the background whether a node is still unresponsive."""
+        if self._now() < self._ping_at:
+            return
+        self._ping_at = self._now() + ATTEMPT_TIMEOUT
+
+        def answered(reply: object) -> None:
+            if not isinstance(reply, Unreachable | DeadlineExceeded):
+                self._unresponsive.answered(METADATA, node)
+                self._ping_at = -inf
+            elif self._is_silent(node):
+                self._unresponsive.failed(METADATA, node)
+
+        address = self._cluster.get_map().address(METADATA, node)
+        calls.call_with_callback(
+            self._cluster.rpc, address, node_rpc.PING, (), timeout=MAX_TIMEOUT, on_reply=answered
+        )
 
     def _busy_leader(self) -> int | None:
         """The leader that timed out, if it has since proved to be alive and very busy.
@@ -152,6 +192,10 @@ class VolumeRouter:
     def note_leader(self, leader: int | None) -> None:
         """Record the leader that a reply named; None or a negative number means unknown."""
         if leader is not None and leader >= 0:
+            is_cut_off = self._answered_by != leader and self._is_silent(leader)
+            self._relay = self._answered_by if is_cut_off else None
+            if is_cut_off:
+                self._relayed_at = self._now()
             self.leader = leader
             self._timed_out = None
 
@@ -192,6 +236,7 @@ class VolumeRouter:
         self._measure(method.name, address, start, result)
         self._unresponsive.answered(METADATA, node)
         self._denied_by.clear()
+        self._answered_by = node
         return result
 
     def _latency_start(self, method: str, node: int) -> float:
@@ -270,6 +315,7 @@ class VolumeRouter:
             raise reply
         self._unresponsive.answered(METADATA, node)
         self._denied_by.clear()
+        self._answered_by = node
         return reply[0]
 
     async def ask_until(
@@ -344,6 +390,7 @@ class VolumeRouter:
                 self._note_failure(node, reply)
                 then(reply)
             else:
+                self._answered_by = node
                 then(reply[0])
 
         calls.call_with_callback(
@@ -365,15 +412,19 @@ class VolumeRouter:
             self._on_error(error)
         if isinstance(error, Fenced | InUse | InvalidArgument):
             return
+        # From a relay, `Busy` is the leader's answer, unless it lasts: the relay may be starting.
+        is_relayed = node == self._relay and self._now() < self._relayed_at + MAX_TIMEOUT
+        if is_relayed and isinstance(error, Busy):
+            return
         if isinstance(error, Forbidden):
             self._denied_by.add(node)
         if isinstance(error, Unreachable | DeadlineExceeded):
             self._unresponsive.failed(METADATA, node)
         if node in (self.leader, self._timed_out):
             self._timed_out = node if isinstance(error, DeadlineExceeded) else None
-        if self.leader == node:
+        if node == (self.leader if self._relay is None else self._relay):
             replicas = self.replicas()
-            self.leader = None
+            self.leader = self._relay = None
             self._rotation = replicas.index(node) + 1 if node in replicas else 0
         elif self.leader is None:
             self._rotation += 1

@@ -9,7 +9,7 @@ import trio
 
 from dfs.base.clock import Clock, SystemClock
 from dfs.base.codec import pack
-from dfs.cluster.map import METADATA, ClusterMap, ClusterNode
+from dfs.cluster.map import METADATA, ClusterMap, ClusterNode, ReplicationParams
 from dfs.errors import DfsError
 from dfs.metadata.leader.checkpoints.checkpoint import TreeBuilder, inline_builder
 from dfs.metadata.node import MetadataNode
@@ -24,7 +24,7 @@ Hook = Callable[["SimMetadataNode"], None]
 
 
 @cache
-def _map_of(nodes: int) -> ClusterMap:
+def _map_of(nodes: int, params: ReplicationParams | None = None) -> ClusterMap:
     """Return the map of nodes 1, 2, ...; it is cached because placement is slow."""
     return ClusterMap.create(
         CLUSTER_ID,
@@ -41,6 +41,7 @@ def _map_of(nodes: int) -> ClusterMap:
             )
             for number in range(1, nodes + 1)
         ],
+        params=params,
     )
 
 
@@ -101,6 +102,7 @@ class MetadataCluster:
         nursery: trio.Nursery,
         *,
         nodes: int = 3,
+        params: ReplicationParams | None = None,
         hook: Hook | None = None,
         folder: TreeBuilder | None = None,
     ) -> None:
@@ -112,7 +114,7 @@ class MetadataCluster:
         self.hook = hook
         self.folder = folder
         self.nodes = {number: SimMetadataNode(self, number) for number in range(1, nodes + 1)}
-        self._map = _map_of(nodes)
+        self._map = _map_of(nodes, params)
 
     def map(self) -> ClusterMap:
         return self._map

@@ -109,6 +109,29 @@ FEATURES = Method(
     " `shared-leases`. Older nodes reply with UnknownMethod.",
 )
 
+
+class VouchRequest(NamedTuple):
+    volume: Id
+    candidate: Count | None = None
+    leader: Count | None = None
+
+
+class VouchReply(NamedTuple):
+    leader: int | None
+
+
+VOUCH = Method(
+    "vol.vouch",
+    VouchRequest,
+    VouchReply,
+    senders=NODE,
+    repeatable=True,
+    about="The pre-vote of a `candidate`, which names the last `leader` that it knows. The reply"
+    " names a leader that the receiver reaches and that a majority has just confirmed, or None."
+    " Without a candidate, the receiver answers only for itself. Older nodes reply with"
+    " UnknownMethod, which counts as None.",
+)
+
 LEAD = Method(
     "vol.lead",
     ReplicaRequest,
@@ -117,6 +140,8 @@ LEAD = Method(
     needs=Permission.WRITE,
     repeatable=True,
     about="The lease holder asks a replica that is closer than the leader to become the leader."
+    " A leader that is starved or has a failed disk asks too. A replica refuses if it is in such a"
+    " state itself, or cannot reach the leader and a majority."
     " For requests in progress, this is an ordinary failover. Errors: NotHome, Busy, DiskFull; the"
     " leader then stays the same.",
 )

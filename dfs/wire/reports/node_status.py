@@ -111,6 +111,8 @@ class NodeStatus(NodeSpace, total=False):
     errors: tuple[tuple[str, int], ...]  # text, count
     workers: tuple[tuple[str, str, str, str], ...]  # name, state, progress, last error
     unreachable: tuple[tuple[int, str, str, float], ...]  # number, role, gossip status, duration
+    # (number, role, duration) of the daemons that answer only through third nodes
+    cut_links: tuple[tuple[int, str, float], ...]
     peer_disk_faults: tuple[tuple[int, str, str], ...]  # number, role, text
     store: Mapping[str, object]  # the statistics of the role's store
 

@@ -1,51 +1,43 @@
-"""Decides to which node a replica forwards a request, and when it takes over instead.
+"""Decides to which node a replica forwards a request, and when it tries to take over instead.
 
-A replica takes over:
+A replica tries to take over, which needs the consent of the others (`prevote.py`):
 
 - when its calls to the leader have failed for `FAILOVER_TIMEOUT`, or for `SUSPECT_TIMEOUT` if
   gossip or other calls also found the leader unresponsive;
 - when it knows no leader and cannot reach the replicas before it in the map's order;
-- when a nearby lease holder asks for it (`vol.lead`).
+- when a nearby lease holder or an impaired leader asks for it (`vol.lead`).
 
 A volume thus keeps its leader while nothing fails, without an election or synchronised clocks.
 Competing replicas cost round trips but never cause a wrong answer. The timeouts grow while the
 leader answers pings slowly (`dfs.rpc.latency`), because a failover would only add to the load.
 """
 
+import logging
 from collections.abc import Callable
 from functools import partial
 
 from dfs.base.ids import NodeNumber
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.env import Env
-from dfs.errors import DfsError, NotHome
+from dfs.errors import (
+    DeadlineExceeded,
+    DfsError,
+    NotHome,
+    Unreachable,
+)
+from dfs.metadata.leader.dispatch.leader_route import RECHECK, LeaderRoute
 from dfs.metadata.leader.replica import VolumeReplica
+from dfs.rpc import calls
 from dfs.rpc.latency import MARGIN, latencies_of
 from dfs.rpc.unresponsive import unresponsive_nodes_of
+from dfs.wire.methods import node_rpc
+
+log = logging.getLogger(__name__)
 
 FAILOVER_TIMEOUT = 1.0  # seconds of failing calls to the leader before a failover
 SUSPECT_TIMEOUT = 0.4  # seconds for a ping to a node that is suspected to be down
 PROBE = 1.0  # seconds between pings to the other replicas while forwarding
 FORGET = 3.0  # seconds without another failure after which failed calls no longer count
-
-
-class LeaderRoute:
-    """This node's recent failures in reaching the leader of one volume."""
-
-    __slots__ = ("failed_at", "failing_since", "leader", "stays_until", "timeout", "unreachable")
-
-    def __init__(self) -> None:
-        self.leader: NodeNumber | None = None  # the node to which the other fields refer
-        self.failing_since: float | None = None  # the start of the first failed call since `reset`
-        self.failed_at = 0.0  # time of the last failure
-        self.timeout = FAILOVER_TIMEOUT
-        self.unreachable: set[NodeNumber] = set()
-        self.stays_until = float("-inf")  # `vol.lead` is refused until then
-
-    def reset(self) -> None:
-        """Forget the failures, after a successful call or a change of leader."""
-        self.failing_since = None
-        self.unreachable.clear()
 
 
 class FailoverPolicy:
@@ -76,11 +68,11 @@ class FailoverPolicy:
         self,
         replica: VolumeReplica,
         route: LeaderRoute,
-        hops: int,
+        forwarded: bool,
         hint: NodeNumber | None,
         now: float,
     ) -> NodeNumber | None:
-        """The node to forward to, or None to take over. Raises `NotHome` on a non-member."""
+        """The node to forward to, or None for a pre-vote. Raises `NotHome` on a non-member."""
         me = self._number
         journal = replica.journal
         members = journal.members
@@ -90,14 +82,22 @@ class FailoverPolicy:
                 *members,
             )
         leader = None if journal.leader == me else journal.leader
-        if leader != route.leader or now > route.failed_at + FORGET:
+        if leader != route.leader or (route.detour and route.detour.via not in members):
             route.leader = leader
+            route.detour = None
             route.reset()
+        elif now > route.failed_at + FORGET:
+            route.forget_failures()
         failed_for = 0.0 if route.failing_since is None else now - route.failing_since
-        target = self._likely_leader(replica, route, leader, hops, hint)
+        target = self._likely_leader(replica, route, leader, forwarded, hint)
         if target is None or not failed_for:
             return target
-        usual = MARGIN * self._usual_latency(target, members)
+        others = [member for member in members if member not in (target, me)]
+        votes = route.current_tally().votes(now)
+        voters = [member for member in others if member in votes]
+        if voters or route.detour:  # The silence of the rest then shows cut links, and not load.
+            others = voters
+        usual = MARGIN * self._usual_latency(target, others, needed=len(members) // 2)
         if failed_for >= route.timeout + max(0.0, usual - FAILOVER_TIMEOUT):
             return None
         return (
@@ -106,15 +106,14 @@ class FailoverPolicy:
             else target
         )
 
-    def _usual_latency(self, leader: NodeNumber, members: tuple[NodeNumber, ...]) -> float:
+    def _usual_latency(self, leader: NodeNumber, others: list[NodeNumber], needed: int) -> float:
         """Seconds that the leader's reply may take without indicating a failure.
 
         This is the leader's recent latency, or that of the majority which this node would need
         without it. If those replicas are slow too, the cause is the load or this node.
         """
         address = partial(self._get_map().address, METADATA)
-        others = (m for m in members if m not in (leader, self._number))
-        quickest = sorted(self._latencies.at_least(address(m)) for m in others)[: len(members) // 2]
+        quickest = sorted(self._latencies.at_least(address(m)) for m in others)[:needed]
         return max([self._latencies.of(address(leader)).seconds, *quickest])
 
     def _likely_leader(
@@ -122,15 +121,17 @@ class FailoverPolicy:
         replica: VolumeReplica,
         route: LeaderRoute,
         leader: NodeNumber | None,
-        hops: int,
+        forwarded: bool,
         hint: NodeNumber | None,
     ) -> NodeNumber | None:
         """The node that leads the volume or should lead it; None means this node."""
         me = self._number
         members = replica.journal.members
+        if route.detour is not None:
+            return route.detour.via
         if hint is not None and hint != me:
             return hint
-        if leader is not None or hops:
+        if leader is not None or forwarded:
             return leader
         order = [m for m in self._get_map().volume_replicas(replica.volume) if m in members]
         order += [m for m in members if m not in order]
@@ -141,10 +142,37 @@ class FailoverPolicy:
         """Whether gossip or other calls have found the node unresponsive."""
         return self._silence.avoids(METADATA, node) or not self._is_up(node)
 
+    def record_reply(self, route: LeaderRoute) -> None:
+        """Record a forwarded call's reply, and check from time to time whether a detour can end."""
+        route.reset()
+        now = self._env.clock.monotonic()
+        if route.detour is None or route.leader is None or now < route.recheck_at:
+            return
+        route.recheck_at = now + RECHECK
+
+        def answered(answer: object) -> None:
+            if not isinstance(answer, Unreachable | DeadlineExceeded):
+                route.detour = None
+
+        try:
+            address = self._get_map().address(METADATA, route.leader)
+            calls.call_with_callback(
+                self._env.rpc,
+                address,
+                node_rpc.PING,
+                (),
+                timeout=FAILOVER_TIMEOUT,
+                on_reply=answered,
+            )
+        except DfsError as e:  # The map lacks that node, or this one is stopping.
+            log.debug("cannot ping node %d: %s", route.leader, e)
+
     def record_failure(
         self, route: LeaderRoute, error: DfsError, started: float
     ) -> NodeNumber | None:
         """Record a failed call, and return the node to which its error redirects, if any."""
+        if started < route.detoured_at:  # The call says nothing about the newer detour.
+            return None
         route.failed_at = self._env.clock.monotonic()
         if route.failing_since is None:
             route.failing_since = started

@@ -33,6 +33,10 @@ from dfs.wire.methods.session_rpc import RelayRequest
 FORWARD_TIMEOUT = 1.5  # seconds for one forwarded call, besides what it waits on purpose
 LEAVE = 0.8  # the part of a caller's time that a forwarded call may take
 
+# The values of `hops`. A client's request has none.
+TO_LEADER = 1  # The receiver does not forward the request.
+ON_DETOUR = 2  # The receiver may forward it once more, to the leader.
+
 # Errors that leave the outcome open, so that the request is tried again.
 UNDECIDED = (
     Unreachable,
@@ -77,16 +81,19 @@ class RequestForwarder:
         deadline: float,
         waits: float,
         user: RestrictedUser | None,
+        hops: int = TO_LEADER,
     ) -> Answer[ReplyT]:
         """Send the request to `target` once, and record whether that node has answered."""
         volume, _ = volume_and_hops(request)
-        # With `hops` set, the target does not forward it again.
-        forwarded = method.request.decode((*request[:-1], 1))
+        forwarded = method.request.decode((*request[:-1], hops))
         # Time out before the caller does, or it would consider this node unresponsive.
         left = LEAVE * (deadline - self._env.clock.monotonic())
         address = self._get_map().address(METADATA, target)
         self.forwarded += 1
         latency = self._latencies.of(address)
+        timeout = latency.stretch(FORWARD_TIMEOUT) + waits
+        if hops == ON_DETOUR:  # The target passes only a part of its time on to the leader.
+            timeout /= LEAVE
         try:
             if self._failover.is_suspect(target):
                 with contextlib.suppress(UnknownMethod):
@@ -103,7 +110,7 @@ class RequestForwarder:
                 address,
                 method,
                 forwarded,
-                timeout=max(0.0, min(left, latency.stretch(FORWARD_TIMEOUT) + waits)),
+                timeout=max(0.0, min(left, timeout)),
             )
         except (Unreachable, DeadlineExceeded) as e:
             self._silence.failed(METADATA, target)

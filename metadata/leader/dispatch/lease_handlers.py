@@ -77,7 +77,7 @@ class LeaseHandlers:
     async def _lead(
         self, ctx: RequestContext, request: ReplicaRequest, _data: memoryview
     ) -> Answer[LeaderReply]:
-        """Handle `vol.lead`: become the leader, because the lease holder is near this node."""
+        """Handle `vol.lead`: become the leader, at the request of a lease holder or the leader."""
         volume = request.volume
         service = self._volumes.service(volume)
         if service is None or self._number not in service.replica.journal.members:
@@ -90,6 +90,7 @@ class LeaseHandlers:
                     f"the leader of volume {volume.hex()} moved to this node less than {STAYS:g} s"
                     " ago"
                 )
+            await self._router.prevote.check_transfer(service.replica)
             if await self._leader_awaits_client(ctx, volume):
                 raise Busy(f"the leader of volume {volume.hex()} waits for a client to return")
             route.stays_until = now + STAYS

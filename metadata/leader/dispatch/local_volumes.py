@@ -1,5 +1,6 @@
 """The services of the volumes that have a replica on this node, and their background work."""
 
+import time
 from collections.abc import Callable
 from functools import partial
 
@@ -13,7 +14,9 @@ from dfs.metadata.journal.schedule import VolumeSchedule
 from dfs.metadata.leader.checkpoints.checkpoint import TreeBuilder
 from dfs.metadata.leader.checkpoints.checkpointer import TURNS, Checkpointer
 from dfs.metadata.leader.commit.replay import rpc_sealer
-from dfs.metadata.leader.dispatch.failover import LeaderRoute
+from dfs.metadata.leader.dispatch.fitness import LeaderFitness
+from dfs.metadata.leader.dispatch.leader_route import LeaderRoute
+from dfs.metadata.leader.dispatch.stepdown import LeaderStepDown
 from dfs.metadata.leader.leases.recall import OUTAGE
 from dfs.metadata.leader.leases.support import ReplicaSupport
 from dfs.metadata.leader.replica import VolumeReplica
@@ -37,6 +40,8 @@ class LocalVolumes:
         builder: TreeBuilder,
         is_up: Callable[[NodeNumber], bool],
         is_short_of_space: Callable[[], bool],
+        fitness: LeaderFitness,
+        step_down: LeaderStepDown,
     ) -> None:
         self.services: dict[bytes, VolumeService] = {}
         self.routes: dict[bytes, LeaderRoute] = {}  # of the same volumes
@@ -49,6 +54,8 @@ class LocalVolumes:
         self._turns = trio.Semaphore(TURNS)  # The checkpoint builds of all volumes share it.
         self._is_up = is_up
         self._is_short_of_space = is_short_of_space
+        self._fitness = fitness
+        self._step_down = step_down
         self._seal = rpc_sealer(env.rpc, get_map)
         self._support = ReplicaSupport(env.rpc, number, get_map)
         self._ticks = VolumeSchedule(journals)
@@ -60,13 +67,13 @@ class LocalVolumes:
             self.nursery = nursery
             task_status.started()
             try:
-                await self._tick_forever()
+                await self._tick_forever(nursery)
             finally:  # Journals and connections may still call back, and must then start no task.
                 self.nursery = None
                 for service in self.services.values():
                     service.replica.stop()
 
-    async def _tick_forever(self) -> None:
+    async def _tick_forever(self, nursery: trio.Nursery) -> None:
         while True:
             due = self._ticks.take_due(self._env.clock.monotonic())
             short_of_space = bool(due) and self._is_short_of_space()
@@ -79,7 +86,10 @@ class LocalVolumes:
                     service.tick(self._env.clock.monotonic())
                     self._ticks.visit_at(volume, service.next_tick())
             asleep_at = self._env.clock.monotonic()
-            await trio.sleep(round_to_beat(TICK))
+            wake_at = trio.current_time() + round_to_beat(TICK)
+            await trio.sleep_until(wake_at)
+            self._fitness.note_tick(trio.current_time() - wake_at, time.process_time())
+            self._step_down.start_if_impaired(nursery, (s.replica for s in self.services.values()))
             # After such a long sleep, the silence of the sessions may be this process's own fault.
             if self._env.clock.monotonic() - asleep_at > OUTAGE / 2:
                 for service in self.services.values():

@@ -17,8 +17,15 @@ from dfs.metadata.leader.clients import session_owners
 from dfs.metadata.leader.clients.session_owners import user_of
 from dfs.metadata.leader.deletion import answer_for_deleted
 from dfs.metadata.leader.dispatch.failover import FailoverPolicy
-from dfs.metadata.leader.dispatch.forwarding import UNDECIDED, RequestForwarder, volume_and_hops
+from dfs.metadata.leader.dispatch.forwarding import (
+    ON_DETOUR,
+    TO_LEADER,
+    UNDECIDED,
+    RequestForwarder,
+    volume_and_hops,
+)
 from dfs.metadata.leader.dispatch.local_volumes import LocalVolumes
+from dfs.metadata.leader.dispatch.prevote import LeaderPreVote
 from dfs.metadata.leader.replica import VolumeReplica
 from dfs.metadata.leader.routed_methods import SESSION_ARGUMENTS
 from dfs.metadata.leader.service import VolumeService
@@ -42,7 +49,9 @@ class LeaderRouter:
         volumes: LocalVolumes,
         failover: FailoverPolicy,
         forwarder: RequestForwarder,
+        prevote: LeaderPreVote,
     ) -> None:
+        self.prevote = prevote
         self._env = env
         self._number = number
         self._get_map = get_map
@@ -86,6 +95,7 @@ class LeaderRouter:
         A request with an unknown outcome is retried until the deadline.
         """
         volume, hops = volume_and_hops(request)
+        forwarded = bool(hops) and hops != ON_DETOUR  # The sender takes this node for the leader.
         own = request[1:]
         clock = self._env.clock
         random = self._env.random
@@ -113,27 +123,27 @@ class LeaderRouter:
                     if not is_admitted:  # Only a method with an empty reply can be skipped.
                         return method.reply.decode(()), b""
                     return await local(service, request), b""
-                target = self._failover.target(replica, route, hops or 0, hint, started)
+                target = self._failover.target(replica, route, forwarded, hint, started)
                 if target is None:
-                    await replica.take_over()
-                    route.reset()
-                    continue
-                if hops:
-                    name = self._get_map().name_of
-                    raise NotHome(
-                        f"{name(target)} is the leader of volume {volume.hex()}, not"
-                        f" {name(self._number)}",
-                        *self._leader_first(replica, target),
-                    )
+                    if await self.prevote.find_leader(replica, route):
+                        continue
+                    error: DfsError = self._no_majority(volume)
+                    break
+                goal = route.detour.leader if route.detour else target
+                if forwarded or (hops and goal != target):
+                    error = self._not_leader(replica, goal)
+                    break
                 hint = None
                 self._failover.probe(replica.journal.members)
-                reply = await self._forwarder.forward(
-                    target, method, request, deadline, waits, user
-                )
+                next_hops = ON_DETOUR if route.detour and not hops else TO_LEADER
+                with self.prevote.asking_if_overdue(replica, route, target, waits):
+                    reply = await self._forwarder.forward(
+                        target, method, request, deadline, waits, user, next_hops
+                    )
             except OwnershipLost as e:
-                error: DfsError = e
+                error = e
             except UNDECIDED as e:
-                if hops:
+                if forwarded:
                     raise
                 error = e
                 # A failure of the previous leader does not count against a new one.
@@ -144,18 +154,31 @@ class LeaderRouter:
                 ):
                     hint = self._failover.record_failure(route, e, started)
             except DfsError:
-                route.reset()  # even an error reply shows that the leader is alive
+                self._failover.record_reply(route)  # Even an error shows that the leader is alive.
                 raise
             else:
-                route.reset()
+                self._failover.record_reply(route)
                 return reply
             pause = random.uniform(0.02, 0.1)
             if clock.monotonic() + pause >= deadline:
                 # the caller would blame this node
                 if isinstance(error, Unreachable | DeadlineExceeded):
                     raise NoQuorum(f"volume {volume.hex()} has no leader: {error}") from error
-                raise error
+                break
             await trio.sleep(pause)
+        raise error
 
-    def _leader_first(self, replica: VolumeReplica, first: NodeNumber) -> tuple[NodeNumber, ...]:
-        return (first, *(m for m in replica.journal.members if m != first))
+    def _not_leader(self, replica: VolumeReplica, leader: NodeNumber) -> NotHome:
+        name = self._get_map().name_of
+        return NotHome(
+            f"{name(leader)} is the leader of volume {replica.volume.hex()}, not"
+            f" {name(self._number)}",
+            leader,
+            *(member for member in replica.journal.members if member != leader),
+        )
+
+    def _no_majority(self, volume: bytes) -> NoQuorum:
+        return NoQuorum(
+            f"volume {volume.hex()} has no leader: {self._get_map().name_of(self._number)} reaches"
+            " no majority of its replicas"
+        )

@@ -263,6 +263,22 @@ async def test_a_crash_is_found_and_reported():
         assert not world.gossips[0].is_up(9, METADATA)
 
 
+async def test_a_cut_link_is_reported_by_both_ends_until_it_heals():
+    def cut_links():
+        return [[n for n, _, seconds in g.cut_links() if seconds > 10] for g in world.gossips]
+
+    async with simulated(3) as world:
+        network = world.endpoints[0].network
+        await trio.sleep(60)  # The map's chunkservers never run, and would be useless as relays.
+        network.block("n0", "n1")
+        await trio.sleep(20)
+        assert cut_links() == [[1], [0], []]
+        assert world.gossips[0].is_up(1, METADATA)
+        network.heal()
+        await trio.sleep(5)
+        assert cut_links() == [[], [], []]
+
+
 async def test_an_unknown_member_of_the_map_counts_as_up():
     async with simulated(3) as world:
         assert world.gossips[2].status(1, METADATA) in ("unknown", "alive")

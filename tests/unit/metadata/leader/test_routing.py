@@ -157,11 +157,12 @@ async def test_another_replica_takes_over_and_the_old_leader_follows_it():
         assert 0.4 <= trio.current_time() - started < 2.0
         assert await a.client.send_to(third, vol.sync()) == (seq, other)
         assert c.owners(VOLUME) == [other]
-        # the first choice takes it back when it is asked again, and the others notice
+        # The old leader has not heard of the new ballot, but its pre-vote finds the new leader.
         await c.nodes[leader].start()
-        assert await a.client.send_to(leader, vol.sync()) == (seq, leader)
-        assert await a.client.send_to(other, vol.sync()) == (seq, leader)
-        assert c.owners(VOLUME) == [leader]
+        assert await a.client.send_to(leader, vol.sync()) == (seq, other)
+        assert await a.client.send_to(other, vol.sync()) == (seq, other)
+        assert c.owners(VOLUME) == [other]
+        assert c.nodes[leader].node.homes.status() == [(VOLUME, seq, other)]
 
 
 async def test_a_hung_leader_is_detected_once_for_all_volumes():
