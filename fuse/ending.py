@@ -158,21 +158,26 @@ async def _exit_for_upgrade(fs: FileSystem) -> None:
 def eviction_of(session: Session) -> DfsError | None:
     """Why no mount may take the place of this one under its running programs, if that is so.
 
-    An exclusive mount that has lost its session counts as evicted. Its programs have lost changes
-    without knowing it, and another machine may have written since.
+    An exclusive mount whose session has ended for good counts as evicted. Its programs have lost
+    changes without knowing it, and another machine may have written since.
     """
     if session.eviction is not None:
         return session.eviction
-    if session.exclusive and session.over and not session.gave_up:
+    if session.exclusive and session.has_ended and not session.gave_up:
         return self_eviction(session.fence_reason or _LOST)
     return None
 
 
 async def until_lost(fs: FileSystem, transport: FuseTransport) -> None:
-    """Stop an exclusive mount when it loses its session."""
+    """Stop an exclusive mount when its session has ended for good."""
     lost = trio.Event()
-    fs.session.on_fenced(lambda _held, _inos: lost.set())
-    if not fs.session.over:
+
+    def note_loss(_discard: bool, _inos: set[int]) -> None:
+        if fs.session.has_ended:
+            lost.set()
+
+    fs.session.on_fenced(note_loss)
+    if not fs.session.has_ended:
         await lost.wait()
     if not fs.session.gave_up:
         log.error("unmounting: %s", eviction_of(fs.session))
@@ -227,6 +232,8 @@ async def finish(fs: FileSystem, give_up: ProgressDeadline, daemons: Pids) -> No
     """Make the last commit after the unmount. Raises `FsError` if the mount has lost anything."""
     session = fs.session
     if session.exclusive and (eviction := eviction_of(session)):
+        # Closing the file system fails too, and the cause of that error decides the exit status.
+        session.end_if_evicted(eviction)
         raise FsError(str(eviction), errno.EIO) from eviction
     if session.fence_reason:  # Nothing is left to commit.
         raise FsError(session.fence_reason, errno.EIO)

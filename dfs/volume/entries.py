@@ -15,6 +15,8 @@ acceptors, the log files and the clients. It is a tuple that starts with
     EVICTION    (..., (), -3, (client, (sid, ...)))   a client is evicted (`grants/evictions.py`)
     SURVEY      (..., (), -4)                      sessions must describe their locks
     WATCH       (..., (), -6)                      sets the parameter "watched"
+    GRANTS      (..., (), -7, ((ino, flock, start, end, kind), ...))   locks were granted while a
+                client was absent (`metadata/leader/locking/absences.py`)
     GENESIS     (..., params, version, members)    entry 1 of every journal; params: str -> value
     CHECKPOINT  (..., covered_seq, root, control)  the tree `root` holds all up to covered_seq;
                 control: the leader's control state, so that a failover reads no tree. If its
@@ -24,7 +26,7 @@ acceptors, the log files and the clients. It is a tuple that starts with
                 (..., epoch, 0, closed or 0, (sid, step, roots))   subtree leases of sid change
                 (`dfs.volume.grants.leases`); closed: the predecessor whose leases sid inherits
 
-MARK, FLUSH, EVICTION, SURVEY, WATCH and succession are encoded as CLOSE, so that older releases can
+The entries from MARK to GRANTS, and a succession, are encoded as CLOSE, so that older releases can
 read them. The lease epoch grows with each grant, return, revocation and close of a holder.
 `stamp_ns` is the leader's wall clock, adjusted to increase strictly along the journal.
 """
@@ -54,6 +56,10 @@ EVICTED = -3  # likewise marks an eviction
 SURVEY_BODY = ((), -4)
 HOST_FENCED = -5  # likewise marks that the fence of a host is set or lifted
 WATCH_BODY = ((), -6)
+GRANTED = -7  # likewise marks a GRANTS entry
+# Turns a session's ID into that of its placeholder, which no client uses. Real IDs have 39 bits.
+PLACEHOLDER_BIT = 1 << 39
+GrantFields = tuple[int, bool, int, int, int]  # one lock of a GRANTS entry
 # Placeholders for a GC cycle in a request: the current cycle, the next cycle, and the current cycle
 # with a new entry in any case.
 SAME, NEXT, BARRIER = 0, -1, -2
@@ -96,6 +102,8 @@ class JournalParams(TypedDict, total=False):
     evicted: tuple[tuple[bytes, tuple[SessionId, ...]], ...]  # `grants/evictions.py`
     fenced_hosts: tuple[tuple[str, int, bool, tuple[SessionId, ...]], ...]  # `HostFence`
     leases: tuple[int, bool, tuple[tuple[SessionId, int, int, int, int], ...]]  # `LeaseTable.save`
+    # `ClientAbsences.save`
+    absences: tuple[int, tuple[tuple[SessionId, int], ...], tuple[tuple[GrantFields, int], ...]]
 
 
 class JournalEntry(NamedTuple):

@@ -31,6 +31,8 @@ from dfs.metadata.leader.commit.requests import (
     GrantSubtree,
     LeaseChange,
     Mark,
+    NoteAbsence,
+    NoteGrants,
     NoteWatch,
     Open,
     Replay,
@@ -42,6 +44,7 @@ from dfs.metadata.leader.commit.requests import (
 from dfs.metadata.leader.core_view import CoreView
 from dfs.metadata.leader.deletion import client_sessions, deleted, session_ended
 from dfs.metadata.leader.leases.write_lease import lease_busy, lease_entry
+from dfs.metadata.leader.locking.absences import placeholder_of
 from dfs.metadata.leader.sessions import DELETED, EXCLUSIVE
 from dfs.volume import entries
 from dfs.volume.grants.evictions import refusal_of_open
@@ -103,6 +106,8 @@ def plan(core: CoreView, request: Request) -> ControlPlan | None:
         return ControlPlan(
             (), entries.CLOSE, None if WATCHED in core.params else entries.WATCH_BODY
         )
+    if isinstance(request, NoteAbsence | NoteGrants):
+        return _plan_lock_history(core, request)
     if isinstance(request, Survey):
         return ControlPlan(core.seq + 1, entries.CLOSE, entries.SURVEY_BODY)
     if isinstance(request, Evict):
@@ -135,6 +140,16 @@ def plan(core: CoreView, request: Request) -> ControlPlan | None:
             return ControlPlan(lease_busy(min(core.leases.sharers)))
         return ControlPlan((), entries.CONFIG, (request.version, request.members))
     raise TypeError(f"unknown request {type(request).__name__}")
+
+
+def _plan_lock_history(core: CoreView, request: NoteAbsence | NoteGrants) -> ControlPlan:
+    if isinstance(request, NoteGrants):
+        grants = core.absences.unrecorded(request.grants)
+        return ControlPlan((), entries.CLOSE, ((), entries.GRANTED, grants) if grants else None)
+    exists = request.sid | entries.PLACEHOLDER_BIT in core.absences.placeholders
+    if exists or request.sid not in core.sessions:
+        return ControlPlan(())
+    return ControlPlan((), entries.SESSION, placeholder_of(request.sid))
 
 
 def _plan_open(core: CoreView, request: Open) -> ControlPlan | None:
@@ -227,7 +242,9 @@ def confirmed_answer(core: CoreView, request: Request) -> Answer:
 def _closing(core: CoreView, request: Close) -> tuple[SessionId, ...]:
     """The request's sessions that are open. The marker of a deletion is never closed."""
     end = core.deletion and core.deletion.sid
-    return tuple(sid for sid in request.sids if sid in core.sessions and sid != end)
+    placeholders = core.absences.placeholders
+    found = (sid for sid in request.sids if sid in core.sessions or sid in placeholders)
+    return tuple(sid for sid in found if sid != end)
 
 
 _NOT_NOW = "the write lease went to another session, or the session ended: try again"

@@ -66,6 +66,7 @@ from dfs.metadata.leader.control import confirmed_answer, plan
 from dfs.metadata.leader.deletion import client_sessions, session_ended
 from dfs.metadata.leader.leases.grant_paths import GrantPaths
 from dfs.metadata.leader.leases.write_lease import lease_rejection
+from dfs.metadata.leader.locking import absences
 from dfs.metadata.leader.sessions import DELETED, EXCLUSIVE, ControlState, SessionRecord
 from dfs.volume import entries
 from dfs.volume.conflict_window import ConflictWindow
@@ -106,6 +107,7 @@ class LeaderCore:
         self.previous_writers: dict[SessionId, str] = {}  # the same for the previous cycle
         self.tree_bytes = 0
         self.sessions: dict[SessionId, SessionRecord] = {}
+        self.absences = absences.ClientAbsences()
         self.leases = LeaseTable()
         self.sums = DirectorySums(self.leases)
         self.deletion: SessionRecord | None = None  # the marker session of a deleted volume
@@ -188,6 +190,8 @@ class LeaderCore:
 
     def _apply_open(self, session: SessionRecord) -> None:
         self._add(session)
+        if session.mode == EXCLUSIVE:
+            self.absences.apply_exclusive_open()
         if session.writes and session.name not in HOUSEKEEPING_SESSIONS:
             exclusive = session.mode == EXCLUSIVE
             self.params = evictions.with_writer(self.params, session.name, exclusive=exclusive)
@@ -201,6 +205,8 @@ class LeaderCore:
         elif kind == entries.CLOSE and body[1:2] == (entries.HOST_FENCED,):
             self.params = host_fences.with_host_fence(self.params, host_fences.HostFence(*body[2]))
             self.evicted = evictions.evicted_sessions(self.params)
+        elif kind == entries.CLOSE and body[1:2] == (entries.GRANTED,):
+            self.absences.apply_grants(seq, body[2])
         elif kind == entries.CLOSE and body == entries.WATCH_BODY:
             self.params = {**self.params, WATCHED: True}
         elif kind == entries.CLOSE:
@@ -235,7 +241,9 @@ class LeaderCore:
         if not self.complete:
             state = ControlState.decode(control)
             self.leases.restore(self.seq, state.params, state.epoch, state.holder)
+            self.absences.restore(self.seq, state.params)
             params = state.params.copy()
+            params.pop(absences.PARAMETER, None)
             params.pop(leases.PARAMETER, None)
             self._set_gc_cycle(params.get("round", 0), params)
             self.evicted = evictions.evicted_sessions(params)
@@ -288,6 +296,9 @@ class LeaderCore:
         )
 
     def _add(self, session: SessionRecord) -> None:
+        if session.sid & entries.PLACEHOLDER_BIT:
+            self.absences.placeholders[session.sid] = session
+            return
         self.sessions[session.sid] = session
         self.nonces[session.nonce] = session.sid
         if session.mode == DELETED:
@@ -296,6 +307,7 @@ class LeaderCore:
     def _close_sessions(self, sids: Iterable[SessionId], successor_id: SessionId = 0) -> None:
         """Remove sessions. `successor_id` is the session that replaces them, or 0."""
         for sid in sids:
+            self.absences.apply_close(self.seq, sid)
             session = self.sessions.pop(sid, None)
             if session is not None:
                 self.nonces.pop(session.nonce, None)
@@ -606,7 +618,9 @@ class LeaderCore:
         if timeline:
             params = {**params, entries.TIMELINE: timeline}
         params = self.leases.save(self.seq + 1, params)
-        state = ControlState(params, self.sessions.values(), self.epoch, self.holder, tree_bytes)
+        params = self.absences.save(self.seq + 1, params)
+        sessions = [*self.sessions.values(), *self.absences.placeholders.values()]
+        state = ControlState(params, sessions, self.epoch, self.holder, tree_bytes)
         return state.encode()
 
 

@@ -6,6 +6,7 @@ from typing import Protocol
 from dfs.base.ids import SessionId
 from dfs.metadata.leader.commit.requests import Mark, Open
 from dfs.metadata.leader.leases.grant_paths import GrantPaths
+from dfs.metadata.leader.locking.absences import ClientAbsences
 from dfs.metadata.leader.sessions import SessionRecord
 from dfs.volume.entries import JournalParams
 from dfs.volume.grants.leases import LeaseTable
@@ -22,6 +23,7 @@ class CoreView(Protocol):
     grants: GrantPaths
     params: JournalParams
     sessions: dict[SessionId, SessionRecord]
+    absences: ClientAbsences
     nonces: dict[bytes, SessionId]
     deletion: SessionRecord | None
 

@@ -23,7 +23,12 @@ from dfs.metadata.leader import deletion
 from dfs.metadata.leader.checkpoints.checkpointer import Checkpointer
 from dfs.metadata.leader.clients import eviction
 from dfs.metadata.leader.clients.client_service import ClientService
-from dfs.metadata.leader.clients.exclusion import YIELDING_SESSION, Excluded, in_use
+from dfs.metadata.leader.clients.exclusion import (
+    HOUSEKEEPING_SESSIONS,
+    YIELDING_SESSION,
+    Excluded,
+    in_use,
+)
 from dfs.metadata.leader.commit.batches import CommitOutcome, CommitResults
 from dfs.metadata.leader.commit.requests import (
     EFFECTS_PER_YIELD,
@@ -48,11 +53,11 @@ from dfs.metadata.leader.leases.recall import RECALL_WAIT, Access
 from dfs.metadata.leader.leases.write_lease import SESSION_TIMEOUT, Delegated
 from dfs.metadata.leader.locking.lock_service import LockService
 from dfs.metadata.leader.replica import VolumeReplica
-from dfs.metadata.leader.sessions import SessionRecord
+from dfs.metadata.leader.sessions import EXCLUSIVE, SessionRecord
 from dfs.metadata.leader.term import LeaderTerm, OwnershipLost
 from dfs.metadata.leader.view.watch_service import MAX_WATCH, WatchService
 from dfs.system.scheduling.future import ResultCallback
-from dfs.volume.entries import JOURNALED, SAME
+from dfs.volume.entries import JOURNALED, OWNER_SEPARATOR, SAME
 from dfs.volume.grants.sharing import EVERYTHING
 from dfs.volume.validation import validate
 from dfs.wire.methods.intent_rpc import PermitReply
@@ -184,8 +189,10 @@ class VolumeService:
         for rival, heard_ago in () if force else self._responsive(term, rivals):
             await term.confirm_leadership()
             raise in_use(self._name(term.core), mode, rival, heard_ago)
+        is_housekeeping = request.name.partition(OWNER_SEPARATOR)[0] in HOUSEKEEPING_SESSIONS
         for rival in rivals:
-            term.recall.expect_return(rival.sid)
+            if rival.mode != EXCLUSIVE or is_housekeeping:  # Any other writer keeps it out.
+                term.recall.expect_return(rival.sid)
         await self._close_for(term, rivals, f"an open of mode {mode}")
 
     def _name(self, core: LeaderCore) -> str:
@@ -488,7 +495,7 @@ class VolumeService:
             if not unflushed or self._clock.monotonic() >= until:
                 await term.confirm_leadership()
                 return FlushReply(call, unflushed, leader=self.replica.number)
-            with trio.move_on_after(until - self._clock.monotonic()):
+            with trio.move_on_after(max(0.0, until - self._clock.monotonic())):
                 await self._reported.wait()
 
     async def flushed(self, sid: SessionId, call: int) -> tuple[()]:
@@ -532,6 +539,9 @@ class VolumeService:
         term = self.replica.current_term()
         self._closed_nonces.append(nonce)
         await term.execute(Close(()))  # waits for an open that is on its way into the journal
+        sid = term.core.nonces.get(nonce)
+        if sid is not None and term.locks.may_have_locks(sid):  # Its client will reclaim them.
+            term.history_keeper.begin_absence(sid)
         await self._close_by_nonce(term, nonce)
         return ()
 
@@ -550,6 +560,7 @@ class VolumeService:
             self._expiry_check_at = now + EXPIRY_LOOK
             term.recall.recall_abandoned()
             term.locks.retain(term.core.sessions)  # This starts the wait for returning clients.
+            term.history_keeper.tidy()
             if _expired(term, now):
                 self._nursery.start_soon(self._expire, term)
         self._checkpoints.tick(now)

@@ -46,6 +46,7 @@ from dfs.metadata.leader.core import LeaderCore
 from dfs.metadata.leader.leases.oplock_service import OplockService
 from dfs.metadata.leader.leases.recall import RECALL_WAIT, Access, LeaseRecall
 from dfs.metadata.leader.leases.write_lease import Delegated
+from dfs.metadata.leader.locking.history_keeper import LockHistoryKeeper
 from dfs.metadata.leader.locking.lock_table import LeaderLockTable
 from dfs.metadata.leader.sessions import Outcome
 from dfs.rpc.latency import Latency
@@ -92,14 +93,17 @@ class LeaderTerm:
         requests have failed. `quorum` is this node's latency to majorities, over all volumes.
         """
         self.core = core
-        self.recall = LeaseRecall(core, clock, nursery, self.execute, alert)
-        self.oplocks = OplockService(core, self.recall, clock)
         self.open_orphans = OpenOrphanReports()
         self.locks = LeaderLockTable(
             (s.sid for s in core.sessions.values() if s.reports_locks),
             clock.time_ns(),
             clock.monotonic,
         )
+        self.history_keeper = LockHistoryKeeper(core, self.locks, self.submit, self.execute)
+        self.recall = LeaseRecall(
+            core, clock, nursery, self.execute, alert, self.history_keeper.begin_absence
+        )
+        self.oplocks = OplockService(core, self.recall, clock)
         core.on_succeeded.append(self._succeeded)
         core.intents.inherit(core)
         core.sums.inherit(core.stamp)

@@ -11,10 +11,11 @@ from dfs.client.reintegration import reintegrator
 from dfs.client.reintegration.crash import AfterConflict
 from dfs.client.session.router import VolumeRouter
 from dfs.errors import FsError
-from dfs.metadata.leader.locking import lock_history
+from dfs.metadata.leader.locking import history_keeper, lock_history
 from dfs.volume.items import inode_key
-from dfs.wire.methods import lock_rpc
+from dfs.wire.methods import lock_rpc, session_rpc
 from tests.sim.client_scene import FLOCK, lease_whole_volume, locked_file, play
+from tests.sim.eviction_stories import restart_all_nodes
 from tests.unit.client.support import read_file, write_file
 
 RECORD = LockSpec(1, start=0, end=9)
@@ -224,6 +225,59 @@ def test_a_leader_that_may_have_missed_a_grant_says_so(gap, monkeypatch):
             await use_other_locks(other)
         await come_back(scene, fs)
         assert fs.session.fence_reason
+
+    play(story)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("way", ["queue", "loan", "full record"])
+def test_the_next_leader_does_not_give_back_a_lock_that_a_rival_has_had(way, monkeypatch):
+    async def story(scene):
+        fs = await scene.mount("holder", delegate=False, after_conflict=AfterConflict.FENCE)
+        ino, _ = await locked_file(fs)
+        other = await take_over(scene)
+        theirs = await other.open(ino, writable=True)
+        if way == "loan":
+            monkeypatch.setattr(lock_history, "RETURN_TIMEOUT", 0.0)
+            scene.leader().crash()  # The next leader closes the session, which does not report.
+            await use_other_locks(other)
+            assert other.session.locks.answers_locally(ino)
+        if way == "full record":
+            monkeypatch.setattr(history_keeper, "MAX_RECORDED", 0)
+        await other.lock(theirs, FLOCK)
+        await other.release(theirs)
+        await restart_all_nodes(scene.world)
+        await come_back(scene, fs)
+        assert fs.session.fence_reason
+
+    play(story)
+
+
+@pytest.mark.full
+def test_a_client_that_ends_its_own_session_keeps_its_lock_beside_a_borrower(monkeypatch):
+    ask_any = VolumeRouter.ask_any
+    interrupted = []
+
+    async def story(scene):
+        async def ask_and_interrupt(self, method, *args, **options):
+            reply = await ask_any(self, method, *args, **options)
+            if method in (session_rpc.CLOSE, session_rpc.WITHDRAW) and not interrupted:
+                interrupted.append(method)
+                closed.set()
+                await trio.sleep_forever()
+            return reply
+
+        closed = trio.Event()
+        fs, ino, _ = await holder_with_lock(scene)
+        monkeypatch.setattr(VolumeRouter, "ask_any", ask_and_interrupt)
+        fs.session.lose("a commit got no result")
+        await closed.wait()
+        other = await take_over(scene)
+        await use_other_locks(other)
+        scene.leader().crash()
+        await come_back(scene, fs)
+        assert not fs.session.fence_reason
+        assert not await try_lock(other, ino)
 
     play(story)
 

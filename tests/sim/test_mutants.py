@@ -284,6 +284,13 @@ PINS = {
         "partial": (39, "R7:"),
         "timid": (7, "R8:"),
     },
+    "rivals": {
+        "memory_only": (0, "F1:"),
+        "reader_ends": (1, "F1:"),
+        "unrecorded": (2, "F2:"),
+        "unseen_locks": (4, "F2:"),
+        "readmitted": (3, "F2:"),
+    },
     "rollback": {
         "delegated": (12, "not serializable: other effects"),
         "beside_others": (0, "rolled back by a session that is not alone"),

@@ -66,6 +66,8 @@ class ClientCrashes:
         fences = self._after is AfterConflict.FENCE
         if self._after is AfterConflict.FENCE_IF_LOCKED:
             fences = had_locks
+        if self._session.exclusive:  # Its caches and its kernel's locks cannot be revoked.
+            fences = True
         if fences:
             advice = (
                 "The client is fenced: stop its programs, mount or open the volume again, and"

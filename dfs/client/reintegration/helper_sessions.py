@@ -18,12 +18,16 @@ class HelperSessions(SessionRecovery):
 
     These sessions take no leases, so the leader validates all their transactions. They hold the
     locks of the lost session, and pass them on without a gap in which another client could get one.
+    They hold and pass on the exclusivity of an exclusive client in the same way.
     """
+
+    resumes = True
 
     def __init__(self, lost: Session, stranded: StrandedChanges, router: VolumeRouter) -> None:
         self.sids = [stranded.sid]  # of the lost session, and of each attempt
         self.nonce = b""  # of the newest session
-        self.keeps_locks = bool(stranded.locks)  # so the newest session stays open for a successor
+        # If this is set, the newest session stays open for a successor.
+        self.keeps_locks = bool(stranded.locks) or lost.exclusive
         # The lost session's last commit, if the leader still had that session and so its locks.
         self.lost_commit: LastCommit = ()
         self.since = lost.admitted_at
@@ -32,6 +36,7 @@ class HelperSessions(SessionRecovery):
         self._router = router
         self._opening: Session | None = None  # Its open request may have reached the leader.
         self._has_locks = True  # whether the newest session, at first the lost one, has got them
+        self._holders = [stranded.sid]  # the sessions that had the locks until their end
 
     def before_open(self, nonce: bytes) -> None:
         """See `SessionRecovery`."""
@@ -48,14 +53,18 @@ class HelperSessions(SessionRecovery):
         super().after_open(outcomes)
 
     async def reclaim_locks(self, session: Session) -> bool:
-        """Get the locks back for the open session; see `LockClient.reclaim`."""
-        self._has_locks = await session.locks.reclaim(self._stranded.sid, self._stranded.locks)
-        return self._has_locks
+        """Get the locks back unless the open session has inherited them; see `LockClient.reclaim`.
 
-    @property
-    def inherited_locks(self) -> bool:
-        """Whether the locks went straight from the lost session to the one that is open now."""
-        return bool(self.lost_commit) and len(self.sids) == 2
+        The history since the end of any holder is proof, and the leader may have only one of them.
+        """
+        if self._has_locks:
+            return True
+        for holder in reversed(self._holders):
+            if await session.locks.reclaim(holder, self._stranded.locks):
+                self._has_locks = True
+                self._holders.append(session.sid)
+                return True
+        return False
 
     @contextlib.asynccontextmanager
     async def open(self) -> AsyncIterator[Session]:
@@ -66,8 +75,7 @@ class HelperSessions(SessionRecovery):
         async with trio.open_nursery() as nursery:
             try:
                 await nursery.start(session.run)
-                self._opening = None
-                self.sids.append(session.sid)
+                self._note_open(session)
                 session.end_on_loss()  # Its replacement would not notice a rollback.
                 yield session
             except trio.Cancelled:
@@ -81,19 +89,27 @@ class HelperSessions(SessionRecovery):
         if error is not None:
             raise error
 
+    def _note_open(self, session: Session) -> None:
+        self._opening = None
+        self.sids.append(session.sid)
+        if self._has_locks:
+            self._holders.append(session.sid)
+
     async def _prepare(self) -> Session:
         lost = self._lost
         is_first = len(self.sids) == 1
         if is_first and not self._stranded.had_write_lease:
             self.predecessors = (self._stranded.nonce,)
-        elif is_first or not self.keeps_locks:  # A successor would also inherit the leases.
+        elif is_first and self._stranded.locks:  # A successor would also inherit the leases.
+            await closing.leave_locks(self._router, lost.volume, self.sids[0], self._stranded.nonce)
+        elif is_first or not self.keeps_locks:
             await closing.fence(self._router, lost.volume, self.sids[-1])
         else:
             self.predecessors = (self.nonce,)
         return Session(
             lost.cluster,
             lost.volume,
-            mode=lost.mode,
+            mode="rwx" if lost.exclusive else lost.mode,
             name=lost.name,
             deadline=lost.deadline,
             succession=self,
@@ -101,8 +117,7 @@ class HelperSessions(SessionRecovery):
 
     async def _leave(self, session: Session, *, failed: bool) -> None:
         if session is self._opening and session.generation:  # It is open, but failed to read.
-            self._opening = None
-            self.sids.append(session.sid)
+            self._note_open(session)
         retries_open = failed and session is self._opening
         if not (retries_open or self.keeps_locks):
             with trio.CancelScope(shield=True), contextlib.suppress(DfsError):

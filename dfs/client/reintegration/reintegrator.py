@@ -119,7 +119,7 @@ class Reintegration:
 
     async def attempt(self) -> ReintegrationResult:
         """Apply everything, or crash. After a `DfsError`, the caller tries again."""
-        at_stake = self._has_unfinished_changes() or self._stranded.locks
+        at_stake = self._has_unfinished_changes() or self._stranded.locks or self._lost.exclusive
         if (at_stake or self._conflict) and not self._reported:
             async with self._sessions.open() as session:
                 await self._attempt_in(session)
@@ -193,9 +193,7 @@ class Reintegration:
 
     async def _retake_locks(self, session: Session) -> bool:
         """Return whether no other client has had one of the locks, which `session` now holds."""
-        if not self._stranded.locks or self._sessions.inherited_locks:
-            return True
-        return await self._sessions.reclaim_locks(session)
+        return not self._stranded.locks or await self._sessions.reclaim_locks(session)
 
     async def _require_buffers_current(
         self, session: Session, scratch: View, recent: RecentCommits

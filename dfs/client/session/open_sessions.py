@@ -41,6 +41,8 @@ class OpenSessions:
             self._known = True
 
     def _add(self, sid: SessionId, mode: str, nonce: bytes) -> None:
+        if sid & entries.PLACEHOLDER_BIT:
+            return
         if mode != "ro":
             self._writers.add(sid)
         if nonce.startswith(entries.REPORTS_ORPHANS):

@@ -24,6 +24,7 @@ class SessionRecovery:
     # was first admitted. The leader then refuses it if the earlier one is evicted or fenced.
     client_name = ""
     since = 0
+    resumes = False  # whether the first session already replaces one that this process has lost
 
     def session_name(self, what: str, now: int) -> str:
         """The name of the client's sessions; see `make_session_name`."""

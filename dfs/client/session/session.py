@@ -83,10 +83,10 @@ class Session(OldSessionNames):
 
     An operation is a pure function of a `Txn` and may be run any number of times.
 
-    A lost session is replaced automatically, unless it is *exclusive*. An exclusive session is the
-    only writer, so its user may buffer writes without the session's knowledge. Committing them in
-    a new session could undo the changes of other clients. All operations therefore fail after the
-    loss, as they do in any session after `fence`, an eviction or the deletion of the volume.
+    A lost session is replaced automatically. An *exclusive* session is the only writer, so its user
+    may cache data and buffer writes without the session's knowledge. It is therefore replaced only
+    under a file system, and only if no other client has opened the volume for writing. Otherwise
+    all operations fail, as they do after `fence`, an eviction or the deletion of the volume.
     """
 
     def __init__(
@@ -109,7 +109,7 @@ class Session(OldSessionNames):
         `succession` names the sessions of a dead process that this one replaces.
         An infinite `deadline` makes the session *hard*: it waits out outages.
         """
-        state = SessionState(cluster, volume, mode, deadline, succession or SessionRecovery())
+        state = SessionState(cluster, volume, mode, deadline, succession or SessionRecovery(), name)
         self._state = state
         self._inodes = InodeAllocator(state)
         self._follower = JournalFollower(state, NodeCache() if nodes is None else nodes)
@@ -196,6 +196,10 @@ class Session(OldSessionNames):
     def fence(self, why: str) -> None:
         """See `SessionState.fence`."""
         self._state.fence(why)
+
+    def end_if_evicted(self, error: DfsError) -> None:
+        """See `SessionState.end_if_evicted`."""
+        self._state.end_if_evicted(error)
 
     @property
     def fence_reason(self) -> str:

@@ -24,7 +24,7 @@ from dfs.client.session.router import VolumeRouter
 from dfs.client.session.view.freshness import Freshness
 from dfs.errors import DfsError, FsError, VolumeDeleted
 from dfs.volume import entries
-from dfs.volume.grants.evictions import eviction_behind
+from dfs.volume.grants.evictions import EXCLUSIVE_CLIENT, PROCESS_SUFFIX, client_of, eviction_behind
 from dfs.volume.grants.leases import LeaseTable
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ class SessionPhase(Enum):
     |---------|------------------|---------------------------------------------------------|
     | OPENING | `begin`          | OPEN                                                    |
     | OPENING | `start_closing`  | CLOSED                                                  |
-    | OPEN    | `lose`           | OPENING, or ENDED if it is exclusive or `single_use`    |
+    | OPEN    | `lose`           | OPENING, or ENDED if the session cannot be replaced     |
     | OPEN    | `start_closing`  | CLOSING                                                 |
     | CLOSED  | `begin`          | CLOSING: an open request that was in flight succeeded   |
     | any     | `give_up`        | ENDED                                                   |
@@ -64,12 +64,19 @@ class SessionState:
     """
 
     def __init__(
-        self, cluster: Cluster, volume: bytes, mode: str, deadline: float, recovery: SessionRecovery
+        self,
+        cluster: Cluster,
+        volume: bytes,
+        mode: str,
+        deadline: float,
+        recovery: SessionRecovery,
+        name: str = "",
     ) -> None:
         # Never reassigned.
         self.cluster = cluster
         self.clock = cluster.clock
         self.volume = volume
+        self.name = name
         self.exclusive = mode == "rwx"
         self.mode = "rw" if self.exclusive else mode
         self.deadline = deadline
@@ -171,7 +178,7 @@ class SessionState:
         reintegrates = self.hooks.reintegrate is not None
         if self.eviction is not None:
             self._end(why)
-        elif self.exclusive:
+        elif self.exclusive and not self._may_resume_exclusive:
             self._end("the exclusive session has ended: mount again")
         elif self.single_use:
             self._end(f"the session has ended: {why}")
@@ -187,6 +194,18 @@ class SessionState:
         if reintegrates and not self.end_reason:
             self.stranded = self._strand(locks)
         self.hooks.notify_fenced(discard, self.pending.lose(None if self.stranded else error))
+
+    @property
+    def _may_resume_exclusive(self) -> bool:
+        """Whether the leader would refuse the next session after another writer, and only then.
+
+        It knows the last writer by its name, so no other client may have that name.
+        """
+        if self.single_use or self.hooks.reintegrate is None or not self.recovery.redone:
+            return False
+        # COMPAT(0.4): its leaders record no writer.
+        is_recorded = self.params.get(EXCLUSIVE_CLIENT) == client_of(self.name)
+        return is_recorded and PROCESS_SUFFIX.search(self.name) is not None
 
     def _strand(self, locks: list[HeldLock]) -> StrandedChanges:
         since = self.view.seq

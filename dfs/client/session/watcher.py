@@ -48,6 +48,7 @@ from dfs.errors import (
 )
 from dfs.rpc.latency import SLOW
 from dfs.volume import entries
+from dfs.volume.grants.evictions import self_eviction
 from dfs.volume.grants.leases import LeaseNeed
 from dfs.wire.method import Method, ReplyT, RequestT
 from dfs.wire.methods import session_rpc, watch_rpc
@@ -200,12 +201,18 @@ class Watcher:
         before = state.recovery.predecessors
         since = state.recovery.since
         retries = _OpenRetries(state, give_up)
-        if self._force:
+        must_be_last_writer = state.exclusive and (state.generation or state.recovery.resumes)
+        if self._force and not must_be_last_writer:
             return await retries.ask(session_rpc.TAKE, session_rpc.TakeRequest(volume, nonce, name))
         if since:
             with suppress(UnknownMethod):  # COMPAT(0.4)
                 resume = session_rpc.ResumeRequest(volume, mode, nonce, name, before, since)
                 return await retries.ask(session_rpc.RESUME, resume)
+        if must_be_last_writer:
+            raise self_eviction(
+                "the exclusive session has ended, and the volume's leader is too old to rule out"
+                " another writer: mount again"
+            )
         if since or before:
             with suppress(UnknownMethod):  # A plain open waits for the predecessors to expire.
                 succeed = session_rpc.SucceedRequest(volume, mode, nonce, name, before)

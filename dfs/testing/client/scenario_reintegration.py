@@ -12,7 +12,8 @@ the programs of both clients saw with the final volume, in addition to those of 
     R5  A file that lacks the writer's changes is reported, and only its owner can read the copy.
     R6  Nothing that was written under a lock appears in place after the rival has had that lock.
     R7  A writer that is fenced has applied nothing since the rival's last change.
-    R8  The writer is not fenced if the rival has only read, and the journal is complete.
+    R8  The writer is not fenced if the rival has only read, and the journal is complete. A
+        restart of the leader makes no difference.
 
 To *reintegrate* is to apply the changes of a lost session in a new one. After a conflict, the
 writer instead saves copies of its files in `LOST_AND_FOUND` and is *fenced*: its session ends for
@@ -43,6 +44,7 @@ from dfs.client.session.session import Session
 from dfs.errors import FsError
 from dfs.metadata.leader.replica import VolumeReplica
 from dfs.testing.client.lease_audit import JournalAudit
+from dfs.testing.client.scenario_rivals import restart_leader
 from dfs.testing.clusters.whole_cluster import WholeCluster, make_whole_cluster
 from dfs.testing.simulator.seeded import run_seeded
 from dfs.volume import entries
@@ -180,6 +182,8 @@ class _Run:
             await self._get_lease()
             await self._write_while_cut_off()
         await self._let_rival_work()
+        if self.random.random() < 0.4:
+            await restart_leader(self.world, self.rival.session.volume)
         interruptions = self.random.choice((0, 0, 1, 2))
         real = Committer.submit
 

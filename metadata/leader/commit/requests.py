@@ -10,6 +10,7 @@ from typing import Any
 from dfs.base.ids import Ino, SessionId
 from dfs.errors import InvalidArgument
 from dfs.volume.commitsize import MAX_READS, MAX_REQUEST, size_of
+from dfs.volume.entries import GrantFields
 from dfs.volume.items import GROUP_SIZE, LEASES_KEY, MAX_KEY
 from dfs.volume.validation import MAX_EFFECTS, validate
 from dfs.wire.methods.session_rpc import CommitRequest, WireTxn
@@ -177,6 +178,20 @@ class NoteWatch(Request):
     """Records that the volume is watched, so that its replicas keep entries for cursors."""
 
     __slots__ = ()
+
+
+@dataclass(slots=True, eq=False)
+class NoteAbsence(Request):
+    """Opens the placeholder of a session that is about to end; see `../locking/absences.py`."""
+
+    sid: SessionId
+
+
+@dataclass(slots=True, eq=False)
+class NoteGrants(Request):
+    """Records locks that were granted while a client is absent."""
+
+    grants: tuple[GrantFields, ...]
 
 
 class Survey(Request):

@@ -69,6 +69,7 @@ class LeaseRecall:
         nursery: trio.Nursery,
         submit: Callable[[Request], Awaitable[object]],
         alert: Callable[[SessionId], None],
+        begin_absence: Callable[[SessionId], None],
     ) -> None:
         """`submit` is `LeaderTerm.execute`; `alert` makes a session's watches return at once."""
         self.timers = LeaseTimers(clock.monotonic())
@@ -79,6 +80,7 @@ class LeaseRecall:
         self._nursery = nursery
         self._submit = submit
         self._alert = alert
+        self._begin_absence = begin_absence
         self._waiting: dict[ResultWaiter[bool], None] = {}
         self._succeeded: deque[SessionId] = deque(maxlen=MAX_SUCCEEDED)
         self._report_notified: dict[SessionId, bool] = {}  # must report locks -> was notified
@@ -86,6 +88,8 @@ class LeaseRecall:
         self._ended = False
         self._contact_at = self._wanted_at = clock.monotonic()  # the last request, and recall
         self._return_expected_until = -math.inf
+        if core.absences.ends:  # The previous leader has expected these clients.
+            self._return_expected_until = clock.monotonic() + REPORT_TIMEOUT
 
     def touch(self, sid: SessionId) -> None:
         """Record that a request of the session arrived or is being answered."""
@@ -352,8 +356,8 @@ class LeaseRecall:
 
     def expect_return(self, sid: SessionId) -> None:
         """Record that the leader is about to end a session whose client may only be paused."""
-        session = self._core.sessions.get(sid)
-        if session is not None and session.mode != EXCLUSIVE:  # Such a client ends with it.
+        if sid in self._core.sessions:
+            self._begin_absence(sid)
             self._return_expected_until = self._clock.monotonic() + REPORT_TIMEOUT
 
     @property

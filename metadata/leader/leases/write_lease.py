@@ -227,7 +227,7 @@ class LeaseTimers:
 
         A passive session must have been quiet for a moment. Any other session would recall the
         lease with its next watch, so it must have timed out. An `exclusive` session waits for all
-        others to time out, because a revocation for one of its readers would end it for good.
+        others to time out. COMPAT(0.5): a revocation for a reader ends such a client for good.
         """
         wait = self._not_before - now
         for other in sessions:

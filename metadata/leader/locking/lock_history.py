@@ -2,10 +2,11 @@
 
 Such a client may continue only if no other session has had one of its locks in between. The lock
 table cannot tell, because the other session may have unlocked again. This history is in memory,
-like the table. Where it has a gap, the answer is that the locks may have been contested.
+like the table, and `history_keeper.py` passes it on to the next leader. Where it has a gap, the
+answer is that the locks may have been contested.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
 from dfs.base.ids import SessionId
@@ -14,8 +15,10 @@ from dfs.volume.grants.locks import LockTable, LockTarget, RangeLock
 MAX_GRANTS = 10_000  # different locks whose last grant is remembered
 MAX_ENDED = 1000  # sessions whose end is remembered
 RETURN_TIMEOUT = 300.0  # seconds for which the leader expects a client back
+REPEAT_TIMEOUT = 30.0  # the same for a client that has got its locks, but may have missed the reply
+RECORD_TIMEOUT = 24 * 3600.0  # further seconds for which the journal keeps a client's history
 
-_NOBODY = (0, -1)  # an owner that differs from all owners in a query
+NOBODY = (0, -1)  # an owner that differs from all owners in a query
 
 
 class _SessionEnd(NamedTuple):
@@ -28,7 +31,7 @@ class LockHistory:
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
-        self._events = 0
+        self.last_event = 0
         self._complete_after = 0  # The history lacks no grant after this event.
         self._grants: dict[tuple[LockTarget, RangeLock], int] = {}  # the oldest first
         self._ends: dict[SessionId, _SessionEnd] = {}  # the oldest first
@@ -39,31 +42,32 @@ class LockHistory:
         self._forget_settled()
         if not self._ends:
             return
-        self._events += 1
-        key = (target, lock._replace(owner=_NOBODY))
+        self.last_event += 1
+        key = (target, lock._replace(owner=NOBODY))
         self._grants.pop(key, None)
-        self._grants[key] = self._events
+        self._grants[key] = self.last_event
         if len(self._grants) > MAX_GRANTS:
             forgotten = self._grants.pop(next(iter(self._grants)))
             self._complete_after = max(self._complete_after, forgotten)
 
     def note_gap(self) -> None:
         """Record that a session may take locks of which the leader does not learn."""
-        self._events += 1
-        self._complete_after = self._events
+        self.last_event += 1
+        self._complete_after = self.last_event
 
     def note_end(self, sid: SessionId) -> None:
         """Record the end of a session that may have had locks, before they are granted again."""
         self._forget_settled()
-        self._events += 1
-        self._ends[sid] = _SessionEnd(self._events, self._now() + RETURN_TIMEOUT)
+        self.last_event += 1
+        self._ends[sid] = _SessionEnd(self.last_event, self._now() + RETURN_TIMEOUT)
         if len(self._ends) > MAX_ENDED:
             del self._ends[next(iter(self._ends))]
 
-    def stop_awaiting(self, sid: SessionId) -> None:
+    def stop_awaiting(self, sid: SessionId, *, may_repeat: bool = False) -> None:
         """Record that the client of an ended session has returned, or never will."""
         if (end := self._ends.get(sid)) is not None:
-            self._ends[sid] = end._replace(awaited_until=float("-inf"))
+            until = self._now() + (REPEAT_TIMEOUT if may_repeat else 0.0)
+            self._ends[sid] = end._replace(awaited_until=until)
             # A client whose reply is lost asks again, so the end stays for a while.
             self._forget_at.setdefault(sid, self._now() + RETURN_TIMEOUT)
 
@@ -82,12 +86,27 @@ class LockHistory:
     def is_awaiting(self) -> bool:
         """Whether a client may still return and ask. The leader then avoids gaps.
 
-        A borrower of the lock table decides locks by itself, and a new leader has no history. Both
-        would force the returning client to assume a conflict, so both wait for it.
+        A borrower of the lock table decides locks by itself, and a new leader may get only a part
+        of the history. Both could force the client to assume a conflict, so both wait for it.
         """
         now = self._now()
         ends = (end for end in self._ends.values() if end.event > self._complete_after)
         return any(end.awaited_until > now for end in ends)
+
+    def is_worth_keeping(self, sid: SessionId) -> bool:
+        """Whether the history since the end of `sid` has no gap, and its client may still ask."""
+        self._forget_settled()
+        end = self._ends.get(sid)
+        if end is None or end.event <= self._complete_after:
+            return False
+        return self._now() < end.awaited_until + RECORD_TIMEOUT
+
+    def grants_after(self, event: int) -> Iterator[tuple[LockTarget, RangeLock]]:
+        """The remembered locks that were granted after an event, the newest first."""
+        for grant, granted_at in reversed(self._grants.items()):
+            if granted_at <= event:
+                return
+            yield grant
 
     def is_uncontested(self, sid: SessionId, locks: Iterable[tuple[LockTarget, RangeLock]]) -> bool:
         """Whether it is certain that no grant since the end of `sid` conflicts with these locks."""
@@ -96,9 +115,4 @@ class LockHistory:
             return False
         wanted = LockTable()
         wanted.replace(sid, locks)
-        for (target, lock), event in reversed(self._grants.items()):
-            if event < end.event:
-                break
-            if any(wanted.conflicts(target, lock)):
-                return False
-        return True
+        return not any(any(wanted.conflicts(*grant)) for grant in self.grants_after(end.event))

@@ -6,10 +6,11 @@
 - all other sessions have reported their locks;
 - blocking sessions that have timed out are closed, so that their late commits are fenced and cannot
   follow those of the next lock owner;
+- the journal has the grant, if a client is absent (`absences.py`);
 - a majority has confirmed that this node was the leader at the time of the grant.
 
-The reply carries the entries that the session lacks, so it sees the previous owner's writes. Only
-the closing of a session reaches the disk; the locks themselves stay in memory.
+The reply carries the entries that the session lacks, so it sees the previous owner's writes. The
+table of held locks stays in memory.
 
 Each term therefore starts with an empty table, which has a number of its own. A session *reports*
 by sending all its locks to that table. A *passive* session is one that knows the subtree leases and
@@ -88,6 +89,8 @@ class LockService:
             break
         if whole:
             recall.locks_reported(sid)
+        if granting:
+            await term.history_keeper.save(for_loan=_may_borrow(term, sid))
         await self._confirm_decision(term, sid, mark)  # or a new leader could miss an unlock
         if not granting:
             return LockReply(outcomes, loan=0, seq=core.seq, entries=(), leader=replica.number)
@@ -128,7 +131,9 @@ class LockService:
                 other for other in blockers if not table.has_reported(other)
             )
             await self._wait_for_change(left)
-        await self._confirm_decision(term, sid, core.batches_proposed)
+        mark = core.batches_proposed
+        await term.history_keeper.save()
+        await self._confirm_decision(term, sid, mark)
         missed = replica.entries_for(sid, have, core.seq) or ()
         return GrantedReply(decided=decisions, seq=core.seq, entries=missed, leader=replica.number)
 
@@ -219,6 +224,12 @@ def _require_current_leases(term: LeaderTerm, sid: SessionId, have: int) -> None
         raise Busy("a write lease was granted that may cover the file: try again")
 
 
+def _may_borrow(term: LeaderTerm, sid: SessionId) -> bool:
+    table = term.locks
+    is_holder = sid in term.core.leases.writers
+    return is_holder and table.has_reported(sid) and not table.history.is_awaiting
+
+
 def _lend(term: LeaderTerm, sid: SessionId) -> int | tuple[int, ...]:
     """Let a lease holder decide lock requests itself; returns the `loan` of `vol.lock`.
 
@@ -230,7 +241,8 @@ def _lend(term: LeaderTerm, sid: SessionId) -> int | tuple[int, ...]:
     """
     leases = term.core.leases
     table = term.locks
-    if sid not in leases.writers or not table.has_reported(sid) or table.history.is_awaiting:
+    # The wait for a client may have ended after `save`, which has then left its record open.
+    if not _may_borrow(term, sid) or term.core.absences.ends:
         return 0
     if leases.holder:
         if term.recall.recalled or not table.lend(sid):

@@ -51,6 +51,10 @@ class LeaderLockTable:
         """Whether the table has the locks of a session."""
         return sid not in self._unreported
 
+    def may_have_locks(self, sid: SessionId) -> bool:
+        """Whether a session has used this table, or may have locks from an earlier one."""
+        return sid in self._last or sid in self._unreported
+
     def retain(self, sessions: Container[SessionId]) -> None:
         """Forget the locks and requests of all other sessions."""
         # A successor has locks before its first request.
@@ -97,7 +101,7 @@ class LeaderLockTable:
         """Make these the locks of `sid`, unless a grant since the end of `lost` may conflict."""
         locks = [parts(sid, asked) for asked in asks]
         uncontested = self.history.is_uncontested(lost, locks)
-        self.history.stop_awaiting(lost)
+        self.history.stop_awaiting(lost, may_repeat=uncontested)
         if uncontested:
             self.table.replace(sid, locks)
             self._last.setdefault(sid, (0, ()))  # so that `retain` knows the session

@@ -362,6 +362,8 @@ class LockClient:
             return
         if state.active:  # The volume was rolled back before this session opened.
             return
+        if self._mode is LockMode.LOCAL:  # The leader has no part in these locks.
+            return
         self._unsent.extend(pending for pending in self._take_requests() if not pending.abandoned)
         if self._mode is LockMode.LENT:
             self._mode = LockMode.REMOTE

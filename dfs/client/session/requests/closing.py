@@ -34,6 +34,19 @@ async def fence(router: VolumeRouter, volume: bytes, sid: int) -> None:
     await _ask(router, session_rpc.CLOSE, request, ATTEMPT_TIMEOUT + WITHDRAWAL_TIMEOUT)
 
 
+async def leave_locks(router: VolumeRouter, volume: bytes, sid: int, nonce: bytes) -> None:
+    """`fence` a session whose locks the client wants back.
+
+    After `vol.close`, the leader expects no return, and may lend the locks to another session at
+    once. After a withdrawal, it keeps their history.
+    """
+    request = session_rpc.WithdrawRequest(volume, nonce)
+    try:
+        await _ask(router, session_rpc.WITHDRAW, request, ATTEMPT_TIMEOUT + WITHDRAWAL_TIMEOUT)
+    except UnknownMethod:  # Such a leader has no history either.
+        await fence(router, volume, sid)
+
+
 async def withdraw(router: VolumeRouter, volume: bytes, mode: str, nonce: bytes) -> None:
     """End the session that an open request with this nonce has created or may still create."""
     try:

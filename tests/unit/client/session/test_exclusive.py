@@ -9,6 +9,8 @@ from dfs.base.ids import COUNTER_BITS, ROOT_INO
 from dfs.client.session.router import ALIVE_MARGIN
 from dfs.client.session.session import DEADLINE, Session
 from dfs.errors import FsError, InUse, leaves
+from dfs.fuse import ending
+from dfs.volume.grants.evictions import eviction_behind
 from tests.unit.client.support import VOLUME, filesystem, names, new_leader
 
 
@@ -82,6 +84,18 @@ async def test_waiting_for_a_dead_session_times_out():
         start = trio.current_time()
         await refusal(leader, "rw")
         assert DEADLINE < trio.current_time() - start < DEADLINE + 2
+
+
+async def test_the_last_error_of_an_ended_exclusive_mount_is_an_eviction():
+    """That error gives the mount process its exit status 77."""
+    leader = new_leader()
+    async with filesystem(leader, seed=1, mode="rwx", flush=False) as fs:
+        leader.fence(VOLUME, fs.session.sid)
+        await trio.sleep(1)
+        for step in (ending.finish(fs, give_up=None, daemons=tuple), fs.shut_down()):
+            with pytest.raises(FsError) as caught:
+                await step
+            assert eviction_behind(caught.value)
 
 
 async def test_a_lost_exclusive_session_is_not_replaced():

@@ -11,6 +11,7 @@ import pytest
 
 from dfs.base.codec import unpack
 from dfs.errors import Corrupt
+from dfs.metadata.leader.locking.absences import placeholder_of
 from dfs.metadata.leader.sessions import ControlState, SessionRecord
 from dfs.metadata.leader.view.tail import kind_of
 from dfs.volume import entries
@@ -51,6 +52,8 @@ ENTRIES = {
     "exclusive": (entries.SESSION, (3 << 26) + 3, "rwx", b"x" * 16, "database"),
     "close": (entries.CLOSE, ((3 << 26) + 1,)),
     "succession": (entries.CLOSE, ((3 << 26) + 1,), entries.SUCCEEDED, (3 << 26) + 2),
+    "placeholder": (entries.SESSION, *placeholder_of((3 << 26) + 1)),
+    "grants": (entries.CLOSE, (), entries.GRANTED, ((99, True, 0, 9, 1),)),
     "mark": (entries.MARK, (), 7),
     "flush": (entries.FLUSH, *entries.FLUSH_BODY),
     "genesis": (entries.GENESIS, CONTROL.params, 1, (1, 2, 3)),

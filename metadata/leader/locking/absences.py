@@ -1,0 +1,95 @@
+"""The part of the lock history that the journal keeps, so that it outlasts the leader.
+
+A client is *absent* if its session was closed although it may only be paused. While a client is
+absent, each lock enters the journal before its new owner learns of the grant. That takes one entry
+for each different lock, however often it changes hands. Without an absence, locks need no entries.
+
+A leader of release 0.5 or older records no grants, and its term may leave no entry at all. An
+absence therefore begins with a *placeholder*: a read-only session that seems to take locks, and
+never reports them. An older leader must close such a session before it grants or lends any lock.
+So the record is complete for as long as the placeholder is open, whichever node has led. Newer
+releases keep placeholders apart from the sessions, and close one when they stop recording for it.
+
+This is control state. The module does no I/O and reads no clock.
+"""
+
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+from dfs.base.ids import Ino, SessionId
+from dfs.metadata.leader.commit.requests import NONCE_SIZE
+from dfs.metadata.leader.sessions import READ_ONLY, SessionRecord, owned_label
+from dfs.volume.entries import (
+    KNOWS_OPLOCKS,
+    PLACEHOLDER_BIT,
+    REPORTS_LOCKS,
+    GrantFields,
+    JournalParams,
+)
+
+PARAMETER: Final = "absences"
+_LABEL = owned_label("the locks of an absent client", "")
+_NONCE_PREFIX = REPORTS_LOCKS + KNOWS_OPLOCKS
+
+
+class RecordedGrant(NamedTuple):
+    """A lock that some session has received."""
+
+    ino: Ino
+    flock: bool
+    start: int
+    end: int
+    kind: int
+
+
+def placeholder_of(sid: SessionId) -> tuple[SessionId, str, bytes, str]:
+    """The body of the SESSION entry that opens the placeholder of a session."""
+    nonce = _NONCE_PREFIX + sid.to_bytes(NONCE_SIZE - len(_NONCE_PREFIX))
+    return sid | PLACEHOLDER_BIT, READ_ONLY, nonce, _LABEL
+
+
+class ClientAbsences:
+    """The absent clients of a volume, and the locks that were granted during their absence."""
+
+    def __init__(self) -> None:
+        self.placeholders: dict[SessionId, SessionRecord] = {}  # by their own IDs
+        # The entries that closed sessions. Only sessions whose record is complete are listed.
+        self.ends: dict[SessionId, int] = {}
+        self.grants: dict[RecordedGrant, int] = {}  # the last entry that names each lock
+
+    def unrecorded(self, grants: Iterable[GrantFields]) -> tuple[GrantFields, ...]:
+        """Those of the locks that no entry has named since the latest absence began."""
+        latest = max(self.ends.values(), default=0)
+        return tuple(g for g in grants if self.grants.get(RecordedGrant(*g), 0) < latest)
+
+    def apply_grants(self, seq: int, grants: Iterable[GrantFields]) -> None:
+        """Apply a GRANTS entry."""
+        self.grants.update((RecordedGrant(*grant), seq) for grant in grants)
+
+    def apply_close(self, seq: int, sid: SessionId) -> None:
+        """Apply the end of a session or of a placeholder."""
+        if self.placeholders.pop(sid, None) is not None:
+            self.ends.pop(sid & ~PLACEHOLDER_BIT, None)
+            earliest = min(self.ends.values(), default=seq)
+            self.grants = {grant: at for grant, at in self.grants.items() if at > earliest}
+        elif sid | PLACEHOLDER_BIT in self.placeholders:
+            self.ends[sid] = seq
+
+    def apply_exclusive_open(self) -> None:
+        """Forget all absences, because the leader does not see the locks of such a session."""
+        self.ends.clear()
+        self.grants.clear()
+
+    def save(self, seq: int, params: JournalParams) -> JournalParams:
+        """The parameters for checkpoint entry `seq`, whose sessions include the placeholders."""
+        if not self.ends:
+            return params
+        return {**params, PARAMETER: (seq, tuple(self.ends.items()), tuple(self.grants.items()))}
+
+    def restore(self, seq: int, params: JournalParams) -> None:
+        """Load what `save` has put into checkpoint entry `seq`."""
+        saved_at, ends, grants = params.get(PARAMETER, (0, (), ()))
+        # COMPAT(0.5): its checkpoints repeat an earlier value, which lacks the grants since then.
+        if saved_at == seq:
+            self.ends = dict(ends)
+            self.grants = {RecordedGrant(*grant): at for grant, at in grants}

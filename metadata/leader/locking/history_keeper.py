@@ -1,0 +1,114 @@
+"""Copies the lock history to the journal while a client is absent, and back in the next term.
+
+`absences.py` describes the record. One rule keeps it sound: before a session learns of a grant or a
+loan, the journal either has that grant, or has closed the placeholders whose record would lack it.
+"""
+
+import logging
+from collections.abc import Awaitable, Callable, Iterable
+
+from dfs.base.ids import SessionId
+from dfs.errors import DfsError
+from dfs.metadata.leader.commit.requests import Close, NoteAbsence, NoteGrants, Request
+from dfs.metadata.leader.core import LeaderCore
+from dfs.metadata.leader.locking.absences import RecordedGrant
+from dfs.metadata.leader.locking.lock_history import NOBODY
+from dfs.metadata.leader.locking.lock_table import LeaderLockTable
+from dfs.metadata.leader.sessions import EXCLUSIVE
+from dfs.system.scheduling.future import ResultCallback
+from dfs.volume.entries import PLACEHOLDER_BIT
+from dfs.volume.grants.locks import APPEND_LOCK_BIT, LockTarget, RangeLock
+
+log = logging.getLogger(__name__)
+
+MAX_RECORDED = 4096  # different locks in the journal's record, which every checkpoint repeats
+
+
+class LockHistoryKeeper:
+    """Connects the `LockHistory` of one term with the volume's `ClientAbsences`."""
+
+    def __init__(
+        self,
+        core: LeaderCore,
+        table: LeaderLockTable,
+        submit: Callable[[Request], None],
+        execute: Callable[[Request], Awaitable[object]],
+    ) -> None:
+        """`submit` and `execute` are those of the `LeaderTerm`."""
+        self._core = core
+        self._absences = core.absences
+        self._table = table
+        self._history = table.history
+        self._submit = submit
+        self._execute = execute
+        self._inherit()
+        self._saved = self._history.last_event  # The journal needs no grant up to this event.
+
+    def _inherit(self) -> None:
+        events: list[tuple[SessionId | RecordedGrant, int]]
+        events = [*self._absences.ends.items(), *self._absences.grants.items()]
+        for event, _seq in sorted(events, key=lambda pair: pair[1]):
+            if isinstance(event, RecordedGrant):
+                lock = RangeLock(event.start, event.end, event.kind, NOBODY)
+                self._history.note_grant(LockTarget(event.ino, event.flock), lock)
+            else:
+                self._history.note_end(event)
+
+    def begin_absence(self, sid: SessionId) -> None:
+        """Queue the placeholder of an open session. The caller queues its close in the same step.
+
+        The placeholder comes first, so that no failover finds the session closed without it.
+        """
+        if self._core.sessions[sid].mode == EXCLUSIVE:
+            # The table does not know it. The next leader must still keep its unlinked files.
+            self._history.note_end(sid)
+        elif not self._table.may_have_locks(sid):
+            return
+        self._start(NoteAbsence(sid))
+
+    async def save(self, *, for_loan: bool = False) -> None:
+        """Wait until the rule above holds for all grants so far. Raises `DfsError`."""
+        absences = self._absences
+        last_event = self._history.last_event
+        if absences.ends:
+            grants = absences.unrecorded(
+                RecordedGrant(target.ino, target.flock, lock.start, lock.end, lock.kind)
+                for target, lock in self._history.grants_after(self._saved)
+                if not target.ino & APPEND_LOCK_BIT  # No client reclaims such a lock.
+            )
+            gives_up = for_loan or len(absences.grants) + len(grants) > MAX_RECORDED
+            if useless := [*absences.ends] if gives_up else self._useless():
+                await self._execute(_closing(useless))
+            if grants:
+                await self._execute(NoteGrants(grants))
+        self._saved = max(self._saved, last_event)
+
+    def tidy(self) -> None:
+        """Start to close the placeholders that no client can use any more."""
+        if useless := self._useless():
+            self._start(_closing(useless))
+
+    def _useless(self) -> list[SessionId]:
+        """The sessions whose placeholders are no longer needed, or whose history has a gap."""
+        self._table.retain(self._core.sessions)
+        sids = (placeholder & ~PLACEHOLDER_BIT for placeholder in self._absences.placeholders)
+        return [sid for sid in sids if not self._is_useful(sid)]
+
+    def _is_useful(self, sid: SessionId) -> bool:
+        if sid in self._absences.ends:
+            return self._history.is_worth_keeping(sid)
+        return self._core.is_being_fenced(sid)
+
+    def _start(self, request: Request) -> None:
+        """Queue a request whose failure is safe: without a record, locks count as contested."""
+
+        def note(outcome: object) -> None:
+            if isinstance(outcome, DfsError):
+                log.info("cannot update the record of absent clients now: %s", outcome)
+
+        request.token = ResultCallback(note)
+        self._submit(request)
+
+
+def _closing(sids: Iterable[SessionId]) -> Close:
+    return Close(tuple(sid | PLACEHOLDER_BIT for sid in sids))
