@@ -12,7 +12,7 @@ OPEN cannot be a retry, and may get ESTALE.
 
 from math import inf
 
-import trio
+from dfs.fuse.cache.retry_clock import RetryClock
 
 CAREFUL = 10.0  # seconds after an ESTALE in which its retry is expected
 TRUSTED = 2.0  # seconds in which a retry is expected whose lookup another process has answered
@@ -21,9 +21,10 @@ TRUSTED = 2.0  # seconds in which a retry is expected whose lookup another proce
 class PidlessCallers:
     """The files that such callers may open without ESTALE; use it only from the event loop."""
 
-    __slots__ = ("_admitted", "_trusted_until", "_until", "expected")
+    __slots__ = ("_admitted", "_clock", "_trusted_until", "_until", "expected")
 
-    def __init__(self) -> None:
+    def __init__(self, clock: RetryClock | None = None) -> None:
+        self._clock = clock or RetryClock()
         self.expected = False  # whether a retry may come, as of the last `expire`
         self._until = self._trusted_until = -inf
         self._admitted: dict[int, int] = {}  # inode -> the last change that its lookup knew of
@@ -33,7 +34,7 @@ class PidlessCallers:
 
     def expire(self) -> bool:
         """Stop expecting retries if their time is over; returns whether it ended just now."""
-        if not self.expected or trio.current_time() < self._until:
+        if not self.expected or self._clock.now() < self._until:
             return False
         self.expected = False
         self._admitted.clear()
@@ -41,11 +42,12 @@ class PidlessCallers:
 
     def expect_retry(self) -> None:
         """Note that a caller gets ESTALE."""
-        self.expected, self._until = True, trio.current_time() + CAREFUL
+        self.expected = True
+        self._until = self._clock.deadline(CAREFUL)
 
     def trust(self) -> None:
         """Accept all opens for a moment, because a previous process answered their lookups."""
-        self._trusted_until = trio.current_time() + TRUSTED
+        self._trusted_until = self._clock.deadline(TRUSTED)
 
     def admit(self, ino: int, change: int = 0) -> None:
         """Accept opens of a file whose size the kernel gets as of the change numbered `change`."""
@@ -53,7 +55,7 @@ class PidlessCallers:
 
     def admitted(self, ino: int) -> int | None:
         """Return the `change` that a file was admitted with, or None if it may get ESTALE."""
-        return self._admitted.get(ino, 0 if trio.current_time() < self._trusted_until else None)
+        return self._admitted.get(ino, 0 if self._clock.now() < self._trusted_until else None)
 
     def forget(self, ino: int) -> None:
         """The kernel no longer holds the inode."""

@@ -22,8 +22,9 @@ from collections.abc import Callable
 import trio
 
 from dfs.fuse.cache.pidless import PidlessCallers
+from dfs.fuse.cache.retry_clock import RetryClock
 
-RETRY_WINDOW = 60.0  # seconds; long, because this process may be paused
+RETRY_WINDOW = 60.0  # seconds on the `RetryClock`
 ABSENT_RETRY_WINDOW = 1.0  # seconds, after a lookup of an absent name
 LATE_REPLY_WINDOW = 10.0  # seconds after which no thread can still apply an old reply
 MAX_TRACKED = 1000  # entries in each table of expected retries
@@ -57,6 +58,7 @@ class StaleSizes:
         "_reopens",
         "_retries",
         "behind",
+        "clock",
     )
 
     def __init__(
@@ -76,7 +78,8 @@ class StaleSizes:
         self._retries: dict[int, float] = {}  # thread -> deadline of its retry
         # When the kernel got the new size of each inode, oldest first.
         self._refreshed: dict[int, float] = {}
-        self._pidless = PidlessCallers()
+        self.clock = RetryClock()
+        self._pidless = PidlessCallers(self.clock)
         self._on_retry = on_retry
 
     def __contains__(self, ino: object) -> bool:
@@ -146,7 +149,7 @@ class StaleSizes:
         reopen.change = self._last
         reopen.looked = False
         reopen.expected += 1
-        reopen.until = trio.current_time() + RETRY_WINDOW
+        reopen.until = self.clock.deadline(RETRY_WINDOW)
         if len(self._reopens) >= MAX_TRACKED:
             del self._reopens[next(iter(self._reopens))]
         self._reopens[thread, ino] = reopen
@@ -160,7 +163,7 @@ class StaleSizes:
             return
         if len(self._retries) >= MAX_TRACKED:
             del self._retries[next(iter(self._retries))]
-        self._retries[thread] = trio.current_time() + RETRY_WINDOW
+        self._retries[thread] = self.clock.deadline(RETRY_WINDOW)
 
     def trust(self, thread: int) -> None:
         """Treat a thread's next OPEN as a retry, because it has already repeated its lookup."""
@@ -172,7 +175,7 @@ class StaleSizes:
         """Return whether a thread's retry may be in progress."""
         if not thread:
             return self.names_uncached
-        return trio.current_time() < self._retries.get(thread, 0.0)
+        return self.clock.now() < self._retries.get(thread, 0.0)
 
     def looked_up(self, thread: int, ino: int, change: int = 0) -> None:
         """Note that a thread's lookup returns an inode's attributes; `ino` is 0 if absent.
@@ -184,7 +187,7 @@ class StaleSizes:
                 self._pidless.admit(ino, change)
             return
         if self.expects(thread):
-            self._retries[thread] = trio.current_time() + (
+            self._retries[thread] = self.clock.deadline(
                 RETRY_WINDOW if ino else ABSENT_RETRY_WINDOW
             )
         reopen = self._reopens.get((thread, ino))
@@ -208,13 +211,13 @@ class StaleSizes:
                 self._learned(ino, change)
             return change is not None
         until = self._retries.pop(thread, None)
-        retrying = until is not None and trio.current_time() < until
+        retrying = until is not None and self.clock.now() < until
         if until is not None and self._on_retry:
             self._on_retry(thread, False)
         reopen = self._reopens.get((thread, ino))
         if reopen is None:
             return retrying
-        if trio.current_time() >= reopen.until:
+        if self.clock.now() >= reopen.until:
             del self._reopens[thread, ino]
             return False
         if reopen.looked:
