@@ -31,6 +31,7 @@ class MountArguments:
     exclusive: bool
     writeback_cache: bool
     durable_close: bool
+    syncfs: bool
     hard: bool
     after_conflict: str
     xattrs: bool | None

@@ -54,10 +54,11 @@ from dfs.fuse.survive.supervisor import is_disconnected
 from dfs.fuse.transport import KERNEL, FuseTransport, default_transport
 from dfs.mounts.local_daemons import LocalDaemons
 from dfs.mounts.local_waits import sampled_deadline
+from dfs.system import linux
 from dfs.system.extras import extra_advice
 from dfs.system.memory.python_gc import freeze_startup_objects
 from dfs.system.progress import SoftTimeout
-from dfs.system.vfs.mountinfo import mounts_at
+from dfs.system.vfs.mountinfo import fuse_connection, has_block_device, mounts_at
 
 log = logging.getLogger(__name__)
 
@@ -94,6 +95,7 @@ class MountOptions:
     transport: str = field(default_factory=default_transport)  # "kernel" or "pyfuse3"
     metrics: tuple[str, int] | None = None  # host and port of the metrics endpoint
     metrics_socket: str = ""  # the path at which the mount service collects the metrics
+    syncfs: bool = False  # see `dfs.fuse.kernel.block_device`
 
     def sets_acls(self, volume_params: Mapping[str, object]) -> bool:
         """Whether programs can set ACLs. The option `acls` overrides `xattrs` and the volume."""
@@ -119,6 +121,8 @@ class MountOptions:
         options.update(name for name in ("noexec", "dev", "suid") if getattr(self, name))
         if self.read_only:
             options.add("ro")
+        if self.syncfs:
+            options.add("blkdev")
         if self.allow_other and os.geteuid() == 0:
             options.add("allow_other")
         return options
@@ -130,16 +134,19 @@ def tune(real_mountpoint: str, *, writeback: bool = False) -> None:
     These are not mount options, so they are set in sysfs afterwards, which needs root. The path
     must already be resolved, because accessing the mount point would wait for this process.
     """
-    minors = [mount.device.split(":")[1] for mount in mounts_at(real_mountpoint)]
-    if not minors:
+    there = mounts_at(real_mountpoint)
+    if not there:
         return
+    device = there[-1].device
+    backing = f"/sys/class/bdi/{device}{'-fuseblk' if has_block_device(device) else ''}"
+    connection = f"/sys/fs/fuse/connections/{fuse_connection(device)}"
     wanted = [
-        (f"/sys/class/bdi/0:{minors[-1]}/read_ahead_kb", READ_AHEAD_KB),
-        (f"/sys/fs/fuse/connections/{minors[-1]}/max_background", MAX_BACKGROUND),
-        (f"/sys/fs/fuse/connections/{minors[-1]}/congestion_threshold", CONGESTION),
+        (f"{backing}/read_ahead_kb", READ_AHEAD_KB),
+        (f"{connection}/max_background", MAX_BACKGROUND),
+        (f"{connection}/congestion_threshold", CONGESTION),
     ]
     if writeback:
-        wanted.append((f"/sys/class/bdi/0:{minors[-1]}/max_ratio", DIRTY_PERCENT))
+        wanted.append((f"{backing}/max_ratio", DIRTY_PERCENT))
     for path, value in wanted:
         try:
             Path(path).write_text(str(value))
@@ -216,6 +223,8 @@ async def mounted(
 
     With `recovery`, the mount outlives this process, and may be taken over from a previous one.
     """
+    if options.syncfs:
+        linux.pin_mount_namespace()
     find = partial(_find_root, fs, options)
     root = await (find() if recovery is None else recovery.root(fs, find))
     transport = make_transport(options.transport) if recovery is None else recovery.transport
@@ -300,7 +309,9 @@ def _make_locks(
     if options.transport != KERNEL or fs.session.exclusive:
         fs.session.lock_survey.gap = "its kernel keeps the locks: run `lslocks` on its host"
         return None
-    barrier = LockBarrier(fs, cache.invalidator, cache.sizes, cache.inodes, prober)
+    barrier = LockBarrier(
+        fs, cache.invalidator, cache.sizes, cache.inodes, prober, cache.short_reads.may_grow
+    )
     return MountLocks(fs, barrier) if recovery is None else recovery.locks(fs, barrier)
 
 
@@ -385,6 +396,8 @@ def _start_tasks(
     nursery.start_soon(cache.validity.run)
     nursery.start_soon(cache.grown.run)
     nursery.start_soon(cache.kept.run, StatProber(mountpoint), where)
+    nursery.start_soon(cache.short_reads.run, StatProber(mountpoint), where)
+    nursery.start_soon(cache.sizes.clock.run, cache.is_held_up)
     nursery.start_soon(operations.idle_commits.run)
     nursery.start_soon(evict_by_remounting, cache.inodes, cache.invalidator, mountpoint, where)
     if operations.killed_callers is not None:

@@ -151,6 +151,7 @@ OF_HANDLE = 1  # of GETATTR: a read or seek on an open file needs the size
 SET_MODE, SET_UID, SET_GID, SET_SIZE, SET_ATIME, SET_MTIME, SET_HANDLE = (1 << n for n in range(7))
 SET_CTIME = 1 << 10
 SET_KILL_PRIVILEGES = 1 << 11  # set-ID bits go with this change
+READ_LOCK_OWNER = 2  # only a read that bypasses the pages has an owner
 WRITE_CACHE = 1  # the kernel writes dirty pages back, for no caller in particular
 WRITE_KILL_PRIVILEGES = 1 << 2
 ACL_KILL_SET_GID = 1  # in the more-flags of SETXATTR

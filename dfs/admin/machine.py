@@ -115,7 +115,7 @@ def _make_places() -> None:
 
 
 def _link_helpers(ours: Path, *, renew: bool) -> None:
-    for name in ("mount.dfs", "umount.fuse.dfs"):
+    for name in ("mount.dfs", "umount.fuse.dfs", "umount.fuseblk.dfs"):
         link = HELPERS / name
         if (ours / name).exists() and (renew or not link.exists()):
             link.unlink(missing_ok=True)

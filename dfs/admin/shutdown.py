@@ -31,7 +31,7 @@ from dfs.system.shutdown_phase import (
     publish_phase,
     systemctl,
 )
-from dfs.system.vfs.mountinfo import KIND, mounts
+from dfs.system.vfs.mountinfo import BLOCK_KIND, KIND, mounts
 
 log = logging.getLogger(__name__)
 
@@ -69,7 +69,8 @@ def _stop_jobs() -> dict[str, str]:
 def wait_for_units() -> None:
     """Wait until no other unit that may write is stopping, and none is about to."""
     previous: dict[str, str] = {}
-    ours = (KIND, "dfs", "")  # the types of mount units; without an answer, a wait could deadlock
+    # These are the types of mount units. Without an answer, a wait could deadlock.
+    ours = (KIND, BLOCK_KIND, "dfs", "")
 
     @cache
     def is_awaited(unit: str) -> bool:

@@ -143,6 +143,11 @@ MOUNT_OPTIONS = (
         "Make close wait until the file is durable, as fsync does. This slows down writing many"
         " small files.",
     ),
+    MountOptionSpec(
+        "syncfs",
+        "Make sync and syncfs wait until all changes are durable. Needs root, a loop device and"
+        " Linux 6.18. The mount then has the type fuseblk.dfs.",
+    ),
     _switch(
         "hard",
         "Wait out an outage of the cluster, however long it lasts. By default, operations fail with"

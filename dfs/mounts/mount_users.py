@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from dfs.system.vfs.mountinfo import MountEntry, mounts
+from dfs.system.vfs.mountinfo import MountEntry, device_of_connection, mounts
 
 LINKS = {
     "cwd": "has its working directory in",
@@ -131,7 +131,7 @@ def fuse_devices(pid: int) -> set[str]:
     for info in _entries(pid, "fdinfo"):
         number = re.search(rb"^fuse_connection:\s*(\d+)", _read(info), re.MULTILINE)
         if number:
-            found.add(f"0:{int(number[1])}")
+            found.add(device_of_connection(int(number[1])))
     return found
 
 

@@ -50,6 +50,15 @@ def become_subreaper() -> None:
     _libc.prctl(_PR_SET_CHILD_SUBREAPER, 1)
 
 
+def pin_mount_namespace() -> None:
+    """Keep this process's mount namespace until the kernel has closed all files of the process.
+
+    The last process of a namespace otherwise unmounts before its files are closed. The unmount of
+    a `fuseblk` mount waits for a reply while its FUSE device is open, so it would never end.
+    """
+    os.open("/proc/self/ns/mnt", os.O_RDONLY)
+
+
 def cached_device(path: str | os.PathLike[str]) -> str:
     """The major:minor of a file, without a request to its file system; raises `OSError`."""
     result = ctypes.create_string_buffer(_STATX_SIZE)

@@ -37,11 +37,13 @@ from dfs.fuse.cache.pages.dirty_pages import DirtyPages
 from dfs.fuse.cache.pages.grown_files import GrownFiles
 from dfs.fuse.cache.pages.kept_pages import KeptPages
 from dfs.fuse.cache.pages.prefill import PagePrefill, Store
+from dfs.fuse.cache.pages.short_reads import ShortReads
 from dfs.fuse.cache.pages.stale_sizes import StaleSizes
 from dfs.fuse.cache.pins import OpenRetryPins
 from dfs.fuse.cache.removed import RemovedInodes
 from dfs.fuse.cache.rename_races import RenameRaces
 from dfs.fuse.cache.replaced import ReplacedDirectories
+from dfs.fuse.cache.retry_clock import TICK
 from dfs.fuse.cache.shown_acls import ShownAcls
 from dfs.fuse.cache.validity import SHORT, CacheValidity
 from dfs.fuse.cache.walks import KernelWalks
@@ -116,7 +118,8 @@ class KernelCache:
         self.kept = KeptPages(fs, invalidator, self.outdated)
         self.sizes = StaleSizes(hooks.on_retry, on_changed=self.kept.doubt)
         self.appends = AppendTracker(fs, self.open_inodes, self.sizes, invalidator)
-        self.grown = GrownFiles(fs, invalidator, self.sizes, self.appends)
+        self.short_reads = ShortReads(fs, self.sizes, self.outdated, invalidator)
+        self.grown = GrownFiles(fs, invalidator, self.sizes, self.appends, self.short_reads)
         self.direct_reads = DirectReads(fs.session, self.open_inodes, invalidator)
         self.direct_writes = DirectWrites(fs)
         self.dirty_pages = DirtyPages(fs, invalidator, self.possibly_dirty)
@@ -225,7 +228,10 @@ class KernelCache:
     def opened(self, handle: int, ino: int, flags: int) -> None:
         """Register a file handle with the flags of its open(2)."""
         self.open_inodes.opened(handle, ino, flags)
+        if not flags & os.O_DIRECTORY:
+            self.short_reads.opened(handle, ino)
         if flags & os.O_DIRECT:
+            self.short_reads.opened_direct(handle, ino)
             self.direct_reads.opened(handle, flags)
             self.direct_writes.opened(handle, flags)
         if flags & os.O_ACCMODE == os.O_RDWR:
@@ -256,8 +262,15 @@ class KernelCache:
             self.direct_reads.released(handle)
         self.direct_writes.released(handle)
         self._mappable.pop(handle, None)
-        self.kept.released(handle, self.open_inodes.inode(handle))
+        ino = self.open_inodes.inode(handle)
+        self.kept.released(handle, ino)
+        self.short_reads.released(handle, ino)
         self.open_inodes.released(handle)
+
+    def is_held_up(self) -> bool:
+        """Return whether requests wait for the cluster or for another mount; see `RetryClock`."""
+        session = self._fs.session
+        return session.in_outage or session.awaits_holder or session.retrier.longest_wait > TICK
 
     def reject_open(self, thread: int, ino: int) -> FUSEError:
         """Return the ESTALE that makes the kernel look up a changed file again; note the retry."""
@@ -294,7 +307,7 @@ class KernelCache:
 
         While an append is in flight, the kernel passes the size of a reply to the caller but keeps
         its own. A read would end before that size, and an access to a mapping would get SIGBUS.
-        After a truncation, the kernel would instead pad reads with zeros up to its own size. See
+        After a truncation, the kernel would instead keep a size that is too large. See
         `refresh_direct` for `reader`.
         """
         ino = attr.ino

@@ -135,6 +135,7 @@ class Operations(binding.Operations):
         self._sizes = cache.sizes  # true while a retry is expected; `in` tests for a stale size
         self._appends = cache.appends  # true while it tracks a handle
         self._kept = cache.kept
+        self._short_reads = cache.short_reads
         self._races = cache.rename_races
         self._failed_lookups = cache.failed_lookups
         self._direct_reads = cache.direct_reads
@@ -156,7 +157,10 @@ class Operations(binding.Operations):
         """Return whether a request waits for another mount, a helper, the cluster or space."""
         fs = self._fs
         return (
-            fs.session.awaits_holder or fs.outages.is_waiting() or self.cache.outdated.awaits_helper
+            fs.session.awaits_holder
+            or fs.outages.is_waiting()
+            or self.cache.outdated.awaits_helper
+            or self._short_reads.awaits_helper
         )
 
     @property
@@ -223,6 +227,8 @@ class Operations(binding.Operations):
         entry.st_gid = attr.gid
         entry.st_rdev = attr.rdev
         entry.st_size = size = attr.size
+        if attr.ino in self._short_reads.files:
+            self._short_reads.before_reply(attr.ino, size)
         if self._appends:
             self._appends.size_reported(attr.ino, size)
         entry.st_blocks = attr.blocks if attr.holes else (size + 511) >> 9
@@ -631,6 +637,7 @@ class Operations(binding.Operations):
                 self.cache.dirty_pages.forget(ino)
             if fields.update_size:
                 await self.cache.grown.truncated(ino)
+                self._short_reads.resized(ino, changed.size)
         except FsError as e:
             changed = self.cache.removed.attributes_or_raise(e, ino)
             self.cache.removed.change(changed, changes, self._time_ns())
@@ -640,9 +647,14 @@ class Operations(binding.Operations):
         return self._attributes(changed)
 
     async def _delivered_attributes(self, ino: int) -> EntryAttributes:
-        """Answer the helper of `KeptPages`. The reply has no validity, in case it is late."""
+        """Answer the helper of `KeptPages` or `ShortReads`, without validity in case it is late."""
         attr = await self._fs.getattr(ino)
-        self._kept.admit_delivery(attr)
+        if self._short_reads.expects_setattr(ino):
+            # The reply gives the new mtime to pages that may be out of date.
+            self._kept.doubt(ino)
+            self.cache.invalidator.queue_inode(ino)
+        else:
+            self._kept.admit_delivery(attr)
         entry = self._blank()
         entry.entry_timeout = entry.attr_timeout = 0.0
         return self._fill(entry, attr)
@@ -768,6 +780,10 @@ class Operations(binding.Operations):
         if ino in self._sizes:
             keep_pages = await self.cache.revalidate(handle, ino, flags, ctx.pid, is_retry=is_retry)
         self.cache.opened(handle, ino, flags)
+        if flags & os.O_TRUNC:
+            self._short_reads.resized(ino, 0)
+        else:
+            await self._short_reads.learn_size(ino)
         if mode != os.O_RDONLY:
             await self.cache.keep_pages_for(handle, ino)
         if self._atimes is not None and mode == os.O_RDONLY and not flags & os.O_NOATIME:
@@ -788,6 +804,7 @@ class Operations(binding.Operations):
         direct = contested and mode == os.O_RDONLY and not flags & os.O_DIRECT
         if direct:
             self._appends.pages.remove_reader(handle)
+            self._short_reads.opened_direct(handle, ino)
         if mode == os.O_RDONLY and keep_pages:
             self.cache.prefill.opened(ino, handle, self.cache.pins.pin_count(ino))
         return FileInfo(fh=handle, keep_cache=keep_pages, direct_io=direct)
@@ -844,6 +861,7 @@ class Operations(binding.Operations):
     ) -> tuple[FileInfo, EntryAttributes]:
         """Register a new, open file, and return the reply for it."""
         self.cache.opened(handle, attr.ino, flags)
+        self._short_reads.resized(attr.ino, attr.size)
         entry = self._entry(parent, name, attr)
         self._kept.opened(handle, attr.ino, attr.size)
         return FileInfo(fh=handle, keep_cache=True), entry
@@ -868,13 +886,22 @@ class Operations(binding.Operations):
         return not ctx.uid or all(grants(bits, owner, (ctx.uid, gid), wanted) for gid in groups)
 
     @fuse_handler
-    async def read(self, fh: int, offset: int, size: int) -> Any:
-        """READ. The result is a `Buffer`, which pyfuse3's signature does not allow for."""
+    async def read(
+        self, fh: int, offset: int, size: int, thread: int | None = None, direct: bool = False
+    ) -> Any:
+        """READ. The result is a `Buffer`, which pyfuse3's signature does not allow for.
+
+        A `direct` read bypasses the kernel's pages. pyfuse3 passes neither that nor the `thread`.
+        """
         if self._direct_reads.files:
             await self._direct_reads.before_read(fh)
         if self._overdraft.is_reached:
             await self._overdraft.before_read(fh, offset, size)
         data = await self._fs.read(fh, offset, size)
+        if len(data) < size and not direct:
+            ino = self.cache.open_inodes.inode(fh)
+            wanted = range(offset, offset + size)
+            data = await self._short_reads.safe_reply(fh, ino, wanted, data, thread)
         self._appends.pages.was_read(fh)
         return data
 
@@ -917,6 +944,7 @@ class Operations(binding.Operations):
         if self._direct_writes.must_sync(fh, flags, written):
             with self._kept.doubt_on_failure(ino):
                 await self._direct_writes.sync(fh)
+        self._short_reads.may_grow(ino, offset + written)
         return written
 
     @fuse_handler
@@ -935,6 +963,8 @@ class Operations(binding.Operations):
             else:
                 zero = bool(mode & ZERO_RANGE)
                 await self._fs.allocate(fh, end, start=start, keep_size=keep_size, zero=zero)
+        if not keep_size:
+            self._short_reads.may_grow(ino, end)
 
     @fuse_handler
     async def lseek(self, fh: int, start: int, whence: int) -> int:
@@ -966,6 +996,7 @@ class Operations(binding.Operations):
             copied = await self._fs.copy(source, start, fh, at, length)
         if copied:  # The kernel drops the pages of the range when it gets the reply.
             self._kept.before_write(ino, at + copied)
+            self._short_reads.may_grow(ino, at + copied)
         return copied
 
     @fuse_handler

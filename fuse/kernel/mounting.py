@@ -2,7 +2,7 @@
 
 The options are those of libfuse: `ro`, `noexec`, `noatime`, `dev`, `suid`, `allow_other`,
 `default_permissions`, `fsname=` (the source) and `subtype=`, which /proc/mounts shows as
-`fuse.SUBTYPE`.
+`fuse.SUBTYPE`. With `blkdev`, it is `fuseblk.SUBTYPE`; see `dfs.fuse.kernel.block_device`.
 """
 
 import contextlib
@@ -12,14 +12,17 @@ import os
 import socket
 import subprocess
 from collections.abc import Collection
+from functools import partial
 
 from dfs.errors import ConfigError
+from dfs.fuse.kernel import block_device
+from dfs.system.vfs.mountinfo import has_block_device, mounts_at
 
 DEVICE = "/dev/fuse"
 HELPER = "fusermount3"  # a setuid program from Debian's package fuse3
 HELPER_TIMEOUT = 20.0  # seconds that it may take
 MS_RDONLY, MS_NOSUID, MS_NODEV, MS_NOEXEC, MS_NOATIME = 1, 2, 4, 8, 1024
-MNT_DETACH = 2
+MNT_FORCE, MNT_DETACH = 1, 2
 _FLAGS = {"ro": MS_RDONLY, "noexec": MS_NOEXEC, "noatime": MS_NOATIME}
 _CLEARED_FLAGS = {"dev": MS_NODEV, "suid": MS_NOSUID}
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -27,17 +30,23 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 def mount(mountpoint: str, options: Collection[str]) -> int:
     """Mount on a directory and return the open FUSE device; raise `ConfigError` on failure."""
+    if "blkdev" in options:
+        block_device.check_support()
     try:
         device = os.open(DEVICE, os.O_RDWR | os.O_CLOEXEC)
     except PermissionError:  # the helper can open the device
         return _mount_by_helper(mountpoint, options)
     except OSError as e:
         raise ConfigError(f"cannot mount on {mountpoint}: {DEVICE}: {e.strerror}") from e
-    error = _mount(device, mountpoint, options)
+    try:
+        error = _mount(device, mountpoint, options)
+    except ConfigError:
+        os.close(device)
+        raise
     if not error:
         return device
     os.close(device)
-    if error != errno.EPERM:
+    if error != errno.EPERM or "blkdev" in options:
         raise ConfigError(f"cannot mount on {mountpoint}: {os.strerror(error)}")
     return _mount_by_helper(mountpoint, options)
 
@@ -55,13 +64,18 @@ def _mount(device: int, mountpoint: str, options: Collection[str]) -> int:
             flags |= _FLAGS[key]
         elif key in _CLEARED_FLAGS:
             flags &= ~_CLEARED_FLAGS[key]
-        else:
+        elif key != "blkdev":
             words.append(option)
-    kind = f"fuse.{named['subtype']}".rstrip(".")
-    texts = map(os.fsencode, (named["fsname"], mountpoint, kind))
-    if _libc.mount(*texts, ctypes.c_ulong(flags), os.fsencode(",".join(words))):
-        return ctypes.get_errno()
-    return 0
+
+    def mount_as(kind: str, source: str) -> int:
+        texts = map(os.fsencode, (source, mountpoint, f"{kind}.{named['subtype']}".rstrip(".")))
+        if _libc.mount(*texts, ctypes.c_ulong(flags), os.fsencode(",".join(words))):
+            return ctypes.get_errno()
+        return 0
+
+    if "blkdev" in options:
+        return block_device.mount_on_loop(named["fsname"], partial(mount_as, "fuseblk"))
+    return mount_as("fuse", named["fsname"])
 
 
 def _mount_by_helper(mountpoint: str, options: Collection[str]) -> int:
@@ -104,7 +118,10 @@ def unmount(mountpoint: str) -> None:
 
     Close the device first. Otherwise the unmount's write-back would wait for this process.
     """
-    if _libc.umount2(os.fsencode(mountpoint), MNT_DETACH) and ctypes.get_errno() == errno.EPERM:
+    flags = MNT_DETACH
+    if any(has_block_device(there.device) for there in mounts_at(mountpoint)[-1:]):
+        flags |= MNT_FORCE  # A supervisor keeps the device open, and nothing would answer DESTROY.
+    if _libc.umount2(os.fsencode(mountpoint), flags) and ctypes.get_errno() == errno.EPERM:
         subprocess.run(  # noqa: S603 - a program of the system
             [HELPER, "-u", "-q", "-z", "--", mountpoint], check=False, stdin=subprocess.DEVNULL
         )

@@ -320,11 +320,12 @@ class RequestDecoder:
         info, made = await self._operations.tmpfile(head[NODE], mode, flags, _caller(head, umask))
         return replies.entry(made) + replies.opened(info)
 
-    async def read(self, _head: Head, body: memoryview) -> Buffer:
+    async def read(self, head: Head, body: memoryview) -> Buffer:
         """Read from a handle; the reply is short only at the end of the file."""
-        handle, offset, size, _, _, flags, _ = wire.READ_IN.unpack_from(body)
+        handle, offset, size, how, _, flags, _ = wire.READ_IN.unpack_from(body)
         self._operations.cache.direct_reads.set_flags(handle, flags)
-        data: Buffer = await self._operations.read(handle, offset, size)
+        direct = how & wire.READ_LOCK_OWNER != 0
+        data: Buffer = await self._operations.read(handle, offset, size, head[PID], direct)
         return data
 
     async def write(self, head: Head, body: memoryview) -> Buffer:

@@ -13,6 +13,7 @@ Without other writers, nothing is queued and no size is stale, so the barrier co
 """
 
 import errno
+from collections.abc import Callable
 
 import trio
 
@@ -37,13 +38,18 @@ class LockBarrier:
         sizes: StaleSizes,
         inodes: InodeTable,
         prober: StatProber,
+        on_size: Callable[[int, int], None] = lambda _ino, _size: None,
     ) -> None:
-        """`sizes` and `inodes` describe what the kernel of this mount has."""
+        """`sizes` and `inodes` describe what the kernel of this mount has.
+
+        `on_size` receives an inode and the size to which the barrier raises it in the kernel.
+        """
         self._fs = fs
         self._invalidator = invalidator
         self._sizes = sizes
         self._inodes = inodes
         self._prober = prober
+        self._on_size = on_size
         self._busy = trio.Lock()
 
     def is_clear(self, ino: int) -> bool:
@@ -68,6 +74,7 @@ class LockBarrier:
 
     async def _resize(self, ino: int, pid: int) -> None:
         if size := await self._size(ino):
+            self._on_size(ino, size)
             await self._invalidator.extend(ino, size)
             if await self._size(ino) < size:  # truncated meanwhile, so the kernel's is too large
                 self._sizes.changed(ino)

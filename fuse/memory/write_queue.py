@@ -9,6 +9,7 @@ import os
 
 from dfs.fuse.protocol import MAX_BACKGROUND, MAX_WRITE
 from dfs.system import linux
+from dfs.system.vfs.mountinfo import fuse_connection
 
 log = logging.getLogger(__name__)
 
@@ -22,7 +23,7 @@ class KernelWriteQueue:
 
     def __init__(self, device: str) -> None:
         """`device` is the mount's major:minor. Raises `OSError` without the needed privileges."""
-        name = f"{device.partition(':')[2]}/max_background"
+        name = f"{fuse_connection(device)}/max_background"
         try:
             self._file = os.open(f"{CONNECTIONS}/{name}", os.O_WRONLY)
         except OSError:  # containers do not mount this file system

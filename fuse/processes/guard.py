@@ -19,6 +19,8 @@ import signal
 import subprocess
 from collections.abc import Iterator
 
+from dfs.system.vfs.mountinfo import fuse_connection
+
 log = logging.getLogger(__name__)
 
 # $1 is the mount process, $2 the number of its connection, and $3 the supervisor or 0. Once only
@@ -45,7 +47,7 @@ echo 1 >"$control/$2/abort"
 
 def abort_connection(device: str) -> None:
     """Fail all requests of a mount that is still connected, which frees a blocked invalidation."""
-    command = ["sh", "-c", _ABORT, "dfs-guard", "", device.partition(":")[2]]
+    command = ["sh", "-c", _ABORT, "dfs-guard", "", str(fuse_connection(device))]
     if subprocess.run(command, cwd="/", check=False).returncode:  # noqa: S603 - our own script
         log.warning("cannot abort the FUSE connection %s, so its programs may hang", device)
 
@@ -56,7 +58,7 @@ def guarded(device: str, supervisor: int = 0) -> Iterator[None]:
 
     `device` is the mount's device in /proc/self/mountinfo, and `supervisor` is a process ID or 0.
     """
-    number = device.partition(":")[2]
+    number = str(fuse_connection(device))
     # A shell cannot trap what is ignored when it starts, and that is inherited.
     command = ["env", "--default-signal=USR1", "setpriv", "--pdeathsig", "USR1"]
     command += ["sh", "-c", _SCRIPT + _ABORT, "dfs-guard"]

@@ -17,9 +17,16 @@ import trio
 log = logging.getLogger(__name__)
 
 END = 1.0  # seconds that the process may take to end
+LONGEST_ANSWER = 32  # bytes
 _PROGRAM = """
 import os
 from contextlib import suppress
+
+MOUNTPOINT = os.environb[b"MOUNTPOINT"]
+AT_EMPTY_PATH, AT_STATX_FORCE_SYNC, AT_STATX_DONT_SYNC = 0x1000, 0x2000, 0x4000
+STATX_BASIC_STATS = 0x7FF
+FILEID_INO64_GEN = 0x81
+UNREACHABLE = -1
 
 def descriptors(pid, ino):
     for fd in os.listdir(f"/proc/{pid}/fd"):
@@ -35,18 +42,19 @@ def stat(path, pid, ino):
         with suppress(OSError):
             os.stat(descriptor)
 
-def set_atime_at(path, flags, identity, atime):
+def set_atime_of(fd, atime):
     import ctypes  # `os.utime` cannot leave the mtime alone.
 
+    omit = (1 << 30) - 2  # UTIME_OMIT
+    times = (ctypes.c_long * 4)(*divmod(atime, 10**9), 0, omit)
+    return ctypes.CDLL(None).utimensat(-1, b"/proc/self/fd/%d" % fd, times, 0) == 0
+
+def set_atime_at(path, flags, identity, atime):
     # The path can lead anywhere by now, so one descriptor serves both the check and the change.
     fd = os.open(path, os.O_PATH | flags)
     try:
         found = os.fstat(fd)
-        if (found.st_dev, found.st_ino) != identity:
-            return False
-        omit = (1 << 30) - 2  # UTIME_OMIT
-        times = (ctypes.c_long * 4)(*divmod(atime, 10**9), 0, omit)
-        return ctypes.CDLL(None).utimensat(-1, b"/proc/self/fd/%d" % fd, times, 0) == 0
+        return (found.st_dev, found.st_ino) == identity and set_atime_of(fd, atime)
     finally:
         os.close(fd)
 
@@ -59,16 +67,69 @@ def set_atime(path, pid, ino, device, atime):
             if set_atime_at(descriptor, 0, (device, ino), atime):
                 return
 
+def identity_and_size(fd, sync):
+    import ctypes, struct
+
+    result = ctypes.create_string_buffer(256)  # It stays zero after a failure.
+    ctypes.CDLL(None).statx(fd, b"", AT_EMPTY_PATH | sync, STATX_BASIC_STATS, result)
+    ino, size, major, minor = struct.unpack_from("=32xQQ88xII", result)
+    return (os.makedev(major, minor), ino), size
+
+def open_candidates(path, pid, ino):
+    import ctypes, struct
+
+    with suppress(OSError):
+        for descriptor in descriptors(pid, ino):
+            yield os.open(descriptor, os.O_PATH)
+    with suppress(OSError):
+        root = os.open(MOUNTPOINT, os.O_DIRECTORY)
+        handle = struct.pack("=5I", 12, FILEID_INO64_GEN, *divmod(ino, 1 << 32), 0)
+        fd = ctypes.CDLL(None).open_by_handle_at(root, handle, os.O_PATH)
+        os.close(root)
+        if fd >= 0:
+            yield fd
+    with suppress(OSError):
+        yield os.open(path, os.O_PATH | os.O_NOFOLLOW)
+
+def report_and_lower(report, path, pid, ino, device, limit, atime):
+    for fd in open_candidates(path, pid, ino):
+        identity, size = identity_and_size(fd, AT_STATX_DONT_SYNC)
+        is_wanted = identity == (device, ino)
+        if is_wanted and size > limit:
+            report(size)
+            if not (atime and set_atime_of(fd, atime)):
+                identity_and_size(fd, AT_STATX_FORCE_SYNC)
+            os.close(fd)
+            return
+        os.close(fd)  # before the report, because it keeps the mount busy
+        if is_wanted:
+            report(size)
+            return
+    report(UNREACHABLE)
+
+def lower_size(*arguments):
+    import queue, threading
+
+    # A thread that has lowered the size then waits for the pages of unanswered READs. If that
+    # happens in its lookup of the path, another thread must make the report.
+    sizes = queue.SimpleQueue()
+    for attempt in range(9):
+        threading.Thread(target=report_and_lower, args=(sizes.put, *arguments), daemon=True).start()
+        with suppress(queue.Empty):
+            return sizes.get(timeout=0.05 * 2**attempt)
+    return UNREACHABLE
+
 def prepare(path):
     import ctypes
 
-ACTIONS = {b"stat": stat, b"set_atime": set_atime, b"prepare": prepare}
+ACTIONS = {b"stat": stat, b"set_atime": set_atime, b"lower_size": lower_size, b"prepare": prepare}
 while message := os.read(0, 1 << 16):
     head, path = message.split(b":", 1)
     action, *numbers = head.split()
+    result = None
     with suppress(OSError):
-        ACTIONS[action](path, *map(int, numbers))
-    os.write(0, b".")
+        result = ACTIONS[action](path, *map(int, numbers))
+    os.write(0, str(result).encode())
 """
 
 
@@ -102,30 +163,45 @@ class StatProber:
             b"set_atime %d %d %d %d" % (pid, ino, os.makedev(major, minor), atime), path
         )
 
+    async def lower_size(
+        self, ino: int, path: bytes, pid: int, device: str, limit: int, atime: int
+    ) -> int | None:
+        """Return the size that the kernel has cached for a file, or None if it is out of reach.
+
+        If that size exceeds `limit`, the helper goes on to fetch the attributes, or to set the
+        `atime` if that is not 0. A privileged helper needs neither the path nor the descriptor.
+        """
+        number = os.makedev(*map(int, device.split(":")))
+        command = b"lower_size %d %d %d %d %d" % (pid, ino, number, limit, atime)
+        answer = await self._call(command, path)
+        return int(answer) if answer.isdigit() else None
+
     async def wait_started(self) -> None:
         """Start the process if there is none, so that the next `set_atime` acts at once."""
         if self._running is None:
             await self._call(b"prepare", b"")
 
-    async def _call(self, command: bytes, path: bytes) -> None:
+    async def _call(self, command: bytes, path: bytes) -> bytes:
         for _ in range(2):  # the process may have been killed since its last use
             try:
                 _, channel = self._running = self._running or self._start()
                 await channel.send(command + b":" + self._mountpoint + path)
                 self._unanswered += 1
-                while self._unanswered and await channel.recv(1):
+                while answer := await channel.recv(LONGEST_ANSWER):
                     self._unanswered -= 1
-                if not self._unanswered:
-                    return
+                    if not self._unanswered:
+                        return answer
             except OSError as e:
                 log.warning("the process that refreshes the kernel's attributes failed: %s", e)
             self.close()
+        return b""
 
     def _start(self) -> "tuple[subprocess.Popen[bytes], trio.socket.SocketType]":
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with ours, theirs:
             process = subprocess.Popen(  # noqa: S603 - our own interpreter and program
                 [sys.executable, "-I", "-S", "-c", _PROGRAM, "dfs-prober"],
+                env={**os.environb, b"MOUNTPOINT": self._mountpoint},
                 cwd="/",
                 stdin=theirs.fileno(),
                 stdout=subprocess.DEVNULL,

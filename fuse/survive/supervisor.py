@@ -151,6 +151,8 @@ class MountSupervisor:
         self._short_runs = 0  # processes in a row that served for less than STABLE
         self._group_kill = GroupKillSwitch(report) if os.environ.get(OWN_CGROUP) == "1" else None
         linux.become_subreaper()
+        if "--syncfs" in self._command:
+            linux.pin_mount_namespace()
         self._woken, wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
         for number in (signal.SIGCHLD, signal.SIGUSR1, *STOP_SIGNALS):
@@ -364,6 +366,8 @@ class MountSupervisor:
         if not still_mounted:
             return False
         tool = ["umount", "-c", "-i", "-l"] if os.geteuid() == 0 else ["fusermount3", "-u", "-z"]
+        if "--syncfs" in self._command and os.geteuid() == 0:
+            tool.append("-f")  # It would wait for a killed process that cannot close the device.
         subprocess.run([*tool, "--", self._command[-1]], check=False)  # noqa: S603 - the system's own
         return True
 

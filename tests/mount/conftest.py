@@ -118,10 +118,10 @@ def mount(tmp_path):
     """`mount(flag, ...)`: mounts the in-memory cluster, until the end of the test."""
     mounts = []
 
-    def start(*flags):
+    def start(*flags, within=()):
         point = tmp_path / f"m{len(mounts)}"
         point.mkdir()
-        mounts.append(FakeMount(point, *flags))
+        mounts.append(FakeMount(point, *flags, within=within))
         return mounts[-1]
 
     yield start

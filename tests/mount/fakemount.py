@@ -10,10 +10,12 @@ process as the supervisor. `unwanted` requests a stop after mounting and before 
 With `stalled`, writes outlast the wait for idleness, and with `hurried` also the whole unmount.
 With `held`, the commit of a stopping mount waits for the command `resume`.
 With `hard`, the mount waits out an outage. With `faulty`, the command `at NAME COMMAND` delays
-another command until a LOOKUP of that name arrives.
+another command until a LOOKUP of that name arrives. With `overtaken`, `at READ COMMAND` does the
+same for the next READ, and an invalidation overtakes every READ. `unguarded` sends short replies
+regardless of the kernel's size.
 
 `no-xattrs`, `acls`, `no-acls`, `relatime`, `uids=FROM:TO`, `gids=FROM:TO`, `group=GID`, `squash` and
-`folder=PATH` set mount options. The folder is created.
+`folder=PATH` set mount options, as does `syncfs`. The folder is created.
 
 The command `kill PID` kills that process at its next request, after the mount has noticed the
 request and before it reads it. `kill PID umount` also unmounts at that moment.
@@ -93,6 +95,19 @@ def faulty(lookup):
             raise
 
     return disturbed
+
+
+def overtaken(read):
+    """READ, after the command that waits for it and after an invalidation."""
+
+    async def late(self, handle, *args):
+        if fault := faults.pop(b"READ", None):
+            await fault()
+            await self._fs.session.refresh()
+        self.cache.invalidator.expire_attributes(self.cache.open_inodes.inode(handle))
+        return await read(self, handle, *args)
+
+    return late
 
 
 def stalled(write):
@@ -296,6 +311,10 @@ async def main(mountpoint, *flags):
     if "faulty" in flags:
         for kind in (operations.Operations, SquashedOperations):
             kind.lookup = faulty(kind.lookup)
+    if "overtaken" in flags:
+        operations.Operations.read = overtaken(operations.Operations.read)
+    if "unguarded" in flags:
+        coherence.ShortReads.opened = lambda *_: None
     if "held" in flags:
         FileSystem.shut_down = held(FileSystem.shut_down)
     if "hurried" in flags:
@@ -313,7 +332,7 @@ async def main(mountpoint, *flags):
         mounted = await client(leader, nursery, 0, deadline, clear_privileges=False)
         other = await client(leader, nursery, 1)
         nursery.start_soon(commands, leader, mounted, other)
-        wanted = dict.fromkeys({"acls", "relatime"}.intersection(flags), True)
+        wanted = dict.fromkeys({"acls", "relatime", "syncfs"}.intersection(flags), True)
         wanted |= {flag[3:]: False for flag in flags if flag in ("no-xattrs", "no-acls")}
         for kind in ("uids", "gids"):
             wanted[kind] = IdMap.parse([f[5:] for f in flags if f.startswith(f"{kind}=")])

@@ -31,7 +31,7 @@ class Machine:
         real.mkdir()
         for name in os.listdir(SBIN):
             (sbin / name).symlink_to(real / name)
-        for name in ("mount.dfs", "umount.fuse.dfs"):
+        for name in ("mount.dfs", "umount.fuse.dfs", "umount.fuseblk.dfs"):
             script = (LAUNCHERS / name).read_text().replace("#!python", f"#!{sys.executable}")
             (sbin / name).unlink(missing_ok=True)
             (sbin / name).write_text(script)
@@ -70,6 +70,26 @@ def machine(cluster, tmp_path):
         yield made
     finally:
         made.close()
+
+
+@pytest.mark.full
+@pytest.mark.needs("loop", "Linux 6.18")
+def test_an_fstab_line_with_syncfs_keeps_its_source_and_its_helpers(cluster, machine, tmp_path):
+    cluster.dfs("volume", "create", "synced")
+    cluster.dfs("mkdir", "synced:/sub")
+    point = tmp_path / "m"
+    point.mkdir()
+    options = f"_netdev,syncfs,transport=kernel,cluster={cluster.dir / 'cluster.json'}"
+    machine.fstab.write_text(f"synced:/sub {point} dfs {options} 0 0\n")
+    assert machine.run("mount", "-a") == ""
+    try:
+        machine.run(sys.executable, "-m", "dfs.cli.main", "mount-point", "release", point)
+        assert machine.run("mount", "-a") == "", "existing mounts must be left alone"
+        assert machine.run("findmnt", "-rno", "SOURCE,FSTYPE", point) == "synced:/sub fuseblk.dfs"
+        machine.run("sh", "-c", f"echo text > {point}/file")
+    finally:
+        machine.run("umount", point)
+    assert cluster.dfs("cat", "synced:/sub/file").stdout == "text\n"
 
 
 def test_fstab_mounts_volumes_and_umount_waits_for_their_data(cluster, machine, tmp_path):

@@ -95,6 +95,11 @@ def copy_call(body):
     return "copy_file_range", body.fh, body.off, body.fh_out, body.off_out, body.len, CALLER
 
 
+def read_call(body):
+    direct = bool(body.x_flags & 2)  # FUSE_READ_LOCKOWNER
+    return "read", body.fh, body.offset, body.size, CALLER.pid, direct
+
+
 def write_call(body):
     caller = None if body.x_flags & FUSE_WRITE_CACHE else CALLER  # A write-back has no caller.
     drops_privileges = bool(body.x_flags & FUSE_WRITE_KILL_SUIDGID)
@@ -157,7 +162,7 @@ CALLS = {
         ONE_NAME,
         lambda body: ("tmpfile", INO, body.mode, body.flags, CALLER._replace(umask=body.umask)),
     ),
-    "READ": (RwIn, b"", lambda body: ("read", body.fh, body.offset, body.size)),
+    "READ": (RwIn, b"", read_call),
     "WRITE": (RwIn, b"data", write_call),
     "STATFS": (None, b"", lambda body: ("statfs", CALLER, INO)),
     "FLUSH": (struct("flush", fh=u64, _1=u64, owner=u64), b"", lambda body: ("flush", body.fh)),

@@ -10,6 +10,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 KIND = "fuse.dfs"  # what the kernel calls our mounts
+BLOCK_KIND = "fuseblk.dfs"  # and those with `--syncfs`, which this module also reports as `KIND`
+MINOR_BITS = 20  # of a device number inside the kernel
 LINKS = 40  # symbolic links that are followed, as in the kernel
 _ESCAPED = re.compile(rb"\\([0-7]{3})")  # space, tab, newline and backslash in names
 
@@ -46,6 +48,23 @@ def mounts_at(path: str | os.PathLike[str]) -> list[MountEntry]:
     lines = Path("/proc/self/mountinfo").read_bytes().split(b"\n")
     candidates = parse(b"\n".join(line for line in lines if part in line))
     return [mount for mount in candidates if mount.point == wanted]
+
+
+def has_block_device(device: str) -> bool:
+    """Whether a mount's major:minor is that of a block device."""
+    return not device.startswith("0:")
+
+
+def fuse_connection(device: str) -> int:
+    """The number in /sys/fs/fuse/connections of the FUSE mount with this major:minor."""
+    major, minor = map(int, device.split(":"))
+    return major << MINOR_BITS | minor
+
+
+def device_of_connection(connection: int) -> str:
+    """The inverse of `fuse_connection`."""
+    major, minor = divmod(connection, 1 << MINOR_BITS)
+    return f"{major}:{minor}"
 
 
 def overlay_layers(mount: MountEntry) -> list[str]:
@@ -86,6 +105,8 @@ def parse(text: bytes) -> list[MountEntry]:
         # optional fields follow the sixth, up to a dash
         names = fields[fields.index(b"-", 6) + 1 :][:2]
         device, point, kind, source = map(_text, (fields[2], fields[4], *names))
+        if kind == BLOCK_KIND:
+            kind = KIND
         numbers = int(fields[0]), int(fields[1])
         found.append(MountEntry(device, point, kind, source, *numbers, *map(_text, fields[3:6:2])))
     return found

@@ -13,6 +13,7 @@ from dfs.client.posix.attributes import get_attr
 from dfs.errors import FsError
 from dfs.fuse.cache.invalidator import Invalidator
 from dfs.fuse.cache.pages.appends import AppendTracker
+from dfs.fuse.cache.pages.short_reads import ShortReads
 from dfs.fuse.cache.pages.stale_sizes import StaleSizes
 
 log = logging.getLogger(__name__)
@@ -25,12 +26,18 @@ class GrownFiles:
     """The open files whose size in the kernel may be too small."""
 
     def __init__(
-        self, fs: FileSystem, invalidator: Invalidator, sizes: StaleSizes, appends: AppendTracker
+        self,
+        fs: FileSystem,
+        invalidator: Invalidator,
+        sizes: StaleSizes,
+        appends: AppendTracker,
+        short_reads: ShortReads,
     ) -> None:
         self._fs = fs
         self._invalidator = invalidator
         self._sizes = sizes
         self._appends = appends
+        self._short_reads = short_reads
         self._changed: set[int] = set()
         self._has_work = trio.Event()
         self._extending: dict[trio.Event, int] = {}  # the end of a notification -> its inode
@@ -81,6 +88,7 @@ class GrownFiles:
         if not size:
             return
         self._appends.size_raised(ino, size)
+        self._short_reads.may_grow(ino, size)
         done = trio.Event()
         self._extending[done] = ino
         try:
@@ -89,6 +97,7 @@ class GrownFiles:
             with trio.move_on_after(EXTEND_WAIT):
                 await self._invalidator.extend(ino, size)
         finally:
+            self._short_reads.may_grow(ino, size)  # A probe may have preceded the notification.
             del self._extending[done]
             done.set()
 

@@ -10,4 +10,4 @@ def forgets(keep=None):
     below `keep` stay.
     """
     others = f" | grep -v ^{shlex.quote(str(keep))}" if keep else ""
-    return f"findmnt -rno TARGET -t fuse.dfs{others} | xargs -rd '\\n' umount -i -l || true; "
+    return f"findmnt -rno TARGET -t fuse.dfs,fuseblk.dfs{others} | xargs -rd '\\n' umount -i -l || true; "

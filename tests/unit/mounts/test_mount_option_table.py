@@ -141,6 +141,7 @@ def test_containers_get_only_the_options_meant_for_them(option, front_end):
         "source",
         "dev",
         "suid",
+        "syncfs",
         "writeback-cache",
     ):
         with pytest.raises((InvalidArgument, Refused), match="there is no option"):

@@ -1,0 +1,101 @@
+"""When a short reply to READ waits for the kernel's size, and how that wait ends."""
+
+import errno
+import os
+from contextlib import asynccontextmanager
+from mmap import PAGESIZE
+
+import pytest
+import trio
+
+from dfs.fuse.binding import FUSEError
+from dfs.fuse.callers import Requester
+from tests.unit.client.support import filesystem, new_leader, write_file
+from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers
+
+CALLER = Requester(0, 0, 7, 0)
+
+
+class OpenLog:
+    """An open file of 100 bytes, and a helper that finds the given sizes in the kernel."""
+
+    def __init__(self, fs, sizes):
+        self.fs = fs
+        self.sizes = list(sizes)
+        self.kernel = RecordingInvalidator()
+        self.operations = handlers(fs, self.kernel)
+
+    async def lower_size(self, *_):
+        return self.sizes.pop(0)
+
+    def close(self):
+        pass
+
+    async def read(self, offset=0):
+        try:
+            return len(await self.operations.read(self.handle, offset, PAGESIZE, CALLER.pid))
+        except FUSEError as e:
+            return errno.errorcode[e.errno]
+
+    async def resize_unnoticed(self, size):
+        await self.fs.setattr(self.ino, size=size)
+
+
+@asynccontextmanager
+async def open_log(*sizes):
+    async with filesystem(new_leader()) as fs, trio.open_nursery() as nursery:
+        log = OpenLog(fs, sizes)
+        nursery.start_soon(log.operations.cache.short_reads.run, log, "0:1")
+        await write_file(fs, 1, b"log", b"x" * 100)
+        log.ino = (await log.operations.lookup(1, b"log", CALLER)).st_ino
+        log.handle = (await log.operations.open(log.ino, os.O_RDWR, CALLER)).fh
+        yield log
+        await log.operations.release(log.handle)
+        assert not log.operations.cache.short_reads.files
+        nursery.cancel_scope.cancel()
+
+
+async def test_the_end_of_a_file_that_only_grows_needs_no_helper():
+    async with open_log() as log:
+        assert await log.read() == 100
+        await log.resize_unnoticed(200)
+        await log.operations.getattr(log.ino, CALLER)
+        assert await log.read() == 200
+
+
+@pytest.mark.parametrize("grown_by", ["write", "reply"])
+async def test_a_short_reply_waits_until_the_kernel_has_the_smaller_size(grown_by):
+    async with open_log(200, 200, 150) as log:
+        if grown_by == "write":
+            await log.operations.write(log.handle, 100, b"x" * 100)
+        else:
+            await log.resize_unnoticed(200)
+            await log.operations.getattr(log.ino, CALLER)
+        await log.resize_unnoticed(150)
+        assert await log.read() == 150
+        assert log.sizes == []
+        assert await log.read() == 150
+
+
+async def test_a_read_fails_if_the_kernel_keeps_the_old_size():
+    async with open_log(*[100] * 20) as log:
+        await log.resize_unnoticed(10)
+        assert await log.read() == "EINTR"
+
+
+async def test_without_the_helper_only_pages_beyond_the_end_fail():
+    async with open_log(None, None) as log:
+        assert await log.read(PAGESIZE) == "EIO"
+        assert await log.read() == 100
+
+
+async def test_a_truncated_file_grows_in_the_kernel_only_without_its_padded_pages():
+    async with open_log(100, 10) as log:
+        await log.resize_unnoticed(10)
+        await log.read()
+        await log.resize_unnoticed(50)
+        for is_dropped, voided in ((False, [log.ino]), (True, [])):
+            log.kernel.inodes.clear()
+            log.kernel.is_current = {log.ino: is_dropped}.get
+            await log.operations.getattr(log.ino, CALLER)
+            assert log.kernel.inodes == voided
