@@ -252,6 +252,7 @@ PINS = {
         "no_snapshots": (35, "O5: `fsck --lost` is wrong"),
         "no_stand_ins": (36, "works, but is called"),
         "no_amendments": (50, "O3: the advice does not end {'DISK_FULL'"),
+        "no_lock_history": (63, "O10:"),
         "own_clock": (257, "O6:"),
         "blind_expiry": (257, "O6:"),
         "no_corruption_log": (267, "O8: health lacks DISK_CORRUPTING"),

@@ -14,6 +14,7 @@ COVERING = [
     21,  # A destroyed machine is replaced while a disk is full.
     35,  # A snapshot loses data.
     50,  # A disk is added to a change that has run out of space.
+    63,  # A lock holder has lost its session, and returns to another leader.
     64,  # Two disks die before a power cut.
     128,  # A metadata disk and a chunk disk die.
     257,  # Another program fills a disk, and the collector's clock is wrong.

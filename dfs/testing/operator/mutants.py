@@ -1,4 +1,4 @@
-"""Mutants of the operator test. Each brings back a fault of release 0.3 or 0.4."""
+"""Mutants of the operator test. Each brings back a fault of an earlier release."""
 
 from typing import Any
 
@@ -14,6 +14,7 @@ from dfs.daemon.disk_probe import DiskProbe
 from dfs.errors import ConfigError
 from dfs.metadata.gc import retentionclock
 from dfs.metadata.gc.early_expiry import DiskShortage
+from dfs.metadata.leader.locking.history_keeper import LockHistoryKeeper
 from dfs.monitor import loss_audit
 from dfs.testing.simulator.wrapping import Wrapper
 
@@ -66,6 +67,10 @@ REVERTED_FIXES: dict[str, tuple[str, list[Wrapper]]] = {
     "no_corruption_log": (
         "a repaired corruption is forgotten",
         [(CorruptionLog, "add", _nothing)],
+    ),
+    "no_lock_history": (
+        "a new leader does not know that the locks of an absent client were free",
+        [(LockHistoryKeeper, "_inherit", lambda *_: None)],
     ),
     "no_amendments": (
         "a running change blocks the commands that would let it finish",

@@ -3,13 +3,15 @@
 The daemons, the health checks and the commands are the real ones. The invariants are:
 
 - O1: the state of each volume agrees with what a user can read and write.
-- O2: health is not OK while a disk of the cluster is broken, and `fsck` confirms an OK.
-- O3: the advice leads to OK, if necessary through the deletion of lost files.
+- O2: health is not OK while a disk is broken or a replica refuses partitions. `fsck` confirms OK.
+- O3: the advice leads to OK and completes every change, if necessary by deleting lost files.
 - O4: only files that the troubles have destroyed are lost; the advice destroys none.
 - O5: health and `fsck --lost` list exactly the files and snapshots that cannot be read.
 - O6: each time selects the version of a file that was current, and dates never go backwards.
 - O7: no backup is made before it is due, a damaged one is replaced, and the newest is whole.
 - O8: health names a wrong clock, a disk that fills up, and a disk that decays.
+- O9: within two minutes after the troubles, every key is readable and a waiting program continues.
+- O10: that program is not fenced, because no other client has wanted its lock or changed its files.
 
 Each block of 64 seeds stages every ordered pair of troubles. The second and the fourth block add a
 third trouble, and in the third and the fourth the first failing disk holds metadata. Every fifth

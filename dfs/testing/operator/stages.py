@@ -16,6 +16,7 @@ from dfs.errors import DfsError
 from dfs.monitor.poller import ClusterMonitor
 from dfs.monitor.report import ClusterReport
 from dfs.testing.clusters.chunk_cluster import SimClock, inline
+from dfs.testing.operator.bystanders import Bystanders
 from dfs.testing.operator.follower import AdviceFollower
 from dfs.testing.operator.machines import MachineLayout, MachineRoom, saving_cpu_time
 from dfs.testing.operator.mutants import REVERTED_FIXES
@@ -178,6 +179,9 @@ class OperatorRun:
         for member in self._room.map.nodes:
             fault = self._room.daemons[member.name].disk.fault
             assert not fault, f"O2: health is OK, but the disk of {member.name} is {fault}"
+            if member.metadata_addr:
+                refused = self._room.daemons[member.name].service.sync.pull_first.partitions()
+                assert not refused, f"O2: health is OK, but {member.name} refuses partitions"
         for volume in report.volumes:
             cluster = self._room.connect("fsck")
             healthy = volume.health.state == "healthy"
@@ -195,14 +199,19 @@ async def _play(seed: int, directory: Path) -> None:
             await room.start()
             data = UserData(room, seed)
             await data.create(layout.scheme)
+            bystanders = Bystanders(room, data)
+            await bystanders.start()
             await trio.sleep(1)
             stages = OperatorRun(room, data, random)
             if SLOW_TROUBLES.keys() & (troubles := troubles_of(seed)):
                 with mock.patch.object(trio.to_thread, "run_sync", inline):
                     await stages.stage_slowly(troubles)
             else:
+                await bystanders.cut_off_program()
                 await stages.stage(troubles, metadata_disk=seed // len(PAIRS) % 4 >= 2)
+                network.heal()
             await stages.recover()
+            await bystanders.check()
         nursery.cancel_scope.cancel()
 
 

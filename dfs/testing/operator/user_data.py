@@ -59,9 +59,11 @@ class UserData:
         self._numbers = count()
         self._filler = Random(seed).randbytes(MIN_STRIPE)
 
-    def open(self, volume: str, **options: Any) -> contextlib.AbstractAsyncContextManager[Volume]:
+    def open(
+        self, volume: str, *, client: str = "", **options: Any
+    ) -> contextlib.AbstractAsyncContextManager[Volume]:
         chunks: Any = partial(ChunkClient, offload=inline, machine=b"")
-        cluster = self._room.connect(f"user{next(self._numbers)}")
+        cluster = self._room.connect(client or f"user{next(self._numbers)}")
         return open_volume(cluster, volume, chunks=chunks, **options)
 
     async def create(self, scheme: Scheme) -> None:
