@@ -1,6 +1,7 @@
 """The cluster of a run, whose daemons start again after a failure, as under systemd."""
 
 import contextlib
+import itertools
 import json
 import logging
 import os
@@ -14,7 +15,7 @@ from tests.nemesis.plan import Plan
 from tests.support.clusters.localcluster import ROLES
 from tests.support.rig.cluster import DATA_DIRECTORIES, RigCluster
 from tests.support.rig.faults import Fault
-from tests.support.rig.machines import Rig
+from tests.support.rig.machines import Machine, Rig
 
 log = logging.getLogger(__name__)
 
@@ -25,9 +26,17 @@ class CommandFailed(Exception):
     """A `dfs` command has failed or timed out, as it may during a fault."""
 
 
+def add_node_machine(rig: Rig) -> Machine:
+    """Add the machine of the next node. Every second one has XFS."""
+    number = next(each for each in itertools.count(1) if f"node{each}" not in rig.machines)
+    return rig.add(f"node{number}", "ext4" if number % 2 else "xfs")
+
+
 class SupervisedCluster(RigCluster):
+    own_sessions = True
+
     def __init__(self, rig: Rig, plan: Plan) -> None:
-        nodes = [rig.add(f"node{number + 1}").name for number in range(plan.nodes)]
+        nodes = [add_node_machine(rig).name for _ in range(plan.nodes)]
         super().__init__(rig, nodes, tree=plan.tree)
         self.beside = rig.add(OPERATOR).name
         self.file = self.dir / "cluster.json"
@@ -90,7 +99,8 @@ class SupervisedCluster(RigCluster):
 
     def _release(self, node: str, roles: Iterable[str]) -> list[subprocess.Popen]:
         with self._lock:
-            return [self._daemons.pop((node, role)) for role in roles]
+            keys = [(node, role) for role in roles]
+            return [self._daemons.pop(key) for key in keys if key in self._daemons]
 
     def supervise(self) -> None:
         with self._lock:
@@ -137,8 +147,17 @@ class SupervisedCluster(RigCluster):
         self.launch(node)
         self.nodes.append(node)
 
+    def revert(self, node: str) -> subprocess.Popen:
+        """Boot a node from the saved image of its disk, and return its metadata daemon."""
+        self.power_off(node)
+        self.rig[node].disk.revert()
+        self.power_on(node)
+        (daemon,) = self._release(node, ["metadata"])  # It is expected to exit.
+        return daemon
+
     def scrap(self, node: str) -> None:
         """Destroy a machine with its disk."""
+        log.info("  %s is destroyed", node)
         self.nodes.remove(node)
         self.power_off(node)
         self.rig[node].disk.remove()

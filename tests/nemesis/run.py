@@ -13,8 +13,9 @@ A run checks that:
 - health becomes OK, and the checks of SQLite, git, PostgreSQL and `dfs fsck` pass.
 
 A seed fixes the order, the victims and the lengths of each lane's faults, but not their timing
-against the programs. The command needs root, git and PostgreSQL 15. Start reading at `trial.py`.
+against the programs. The command needs root, git, xfsprogs and PostgreSQL 15.
 The exit status is 0 for clean runs, 1 for a violation, and 2 if the test itself has failed.
+Start reading at `trial.py`.
 """
 
 import argparse
@@ -87,6 +88,7 @@ def run_seeds(options: argparse.Namespace, tree: Path | None) -> int:
         print(outcome.summary())
         print(f"violations of seed {seed}: {len(violations)}", *violations[:40], sep="\n  ")
         if violations:
+            print(f"The logs and ledgers are in {logs}.")
             return 1
     return 0
 

@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
 from math import inf
 from pathlib import Path
 from random import Random
@@ -39,12 +40,34 @@ POLL = 3  # seconds
 def play(plan: Plan, logs: Path) -> Outcome:
     """Run a plan, and leave the ledgers and all logs in the new directory `logs`."""
     logs.mkdir(parents=True)
-    with _public_directory() as base, Rig(base, []) as rig, SupervisedCluster(rig, plan) as cluster:
+    with (
+        _logging_to(logs / "nemesis.log"),
+        _public_directory() as base,
+        Rig(base, []) as rig,
+        SupervisedCluster(rig, plan) as cluster,
+    ):
         try:
             with rig[OPERATOR].entered():
                 return Trial(cluster, plan, logs).run()
         finally:
             shutil.copytree(cluster.dir / "log", logs, dirs_exist_ok=True)
+
+
+@contextlib.contextmanager
+def _logging_to(file: Path) -> Iterator[None]:
+    logger = logging.getLogger(__package__)
+    logger.setLevel(logging.INFO)
+    with contextlib.closing(logging.FileHandler(file)) as handler:
+        handler.setFormatter(logging.Formatter("%(asctime)s %(message)s"))
+        logger.addHandler(handler)
+        log.info("the clock of the ledgers shows %.3f", time.monotonic())
+        try:
+            yield
+        except Exception as error:
+            error.add_note(f"The logs and ledgers are in {file.parent}.")
+            raise
+        finally:
+            logger.removeHandler(handler)
 
 
 @contextlib.contextmanager
@@ -94,8 +117,7 @@ class Trial:
     def _set_up(self) -> None:
         log.info("creating the volumes")
         self._cluster.admin("cluster", "set", "--out-after", self._plan.out_after)
-        for name in self._volumes:
-            volumes.create(self._cluster, name)
+        list(self._threads.map(partial(volumes.create, self._cluster), self._volumes))
         with connect(self._cluster.file, timeout=60) as store:
             keys.prepare(store)
         log.info("starting the programs")
@@ -191,13 +213,15 @@ class Trial:
             reader.scan("one", "one/", level="all")
             for workload, key in keys.written(read_history(self._logs)):
                 reader.read(workload, key)
-        for name in self._volumes:
-            with self._checking(name):
-                if name == "db":
-                    self._audit_database()
-                else:
-                    volumes.audit(cluster, self._ledger, name, self._housekeeper.snapshots[name])
-                cluster.admin("fsck", "--all-copies", name, timeout=600)
+        list(self._threads.map(self._audit_volume, self._volumes))
+
+    def _audit_volume(self, name: str) -> None:
+        with self._checking(name):
+            if name == "db":
+                self._audit_database()
+            else:
+                volumes.audit(self._cluster, self._ledger, name, self._housekeeper.snapshots[name])
+            self._cluster.admin("fsck", "--all-copies", name, timeout=600)
 
     def _audit_database(self) -> None:
         (server,) = (client for client in self._clients if client.is_active)

@@ -1,7 +1,7 @@
 """Changes of the members, which an operator carries through the faults of the other lanes."""
 
-import itertools
 import logging
+import subprocess
 import time
 from collections.abc import Callable
 from functools import partial
@@ -9,12 +9,14 @@ from random import Random
 
 from tests.nemesis.faults.lane import Lane
 from tests.nemesis.history import Kind
-from tests.nemesis.nodes import CommandFailed
+from tests.nemesis.nodes import CommandFailed, add_node_machine
 from tests.support.rig.cluster import CHUNK_PORT, METADATA_PORT
 
 log = logging.getLogger(__name__)
 
 RETRY = 3  # seconds between the attempts of a command
+IMAGE_AGE = 10  # seconds, in which a node reports the end of its log to its peers
+REFUSAL = "must not run"  # in the log of a daemon that has lost votes
 HARMLESS = {"GC_HELD_UP", "MOUNT_FENCED", "MOUNT_CONFLICT", "WORKER_FAILED"}  # for redundancy
 
 
@@ -27,7 +29,7 @@ class MemberChanges(Lane):
 
     FAULTS = (
         *("add_and_remove", "reboot_while_leaving", "die_while_leaving", "replace_dead"),
-        *("drain_and_undrain", "miss_undrain"),
+        *("boot_old_image", "drain_and_undrain", "miss_undrain"),
     )
 
     def run(self) -> None:
@@ -76,6 +78,30 @@ class MemberChanges(Lane):
         self._join("replace", old)
         self._settle()
 
+    def boot_old_image(self, _random: Random) -> None:
+        """A node that has forgotten votes must refuse to run, and is then replaced."""
+        cluster = self._cluster
+        with self._timeline.nodes_turn:
+            if not self._may_lose_disk() or not (old := cluster.leader("shared")):
+                return
+            cluster.rig[old].disk.save_image()
+            # The node must vote on something, even if all mounts are cut off.
+            self._insist(partial(cluster.admin, "put", "--force", __file__, "shared:/vote"))
+            time.sleep(IMAGE_AGE)
+            self._expect_refusal(old, cluster.revert(old))
+            cluster.scrap(old)
+        self._join("replace", old)
+        self._settle()
+
+    def _expect_refusal(self, node: str, daemon: subprocess.Popen) -> None:
+        try:
+            daemon.wait(self._timeline.plan.recovery)
+        except subprocess.TimeoutExpired:
+            self._ledger.note("members", Kind.VIOLATION, f"{node} runs on an old image of its disk")
+        else:
+            is_explained = REFUSAL in self._cluster.log(node)
+            self._ledger.require(is_explained, "members", f"{node} does not name its old image")
+
     def drain_and_undrain(self, random: Random) -> None:
         node = random.choice(self._cluster.nodes)
         for verb in ("drain", "undrain"):
@@ -110,15 +136,14 @@ class MemberChanges(Lane):
             alarms = self._cluster.alarms()
             if alarms.keys() <= HARMLESS:
                 return True
+            log.info("  no disk may fail yet: %s", ", ".join(alarms))
             if time.monotonic() > deadline:
                 raise ChangeStalled(f"all nodes run, but the cluster does not heal: {alarms}")
         return False
 
     def _join(self, *edit: str) -> None:
         """Apply an edit whose last argument is a new machine."""
-        rig = self._cluster.rig
-        names = (f"node{number}" for number in itertools.count(1))
-        new = rig.add(next(name for name in names if name not in rig.machines))
+        new = add_node_machine(self._cluster.rig)
         self._change(
             *(*edit, new.name, "--zone", f"zone-{new.name}", "--host", f"host-{new.name}"),
             *("--metadata", f"tcp://{new.address}:{METADATA_PORT}"),

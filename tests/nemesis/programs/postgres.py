@@ -15,7 +15,10 @@ SCHEMA = """
 create extension amcheck
 create table t (id text primary key, padding text)
 create table total as select 0 n
-"""
+update pg_database set datistemplate = false
+drop database template0
+drop database template1
+"""  # The templates would triple the number of files.
 
 
 def prepare(root: Path) -> None:

@@ -25,6 +25,7 @@ class RigCluster(LocalCluster):
 
     daemon_options = ()
     has_disks = True  # otherwise the data is in plain directories, which a power cut leaves alone
+    own_sessions = False  # whether each daemon gets a session, and so its own share of the CPUs
 
     def __init__(self, rig, nodes, *, tree=None, secure=True, base=None):
         super().__init__(base or rig.base)
@@ -109,6 +110,7 @@ class RigCluster(LocalCluster):
             log=log,
             cwd=self.tree,
             env=self.env | self.variables(name),
+            start_new_session=self.own_sessions,
         )
         (self.dir / "run" / f"{name}-{role}.pid").write_text(f"{process.pid}\n")
         self.processes.append(process)

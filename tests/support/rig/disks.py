@@ -1,4 +1,4 @@
-"""The disk of a machine: an ext4 file system on a loop device."""
+"""The disk of a machine: an ext4 or XFS file system on a loop device."""
 
 import contextlib
 import fcntl
@@ -14,34 +14,39 @@ from tests.support.rig.commands import run
 from tests.support.rig.faults import Faults
 
 BLKIO = Path("/sys/fs/cgroup/blkio")
-EXT4_IOC_SHUTDOWN = 0x8004587D
+SHUTDOWN = 0x8004587D  # the ioctl of both ext4 and XFS
 NO_LOG_FLUSH = struct.pack("I", 2)
 LOWEST_RATE = 2  # bytes per second, at which one block takes half an hour
+FORMAT_OPTIONS = {"ext4": ("-m0", "-b4096", "-E", "lazy_itable_init,lazy_journal_init"), "xfs": ()}
+# After a power cut, another mount namespace may still hold the dead file system with its UUID.
+MOUNT_OPTIONS = {"ext4": "noinit_itable", "xfs": "nouuid"}
 
 
 class Disk:
     """A file system at `path`, in a sparse image beside it."""
 
-    def __init__(self, path, size):
+    def __init__(self, path, size, file_system="ext4"):
         self.path = path
         self._image = path.with_suffix(".img")
+        self._saved_image = path.with_suffix(".saved")
         self._size = size
+        self._file_system = file_system
         self._device = None  # MAJOR:MINOR while the disk is attached
         self._limits = Faults(self._set_limits)
 
     def format(self):
-        require("loop", "losetup", "mkfs.ext4")
+        require("loop", "losetup", f"mkfs.{self._file_system}")
         self.path.mkdir(parents=True)
         with self._image.open("xb") as image:
             image.truncate(self._size)
-        lazily = "lazy_itable_init,lazy_journal_init"
-        run("mkfs.ext4", "-q", "-m0", "-b4096", "-E", lazily, self._image)
+        run(f"mkfs.{self._file_system}", "-q", *FORMAT_OPTIONS[self._file_system], self._image)
 
     def attach(self):
         """Mount the disk. With direct I/O, the host does not cache its blocks a second time."""
         loop = run("losetup", "--find", "--show", "--direct-io=on", self._image).stdout.strip()
         try:
-            run("mount", "-t", "ext4", "-o", "noinit_itable", loop, self.path)
+            options = MOUNT_OPTIONS[self._file_system]
+            run("mount", "-t", self._file_system, "-o", options, loop, self.path)
         finally:
             run("losetup", "--detach", loop)  # takes effect at the unmount
         device = self.path.stat().st_dev
@@ -53,13 +58,28 @@ class Disk:
             return
         self.heal()  # the next user of the loop device would inherit the limits
         with _opened(self.path) as top:
-            fcntl.ioctl(top, EXT4_IOC_SHUTDOWN, NO_LOG_FLUSH)
+            fcntl.ioctl(top, SHUTDOWN, NO_LOG_FLUSH)
         run("umount", "--lazy", self.path)
         self._device = None
 
     def remove(self):
         self.lose_power()
         self._image.unlink(missing_ok=True)
+        self._saved_image.unlink(missing_ok=True)
+
+    def save_image(self):
+        """Copy the running disk, like a snapshot of a virtual machine."""
+        assert self._device, f"{self.path} has no power: call `power_on` first"
+        run("fsfreeze", "--freeze", self.path)
+        try:
+            run("cp", "--sparse=always", self._image, self._saved_image)
+        finally:
+            run("fsfreeze", "--unfreeze", self.path)
+
+    def revert(self):
+        """Replace the disk with the copy that `save_image` has made."""
+        assert not self._device, f"{self.path} is in use: call `power_off` first"
+        self._saved_image.replace(self._image)
 
     def drop_caches(self):
         """Sync the disk, and drop the cached pages of its files."""

@@ -155,10 +155,10 @@ class Rig:
             for disk in self._disks.values():
                 steps.callback(disk.heal)  # a process cannot end while it waits for a disk
 
-    def add(self, name):
+    def add(self, name, file_system="ext4"):
         """Add a machine to the running rig, and return it."""
         self.network.add(name)
-        self._disks[name] = Disk(self.base / "disks" / name, self._disk_bytes)
+        self._disks[name] = Disk(self.base / "disks" / name, self._disk_bytes, file_system)
         self.machines[name] = Machine(name, self.network, self._disks[name])
         return self.machines[name]
 
