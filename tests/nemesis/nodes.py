@@ -48,14 +48,15 @@ class SupervisedCluster(RigCluster):
         """Run a command, and return its output."""
         done = self._attempt(words, timeout)
         if done.returncode:
-            raise CommandFailed(f"{' '.join(done.args)}: {(done.stdout + done.stderr)[-600:]}")
+            output = (done.stdout + done.stderr).strip()
+            raise CommandFailed(f"{' '.join(done.args)}: {output[-600:]}")
         return done.stdout
 
     def report(self, *words: object) -> dict:
         """Return the JSON of a command, even if its exit status signals a warning."""
         done = self._attempt((*words, "--json"), timeout=120)
         if not done.stdout:
-            raise CommandFailed(f"{' '.join(done.args)}: {done.stderr[-600:]}")
+            raise CommandFailed(f"{' '.join(done.args)}: {done.stderr.strip()[-600:]}")
         return json.loads(done.stdout)
 
     def _attempt(self, words: Sequence[object], timeout: float) -> subprocess.CompletedProcess:

@@ -1,5 +1,9 @@
 """A short run of the nemesis test with a fixed seed. `run.py` has the command for longer ones."""
 
+import shutil
+import tempfile
+from pathlib import Path
+
 import pytest
 
 from tests.nemesis.plan import Plan
@@ -13,11 +17,12 @@ SHORT = Plan(
     clients=("c1", "a1", "d1"),
     nodes=3,
     lengths=(20,),  # A session ends after 15 s.
-    slowdown=2,  # Other tests share the host.
 )
 
 
-def test_nothing_is_lost_and_everything_recovers_after_overlapping_faults(tmp_path):
-    outcome = play(SHORT, tmp_path / "logs")
+def test_nothing_is_lost_and_everything_recovers_after_overlapping_faults():
+    logs = Path(tempfile.mkdtemp(prefix="dfs-nemesis-logs-", dir="/tmp"))  # They outlast the tier.
+    outcome = play(SHORT, logs / f"seed-{SHORT.seed}")
     print(outcome.summary())
-    assert outcome.violations() == []
+    assert outcome.violations() == [], f"The logs and ledgers are in {logs}."
+    shutil.rmtree(logs)

@@ -7,7 +7,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from functools import partial
 from math import inf
 from pathlib import Path
@@ -16,6 +16,7 @@ from random import Random
 from dfs.blocking import connect
 from dfs.errors import DfsError
 from tests.nemesis import volumes
+from tests.nemesis.audit import Auditor
 from tests.nemesis.checks import recovery
 from tests.nemesis.clients import ClientMachine
 from tests.nemesis.faults.changes import MemberChanges
@@ -26,10 +27,9 @@ from tests.nemesis.housekeeping import Housekeeper
 from tests.nemesis.nodes import OPERATOR, SupervisedCluster
 from tests.nemesis.outcome import Outcome
 from tests.nemesis.plan import Plan, Timeline
-from tests.nemesis.programs import keys, postgres
+from tests.nemesis.programs import keys
 from tests.support.rig.commands import run
 from tests.support.rig.machines import Rig
-from tests.support.waiting import wait_until
 
 log = logging.getLogger(__name__)
 
@@ -163,7 +163,7 @@ class Trial:
             if recovery.collected_bytes(read_history(self._logs), Period(self._began, inf)):
                 return
             lane.stage("kill_chunkserver", random)
-            time.sleep(10)
+            time.sleep(POLL)
 
     def _check_recovery(self) -> None:
         healed = self._timeline.last_fault
@@ -202,40 +202,18 @@ class Trial:
         return missing
 
     def _audit(self) -> None:
-        cluster = self._cluster
         for client in self._clients:
             client.stop_programs()
-        with self._checking("health"):
-            wait_until(lambda: not cluster.alarms(), self._plan.repair, cluster.alarms, interval=5)
-            cluster.admin("cluster", "wait", "--timeout", "1s")  # No replica refuses partitions.
-        with self._checking("keys"), connect(cluster.file, timeout=60) as store:
-            reader = keys.KeyReader(self._ledger, store)
-            reader.scan("one", "one/", level="all")
-            for workload, key in keys.written(read_history(self._logs)):
-                reader.read(workload, key)
-        list(self._threads.map(self._audit_volume, self._volumes))
-
-    def _audit_volume(self, name: str) -> None:
-        with self._checking(name):
-            if name == "db":
-                self._audit_database()
-            else:
-                volumes.audit(self._cluster, self._ledger, name, self._housekeeper.snapshots[name])
-            self._cluster.admin("fsck", "--all-copies", name, timeout=600)
-
-    def _audit_database(self) -> None:
-        (server,) = (client for client in self._clients if client.is_active)
-        wait_until(lambda: postgres.is_ready(server.home), self._plan.repair, "PostgreSQL starts")
-        postgres.audit(self._ledger, server.home)
-
-    @contextlib.contextmanager
-    def _checking(self, subject: str) -> Iterator[None]:
-        """The cluster has healed, so any error is a violation. The other checks still run."""
-        log.info("checking %s", subject)
-        try:
-            yield
-        except Exception as error:
-            self._ledger.note(subject, Kind.VIOLATION, repr(error))
+        auditor = Auditor(self._cluster, self._ledger, self._plan.repair)
+        auditor.check_health()
+        checks = [auditor.check_keys]
+        for name, snapshots in self._housekeeper.snapshots.items():
+            checks.append(partial(auditor.check_files, name, snapshots))
+        for client in self._clients:
+            if client.is_active:
+                checks.append(partial(auditor.check_database, client.home))
+        checks += [partial(auditor.check_copies, name) for name in self._volumes]
+        wait(list(map(self._start, checks)))
 
     def _start(self, work: Callable[[], None]) -> Future:
         self._tasks.append(self._threads.submit(work))

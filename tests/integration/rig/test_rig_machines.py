@@ -21,7 +21,7 @@ pytestmark = pytest.mark.full
 
 @pytest.fixture
 def rig(tmp_path):
-    with Rig(tmp_path, ["a", "b"], disk_bytes=256 << 20) as rig:
+    with Rig(tmp_path, ["a", "b"], disk_bytes=512 << 20) as rig:
         yield rig
 
 
@@ -60,8 +60,9 @@ def test_a_hung_disk_blocks_reads_and_syncs_until_it_recovers(rig):
     assert writer.wait(60) == 0
 
 
-def test_a_power_cut_kills_daemons_and_loses_only_unsynced_data(rig):
-    machine = rig["a"]
+@pytest.mark.parametrize("file_system", ["ext4", "xfs"])
+def test_a_power_cut_kills_daemons_and_loses_only_unsynced_data(rig, file_system):
+    machine = rig.add("c", file_system)
     bystander = rig["b"].spawn("sleep", 600)
     file = machine.disk.path / "f"
     for blocks in (1, 2):
@@ -72,11 +73,22 @@ def test_a_power_cut_kills_daemons_and_loses_only_unsynced_data(rig):
             stream.write(b"unsynced")
         machine.power_off()
         assert not Path(f"/proc/{daemon}/exe").exists()
-        with pytest.raises(AssertionError, match="a has no power"):
+        with pytest.raises(AssertionError, match="c has no power"):
             machine.run("true")
         machine.power_on()
         assert file.read_bytes() == bytes(4096 * blocks)
     assert bystander.poll() is None
+
+
+def test_a_reverted_disk_has_only_the_files_of_its_saved_image(rig):
+    machine = rig["a"]
+    assert write(machine, "f-old").wait(60) == 0
+    machine.disk.save_image()
+    assert write(machine, "f-new", "conv=fsync").wait(60) == 0
+    machine.power_off()
+    machine.disk.revert()
+    machine.power_on()
+    assert [file.name for file in machine.disk.path.glob("f-*")] == ["f-old"]
 
 
 def test_a_machine_with_a_hung_disk_can_be_rebooted(rig):

@@ -2,7 +2,9 @@
 
 import contextlib
 import logging
+import threading
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from random import Random
 
 from tests.nemesis.clients import DATABASE, ClientMachine
@@ -12,6 +14,8 @@ from tests.nemesis.nodes import CommandFailed
 log = logging.getLogger(__name__)
 
 Disturbance = Callable[[ClientMachine], contextlib.AbstractContextManager]
+READER_PAUSE = 7  # seconds
+READER_TIMEOUT = 15  # seconds
 TAKEOVER = 90  # seconds for which the old database machine stays away if the new one cannot mount
 
 
@@ -38,19 +42,23 @@ class ClientFaults(Lane):
 
     def _disturb(self, random: Random, disturbance: Disturbance, *volumes: str) -> None:
         victims = self._one_client_of_each(random, *volumes)
-        with contextlib.ExitStack() as faults:
+        is_over = threading.Event()
+        with ThreadPoolExecutor() as threads, contextlib.ExitStack() as faults:
+            faults.callback(is_over.set)
             for victim in victims:
                 faults.enter_context(disturbance(victim))
+            readers = [threads.submit(self._read, each.role.volume, is_over) for each in victims]
             self._timeline.hold(random, victims)
-            for victim in victims:
-                self._look_at(victim.role.volume)
+        for reader in readers:
+            reader.result()
 
-    def _look_at(self, volume: str) -> None:
+    def _read(self, volume: str, until: threading.Event) -> None:
         """A reader takes the leases of the absent mount away, but is no rival."""
-        try:
-            self._cluster.admin("du", f"{volume}:/", timeout=10 * self._timeline.plan.slowdown)
-        except CommandFailed as error:
-            log.info("  %s", error)
+        while not until.wait(READER_PAUSE):
+            try:
+                self._cluster.admin("du", f"{volume}:/", timeout=READER_TIMEOUT)
+            except CommandFailed as error:
+                log.info("  %s", error)
 
     def failover(self, random: Random) -> None:
         """Unless it has lost its power, the old server returns and tries to continue."""

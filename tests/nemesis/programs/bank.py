@@ -44,7 +44,7 @@ def _use(place: Workplace, name: str) -> Rounds:
             db.execute("pragma synchronous=extra")
             while True:
                 _transfer(place, db, name)
-                yield 1.5
+                yield 4
     except sqlite3.DatabaseError as error:
         if error.sqlite_errorcode in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
             os.listdir(place.mount / name)  # This raises at a fence, which SQLite takes for damage.

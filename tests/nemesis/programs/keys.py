@@ -37,7 +37,7 @@ def use(place: Workplace) -> Rounds:
         user = KeyUser(place.ledger, store, place.random)
         while True:
             if user.try_everything():
-                yield 1
+                yield 2
             else:
                 time.sleep(1)
 

@@ -59,22 +59,23 @@ def insert(place: Workplace) -> Rounds:
                 session.stdin.flush()
                 if session.stdout.readline() != "1\n":
                     raise ConnectionError("the server has not confirmed the commit")
-            yield 0.2
+            yield 0.5
 
 
 def is_ready(home: Path) -> bool:
     return run(*_psql(home), "-c", "select 1", check=False).returncode == 0
 
 
-def audit(ledger: Ledger, home: Path) -> None:
-    def query(text: str) -> list[str]:
-        return run(*_psql(home), "-c", text).stdout.splitlines()
+def query(home: Path, text: str) -> list[str]:
+    return run(*_psql(home), "-c", text).stdout.splitlines()
 
+
+def audit(ledger: Ledger, home: Path) -> None:
     with ledger.record("postgres", Kind.LIST, "rows") as read:
-        read.value = query("select id from t")
-    (total,) = query("select n from total")
+        read.value = query(home, "select id from t")
+    (total,) = query(home, "select n from total")
     rows = len(read.value)
     ledger.require(int(total) == rows, "postgres", f"it has {rows} rows, but has counted {total}")
-    damage = query("select * from verify_heapam('t')")
+    damage = query(home, "select * from verify_heapam('t')")
     ledger.require(not damage, "postgres", f"the table is damaged: {damage}")
-    query("select bt_index_parent_check('t_pkey', true)")
+    query(home, "select bt_index_parent_check('t_pkey', true)")

@@ -33,7 +33,7 @@ def push(place: Workplace) -> Rounds:
         with ledger.record("git", Kind.WRITE, branch, commit):
             run(*git, "push", "-qf", place.mount / BARE, f"HEAD:refs/heads/{branch}", timeout=None)
             sync_directory(heads)
-        yield 8
+        yield 15
 
 
 def _read_branch(ledger: Ledger, root: Path, branch: str) -> Operation:

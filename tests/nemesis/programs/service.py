@@ -28,7 +28,7 @@ def serve(place: Workplace) -> Rounds:
                 append_synced(own / "log", f"{add.value}\n".encode())
             if turn % 10 == 0:
                 audit(ledger, place.mount)
-            yield 0.7
+            yield 1.5
 
 
 def audit(ledger: Ledger, root: Path) -> None:

@@ -34,7 +34,7 @@ def work(place: Workplace) -> Rounds:
             _take(ledger, queue, job)
         with ledger.record("log", Kind.ADD, "log", ledger.new_id()) as add:
             append_synced(place.mount / "logs/log", f"{add.value}\n".encode())
-        yield 1
+        yield 3
 
 
 def _take(ledger: Ledger, queue: Path, job: str) -> None:

@@ -1,0 +1,58 @@
+"""The last stage of a run, which reads everything that the healed cluster holds."""
+
+import contextlib
+import logging
+from collections.abc import Iterator
+from pathlib import Path
+
+from dfs.blocking import connect
+from tests.nemesis import volumes
+from tests.nemesis.history import Kind, Ledger, Period, read_history
+from tests.nemesis.nodes import SupervisedCluster
+from tests.nemesis.programs import keys, postgres
+from tests.support.waiting import wait_until
+
+log = logging.getLogger(__name__)
+
+
+class Auditor:
+    """Any error is a violation, after which the other checks still run."""
+
+    def __init__(self, cluster: SupervisedCluster, ledger: Ledger, timeout: float) -> None:
+        self._cluster = cluster
+        self._ledger = ledger
+        self._timeout = timeout
+
+    def check_health(self) -> None:
+        cluster = self._cluster
+        with self._checking("health"):
+            wait_until(lambda: not cluster.alarms(), self._timeout, cluster.alarms, interval=3)
+            cluster.admin("cluster", "wait", "--timeout", "1s")  # No replica refuses partitions.
+
+    def check_keys(self) -> None:
+        with self._checking("keys"), connect(self._cluster.file, timeout=60) as store:
+            reader = keys.KeyReader(self._ledger, store)
+            reader.scan("one", "one/", level="all")
+            for workload, key in keys.written(read_history(self._ledger.directory)):
+                reader.read(workload, key)
+
+    def check_files(self, volume: str, snapshots: dict[str, Period]) -> None:
+        with self._checking(f"the files of {volume}"):
+            volumes.audit(self._cluster, self._ledger, volume, snapshots)
+
+    def check_database(self, home: Path) -> None:
+        with self._checking("PostgreSQL"):
+            wait_until(lambda: postgres.is_ready(home), self._timeout, "it starts", interval=1)
+            postgres.audit(self._ledger, home)
+
+    def check_copies(self, volume: str) -> None:
+        with self._checking(f"the copies of {volume}"):
+            self._cluster.admin("fsck", "--all-copies", volume, timeout=600)
+
+    @contextlib.contextmanager
+    def _checking(self, subject: str) -> Iterator[None]:
+        log.info("checking %s", subject)
+        try:
+            yield
+        except Exception as error:
+            self._ledger.note(subject, Kind.VIOLATION, f"{type(error).__name__}: {error}")
