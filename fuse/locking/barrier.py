@@ -14,6 +14,7 @@ Without other writers, nothing is queued and no size is stale, so the barrier co
 
 import errno
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 
 import trio
 
@@ -38,18 +39,18 @@ class LockBarrier:
         sizes: StaleSizes,
         inodes: InodeTable,
         prober: StatProber,
-        on_size: Callable[[int, int], None] = lambda _ino, _size: None,
+        raising: Callable[[int, int], AbstractContextManager[None]] = lambda *_: nullcontext(),
     ) -> None:
         """`sizes` and `inodes` describe what the kernel of this mount has.
 
-        `on_size` receives an inode and the size to which the barrier raises it in the kernel.
+        `raising` is `ShortReads.raising`.
         """
         self._fs = fs
         self._invalidator = invalidator
         self._sizes = sizes
         self._inodes = inodes
         self._prober = prober
-        self._on_size = on_size
+        self._raising = raising
         self._busy = trio.Lock()
 
     def is_clear(self, ino: int) -> bool:
@@ -73,9 +74,14 @@ class LockBarrier:
         raise FsError(f"the kernel did not drop its caches within {TIMEOUT:g} s", errno.EIO)
 
     async def _resize(self, ino: int, pid: int) -> None:
-        if size := await self._size(ino):
-            self._on_size(ino, size)
-            await self._invalidator.extend(ino, size)
+        size = await self._size(ino)
+        if not self._invalidator.is_drained(ino):
+            # The file may have grown again, and its old last page would continue with zeros.
+            await self._invalidator.drain(ino)
+            size = min(size, await self._size(ino))
+        if size:
+            with self._raising(ino, size):
+                await self._invalidator.extend(ino, size)
             if await self._size(ino) < size:  # truncated meanwhile, so the kernel's is too large
                 self._sizes.changed(ino)
         await self._prober.stat(ino, self.path(ino), pid)
@@ -91,17 +97,26 @@ class LockBarrier:
 
     def name_of(self, ino: int) -> Name | None:
         """The directory and the name by which the kernel knows an inode, if it has a name."""
-        place = self._inodes.name_of(ino)
-        return place if place is not None and place[1] else None
+        return _kernel_name(self._inodes, ino)
 
     def path(self, ino: int) -> bytes:
-        """The path inside the mount by which the kernel knows an inode; empty if there is none."""
-        path = b""
-        while ino != self._inodes.root:
-            place = self.name_of(ino)
-            # Renames by other clients can leave a cycle in the table, which the length ends.
-            if place is None or len(path) > LONGEST_PATH:
-                return b""
-            ino, name = place
-            path = b"/" + name + path
-        return path
+        """See `kernel_path`."""
+        return kernel_path(self._inodes, ino)
+
+
+def _kernel_name(inodes: InodeTable, ino: int) -> Name | None:
+    place = inodes.name_of(ino)
+    return place if place is not None and place[1] else None
+
+
+def kernel_path(inodes: InodeTable, ino: int) -> bytes:
+    """The path inside the mount by which the kernel knows an inode; empty if there is none."""
+    path = b""
+    while ino != inodes.root:
+        place = _kernel_name(inodes, ino)
+        # Renames by other clients can leave a cycle in the table, which the length ends.
+        if place is None or len(path) > LONGEST_PATH:
+            return b""
+        ino, name = place
+        path = b"/" + name + path
+    return path

@@ -26,16 +26,22 @@ class DatabaseLibrary(NamedTuple):
     name: str
     suffix: bytes  # turns the name of a database into that of its memory file
     presence_byte: int  # which each process locks while it uses the memory
+    refusal: int  # the errno with which a mount refuses an `open`
 
 
-SQLITE = DatabaseLibrary("SQLite in WAL mode", b"-shm", presence_byte=128)
-LMDB = DatabaseLibrary("LMDB", b"-lock", presence_byte=0)
+# After any other error, SQLite opens its log again read-only, as a backup would, and continues.
+SQLITE = DatabaseLibrary("SQLite in WAL mode", b"-shm", presence_byte=128, refusal=errno.EISDIR)
+LMDB = DatabaseLibrary("LMDB", b"-lock", presence_byte=0, refusal=errno.EAGAIN)
 _LIBRARIES = {library.presence_byte: library for library in (SQLITE, LMDB)}
 
+SQLITE_LOG = b"-wal"
+# The first and the last byte that SQLite locks in a database. In WAL mode, each connection has a
+# shared lock among them until it closes.
+SQLITE_LOCK_BYTES = 1 << 30, (1 << 30) + 511
 LMDB_LOCK_FILE = b"lock.mdb"  # of a database that has a directory to itself
 LMDB_MAGIC = 0xBEEFC0DE.to_bytes(4, sys.byteorder)
-LMDB_HEADER = 32  # bytes that include the magic, whose offset depends on the build
 LMDB_SMALLEST_MEMORY = 192  # bytes, for one reader
+HEADER = 32  # bytes that identify a database; the offset of LMDB's magic depends on the build
 MAX_SEARCHED = 4096  # handles whose names are remembered
 
 
@@ -51,6 +57,25 @@ class MemoryFile(NamedTuple):
 def is_on_presence_byte(spec: LockSpec) -> bool:
     """Whether a lock has exactly the range of some library's presence lock."""
     return spec.start == spec.end and spec.start in _LIBRARIES and not spec.flock
+
+
+def lmdb_database_of(name: bytes) -> bytes | None:
+    """The name of the database whose memory file LMDB would give this name."""
+    if name == LMDB_LOCK_FILE:
+        return b"data.mdb"
+    if name.endswith(LMDB.suffix) and name != LMDB.suffix:
+        return name.removesuffix(LMDB.suffix)
+    return None
+
+
+async def read_header(fs: FileSystem, ino: int) -> bytes:
+    """The first bytes of a regular file."""
+    handle = await fs.open(ino)
+    try:
+        return bytes(await fs.read(handle, 0, HEADER))
+    finally:
+        with trio.CancelScope(shield=True):
+            await fs.release(handle)
 
 
 class MemoryFiles:
@@ -95,7 +120,7 @@ class MemoryFiles:
         database = file.name.removesuffix(file.library.suffix)
         try:
             if file.library is SQLITE:
-                return await self._fs.find(file.parent, database + b"-wal") is not None
+                return await self._fs.find(file.parent, database + SQLITE_LOG) is not None
             return await self._is_lmdb(file, database)
         except FsError as e:
             if e.errno not in (errno.ENOENT, errno.ESTALE):
@@ -106,11 +131,4 @@ class MemoryFiles:
         attr = await self._fs.lookup(file.parent, database)
         if attr.kind == items.LNK:  # Only the kernel can follow it. Plain lock files are smaller.
             return (await self._fs.getattr(file.ino)).size >= LMDB_SMALLEST_MEMORY
-        if attr.kind != items.REG:
-            return False
-        handle = await self._fs.open(attr.ino)
-        try:
-            return LMDB_MAGIC in bytes(await self._fs.read(handle, 0, LMDB_HEADER))
-        finally:
-            with trio.CancelScope(shield=True):
-                await self._fs.release(handle)
+        return attr.is_file and LMDB_MAGIC in await read_header(self._fs, attr.ino)

@@ -45,10 +45,13 @@ class MountLocks:
         fs.session.lock_survey.pids = self._pids
 
     async def test(
-        self, _ino: int, handle: int, owner: int, wanted: KernelLock
+        self, ino: int, handle: int, owner: int, wanted: KernelLock
     ) -> KernelLock | None:
         """Return a lock that conflicts with `wanted`, or None; locks of other mounts have PID 0."""
         spec = LockSpec(owner, start=wanted.start, end=wanted.end)
+        guard = self._shared_memory
+        if is_on_presence_byte(spec) and await guard.may_be_locked_unseen(ino, handle, spec):
+            return wanted._replace(kind=fcntl.F_WRLCK, pid=0)
         found = await self._fs.find_lock(handle, spec, shared=wanted.kind == fcntl.F_RDLCK)
         if found is None:
             return None

@@ -9,14 +9,13 @@ system call from /proc, and retries an OFD lock until the cycle is gone.
 import errno
 import fcntl
 from collections.abc import Awaitable, Callable
-from pathlib import Path
 
 import trio
 
 from dfs.errors import FsError
+from dfs.fuse.locking.system_calls import blocked_call_of
 
 RETRY_DELAY = 0.05  # seconds between attempts
-LOOKS = 20  # checks of a thread that has sent its request but is not asleep yet
 
 
 async def wait_for_lock(attempt: Callable[[], Awaitable[None]], thread: int) -> None:
@@ -34,12 +33,5 @@ async def wait_for_lock(attempt: Callable[[], Awaitable[None]], thread: int) -> 
 
 async def _waits_for_ofd_lock(thread: int) -> bool:
     """Whether a thread that waits for a range lock called F_OFD_SETLKW; False if that is hidden."""
-    for _ in range(LOOKS):
-        try:
-            call = Path(f"/proc/{thread}/syscall").read_text().split()  # noqa: ASYNC240 - no disk
-        except OSError:  # it is in another PID namespace, or this process may not trace it
-            return False
-        if call != ["running"]:
-            return call[2:3] == [hex(fcntl.F_OFD_SETLKW)]  # number, descriptor, command
-        await trio.sleep(RETRY_DELAY)
-    return False
+    call = await blocked_call_of(thread)
+    return call is not None and call.arguments[1] == fcntl.F_OFD_SETLKW  # descriptor, command

@@ -15,11 +15,14 @@ need no special case.
 
 It would not be enough to refuse a process while another mount has the lock. That mount may die
 after the process has decided to join, and leave a file that lacks the latest state of its memory.
+
+COMPAT(0.5): its mounts do not know the rule. Each process therefore also *confines* the byte with a
+second lock, for which the leader refuses their joins (`dfs.volume.grants.locks`).
+
+`writer_guard` and `reader_guard` cover the mounts that do not receive a library's locks.
 """
 
 import errno
-import logging
-import os
 
 import trio
 
@@ -27,15 +30,19 @@ from dfs.client.data.filelocks import LockSpec
 from dfs.client.filesystem import FileSystem
 from dfs.errors import FsError
 from dfs.fuse.locking.barrier import LockBarrier
+from dfs.fuse.locking.exclusive_mounts import has_exclusive_mount
 from dfs.fuse.locking.memory_files import LMDB, MemoryFile, MemoryFiles
+from dfs.fuse.locking.refusals import BESIDE_EXCLUSIVE, OPEN_ELSEWHERE, RefusalLog
 from dfs.volume.grants.lock_requests import OTHER_SESSION
-from dfs.volume.grants.locks import EXCLUSIVE, LockTarget, RangeLock
-
-log = logging.getLogger(__name__)
+from dfs.volume.grants.locks import CONFINING_OFFSET, EXCLUSIVE, LockTarget, RangeLock
 
 OPEN_ATTEMPTS = 40  # on behalf of LMDB, which makes only one
 RETRY_DELAY = 0.05  # seconds between them
-LOG_INTERVAL = 60.0  # seconds between warnings about one file; SQLite tries a hundred times
+
+
+def _confining(spec: LockSpec) -> LockSpec:
+    mark = CONFINING_OFFSET + spec.start
+    return spec._replace(start=mark, end=mark)
 
 
 class SharedMemoryGuard:
@@ -46,14 +53,18 @@ class SharedMemoryGuard:
         self._barrier = barrier
         self._files = MemoryFiles(fs, barrier)
         self._joining: list[tuple[int, LockSpec]] = []  # inodes and locks that await their check
-        self._quiet_until: dict[int, float] = {}  # by inode
+        self._refusals = RefusalLog(fs.session.cluster.clock)
 
     async def lock(
         self, ino: int, handle: int, spec: LockSpec, *, shared: bool, wait: bool
     ) -> None:
         """Like `FileSystem.lock`, but also raise EAGAIN if a process may not join."""
         file = await self._files.find(ino, handle, spec.start)
-        if file is None or spec.owner in self._present(file):
+        if file is None:
+            await self._fs.lock(handle, spec, shared=shared, wait=wait)
+        elif spec.owner in self._present(file):
+            if shared:  # The downgrade would let the waiting processes of older mounts in.
+                await self._confine(file, handle, spec)
             await self._fs.lock(handle, spec, shared=shared, wait=wait)
         elif shared:
             if not await self._join(file, handle, spec, wait=wait):
@@ -63,6 +74,26 @@ class SharedMemoryGuard:
             await self._open_lmdb(file, handle, spec)
         else:
             await self._fs.lock(handle, spec, shared=False, wait=wait)
+
+    async def may_be_locked_unseen(self, ino: int, handle: int, spec: LockSpec) -> bool:
+        """Whether an exclusive mount, whose kernel keeps its locks, may have a presence lock.
+
+        On a read-only mount, SQLite asks before each transaction whether a writer is present.
+        """
+        if not self._fs.read_only:
+            return False
+        file = await self._files.find(ino, handle, spec.start)
+        if file is None or not await self._files.has_database(file):
+            return False
+        if not await has_exclusive_mount(self._fs.session):
+            return False
+        self._warn(file, BESIDE_EXCLUSIVE)
+        return True
+
+    async def _confine(self, file: MemoryFile, handle: int, spec: LockSpec) -> None:
+        """Take the second lock, which ends when its process closes the file."""
+        if await self._files.has_database(file):
+            await self._fs.lock(handle, _confining(spec), shared=True, wait=False)
 
     def is_unchecked(self, target: LockTarget, lock: RangeLock) -> bool:
         """Whether a granted lock may still be taken back, and so must not let others join."""
@@ -105,6 +136,11 @@ class SharedMemoryGuard:
             await self._fs.lock(handle, spec, shared=True, wait=wait)
             with trio.CancelScope(shield=True):
                 joined = await self._keep_or_unlock(file, handle, spec)
+        except FsError as e:
+            # The leader ends the wait for a confined byte in the same way as a deadlock.
+            if e.errno != errno.EDEADLK or await self._may_join(file):
+                raise
+            return False
         finally:
             self._joining.remove((file.ino, spec))
         return joined
@@ -112,10 +148,13 @@ class SharedMemoryGuard:
     async def _keep_or_unlock(self, file: MemoryFile, handle: int, spec: LockSpec) -> bool:
         allowed = False
         try:
+            if self._present(file):
+                await self._confine(file, handle, spec)
             allowed = await self._may_join(file)
         finally:
             if not allowed:
                 await self._fs.unlock(handle, spec)
+                await self._fs.unlock(handle, _confining(spec))
         return allowed
 
     async def _open_lmdb(self, file: MemoryFile, handle: int, spec: LockSpec) -> None:
@@ -152,18 +191,12 @@ class SharedMemoryGuard:
 
     async def _log_refusal(self, file: MemoryFile, handle: int, spec: LockSpec) -> None:
         """Log the cause, unless the holder has just left, so that the next attempt succeeds."""
-        now = self._fs.session.cluster.clock.monotonic()
-        self._quiet_until = {ino: end for ino, end in self._quiet_until.items() if end > now}
-        if file.ino in self._quiet_until:
+        if not self._refusals.is_due(file.ino):
             return
         holder = await self._fs.find_lock(handle, spec, shared=False)
-        if holder is None or holder.owner != (0, OTHER_SESSION):
-            return
-        self._quiet_until[file.ino] = now + LOG_INTERVAL
-        log.warning(
-            "refused a lock on %r: another mount has this database open. %s needs shared memory,"
-            " and would lose commits on two mounts. Close the database there first; `dfs locks`"
-            " shows the host and the process",
-            os.fsdecode(self._barrier.path(file.ino) or file.name),
-            file.library.name,
-        )
+        if holder is not None and holder.owner == (0, OTHER_SESSION):
+            self._warn(file, OPEN_ELSEWHERE)
+
+    def _warn(self, file: MemoryFile, cause: str) -> None:
+        path = self._barrier.path(file.ino) or file.name
+        self._refusals.warn(file.ino, path, file.library.name, cause)

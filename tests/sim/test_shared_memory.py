@@ -20,7 +20,7 @@ from dfs.fuse.locking.shared_memory import SharedMemoryGuard
 from dfs.fuse.survive.handoff_log import HandoffLog
 from dfs.fuse.survive.lock_log import LoggedLocks
 from dfs.fuse.survive.record_kinds import RecordKind
-from dfs.volume.grants.locks import END
+from dfs.volume.grants.locks import END, LockTable
 from tests.sim.client_scene import lease_whole_volume, play
 from tests.unit.client.support import write_file
 
@@ -96,6 +96,10 @@ async def mount(scene, name):
     return SimpleNamespace(fs=fs, locks=MountLocks(fs, NO_KERNEL))
 
 
+def use_an_older_leader(monkeypatch):
+    monkeypatch.setattr(LockTable, "is_confined_elsewhere", lambda *_: False)
+
+
 async def sqlite(fs):
     await write_file(fs, ROOT_INO, b"db-wal", b"")
     return Database(await write_file(fs, ROOT_INO, b"db-shm", b""), 128)
@@ -131,7 +135,7 @@ def test_a_second_mount_is_refused_until_the_last_process_has_left(create):
         await trio.sleep(0.1)
         assert await database.opened_on(two)
 
-    with mock.patch("dfs.fuse.locking.shared_memory.log") as log:
+    with mock.patch("dfs.fuse.locking.refusals.log") as log:
         play(story)
     log.warning.assert_called_once()
 
@@ -249,7 +253,10 @@ async def a_lock_on_the_whole_memory_file(scene):
         a_lock_on_the_whole_memory_file,
     ],
 )
-def test_only_the_right_processes_join_despite(story):
+@pytest.mark.parametrize("leader_confines", [True, False])
+def test_only_the_right_processes_join_despite(story, leader_confines, monkeypatch):
+    if not leader_confines:
+        use_an_older_leader(monkeypatch)
     play(story)
 
 
@@ -332,6 +339,7 @@ async def agree(*_arguments):
     ],
 )
 def test_a_guard_without_one_of_its_steps_is_caught(member, mutant, story, violation, monkeypatch):
+    use_an_older_leader(monkeypatch)  # A newer one would make up for some of these steps.
     monkeypatch.setattr(SharedMemoryGuard, member, mutant)
     with pytest.raises((AssertionError, ExceptionGroup)) as caught:
         play(story)

@@ -86,6 +86,8 @@ def apply_request(table: LockTable, sid: SessionId, request: LockRequestTuple) -
     """Execute a session's request on the table and return the result."""
     what, ticket = request[:2]
     place, lock = parts(sid, request)
+    if what in (TAKE, WAIT) and table.is_confined_elsewhere(place, lock):
+        return errno.EAGAIN
     try:
         if what == TAKE:
             return DONE if table.take(place, lock) is None else errno.EAGAIN

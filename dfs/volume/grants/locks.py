@@ -12,6 +12,10 @@ programs. The rules are:
   first.
 - A wait for a range is refused if it would deadlock, or if a later grant makes it deadlock. `flock`
   has no deadlock detection.
+
+One rule is not from Linux. A session that has a byte locked *confines* it by also locking exactly
+the byte `CONFINING_OFFSET` further on. Other sessions can then neither get nor await a shared lock
+on exactly the confined byte. `dfs.fuse.locking.shared_memory` needs that against older mounts.
 """
 
 from bisect import insort
@@ -24,6 +28,7 @@ SHARED, EXCLUSIVE = 0, 1  # F_RDLCK and F_WRLCK of Linux
 END = (1 << 63) - 1  # the last byte of a lock that reaches to the end of the file, however it grows
 MAX_LOCKS = 4096  # locks and waiters on one target; 16 times as many targets may have locks
 APPEND_LOCK_BIT = 1 << 63  # turns an inode number into the target of the file's append lock
+CONFINING_OFFSET = 0x6466_7300_0000_0000  # "dfs", far beyond the bytes that programs lock
 
 Owner = tuple[SessionId, int]  # the number is the session's own: a process, or an open file
 Ticket = tuple[SessionId, int]  # identifies one waiting request of a session
@@ -57,7 +62,7 @@ class LockTable:
     """The held locks and the wait queues of one volume.
 
     `decided` receives each ticket that leaves its queue: True if the lock was granted, and False
-    after a deadlock. The table's user removes these entries.
+    after a deadlock or for a confined byte. The table's user removes these entries.
     """
 
     def __init__(self, on_grant: Callable[[LockTarget, RangeLock], None] | None = None) -> None:
@@ -102,6 +107,19 @@ class LockTable:
                 and lock.owner != want.owner
             ):
                 yield lock
+
+    def is_confined_elsewhere(self, target: LockTarget, want: RangeLock) -> bool:
+        """Whether `want` is a shared lock on one byte that another session has confined."""
+        byte = want.start
+        if want.kind != SHARED or want.end != byte:
+            return False
+        held = self._held.get(target, ())
+        if not held or held[-1].start < CONFINING_OFFSET:
+            return False
+        holders = {lock.owner[0] for lock in held if lock.start <= byte <= lock.end}
+        mark = CONFINING_OFFSET + byte
+        confining = holders & {lock.owner[0] for lock in held if lock.start == lock.end == mark}
+        return bool(confining) and want.owner[0] not in confining
 
     # ------------------------------------------------------------------ changes
 
@@ -246,7 +264,10 @@ class LockTable:
         while granted:  # a grant can downgrade a lock, and so unblock an earlier waiter
             granted = False
             for ticket, want in [*self._queues.get(target, {}).items()]:
-                if next(self.conflicts(target, want), None) is None:
+                if self.is_confined_elsewhere(target, want):
+                    self._dequeue(ticket, target)
+                    self.decided[ticket] = False
+                elif next(self.conflicts(target, want), None) is None:
                     self._dequeue(ticket, target)
                     self._grant(target, want)
                     self.decided[ticket] = granted = True

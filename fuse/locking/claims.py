@@ -1,0 +1,137 @@
+"""Locks that a mount takes on behalf of a database library whose own locks it does not receive.
+
+A *claim* is a set of ordinary locks, so leases, failovers, lost sessions and older releases need no
+special case. It lasts while the kernel has any handle of one file, its *anchor*. `writer_guard` and
+`reader_guard` choose the locks.
+"""
+
+import errno
+from collections.abc import Awaitable, Callable
+
+import trio
+
+from dfs.client.data.filelocks import LockSpec
+from dfs.client.filesystem import FileSystem
+from dfs.errors import FsError
+from dfs.fuse.cache.coherence import KernelCache
+from dfs.fuse.locking.barrier import TIMEOUT, kernel_path
+from dfs.fuse.locking.memory_files import DatabaseLibrary
+from dfs.fuse.locking.refusals import OPEN_ELSEWHERE, RefusalLog
+from dfs.fuse.locking.shared_memory import OPEN_ATTEMPTS, RETRY_DELAY
+
+
+class DatabaseClaim:
+    """The locks for one database. Each has a handle of its own, which is also its owner."""
+
+    def __init__(self, fs: FileSystem) -> None:
+        self._fs = fs
+        self._handles: list[int] = []
+
+    async def lock(self, ino: int, start: int, end: int, *, shared: bool) -> int:
+        """Add a lock and return its handle. Raises EAGAIN on a conflict."""
+        handle = await self._fs.open(ino, writable=not shared)
+        self._handles.append(handle)
+        spec = LockSpec(handle, start=start, end=end)
+        await self._fs.lock(handle, spec, shared=shared, wait=False)
+        return handle
+
+    def is_valid(self) -> bool:
+        """Whether the locks are still held; `--after-conflict reopen` continues without them."""
+        try:
+            for handle in self._handles:
+                self._fs.open_file(handle)
+        except FsError:
+            return False
+        return True
+
+    async def release(self) -> None:
+        """End the locks, after the mount's writes are committed."""
+        with trio.CancelScope(shield=True):
+            for handle in self._handles:
+                await self._fs.release(handle)
+
+
+TakeLocks = Callable[[DatabaseClaim], Awaitable[None]]
+
+
+class DatabaseClaims:
+    """The claims of one mount."""
+
+    def __init__(self, fs: FileSystem, cache: KernelCache) -> None:
+        self._fs = fs
+        self._cache = cache
+        self._held: dict[int, DatabaseClaim] = {}  # by anchor
+        self._taking = trio.Lock()  # Two attempts of this mount would refuse each other.
+        self._refusals = RefusalLog(fs.session.cluster.clock)
+
+    def holds(self, anchor: int) -> bool:
+        """Whether the mount has this claim."""
+        return anchor in self._held and self._held[anchor].is_valid()
+
+    async def find_open(self, parent: int, name: bytes) -> int | None:
+        """The inode of a file, if a program on this mount has it open."""
+        attr = await self._fs.find(parent, name)
+        if attr is None or not attr.is_file or not self._is_open(attr.ino):
+            return None
+        return attr.ino
+
+    def _is_open(self, ino: int) -> bool:
+        return ino in self._cache.open_inodes.all()
+
+    async def take(self, anchor: int, take_locks: TakeLocks) -> bool:
+        """Make sure of a claim; return False if `take_locks` keeps raising EAGAIN.
+
+        The attempts are repeated because the previous holder's `close` does not wait for its mount.
+        """
+        if self.holds(anchor):
+            return True
+        for _ in range(OPEN_ATTEMPTS):
+            try:
+                async with self._taking:
+                    if not self.holds(anchor):
+                        await self._attempt(anchor, take_locks)
+            except FsError as e:
+                if e.errno != errno.EAGAIN:
+                    raise
+            else:
+                return True
+            await trio.sleep(RETRY_DELAY)
+        return False
+
+    async def _attempt(self, anchor: int, take_locks: TakeLocks) -> None:
+        if lost := self._held.pop(anchor, None):
+            await lost.release()
+        claim = DatabaseClaim(self._fs)
+        try:
+            await take_locks(claim)
+        except BaseException:
+            await claim.release()
+            raise
+        self._held[anchor] = claim
+        await self.released(anchor)  # Its last handle may have been closed meanwhile.
+
+    async def released(self, ino: int) -> None:
+        """Note that the kernel has released a handle, and end a claim with the last one."""
+        if ino in self._held and not self._is_open(ino):
+            await self._held.pop(ino).release()
+
+    async def refresh(self, ino: int) -> None:
+        """Show the previous holder's changes to a file that was opened before the claim.
+
+        `LockBarrier` would deadlock here. It waits for the invalidation of names, which waits for
+        the directory that the kernel has locked for the caller's request.
+        """
+        cache = self._cache
+        if not (
+            cache.invalidator.is_current(ino) or await cache.invalidator.write_back(ino, TIMEOUT)
+        ):
+            raise FsError(f"the kernel did not drop its pages within {TIMEOUT:g} s", errno.EIO)
+        if cache.sizes.may_be_stale(ino) and self._is_open(ino):
+            await cache.grown.extend(ino, (await self._fs.getattr(ino)).size)
+
+    def refusal(
+        self, anchor: int, library: DatabaseLibrary, cause: str = OPEN_ELSEWHERE
+    ) -> FsError:
+        """Log why the library may not open a database, and return the error for it."""
+        self._refusals.warn(anchor, kernel_path(self._cache.inodes, anchor), library.name, cause)
+        return FsError(cause, library.refusal)
