@@ -162,8 +162,7 @@ class Trial:
         while time.monotonic() < deadline:
             if recovery.collected_bytes(read_history(self._logs), Period(self._began, inf)):
                 return
-            lane.stage("kill_chunkserver", random)
-            time.sleep(POLL)
+            lane.stage("kill_chunkservers", random)
 
     def _check_recovery(self) -> None:
         healed = self._timeline.last_fault

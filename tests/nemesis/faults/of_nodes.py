@@ -6,13 +6,18 @@ import time
 from collections.abc import Sequence
 from random import Random
 
+from tests.nemesis.checks.recovery import collected_bytes
 from tests.nemesis.faults.lane import Lane
+from tests.nemesis.history import Period, read_history
 from tests.support.clusters.localcluster import ROLES
+
+COLLECTION = 90  # seconds for which a fault waits for the collector
+RESTART = 6  # seconds that a daemon gets for its start before the next one stops
 
 
 class NodeFaults(Lane):
     FAULTS = (
-        *("kill_daemon", "kill_chunkserver", "kill_chunkserver", "kill_chunkserver"),
+        *("kill_daemon", "kill_chunkservers", "kill_chunkservers"),
         *("rolling_restart", "pause_node", "swap_majority"),
         *("power_cut", "power_cut", "power_cut_of_two", "power_cut_of_all_nodes", "blackout"),
         *("split", "split", "isolate_leader", "one_way", "bridge"),
@@ -33,15 +38,25 @@ class NodeFaults(Lane):
         self._timeline.hold(random, f"{node} {role}")
         self._cluster.launch(node, [role])
 
-    def kill_chunkserver(self, random: Random) -> None:
-        """Spare the collector, which deletes only after several cycles on one node."""
-        self.kill_daemon(random, ["chunkserver"])
+    def kill_chunkservers(self, random: Random) -> None:
+        """Kill one after the other, until garbage collection has deleted file data meanwhile.
+
+        The collector deletes only after several cycles on one node, which other faults rarely allow.
+        """
+        now = time.monotonic()
+        period = Period(now, now + COLLECTION * self._timeline.plan.slowdown)
+        while time.monotonic() < period.end:
+            self.kill_daemon(random, ["chunkserver"])
+            if collected_bytes(read_history(self._ledger.directory), period):
+                return
+            if self._timeline.faults_over.wait(RESTART):
+                return
 
     def rolling_restart(self, random: Random) -> None:
         for node in self._shuffled(random):
             self._cluster.stop(node, how=signal.SIGTERM)
             self._cluster.launch(node)
-            if self._timeline.faults_over.wait(6):
+            if self._timeline.faults_over.wait(RESTART):
                 return
 
     def pause_node(self, random: Random) -> None:
