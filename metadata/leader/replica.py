@@ -258,12 +258,12 @@ class VolumeReplica:
         """Whether an attempt of `take_over` is in progress."""
         return self._taking is not None
 
-    async def take_over(self, *, prepared: bool = False) -> None:
+    async def take_over(self, *, prepared: bool = False, wait: float = TAKE_OVER_WAIT) -> None:
         """Become the leader and rebuild the core. Concurrent callers share one attempt.
 
         With `prepared`, the journal is read first, while the current leader still serves. Raises
-        `NoQuorum`, `NotHome` or `OwnershipLost`. A slow attempt continues and raises `Busy`, which
-        shows a forwarding replica that this node is alive.
+        `NoQuorum`, `NotHome` or `OwnershipLost`. After `wait` seconds, the attempt continues and
+        the call raises `Busy`, which shows a forwarding replica that this node is alive.
         """
         if self.is_leader():
             return
@@ -273,7 +273,7 @@ class VolumeReplica:
             self._taking = _Attempt()
             self._nursery.start_soon(self._take_over, self._taking, prepared)
         attempt = self._taking
-        with trio.move_on_after(TAKE_OVER_WAIT):
+        with trio.move_on_after(max(0.0, wait)):
             await attempt.done.wait()
         if self.is_leader():
             return

@@ -95,7 +95,7 @@ class VolumeDispatcher:
         self._handlers = {
             **SessionHandlers(router, volumes, free_ids, self._users).handlers(),
             **WatchHandlers(env, router, volumes, journals).handlers(),
-            **LeaseHandlers(env, number, router, volumes, self._users).handlers(),
+            **LeaseHandlers(env, number, router, volumes, self._users, fitness).handlers(),
             **lock_handlers(router),
             **prevote.handlers(),
             **VolumeHandlers(env, router, volumes, self._sids, usage, self._users).handlers(),

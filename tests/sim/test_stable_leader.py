@@ -13,9 +13,12 @@ import trio
 
 from dfs.cluster.map import METADATA, ReplicationParams
 from dfs.errors import Busy, DeadlineExceeded, NoQuorum, NotHome
-from dfs.metadata.leader.dispatch.fitness import TICKS
+from dfs.metadata.leader.dispatch.fitness import PROBATION, TICKS
+from dfs.metadata.leader.dispatch.forwarding import RequestForwarder
 from dfs.metadata.leader.dispatch.leader_route import RECHECK
 from dfs.metadata.leader.dispatch.prevote import LeaderPreVote
+from dfs.metadata.leader.locking.lock_history import LockHistory
+from dfs.metadata.leader.replica import VolumeReplica
 from dfs.metadata.leader.service import VolumeService
 from dfs.testing.simulator.seeded import run_seeded
 from tests.sim.client_scene import play
@@ -104,6 +107,25 @@ async def return_from_isolation(seed):
             assert await served_by(session, node) == other, "the leader has changed"
 
 
+async def lose_requests_on_a_detour(seed):
+    """The votes of a cut-off replica's only peer arrive, but its requests to that peer time out."""
+    forward = RequestForwarder.forward
+
+    async def lossy(forwarder, target, *arguments):
+        if target == third:
+            await trio.sleep(1)
+            raise DeadlineExceeded("lost")
+        return await forward(forwarder, target, *arguments)
+
+    async with cluster(seed=seed) as c:
+        session = await opened(c)
+        leader, other, third = replicas_of(c)
+        cut(c, leader, other)
+        with mock.patch.object(RequestForwarder, "forward", lossy), trio.move_on_after(10):
+            await served_by(session, other, within=20)
+        assert await served_by(session, other) == leader, "the leader has changed"
+
+
 @pytest.mark.full
 @pytest.mark.parametrize("seed", range(6))
 def test_cut_links_change_no_leader_and_all_replicas_serve(seed):
@@ -114,10 +136,26 @@ async def test_a_replica_that_was_isolated_deposes_no_leader():
     await return_from_isolation(1)
 
 
+async def test_a_cut_off_replica_deposes_no_leader_when_its_detour_fails():
+    await lose_requests_on_a_detour(1)
+
+
+async def test_a_replica_that_has_never_heard_of_the_leader_does_not_depose_it():
+    async with cluster() as c:
+        leader, other, _ = replicas_of(c)
+        cut(c, leader, other)
+        session = await opened(c)
+        assert await served_by(session, other) == leader
+
+
 @pytest.mark.mutant
 @pytest.mark.parametrize(
     ("rule", "result", "story"),
-    [("rule_detour", None, write_across_cuts), ("rule_majority", True, return_from_isolation)],
+    [
+        ("rule_detour", None, write_across_cuts),
+        ("rule_majority", True, return_from_isolation),
+        ("rule_overrule", True, lose_requests_on_a_detour),
+    ],
 )
 def test_the_leader_changes_without_a_rule_of_the_pre_vote(rule, result, story):
     with mock.patch.object(LeaderPreVote, rule, return_value=result):
@@ -165,7 +203,8 @@ async def test_a_leader_that_reaches_only_a_minority_is_replaced():
             assert await served_by(session, node, within=10) == hub
 
 
-async def test_a_leader_that_passes_the_check_but_serves_nothing_is_replaced(monkeypatch):
+@pytest.mark.parametrize("is_cut", [False, True])
+async def test_a_leader_that_passes_the_check_but_serves_nothing_is_replaced(monkeypatch, is_cut):
     sync = VolumeService.sync
 
     async def stuck(service):
@@ -177,7 +216,9 @@ async def test_a_leader_that_passes_the_check_but_serves_nothing_is_replaced(mon
         session = await opened(c)
         leader, other, _ = replicas_of(c)
         monkeypatch.setattr(VolumeService, "sync", stuck)
-        assert await served_by(session, other, within=8) != leader
+        if is_cut:
+            cut(c, leader, other)
+        assert await served_by(session, other, within=12 if is_cut else 8) != leader
 
 
 async def test_replicas_of_an_older_release_do_not_block_a_failover(monkeypatch):
@@ -260,7 +301,48 @@ async def test_a_volume_has_a_stable_leader_although_all_replicas_are_starved():
         leader, other, _ = replicas_of(c)
         for node in reversed(replicas_of(c)):
             await starve(c.nodes[node].node)
-        await trio.sleep(20)
+        await trio.sleep(10)
+        await starve(c.nodes[leader].node)  # Its probation is the last to end.
+        await trio.sleep(PROBATION)
         assert take_overs(c) == 1
         c.nodes[leader].crash()
         assert await served_by(session, other) != leader
+
+
+@pytest.mark.full
+async def test_a_volume_moves_ever_more_rarely_if_each_leader_starves():
+    async with cluster() as c:
+        await opened(c)
+        with trio.move_on_after(7 * PROBATION):
+            while True:
+                for leader in c.owners(vol.VOLUME):
+                    await starve(c.nodes[leader].node)
+                await trio.sleep(5)
+        assert 3 < take_overs(c) <= 10
+
+
+async def test_an_impaired_leader_does_not_wait_for_an_absent_client(monkeypatch):
+    monkeypatch.setattr(LockHistory, "is_awaiting", True)
+    async with cluster() as c:
+        session = await opened(c)
+        leader, other, _ = replicas_of(c)
+        with pytest.raises(Busy, match="waits for a client"):
+            await session.client.send_to(other, vol.lead())
+        await starve(c.nodes[leader].node)
+        await trio.sleep(1.1)
+        assert await served_by(session, leader) == other
+
+
+async def test_a_slow_successor_gets_no_competitor(monkeypatch):
+    take_over = VolumeReplica._take_over
+
+    async def slow(*arguments):
+        await trio.sleep(3)
+        await take_over(*arguments)
+
+    async with cluster() as c:
+        await opened(c)
+        monkeypatch.setattr(VolumeReplica, "_take_over", slow)
+        await fail_disk(c.nodes[replicas_of(c)[0]].node)
+        await trio.sleep(10)
+        assert take_overs(c) == 2

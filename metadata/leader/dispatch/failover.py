@@ -19,12 +19,7 @@ from functools import partial
 from dfs.base.ids import NodeNumber
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.env import Env
-from dfs.errors import (
-    DeadlineExceeded,
-    DfsError,
-    NotHome,
-    Unreachable,
-)
+from dfs.errors import DeadlineExceeded, DfsError, NotHome, Unreachable
 from dfs.metadata.leader.dispatch.leader_route import RECHECK, LeaderRoute
 from dfs.metadata.leader.replica import VolumeReplica
 from dfs.rpc import calls
@@ -126,17 +121,20 @@ class FailoverPolicy:
     ) -> NodeNumber | None:
         """The node that leads the volume or should lead it; None means this node."""
         me = self._number
-        members = replica.journal.members
         if route.detour is not None:
             return route.detour.via
         if hint is not None and hint != me:
             return hint
         if leader is not None or forwarded:
             return leader
-        order = [m for m in self._get_map().volume_replicas(replica.volume) if m in members]
-        order += [m for m in members if m not in order]
-        first = next(m for m in order if m == me or m not in route.unreachable)
+        first = next(m for m in self.ranked(replica) if m == me or m not in route.unreachable)
         return None if first == me else first
+
+    def ranked(self, replica: VolumeReplica) -> list[NodeNumber]:
+        """The journal's members in the map's order, which spreads the leaders over the nodes."""
+        members = replica.journal.members
+        order = [m for m in self._get_map().volume_replicas(replica.volume) if m in members]
+        return order + [m for m in members if m not in order]
 
     def is_suspect(self, node: NodeNumber) -> bool:
         """Whether gossip or other calls have found the node unresponsive."""

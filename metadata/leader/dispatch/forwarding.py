@@ -9,8 +9,11 @@ from dfs.base.ids import NodeNumber
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.env import Answer, Env, Priority
 from dfs.errors import (
+    SENDER_REMOVED,
+    Busy,
     DeadlineExceeded,
     DiskFull,
+    Forbidden,
     NoQuorum,
     NotHome,
     StaleEpoch,
@@ -88,6 +91,8 @@ class RequestForwarder:
         forwarded = method.request.decode((*request[:-1], hops))
         # Time out before the caller does, or it would consider this node unresponsive.
         left = LEAVE * (deadline - self._env.clock.monotonic())
+        if left <= 0:  # The call could only fail, and would make the target a suspect.
+            raise DeadlineExceeded(f"{method.name}: no time is left to forward it to node {target}")
         address = self._get_map().address(METADATA, target)
         self.forwarded += 1
         latency = self._latencies.of(address)
@@ -110,7 +115,7 @@ class RequestForwarder:
                 address,
                 method,
                 forwarded,
-                timeout=max(0.0, min(left, timeout)),
+                timeout=min(left, timeout),
             )
         except (Unreachable, DeadlineExceeded) as e:
             self._silence.failed(METADATA, target)
@@ -118,6 +123,12 @@ class RequestForwarder:
             if route is not None and isinstance(e, Unreachable):
                 route.unreachable.add(target)
             raise
+        except Forbidden as e:
+            if SENDER_REMOVED not in e.details:
+                raise
+            # The client would take this node's refusal for its own, and would try no other node.
+            name = self._get_map().name_of(self._number)
+            raise Busy(f"{name} may not forward requests ({e}): use another node") from e
         self._silence.answered(METADATA, target)
         return reply
 

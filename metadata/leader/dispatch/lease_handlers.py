@@ -4,6 +4,8 @@ from dfs.base.ids import NodeNumber
 from dfs.env import Answer, Env, Handler, RequestContext
 from dfs.errors import Busy, NotHome, UnknownMethod
 from dfs.metadata.leader.commit.users import UserRestrictions
+from dfs.metadata.leader.dispatch.fitness import LeaderFitness
+from dfs.metadata.leader.dispatch.forwarding import LEAVE
 from dfs.metadata.leader.dispatch.local_volumes import LocalVolumes
 from dfs.metadata.leader.dispatch.serving import LeaderRouter
 from dfs.metadata.leader.leases.support import FEATURES
@@ -29,12 +31,14 @@ class LeaseHandlers:
         router: LeaderRouter,
         volumes: LocalVolumes,
         users: UserRestrictions,
+        fitness: LeaderFitness,
     ) -> None:
         self._env = env
         self._number = number
         self._router = router
         self._volumes = volumes
         self._users = users
+        self._fitness = fitness
 
     def handlers(self) -> dict[str, Handler]:
         """The handlers by RPC name."""
@@ -45,6 +49,7 @@ class LeaseHandlers:
                 calls.serve(lease_rpc.LEASE, self._lease),
                 calls.serve(lease_rpc.FEATURES, lambda *_: (FeaturesReply(FEATURES), b"")),
                 calls.serve(lease_rpc.LEAD, self._lead),
+                route(lock_rpc.AWAITED, self._awaited),
                 route(lease_rpc.RETURN, lambda s, r: s.leases.return_volume(r.sid, r.epoch)),
                 route(intent_rpc.PERMIT, lambda s, r: s.permit(r.epoch)),
                 route(intent_rpc.REPLAY, lambda s, r: s.replay(r.epoch, r.upto)),
@@ -94,17 +99,22 @@ class LeaseHandlers:
             if await self._leader_awaits_client(ctx, volume):
                 raise Busy(f"the leader of volume {volume.hex()} waits for a client to return")
             route.stays_until = now + STAYS
-            await service.replica.take_over(prepared=True)
+            # After an early `Busy`, an impaired leader would ask a second replica to take over too.
+            left = LEAVE * (ctx.deadline - self._env.clock.monotonic())
+            await service.replica.take_over(prepared=True, wait=left)
             route.reset()
         return LeaderReply(self._number), b""
 
+    async def _awaited(
+        self, service: VolumeService, _request: VolumeRequest
+    ) -> lock_rpc.AwaitedReply:
+        """Serve `vol.awaited`. An impaired leader must not delay all clients for an absent one."""
+        reply = await service.locks.awaited()
+        return reply._replace(awaited=False) if self._fitness.impairment() else reply
+
     async def _leader_awaits_client(self, ctx: RequestContext, volume: bytes) -> bool:
         """Whether a change of the leader would lose a `LockHistory` that is still needed."""
-
-        async def local(service: VolumeService, _request: VolumeRequest) -> lock_rpc.AwaitedReply:
-            return await service.locks.awaited()
-
-        asking = self._router.serve(ctx, lock_rpc.AWAITED, VolumeRequest(volume), local)
+        asking = self._router.serve(ctx, lock_rpc.AWAITED, VolumeRequest(volume), self._awaited)
         try:
             reply, _ = await asking
         except UnknownMethod:  # COMPAT(0.4): that leader has no history.

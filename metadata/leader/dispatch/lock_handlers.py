@@ -14,12 +14,15 @@ def lock_handlers(router: LeaderRouter) -> dict[str, Handler]:
         [
             route(lock_rpc.LOCK, lambda s, r: s.locks.lock(r.sid, r.no, r.have, r.whole, r.asks)),
             route(
+                lock_rpc.BORROW,
+                lambda s, r: s.locks.lock(r.sid, r.no, r.have, r.whole, r.asks, r.repeats),
+            ),
+            route(
                 lock_rpc.GRANTED,
                 lambda s, r: s.locks.granted(r.sid, r.have, r.tickets, min(r.wait, MAX_WATCH)),
                 waits=MAX_WATCH,
             ),
             route(lock_rpc.RECLAIM, lambda s, r: s.locks.reclaim(r.sid, r.lost, r.asks)),
-            route(lock_rpc.AWAITED, lambda s, _: s.locks.awaited()),
             route(lock_rpc.LOCKS, lambda s, _: s.clients.survey(), waits=SURVEY_WAIT),
             route(
                 lock_rpc.SURVEYED, lambda s, r: s.clients.note_answer(r.sid, r.seq, r.locks, r.gap)

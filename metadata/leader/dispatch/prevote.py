@@ -6,7 +6,7 @@ reach, and whose ballot a majority has just confirmed. Any other reply is its co
 
 - If a replica vouches, the candidate sends its requests on a *detour* through that replica.
 - If a majority consents, the candidate takes over. Replicas whose detours have failed count too,
-  so that a leader which passes the check but serves nothing is replaced.
+  so that a leader which passes the check but serves nothing is replaced (`rule_overrule`).
 - Otherwise the candidate leaves its ballot alone, and therefore deposes no leader when it returns.
   It tries a detour through a voter, which may reach more replicas.
 
@@ -106,19 +106,24 @@ class LeaderPreVote:
         tally = route.current_tally()
         give_up = self._now() + TAKE_OVER_WAIT
         # A new volume has no leader to protect, and a take-over in progress has had its votes.
-        while known is not None and not (replica.is_taking_over or journal.is_leader):
+        is_new = known is None and journal.chosen == 1 and route.failing_since is None
+        while not (is_new or replica.is_taking_over or journal.is_leader):
             if route.tally is not tally or journal.leader != known:
                 return True  # Another request or the journal has found a leader meanwhile.
             votes = tally.votes(self._now())
             if detour := self.rule_detour(route, votes):
                 route.take_detour(detour, self._now())
                 return True
-            if self.rule_majority(journal, votes):
+            may_overrule = self.rule_overrule(votes)
+            if may_overrule and self.rule_majority(journal, votes):
                 # With a failed disk, this node could not store the promise of its own ballot.
                 if self._fitness.disk_fault() and self._leave_to_voter(route, votes):
                     return True
                 break
             if self._now() >= give_up:
+                if route.tried and not may_overrule:  # The next pass tries a detour again.
+                    route.tried = ()
+                    continue
                 # The silent members may be gone for good, after a change that this replica missed.
                 journal.catch_up(tuple(votes))
                 if self._leave_to_voter(route, votes):
@@ -145,6 +150,15 @@ class LeaderPreVote:
                 return Detour(via=voter, leader=leader)
         return None
 
+    def rule_overrule(self, votes: Votes) -> bool:
+        """A candidate replaces a confirmed leader only if it is fit and reaches that leader.
+
+        Otherwise the candidate may itself be the cause of the failed calls. The replica on its
+        detour sees whether they fail at the leader, and then holds its own pre-vote.
+        """
+        leaders = {leader for leader in votes.values() if leader is not None}
+        return not leaders or (leaders.issubset(votes) and not self._fitness.impairment())
+
     def rule_majority(self, journal: JournalHandle, votes: Votes) -> bool:
         """A candidate raises its ballot only if it reaches a majority."""
         return len({self._number, *votes}.intersection(journal.members)) > len(journal.members) // 2
@@ -152,15 +166,14 @@ class LeaderPreVote:
     async def check_transfer(self, replica: VolumeReplica) -> None:
         """Raise `Busy` unless this node may replace a working leader, as `vol.lead` asks."""
         refusal = f"node {self._number} will not lead volume {replica.volume.hex()}"
-        if impairment := self._fitness.impairment():
-            raise Busy(f"{refusal}: {impairment}")
+        if objection := self._fitness.objection():
+            raise Busy(f"{refusal}: {objection}")
         tally = VoteTally()
         with trio.move_on_after(2 * FAILOVER_TIMEOUT):
             while not replica.journal.is_leader:
                 votes = tally.votes(self._now())
                 # Otherwise the clients on two sides of a cut would pull the leader back and forth.
-                reaches_leader = all(leader is None or leader in votes for leader in votes.values())
-                if reaches_leader and self.rule_majority(replica.journal, votes):
+                if self.rule_overrule(votes) and self.rule_majority(replica.journal, votes):
                     break
                 await self._wait_for_vote(replica, tally)
             return

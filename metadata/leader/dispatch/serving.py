@@ -146,12 +146,10 @@ class LeaderRouter:
                 if forwarded:
                     raise
                 error = e
-                # A failure of the previous leader does not count against a new one.
-                if not replica.is_leader() and replica.journal.leader in (
-                    leader,
-                    None,
-                    self._number,
-                ):
+                # A failure of the previous leader does not count against a new one, and a request
+                # that was already late counts against no leader.
+                is_same_leader = replica.journal.leader in (leader, None, self._number)
+                if not replica.is_leader() and is_same_leader and started < deadline:
                     hint = self._failover.record_failure(route, e, started)
             except DfsError:
                 self._failover.record_reply(route)  # Even an error shows that the leader is alive.

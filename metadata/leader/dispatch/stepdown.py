@@ -1,7 +1,7 @@
 """Gives the volumes of an impaired leader to other replicas.
 
-The leader asks a successor with `vol.lead`, and serves until that replica has the ballot. An
-impaired replica refuses, so the volumes stay where they are if no node could do better.
+The leader asks a successor with `vol.lead`, and serves until that replica has the ballot. A replica
+that is impaired or on probation refuses, so the volumes stay if no node could do better.
 """
 
 import logging
@@ -64,7 +64,7 @@ class LeaderStepDown:
 
     async def _offer(self, replica: VolumeReplica) -> bool:
         """Ask the other replicas in turn, and return whether one of them leads now."""
-        members = replica.journal.members
+        members = self._failover.ranked(replica)
         others = [m for m in members if m != replica.number and not self._failover.is_suspect(m)]
         if len(others) <= len(members) // 2:  # A successor would have to wait for this node too.
             return False

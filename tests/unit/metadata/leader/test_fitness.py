@@ -20,7 +20,26 @@ async def test_only_repeated_delays_without_work_impair_a_node_for_a_while(delay
     for late in delays:
         await trio.sleep(1 + late)
         fitness.note_tick(late, cpu_seconds=share * trio.current_time())
-    await trio.sleep(PROBATION - 1)
     assert bool(fitness.impairment()) == starved
-    await trio.sleep(2)
+    await trio.sleep(PROBATION - 1)
     assert not fitness.impairment()
+    assert bool(fitness.objection()) == starved
+    await trio.sleep(2)
+    assert not fitness.objection()
+
+
+async def test_the_probation_doubles_with_each_relapse_until_the_node_stays_healthy():
+    fitness = LeaderFitness(trio.current_time, lambda: "")
+    probations = []
+    for healthy in (0, 10, 10, 300):
+        await trio.sleep(healthy)
+        for _ in range(10):
+            await trio.sleep(1)
+            fitness.note_tick(late=0.5, cpu_seconds=0.0)
+        assert 5 < fitness.starved_for() < 10
+        began = trio.current_time()
+        while fitness.objection():
+            await trio.sleep(PROBATION)
+        assert not fitness.starved_for()
+        probations.append(trio.current_time() - began)
+    assert probations == [60, 120, 240, 60]
