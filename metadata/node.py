@@ -590,6 +590,7 @@ class MetadataNode:
             "unreachable": () if self.presence is None else self.presence.gossip.unreachable(),
             "cut_links": () if self.presence is None else self.presence.gossip.cut_links(),
             "old_clients": rpc.older_clients() if isinstance(rpc, RpcEndpoint) else (),
+            "starved_for": self.homes.fitness.starved_for(),
             "gc_held_up": self.collector.held_up(),
             "history_counted": self.collector.history_counted,
             "history_at_risk": self.collector.report.get("at_risk", ()),

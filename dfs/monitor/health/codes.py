@@ -119,6 +119,15 @@ _TYPES = (
         "Check the machine, its load and the network. Restart the daemon if it hangs.",
     ),
     CheckType(
+        "NODE_STARVED",
+        WARNING,
+        "A daemon gets too little CPU time",
+        "For 30 s, the timers of a metadata daemon have been late although it used under a fifth"
+        " of a core. Most metadata daemons have no such delays. The daemon asks other replicas to"
+        " lead its volumes.",
+        "Check the daemon's CPU limit, and whether its machine is overloaded or swaps.",
+    ),
+    CheckType(
         "NODE_OUT",
         WARNING,
         "Other nodes have taken over the data of a node",
@@ -344,7 +353,9 @@ _TYPES = (
         " A majority of the replicas normally ends that. The node waits for a replica that is down"
         " only if that replica may have the last copy of a write, or may be the only one to know"
         " whether an old value was deleted. `dfs cluster node remove --lost` gives that replica"
-        " up. If the cluster cannot spare a node, apply `dfs cluster node replace` first.",
+        " up, after which such a write is lost and such a value may return. If the cluster cannot"
+        " spare a node, apply `dfs cluster node replace` first. `dfs node ok-to-stop` does not"
+        " count on a node that refuses partitions.",
         "Stop no other node until this ends. `dfs node workers` shows errors.",
     ),
     CheckType(

@@ -30,6 +30,7 @@ from dfs.rpc.transport import REFUSED
 
 # All in seconds.
 PARTITION_AFTER = 10.0
+STARVED_AFTER = 30.0
 MAX_CLOCK_SKEW = 5.0
 SLOW_SYNC, STALLED_SYNC = 0.25, 5.0
 MIN_SYNC_TIME = 3.0  # that a slow disk has spent in syncs, so that one hiccup does not count
@@ -47,6 +48,7 @@ def check_nodes(seen: ClusterObservation) -> Iterator[Finding]:
     for rule in (_quorum, _absent, _out, _partitions, _clocks, _slow_disks, _setup, _stuck_change):
         yield from rule(seen)
     yield from reported_disk_faults(seen)
+    yield from _starved(seen)
     yield from _waiting_partitions(seen)
     for daemon in seen.daemons():
         for code, text in (*_disk_space(daemon), *_own_problems(daemon), *_work(seen, daemon)):
@@ -202,6 +204,17 @@ def _slow_disks(seen: ClusterObservation) -> Iterator[Finding]:
             usual = f", against {median_low(others) * 1000:.1f} ms elsewhere" if others else ""
             text = f"a sync of {daemon.status['disk_path']} takes {latency(daemon) * 1000:.0f} ms"
             yield "DISK_SLOW", daemon.node, f"{daemon.program}: {text}{usual}"
+
+
+def _starved(seen: ClusterObservation) -> Iterator[Finding]:
+    """Report the metadata daemons that lack CPU time, unless the whole cluster is that busy."""
+    daemons = [daemon for daemon in seen.daemons() if daemon.role == METADATA]
+    starved = [daemon for daemon in daemons if daemon.status.get("starved_for")]
+    if 2 * len(starved) >= len(daemons):
+        return
+    for daemon in starved:
+        if (seconds := daemon.status["starved_for"]) >= STARVED_AFTER:
+            yield "NODE_STARVED", daemon.node, f"{daemon.program}: for {human_duration(seconds)}"
 
 
 def _setup(seen: ClusterObservation) -> Iterator[Finding]:

@@ -133,6 +133,7 @@ class NodeStatus(NodeSpace, total=False):
 
     # Metadata nodes
     old_clients: tuple[OldClient, ...]
+    starved_for: float  # how long the daemon has had too little CPU time, or 0
     gc_held_up: tuple[float, str]  # duration, reason
     history_counted: float | None
     history_at_risk: tuple[tuple[str, str], ...]  # volume, what is about to expire
