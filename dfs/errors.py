@@ -214,6 +214,9 @@ class VolumeDeleted(NotFound):
     errno = _errno.ESTALE
 
 
+SENDER_REMOVED = "sender removed"  # a detail of `Forbidden`: the refused peer is a removed node
+
+
 class Forbidden(DfsError):
     """Authentication or authorization failed."""
 

@@ -29,6 +29,7 @@ import trio
 
 from dfs.auth.credentials import (
     FILE,
+    NODE,
     OPERATOR,
     OPERATORS,
     USER,
@@ -42,6 +43,7 @@ from dfs.base.clock import Clock
 from dfs.base.histogram import LatencyHistogram
 from dfs.env import Deferred, Handler, Reply, RequestContext
 from dfs.errors import (
+    SENDER_REMOVED,
     Busy,
     DeadlineExceeded,
     DfsError,
@@ -204,7 +206,7 @@ class _ServerConnection:
     """One accepted connection."""
 
     __slots__ = (
-        "_channel", "_charge", "_closed", "_drained", "_grants", "_identity", "_peer",
+        "_channel", "_charge", "_closed", "_drained", "_grants", "_identity", "_is_node", "_peer",
         "_permitted", "_revoked", "_senders", "_server", "_share", "_tasks", "_traffic", "_workers",
     )  # fmt: skip
 
@@ -219,6 +221,7 @@ class _ServerConnection:
         self._permitted: set[str] = set()  # the methods that these roles have allowed so far
         self._grants: Grants | None = None  # further restricts a user
         self._identity = ""  # the authenticated identity, if any
+        self._is_node = False  # whether the peer has the certificate of a node
         self._revoked = ""  # why the peer's access was revoked
         self._share = ConnectionShare(CONNECTION_LIMIT)
         self._charge = 0  # bytes taken from the budget for the frame that is being received
@@ -328,6 +331,8 @@ class _ServerConnection:
         log.warning("refused %s to %s", method, self._peer)
         if (audit := self._server.audit) is not None:
             audit.refused(self._identity, self._peer, method)
+        if self._revoked and self._is_node:
+            return Forbidden(self._revoked, SENDER_REMOVED)
         if self._revoked:
             return Forbidden(self._revoked)
         if CallerRole.STRANGER in self._senders:
@@ -345,6 +350,7 @@ class _ServerConnection:
         """Set the peer's permissions from its certificate; a revoked peer keeps almost none."""
         users = self._server.users
         senders = peer.senders
+        self._is_node = peer.kind == NODE
         self._revoked = self._server.welcome(peer)
         self._grants = None
         if peer.kind == USER:

@@ -25,7 +25,7 @@ from dfs.auth.grants import Grants
 from dfs.client.connect import ClusterRef, connect, load_map
 from dfs.cluster.map import ClusterMap, ClusterNode, ReplicationParams
 from dfs.env import Priority
-from dfs.errors import ConfigError, DfsError, Forbidden, Unreachable
+from dfs.errors import SENDER_REMOVED, ConfigError, DfsError, Forbidden, Unreachable
 from dfs.rpc.grant_cache import UNKNOWN
 from dfs.rpc.tls import TlsChannel
 from dfs.wire.arguments import CallerRole
@@ -201,7 +201,9 @@ async def test_a_revoked_client_gets_an_explanation(credential):
         server.review()
         again = await client(b2)
         for endpoint in (one, again):
-            assert "node b2 was removed" in await refusal(endpoint, address, "gc.round", (1,))
+            with pytest.raises(Forbidden, match="node b2 was removed") as refused:
+                await endpoint.call(address, "gc.round", (1,), timeout=5)
+            assert refused.value.details == (SENDER_REMOVED,)
             assert await endpoint.call(address, "ping", timeout=5)  # so that it learns the map
         assert await two.call(address, "gc.round", (1,), timeout=5)
 
