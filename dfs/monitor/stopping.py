@@ -77,6 +77,7 @@ async def objections(
         failures = {"cluster": e}
     seen.volumes = [volume for volume in tracker.summaries() if volume.state == CREATED]
     found = [*_lost_majorities(now, gone, erase), *_lost_writes(seen, gone)]
+    found += _needed_by_waiting_replicas(seen, gone, erase)
     if erase:
         found += await _undelivered_keys(cluster, now, gone)
     taker = CensusTaker(cluster, seen, gone, erase=erase)
@@ -156,16 +157,49 @@ def _processes(seen: ClusterObservation, gone: set[DaemonKey]) -> set[tuple[int,
     }
 
 
+def _metadata_nodes(now: Availability, gone: set[DaemonKey], erase: bool) -> set[int]:
+    """A daemon that is down already costs nothing more, unless it can then never return."""
+    return {n for n, role in (gone if erase else gone & now.working) if role == METADATA}
+
+
+def _partitions_without_majority(model: Availability, numbers: set[int]) -> set[int]:
+    """The partitions that have no majority, and a replica on one of these nodes."""
+    return {
+        p
+        for p in model.partitions_without_majority()
+        if any(numbers.intersection(row) for row in model.map.write_sets(METADATA, p))
+    }
+
+
+def _needed_by_waiting_replicas(
+    seen: ClusterObservation, gone: set[DaemonKey], erase: bool
+) -> Iterator[StopObjection]:
+    """Object if a majority would depend on a replica that refuses partitions.
+
+    A node reports only how many partitions it refuses, so it counts for none.
+    """
+    waiting = [d for d in seen.daemons() if d.waiting_partitions and (d.number, d.role) not in gone]
+    if not waiting:
+        return
+    now = seen.availability()
+    numbers = _metadata_nodes(now, gone, erase)
+    after = now.without(gone)
+    serving = after.without((d.number, d.role) for d in waiting)
+    at_risk = _partitions_without_majority(serving, numbers)
+    if at_risk.difference(after.partitions_without_majority()):
+        text = (
+            f"keys may have no majority, because {', '.join(d.node for d in waiting)} must still"
+            " compare partitions with the other replicas: see RECOVERING in `dfs health`"
+        )
+        yield StopObjection(DATA if erase else AVAILABILITY, "cluster", text)
+
+
 def _lost_majorities(
     now: Availability, gone: set[DaemonKey], erase: bool
 ) -> Iterator[StopObjection]:
-    # A daemon that is down already costs nothing more, unless it can then never return.
-    numbers = {n for n, role in (gone if erase else gone & now.working) if role == METADATA}
+    numbers = _metadata_nodes(now, gone, erase)
     after = now.without(gone)
-    lost = sum(
-        any(numbers.intersection(row) for row in now.map.write_sets(METADATA, p))
-        for p in after.partitions_without_majority()
-    )
+    lost = len(_partitions_without_majority(after, numbers))
     if lost:
         text = f"the keys and journals in {lost} of {PARTITIONS} partitions would have no majority"
         yield StopObjection(DATA if erase else AVAILABILITY, "cluster", text)

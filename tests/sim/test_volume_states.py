@@ -19,7 +19,7 @@ from dfs.client.snapshots import create_snapshot, delete_snapshot, find_snapshot
 from dfs.cluster.map import CHUNK, METADATA
 from dfs.errors import ConfigError, DfsError, StoreFailed
 from dfs.kubernetes.exposure import find_exposure
-from dfs.metadata.sync.workers import AntiEntropyWorker, DigestCheck, HintDelivery
+from dfs.metadata.sync.workers import AntiEntropyWorker, DigestCheck, HintDelivery, StorageRepair
 from dfs.monitor import census, loss_audit, lost_files
 from dfs.monitor.census import CensusTaker
 from dfs.monitor.poller import ClusterMonitor
@@ -559,3 +559,17 @@ async def test_an_eviction_exposes_only_single_copies_and_flushes_their_clients(
         for name in ("two", "three", "coded"):
             assert await stage.can_write(name)
             assert await stage.can_read(name)
+
+
+@pytest.mark.full
+async def test_a_replica_that_refuses_partitions_cannot_stand_in_for_another(monkeypatch):
+    monkeypatch.setattr(StorageRepair, "run_once", lambda _: trio.sleep_forever())
+    async with staged() as stage:
+        marks = stage.world.machines[0].services[METADATA].sync.pull_first
+        marks.begin([7])
+        assert await stage.costs(2, role=METADATA) == {("availability", "cluster")}
+        assert await stage.costs(2, role=METADATA, erase=True) == {("data", "cluster")}
+        assert await stage.costs(2, role=CHUNK) == set()
+        assert await stage.costs(1, role=METADATA) == set()
+        marks.finish([7])
+        assert await stage.costs(2, role=METADATA) == set()
