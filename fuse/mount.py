@@ -42,6 +42,7 @@ from dfs.fuse.ids.squashed import SquashedOperations
 from dfs.fuse.kernel.mounting import unmount
 from dfs.fuse.kernel.transport import KernelTransport
 from dfs.fuse.locking.barrier import LockBarrier
+from dfs.fuse.locking.claims import DatabaseClaims
 from dfs.fuse.locking.mount_locks import MountLocks
 from dfs.fuse.metrics import measure
 from dfs.fuse.mountpoint import mount_at
@@ -310,7 +311,7 @@ def _make_locks(
         fs.session.lock_survey.gap = "its kernel keeps the locks: run `lslocks` on its host"
         return None
     barrier = LockBarrier(
-        fs, cache.invalidator, cache.sizes, cache.inodes, prober, cache.short_reads.may_grow
+        fs, cache.invalidator, cache.sizes, cache.inodes, prober, cache.short_reads.raising
     )
     return MountLocks(fs, barrier) if recovery is None else recovery.locks(fs, barrier)
 
@@ -329,11 +330,13 @@ def _make_handlers(
     inherited = recovery and recovery.requests.agreement
     features = inherited.features if inherited else ~InitFeature(0)  # or else all features
     squashed = options.anonymous is not None
+    misses_locks = (locks is None or fs.read_only) and not fs.session.locks.is_local
     return _handler_factory(options, root)(
         fs,
         cache,
         transport.forms,
         locks=locks,
+        claims=DatabaseClaims(fs, cache) if misses_locks else None,
         xattrs=options.serves_xattrs(features),
         acls=options.sets_acls(fs.session.params) and InitFeature.POSIX_ACL in features,
         enforce_acls=InitFeature.POSIX_ACL in features,

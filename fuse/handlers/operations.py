@@ -53,7 +53,10 @@ from dfs.fuse.handlers.readdir import DirectoryReader
 from dfs.fuse.handlers.wrapper import fuse_handler
 from dfs.fuse.handlers.xattrs import MountXattrs
 from dfs.fuse.killed_callers import KilledCallers
+from dfs.fuse.locking.claims import DatabaseClaims
 from dfs.fuse.locking.mount_locks import MountLocks
+from dfs.fuse.locking.reader_guard import DatabaseReaderGuard
+from dfs.fuse.locking.writer_guard import DatabaseWriterGuard
 from dfs.fuse.processes.visitor import is_visitor
 from dfs.volume import items
 
@@ -77,6 +80,7 @@ class HandlerOptions(TypedDict, total=False):
     """The keyword arguments that the subclasses of `Operations` pass on."""
 
     locks: MountLocks | None
+    claims: DatabaseClaims | None
     xattrs: bool
     acls: bool
     enforce_acls: bool
@@ -100,6 +104,7 @@ class Operations(binding.Operations):
         forms: ReplyForms,
         *,
         locks: MountLocks | None = None,
+        claims: DatabaseClaims | None = None,
         xattrs: bool = False,
         acls: bool = False,
         enforce_acls: bool = False,
@@ -115,11 +120,20 @@ class Operations(binding.Operations):
         change access times. `on_target` is called, before anything changes, with the inode of which
         a request removes a name or changes an extended attribute; `--survive` logs that inode.
         It is 0 if this process has not looked the name up.
+
+        With `claims`, the mount locks databases on behalf of SQLite and LMDB.
         """
         super().__init__()
         self._fs = fs
         self.cache = cache
         self.locks = locks
+        self.claims = claims
+        self._reader_guard: DatabaseReaderGuard | None = None
+        self._writer_guard: DatabaseWriterGuard | None = None
+        if claims is not None and fs.read_only:
+            self._reader_guard = DatabaseReaderGuard(fs, claims, receives_locks=locks is not None)
+        elif claims is not None:
+            self._writer_guard = DatabaseWriterGuard(fs, claims)
         self.killed_callers = KilledCallers(fs.outages.is_waiting) if fs.session.hard else None
         self.idle_commits = IdleCommits(fs)
         self._start_predicted_commits = fs.files.writeback.start_predicted_commits
@@ -140,7 +154,9 @@ class Operations(binding.Operations):
         self._failed_lookups = cache.failed_lookups
         self._direct_reads = cache.direct_reads
         self._direct_writes = cache.direct_writes
-        self._directories = DirectoryReader(fs, cache, forms, self._blank(), self._fill, atimes)
+        self._directories = DirectoryReader(
+            fs, cache, forms, self._blank(), self._fill, atimes, self._reader_guard
+        )
         self._privileges = PrivilegeDropper(
             fs, cache.invalidator, self._capable, self._groups_of, xattrs=self.xattrs
         )
@@ -195,6 +211,11 @@ class Operations(binding.Operations):
 
     def _attributes(self, attr: Attr) -> EntryAttributes:
         return self._with_validity(attr.ino, b"", attr)
+
+    def _uncached_attributes(self, attr: Attr) -> EntryAttributes:
+        entry = self._blank()
+        entry.entry_timeout = entry.attr_timeout = 0.0
+        return self._fill(entry, attr)
 
     def _with_validity(self, parent: int, name: bytes, attr: Attr) -> EntryAttributes:
         entry = self._blank()
@@ -253,6 +274,8 @@ class Operations(binding.Operations):
         entry = self._with_validity(parent, name, attr)
         if parent > TOP or (self._sizes.names_uncached and attr.is_file):  # see `HistoryAccess`
             entry.entry_timeout = 0.0
+        if self._reader_guard and self._reader_guard.watches(name):
+            entry.entry_timeout = 0.0
         return entry
 
     def _uncached_entry(self, parent: int, name: bytes, attr: Attr) -> EntryAttributes:
@@ -291,6 +314,8 @@ class Operations(binding.Operations):
             return await self._by_handle(parent, name)
         if self._failed_lookups.deferred and ctx is not None:
             self._failed_lookups.raise_repeated(ctx.pid, parent, name)
+        if self._reader_guard and parent < TOP and self._reader_guard.watches(name):
+            await self._reader_guard.before_lookup(parent, name, ctx.pid)
         # Pin the file for a retry, which would get a second ESTALE if it were removed before OPEN.
         pin = self.cache.pins.active or (self._sizes and self._sizes.expects(ctx.pid))
         find = self.cache.pins.look_up if pin else self._fs.find
@@ -423,6 +448,8 @@ class Operations(binding.Operations):
     @fuse_handler
     async def unlink(self, parent: int, name: bytes, _ctx: FuseCaller) -> None:
         """UNLINK."""
+        if self._writer_guard and parent < TOP:
+            await self._inside(self._writer_guard.before_unlink(parent, name), parent)
         ino = self._note_target(parent, name) or await self.cache.find_inherited(parent, name)
         self.cache.lingering.pin(ino)
         try:
@@ -530,6 +557,9 @@ class Operations(binding.Operations):
 
         pyfuse3 does not say that, and passes None.
         """
+        is_open = ino in self._short_reads.files
+        if is_open and ctx is not None and self._short_reads.is_helper(ino, ctx.pid):
+            return self._uncached_attributes(await self._fs.getattr(ino))
         reader = None if opened is False or ctx is None else ctx.pid
         if self._failed_lookups.deferred and ctx is not None and not opened:
             self._failed_lookups.raise_deferred(ctx.pid, ino)
@@ -545,8 +575,8 @@ class Operations(binding.Operations):
                 if is_permission_check and self._fs.session.oplocks.is_shared(ino):
                     return await self._permissions(ino)
             attr = await self._whole_attributes(ino)
-            if self._appends:
-                await self.cache.deliver_size(attr, reader)
+            if is_open:
+                attr = await self.cache.deliver_size(attr, reader)
         except FsError as e:
             if not opened:
                 self._note_estale(e, ctx)
@@ -573,9 +603,9 @@ class Operations(binding.Operations):
 
     async def _permissions(self, ino: int) -> EntryAttributes:
         """Fast path: uncached attributes of a shared directory, without its pending sums."""
-        entry = self._blank()
-        entry.entry_timeout = entry.attr_timeout = 0.0
-        return self._fill(entry, await self._fs.session.peek(lambda txn: get_attr(txn, ino)))
+        return self._uncached_attributes(
+            await self._fs.session.peek(lambda txn: get_attr(txn, ino))
+        )
 
     @fuse_handler
     async def statx(self, ino: int, ctx: FuseCaller) -> tuple[EntryAttributes, int]:
@@ -586,8 +616,8 @@ class Operations(binding.Operations):
             await self.cache.refresh_direct(ino)
         await self.cache.walks.before_attributes(ino)
         attr = await self._whole_attributes(ino)
-        if self._appends:
-            await self.cache.deliver_size(attr)
+        if ino in self._short_reads.files:
+            attr = await self.cache.deliver_size(attr)
         return self._attributes(attr), attr.btime
 
     @fuse_handler
@@ -638,6 +668,8 @@ class Operations(binding.Operations):
             if fields.update_size:
                 await self.cache.grown.truncated(ino)
                 self._short_reads.resized(ino, changed.size)
+            else:
+                await self.cache.before_setattr_reply(changed)
         except FsError as e:
             changed = self.cache.removed.attributes_or_raise(e, ino)
             self.cache.removed.change(changed, changes, self._time_ns())
@@ -649,15 +681,15 @@ class Operations(binding.Operations):
     async def _delivered_attributes(self, ino: int) -> EntryAttributes:
         """Answer the helper of `KeptPages` or `ShortReads`, without validity in case it is late."""
         attr = await self._fs.getattr(ino)
+        if self._short_reads.exposes_padding(ino, attr.size):
+            raise FUSEError(errno.EAGAIN)
         if self._short_reads.expects_setattr(ino):
             # The reply gives the new mtime to pages that may be out of date.
             self._kept.doubt(ino)
             self.cache.invalidator.queue_inode(ino)
         else:
             self._kept.admit_delivery(attr)
-        entry = self._blank()
-        entry.entry_timeout = entry.attr_timeout = 0.0
-        return self._fill(entry, attr)
+        return self._uncached_attributes(attr)
 
     @fuse_handler
     async def statfs(self, _ctx: FuseCaller, ino: int = ROOT_INO) -> StatvfsData:
@@ -746,7 +778,11 @@ class Operations(binding.Operations):
         if self._sizes:
             refreshed = self._sizes.has_looked_up(ctx.pid, ino)  # the first attempt has refreshed
             is_retry = self._sizes.take_retry(ctx.pid, ino)
+        guard = self._writer_guard if mode == os.O_RDWR and ino < TOP else None
+        place = self.cache.inodes.name_of(ino) if guard else None
         try:
+            if guard and place:
+                await guard.before_open(*place, ino)
             if ino > TOP:
                 await self.history_access.require(ino, SEARCH if flags & EXEC else READ, ctx)
             if flags & os.O_TRUNC:
@@ -780,6 +816,12 @@ class Operations(binding.Operations):
         if ino in self._sizes:
             keep_pages = await self.cache.revalidate(handle, ino, flags, ctx.pid, is_retry=is_retry)
         self.cache.opened(handle, ino, flags)
+        if guard and place:
+            try:
+                await guard.after_open(*place, ino)
+            except BaseException:
+                await self._undo_open(handle)
+                raise
         if flags & os.O_TRUNC:
             self._short_reads.resized(ino, 0)
         else:
@@ -805,9 +847,14 @@ class Operations(binding.Operations):
         if direct:
             self._appends.pages.remove_reader(handle)
             self._short_reads.opened_direct(handle, ino)
-        if mode == os.O_RDONLY and keep_pages:
+        if mode == os.O_RDONLY and keep_pages and ino not in self._sizes:
             self.cache.prefill.opened(ino, handle, self.cache.pins.pin_count(ino))
         return FileInfo(fh=handle, keep_cache=keep_pages, direct_io=direct)
+
+    async def _undo_open(self, handle: int) -> None:
+        """Release a registered handle that the kernel will not get."""
+        with trio.CancelScope(shield=True):
+            await Operations.release(self, handle)
 
     @fuse_handler
     async def create(
@@ -820,6 +867,9 @@ class Operations(binding.Operations):
         get ESTALE again, so this handler opens the file itself if `_may_open` allows it.
         """
         is_retry = bool(self._sizes) and self._sizes.take_retry(ctx.pid, 0)
+        guard = self._writer_guard if flags & os.O_ACCMODE == os.O_RDWR and parent < TOP else None
+        if guard:
+            await self._inside(guard.before_create(parent, name), parent)
         while True:
             work = self._fs.create(
                 parent, name, stat.S_IMODE(mode), Caller(ctx.uid, ctx.gid), umask=self._umask(ctx)
@@ -830,7 +880,15 @@ class Operations(binding.Operations):
                 if e.errno != errno.EEXIST or flags & os.O_EXCL:
                     raise
             else:
-                return self._created(parent, name, attr, handle, flags)
+                reply = self._created(parent, name, attr, handle, flags)
+                if guard:
+                    try:
+                        await guard.after_open(parent, name, attr.ino)
+                    except BaseException:
+                        await self._undo_open(handle)
+                        await self.forget([(attr.ino, 1)])
+                        raise
+                return reply
             self.cache.pins.open_failed()
             await self._fs.session.refresh(parent)
             found = await self.cache.pins.look_up(parent, name) if is_retry else None
@@ -944,6 +1002,8 @@ class Operations(binding.Operations):
         if self._direct_writes.must_sync(fh, flags, written):
             with self._kept.doubt_on_failure(ino):
                 await self._direct_writes.sync(fh)
+        if self._appends.is_appending(fh):
+            await self._short_reads.drop_skipped_padding(ino, offset, offset + written)
         self._short_reads.may_grow(ino, offset + written)
         return written
 
@@ -1053,9 +1113,12 @@ class Operations(binding.Operations):
     @fuse_handler
     async def release(self, fh: int) -> None:
         """RELEASE: the last descriptor is closed."""
-        self._privileges.released(self.cache.open_inodes.inode(fh))
+        ino = self.cache.open_inodes.inode(fh)
+        self._privileges.released(ino)
         self.cache.released(fh)
         await self._fs.release(fh)
+        if self.claims is not None:
+            await self.claims.released(ino)
 
     # ------------------------------------------------------------------ directories
 

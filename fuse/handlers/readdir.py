@@ -16,6 +16,7 @@ from dfs.fuse.cache.coherence import KernelCache
 from dfs.fuse.cache.validity import SHORT
 from dfs.fuse.forms import AddName, ReplyForms
 from dfs.fuse.handlers.listing import LargeListings
+from dfs.fuse.locking.reader_guard import DatabaseReaderGuard
 from dfs.volume import items
 
 PAGE_MIN, PAGE_FIRST, PAGE_MAX = 32, 256, 2048  # entries that are asked for at once
@@ -35,6 +36,7 @@ class DirectoryReader:
         blank: EntryAttributes,
         fill: Fill,
         atimes: AccessTimes | None,
+        guard: DatabaseReaderGuard | None = None,
     ) -> None:
         """`fill(blank, attr)` builds each entry; one object suffices, because replies copy it."""
         self._fs = fs
@@ -43,6 +45,7 @@ class DirectoryReader:
         blank.entry_timeout = blank.attr_timeout = SHORT
         self._fill = fill
         self._atimes = atimes
+        self._guard = guard
         self._validity = cache.validity
         self._sizes = cache.sizes
         self._add_entry = forms.add_entry
@@ -109,6 +112,8 @@ class DirectoryReader:
             valid = self._validity.for_listing(ino, entries) if cacheable else 0.0
             blank.entry_timeout = blank.attr_timeout = valid
             if self._sizes.names_uncached:
+                blank.entry_timeout = 0.0
+            if self._guard and any(self._guard.watches(name) for name, _, _ in entries):
                 blank.entry_timeout = 0.0
             if start == 2:
                 self._validity.listing_started(ino, valid)

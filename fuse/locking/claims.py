@@ -7,10 +7,12 @@ special case. It lasts while the kernel has any handle of one file, its *anchor*
 
 import errno
 from collections.abc import Awaitable, Callable
+from typing import NamedTuple
 
 import trio
 
 from dfs.client.data.filelocks import LockSpec
+from dfs.client.data.handles import FileHandle
 from dfs.client.filesystem import FileSystem
 from dfs.errors import FsError
 from dfs.fuse.cache.coherence import KernelCache
@@ -18,6 +20,16 @@ from dfs.fuse.locking.barrier import TIMEOUT, kernel_path
 from dfs.fuse.locking.memory_files import DatabaseLibrary
 from dfs.fuse.locking.refusals import OPEN_ELSEWHERE, RefusalLog
 from dfs.fuse.locking.shared_memory import OPEN_ATTEMPTS, RETRY_DELAY
+from dfs.volume.grants.locks import EXCLUSIVE, SHARED, LockTarget, RangeLock
+
+
+class ClaimedRange(NamedTuple):
+    """One lock of a claim. The handoff log of `--survive` stores these fields."""
+
+    ino: int
+    start: int
+    end: int
+    kind: int
 
 
 class DatabaseClaim:
@@ -26,6 +38,7 @@ class DatabaseClaim:
     def __init__(self, fs: FileSystem) -> None:
         self._fs = fs
         self._handles: list[int] = []
+        self.ranges: list[ClaimedRange] = []
 
     async def lock(self, ino: int, start: int, end: int, *, shared: bool) -> int:
         """Add a lock and return its handle. Raises EAGAIN on a conflict."""
@@ -33,7 +46,19 @@ class DatabaseClaim:
         self._handles.append(handle)
         spec = LockSpec(handle, start=start, end=end)
         await self._fs.lock(handle, spec, shared=shared, wait=False)
+        self.ranges.append(ClaimedRange(ino, start, end, SHARED if shared else EXCLUSIVE))
         return handle
+
+    def adopt(self, held: ClaimedRange) -> None:
+        """Add a lock that the session has inherited from the mount's previous process."""
+        fs = self._fs
+        opened = FileHandle(fs.files.open(held.ino), readable=True, writable=False)
+        handle = fs.handles.add(opened)
+        target = LockTarget(held.ino, flock=False)
+        opened.locks = frozenset({(target.flock, handle)})
+        fs.session.locks.adopt([(target, RangeLock(held.start, held.end, held.kind, (0, handle)))])
+        self._handles.append(handle)
+        self.ranges.append(held)
 
     def is_valid(self) -> bool:
         """Whether the locks are still held; `--after-conflict reopen` continues without them."""
@@ -63,6 +88,21 @@ class DatabaseClaims:
         self._held: dict[int, DatabaseClaim] = {}  # by anchor
         self._taking = trio.Lock()  # Two attempts of this mount would refuse each other.
         self._refusals = RefusalLog(fs.session.cluster.clock)
+        self.listeners: list[Callable[[], None]] = []  # called when a claim begins or ends
+
+    def held(self) -> list[tuple[int, list[ClaimedRange]]]:
+        """The anchor and the locks of each claim."""
+        return [(anchor, claim.ranges) for anchor, claim in self._held.items() if claim.is_valid()]
+
+    def adopt(self, anchor: int, ranges: list[ClaimedRange]) -> None:
+        """Take over a claim of the mount's previous process."""
+        claim = self._held[anchor] = DatabaseClaim(self._fs)
+        for held in ranges:
+            claim.adopt(held)
+
+    def _notify(self) -> None:
+        for listener in self.listeners:
+            listener()
 
     def holds(self, anchor: int) -> bool:
         """Whether the mount has this claim."""
@@ -108,12 +148,15 @@ class DatabaseClaims:
             await claim.release()
             raise
         self._held[anchor] = claim
+        self._notify()
         await self.released(anchor)  # Its last handle may have been closed meanwhile.
 
     async def released(self, ino: int) -> None:
         """Note that the kernel has released a handle, and end a claim with the last one."""
         if ino in self._held and not self._is_open(ino):
-            await self._held.pop(ino).release()
+            claim = self._held.pop(ino)
+            self._notify()
+            await claim.release()
 
     async def refresh(self, ino: int) -> None:
         """Show the previous holder's changes to a file that was opened before the claim.
@@ -127,7 +170,7 @@ class DatabaseClaims:
         ):
             raise FsError(f"the kernel did not drop its pages within {TIMEOUT:g} s", errno.EIO)
         if cache.sizes.may_be_stale(ino) and self._is_open(ino):
-            await cache.grown.extend(ino, (await self._fs.getattr(ino)).size)
+            await cache.grown.deliver(ino, (await self._fs.getattr(ino)).size)
 
     def refusal(
         self, anchor: int, library: DatabaseLibrary, cause: str = OPEN_ELSEWHERE

@@ -21,11 +21,13 @@ from dfs.fuse.locking.memory_files import (
     LMDB_SMALLEST_MEMORY,
     SQLITE,
     SQLITE_LOCK_BYTES,
+    SQLITE_LOG,
     lmdb_database_of,
     read_header,
 )
 from dfs.volume.grants.locks import CONFINING_OFFSET
 
+JOURNAL = b"-journal"
 SQLITE_MAGIC = b"SQLite format 3\0"
 SQLITE_VERSIONS = slice(18, 20)  # in the header
 WAL_VERSIONS = b"\2\2"
@@ -41,34 +43,44 @@ class DatabaseWriterGuard:
 
     async def before_open(self, parent: int, name: bytes, ino: int) -> None:
         """Precedes an OPEN with O_RDWR."""
-        if await self._admit_sqlite(parent, name, creates=False):
-            found = await self._fs.find(parent, name)
-            if found is None or found.ino != ino:  # A pin would let the open succeed.
-                raise FsError("the database's previous user has removed the file", errno.ESTALE)
+        database = await self._sqlite_database_of(parent, name)
+        if database is None:
+            return
+        await self._claim_sqlite(database)
+        found = await self._fs.find(parent, name)
+        if found is not None and found.ino == ino:
+            return
+        if name.endswith(JOURNAL):  # The kernel's retry would create it; see `before_create`.
+            raise self._claims.refusal(database, SQLITE, CREATED_ELSEWHERE)
+        raise FsError("the database's previous user has removed the file", errno.ESTALE)
 
     async def before_create(self, parent: int, name: bytes) -> None:
-        """Precedes a CREATE with O_RDWR."""
-        await self._admit_sqlite(parent, name, creates=True)
+        """Precedes a CREATE with O_RDWR.
+
+        A connection that creates a journal without the claim has found the database empty. If
+        another mount has filled it since, the connection would write an empty first page over that.
+        """
+        database = await self._sqlite_database_of(parent, name)
+        if database is None or self._claims.holds(database):
+            return
+        await self._claim_sqlite(database)
+        if name.endswith(JOURNAL) and (await self._fs.getattr(database)).size:
+            raise self._claims.refusal(database, SQLITE, CREATED_ELSEWHERE)
 
     async def before_unlink(self, parent: int, name: bytes) -> None:
         """Precedes an UNLINK. SQLite removes the log of a database that it believes to be empty."""
-        await self._admit_sqlite(parent, name, creates=False)
+        if database := await self._sqlite_database_of(parent, name):
+            await self._claim_sqlite(database)
 
-    async def _admit_sqlite(self, parent: int, name: bytes, *, creates: bool) -> bool:
-        """Claim the open database to which a file belongs, and return whether there is one."""
-        stem, _, role = name.rpartition(b"-")
-        if not stem or role not in (b"wal", b"shm", b"journal"):
-            return False
+    async def _sqlite_database_of(self, parent: int, name: bytes) -> int | None:
+        """The open database to which a file belongs, unless that has only a rollback journal."""
+        stem, _, _ = name.rpartition(b"-")
+        if not stem or not name.endswith((SQLITE_LOG, SQLITE.suffix, JOURNAL)):
+            return None
         database = await self._claims.find_open(parent, stem)
-        if database is None:
-            return False
-        is_journal = role == b"journal"
-        if is_journal and not await self._may_be_entering_wal(database):
-            return False
-        take_locks = partial(self._lock_sqlite, database, must_be_empty=is_journal and creates)
-        if not await self._claims.take(database, take_locks):
-            raise self._claims.refusal(database, SQLITE)
-        return True
+        if database and name.endswith(JOURNAL) and not await self._may_be_entering_wal(database):
+            return None
+        return database
 
     async def _may_be_entering_wal(self, database: int) -> bool:
         """A new database gets its first page, which selects WAL mode, under a rollback journal."""
@@ -76,14 +88,13 @@ class DatabaseWriterGuard:
         is_wal = header.startswith(SQLITE_MAGIC) and header[SQLITE_VERSIONS] == WAL_VERSIONS
         return is_wal or not header
 
-    async def _lock_sqlite(
-        self, database: int, claim: DatabaseClaim, *, must_be_empty: bool
-    ) -> None:
-        await claim.lock(database, *SQLITE_LOCK_BYTES, shared=False)
-        await self._claims.refresh(database)
-        # The caller has found the database empty before the claim, and would overwrite it.
-        if must_be_empty and (await self._fs.getattr(database)).size:
-            raise self._claims.refusal(database, SQLITE, CREATED_ELSEWHERE)
+    async def _claim_sqlite(self, database: int) -> None:
+        async def take_locks(claim: DatabaseClaim) -> None:
+            await claim.lock(database, *SQLITE_LOCK_BYTES, shared=False)
+            await self._claims.refresh(database)
+
+        if not await self._claims.take(database, take_locks):
+            raise self._claims.refusal(database, SQLITE)
 
     async def after_open(self, parent: int, name: bytes, ino: int) -> None:
         """Follows an OPEN or CREATE with O_RDWR, once its handle is registered.

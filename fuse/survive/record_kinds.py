@@ -46,8 +46,11 @@ class RecordKind(IntEnum):
     # lock_log
     LOCKS = 20  # the locks on one file
     HANDLE_LOCKS = 21  # the lock owners that have used one handle
-    LOST_LOCKS = 45  # COMPAT(0.4): locks that were lost with a session and are not yet unlocked
+    LOST_LOCKS = 45  # the recorded locks were lost with a session, and are not reclaimed
     LOCK_PIDS = 46  # the process IDs of the lock owners
+    LOCK_HOLDER = 48  # the ID of the last session that had the recorded locks
+    # claim_log
+    DATABASE_CLAIMS = 48  # the locks that the mount holds on behalf of LMDB
     # inode_log
     OLD_RETRY_PIN = 24  # COMPAT(0.2): a RETRY_PIN whose record number is the inode
     RETRY_PIN = 25  # a file that is pinned for an open that the kernel will retry

@@ -20,6 +20,7 @@ import sys
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from struct import Struct
+from typing import NoReturn
 
 import trio
 
@@ -34,6 +35,7 @@ from dfs.fuse.locking.barrier import LockBarrier
 from dfs.fuse.processes.guard import guarded
 from dfs.fuse.session_files import SessionFiles
 from dfs.fuse.survive.cache_log import LoggedCacheTimeout
+from dfs.fuse.survive.claim_log import restore_claims
 from dfs.fuse.survive.handle_log import LoggedHandles
 from dfs.fuse.survive.handoff_log import HandoffLog
 from dfs.fuse.survive.inode_log import LoggedInodes
@@ -45,7 +47,7 @@ from dfs.fuse.survive.session_log import LoggedSessions
 from dfs.fuse.survive.spares import SupervisorHandoff, exit_with_supervisor
 from dfs.fuse.survive.supervisor import END, MOUNTED, SERVING, SESSION_FILE
 from dfs.fuse.survive.takeover import cancel_recovery_timeout
-from dfs.volume.grants.evictions import self_eviction
+from dfs.volume.grants.evictions import rules_out_writers, self_eviction
 
 log = logging.getLogger(__name__)
 
@@ -151,24 +153,31 @@ class MountRecovery:
         cache = operations.cache
         last_commit = self._sessions.last_commit
         self.requests.restore(operations)
-        if self.device >= 0 and fs.session.exclusive and not last_commit:
-            self._socket.send(END)
-            lost = self_eviction("the exclusive session was lost with its process: mount again")
-            raise FsError(str(lost)) from lost
+        lost_exclusivity = self.device >= 0 and fs.session.exclusive and not last_commit
+        if lost_exclusivity and not rules_out_writers(fs.session.params, self._sessions.since):
+            self._end_exclusive_mount()
         await self.handles.reopen_history()
         self._inodes.restore(cache)
         if self._locks is not None:
             inodes = {handle.number: handle.ino for handle in self.handles.inherited}
             if self._locks.restore(inodes, inherited=bool(last_commit)):
                 self._crashes.note_loss()
+        if (claims := operations.claims) is not None:
+            open_inos = {handle.ino for handle in self.handles.inherited}
+            if restore_claims(fs, claims, self.log, open_inos, inherited=bool(last_commit)):
+                self._crashes.note_loss()
         await self._changes.restore(
             fs, last_commit, self._changes_resolved, self._crashes.note_loss
         )
+        if lost_exclusivity and self._crashes.has_loss:
+            self._end_exclusive_mount()
         if self._locks is not None and self._locks.ends_locks:
             # The first report of locks passes them on, and their next owner must see the writes.
             await fs.files.writeback.commit_each(fs.files.dirty.files.values())
         self._sessions.finish_recovery()
         fs.session.locks.wake()
+        if self._locks is not None and not await self._locks.reclaim():
+            self._crashes.note_loss()
         if self.device >= 0:
             cache.inherit()
         for handle in self.handles.inherited:
@@ -179,6 +188,11 @@ class MountRecovery:
         await self._inodes.repin(cache)
         self._crashes.restore()
         self._restored.set()
+
+    def _end_exclusive_mount(self) -> NoReturn:
+        self._socket.send(END)
+        lost = self_eviction("the exclusive session was lost with its process: mount again")
+        raise FsError(str(lost)) from lost
 
     def _changes_resolved(self, complete: bool) -> None:
         last_commit = self._sessions.last_commit
