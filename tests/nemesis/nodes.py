@@ -52,7 +52,7 @@ class SupervisedCluster(RigCluster):
             raise CommandFailed(f"{' '.join(done.args)}: {output[-600:]}")
         return done.stdout
 
-    def report(self, *words: object) -> dict:
+    def report(self, *words: object) -> dict | list:
         """Return the JSON of a command, even if its exit status signals a warning."""
         done = self._attempt((*words, "--json"), timeout=120)
         if not done.stdout:
@@ -66,12 +66,20 @@ class SupervisedCluster(RigCluster):
             raise CommandFailed(str(error)) from error
 
     def alarms(self) -> dict[str, object]:
-        """Return the details of each check that `dfs health` reports."""
+        """Return the details of each check that `dfs health` reports, and the waiting hints.
+
+        A hint may be the only copy of a write at the level `one`.
+        """
         try:
             checks = self.report("health")["checks"]
+            holders = self.report("hints", "list")
         except CommandFailed as error:
             return {"no answer": str(error)}
-        return {check["code"]: check["details"] or check["summary"] for check in checks}
+        alarms = {check["code"]: check["details"] or check["summary"] for check in checks}
+        for holder in holders:
+            if waiting := [each for each in holder.get("targets", ()) if each["count"]]:
+                alarms[f"hints on {holder['node']}"] = waiting
+        return alarms
 
     def leader(self, volume: str) -> str | None:
         try:

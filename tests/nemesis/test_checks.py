@@ -16,6 +16,7 @@ from tests.nemesis.nodes import CommandFailed
 from tests.nemesis.outcome import Outcome
 from tests.nemesis.plan import Plan, Timeline
 from tests.nemesis.programs import bank, spool
+from tests.nemesis.programs.workplace import Workplace
 
 RECOVERY = Period(100, 220)
 
@@ -86,6 +87,26 @@ def test_the_audit_finds_half_of_a_transfer(tmp_path):
         db.execute("update accounts set balance = 5 where id = 3")
     bank.audit(Ledger(tmp_path, "operator"), tmp_path)
     assert "wrong balances" in reported(tmp_path)
+
+
+@pytest.mark.parametrize("read_fails", [False, True])
+def test_only_a_failed_read_excuses_a_report_of_damage(tmp_path, read_fails):
+    def choose_accounts(*_):  # The transfer has begun.
+        place.mount_log.write_text(warning * (1 + read_fails))
+        return 0, 1
+
+    warning = "WARNING dfs.fuse.handlers.wrapper: read: no quorum\n"
+    random = SimpleNamespace(sample=choose_accounts, randint=max)
+    place = Workplace(Ledger(tmp_path, "c1"), random, tmp_path)
+    place.mount_log.write_text(warning)
+    place.mount.mkdir()
+    bank.prepare(place.mount)
+    with open(place.mount / "bank/db", "r+b") as file:
+        file.seek(4096)
+        file.write(bytes(4096))
+    with pytest.raises(sqlite3.DatabaseError):
+        next(bank.shared(place))
+    assert ("malformed" in reported(tmp_path)) != read_fails
 
 
 def test_the_audit_finds_a_job_that_is_damaged_or_back(tmp_path):

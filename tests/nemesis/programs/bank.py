@@ -1,6 +1,7 @@
 """Transfers between accounts in SQLite, whose balances always add up to zero."""
 
 import os
+import re
 import shutil
 import sqlite3
 import tempfile
@@ -12,6 +13,7 @@ from tests.nemesis.programs.workplace import SHARERS, Rounds, Workplace
 
 ACCOUNTS = range(20)
 BANKS = ("bank", *(f"bank-{machine}" for machine in SHARERS))
+FAILED_READ = re.compile(rb"WARNING dfs\.fuse\S+ (read|getattr): ")  # A read may ask for the size.
 WRONG_BALANCES = """
     select id from accounts a
     where balance != (select total(amount * ((target = a.id) - (source = a.id))) from transfers)
@@ -39,16 +41,20 @@ def private(place: Workplace) -> Rounds:
 
 def _use(place: Workplace, name: str) -> Rounds:
     uri = f"file:{place.mount}/{name}/db?mode=rw"
+    log_offset = place.mount_log.stat().st_size
     try:
         with closing(sqlite3.connect(uri, timeout=20, isolation_level=None, uri=True)) as db:
             db.execute("pragma synchronous=extra")
             while True:
                 _transfer(place, db, name)
                 yield 4
+                log_offset = place.mount_log.stat().st_size
     except sqlite3.DatabaseError as error:
         if error.sqlite_errorcode in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
-            os.listdir(place.mount / name)  # This raises at a fence, which SQLite takes for damage.
-            place.ledger.note("bank", Kind.VIOLATION, f"{name}: {error}")
+            # SQLite also reports damage if a read fails with EIO, as at a fence or in an outage.
+            os.listdir(place.mount / name)  # This raises at a fence.
+            had_outage = FAILED_READ.search(place.mount_log.read_bytes(), log_offset)
+            place.ledger.require(bool(had_outage), "bank", f"{name}: {error}")
         raise
 
 

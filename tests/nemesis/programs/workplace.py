@@ -22,6 +22,10 @@ class Workplace:
     def mount(self) -> Path:
         return self.home / "mount"
 
+    @property
+    def mount_log(self) -> Path:
+        return self.ledger.directory / f"{self.ledger.machine}-mount.log"
+
 
 def sync_directory(path: Path) -> None:
     descriptor = os.open(path, os.O_RDONLY)
