@@ -54,7 +54,7 @@ from dfs.volume.grants.coverage import is_directory
 from dfs.volume.trees.tree import Missing
 
 MAPPED_WAIT = 60.0  # seconds that setting a time waits for the dirty pages of a mapping
-DROP_WAIT = 10.0  # seconds that an unmount waits for the pages of one file
+DROP_WAIT = 10.0  # seconds that an unmount or a SETATTR waits for the pages of one file
 
 
 class RecoveryHooks(NamedTuple):
@@ -118,7 +118,7 @@ class KernelCache:
         self.kept = KeptPages(fs, invalidator, self.outdated)
         self.sizes = StaleSizes(hooks.on_retry, on_changed=self.kept.doubt)
         self.appends = AppendTracker(fs, self.open_inodes, self.sizes, invalidator)
-        self.short_reads = ShortReads(fs, self.sizes, self.outdated, invalidator)
+        self.short_reads = ShortReads(fs, self.sizes, self.appends, self.outdated, invalidator)
         self.grown = GrownFiles(fs, invalidator, self.sizes, self.appends, self.short_reads)
         self.direct_reads = DirectReads(fs.session, self.open_inodes, invalidator)
         self.direct_writes = DirectWrites(fs)
@@ -229,7 +229,7 @@ class KernelCache:
         """Register a file handle with the flags of its open(2)."""
         self.open_inodes.opened(handle, ino, flags)
         if not flags & os.O_DIRECTORY:
-            self.short_reads.opened(handle, ino)
+            self.short_reads.opened(handle, ino, flags)
         if flags & os.O_DIRECT:
             self.short_reads.opened_direct(handle, ino)
             self.direct_reads.opened(handle, flags)
@@ -300,28 +300,43 @@ class KernelCache:
     async def _raise_size(self, ino: int) -> None:
         """Raise the kernel's size of an open file to that in the view."""
         with suppress(FsError):  # the handle is open, even if the file is gone by now
-            await self.grown.extend(ino, (await self._fs.getattr(ino)).size)
+            size = (await self._fs.getattr(ino)).size
+            if self.short_reads.exposes_padding(ino, size):
+                await self.grown.drop_old_pages(ino)
+                size = min(size, (await self._fs.getattr(ino)).size)
+            await self.grown.extend(ino, size)
 
-    async def deliver_size(self, attr: Attr, reader: int | None = None) -> None:
-        """Make sure that a follower of a shared log can read as far as its `fstat` is about to say.
+    async def deliver_size(self, attr: Attr, reader: int | None = None) -> Attr:
+        """Let the follower of a log read as far as its `fstat` will say; return what it may say.
 
-        While an append is in flight, the kernel passes the size of a reply to the caller but keeps
-        its own. A read would end before that size, and an access to a mapping would get SIGBUS.
-        After a truncation, the kernel would instead keep a size that is too large. See
-        `refresh_direct` for `reader`.
+        The kernel passes the size of a reply to the caller but keeps its own while an append is in
+        flight, or if `ShortReads` voids the reply. A read would end before that size, and an access
+        to a mapping would get SIGBUS. After a truncation, the kernel would instead keep a size that
+        is too large. See `refresh_direct` for `reader`.
         """
         ino = attr.ino
-        is_followed = self.appends.contested(ino) and self.appends.pages.has_readers(ino)
-        if not (is_followed and self.sizes.may_be_stale(ino)):
-            return
-        known = self.appends.known_sizes.get(ino, 0)
-        if attr.size > known:  # Not otherwise, because the kernel then ignores the reply.
+        if not self.appends.pages.has_readers(ino):
+            return attr
+        is_contested = self.appends.contested(ino) and self.sizes.may_be_stale(ino)
+        known = self.appends.known_sizes.get(ino, 0) if is_contested else attr.size
+        # A needless notification would make the kernel ignore the reply.
+        if attr.size > known or self.short_reads.exposes_padding(ino, attr.size):
             with suppress(FsError):  # The file may be gone by now.
                 await self.grown.deliver(ino, attr.size)
-        elif attr.size < known and reader is not None:
-            self.appends.known_sizes[ino] = attr.size
-            await self.invalidator.wait_current(ino)
-            await self.outdated.fetch(ino, reader)
+        elif not is_contested:
+            return attr
+        if is_contested and reader is not None:
+            if attr.size < known:
+                self.appends.known_sizes[ino] = attr.size
+            await self.short_reads.lower(ino, reader)
+        latest = await self.replaced.attributes(ino)
+        return latest if latest.size < attr.size else attr
+
+    async def before_setattr_reply(self, attr: Attr) -> None:
+        """Drop the padding that the reply to a SETATTR, which cannot be voided, would expose."""
+        if self.short_reads.exposes_padding(attr.ino, attr.size):
+            await self.invalidator.write_back(attr.ino, DROP_WAIT)
+            self.short_reads.may_grow(attr.ino, attr.size)
 
     async def refresh_direct(self, ino: int, reader: int | None = None) -> None:
         """Prepare the answer to a GETATTR of a file that is read with O_DIRECT.

@@ -56,7 +56,8 @@ class Invalidator:
         self._prune_refused = False
         self._to_prune: list[int] = []
         self._limit = limit
-        self._inode = invalidate_inode
+        self._invalidate_inode = invalidate_inode
+        self.activity = 0  # It changes whenever the invalidation of an inode begins or ends.
         self._entry = invalidate_entry
         # The queue, oldest first. Each key has the callbacks that wait for its delivery.
         self._pending: dict[Key, list[Callable[[], None]]] = {}
@@ -250,6 +251,13 @@ class Invalidator:
     def is_running(self) -> bool:
         """Whether the thread exists. After `stop`, this means that it is blocked in the kernel."""
         return self._thread.is_alive()
+
+    def _inode(self, ino: int, **options: bool) -> None:
+        self.activity += 1
+        try:
+            self._invalidate_inode(ino, **options)
+        finally:
+            self.activity += 1
 
     def _put(self, key: Key, done: Callable[[], None] | None) -> None:
         with self._condition:

@@ -90,6 +90,11 @@ def open_candidates(path, pid, ino):
             yield fd
     with suppress(OSError):
         yield os.open(path, os.O_PATH | os.O_NOFOLLOW)
+    with suppress(OSError):  # pyfuse3 does not name the reader.
+        for other in filter(str.isdigit, os.listdir("/proc")):
+            with suppress(OSError):
+                for descriptor in descriptors(other, ino):
+                    yield os.open(descriptor, os.O_PATH)
 
 def report_and_lower(report, path, pid, ino, device, limit, atime):
     for fd in open_candidates(path, pid, ino):
@@ -97,8 +102,10 @@ def report_and_lower(report, path, pid, ino, device, limit, atime):
         is_wanted = identity == (device, ino)
         if is_wanted and size > limit:
             report(size)
-            if not (atime and set_atime_of(fd, atime)):
-                identity_and_size(fd, AT_STATX_FORCE_SYNC)
+            _, fetched = identity_and_size(fd, AT_STATX_FORCE_SYNC)
+            _, kept = identity_and_size(fd, AT_STATX_DONT_SYNC)
+            if kept > fetched:
+                set_atime_of(fd, atime)
             os.close(fd)
             return
         os.close(fd)  # before the report, because it keeps the mount busy
@@ -146,6 +153,13 @@ class StatProber:
         """The ID of the process, if there is one."""
         return None if self._running is None else self._running[0].pid
 
+    def has_thread(self, thread: int) -> bool:
+        """Return whether a thread belongs to the process, which leads a session of its own."""
+        try:
+            return os.getsid(thread) == self.pid
+        except OSError:  # The thread has ended.
+            return False
+
     async def stat(self, ino: int, path: bytes, pid: int) -> None:
         """Call `stat` on a file by its `path` in the mount, or else by a descriptor of `pid`.
 
@@ -168,8 +182,8 @@ class StatProber:
     ) -> int | None:
         """Return the size that the kernel has cached for a file, or None if it is out of reach.
 
-        If that size exceeds `limit`, the helper goes on to fetch the attributes, or to set the
-        `atime` if that is not 0. A privileged helper needs neither the path nor the descriptor.
+        If that size exceeds `limit`, the helper goes on to fetch the attributes, and sets the
+        `atime` if the kernel ignores them. A privileged helper needs no path or descriptor.
         """
         number = os.makedev(*map(int, device.split(":")))
         command = b"lower_size %d %d %d %d %d" % (pid, ino, number, limit, atime)

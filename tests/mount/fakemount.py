@@ -12,7 +12,7 @@ With `held`, the commit of a stopping mount waits for the command `resume`.
 With `hard`, the mount waits out an outage. With `faulty`, the command `at NAME COMMAND` delays
 another command until a LOOKUP of that name arrives. With `overtaken`, `at READ COMMAND` does the
 same for the next READ, and an invalidation overtakes every READ. `unguarded` sends short replies
-regardless of the kernel's size.
+regardless of the kernel's size. The command `hold` waits for `resume`.
 
 `no-xattrs`, `acls`, `no-acls`, `relatime`, `uids=FROM:TO`, `gids=FROM:TO`, `group=GID`, `squash` and
 `folder=PATH` set mount options, as does `syncfs`. The folder is created.
@@ -239,6 +239,8 @@ async def obey(line, leader, mounted, other):
         return str((await resolve(other, names[0])).size)
     elif command == "break":
         leader.chunks.broken = True
+    elif command == "hold":
+        await resumed.wait()
     elif command == "resume":
         resumed.set()
     elif command == "repair":

@@ -74,6 +74,10 @@ class AppendTracker:
             self.known_sizes.pop(ino, None)
             self._moved.discard(ino)
 
+    def is_appending(self, handle: int) -> bool:
+        """Return whether a handle is in append mode."""
+        return handle in self._handles
+
     def contested(self, ino: int) -> bool:
         """Return whether this mount appends to a file while other clients may do so too.
 

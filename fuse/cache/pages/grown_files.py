@@ -88,16 +88,14 @@ class GrownFiles:
         if not size:
             return
         self._appends.size_raised(ino, size)
-        self._short_reads.may_grow(ino, size)
         done = trio.Event()
         self._extending[done] = ino
         try:
             # The kernel sets the size, then waits for the last page. The READ of that page may get
             # no worker while all workers are waiting here.
-            with trio.move_on_after(EXTEND_WAIT):
+            with self._short_reads.raising(ino, size), trio.move_on_after(EXTEND_WAIT):
                 await self._invalidator.extend(ino, size)
         finally:
-            self._short_reads.may_grow(ino, size)  # A probe may have preceded the notification.
             del self._extending[done]
             done.set()
 

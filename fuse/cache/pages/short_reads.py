@@ -2,88 +2,133 @@
 
 The kernel fills the rest of the requested pages with zeros, and takes the end of the reply for the
 file's new size. But it keeps its old size if an invalidation, a write or another reply has
-overtaken the READ. After a truncation that is likely, and the zeros then count as content.
+overtaken the READ. It also raises a size before it drops the old last page. In both cases the
+padding counts as content.
 
-**Invariant: a READ of pages gets a short reply only when the kernel's size is not beyond its end.**
+**Invariant: no cached page has padding below the kernel's size of the file.** For each open file,
+the mount keeps an upper bound of that size, and a lower bound of where padding begins.
 
-The mount keeps an upper bound of the kernel's size of each open file, so the ordinary end of a file
-costs nothing. No notification lowers a size. A READ that ends below the bound therefore waits while
-a helper process makes the kernel fetch the attributes, until the helper sees the smaller size.
+- **Truncation.** No notification lowers a size. A READ that ends below the bound therefore waits
+  while a helper process makes the kernel fetch the attributes, until the helper sees the smaller
+  size. The kernel ignores fetched attributes during an append, so the helper also sends the SETATTR
+  of `dfs.fuse.cache.pages.kept_pages`, which takes turns with the appends.
+- **Growth.** The kernel gets a size beyond the padding only after it has dropped the old pages. A
+  reply that cannot wait for that is voided.
 
-The kernel ignores fetched attributes during an append. The helper then also sends the SETATTR of
-`dfs.fuse.cache.pages.kept_pages`, which takes turns with the appends. If an append in turn waits
-for a page of the READ, only a failure of the READ resolves that. The kernel repeats a failed
-read-ahead by itself. Otherwise the program gets EINTR, and its next read finds the new size.
-
-The helper cannot reach a file that has no path, if the mount may neither open file handles nor see
-the reader in /proc. A READ then fails with EIO if it has a page beyond the end. The last page is
-served with a warning, and is the one exception to the invariant.
+A READ fails if the size cannot be lowered. That happens if a write that extends the file waits for
+a page of this very READ, because the kernel accepts no size until that write has ended. It also
+happens if the helper cannot reach the file. The kernel repeats a failed read-ahead page by page,
+and only a failure of such a single page reaches the program.
 """
 
 import errno
 import logging
 import mmap
-from contextlib import suppress
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 import trio
 
 from dfs.base.codec import Buffer
 from dfs.base.ids import HISTORY_INO
 from dfs.client.filesystem import FileSystem
-from dfs.client.posix.attributes import MAX_SIZE, fs_error
+from dfs.client.posix.attributes import MAX_SIZE
 from dfs.errors import DfsError
+from dfs.fuse.binding import FUSEError
 from dfs.fuse.cache.invalidator import Invalidator
 from dfs.fuse.cache.outdated import OutdatedInodes
+from dfs.fuse.cache.pages.appends import AppendTracker
 from dfs.fuse.cache.pages.kept_pages import DELIVERY_ATIME, HELPER_IDLE
 from dfs.fuse.cache.pages.stale_sizes import StaleSizes
 from dfs.fuse.processes.prober import StatProber
 
 log = logging.getLogger(__name__)
 
-PROBES = 11  # for one READ; the pauses between them add up to about a second
+PROBES = 128  # for one READ; the pauses between them add up to 30 s
+EARLY_PROBES = 11  # for a GETATTR; about 0.75 s
+BLOCKING_PROBES = 8  # for a READ that a write may be waiting for; about 0.12 s
 READ_AHEAD_PROBES = 4  # A read-ahead locks many pages, and no program sees its failure.
 PAUSE = 0.0005  # seconds; it doubles with each probe
-SETATTR_AFTER = 2  # probes
+LONGEST_PAUSE = 0.25  # seconds
+
+
+class _RefusedRead(NamedTuple):
+    offsets: range
+    invalidations: int  # `Invalidator.activity` at the time
 
 
 @dataclass(slots=True)
 class _KernelSize:
     bound: int = MAX_SIZE
+    padding: int = MAX_SIZE  # No cached page has padding below this offset.
     recent: int = 0  # the largest size that the kernel may have received since the last probe began
-    reads: int = 0  # that wait for a lower bound
-    has_shrunk: bool = False  # while it was open
+    raising: list[int] = field(default_factory=list)  # the sizes of unfinished notifications
+    waiters: int = 0  # requests that wait for a lower bound
     expects_setattr: bool = False
+    refused: _RefusedRead | None = None
     handles: set[int] = field(default_factory=set)
     direct_handles: set[int] = field(default_factory=set)
+    writers: set[int] = field(default_factory=set)  # handles
+
+    def may_receive(self, size: int) -> None:
+        self.bound = max(self.bound, size)
+        self.recent = max(self.recent, size)
+
+    def probes_for(self, wanted: range, *, is_cached: bool) -> int:
+        """Return after how many probes a READ fails; `is_cached` rules out a direct read."""
+        may_block_write = bool(self.writers) and self.bound <= wanted.stop
+        if len(wanted) > mmap.PAGESIZE and (is_cached or may_block_write):
+            return READ_AHEAD_PROBES
+        return BLOCKING_PROBES if may_block_write else PROBES
 
 
 class ShortReads:
     """The kernel's sizes of the open files; use it only from the event loop."""
 
     def __init__(
-        self, fs: FileSystem, sizes: StaleSizes, outdated: OutdatedInodes, invalidator: Invalidator
+        self,
+        fs: FileSystem,
+        sizes: StaleSizes,
+        appends: AppendTracker,
+        outdated: OutdatedInodes,
+        invalidator: Invalidator,
     ) -> None:
         """`outdated` knows the paths of inodes."""
         self._fs = fs
         self._sizes = sizes
+        self._appends = appends
         self._outdated = outdated
         self._invalidator = invalidator
         self.files: dict[int, _KernelSize] = {}  # by inode
         self._helper: tuple[StatProber, str] | None = None  # with the mount's device, during `run`
-        self._turn = trio.Lock()  # held by the READ that uses the helper
+        self._turn = trio.Lock()  # held by the request that uses the helper
+        self._waiters = 0  # of all files
         self._probed = trio.Event()
 
     @property
     def awaits_helper(self) -> bool:
-        """Whether a READ waits for the helper, whose own requests must then be served."""
-        return self._turn.locked()
+        """Whether a request waits for the helper, whose own requests must then be served."""
+        return self._waiters > 0
 
-    def opened(self, handle: int, ino: int) -> None:
+    def is_helper(self, ino: int, thread: int) -> bool:
+        """Return whether a request comes from the helper, and so must not wait for a READ."""
+        file = self.files.get(ino)
+        if file is None or not file.waiters or self._helper is None:
+            return False
+        helper, _ = self._helper
+        return helper.has_thread(thread)
+
+    def opened(self, handle: int, ino: int, flags: int) -> None:
         """Register a handle. Until `learn_size` or `resized`, the kernel may have any size."""
         # With the writeback cache, the kernel owns the size, and a short reply stands for a hole.
         if not self._fs.kernel_times and ino < HISTORY_INO:
-            self.files.setdefault(ino, _KernelSize()).handles.add(handle)
+            file = self.files.setdefault(ino, _KernelSize())
+            file.handles.add(handle)
+            if flags & os.O_ACCMODE != os.O_RDONLY:
+                file.writers.add(handle)
 
     def opened_direct(self, handle: int, ino: int) -> None:
         """Note that a handle bypasses the pages, which the READs of pyfuse3 do not say."""
@@ -95,6 +140,7 @@ class ShortReads:
         if (file := self.files.get(ino)) is not None:
             file.handles.discard(handle)
             file.direct_handles.discard(handle)
+            file.writers.discard(handle)
             if not file.handles:
                 del self.files[ino]
 
@@ -107,30 +153,64 @@ class ShortReads:
             size = (await self._fs.getattr(ino)).size
             if ino not in self._sizes:
                 file.bound = max(size, file.recent)
+                file.padding = min(size, file.padding)
+
+    # ------------------------------------------------------------------ growth
+
+    def exposes_padding(self, ino: int, size: int) -> bool:
+        """Return whether the kernel must drop a file's pages before it gets the view's `size`."""
+        file = self.files.get(ino)
+        return file is not None and size > file.padding and not self._invalidator.is_current(ino)
 
     def may_grow(self, ino: int, size: int) -> None:
-        """Note a size that the kernel may take from a reply, a write or a notification."""
+        """Note a size that the kernel may take, and below which no page has padding."""
         if (file := self.files.get(ino)) is not None:
             file.bound = max(file.bound, size)
             file.recent = max(file.recent, size)
+            file.padding = max(file.padding, size)
+            file.refused = None
+
+    @contextmanager
+    def raising(self, ino: int, size: int) -> Iterator[None]:
+        """Surround a notification that raises the size, because a probe can overtake it."""
+        file = self.files.get(ino) or _KernelSize()
+        self.may_grow(ino, size)
+        file.raising.append(size)
+        try:
+            yield
+        finally:
+            file.raising.remove(size)
 
     def before_reply(self, ino: int, size: int) -> None:
-        """Note a reply with the attributes of one of the `files`.
-
-        A truncated file may grow again while the kernel has its padded pages. The kernel raises the
-        size before it drops them, and waits for unanswered READs in between. It must therefore
-        ignore the reply until the invalidation has dropped those pages.
-        """
-        file = self.files[ino]
-        if file.has_shrunk and size >= file.bound and not self._invalidator.is_current(ino):
+        """Note a reply with the attributes of one of the `files`, and void it if necessary."""
+        if self.exposes_padding(ino, size):
             self._invalidator.expire_attributes(ino)
-        self.may_grow(ino, size)
+            self.files[ino].may_receive(size)  # The reply to a SETATTR cannot be voided.
+        else:
+            self.may_grow(ino, size)
+
+    async def drop_skipped_padding(self, ino: int, start: int, end: int) -> None:
+        """Precede the reply to an append, which makes `end` the kernel's size.
+
+        The kernel can lower its size after it has chosen the offset `start`. The gap is no hole,
+        because the data lands at the true end of the file.
+        """
+        file = self.files.get(ino)
+        while file is not None and file.padding < start:
+            first = file.padding
+            file.padding = start  # A READ during the wait lowers it again.
+            await self._invalidator.drop_written(ino, first, end)
+
+    # ------------------------------------------------------------------ truncation
 
     def resized(self, ino: int, size: int) -> None:
         """Note a creation or truncation on this mount, whose size the kernel always takes."""
-        if (file := self.files.get(ino)) is not None and not file.reads:
-            file.bound = size  # Waiting reads need a probe, because the kernel takes it only later.
-        self.may_grow(ino, size)
+        if (file := self.files.get(ino)) is None:
+            return
+        if not file.waiters:  # They need a probe, because the kernel takes the size only later.
+            file.bound = size
+        file.padding = size
+        file.may_receive(size)
 
     def expects_setattr(self, ino: int) -> bool:
         """Return whether the helper was asked to send a SETATTR that is still needed."""
@@ -144,60 +224,101 @@ class ShortReads:
         `thread` is None with pyfuse3. Reply without awaiting.
         """
         file = self.files.get(ino)
-        if file is None or (thread is None and handle in file.direct_handles):
+        if file is None or self._helper is None:  # Without `run`, nothing is mounted.
+            return data
+        if thread is None and handle in file.direct_handles:
             return data
         # The kernel asks for no page beyond its size. That also reveals a truncation on this
         # mount, whose reply the kernel has yet to apply.
-        least = 0 if thread is None else wanted[-1] // mmap.PAGESIZE * mmap.PAGESIZE + 1
-        file.bound = max(file.bound, least)
-        is_read_ahead = thread is not None and len(wanted) > mmap.PAGESIZE
-        probes = 0
-        file.reads += 1
-        try:
-            if wanted.start + len(data) < file.bound:  # The file may only have grown meanwhile.
-                data = await self._fs.read(handle, wanted.start, len(wanted))
-            while len(data) < len(wanted) and (end := wanted.start + len(data)) < file.bound:
-                if probes == (READ_AHEAD_PROBES if is_read_ahead else PROBES):
-                    log.debug("the kernel keeps an old size of inode %x, so a READ fails", ino)
-                    raise fs_error(errno.EINTR)
-                await trio.sleep(PAUSE * (2**probes - 1))
-                async with self._turn:
-                    if end < file.bound and not await self._probe(ino, file, thread or 0, probes):
-                        if end < least:
-                            raise fs_error(errno.EIO, f"inode {ino:x} was truncated during a read")
-                        file.bound = end  # Otherwise the file's last page could never be read.
-                probes += 1
-                data = await self._fs.read(handle, wanted.start, len(wanted))
-        finally:
-            file.reads -= 1
+        if thread is not None:
+            file.bound = max(file.bound, wanted[-1] // mmap.PAGESIZE * mmap.PAGESIZE + 1)
+        if wanted.start + len(data) < file.bound:
+            with self._waiting(file):
+                data = await self._read_at_bound(handle, ino, file, wanted, thread)
+        if len(data) < len(wanted):
+            file.padding = min(file.padding, wanted.start + len(data))
         return data
 
-    async def _probe(self, ino: int, file: _KernelSize, thread: int, earlier: int) -> bool:
-        """Measure the kernel's size and begin to lower it; return False if that is impossible."""
-        if self._helper is None:
-            return False
-        helper, device = self._helper
-        self._probed.set()
-        path = await self._outdated.path_of(ino)
-        known = file.bound
-        file.recent = size = (await self._fs.getattr(ino)).size
-        if earlier >= SETATTR_AFTER:
+    async def lower(self, ino: int, thread: int) -> None:
+        """Try to lower the kernel's size to that in the view, before a reader locks any page."""
+        if (file := self.files.get(ino)) is None:
+            return
+        with self._waiting(file):
+            for probes in range(EARLY_PROBES):
+                size = (await self._fs.getattr(ino)).size
+                if file.bound <= size or not await self._probe(ino, file, size, thread, probes):
+                    return
+
+    @contextmanager
+    def _waiting(self, file: _KernelSize) -> Iterator[None]:
+        file.waiters += 1
+        self._waiters += 1
+        try:
+            yield
+        finally:
+            file.waiters -= 1
+            self._waiters -= 1
+
+    async def _read_at_bound(
+        self, handle: int, ino: int, file: _KernelSize, wanted: range, thread: int | None
+    ) -> Buffer:
+        """Read again until the data is complete, or the kernel's size is not beyond its end."""
+        probes = 0
+        while True:
+            data = await self._fs.read(handle, wanted.start, len(wanted))
+            end = wanted.start + len(data)
+            if end >= min(wanted.stop, file.bound):
+                return data
+            if self._is_undisturbed_retry(ino, file, wanted):
+                file.bound = end
+                return data
+            if probes >= file.probes_for(wanted, is_cached=thread is not None):
+                raise _refusal(ino, wanted, "a write on this mount holds the old size")
+            if not await self._probe(ino, file, end, thread or 0, probes):
+                if self._invalidator.is_current(ino):
+                    file.refused = _RefusedRead(wanted, self._invalidator.activity)
+                raise _refusal(ino, wanted, "the mount's helper process cannot reach it")
+            probes += 1
+
+    def _is_undisturbed_retry(self, ino: int, file: _KernelSize, wanted: range) -> bool:
+        """Whether nothing has overtaken a READ, so that its short reply will lower the size.
+
+        The mount does not know when the kernel has made a request, unless the page was locked by
+        a READ that the mount has refused. This keeps a file readable that the helper cannot reach.
+        """
+        return (
+            file.refused is not None
+            and wanted.start in file.refused.offsets
+            and file.refused.invalidations == self._invalidator.activity
+            and self._invalidator.is_current(ino)
+            and not (file.raising or self._appends.contested(ino))
+        )
+
+    async def _probe(
+        self, ino: int, file: _KernelSize, end: int, thread: int, earlier: int
+    ) -> bool:
+        """Measure the kernel's size and begin to lower it; return False if that is impossible.
+
+        The caller needs a bound of at most `end`, and has made `earlier` probes.
+        """
+        await trio.sleep(min(PAUSE * (2**earlier - 1), LONGEST_PAUSE))
+        async with self._turn:
+            if file.bound <= end:
+                return True
+            if self._helper is None:
+                return False
+            helper, device = self._helper
+            self._probed.set()
+            path = await self._outdated.path_of(ino)
+            size = (await self._fs.getattr(ino)).size
+            file.recent = max([size, *file.raising])
             file.expects_setattr = True
-        atime = DELIVERY_ATIME if file.expects_setattr else 0
-        found = await helper.lower_size(ino, path, thread, device, size, atime)
-        if found is None:
-            log.warning(
-                "the helper process cannot reach inode %x to check its size in the kernel: mount as"
-                " root, in the PID namespace of the programs or above it",
-                ino,
-            )
-            return False
-        if size < found or size < known < MAX_SIZE:
-            file.has_shrunk = True
-        file.bound = max(found, file.recent)
-        if found <= size:
-            file.expects_setattr = False
-        return True
+            found = await helper.lower_size(ino, path, thread, device, size, DELIVERY_ATIME)
+            file.expects_setattr = found is not None and found > size
+            if found is None:
+                return False
+            file.bound = max(found, file.recent)
+            return True
 
     async def run(self, helper: StatProber, device: str) -> None:
         """Provide the helper until cancelled. `device` is the mount's, as MAJOR:MINOR."""
@@ -212,3 +333,9 @@ class ShortReads:
         finally:
             self._helper = None
             helper.close()
+
+
+def _refusal(ino: int, wanted: range, cause: str) -> FUSEError:
+    level = logging.DEBUG if len(wanted) > mmap.PAGESIZE else logging.WARNING
+    log.log(level, "inode %x may have been truncated, and %s: repeat the failed read", ino, cause)
+    return FUSEError(errno.EINTR)

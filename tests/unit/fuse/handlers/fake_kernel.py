@@ -9,6 +9,7 @@ class RecordingInvalidator:
     """An `Invalidator` that only records its calls."""
 
     can_prune = False
+    activity = 0
 
     def __init__(self):
         self.inodes, self.entries = [], []

@@ -83,19 +83,44 @@ async def test_a_read_fails_if_the_kernel_keeps_the_old_size():
         assert await log.read() == "EINTR"
 
 
-async def test_without_the_helper_only_pages_beyond_the_end_fail():
+async def test_without_the_helper_only_a_retry_that_nothing_has_overtaken_is_served():
     async with open_log(None, None) as log:
-        assert await log.read(PAGESIZE) == "EIO"
-        assert await log.read() == 100
-
-
-async def test_a_truncated_file_grows_in_the_kernel_only_without_its_padded_pages():
-    async with open_log(100, 10) as log:
         await log.resize_unnoticed(10)
+        assert await log.read() == "EINTR"
+        log.kernel.activity += 1
+        assert await log.read() == "EINTR"
+        assert await log.read() == 10
+
+
+async def test_a_probe_does_not_overlook_an_unfinished_notification():
+    async with open_log(*[10] * 20) as log:
+        await log.resize_unnoticed(10)
+        with log.operations.cache.short_reads.raising(log.ino, 100):
+            assert await log.read() == "EINTR"
+        assert await log.read() == 10
+
+
+async def test_a_file_grows_in_the_kernel_only_without_its_padded_page():
+    async with open_log() as log:
         await log.read()
-        await log.resize_unnoticed(50)
-        for is_dropped, voided in ((False, [log.ino]), (True, [])):
+        await log.resize_unnoticed(150)
+        for is_dropped, voided in ((False, [log.ino]), (False, [log.ino]), (True, [])):
             log.kernel.inodes.clear()
             log.kernel.is_current = {log.ino: is_dropped}.get
-            await log.operations.getattr(log.ino, CALLER)
+            await log.operations.lookup(1, b"log", CALLER)
             assert log.kernel.inodes == voided
+
+
+async def test_an_append_at_the_old_size_drops_the_padding_before_it():
+    dropped = []
+
+    async def drop_written(_ino, start, _end):
+        dropped.append(start)
+
+    async with open_log(10) as log:
+        log.kernel.drop_written = drop_written
+        await log.resize_unnoticed(10)
+        await log.read()
+        log.operations.cache.appends.set_flags(log.handle, os.O_APPEND)
+        await log.operations.write(log.handle, 100, b"y")
+        assert min(dropped) == 10
