@@ -205,6 +205,22 @@ class AntiEntropy:
         """Answer `sync.salvage`, which also returns the rows that `holds_back` would withhold."""
         return self.on_items(epoch, request, now=0)  # No value is old at time 0.
 
+    def on_horizon(
+        self, epoch: int, request: sync_rpc.SyncHorizonRequest, now: int
+    ) -> Steps[sync_rpc.SyncHorizonReply]:
+        """Answer `sync.horizon`."""
+        cluster = self.get_map()
+        partition = request.partition
+        self._check(cluster, epoch, REGISTERS, partition, request.from_node)
+        if self.pull_first.waiting(partition) and not self.pull_first.is_intact(partition):
+            raise Busy(f"{cluster.name_of(self.me)} may have lost data of partition {partition}")
+        stored = self.view.get(horizon.row_for(partition))
+        recorded = versions.decode(stored) if stored else versions.EMPTY
+        purged = horizon.with_unrecorded(recorded, self.view, now)
+        encoded = b"" if purged == versions.EMPTY else versions.encode(purged)
+        yield from ()
+        return sync_rpc.SyncHorizonReply(horizon=encoded)
+
     def on_push(
         self, epoch: int, request: sync_rpc.SyncPushRequest, now: int
     ) -> Steps[sync_rpc.SyncPushReply]:
@@ -335,6 +351,17 @@ class AntiEntropy:
         )
         reply = yield from ask(peer, sync_rpc.TOTALS, request, cluster.epoch)
         return reply.differing
+
+    def confirm_compared(self, peer: int, partitions: Sequence[int], epoch: int) -> Steps[None]:
+        """Raise `StaleEpoch` if `peer` may have passed over one of the partitions in `differing`.
+
+        A peer skips those that have changed after `epoch`, and they then look equal. That must not
+        end their waiting. Nodes of every release refuse to read a row of such a partition.
+        """
+        for at in range(0, len(partitions), BATCH_ITEMS):
+            rows = tuple(map(horizon.row_for, partitions[at : at + BATCH_ITEMS]))
+            request = sync_rpc.SyncItemsRequest(from_node=self.me, table=REGISTERS, rows=rows)
+            yield from ask(peer, sync_rpc.ITEMS, request, epoch)
 
     def push_partition(
         self, partition: int, to: int, now: int, *, tables: Sequence[int] = TABLES

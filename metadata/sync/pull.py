@@ -16,22 +16,34 @@ take those too, because it becomes their witness when it stops waiting.
 
 A node that has lost data must pull from N - W + 1 other replicas, one of which has each
 acknowledged write. An *intact* copy (`rejoin.py`) lacks no more than that of any replica that was
-down, and only has to be free of ghosts. Either of these proofs needs no unresponsive replica:
+down, and only has to be free of ghosts. All replicas have a tombstone before it is purged, and each
+transition copies the tombstone or the raised horizon like a write. Every read quorum that has lost
+no data therefore knows of every purge, though perhaps only through this node. Any of these proofs
+thus does without the unresponsive replicas:
 
-- The node and its witnesses are a read quorum, and no value is in doubt. All replicas have a
-  tombstone before it is purged, and each transition copies the tombstone or the raised horizon like
-  a write. Every read quorum therefore knows of every purge, though perhaps only through this node.
+- The node and its witnesses are a read quorum, and no value is in doubt.
 - The node has no old value in the partition.
+- The node has merged the copies of a read quorum that has lost no data, and the horizons of that
+  quorum cover none of the values. Its members may all be waiting.
 
 The functions yield the effects of `steps.py`. `now` is wall time in microseconds.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
 from dfs.cluster.map import METADATA, ClusterMap
-from dfs.errors import Busy, Corrupt, DeadlineExceeded, DfsError, NotHome, StaleEpoch, Unreachable
+from dfs.errors import (
+    Busy,
+    Corrupt,
+    DeadlineExceeded,
+    DfsError,
+    NotHome,
+    StaleEpoch,
+    UnknownMethod,
+    Unreachable,
+)
 from dfs.metadata.digests import REGISTERS, Op, rows_of, value_digest
 from dfs.metadata.kv import horizon, versions
 from dfs.metadata.kv.quorum import majority
@@ -39,7 +51,16 @@ from dfs.metadata.sync import doubtful
 from dfs.metadata.sync.antientropy import AntiEntropy, members
 from dfs.metadata.sync.exchange import Exchange, ExchangeArguments, Key
 from dfs.metadata.sync.handover import merge_all
-from dfs.metadata.sync.steps import Merge, Pause, ReadRows, ReplaceRows, Steps, WriteLocal, ask
+from dfs.metadata.sync.steps import (
+    Item,
+    Merge,
+    Pause,
+    ReadRows,
+    ReplaceRows,
+    Steps,
+    WriteLocal,
+    ask,
+)
 from dfs.wire.methods import sync_rpc
 
 # After these errors, a replica counts as not having answered.
@@ -85,6 +106,21 @@ class Pull(Exchange):
         self.asked.aside.setdefault(row, []).append(value)
 
 
+class UnpurgedPull(Pull):
+    """A pull without witnesses, which fails instead of taking a value that `purged` covers."""
+
+    def __init__(
+        self, purged: versions.Register, asked: PullAnswers, *args: *ExchangeArguments
+    ) -> None:
+        super().__init__(asked, *args)
+        self._purged = purged
+
+    def _take(self, items: Sequence[Item]) -> Steps[None]:
+        if any(_may_be_purged(self._purged, self.now, value) for _, value in items):
+            raise Busy("it has old KV entries that only a complete replica can validate")
+        yield from super()._take(items)
+
+
 def pull_partition(
     node: AntiEntropy,
     partition: int,
@@ -105,6 +141,8 @@ def pull_partition(
     may_serve = yield from _compare(node, partition, now, told, away, gone)
     if not may_serve and node.pull_first.is_intact(partition):
         may_serve = not (yield from _has_old_values(node, partition, now))
+        if not may_serve:
+            may_serve = yield from _merge_unpurged(node, partition, now, told, away)
     # Check this last, with no yield after it: a newer map may have marked the partition again.
     return may_serve and not _has_moved(node, cluster, partition)
 
@@ -124,7 +162,86 @@ def _compare(
     reached = yield from _survey(node, partition, others, asked, told, away)
     if not asked.witnesses and len(reached) < len(others):  # A silent replica may be a witness.
         return False
-    for peer in reached:
+    kind = partial(Pull, asked)
+    asked.answered = yield from _pull_from(node, partition, reached, kind, now, told, away)
+    if _has_moved(node, cluster, partition):
+        return False
+    if not set(asked.witnesses or others).issubset(asked.answered):
+        return False
+    has_all_writes = enough(cluster, partition, node.me, [*asked.answered, *gone])
+    if not has_all_writes and not (yield from _quorum_suffices(node, cluster, partition, asked)):
+        return False
+    return (yield from _settle_old_rows(node, partition, others, asked, now, told))
+
+
+def _merge_unpurged(
+    node: AntiEntropy, partition: int, now: int, told: list[str], away: set[int]
+) -> Steps[bool]:
+    """Merge the copies of a read quorum if no purge can concern them, and return whether it has.
+
+    The horizons alone do not suffice: an interrupted purge may have left only its tombstone in this
+    quorum. No tombstone vanishes meanwhile, because a purge needs this node.
+    """
+    cluster = node.get_map()
+    peers = [x for x in cluster.read_replicas(METADATA, partition) if x != node.me]
+    horizons = yield from _intact_horizons(node, partition, peers, told, away)
+    quorum = list(horizons)
+    if not _is_read_quorum(cluster, partition, {node.me, *quorum}):
+        return False
+    if not node.digests.built(REGISTERS):  # All copies would look equal.
+        return False
+    recorded = merge_all([_own_horizon(node, partition), *horizons.values()])
+    purged = horizon.with_unrecorded(recorded, node.view, now)
+    if (yield from _has_row(node, partition, partial(_may_be_purged, purged, now))):
+        return False
+    asked = PullAnswers()
+    kind = partial(UnpurgedPull, purged, asked)
+    asked.answered = yield from _pull_from(node, partition, quorum, kind, now, told, away)
+    # A peer that has lost rows since its first answer may have lost a tombstone.
+    confirmed = yield from _intact_horizons(node, partition, asked.answered, told, away)
+    if not _is_read_quorum(cluster, partition, {node.me, *confirmed}):
+        return False
+    if _has_moved(node, cluster, partition):
+        return False
+    return (yield from _settle_old_rows(node, partition, quorum, asked, now, told))
+
+
+def _intact_horizons(
+    node: AntiEntropy, partition: int, peers: Sequence[int], told: list[str], away: set[int]
+) -> Steps[dict[int, bytes]]:
+    """The horizon of each of the peers that answers and has lost no data."""
+    cluster = node.get_map()
+    request = sync_rpc.SyncHorizonRequest(from_node=node.me, partition=partition)
+    horizons = {}
+    for peer in peers:
+        if peer in away:
+            continue
+        try:
+            reply = yield from ask(peer, sync_rpc.HORIZON, request, cluster.epoch)
+        except (*_ABSENT, Corrupt, UnknownMethod) as e:  # COMPAT(0.5): it lacks the method.
+            told.append(_absence(cluster, partition, peer, e, away))
+            continue
+        horizons[peer] = reply.horizon
+    return horizons
+
+
+def _may_be_purged(purged: versions.Register, now: int, register: bytes) -> bool:
+    return bool(horizon.doubtful(versions.decode(register), versions.EMPTY, purged, now))
+
+
+def _pull_from(
+    node: AntiEntropy,
+    partition: int,
+    peers: Sequence[int],
+    kind: Callable[[*ExchangeArguments], Pull],
+    now: int,
+    told: list[str],
+    away: set[int],
+) -> Steps[list[int]]:
+    """Pull from each peer, and return those that were pulled without errors."""
+    cluster = node.get_map()
+    answered = []
+    for peer in peers:
         try:
             outcome = yield from node.exchange(
                 peer,
@@ -133,21 +250,28 @@ def _compare(
                 partitions=(partition,),
                 forced=True,
                 push=False,
-                kind=partial(Pull, asked),
+                kind=kind,
             )
+            if not outcome.partitions and not outcome.errors:
+                yield from node.confirm_compared(peer, (partition,), cluster.epoch)
         except _ABSENT as e:
             told.append(_absence(cluster, partition, peer, e, away))
             continue
         told += outcome.errors
         if not outcome.errors:
-            asked.answered.append(peer)
-    if _has_moved(node, cluster, partition):
-        return False
-    if not set(asked.witnesses or others).issubset(asked.answered):
-        return False
-    has_all_writes = enough(cluster, partition, node.me, [*asked.answered, *gone])
-    if not has_all_writes and not (yield from _quorum_suffices(node, cluster, partition, asked)):
-        return False
+            answered.append(peer)
+    return answered
+
+
+def _settle_old_rows(
+    node: AntiEntropy,
+    partition: int,
+    others: Sequence[int],
+    asked: PullAnswers,
+    now: int,
+    told: list[str],
+) -> Steps[bool]:
+    """Validate and replace the old rows, and return whether that has succeeded for all."""
     judged = yield from _validate_old_rows(node, partition, others, asked, now)
     if judged is None:
         told.append(
@@ -180,8 +304,6 @@ def _quorum_suffices(
         return False
     if not _is_read_quorum(cluster, partition, {node.me, *asked.witnesses}):
         return False
-    # A witness that gets a newer map after the survey passes over the partition, which then looks
-    # equal. It refuses this request instead.
     return (yield from _still_witnesses(node, partition, asked))
 
 
@@ -201,10 +323,15 @@ def _still_witnesses(node: AntiEntropy, partition: int, asked: PullAnswers) -> S
 
 def _has_old_values(node: AntiEntropy, partition: int, now: int) -> Steps[bool]:
     """Whether this node has a value in the partition that is old enough to be a ghost."""
+    return _has_row(node, partition, lambda data: horizon.has_old_value(versions.decode(data), now))
+
+
+def _has_row(node: AntiEntropy, partition: int, matches: Callable[[bytes], bool]) -> Steps[bool]:
+    """Whether any of this node's registers in the partition matches."""
     after = b""
     while True:
         rows, more = rows_of(node.view, REGISTERS, partition, after, BATCH)
-        if any(node.holds_back(REGISTERS, row, value, now) for row, value in rows):
+        if any(matches(value) for _, value in rows):
             return True
         if not more or not rows:
             return False

@@ -361,6 +361,7 @@ class Synchroniser:
                 self._serve(sync_rpc.KEYS, self._list_keys),
                 self._serve(sync_rpc.ITEMS, self._read_items),
                 self._serve(sync_rpc.SALVAGE, antientropy.on_salvage),
+                self._serve(sync_rpc.HORIZON, self._read_horizon),
                 self._serve(sync_rpc.PUSH, self._take_push),
                 self._serve(tomb_rpc.PREPARE, self.tombstones.on_prepare),
                 self._serve(tomb_rpc.PURGE, self.tombstones.on_purge),
@@ -407,6 +408,11 @@ class Synchroniser:
         self, epoch: int, request: sync_rpc.SyncItemsRequest
     ) -> Steps[sync_rpc.SyncItemsReply]:
         return self.antientropy.on_items(epoch, request, self.now())
+
+    def _read_horizon(
+        self, epoch: int, request: sync_rpc.SyncHorizonRequest
+    ) -> Steps[sync_rpc.SyncHorizonReply]:
+        return self.antientropy.on_horizon(epoch, request, self.now())
 
     def _take_push(
         self, epoch: int, request: sync_rpc.SyncPushRequest

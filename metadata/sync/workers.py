@@ -540,7 +540,7 @@ class StorageRepair(SyncWorker):
             self.wake()
 
     async def _finish_equal(self, away: set[int], gone: set[int]) -> int:
-        """Release the waiting partitions that are equal on all replicas, with one call per peer.
+        """Release the waiting partitions that are equal on all replicas, with a few calls per peer.
 
         This is the usual case for a returning node that has missed nothing.
         """
@@ -557,16 +557,17 @@ class StorageRepair(SyncWorker):
             shared = [p for p in waiting if peer in replicas[p] and sync.me in replicas[p]]
             try:
                 steps = sync.antientropy.differing(peer, REGISTERS, shared)
-                found = await sync.run(steps, attempts=PULL_ATTEMPTS)
+                differing = set(await sync.run(steps, attempts=PULL_ATTEMPTS))
+                same = [p for p in shared if p not in differing]
+                confirming = sync.antientropy.confirm_compared(peer, same, cluster.epoch)
+                await sync.run(confirming, attempts=PULL_ATTEMPTS)
             except DfsError as e:
                 if isinstance(e, (Unreachable, DeadlineExceeded)):
                     away.add(peer)
                 self.last_error = f"{cluster.name_of(peer)}: {e}"
                 continue
-            differing = set(found)
-            for p in shared:
-                if p not in differing:
-                    equal[p].append(peer)
+            for p in same:
+                equal[p].append(peer)
         changed = sync.get_map()
         done = foreign + [
             p

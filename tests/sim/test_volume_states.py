@@ -563,7 +563,10 @@ async def test_an_eviction_exposes_only_single_copies_and_flushes_their_clients(
 
 @pytest.mark.full
 async def test_a_replica_that_refuses_partitions_cannot_stand_in_for_another(monkeypatch):
-    monkeypatch.setattr(StorageRepair, "run_once", lambda _: trio.sleep_forever())
+    async def idle(_worker):
+        return 0
+
+    monkeypatch.setattr(StorageRepair, "run_once", idle)
     async with staged() as stage:
         marks = stage.world.machines[0].services[METADATA].sync.pull_first
         marks.begin([7])

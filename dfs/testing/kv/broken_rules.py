@@ -215,7 +215,7 @@ def _always_waits(_me: int, _peer: int, _partition: int, _epoch: int) -> steps.S
     return True
 
 
-def _nothing_is_old(_node: AntiEntropy, _partition: int, _now: int) -> steps.Steps[bool]:
+def _never(*_arguments: object) -> steps.Steps[bool]:
     yield from ()
     return False
 
@@ -529,7 +529,9 @@ PATCHES: dict[str, tuple[Any, str, Callable[..., Any]]] = {
     "allghosts": (horizon, "doubtful", _unknown_is_ghost),
     "neverintact": (PullFirst, "is_intact", lambda _self, _partition: False),
     "alwaysintact": (PullFirst, "is_intact", PullFirst.waiting),
-    "anyage": (pull, "_has_old_values", _nothing_is_old),
+    "anyage": (pull, "_has_old_values", _never),
+    "needswitness": (pull, "_merge_unpurged", _never),
+    "unpurged": (pull, "_may_be_purged", lambda *_: False),
     "peerhorizon": (pull, "_own_horizon", lambda _node, _partition: b""),
     "nowitness": (pull, "_waits", _always_waits),
     "mixesold": (horizon, "has_old_value", _by_newest_write),

@@ -7,6 +7,7 @@ code.  Its assertions check that it has reached the intended state.
 from collections.abc import Callable
 from math import inf
 
+from dfs.metadata.sync.rejoin import PullFirst
 from dfs.testing.kv.oracle import KvViolation
 from dfs.testing.kv.stage import KvStage, stage
 from dfs.testing.simulator import unsynced_start_mutant
@@ -452,6 +453,40 @@ def ghost_and_an_empty_witness(mutant: str | None) -> None:
         assert not _pull_without(s, 2, 0)
 
 
+def _miss_changes(s: KvStage, *numbers: int) -> None:
+    """Let replicas wait as if they had missed maps, without a loss of data."""
+    newest = s.chain.at(s.committed)
+    for number in numbers:
+        node = s.nodes[number]
+        marks = PullFirst({})
+        marks.follow(None, s.chain.at(1), number, lambda _: False)
+        ops = marks.follow(None, newest, number, lambda partition: partition == s.partition)
+        s.process(number).enqueue(("o", ops), lambda _: None)
+        s.run_for()
+        node.crash()
+        node.start()
+
+
+def two_waiting_replicas_and_a_dead_one(mutant: str | None) -> None:
+    """Two replicas that both wait serve a value that is months old, if no purge can concern it."""
+    with stage(ONE, mutant) as s:
+        assert s.ask(2, b"value")
+        s.move()
+        s.hours(90 * 24)
+        _miss_changes(s, 2, 4)
+        if not (_pull_without(s, 2, 0) and _pull_without(s, 4, 0) and s.get(4)):
+            raise KvViolation("liveness: a key fails although two intact replicas are up")
+
+
+def ghost_and_a_waiting_peer(mutant: str | None) -> None:
+    """Only the horizon of a replica that waits too shows that a value may be deleted."""
+    with stage(ONE, mutant) as s:
+        _purged_while_out(s)
+        s.move(without=3)
+        _miss_changes(s, 4)
+        assert not _pull_without(s, 3, 2)
+
+
 def guest_twice(mutant: str | None) -> None:
     """A node without a replica in reach takes a write, hands it over, and takes another."""
     with stage(ONE, mutant) as s:
@@ -520,6 +555,7 @@ SCHEDULES: dict[str, Schedule] = {
     "nowitness": ghost_on_two_restored_replicas,
     "neverintact": missed_changes_and_a_dead_replica, "alwaysintact": restored_and_a_dead_replica,
     "anyage": ghost_and_dead_replicas, "peerhorizon": ghost_and_an_empty_witness,
+    "needswitness": two_waiting_replicas_and_a_dead_one, "unpurged": ghost_and_a_waiting_peer,
     "keepsold": several_homes_again,
     "discards": only_on_a_former_replica, "allghosts": only_on_a_former_replica,
     "clears": only_on_a_returning_replica,

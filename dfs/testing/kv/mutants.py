@@ -78,6 +78,8 @@ MUTANTS = {
     "alwaysintact": "a replica that has lost data counts towards its own quorum",
     "anyage": "a waiting replica serves old values that no witness has validated",
     "peerhorizon": "a waiting replica ignores the purges that only its own horizon records",
+    "needswitness": "replicas that have all missed maps wait for a dead one to validate old values",
+    "unpurged": "waiting replicas serve old values that their horizons cover",
     "nohorizon": "a purge does not raise the horizon",
     "lastingguest": "a node keeps its guest actor after it has discarded that actor's writes",
     "nomap": "an operation goes on by the old map",

@@ -29,6 +29,8 @@ def answer_call(
             return antientropy.on_items(epoch, sync_rpc.ITEMS.request.decode(fields), now)
         case sync_rpc.SALVAGE.name:
             return antientropy.on_salvage(epoch, sync_rpc.SALVAGE.request.decode(fields))
+        case sync_rpc.HORIZON.name:
+            return antientropy.on_horizon(epoch, sync_rpc.HORIZON.request.decode(fields), now)
         case sync_rpc.PUSH.name:
             return antientropy.on_push(epoch, sync_rpc.PUSH.request.decode(fields), now)
         case hints_rpc.DELIVER.name:

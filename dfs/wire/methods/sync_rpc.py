@@ -132,7 +132,27 @@ SALVAGE = Method(
     senders=NODE,
     repeatable=True,
     about="Like `sync.items`, but with the old rows of a waiting partition. A node asks for them if"
-    " no replica of the partition is complete.",
+    " too few replicas of the partition are complete.",
+)
+
+
+class SyncHorizonRequest(NamedTuple):
+    from_node: Count
+    partition: Count
+
+
+class SyncHorizonReply(NamedTuple):
+    horizon: bytes
+
+
+HORIZON = Method(
+    "sync.horizon",
+    SyncHorizonRequest,
+    SyncHorizonReply,
+    senders=NODE,
+    repeatable=True,
+    about='Returns the purge horizon of a partition, even of a waiting one, or b"" if it has none.'
+    " A replica that may have lost data of the partition answers `Busy`.",
 )
 
 

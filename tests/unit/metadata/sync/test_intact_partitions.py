@@ -10,11 +10,12 @@ from dfs.base.hashing import PARTITIONS, digest
 from dfs.cluster.changes.edits import Remove, apply_edits, declare_lost
 from dfs.cluster.eras import ERA
 from dfs.cluster.map import ClusterMap, ReplicationParams
-from dfs.errors import StaleEpoch
+from dfs.errors import UnknownMethod
 from dfs.metadata.digests import REGISTERS, partition_of_row
-from dfs.metadata.kv import horizon
+from dfs.metadata.kv import horizon, versions
 from dfs.metadata.kv.replica import MERGE, PURGE, RAW
 from dfs.metadata.sync import pull
+from dfs.metadata.sync.antientropy import AntiEntropy
 from dfs.metadata.sync.rejoin import INTACT_ROW, ROW, PullFirst
 from dfs.testing.sync.model_nodes import key_row, run
 from dfs.testing.sync.small_maps import NOW, OLD, first_map, make, member, transition
@@ -83,8 +84,67 @@ def test_no_partition_is_intact_after_a_forced_recovery():
 
 
 @pytest.mark.parametrize(("written", "serves"), [(NOW, True), (OLD, False)])
-def test_two_waiting_replicas_need_the_third_only_for_old_values(written, serves):
-    assert may_serve(with_value(written, waiting=(1, 2)), down=[3]) == serves
+def test_a_replica_needs_a_peer_only_for_old_values(written, serves):
+    assert may_serve(with_value(written), down=[2, 3]) == serves
+
+
+def both_waiting():
+    return with_value(OLD, waiting=(1, 2))
+
+
+@pytest.mark.parametrize("upgraded", [1, 2])
+def test_two_waiting_replicas_need_the_third_for_what_release_0_4_may_have_purged(upgraded):
+    nodes = both_waiting()
+    nodes[upgraded].store.apply([horizon.note_complete(NOW)])
+    assert not may_serve(nodes, down=[3])
+
+
+def test_two_waiting_replicas_serve_an_old_value_that_no_purge_covers():
+    assert may_serve(both_waiting(), down=[3])
+
+
+@pytest.mark.parametrize("informed", [1, 2])
+def test_two_waiting_replicas_do_not_serve_a_ghost_that_both_have(informed):
+    nodes = both_waiting()
+    purge_at(nodes, 3)
+    row = horizon.row_for(PARTITION)
+    nodes[informed].write([(MERGE, row, nodes[3].store.get(row))], NOW)
+    assert not may_serve(nodes, down=[3])
+
+
+def test_a_waiting_replica_takes_no_ghost_from_a_waiting_peer():
+    nodes = both_waiting()
+    other_key = KEY + b"2"
+    nodes[2].write([(MERGE, other_key, nodes[3].put(other_key, b"ghost", OLD))], NOW)
+    tombstone = nodes[3].put(other_key, None, OLD + 1, nodes[3].context(other_key))
+    nodes[1].write([(MERGE, other_key, tombstone), (PURGE, other_key, digest(tombstone))], NOW)
+    assert not may_serve(nodes, down=[3])
+    assert nodes[1].store.get(other_key) is None
+
+
+def test_a_waiting_replica_learns_of_a_delete_in_a_row_that_its_peer_withholds():
+    nodes = both_waiting()
+    replaced = nodes[3].put(KEY, b"successor", OLD + 1, nodes[1].context(KEY))
+    nodes[2].write([(MERGE, KEY, replaced)], OLD + 1)
+    assert may_serve(nodes, down=[3])
+    assert versions.decode(nodes[1].store.get(KEY)) == versions.decode(replaced)
+
+
+@pytest.mark.parametrize("answers", [0, 1])
+def test_a_waiting_peer_that_loses_data_does_not_count(answers):
+    nodes = both_waiting()
+    is_intact = iter([True] * answers)
+    nodes[2].pull_first.is_intact = lambda _: next(is_intact, False)
+    assert not may_serve(nodes, down=[3])
+
+
+def test_a_waiting_peer_of_release_0_5_does_not_count():
+    def refuse(*_):
+        raise UnknownMethod("sync.horizon")
+
+    nodes = both_waiting()
+    nodes[2].sync.on_horizon = refuse
+    assert not may_serve(nodes, down=[3])
 
 
 @pytest.mark.full
@@ -105,8 +165,24 @@ def test_a_witness_that_gets_a_newer_map_during_the_comparison_does_not_count():
     purge_at(nodes, 2, 3)
     maps = iter([later(first_map())])  # It answers only the survey with this map.
     nodes[2].sync.get_map = lambda: next(maps, later(first_map(), 20))
-    with pytest.raises(StaleEpoch):
-        may_serve(nodes, down=[3])
+    assert not may_serve(nodes, down=[3])
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("mutant", [False, pytest.param(True, marks=pytest.mark.mutant)])
+async def test_a_damaged_partition_is_not_equal_to_what_peers_skip(mutant, monkeypatch):
+    if mutant:
+        monkeypatch.setattr(AntiEntropy, "confirm_compared", lambda *_: (yield from ()))
+    async with trio.open_nursery() as nursery:
+        cluster = Cluster(nursery)
+        one, *peers = await cluster.start()
+        for peer in peers:
+            await peer.put(b"key")
+            peer.sync.antientropy.get_map = lambda: later(cluster.map)
+        one.sync.pull_first.begin([PARTITION])
+        await one.repair.run_once()
+        assert one.sync.pull_first.waiting(PARTITION) != mutant
+        nursery.cancel_scope.cancel()
 
 
 @pytest.mark.full
@@ -127,6 +203,28 @@ async def test_the_worker_releases_old_and_missed_entries_while_a_replica_is_dow
         assert await one.repair.run_once() >= 39
         assert PullFirst(one.store).partitions() == []
         assert one.rows() == two.rows()
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("has_witness", [True, False])
+async def test_old_entries_move_away_from_a_dead_node_that_is_only_out(has_witness):
+    async with trio.open_nursery() as nursery:
+        cluster = Cluster(nursery, transition()[0])
+        one, two, _, four = await cluster.start()
+        await two.writer.write([(MERGE, *await one.put(b"key"))])
+        await trio.sleep(25 * 3600)
+        cluster.nodes.pop(3).crash()
+        cluster.down.add(3)
+        await cluster.move(later(cluster.map))
+        if has_witness:
+            two.sync.pull_first.finish(range(PARTITIONS))
+        await cluster.move(cluster.map.begin(map(member, range(1, 5)), out=([3], [3])))
+        assert one.sync.pull_first.waiting(PARTITION)
+        for node in (one, two):
+            await node.repair.run_once()
+            assert (await node.sync.push([PARTITION], 4, None)).failed == []
+        assert four.rows() == one.rows()
         nursery.cancel_scope.cancel()
 
 
