@@ -5,6 +5,7 @@
 
 import contextlib
 import itertools
+from math import inf
 from random import Random
 from unittest import mock
 
@@ -12,6 +13,7 @@ import pytest
 import trio
 
 from dfs.cluster.map import METADATA, ReplicationParams
+from dfs.env import Priority, RequestContext
 from dfs.errors import Busy, DeadlineExceeded, NoQuorum, NotHome
 from dfs.metadata.leader.dispatch.fitness import PROBATION, TICKS
 from dfs.metadata.leader.dispatch.forwarding import RequestForwarder
@@ -21,6 +23,7 @@ from dfs.metadata.leader.locking.lock_history import LockHistory
 from dfs.metadata.leader.replica import VolumeReplica
 from dfs.metadata.leader.service import VolumeService
 from dfs.testing.simulator.seeded import run_seeded
+from dfs.wire.methods.volume_rpc import USAGES, UsageOutcome
 from tests.sim.client_scene import play
 from tests.sim.lease_stories import mkdir
 from tests.support.plugins.pinned import expect_violation
@@ -219,6 +222,25 @@ async def test_a_leader_that_passes_the_check_but_serves_nothing_is_replaced(mon
         if is_cut:
             cut(c, leader, other)
         assert await served_by(session, other, within=12 if is_cut else 8) != leader
+
+
+async def test_a_query_for_usages_waits_for_slow_votes():
+    async def heal_later():
+        await trio.sleep(4)
+        c.network.heal()
+
+    async with cluster() as c, trio.open_nursery() as nursery:
+        await opened(c)
+        leader, other, third = replicas_of(c)
+        c.nodes[leader].crash()
+        cut(c, leader, other)
+        cut(c, leader, third)
+        await c.nodes[leader].start()
+        nursery.start_soon(heal_later)
+        ctx = RequestContext("client", 0, inf, Priority.NORMAL)
+        request = USAGES.request.decode(((vol.VOLUME,),))
+        reply = await c.nodes[leader].node.homes.ask(ctx, USAGES, request)
+        assert [UsageOutcome(*outcome).error for outcome in reply.volumes] == [None]
 
 
 async def test_replicas_of_an_older_release_do_not_block_a_failover(monkeypatch):

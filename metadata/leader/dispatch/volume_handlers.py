@@ -12,6 +12,7 @@ from dfs.metadata.leader.commit.users import UserRestrictions
 from dfs.metadata.leader.dispatch.forwarding import LEAVE
 from dfs.metadata.leader.dispatch.local_volumes import LocalVolumes
 from dfs.metadata.leader.dispatch.serving import MAX_HANDLING, LeaderRouter
+from dfs.metadata.leader.replica import TAKE_OVER_WAIT
 from dfs.metadata.leader.service import VolumeService
 from dfs.metadata.leader.usage import WRITE_BACK, UsageReader
 from dfs.metadata.leader.view.watch_service import MAX_WATCH
@@ -95,10 +96,12 @@ class VolumeHandlers:
             while True:
                 try:
                     reply, _ = await self._usage(each, VolumeRequest(volume), data)
-                except Busy:  # a failover is in progress
-                    await trio.sleep(0.1)
-                    continue
                 except DfsError as e:
+                    # A failover is in progress. An early `NoQuorum` means that its votes are slow.
+                    is_early = self._env.clock.monotonic() + TAKE_OVER_WAIT < each.deadline
+                    if isinstance(e, Busy) or (isinstance(e, NoQuorum) and is_early):
+                        await trio.sleep(0.1)
+                        continue
                     found[volume] = UsageOutcome(usage=None, error=to_wire(e))
                 else:
                     encode = volume_rpc.USAGE.reply.encode

@@ -37,9 +37,10 @@ async def test_the_probation_doubles_with_each_relapse_until_the_node_stays_heal
             await trio.sleep(1)
             fitness.note_tick(late=0.5, cpu_seconds=0.0)
         assert 5 < fitness.starved_for() < 10
-        began = trio.current_time()
+        seconds = 0
         while fitness.objection():
             await trio.sleep(PROBATION)
+            seconds += PROBATION
         assert not fitness.starved_for()
-        probations.append(trio.current_time() - began)
+        probations.append(seconds)
     assert probations == [60, 120, 240, 60]
