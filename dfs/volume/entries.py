@@ -60,6 +60,7 @@ GRANTED = -7  # likewise marks a GRANTS entry
 # Turns a session's ID into that of its placeholder, which no client uses. Real IDs have 39 bits.
 PLACEHOLDER_BIT = 1 << 39
 GrantFields = tuple[int, bool, int, int, int]  # one lock of a GRANTS entry
+SpanFields = tuple[int, int, int]  # a `GrantedSpan` in a checkpoint
 # Placeholders for a GC cycle in a request: the current cycle, the next cycle, and the current cycle
 # with a new entry in any case.
 SAME, NEXT, BARRIER = 0, -1, -2
@@ -102,8 +103,14 @@ class JournalParams(TypedDict, total=False):
     evicted: tuple[tuple[bytes, tuple[SessionId, ...]], ...]  # `grants/evictions.py`
     fenced_hosts: tuple[tuple[str, int, bool, tuple[SessionId, ...]], ...]  # `HostFence`
     leases: tuple[int, bool, tuple[tuple[SessionId, int, int, int, int], ...]]  # `LeaseTable.save`
-    # `ClientAbsences.save`
-    absences: tuple[int, tuple[tuple[SessionId, int], ...], tuple[tuple[GrantFields, int], ...]]
+    absences: tuple[  # `ClientAbsences.save`
+        int,
+        tuple[tuple[SessionId, int, int], ...],
+        tuple[tuple[GrantFields, int], ...],
+        tuple[SpanFields, ...],
+    ]
+    writers_checked: tuple[int, int]  # only in checkpoints; `grants/evictions.py`
+    writers_known_after: int  # only in the reply to an exclusive open; likewise
 
 
 class JournalEntry(NamedTuple):

@@ -2,13 +2,19 @@
 
 The leader grants none of a dead session's locks until its successor has reported those in use.  So
 a file's locks are recorded after every change, before the program gets its answer.
+
+If the leader has closed that session, the successor reclaims the locks as a reintegration does.
 """
 
+import logging
 from typing import TYPE_CHECKING
+
+import trio
 
 from dfs.base.codec import pack, unpack
 from dfs.base.ids import HISTORY_INO
 from dfs.client.filesystem import FileSystem
+from dfs.errors import DfsError, FsError
 from dfs.fuse.locking.barrier import LockBarrier
 from dfs.fuse.locking.mount_locks import KernelLock, MountLocks
 from dfs.fuse.survive.handoff_log import HandoffLog
@@ -22,6 +28,10 @@ if TYPE_CHECKING:
 # The LOCK_PIDS record of a file has the number of its LOCKS record.
 _LOCKS, _HANDLE_LOCKS = RecordKind.LOCKS, RecordKind.HANDLE_LOCKS
 _LOST_LOCKS, _LOCK_PIDS = RecordKind.LOST_LOCKS, RecordKind.LOCK_PIDS
+RECLAIM_ATTEMPTS = 10  # with a pause of a second, which outlasts a change of the leader
+
+log = logging.getLogger(__name__)
+
 EncodedLock = tuple[bool, int, int, int, int]  # flock, start, end, kind, owner
 _Locks = list[tuple[LockTarget, table.RangeLock]]
 
@@ -40,13 +50,15 @@ class LoggedLocks(MountLocks):
         self._numbers = {unpack(data)[0]: number for number, data in handoff.records(_LOCKS)}
         self._last = max(self._numbers.values(), default=0)
         self._files: dict[int, tuple[Session, int]] = {}  # inode -> its session, its number there
+        self._holder = int(handoff.first(RecordKind.LOCK_HOLDER) or 0)
+        self._to_reclaim: _Locks = []
         fs.crashes.listeners.append(self._record_all)
 
     def restore(self, inodes: dict[int, int], *, inherited: bool = True) -> bool:
         """Take over the logged locks, and return whether some are lost.
 
         `inodes` maps each inherited handle to its inode. `inherited` says whether the leader has
-        passed the locks of the dead process's session on to this one.
+        passed the locks of the dead process's session on to this one. If not, `reclaim` decides.
         """
         handoff = self._handoff
         open_owners = set()
@@ -75,12 +87,50 @@ class LoggedLocks(MountLocks):
             self.ends_locks |= any((ino, lock[0], lock[-1]) not in open_owners for lock in encoded)
             if ino in self._files:
                 held.setdefault(self._files[ino][0], []).extend(still_held(ino, encoded))
-        lost = not inherited and bool(held.pop(self._fs.session))
+        lost = bool(handoff.numbers(_LOST_LOCKS))
+        stranded = [] if inherited else held.pop(self._fs.session)
+        if stranded and not self._holder:  # COMPAT(0.5): its processes record none.
+            lost = True
+        if stranded and not lost:
+            # If this process dies too, the next one inherits its session, which lacks the locks.
+            handoff.put(_LOST_LOCKS, 0, pack(()))
+            self._to_reclaim = stranded
         for session, locks in held.items():
             session.locks.adopt(locks)
         for _, data in handoff.records(_LOCK_PIDS):
             self._pids.update(unpack(data))
-        return lost or bool(handoff.numbers(_LOST_LOCKS))
+        return lost
+
+    async def reclaim(self) -> bool:
+        """Get the locks that the session has not inherited, and return whether that succeeded.
+
+        The session must be allowed to send lock requests.
+        """
+        succeeded = True
+        if self._to_reclaim and (succeeded := await self._ask_leader()):
+            self._handoff.drop(_LOST_LOCKS, 0)
+        self._record_holder()
+        self._fs.session.on_opened(self._record_holder)
+        return succeeded
+
+    async def _ask_leader(self) -> bool:
+        session = self._fs.session
+        generation = session.generation
+        for _ in range(RECLAIM_ATTEMPTS):
+            try:
+                uncontested = await session.locks.reclaim(self._holder, self._to_reclaim)
+            except DfsError as e:
+                log.warning("cannot reclaim the locks of the previous mount process: %s", e)
+                if isinstance(e, FsError):  # The session has already waited for its deadline.
+                    break
+                await trio.sleep(1)
+            else:
+                # A session that was lost before the reply has not passed the locks on.
+                return uncontested and session.generation == generation and not session.over
+        return False
+
+    def _record_holder(self) -> None:
+        self._handoff.put(RecordKind.LOCK_HOLDER, 0, b"%d" % self._fs.session.sid)
 
     def _record_all(self) -> None:
         self._handoff.drop(_LOST_LOCKS, *self._handoff.numbers(_LOST_LOCKS))

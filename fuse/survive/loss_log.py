@@ -76,6 +76,11 @@ class LoggedCrashes:
         if not self._recorded().fenced:
             self._put(_CrashRecord("", self._fs.handles.last_number, fenced=False))
 
+    @property
+    def has_loss(self) -> bool:
+        """Whether a crash is recorded."""
+        return self._recorded().revoked_upto >= 0
+
     def restore(self) -> None:
         """Apply the recorded crash. This is the last step of a recovery, because it may fence."""
         crashes = self._fs.crashes

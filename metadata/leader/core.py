@@ -108,6 +108,7 @@ class LeaderCore:
         self.tree_bytes = 0
         self.sessions: dict[SessionId, SessionRecord] = {}
         self.absences = absences.ClientAbsences()
+        self.writers_known_after = 0  # see `dfs.volume.grants.evictions`
         self.leases = LeaseTable()
         self.sums = DirectorySums(self.leases)
         self.deletion: SessionRecord | None = None  # the marker session of a deleted volume
@@ -242,7 +243,9 @@ class LeaderCore:
             state = ControlState.decode(control)
             self.leases.restore(self.seq, state.params, state.epoch, state.holder)
             self.absences.restore(self.seq, state.params)
+            self.writers_known_after = evictions.writers_known_after(state.params, self.seq)
             params = state.params.copy()
+            params.pop(evictions.WRITERS_CHECKED, None)
             params.pop(absences.PARAMETER, None)
             params.pop(leases.PARAMETER, None)
             self._set_gc_cycle(params.get("round", 0), params)
@@ -307,7 +310,7 @@ class LeaderCore:
     def _close_sessions(self, sids: Iterable[SessionId], successor_id: SessionId = 0) -> None:
         """Remove sessions. `successor_id` is the session that replaces them, or 0."""
         for sid in sids:
-            self.absences.apply_close(self.seq, sid)
+            self.absences.apply_close(self.seq, self.stamp, sid)
             session = self.sessions.pop(sid, None)
             if session is not None:
                 self.nonces.pop(session.nonce, None)
@@ -619,6 +622,7 @@ class LeaderCore:
             params = {**params, entries.TIMELINE: timeline}
         params = self.leases.save(self.seq + 1, params)
         params = self.absences.save(self.seq + 1, params)
+        params = evictions.with_writers_checked(params, self.seq + 1, self.writers_known_after)
         sessions = [*self.sessions.values(), *self.absences.placeholders.values()]
         state = ControlState(params, sessions, self.epoch, self.holder, tree_bytes)
         return state.encode()

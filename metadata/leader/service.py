@@ -58,6 +58,7 @@ from dfs.metadata.leader.term import LeaderTerm, OwnershipLost
 from dfs.metadata.leader.view.watch_service import MAX_WATCH, WatchService
 from dfs.system.scheduling.future import ResultCallback
 from dfs.volume.entries import JOURNALED, OWNER_SEPARATOR, SAME
+from dfs.volume.grants.evictions import WRITERS_KNOWN_AFTER
 from dfs.volume.grants.sharing import EVERYTHING
 from dfs.volume.validation import validate
 from dfs.wire.methods.intent_rpc import PermitReply
@@ -164,6 +165,9 @@ class VolumeService:
             # COMPAT(0.2): an older client takes a complete reply as fresh. Without the last entry
             # it must first send a watch, which waits for the holders.
             tail = tail[:-1]
+        params = core.params
+        if request.mode == EXCLUSIVE and request.since:
+            params = {**params, WRITERS_KNOWN_AFTER: core.writers_known_after}
         return SucceedReply(
             sid=sid,
             seq=core.seq,
@@ -171,7 +175,7 @@ class VolumeService:
             root=core.root,
             entries=tail,
             leader=replica.number,
-            params=core.params,
+            params=params,
             last_commits=outcomes,
         )
 

@@ -87,6 +87,41 @@ def test_a_paused_mount_without_a_conflict_applies_everything(cluster, tmp_path)
     cluster.umount(one)
 
 
+@pytest.mark.kernel_transport("--survive needs it")
+def test_an_exclusive_mount_outlasts_a_reader_and_exits_with_77_after_a_writer(cluster, tmp_path):
+    where = tmp_path / "database"
+    where.mkdir()
+    log = tmp_path / "mount.log"
+    cluster.dfs("volume", "create", "v")
+    command = [sys.executable, "-m", "dfs.cli.main", "--cluster", cluster.dir, "mount", "v", where]
+    command += ["--foreground", "--exclusive", "--survive", "--hard"]
+
+    def has_lease():
+        (where / "file").write_text("ours")
+        return "acquired the write lease" in log.read_text()
+
+    def during_a_pause(*arguments, then):
+        (server,) = servers_of(process.pid)
+        os.kill(server, signal.SIGSTOP)
+        try:
+            cluster.dfs(*arguments)
+        finally:
+            os.kill(server, then)
+
+    with log.open("w") as output, subprocess.Popen(command, stderr=output) as process:
+        try:
+            wait_until(where.is_mount, 120, "the mount")
+            wait_until(has_lease, what="the lease")
+            subprocess.run(["sync", where / "file", where], check=True)
+            during_a_pause("ls", "v:/", then=signal.SIGKILL)
+            (where / "file").rename(where / "renamed")
+            during_a_pause("mkdir", "v:/theirs", then=signal.SIGCONT)
+            assert process.wait(120) == 77
+        finally:
+            process.terminate()
+    assert "another client has opened volume v for writing" in log.read_text()
+
+
 def test_a_conflict_saves_the_files_and_fences_the_mount_across_processes(cluster, tmp_path):
     one = tmp_path / "one"
     supervisor, log = mount_with_lease(cluster, one, "v", "--survive")

@@ -28,6 +28,16 @@ def test_locks_are_mutually_exclusive(seed):
 
 
 @pytest.mark.full
+def test_a_client_without_a_rival_keeps_its_locks_through_changes_of_the_leader():
+    def loses_session(number):
+        trace = traced(scenario_locks.LONER_SEED + number * scenario_locks.LONER_PERIOD)
+        assert trace.violations == []
+        return trace.counts["lost"]
+
+    expect_case(loses_session, 0, "a lost session")
+
+
+@pytest.mark.full
 def test_seeds_cover_the_intended_situations():
     def reaches(what, seed):
         assert traced(seed).violations == []

@@ -1,6 +1,7 @@
 """A client that returns without its session keeps its locks, unless another client has had one."""
 
 import errno
+import os
 
 import pytest
 import trio
@@ -9,9 +10,12 @@ from dfs.base.ids import ROOT_INO
 from dfs.client.data.filelocks import LockSpec
 from dfs.client.reintegration import reintegrator
 from dfs.client.reintegration.crash import AfterConflict
+from dfs.client.session.open_sessions import OpenSessions
+from dfs.client.session.recovery import SessionRecovery
 from dfs.client.session.router import VolumeRouter
 from dfs.errors import FsError
-from dfs.metadata.leader.locking import history_keeper, lock_history
+from dfs.metadata.leader.locking import grant_record, lock_history
+from dfs.testing.client.mounts.surviving import SurvivingProcess
 from dfs.volume.items import inode_key
 from dfs.wire.methods import lock_rpc, session_rpc
 from tests.sim.client_scene import FLOCK, lease_whole_volume, locked_file, play
@@ -72,6 +76,11 @@ async def use_other_locks(fs):
     assert fs.session.rights().writable
 
 
+def borrow_like_release_05(monkeypatch):
+    """Let clients take loans without a limit, even while another client is absent."""
+    monkeypatch.setattr(OpenSessions, "has_absent_client", False)
+
+
 def test_a_lock_that_nobody_wanted_is_held_again_and_the_program_notices_nothing():
     async def story(scene):
         fs, ino, handle = await holder_with_lock(scene)
@@ -104,7 +113,7 @@ def test_a_client_whose_lock_another_has_had_is_fenced(keeps, after):
         await other.write(theirs, 0, b"theirs")
         await (other.fsync if keeps else other.release)(theirs)
         await come_back(scene, fs)
-        assert "one of its locks, such as that on /file" in fs.session.fence_reason
+        assert "one of its locks, which include one on /file" in fs.session.fence_reason
         for call in (fs.setattr(ino, size=0, through=handle), fs.mkdir(ROOT_INO, b"late", 0o755)):
             with pytest.raises(FsError):
                 await call
@@ -209,6 +218,7 @@ def test_a_leader_that_may_have_missed_a_grant_says_so(gap, monkeypatch):
         fs, ino, _ = await holder_with_lock(scene)
         other = await take_over(scene)
         if gap == "loan":
+            borrow_like_release_05(monkeypatch)
             await trio.sleep(lock_history.RETURN_TIMEOUT + 20)
             await use_other_locks(other)
             assert other.session.locks.answers_locally(ino)
@@ -221,7 +231,7 @@ def test_a_leader_that_may_have_missed_a_grant_says_so(gap, monkeypatch):
         if gap == "failover":
             scene.leader().crash()
         if gap == "too many grants":
-            monkeypatch.setattr(lock_history, "MAX_GRANTS", 1)
+            monkeypatch.setattr(grant_record, "MAX_EXACT", 1)
             await use_other_locks(other)
         await come_back(scene, fs)
         assert fs.session.fence_reason
@@ -238,12 +248,13 @@ def test_the_next_leader_does_not_give_back_a_lock_that_a_rival_has_had(way, mon
         other = await take_over(scene)
         theirs = await other.open(ino, writable=True)
         if way == "loan":
+            borrow_like_release_05(monkeypatch)
             monkeypatch.setattr(lock_history, "RETURN_TIMEOUT", 0.0)
             scene.leader().crash()  # The next leader closes the session, which does not report.
             await use_other_locks(other)
             assert other.session.locks.answers_locally(ino)
         if way == "full record":
-            monkeypatch.setattr(history_keeper, "MAX_RECORDED", 0)
+            monkeypatch.setattr(grant_record, "MAX_EXACT", 0)
         await other.lock(theirs, FLOCK)
         await other.release(theirs)
         await restart_all_nodes(scene.world)
@@ -251,6 +262,72 @@ def test_the_next_leader_does_not_give_back_a_lock_that_a_rival_has_had(way, mon
         assert fs.session.fence_reason
 
     play(story)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("rival", [False, True])
+def test_after_a_long_absence_beside_a_borrower_only_a_rival_fences(rival, monkeypatch):
+    async def story(scene):
+        fs, ino, _ = await holder_with_lock(scene, RECORD)
+        other = await take_over(scene)
+        await use_other_locks(other)
+        beside = LockSpec(1, start=10, end=19)
+        for _ in range(3):
+            assert await try_lock(other, ino, beside)
+        scene.world.network.isolate("other")
+        with trio.fail_after(0.5):  # The neighbour needs no leader for the locks that it repeats.
+            assert await try_lock(other, ino, beside)
+        scene.world.network.heal()
+        scene.world.network.isolate("holder")
+        if rival:
+            assert await try_lock(other, ino, RECORD)
+        await restart_all_nodes(scene.world)
+        await come_back(scene, fs)
+        assert bool(fs.session.fence_reason) == rival
+        assert await try_lock(other, ino, RECORD) == rival
+
+    monkeypatch.setattr(lock_history, "RETURN_TIMEOUT", 0.0)
+    play(story)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("rival", ["none", "one", "one, and a second death"])
+def test_the_next_process_of_a_mount_reclaims_the_locks_of_a_closed_session(rival):
+    async def hang(*_):
+        await trio.sleep_forever()
+
+    async def start(scene, name):
+        process = SurvivingProcess(handoff.fileno(), SessionRecovery())
+        return process, await scene.mount(name, **process.options())
+
+    async def story(scene):
+        process, fs = await start(scene, "holder")
+        await process.prepare(fs)
+        await lease_whole_volume(fs)
+        attr, handle = await fs.create(ROOT_INO, b"file", 0o644)
+        process.opened(handle, attr.ino, os.O_RDWR)
+        process.answered()
+        await process.lock(handle, attr.ino, FLOCK)
+        await fs.session.commit_pending()
+        process.kill()
+        other = await take_over(scene)
+        if rival != "none":
+            assert await try_lock(other, attr.ino)
+        process, fs = await start(scene, "second")
+        if rival == "one, and a second death":
+            fs.session.locks.reclaim = hang
+            with trio.move_on_after(1):
+                await process.prepare(fs)
+            process.kill()
+            scene.world.network.isolate("second")
+            process, fs = await start(scene, "third")
+        await process.prepare(fs)
+        assert bool(fs.session.fence_reason) == (rival != "none")
+        if rival == "none":
+            assert not await try_lock(other, attr.ino)
+
+    with open(os.memfd_create("handoff"), "rb") as handoff:
+        play(story)
 
 
 @pytest.mark.full

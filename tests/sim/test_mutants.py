@@ -196,6 +196,7 @@ PINS = {
         "writeb": (1, "copies: "),
     },
     "locks": {
+        "no_proof": (9, "fenced without a rival"),
         "forgetful": (2, "got a lock that another client holds"),
         "unfenced": (21, " where only "),
         "kept_book": (5, "got a lock that another client holds"),
@@ -291,6 +292,10 @@ PINS = {
         "unrecorded": (2, "F2:"),
         "unseen_locks": (4, "F2:"),
         "readmitted": (3, "F2:"),
+        "whole_loan": (0, "F1:"),
+        "beyond_loan": (2, "F2:"),
+        "no_spans": (2, "F2:"),
+        "old_checkpoint": (10, "F2:"),
     },
     "rollback": {
         "delegated": (12, "not serializable: other effects"),

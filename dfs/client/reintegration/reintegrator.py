@@ -28,6 +28,7 @@ from dfs.client.session.session import Session
 from dfs.client.session.state import timeline_of
 from dfs.errors import DfsError, FsError, InvalidArgument, NotFound
 from dfs.volume import items
+from dfs.volume.grants.evictions import rules_out_writers, self_eviction
 from dfs.volume.localtxn import LocalTxn
 from dfs.volume.view import View
 
@@ -134,6 +135,12 @@ class Reintegration:
         return self._stranded.had_commit_in_flight and not self._last_commit
 
     async def _attempt_in(self, session: Session) -> None:
+        if self._lost.exclusive and not rules_out_writers(session.params, self._stranded.view.seq):
+            self._sessions.keeps_locks = False
+            raise self_eviction(
+                "the exclusive session has ended, and a leader of the volume was too old to rule"
+                " out another writer: mount again"
+            )
         self._last_commit = self._last_commit or self._sessions.lost_commit
         if timeline_of(session.params) != timeline_of(self._lost.params):
             if self._replay.waiting or self._errors.uncommitted() or self._stranded.locks:
@@ -179,7 +186,7 @@ class Reintegration:
         relies_on_locks = replay.waiting or self._errors.uncommitted() or self._lost.locks.any_held
         if relies_on_locks and not locks_are_safe:
             target, _ = stranded.locks[0]
-            why = "another client may have had one of its locks, such as that on"
+            why = "another client may have had one of its locks, which include one on"
             raise ReplayConflict(why, target.ino)
         self._deleted.update(
             int.from_bytes(key[:8])

@@ -10,17 +10,19 @@ class OpenSessions:
     The set is known only after the genesis entry or a checkpoint entry, which lists all sessions.
     """
 
-    __slots__ = ("_known", "_reporters", "_writers")
+    __slots__ = ("_known", "_placeholders", "_reporters", "_writers")
 
     def __init__(self) -> None:
         self._writers: set[SessionId] = set()
         self._reporters: set[SessionId] = set()  # sessions that report their open orphans
+        self._placeholders: set[SessionId] = set()  # which stand for absent clients
         self._known = False
 
     def forget(self) -> None:
         """Make the set unknown, because entries were skipped."""
         self._writers.clear()
         self._reporters.clear()
+        self._placeholders.clear()
         self._known = False
 
     def note(self, entry: entries.JournalEntry) -> None:
@@ -32,6 +34,7 @@ class OpenSessions:
         elif ended := entries.closed(entry):
             self._writers.difference_update(ended)
             self._reporters.difference_update(ended)
+            self._placeholders.difference_update(ended)
         elif kind == entries.GENESIS:
             self._known = True
         elif kind == entries.CHECKPOINT and not self._known:
@@ -42,11 +45,17 @@ class OpenSessions:
 
     def _add(self, sid: SessionId, mode: str, nonce: bytes) -> None:
         if sid & entries.PLACEHOLDER_BIT:
+            self._placeholders.add(sid)
             return
         if mode != "ro":
             self._writers.add(sid)
         if nonce.startswith(entries.REPORTS_ORPHANS):
             self._reporters.add(sid)
+
+    @property
+    def has_absent_client(self) -> bool:
+        """Whether the leader is known to record grants for a client that has lost its session."""
+        return bool(self._placeholders)
 
     def lacks_writer(self, sid: SessionId) -> bool:
         """Whether `sid` is known not to be open for writing."""

@@ -10,12 +10,16 @@ A record must contain the value of its last owner.  If that owner got an error o
 contain the previous value, and the next read decides between them.  The last writes of a lease
 holder can be lost with its session.  Any other value shows two simultaneous owners, a late write of
 a former owner, or a lock that was granted on a stale view.
+
+In some runs, one client is a *loner*, whose file no other client uses.  It loses its session while
+leaders change, but has no rival, and so must never lose its handles.
 """
 
 import contextlib
 import errno
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from random import Random
 from typing import Any
 
@@ -29,6 +33,7 @@ from dfs.client.reintegration.crash import AfterConflict
 from dfs.client.reintegration.reintegrator import Reintegration
 from dfs.client.session.locking.lock_client import LockClient
 from dfs.errors import DfsError, FsError
+from dfs.metadata.leader.locking.history_keeper import LockHistoryKeeper
 from dfs.metadata.leader.locking.lock_service import LockService
 from dfs.metadata.leader.locking.lock_table import LeaderLockTable
 from dfs.metadata.leader.term import LeaderTerm
@@ -44,6 +49,7 @@ RECORDS = ((b"whole", True, 0), (b"parts", False, 0), (b"parts", False, SIZE))
 # Three kinds of runs: clients stay and are partitioned while they hold locks; clients come and go
 # while machines die; clients are often alone and so hold the write lease.
 LIVES = (((60, 60, 5), (60,), 5.0), ((5, 20, 60), (5, 20, 60), 10.0), ((60,), (2, 8), 25.0))
+LONER_SEED, LONER_PERIOD = 9, 15  # a fifth of the runs of the first kind
 
 MUTANTS = {
     "forgetful": "a new leader does not ask sessions for their locks",
@@ -52,6 +58,7 @@ MUTANTS = {
     "unlock_first": "a lock is released before the writes are committed",
     "blind": "a lock is granted without the commits of other sessions",
     "data_kept": "data written under a lock is committed after the session was lost",
+    "no_proof": "the proof that no client has had a lock ends with its leader",
 }
 
 
@@ -108,6 +115,11 @@ class LockTrace:
     token: int = 0
     dead: set[FileSystem] = field(default_factory=set)
 
+    def check_loner(self, fs: FileSystem) -> None:
+        """Report a loner that has lost its handles."""
+        if fs.crashes.message:
+            self.violations.append(f"a client was fenced without a rival: {fs.crashes.message}")
+
     def new(self) -> bytes:
         """Return a value that has never been written."""
         self.token += 1
@@ -118,20 +130,27 @@ class LockingProgram:
     """One program of a client, which locks, reads, writes and unlocks."""
 
     def __init__(
-        self, fs: FileSystem, name: str, owner: int, random: Random, history: LockTrace
+        self,
+        fs: FileSystem,
+        name: str,
+        owner: int,
+        random: Random,
+        history: LockTrace,
+        places: Sequence[tuple[bytes, bool, int]] = RECORDS,
     ) -> None:
         self.fs = fs
         self.name = name
         self.owner = owner
         self.random = random
         self.history = history
+        self.places = places
 
     async def run(self) -> None:
         """Lock random records until cancelled."""
         while True:
             await trio.sleep(self.random.choice((0, 0.01, 0.1, 1.0)) * self.random.random())
             try:
-                await self.turn(self.random.choice(RECORDS))
+                await self.turn(self.random.choice(self.places))
             except FsError as e:
                 busy = e.errno in (errno.EAGAIN, errno.EDEADLK)
                 self.history.counts["refused" if busy else "errors"] += 1
@@ -200,6 +219,9 @@ async def _client(world: WholeCluster, number: int, history: LockTrace, seed: in
     # Seconds until the client dies, until it leaves, and at most until it returns.
     lives, stays, pause = LIVES[seed % len(LIVES)]
     name = f"client{number}"
+    places: Sequence[tuple[bytes, bool, int]] = RECORDS
+    if _has_loner(seed):
+        places = RECORDS[1:] if number else RECORDS[:1]
     while True:
         opened: list[FileSystem] = []
         with trio.move_on_after(random.choice(lives)) as life:
@@ -209,11 +231,14 @@ async def _client(world: WholeCluster, number: int, history: LockTrace, seed: in
                 ) as fs:
                     opened.append(fs)
                     fs.session.on_fenced(lambda _held, _inos: _count(history, "lost"))
+                    if _has_loner(seed) and number == 0:
+                        fs.crashes.listeners.append(partial(history.check_loner, fs))
                     with trio.move_on_after(random.choice(stays)):  # then it closes cleanly
                         async with trio.open_nursery() as nursery:
                             for i in range(PROGRAMS):
+                                choices = Random(random.random())
                                 program = LockingProgram(
-                                    fs, f"{name}.{i}", 1 + i, Random(random.random()), history
+                                    fs, f"{name}.{i}", 1 + i, choices, history, places
                                 )
                                 nursery.start_soon(program.run)
             except DfsError:
@@ -223,6 +248,11 @@ async def _client(world: WholeCluster, number: int, history: LockTrace, seed: in
             history.dead.update(opened)
         world.network.endpoint(name).close()
         await trio.sleep(pause * random.random())
+
+
+def _has_loner(seed: int) -> bool:
+    """Whether the first client has a file to itself, and so never has a rival."""
+    return seed % LONER_PERIOD == LONER_SEED
 
 
 def _count(history: LockTrace, what: str) -> None:
@@ -238,7 +268,9 @@ async def _weather(world: WholeCluster, history: LockTrace, seed: int) -> None:
         await trio.sleep(random.uniform(0.5, 20 if kind == 2 else 4))
         fault = random.random()
         owners = [name for record in history.records.values() for name, *_ in record.owners]
-        if kind == 0 and owners and fault < 0.8:
+        if _has_loner(seed):
+            await _cut_off_loner(world)
+        elif kind == 0 and owners and fault < 0.8:
             network.isolate(random.choice(owners).split(".")[0])
             await trio.sleep(random.choice((1, 17, 19)))
             network.heal()
@@ -253,6 +285,20 @@ async def _weather(world: WholeCluster, history: LockTrace, seed: int) -> None:
             network.partition([cut.names(), others])
             await trio.sleep(random.uniform(1, 8))
             network.heal()
+
+
+async def _cut_off_loner(world: WholeCluster) -> None:
+    """A new leader closes the session, which cannot report its locks, and is then replaced too."""
+    world.network.isolate("client0")
+    for seconds in (19, 2):
+        for machine in world.machines:
+            machine.crash()
+        await trio.sleep(0.1)
+        for machine in world.machines:
+            await machine.start()
+        await trio.sleep(seconds)
+    world.network.heal()
+    await trio.sleep(5)
 
 
 async def _main(seed: int, history: LockTrace) -> None:
@@ -336,6 +382,7 @@ _PATCHES: dict[str, tuple[Any, str, Callable[..., Any]]] = {
     "unlock_first": (FileLocks, "_commit", _commit),
     "blind": (LockClient, "_catch_up", _see),
     "data_kept": (Reintegration, "_apply_all", _apply_unchecked),
+    "no_proof": (LockHistoryKeeper, "begin_absence", lambda *_: None),
 }
 
 

@@ -1,8 +1,9 @@
 """A client is cut off and loses its session, and only a rival may keep it from continuing.
 
 The *holder* has a lock or the whole volume, and unsynced writes. A reader takes its lease away. In
-random order, leaders then restart, checkpoints trim the journal, and a neighbour uses locks of its
-own. In half of the runs, a rival takes what the holder had, and leaves again.
+random order, leaders or all nodes then restart, checkpoints trim the journal, and a neighbour uses
+and borrows locks of its own. In half of the runs, a rival takes what the holder had, and leaves
+again. Small limits make each absence a long one, whose grants overflow the leader's record.
 
     F1  The holder is fenced only if the rival has taken its lock, its file or its exclusivity.
     F2  The holder is fenced if the rival has done so, and none of its unsynced writes is in place.
@@ -23,18 +24,23 @@ import trio
 from dfs.base.ids import ROOT_INO
 from dfs.client.data.filelocks import LockSpec
 from dfs.client.filesystem import FileSystem
+from dfs.client.reintegration import reintegrator
 from dfs.client.reintegration.crash import AfterConflict
+from dfs.client.session.locking import lock_client, repeated_locks
 from dfs.client.session.naming import make_session_name
+from dfs.client.session.open_sessions import OpenSessions
 from dfs.client.session.requests.checkpoints import force_checkpoint
 from dfs.client.session.state import SessionState
 from dfs.cluster.map import METADATA
 from dfs.errors import FsError, InUse
 from dfs.metadata.leader.clients import eviction
+from dfs.metadata.leader.locking import grant_record, lock_history
 from dfs.metadata.leader.locking.absences import ClientAbsences
 from dfs.metadata.leader.locking.history_keeper import LockHistoryKeeper
 from dfs.testing.clusters.whole_cluster import WholeCluster, make_whole_cluster
 from dfs.testing.simulator.seeded import run_seeded
 from dfs.volume.entries import BARRIER
+from dfs.volume.grants import evictions
 
 NAME = "rivals"
 MUTANTS = {
@@ -43,9 +49,15 @@ MUTANTS = {
     "unrecorded": "the journal records an absence, but not the grants during it",
     "unseen_locks": "the record of an absence outlasts an exclusive session",
     "readmitted": "an exclusive client gets the volume back after another writer",
+    "whole_loan": "a neighbour borrows all locks during an absence, as in release 0.5",
+    "beyond_loan": "a borrower grants locks that the leader has not recorded",
+    "no_spans": "a full record forgets its oldest grants",
+    "old_checkpoint": "an exclusive client trusts the checkpoints of release 0.4",
 }
 FLOCK = LockSpec(1, flock=True)
 UNSYNCED = b"unsynced"
+EXACT_GRANTS = 4
+LOAN_ATTEMPTS = 30
 
 
 class _Rivalry(Enum):
@@ -56,6 +68,7 @@ class _Rivalry(Enum):
     FILE = "has changed the file"
     WRITER = "has opened the volume for writing"
     EXCLUSIVE = "has opened the volume exclusively"
+    HIDDEN = "has written under a leader of release 0.4"
 
 
 # The mode of the holder and its rival. Consecutive seeds take the cases in turn.
@@ -70,6 +83,7 @@ CASES = (
     ("rw", _Rivalry.FILE),
     ("rw", _Rivalry.NONE),
     ("rwx", _Rivalry.EXCLUSIVE),
+    ("rwx", _Rivalry.HIDDEN),
 )
 
 
@@ -89,7 +103,13 @@ class _HolderAbsence:
         session = self._holder.session
         await self._work_until_cut_off()
         await self._read()
-        harmless = (self._restart_leader, self._checkpoint, self._use_other_locks, self._read)
+        harmless = (
+            self._restart_leader,
+            self._restart_all,
+            self._checkpoint,
+            self._use_other_locks,
+            self._read,
+        )
         steps = [self._compete, self._use_other_locks, *random.choices(harmless, k=3)]
         random.shuffle(steps)
         for step in (*steps, self._restart_leader):
@@ -129,7 +149,22 @@ class _HolderAbsence:
 
     async def _use_other_locks(self) -> None:
         async with self._visit("ro" if self._holder.session.exclusive else "rw") as fs:
+            await self._work_with_locks(fs)
+
+    async def _work_with_locks(self, fs: FileSystem) -> None:
+        """Lock a file. A writer first fills the record, and repeats the lock until it is lent."""
+        await _lock_once(fs, self._other_file)
+        if fs.read_only:
+            return
+        for _ in range(EXACT_GRANTS + 1):
+            created = await fs.mknod(ROOT_INO, b"%d" % next(self._visits), 0o644)
+            await _lock_once(fs, created.ino)
+        for _ in range(LOAN_ATTEMPTS):
+            await fs.setattr(self._other_file, mtime=1)
             await _lock_once(fs, self._other_file)
+            await trio.sleep(0.1)
+            if fs.session.locks.answers_locally(self._other_file):
+                return
 
     async def _checkpoint(self) -> None:
         await force_checkpoint(self._others, self._holder.session.volume, BARRIER)
@@ -137,12 +172,37 @@ class _HolderAbsence:
     async def _restart_leader(self) -> None:
         await restart_leader(self._world, self._holder.session.volume)
 
+    async def _restart_all(self) -> None:
+        for machine in self._world.machines:
+            machine.crash()
+        await trio.sleep(1)
+        for machine in self._world.machines:
+            await machine.start()
+
+    async def _write_under_old_leader(self) -> None:
+        """Write while the leader only repeats its parameters, until the journal is trimmed."""
+
+        def unchanged(params: object, *_arguments: object, **_options: object) -> object:
+            return params
+
+        with mock.patch.multiple(evictions, with_writer=unchanged, with_writers_checked=unchanged):
+            async with self._visit("rw") as fs:
+                await fs.setattr(self._other_file, size=1)
+            for _ in range(3):
+                await self._checkpoint()
+            await self._restart_all()
+
     async def _compete(self) -> None:
         if self._rivalry is _Rivalry.NONE:
             return
+        if self._rivalry is _Rivalry.HIDDEN:
+            await self._write_under_old_leader()
+            return
         async with self._visit("rwx" if self._rivalry is _Rivalry.EXCLUSIVE else "rw") as fs:
             if self._rivalry is _Rivalry.LOCK:
+                await self._work_with_locks(fs)
                 await _lock_once(fs, self._file)
+                await self._work_with_locks(fs)
             elif self._rivalry is _Rivalry.FILE:
                 await fs.setattr(self._file, size=1)
         await self._restart_leader()  # Only the journal can tell the next leader about the rival.
@@ -216,12 +276,21 @@ def _broken(mutant: str | None) -> AbstractContextManager[object]:
         "unrecorded": (ClientAbsences, "unrecorded", lambda *_: ()),
         "unseen_locks": (ClientAbsences, "apply_exclusive_open", lambda *_: None),
         "readmitted": (eviction, "refusal_of_return", lambda *_: None),
+        "whole_loan": (OpenSessions, "has_absent_client", False),
+        "beyond_loan": (lock_client, "is_within", lambda *_: True),
+        "no_spans": (grant_record, "_join", lambda *_, **__: []),
+        "old_checkpoint": (reintegrator, "rules_out_writers", lambda *_: True),
     }
     return mock.patch.object(*patches[mutant]) if mutant else nullcontext()
 
 
 def run(seed: int, *, mutant: str | None = None) -> list[str]:
-    with _broken(mutant):
+    with (
+        _broken(mutant),
+        mock.patch.object(grant_record, "MAX_EXACT", EXACT_GRANTS),
+        mock.patch.object(repeated_locks, "MAX_REPEATS", EXACT_GRANTS // 2),
+        mock.patch.object(lock_history.LockHistory, "is_awaiting", False),
+    ):
         return run_seeded(_main, seed, seed=seed)
 
 

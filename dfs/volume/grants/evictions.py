@@ -8,9 +8,14 @@ reachable. A name is only a claim, but the owner is the authenticated user.
 A client is evicted in three ways: by an operator, with its whole host (`host_fences`), or, if it
 was exclusive, by the next writer. Each is recorded in a parameter of the volume. Every checkpoint
 repeats the parameters, even one of an older release.
+
+A leader of release 0.4 repeats the last writer without updating it, and one of 0.5 passes that
+value on. A checkpoint of either release can therefore hide a writer. Newer leaders mark their own
+checkpoints, and tell an exclusive client after which entry they know of all writers.
 """
 
 import re
+from collections.abc import Mapping
 from typing import Final
 
 from dfs.base.hashing import digest
@@ -23,6 +28,9 @@ PARAMETER: Final = "evicted"  # ((client, (session ID, ...)), ...), oldest first
 EXCLUSIVE_CLIENT: Final = (
     "exclusive_client"  # the last writer if it was exclusive, and otherwise b""
 )
+WRITERS_CHECKED: Final = "writers_checked"  # (the checkpoint's entry, `WRITERS_KNOWN_AFTER`)
+# No checkpoint has this parameter, so an older leader cannot repeat it in a reply.
+WRITERS_KNOWN_AFTER: Final = "writers_known_after"
 MAX_EVICTIONS = 4096  # clients that a volume remembers; only an operator makes it forget one
 # The end of a session name that no other process uses; see `dfs.client.session.naming`.
 PROCESS_SUFFIX = re.compile(r" \(process \d+, since ([^)]*)\)$")
@@ -80,6 +88,28 @@ def with_eviction(
 def with_writer(params: JournalParams, session_name: str, *, exclusive: bool) -> JournalParams:
     """The parameters after a session was opened for writing."""
     return {**params, EXCLUSIVE_CLIENT: client_of(session_name) if exclusive else b""}
+
+
+def with_writers_checked(params: JournalParams, seq: int, known_after: int) -> JournalParams:
+    """The parameters for checkpoint entry `seq`, from which `writers_known_after` reads."""
+    if not params.get(EXCLUSIVE_CLIENT):  # No earlier client can return.
+        return params
+    return {**params, WRITERS_CHECKED: (seq, known_after)}
+
+
+def writers_known_after(params: JournalParams, seq: int) -> int:
+    """The entry after which the parameters of checkpoint entry `seq` account for all writers."""
+    saved_at, known_after = params.get(WRITERS_CHECKED, (0, 0))
+    return known_after if saved_at == seq else seq
+
+
+def rules_out_writers(reply_params: Mapping[str, object], since: int) -> bool:
+    """Whether the leader that has readmitted an exclusive client knows all writers after an entry.
+
+    COMPAT(0.5): its leaders do not say what they know.
+    """
+    known_after = reply_params.get(WRITERS_KNOWN_AFTER)
+    return isinstance(known_after, int) and known_after <= since
 
 
 def refusal_of_open(params: JournalParams, label: str, since: int = 0) -> Forbidden | None:

@@ -55,6 +55,30 @@ LOCK = Method(
 )
 
 
+class BorrowRequest(NamedTuple):
+    volume: Id
+    sid: Count
+    no: Annotated[int, number(1)]
+    have: Count
+    whole: Count
+    asks: Asks
+    repeats: Asks
+    hops: Count | None = None
+
+
+BORROW = Method(
+    "vol.borrow",
+    BorrowRequest,
+    LockReply,
+    senders=PROGRAM,
+    needs=Permission.READ,
+    repeatable=True,
+    about="Like `vol.lock`, but under a loan the session grants only the locks in `repeats`, to any"
+    " of its owners. The leader records them as granted, and so can still answer `vol.reclaim`."
+    " Without `repeats`, there is no loan.",
+)
+
+
 class GrantedRequest(NamedTuple):
     volume: Id
     sid: Count

@@ -16,8 +16,9 @@ This is control state. The module does no I/O and reads no clock.
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from dfs.base.ids import Ino, SessionId
+from dfs.base.ids import SessionId
 from dfs.metadata.leader.commit.requests import NONCE_SIZE
+from dfs.metadata.leader.locking.grant_record import GrantRecord, RecordedGrant
 from dfs.metadata.leader.sessions import READ_ONLY, SessionRecord, owned_label
 from dfs.volume.entries import (
     KNOWS_OPLOCKS,
@@ -32,14 +33,11 @@ _LABEL = owned_label("the locks of an absent client", "")
 _NONCE_PREFIX = REPORTS_LOCKS + KNOWS_OPLOCKS
 
 
-class RecordedGrant(NamedTuple):
-    """A lock that some session has received."""
+class ClosingEntry(NamedTuple):
+    """The journal entry that closed the session of an absent client."""
 
-    ino: Ino
-    flock: bool
-    start: int
-    end: int
-    kind: int
+    seq: int
+    stamp: int  # ns
 
 
 def placeholder_of(sid: SessionId) -> tuple[SessionId, str, bytes, str]:
@@ -53,43 +51,44 @@ class ClientAbsences:
 
     def __init__(self) -> None:
         self.placeholders: dict[SessionId, SessionRecord] = {}  # by their own IDs
-        # The entries that closed sessions. Only sessions whose record is complete are listed.
-        self.ends: dict[SessionId, int] = {}
-        self.grants: dict[RecordedGrant, int] = {}  # the last entry that names each lock
+        self.ends: dict[SessionId, ClosingEntry] = {}  # only of sessions whose record is complete
+        self.grants = GrantRecord()  # Its events are journal entries.
 
     def unrecorded(self, grants: Iterable[GrantFields]) -> tuple[GrantFields, ...]:
         """Those of the locks that no entry has named since the latest absence began."""
-        latest = max(self.ends.values(), default=0)
-        return tuple(g for g in grants if self.grants.get(RecordedGrant(*g), 0) < latest)
+        latest = max((end.seq for end in self.ends.values()), default=0)
+        return tuple(g for g in grants if self.grants.exact.get(RecordedGrant(*g), 0) < latest)
 
     def apply_grants(self, seq: int, grants: Iterable[GrantFields]) -> None:
         """Apply a GRANTS entry."""
-        self.grants.update((RecordedGrant(*grant), seq) for grant in grants)
+        for grant in grants:
+            self.grants.add(RecordedGrant(*grant), seq)
 
-    def apply_close(self, seq: int, sid: SessionId) -> None:
+    def apply_close(self, seq: int, stamp: int, sid: SessionId) -> None:
         """Apply the end of a session or of a placeholder."""
         if self.placeholders.pop(sid, None) is not None:
             self.ends.pop(sid & ~PLACEHOLDER_BIT, None)
-            earliest = min(self.ends.values(), default=seq)
-            self.grants = {grant: at for grant, at in self.grants.items() if at > earliest}
+            self.grants.forget_until(min((end.seq for end in self.ends.values()), default=seq))
         elif sid | PLACEHOLDER_BIT in self.placeholders:
-            self.ends[sid] = seq
+            self.ends[sid] = ClosingEntry(seq, stamp)
 
     def apply_exclusive_open(self) -> None:
         """Forget all absences, because the leader does not see the locks of such a session."""
         self.ends.clear()
-        self.grants.clear()
+        self.grants = GrantRecord()
 
     def save(self, seq: int, params: JournalParams) -> JournalParams:
         """The parameters for checkpoint entry `seq`, whose sessions include the placeholders."""
         if not self.ends:
             return params
-        return {**params, PARAMETER: (seq, tuple(self.ends.items()), tuple(self.grants.items()))}
+        ends = tuple((sid, end.seq, end.stamp) for sid, end in self.ends.items())
+        exact = tuple(self.grants.exact.items())
+        return {**params, PARAMETER: (seq, ends, exact, tuple(self.grants.spans))}
 
     def restore(self, seq: int, params: JournalParams) -> None:
         """Load what `save` has put into checkpoint entry `seq`."""
-        saved_at, ends, grants = params.get(PARAMETER, (0, (), ()))
+        saved_at, ends, exact, spans = params.get(PARAMETER, (0, (), (), ()))
         # COMPAT(0.5): its checkpoints repeat an earlier value, which lacks the grants since then.
         if saved_at == seq:
-            self.ends = dict(ends)
-            self.grants = {RecordedGrant(*grant): at for grant, at in grants}
+            self.ends = {sid: ClosingEntry(closed_at, stamp) for sid, closed_at, stamp in ends}
+            self.grants = GrantRecord(exact, spans)

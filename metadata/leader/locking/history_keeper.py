@@ -11,17 +11,12 @@ from dfs.base.ids import SessionId
 from dfs.errors import DfsError
 from dfs.metadata.leader.commit.requests import Close, NoteAbsence, NoteGrants, Request
 from dfs.metadata.leader.core import LeaderCore
-from dfs.metadata.leader.locking.absences import RecordedGrant
-from dfs.metadata.leader.locking.lock_history import NOBODY
 from dfs.metadata.leader.locking.lock_table import LeaderLockTable
 from dfs.metadata.leader.sessions import EXCLUSIVE
 from dfs.system.scheduling.future import ResultCallback
 from dfs.volume.entries import PLACEHOLDER_BIT
-from dfs.volume.grants.locks import APPEND_LOCK_BIT, LockTarget, RangeLock
 
 log = logging.getLogger(__name__)
-
-MAX_RECORDED = 4096  # different locks in the journal's record, which every checkpoint repeats
 
 
 class LockHistoryKeeper:
@@ -45,14 +40,7 @@ class LockHistoryKeeper:
         self._saved = self._history.last_event  # The journal needs no grant up to this event.
 
     def _inherit(self) -> None:
-        events: list[tuple[SessionId | RecordedGrant, int]]
-        events = [*self._absences.ends.items(), *self._absences.grants.items()]
-        for event, _seq in sorted(events, key=lambda pair: pair[1]):
-            if isinstance(event, RecordedGrant):
-                lock = RangeLock(event.start, event.end, event.kind, NOBODY)
-                self._history.note_grant(LockTarget(event.ino, event.flock), lock)
-            else:
-                self._history.note_end(event)
+        self._history.inherit(self._absences, self._core.seq, self._core.stamp)
 
     def begin_absence(self, sid: SessionId) -> None:
         """Queue the placeholder of an open session. The caller queues its close in the same step.
@@ -67,16 +55,16 @@ class LockHistoryKeeper:
         self._start(NoteAbsence(sid))
 
     async def save(self, *, for_loan: bool = False) -> None:
-        """Wait until the rule above holds for all grants so far. Raises `DfsError`."""
+        """Wait until the rule above holds for all grants so far. Raises `DfsError`.
+
+        `for_loan` prepares for a loan without a limit, which ends all records.
+        """
         absences = self._absences
         last_event = self._history.last_event
         if absences.ends:
-            grants = absences.unrecorded(
-                RecordedGrant(target.ino, target.flock, lock.start, lock.end, lock.kind)
-                for target, lock in self._history.grants_after(self._saved)
-                if not target.ino & APPEND_LOCK_BIT  # No client reclaims such a lock.
-            )
-            gives_up = for_loan or len(absences.grants) + len(grants) > MAX_RECORDED
+            granted = self._history.grants
+            grants = absences.unrecorded(granted.exact_after(self._saved))
+            gives_up = for_loan or not granted.is_exact_after(self._saved)
             if useless := [*absences.ends] if gives_up else self._useless():
                 await self._execute(_closing(useless))
             if grants:

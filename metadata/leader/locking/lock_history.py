@@ -6,24 +6,24 @@ like the table, and `history_keeper.py` passes it on to the next leader. Where i
 answer is that the locks may have been contested.
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 from dfs.base.ids import SessionId
-from dfs.volume.grants.locks import LockTable, LockTarget, RangeLock
+from dfs.metadata.leader.locking.absences import ClientAbsences
+from dfs.metadata.leader.locking.grant_record import GrantRecord, RecordedGrant
+from dfs.volume.grants.locks import APPEND_LOCK_BIT, LockTable, LockTarget, RangeLock
 
-MAX_GRANTS = 10_000  # different locks whose last grant is remembered
 MAX_ENDED = 1000  # sessions whose end is remembered
 RETURN_TIMEOUT = 300.0  # seconds for which the leader expects a client back
 REPEAT_TIMEOUT = 30.0  # the same for a client that has got its locks, but may have missed the reply
-RECORD_TIMEOUT = 24 * 3600.0  # further seconds for which the journal keeps a client's history
-
-NOBODY = (0, -1)  # an owner that differs from all owners in a query
+RECORD_TIMEOUT = 24 * 3600.0  # seconds for which the journal keeps a client's history
 
 
 class _SessionEnd(NamedTuple):
     event: int
     awaited_until: float  # a monotonic time
+    recorded_until: float  # likewise
 
 
 class LockHistory:
@@ -32,23 +32,32 @@ class LockHistory:
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
         self.last_event = 0
+        self.last_end = 0  # the event at which the latest session ended
         self._complete_after = 0  # The history lacks no grant after this event.
-        self._grants: dict[tuple[LockTarget, RangeLock], int] = {}  # the oldest first
+        self.grants = GrantRecord()
         self._ends: dict[SessionId, _SessionEnd] = {}  # the oldest first
         self._forget_at: dict[SessionId, float] = {}  # ends that nobody awaits, the oldest first
+
+    def inherit(self, absences: ClientAbsences, seq: int, stamp: int) -> None:
+        """Begin with the record of a journal whose last entry is `seq`, of the time `stamp`."""
+        now = self._now()
+        self.last_event = seq
+        self.grants = GrantRecord(absences.grants.exact.items(), absences.grants.spans)
+        for sid, end in absences.ends.items():
+            # A client gets time to return after any outage. Apart from that, a change of the leader
+            # must not prolong the record, or that of a dead client might never end.
+            age = (stamp - end.stamp) / 1e9
+            left = max(RETURN_TIMEOUT, RECORD_TIMEOUT - age)
+            self._ends[sid] = _SessionEnd(end.seq, now + RETURN_TIMEOUT, now + left)
 
     def note_grant(self, target: LockTarget, lock: RangeLock) -> None:
         """Record that a session has received a lock."""
         self._forget_settled()
-        if not self._ends:
+        if not self._ends or target.ino & APPEND_LOCK_BIT:  # No client reclaims such a lock.
             return
         self.last_event += 1
-        key = (target, lock._replace(owner=NOBODY))
-        self._grants.pop(key, None)
-        self._grants[key] = self.last_event
-        if len(self._grants) > MAX_GRANTS:
-            forgotten = self._grants.pop(next(iter(self._grants)))
-            self._complete_after = max(self._complete_after, forgotten)
+        grant = RecordedGrant(target.ino, target.flock, lock.start, lock.end, lock.kind)
+        self.grants.add(grant, self.last_event)
 
     def note_gap(self) -> None:
         """Record that a session may take locks of which the leader does not learn."""
@@ -59,7 +68,9 @@ class LockHistory:
         """Record the end of a session that may have had locks, before they are granted again."""
         self._forget_settled()
         self.last_event += 1
-        self._ends[sid] = _SessionEnd(self.last_event, self._now() + RETURN_TIMEOUT)
+        self.last_end = self.last_event
+        now = self._now()
+        self._ends[sid] = _SessionEnd(self.last_event, now + RETURN_TIMEOUT, now + RECORD_TIMEOUT)
         if len(self._ends) > MAX_ENDED:
             del self._ends[next(iter(self._ends))]
 
@@ -79,15 +90,15 @@ class LockHistory:
                 break
             del self._forget_at[sid]
             self._ends.pop(sid, None)
-        if not self._ends:
-            self._grants.clear()
+            if not self._ends:
+                self.grants = GrantRecord()
 
     @property
     def is_awaiting(self) -> bool:
         """Whether a client may still return and ask. The leader then avoids gaps.
 
-        A borrower of the lock table decides locks by itself, and a new leader may get only a part
-        of the history. Both could force the client to assume a conflict, so both wait for it.
+        A borrower of release 0.5 decides any lock by itself, and a leader of that release inherits
+        no history. Both would force the client to assume a conflict, so loans and moves wait.
         """
         now = self._now()
         ends = (end for end in self._ends.values() if end.event > self._complete_after)
@@ -99,14 +110,7 @@ class LockHistory:
         end = self._ends.get(sid)
         if end is None or end.event <= self._complete_after:
             return False
-        return self._now() < end.awaited_until + RECORD_TIMEOUT
-
-    def grants_after(self, event: int) -> Iterator[tuple[LockTarget, RangeLock]]:
-        """The remembered locks that were granted after an event, the newest first."""
-        for grant, granted_at in reversed(self._grants.items()):
-            if granted_at <= event:
-                return
-            yield grant
+        return self._now() < end.recorded_until
 
     def is_uncontested(self, sid: SessionId, locks: Iterable[tuple[LockTarget, RangeLock]]) -> bool:
         """Whether it is certain that no grant since the end of `sid` conflicts with these locks."""
@@ -115,4 +119,4 @@ class LockHistory:
             return False
         wanted = LockTable()
         wanted.replace(sid, locks)
-        return not any(any(wanted.conflicts(*grant)) for grant in self.grants_after(end.event))
+        return not self.grants.may_conflict(wanted, after=end.event)

@@ -1,4 +1,4 @@
-"""The leader's implementation of `vol.lock`, `vol.granted`, `vol.reclaim` and `vol.awaited`.
+"""The leader's implementation of the requests that take, lend and reclaim file locks.
 
 `LeaderLockTable` makes the decisions, and this module does the waiting. A grant is returned when:
 
@@ -30,7 +30,7 @@ from dfs.metadata.leader.leases.write_lease import SESSION_TIMEOUT
 from dfs.metadata.leader.replica import VolumeReplica
 from dfs.metadata.leader.sessions import SessionRecord
 from dfs.metadata.leader.term import LeaderTerm
-from dfs.volume.grants.lock_requests import GRANTING, LockRequestTuple, check
+from dfs.volume.grants.lock_requests import GRANTING, LockRequestTuple, check, parts
 from dfs.wire.methods.lock_rpc import AwaitedReply, GrantedReply, LockReply, ReclaimReply
 
 CloseSessions = Callable[[LeaderTerm, tuple[SessionRecord, ...], str], Awaitable[None]]
@@ -47,17 +47,26 @@ class LockService:
         self._changed = trio.Event()  # set when a session reports or changes its locks
 
     async def lock(
-        self, sid: SessionId, no: int, have: int, whole: int, asks: Sequence[LockRequestTuple]
+        self,
+        sid: SessionId,
+        no: int,
+        have: int,
+        whole: int,
+        asks: Sequence[LockRequestTuple],
+        repeats: Sequence[LockRequestTuple] | None = None,
     ) -> LockReply:
-        """Serve `vol.lock`: apply the lock requests `asks` of session `sid`.
+        """Serve `vol.lock` and `vol.borrow`: apply the lock requests `asks` of session `sid`.
 
         `no` numbers the request, and `have` is the last entry that the session has. If `whole` is a
         table's number instead of 0, `asks` is a report of all the session's locks. The outcomes in
         the reply are None if the session must first report to the current table.
 
         `_lend` explains the reply's `loan`. Without outcomes, it holds the table's number.
+        `repeats` are the only locks that the session would grant under a loan; None stands for all.
         """
         check(asks, whole=whole > 0)
+        if repeats:
+            check(repeats, whole=False)
         replica = self._replica
         term = self._replica.current_term()
         core = term.core
@@ -89,13 +98,19 @@ class LockService:
             break
         if whole:
             recall.locks_reported(sid)
-        if granting:
-            await term.history_keeper.save(for_loan=_may_borrow(term, sid))
+        last_end = table.history.last_end
+        is_recorded = granting and await _save_grants(term, sid, repeats)
         await self._confirm_decision(term, sid, mark)  # or a new leader could miss an unlock
         if not granting:
             return LockReply(outcomes, loan=0, seq=core.seq, entries=(), leader=replica.number)
         missed = replica.entries_for(sid, have, core.seq) or ()
-        loan = _lend(term, sid)
+        if repeats is None:  # The wait for a client may have ended after `_save_grants`.
+            lends = not core.absences.ends
+        else:  # The history of a session that has ended since then lacks the repeats.
+            lends = is_recorded and last_end == table.history.last_end
+        loan = _lend(term, sid) if lends else 0
+        if loan != 0 and repeats is None:  # The leader will not see the borrower's grants.
+            table.history.note_gap()
         return LockReply(outcomes, loan, core.seq, entries=missed, leader=replica.number)
 
     async def granted(
@@ -230,6 +245,18 @@ def _may_borrow(term: LeaderTerm, sid: SessionId) -> bool:
     return is_holder and table.has_reported(sid) and not table.history.is_awaiting
 
 
+async def _save_grants(
+    term: LeaderTerm, sid: SessionId, repeats: Sequence[LockRequestTuple] | None
+) -> bool:
+    """Bring the journal's record up to date. Return whether it has got `repeats` for a loan."""
+    may_borrow = _may_borrow(term, sid)
+    lent = repeats if repeats and may_borrow else ()
+    for repeat in lent:
+        term.locks.history.note_grant(*parts(sid, repeat))
+    await term.history_keeper.save(for_loan=may_borrow and repeats is None)
+    return bool(lent)
+
+
 def _lend(term: LeaderTerm, sid: SessionId) -> int | tuple[int, ...]:
     """Let a lease holder decide lock requests itself; returns the `loan` of `vol.lock`.
 
@@ -237,20 +264,13 @@ def _lend(term: LeaderTerm, sid: SessionId) -> int | tuple[int, ...]:
     in them, except those that other sessions use, and reports before it returns a lease.
 
     The result is 0 for no loan, the lease epoch for the whole table, or else the inodes that the
-    loan excludes. The leader does not see the borrower's grants, so its lock history gets a gap.
+    loan excludes.
     """
     leases = term.core.leases
     table = term.locks
-    # The wait for a client may have ended after `save`, which has then left its record open.
-    if not _may_borrow(term, sid) or term.core.absences.ends:
+    if not _may_borrow(term, sid):
         return 0
     if leases.holder:
-        if term.recall.recalled or not table.lend(sid):
-            return 0
-        table.history.note_gap()
-        return leases.epoch
+        return leases.epoch if not term.recall.recalled and table.lend(sid) else 0
     excluded = table.locked_by_others(sid)
-    if excluded is None:
-        return 0
-    table.history.note_gap()
-    return excluded
+    return 0 if excluded is None else excluded

@@ -27,6 +27,7 @@ from dfs.client.session.commit.write_lease import WriteLeaseKind
 from dfs.client.session.leases.lease_guard import LeaseGuard
 from dfs.client.session.locking.local_locks import LocalLocks, PendingLockRequest
 from dfs.client.session.locking.released_locks import ReleasedLocks, cover
+from dfs.client.session.locking.repeated_locks import LoanLimit, RepeatedLocks, is_within
 from dfs.client.session.router import ATTEMPT_TIMEOUT
 from dfs.client.session.state import SessionState
 from dfs.client.session.view.feed import Entries
@@ -78,6 +79,7 @@ class LockLoan(NamedTuple):
 
     leases: frozenset[Lease] = frozenset()  # Each lends the locks of its files while it serves.
     excluded: frozenset[int] = frozenset()  # files on which other sessions have or await locks
+    limit: LoanLimit = None
 
 
 class LockClient:
@@ -102,6 +104,7 @@ class LockClient:
         self._clock = state.clock
         self._local = LocalLocks()  # its table holds all granted locks, in every mode
         self._released = ReleasedLocks(state.pending)
+        self._repeated = RepeatedLocks(state)
         self._mode = LockMode.LOCAL if state.exclusive else LockMode.REMOTE
         self._loan = LockLoan()  # in LENT
         self._fallback_until = 0.0  # in FALLBACK: a monotonic time
@@ -132,7 +135,7 @@ class LockClient:
         self._state.check()
         if what != TEST and (lock.kind == SHARED or target.flock):  # It may replace a stronger one.
             self._note_release(target, lock)
-        if what != TEST and self.answers_locally(target.ino) and self._local.take(target, lock):
+        if what != TEST and self._decides(what, target, lock) and self._local.take(target, lock):
             self._note_grant(target)
             return DONE  # fast path
         pending = self._start(what, target, lock)
@@ -255,12 +258,20 @@ class LockClient:
         self._send_wakeup.unpark_all()
 
     def answers_locally(self, ino: int) -> bool:
-        """Whether a new request for this file is decided immediately and without the leader."""
+        """Whether this file's requests need no leader, apart from those beyond a `LoanLimit`."""
         if self._unsent or self._report is LockReport.DUE:
             return False
         if self._mode is LockMode.LENT:
             return self._lends(self._loan, ino)
         return self._is_standalone
+
+    def _decides(self, what: int, target: LockTarget, lock: RangeLock) -> bool:
+        """Whether a new request is decided immediately and without the leader."""
+        limit = self._loan.limit
+        is_limited = limit is not None and self._mode is LockMode.LENT
+        if is_limited and not is_within(limit, what, target, lock):
+            return False
+        return self.answers_locally(target.ino)
 
     def _lends(self, loan: LockLoan, ino: int) -> bool:
         """Whether a loan has the locks of this file, under a lease that may serve now."""
@@ -273,7 +284,7 @@ class LockClient:
     def _is_lent(self) -> bool:
         """Whether the locks of all files are lent, so that no request needs the leader."""
         own = self._own_leases.volume
-        if self._mode is not LockMode.LENT or own is None:
+        if self._mode is not LockMode.LENT or own is None or self._loan.limit is not None:
             return False
         return own.row in self._loan.leases and not own.stopped
 
@@ -297,7 +308,7 @@ class LockClient:
     def _start(self, what: int, target: LockTarget, lock: RangeLock) -> PendingLockRequest:
         self._last_ticket += 1
         pending = PendingLockRequest(make_request(what, self._last_ticket, target, lock))
-        if self.answers_locally(target.ino):
+        if self._decides(what, target, lock):
             self._local.submit(pending)
         else:
             self._unsent.append(pending)
@@ -435,7 +446,7 @@ class LockClient:
                 )
                 # A lease that is granted after this request is not part of the loan in its reply.
                 rows = [own.row for own in self._own_leases.subtrees.values()]
-                reply = await state.router.ask(lock_rpc.LOCK, request, timeout=ATTEMPT_TIMEOUT)
+                reply, limit = await self._repeated.send(request)
                 state.router.note_leader(reply.leader)
                 if not await self._catch_up(reply.seq, reply.entries, generation):
                     return
@@ -462,9 +473,9 @@ class LockClient:
                 else:
                     self._on_results(reply.outcomes)
                     if isinstance(loan, tuple):
-                        self._borrow_subtrees(rows, wanted, excluded=loan)
+                        self._borrow_subtrees(rows, wanted, excluded=loan, limit=limit)
                     elif loan:
-                        self._borrow_volume(epoch=loan)
+                        self._borrow_volume(epoch=loan, limit=limit)
                 return
 
     async def _catch_up(self, seq: int, received: Entries, generation: int) -> bool:
@@ -499,23 +510,23 @@ class LockClient:
         for pending, result in zip(sent, results, strict=True):
             self._on_result(pending, result)
 
-    def _borrow_volume(self, epoch: int) -> None:
+    def _borrow_volume(self, epoch: int, limit: LoanLimit) -> None:
         """Accept the loan for the lease on `/`, whose own grant may still be on its way."""
         if self._blocked:  # The grant of a lock has not arrived yet, so the local table is wrong.
             self._report_now()
             return
         row = Lease(sid=self._state.sid, root=ROOT_INO, write=True, epoch=epoch)
         self._mode = LockMode.LENT
-        self._loan = LockLoan(frozenset({row}))
+        self._loan = LockLoan(frozenset({row}), limit=limit)
 
     def _borrow_subtrees(
-        self, rows: Iterable[Lease], wanted: set[int], excluded: Sequence[int]
+        self, rows: Iterable[Lease], wanted: set[int], excluded: Sequence[int], limit: LoanLimit
     ) -> None:
         """Accept the loan for these subtree leases, if it would have served the request."""
         if self._blocked or self._report is not LockReport.CURRENT or self._own_leases.is_stopping:
             return
         leases = frozenset(row for row in rows if row.write and not row.shared)
-        loan = LockLoan(leases, frozenset(excluded))
+        loan = LockLoan(leases, frozenset(excluded), limit)
         if any(self._lends(loan, ino) for ino in wanted):
             self._mode = LockMode.LENT
             self._loan = loan
@@ -536,6 +547,7 @@ class LockClient:
             self._report_now()
         elif result == DONE:
             table.put(target, lock)
+            self._repeated.note_grant(target, lock)
             pending.decide(DONE)
         else:
             if target.flock:  # Converting an `flock` lock releases the old one first.

@@ -50,6 +50,7 @@ def requests_for(sid, seq):
         vol.return_lease(sid, epoch=1),
         vol.request(lease_rpc.LEASE, sid=sid, have=seq, step=1, roots=(5,), proof=()),
         vol.lock(sid, no=1, have=seq, whole=1),
+        vol.request(lock_rpc.BORROW, sid=sid, no=1, have=seq, whole=1, asks=(), repeats=()),
         vol.request(lock_rpc.GRANTED, sid=sid, have=seq, tickets=(), wait=0.0),
         vol.request(lock_rpc.RECLAIM, sid=sid, lost=1, asks=()),
         vol.request(session_rpc.FLUSHED, sid=sid, call=1),

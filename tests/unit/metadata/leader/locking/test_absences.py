@@ -1,10 +1,14 @@
 """The journal's record of absent clients, as new and older leaders read it."""
 
+from random import Random
+
 import pytest
 
-from dfs.metadata.leader.commit.requests import Checkpoint, Close, NoteAbsence, NoteGrants
+from dfs.metadata.leader.commit.requests import Checkpoint, Close, NoteAbsence, NoteGrants, Open
+from dfs.metadata.leader.locking import grant_record, lock_history
 from dfs.metadata.leader.sessions import ControlState
 from dfs.volume import entries
+from dfs.volume.grants.locks import LockTable, LockTarget, RangeLock
 from tests.unit.metadata.leader.core_journal import Journal
 
 LOCK, OTHER_LOCK = (7, True, 0, 9, 1), (8, True, 0, 9, 1)
@@ -27,7 +31,7 @@ def checkpoint(journal):
 def test_a_checkpoint_repeats_the_record(journal):
     checkpoint(journal)
     core = journal.again(len(journal.log) - 1)
-    assert (core.absences.ends, core.absences.grants) == ({1: 5}, {LOCK: 6})
+    assert (core.absences.ends[1].seq, core.absences.grants.exact) == (5, {LOCK: 6})
     assert [*core.sessions] == [2]
     assert core.params == journal.core.params
 
@@ -37,7 +41,7 @@ def test_a_lock_needs_one_entry_for_each_absence(journal):
     assert len(journal.log) == 6
     for request in (NoteAbsence(2), Close((2,)), NoteGrants((LOCK,))):
         journal.run(request)
-    assert journal.core.absences.grants[LOCK] > journal.core.absences.ends[2]
+    assert journal.core.absences.grants.exact[LOCK] > journal.core.absences.ends[2].seq
 
 
 def test_an_older_leader_ends_the_record_before_it_grants_a_lock(journal):
@@ -45,7 +49,7 @@ def test_an_older_leader_ends_the_record_before_it_grants_a_lock(journal):
     unreported = tuple(session.sid for session in sessions if session.reports_locks)
     journal.learn(entries.encode(entries.CLOSE, 2000, unreported))
     absences = journal.again().absences
-    assert absences.ends == absences.grants == absences.placeholders == {}
+    assert absences.ends == absences.grants.exact == absences.placeholders == {}
 
 
 def test_the_record_in_the_checkpoint_of_an_older_leader_is_not_trusted(journal):
@@ -53,3 +57,50 @@ def test_the_record_in_the_checkpoint_of_an_older_leader_is_not_trusted(journal)
     journal.run(NoteGrants((OTHER_LOCK,)))
     journal.learn(entries.encode(entries.CHECKPOINT, 2000, len(journal.log), b"r" * 32, outdated))
     assert journal.again(len(journal.log) - 1).absences.ends == {}
+
+
+def test_the_checkpoint_of_an_older_leader_does_not_vouch_for_the_last_writer():
+    journal = Journal(sessions=0)
+    journal.run(Open(sid=1, mode="rwx", nonce=b"1", name="database"))
+    journal.run(Close((1,)))
+    outdated = checkpoint(journal)
+    assert journal.again(len(journal.log) - 1).writers_known_after == 0
+    journal.learn(entries.encode(entries.CHECKPOINT, 2000, len(journal.log), b"r" * 32, outdated))
+    doubtful = len(journal.log)
+    for _ in range(2):  # The checkpoints of a newer leader keep the doubt.
+        journal.core = journal.again(len(journal.log) - 1)
+        assert journal.core.writers_known_after == doubtful
+        checkpoint(journal)
+
+
+@pytest.mark.parametrize(("hours", "kept"), [(1, True), (25, False)])
+def test_a_new_leader_does_not_prolong_the_record_of_a_dead_client(journal, hours, kept):
+    now = 0.0
+    history = lock_history.LockHistory(lambda: now)
+    history.inherit(journal.core.absences, journal.core.seq, stamp=hours * 3600 * 10**9)
+    assert history.is_worth_keeping(1)
+    now += lock_history.RETURN_TIMEOUT
+    assert history.is_worth_keeping(1) == kept
+
+
+def wanting(ino):
+    table = LockTable()
+    table.put(LockTarget(ino, flock=True), RangeLock(0, 9, 1, owner=(1, 1)))
+    return table
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_full_record_misses_no_grant_and_spares_distant_files(journal, seed, monkeypatch):
+    monkeypatch.setattr(grant_record, "MAX_EXACT", 16)
+    monkeypatch.setattr(grant_record, "MAX_SPANS", 4)
+    random = Random(seed)
+    granted_at = {}
+    for ino in random.sample([*range(100, 300), *range(9000, 9200)], 150):
+        journal.run(NoteGrants(((ino, True, 0, 9, 1),)))
+        granted_at[ino] = len(journal.log)
+    checkpoint(journal)
+    record = journal.again(len(journal.log) - 1).absences.grants
+    assert len(record.exact) + len(record.spans) <= 20
+    assert all(record.may_conflict(wanting(ino), seq - 1) for ino, seq in granted_at.items())
+    assert not record.may_conflict(wanting(5000), after=0)
+    assert not record.is_exact_after(0)
