@@ -387,6 +387,7 @@ def test_only_a_node_that_does_not_answer_can_be_declared_lost(cluster):
 @pytest.mark.full
 @pytest.mark.parametrize("down", [[METADATA], [CHUNK], [METADATA, CHUNK]])
 def test_lost_gives_up_exactly_the_daemons_that_are_down(cluster, down):
+    cluster.moves = False
     cluster.answers["node.status"] = ({"number": 4},)
     cluster.down.update(cluster.map.address(role, 4) for role in down)
     node("remove", "--lost", "node4")
