@@ -23,7 +23,7 @@ from dfs.fuse.locking.shared_memory import SharedMemoryGuard
 from dfs.fuse.locking.writer_guard import DatabaseWriterGuard
 from dfs.volume.grants.locks import LockTable
 from tests.sim.client_scene import name_on, play
-from tests.sim.test_shared_memory import NO_KERNEL, WRONG_MEMORY, lmdb_in_one_file, mount, sqlite
+from tests.sim.memory_databases import NO_KERNEL, WRONG_MEMORY, lmdb_in_one_file, mount, sqlite
 from tests.unit.client.support import write_file
 
 pytestmark = pytest.mark.full

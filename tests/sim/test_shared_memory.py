@@ -1,122 +1,36 @@
 """Processes that lock like SQLite and LMDB use only the memory that was built last."""
 
-import errno
 import fcntl
 import os
 from collections import Counter
-from itertools import count
 from random import Random
-from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 import trio
 
 from dfs.base.ids import ROOT_INO
-from dfs.client.reintegration.crash import AfterConflict
-from dfs.errors import FsError
-from dfs.fuse.locking.mount_locks import KernelLock, MountLocks
 from dfs.fuse.locking.shared_memory import SharedMemoryGuard
 from dfs.fuse.survive.handoff_log import HandoffLog
 from dfs.fuse.survive.lock_log import LoggedLocks
 from dfs.fuse.survive.record_kinds import RecordKind
-from dfs.volume.grants.locks import END, LockTable
+from dfs.volume.grants.locks import END
 from tests.sim.client_scene import lease_whole_volume, play
+from tests.sim.memory_databases import (
+    LMDB_DATA,
+    NO_KERNEL,
+    WRONG_MEMORY,
+    Database,
+    lmdb,
+    lmdb_behind_a_link,
+    lmdb_in_one_file,
+    mount,
+    sqlite,
+    use_an_older_leader,
+)
 from tests.unit.client.support import write_file
 
 pytestmark = pytest.mark.full
-
-NO_KERNEL = SimpleNamespace(is_clear=lambda _: True, name_of=lambda _: None, path=lambda _: b"")
-LMDB_DATA = bytes(16) + bytes.fromhex("dec0efbe") + bytes(100)
-WRONG_MEMORY = "joined memory that another mount has built"
-
-
-class Database:
-    """A memory file, and the mount whose process has last built the memory."""
-
-    def __init__(self, ino, byte):
-        self.ino = ino
-        self.byte = byte
-        self.built_on = None
-        self.owners = count(1)
-
-    async def process(self, mount):
-        handle = await mount.fs.open(self.ino, writable=True)
-        return Process(self, mount, handle, next(self.owners))
-
-    async def opened_on(self, mount):
-        """Return a new process that has the database open, or None if it was refused."""
-        process = await self.process(mount)
-        if await process.build() or await process.join():
-            return process
-        await process.close()
-        return None
-
-
-class Process:
-    def __init__(self, database, mount, handle, owner):
-        self.database = database
-        self.mount = mount
-        self.handle = handle
-        self.owner = owner
-
-    async def lock(self, kind, *span, wait=False):
-        database = self.database
-        start, end = span or (database.byte, database.byte)
-        lock = KernelLock(start, end, kind, pid=1)
-        try:
-            await self.mount.locks.set(
-                database.ino, self.handle, self.owner, lock, flock=False, wait=wait
-            )
-        except FsError as e:
-            if e.errno != errno.EAGAIN:
-                raise
-            return False
-        return True
-
-    async def build(self):
-        if not await self.lock(fcntl.F_WRLCK):
-            return False
-        self.database.built_on = self.mount
-        assert await self.lock(fcntl.F_RDLCK)
-        return True
-
-    async def join(self):
-        joined = await self.lock(fcntl.F_RDLCK, wait=self.database.byte == 0)
-        assert not joined or self.database.built_on is self.mount, WRONG_MEMORY
-        return joined
-
-    async def close(self):
-        await self.mount.locks.closed(self.database.ino, self.handle, self.owner)
-        await self.mount.fs.release(self.handle)
-
-
-async def mount(scene, name):
-    fs = await scene.mount(name, after_conflict=AfterConflict.FENCE)
-    return SimpleNamespace(fs=fs, locks=MountLocks(fs, NO_KERNEL))
-
-
-def use_an_older_leader(monkeypatch):
-    monkeypatch.setattr(LockTable, "is_confined_elsewhere", lambda *_: False)
-
-
-async def sqlite(fs):
-    await write_file(fs, ROOT_INO, b"db-wal", b"")
-    return Database(await write_file(fs, ROOT_INO, b"db-shm", b""), 128)
-
-
-async def lmdb(fs):
-    return Database(await write_file(fs, ROOT_INO, b"lock.mdb", b""), 0)
-
-
-async def lmdb_in_one_file(fs):
-    await write_file(fs, ROOT_INO, b"db", LMDB_DATA)
-    return Database(await write_file(fs, ROOT_INO, b"db-lock", b""), 0)
-
-
-async def lmdb_behind_a_link(fs):
-    await fs.symlink(ROOT_INO, b"db", b"elsewhere")
-    return Database(await write_file(fs, ROOT_INO, b"db-lock", bytes(8192)), 0)
 
 
 async def two_mounts(scene, create):
