@@ -9,7 +9,7 @@ import pytest
 from tests.nemesis.plan import Plan
 from tests.nemesis.trial import play
 
-pytestmark = [pytest.mark.slow, pytest.mark.mount, pytest.mark.needs("git", "postgres")]
+pytestmark = [pytest.mark.full, pytest.mark.mount, pytest.mark.needs("git", "postgres", "mkfs.xfs")]
 
 SHORT = Plan(
     seed=1,
