@@ -10,6 +10,7 @@ from math import inf
 from dfs.metadata.sync.rejoin import PullFirst
 from dfs.testing.kv.oracle import KvViolation
 from dfs.testing.kv.stage import KvStage, stage
+from dfs.testing.kv.store import DictStore
 from dfs.testing.simulator import unsynced_start_mutant
 
 Schedule = Callable[[str | None], None]
@@ -458,7 +459,7 @@ def _miss_changes(s: KvStage, *numbers: int) -> None:
     newest = s.chain.at(s.committed)
     for number in numbers:
         node = s.nodes[number]
-        marks = PullFirst({})
+        marks = PullFirst(DictStore())
         marks.follow(None, s.chain.at(1), number, lambda _: False)
         ops = marks.follow(None, newest, number, lambda partition: partition == s.partition)
         s.process(number).enqueue(("o", ops), lambda _: None)
