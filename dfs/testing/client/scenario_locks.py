@@ -222,6 +222,7 @@ async def _client(world: WholeCluster, number: int, history: LockTrace, seed: in
     places: Sequence[tuple[bytes, bool, int]] = RECORDS
     if _has_loner(seed):
         places = RECORDS[1:] if number else RECORDS[:1]
+        lives = stays
     while True:
         opened: list[FileSystem] = []
         with trio.move_on_after(random.choice(lives)) as life:
@@ -232,7 +233,7 @@ async def _client(world: WholeCluster, number: int, history: LockTrace, seed: in
                     opened.append(fs)
                     fs.session.on_fenced(lambda _held, _inos: _count(history, "lost"))
                     if _has_loner(seed) and number == 0:
-                        fs.crashes.listeners.append(partial(history.check_loner, fs))
+                        await _become_loner(fs, history)
                     with trio.move_on_after(random.choice(stays)):  # then it closes cleanly
                         async with trio.open_nursery() as nursery:
                             for i in range(PROGRAMS):
@@ -253,6 +254,13 @@ async def _client(world: WholeCluster, number: int, history: LockTrace, seed: in
 def _has_loner(seed: int) -> bool:
     """Whether the first client has a file to itself, and so never has a rival."""
     return seed % LONER_PERIOD == LONER_SEED
+
+
+async def _become_loner(fs: FileSystem, history: LockTrace) -> None:
+    """Hold a lock for good, as a server does. It is a range, so the programs' `flock` is free."""
+    fs.crashes.listeners.append(partial(history.check_loner, fs))
+    attr = await fs.lookup(ROOT_INO, b"whole")
+    await fs.lock(await fs.open(attr.ino, writable=True), LockSpec(1 + PROGRAMS))
 
 
 def _count(history: LockTrace, what: str) -> None:
