@@ -18,7 +18,10 @@ the mount keeps an upper bound of that size, and a lower bound of where padding 
 A READ fails if the size cannot be lowered. That happens if a write that extends the file waits for
 a page of this very READ, because the kernel accepts no size until that write has ended. It also
 happens if the helper cannot reach the file. The kernel repeats a failed read-ahead page by page,
-and only a failure of such a single page reaches the program.
+and only a failure of such a single page reaches the program, as EINTR.
+
+The invariant does not cover a thread that is preempted inside the kernel for the whole of a resize.
+A reader takes its pages before it checks the size, and a writer sets the size after its reply.
 """
 
 import errno
