@@ -202,7 +202,7 @@ PINS = {
         "kept_book": (5, "got a lock that another client holds"),
         "unlock_first": (1, " where only "),
         "blind": (1, " where only "),
-        "data_kept": (0, " where only "),
+        "data_kept": (6, " where only "),
     },
     "maps": {
         "phase_early": (0, "is not at"),
