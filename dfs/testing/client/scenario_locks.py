@@ -48,7 +48,11 @@ SIZE = 12  # bytes of a record
 RECORDS = ((b"whole", True, 0), (b"parts", False, 0), (b"parts", False, SIZE))
 # Three kinds of runs: clients stay and are partitioned while they hold locks; clients come and go
 # while machines die; clients are often alone and so hold the write lease.
-LIVES = (((60, 60, 5), (60,), 5.0), ((5, 20, 60), (5, 20, 60), 10.0), ((60,), (2, 8), 25.0))
+LIVES: Sequence[tuple[Sequence[int], Sequence[int], float]] = (
+    ((60, 60, 5), (60,), 5.0),
+    ((5, 20, 60), (5, 20, 60), 10.0),
+    ((60,), (2, 8), 25.0),
+)
 LONER_SEED, LONER_PERIOD = 9, 15  # a fifth of the runs of the first kind
 
 MUTANTS = {

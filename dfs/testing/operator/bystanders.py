@@ -75,7 +75,7 @@ class Bystanders:
                 await self._continue(volume)
                 await lock.close()
         finally:  # Closing a fenced volume raises an error, which would hide this violation.
-            fence = session and session.fence_reason
+            fence = "" if session is None else session.fence_reason
             assert not fence, f"O10: the program is fenced without a rival: {fence}"
         self._finished.set()
 
