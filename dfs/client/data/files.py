@@ -5,7 +5,7 @@ README.md in this package lists the components and states their concurrency cont
 
 import errno
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterable
 from typing import TypedDict
 
 import trio
@@ -260,7 +260,7 @@ class Files:
             await self.writeback.try_commit(file)  # It knows whether the change is its own.
 
     async def replay_writes(
-        self, ino: int, writes: Sequence[tuple[int, bytes]], guard: int | None = None
+        self, ino: int, writes: Iterable[tuple[int, bytes]], guard: int | None = None
     ) -> None:
         """Buffer the (offset, data) that an earlier mount process left uncommitted.
 
