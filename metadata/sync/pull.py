@@ -18,13 +18,15 @@ A node that has lost data must pull from N - W + 1 other replicas, one of which 
 acknowledged write. An *intact* copy (`rejoin.py`) lacks no more than that of any replica that was
 down, and only has to be free of ghosts. All replicas have a tombstone before it is purged, and each
 transition copies the tombstone or the raised horizon like a write. Every read quorum that has lost
-no data therefore knows of every purge, though perhaps only through this node. Any of these proofs
+no data therefore knows of every purge, though perhaps only through this node. Either proof below
 thus does without the unresponsive replicas:
 
 - The node and its witnesses are a read quorum, and no value is in doubt.
-- The node has no old value in the partition.
 - The node has merged the copies of a read quorum that has lost no data, and the horizons of that
   quorum cover none of the values. Its members may all be waiting.
+
+Both also bring the node every acknowledged write. It needs those even if it has no old value, since
+it becomes a witness, and would cast doubt on the old writes that it has missed.
 
 The functions yield the effects of `steps.py`. `now` is wall time in microseconds.
 """
@@ -140,9 +142,7 @@ def pull_partition(
     away = set() if away is None else away
     may_serve = yield from _compare(node, partition, now, told, away, gone)
     if not may_serve and node.pull_first.is_intact(partition):
-        may_serve = not (yield from _has_old_values(node, partition, now))
-        if not may_serve:
-            may_serve = yield from _merge_unpurged(node, partition, now, told, away)
+        may_serve = yield from _merge_unpurged(node, partition, now, told, away)
     # Check this last, with no yield after it: a newer map may have marked the partition again.
     return may_serve and not _has_moved(node, cluster, partition)
 
@@ -319,11 +319,6 @@ def _still_witnesses(node: AntiEntropy, partition: int, asked: PullAnswers) -> S
         if (yield from _waits(node.me, peer, partition, node.get_map().epoch)):
             return False
     return True
-
-
-def _has_old_values(node: AntiEntropy, partition: int, now: int) -> Steps[bool]:
-    """Whether this node has a value in the partition that is old enough to be a ghost."""
-    return _has_row(node, partition, lambda data: horizon.has_old_value(versions.decode(data), now))
 
 
 def _has_row(node: AntiEntropy, partition: int, matches: Callable[[bytes], bool]) -> Steps[bool]:

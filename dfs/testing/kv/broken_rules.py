@@ -529,7 +529,7 @@ PATCHES: dict[str, tuple[Any, str, Callable[..., Any]]] = {
     "allghosts": (horizon, "doubtful", _unknown_is_ghost),
     "neverintact": (PullFirst, "is_intact", lambda _self, _partition: False),
     "alwaysintact": (PullFirst, "is_intact", PullFirst.waiting),
-    "anyage": (pull, "_has_old_values", _never),
+    "anyage": (pull, "_is_read_quorum", lambda *_: True),
     "needswitness": (pull, "_merge_unpurged", _never),
     "unpurged": (pull, "_may_be_purged", lambda *_: False),
     "peerhorizon": (pull, "_own_horizon", lambda _node, _partition: b""),

@@ -83,9 +83,30 @@ def test_no_partition_is_intact_after_a_forced_recovery():
     assert not marks.is_intact(PARTITION)
 
 
-@pytest.mark.parametrize(("written", "serves"), [(NOW, True), (OLD, False)])
-def test_a_replica_needs_a_peer_only_for_old_values(written, serves):
-    assert may_serve(with_value(written), down=[2, 3]) == serves
+@pytest.mark.parametrize("written", [NOW, OLD])
+@pytest.mark.parametrize("waiting", [(1,), (1, 2)])
+def test_a_replica_needs_one_of_its_two_peers(written, waiting):
+    nodes = with_value(written, waiting=waiting)
+    assert not may_serve(nodes, down=[2, 3])
+    assert may_serve(nodes, down=[3])
+
+
+def test_a_replica_that_returns_first_casts_no_doubt_on_a_write_that_it_has_missed():
+    nodes = with_value(OLD, waiting=(3,))
+    other_key = KEY + b"2"
+    tombstone = nodes[1].put(other_key, None, OLD + 1)  # Its purge covers the value's dot.
+    nodes[1].write([(PURGE, other_key, digest(tombstone))], NOW)
+    nodes[2].put(KEY + b"3", b"recent", NOW)
+    for number in (1, 2):
+        follow(nodes[number].pull_first, number, first_map(), later(first_map()))
+    written = nodes[1].store.get(KEY)
+    for number, down in ((2, [3]), (1, []), (3, [])):
+        steps = pull.pull_partition(nodes[number].sync, PARTITION, NOW)
+        if run(nodes, number, steps, NOW, down=down):
+            nodes[number].pull_first.finish([PARTITION])
+    for node in (nodes[1], nodes[3]):
+        assert not node.pull_first.waiting(PARTITION)
+        assert node.store.get(KEY) == written
 
 
 def both_waiting():
