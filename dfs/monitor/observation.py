@@ -19,6 +19,7 @@ from dfs.monitor.report import BackupSummary, VolumeSummary
 from dfs.volume.retention import EarlyExpiryRecord
 
 Finding = tuple[str, str, str]  # a code, the name of the affected thing, and what is wrong with it
+PARTITION_AFTER = 10.0  # seconds without direct contact until a link counts as cut
 
 
 class RunningDaemon(NamedTuple):
@@ -126,6 +127,22 @@ class ClusterObservation:
         peers = {peer for p in partitions for row in m.write_sets(METADATA, p) for peer in row}
         down = peers - self.availability().nodes(METADATA) - {daemon.number}
         return sorted(peer for peer in down if not is_nowhere(m.address(METADATA, peer)))
+
+    def cut_links(self) -> Iterator[tuple[RunningDaemon, RunningDaemon]]:
+        """The pairs of daemons that have answered, of which the first cannot reach the second."""
+        # The others need a moment to notice that a daemon has started, or no longer hangs.
+        settled = {
+            (d.number, d.role): d
+            for d in self.daemons()
+            if d.status.get("awake", 0) > PARTITION_AFTER and not d.status.get("unhealthy")
+        }
+        for daemon in settled.values():
+            for number, role, status, seconds in daemon.status.get("unreachable", ()):
+                if (number, role) in settled and (status == "dead" or seconds > PARTITION_AFTER):
+                    yield daemon, settled[number, role]
+            for number, role, seconds in daemon.status.get("cut_links", ()):
+                if (number, role) in settled and seconds > PARTITION_AFTER:
+                    yield daemon, settled[number, role]
 
     def daemons(self) -> Iterator[RunningDaemon]:
         """The daemons that have answered, in the order of their numbers."""

@@ -78,6 +78,7 @@ async def objections(
     seen.volumes = [volume for volume in tracker.summaries() if volume.state == CREATED]
     found = [*_lost_majorities(now, gone, erase), *_lost_writes(seen, gone)]
     found += _needed_by_waiting_replicas(seen, gone, erase)
+    found += _needed_across_cuts(seen, gone)
     if erase:
         found += await _undelivered_keys(cluster, now, gone)
     taker = CensusTaker(cluster, seen, gone, erase=erase)
@@ -192,6 +193,35 @@ def _needed_by_waiting_replicas(
             " compare partitions with the other replicas: see RECOVERING in `dfs health`"
         )
         yield StopObjection(DATA if erase else AVAILABILITY, "cluster", text)
+
+
+def _needed_across_cuts(seen: ClusterObservation, gone: set[DaemonKey]) -> Iterator[StopObjection]:
+    """Object if a majority of some replicas would remain, but none of them could reach one."""
+    cuts = {
+        frozenset((daemon.number, peer.number))
+        for daemon, peer in seen.cut_links()
+        if daemon.role == peer.role == METADATA
+    }
+    if not cuts:
+        return
+    m = seen.map
+    now = seen.availability()
+    stopped = _metadata_nodes(now, gone, erase=False)
+    waiting = {daemon.number for daemon in seen.daemons() if daemon.waiting_partitions}
+    serving = now.nodes(METADATA) - stopped - waiting
+
+    def is_divided(row: Sequence[int]) -> bool:
+        left = serving.intersection(row)
+        reached = (sum(frozenset((one, other)) not in cuts for other in left) for one in left)
+        return max(reached, default=0) <= len(row) // 2 < len(left)
+
+    rows = {m.voters, *(row for p in range(PARTITIONS) for row in m.write_sets(METADATA, p))}
+    if any(is_divided(row) for row in rows if stopped.intersection(row)):
+        text = (
+            "keys and journals would have no majority, because their other replicas cannot reach"
+            " each other: see NETWORK_PARTITION in `dfs health`"
+        )
+        yield StopObjection(AVAILABILITY, "cluster", text)
 
 
 def _lost_majorities(

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
+from dfs.admin.status import ask_daemons
 from dfs.base import ids
 from dfs.base.ids import ROOT_INO, SYSTEM_VOLUME, Scheme
 from dfs.client.kv import KV
@@ -575,4 +576,21 @@ async def test_a_replica_that_refuses_partitions_cannot_stand_in_for_another(mon
         assert await stage.costs(2, role=CHUNK) == set()
         assert await stage.costs(1, role=METADATA) == set()
         marks.finish([7])
+        assert await stage.costs(2, role=METADATA) == set()
+
+
+@pytest.mark.full
+async def test_the_node_that_bridges_a_cut_link_is_not_ok_to_stop(monkeypatch):
+    async def with_gossip(cluster):  # The simulated daemons run none.
+        node_map, answers, status = await ask_daemons(cluster)
+        for answer in answers.values():
+            answer["awake"] = 60.0
+        answers[1, METADATA]["cut_links"] = ((2, METADATA, 30.0),)
+        return node_map, answers, status
+
+    async with staged() as stage:
+        assert await stage.costs(3, role=METADATA) == set()
+        monkeypatch.setattr("dfs.monitor.stopping.ask_daemons", with_gossip)
+        assert await stage.costs(3, role=METADATA) == {("availability", "cluster")}
+        assert await stage.costs(3, role=CHUNK) == set()
         assert await stage.costs(2, role=METADATA) == set()

@@ -29,7 +29,6 @@ from dfs.monitor.observation import ClusterObservation, Finding, RunningDaemon
 from dfs.rpc.transport import REFUSED
 
 # All in seconds.
-PARTITION_AFTER = 10.0
 STARVED_AFTER = 30.0
 MAX_CLOCK_SKEW = 5.0
 SLOW_SYNC, STALLED_SYNC = 0.25, 5.0
@@ -130,20 +129,9 @@ def _out(seen: ClusterObservation) -> Iterator[Finding]:
 
 def _partitions(seen: ClusterObservation) -> Iterator[Finding]:
     """Report network partitions: daemons that answer the monitor, but cannot reach each other."""
-    # The others need a moment to notice that a daemon has started, or no longer hangs.
-    settled = {
-        (d.number, d.role): d
-        for d in seen.daemons()
-        if d.status.get("awake", 0) > PARTITION_AFTER and not d.status.get("unhealthy")
-    }
     cut_off: dict[str, set[str]] = defaultdict(set)
-    for daemon in settled.values():
-        for number, role, status, seconds in daemon.status.get("unreachable", ()):
-            if (number, role) in settled and (status == "dead" or seconds > PARTITION_AFTER):
-                cut_off[daemon.node].add(settled[number, role].node)
-        for number, role, seconds in daemon.status.get("cut_links", ()):
-            if (number, role) in settled and seconds > PARTITION_AFTER:
-                cut_off[daemon.node].add(settled[number, role].node)
+    for daemon, peer in seen.cut_links():
+        cut_off[daemon.node].add(peer.node)
     for node, others in cut_off.items():
         yield "NETWORK_PARTITION", node, f"cannot reach {', '.join(sorted(others))}"
 
