@@ -426,7 +426,7 @@ class VolumeRouter:
             replicas = self.replicas()
             self.leader = self._relay = None
             self._rotation = replicas.index(node) + 1 if node in replicas else 0
-        elif self.leader is None:
+        elif self.leader is None or self.leader not in self.replicas():
             self._rotation += 1
 
     async def _learn(self, node: int, error: DfsError) -> None:

@@ -192,3 +192,11 @@ async def test_retries_end_with_a_final_error_or_at_the_deadline(final, error):
 async def test_a_sessionless_request_still_takes_a_name():
     router = VolumeRouter(Cluster(), bytes(16))
     assert await ask_until_answered(router, "vol.open", (), deadline=1, waits=0) == "answer"
+
+
+async def test_the_replicas_take_turns_after_the_volume_has_left_its_last_known_leader():
+    cluster = Cluster()
+    cluster.failing = {1: NoQuorum("cut off from the other replicas")}
+    router = VolumeRouter(cluster, bytes(16))
+    router.note_leader(4)
+    assert await ask(router, 2) == "answer"
