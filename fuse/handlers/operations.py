@@ -978,6 +978,10 @@ class Operations(binding.Operations):
         `flags` are the handle's open flags, and those of the single write. pyfuse3 passes none.
         """
         ino = self.cache.open_inodes.inode(fh)
+        if self._writer_guard and offset == 0 and self.cache.is_mappable(fh):
+            place = self.cache.inodes.name_of(ino)
+            if place is not None:
+                await self._writer_guard.before_header_write(*place, data)
         if not self._privileges.has_none(ino):
             await self._privileges.before_write(ino, ctx, forced=kill_privileges)
         # pyfuse3 does not tell pages from a write(2).

@@ -115,6 +115,10 @@ class DatabaseClaims:
             return None
         return attr.ino
 
+    def has_changed_elsewhere(self, ino: int) -> bool:
+        """Whether a program may have seen a size of this file that another client has changed."""
+        return self._cache.sizes.may_be_stale(ino)
+
     def _is_open(self, ino: int) -> bool:
         return ino in self._cache.open_inodes.all()
 
@@ -169,7 +173,7 @@ class DatabaseClaims:
             cache.invalidator.is_current(ino) or await cache.invalidator.write_back(ino, TIMEOUT)
         ):
             raise FsError(f"the kernel did not drop its pages within {TIMEOUT:g} s", errno.EIO)
-        if cache.sizes.may_be_stale(ino) and self._is_open(ino):
+        if self.has_changed_elsewhere(ino) and self._is_open(ino):
             await cache.grown.deliver(ino, (await self._fs.getattr(ino)).size)
 
     def refusal(

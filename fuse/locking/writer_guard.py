@@ -10,7 +10,9 @@ before the log, and would otherwise remove a log that another mount has just beg
 
 import errno
 from functools import partial
+from struct import Struct
 
+from dfs.base.codec import Buffer
 from dfs.client.filesystem import FileSystem
 from dfs.errors import FsError
 from dfs.fuse.locking.claims import DatabaseClaim, DatabaseClaims
@@ -32,6 +34,18 @@ SQLITE_MAGIC = b"SQLite format 3\0"
 SQLITE_VERSIONS = slice(18, 20)  # in the header
 WAL_VERSIONS = b"\2\2"
 CREATED_ELSEWHERE = "another mount has just created this database. Open it again"
+# The magic, the database's pages at the start of the transaction, and the size of a page.
+JOURNAL_HEADER = Struct(">8s8xI4xI")
+JOURNAL_MAGICS = bytes.fromhex("d9d505f920a163d7"), bytes(8)  # It can be zero until the first sync.
+SQLITE_PAGE_SIZES = tuple(1 << bits for bits in range(9, 17))
+
+
+def _is_first_journal(data: Buffer) -> bool:
+    """Whether `data` begins the journal of a transaction that has found its database empty."""
+    if len(data) < JOURNAL_HEADER.size:
+        return False
+    magic, pages, page_size = JOURNAL_HEADER.unpack_from(data)
+    return magic in JOURNAL_MAGICS and pages == 0 and page_size in SQLITE_PAGE_SIZES
 
 
 class DatabaseWriterGuard:
@@ -67,10 +81,37 @@ class DatabaseWriterGuard:
         if name.endswith(JOURNAL) and (await self._fs.getattr(database)).size:
             raise self._claims.refusal(database, SQLITE, CREATED_ELSEWHERE)
 
+    async def before_header_write(self, parent: int, name: bytes, data: Buffer) -> None:
+        """Precedes a WRITE at offset 0 through a handle with O_RDWR.
+
+        A transaction can have found the database empty before this mount got the claim, and it
+        survives a refusal by `before_create`. The header of its journal says what it has found,
+        and a failed write makes SQLite roll back before it has changed the database.
+        """
+        stem = name.removesuffix(JOURNAL)
+        if stem in (name, b"") or not _is_first_journal(data):
+            return
+        database = await self._claims.find_open(parent, stem)
+        if database is None:
+            return
+        await self._fs.session.refresh(database)
+        if (await self._fs.getattr(database)).size >= min(SQLITE_PAGE_SIZES):
+            await self._claims.refresh(database)
+            raise self._claims.refusal(database, SQLITE, CREATED_ELSEWHERE)
+
     async def before_unlink(self, parent: int, name: bytes) -> None:
-        """Precedes an UNLINK. SQLite removes the log of a database that it believes to be empty."""
-        if database := await self._sqlite_database_of(parent, name):
-            await self._claim_sqlite(database)
+        """Precedes an UNLINK.
+
+        SQLite removes the log of a database that it believes to be empty, without opening that log.
+        Another mount may have filled the database since, and left commits in the log.
+        """
+        database = await self._sqlite_database_of(parent, name)
+        if database is None or self._claims.holds(database):
+            return
+        await self._claim_sqlite(database)
+        is_in_doubt = name.endswith(SQLITE_LOG) and self._claims.has_changed_elsewhere(database)
+        if is_in_doubt and (await self._fs.getattr(database)).size:
+            raise self._claims.refusal(database, SQLITE, CREATED_ELSEWHERE)
 
     async def _sqlite_database_of(self, parent: int, name: bytes) -> int | None:
         """The open database to which a file belongs, unless that has only a rollback journal."""

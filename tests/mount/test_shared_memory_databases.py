@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import sqlite3
 import subprocess
 import sys
 
@@ -247,3 +248,19 @@ def test_the_claim_of_a_reader_outlives_the_mount_process(sides, start):
     assert_refused(writer, "add")
     assert ask(reader, "close") == "1"
     assert ask(writer, "add") == "2"
+
+
+@pytest.mark.needs("pyfuse3")
+@pytest.mark.parametrize("mode", ["wal", "delete"])
+def test_a_transaction_that_found_no_database_does_not_overwrite_a_new_one(sides, mode):
+    one, two = (sides.mount("turns", *PYFUSE3, which=n) / f"late-{mode}" for n in (0, 1))
+    with contextlib.closing(sqlite3.connect(two, isolation_level=None)) as late:
+        late.executescript("begin; select * from sqlite_master")
+        with contextlib.closing(sqlite3.connect(one)) as early:
+            early.executescript(f"pragma journal_mode={mode}; create table early (x)")
+        for _ in range(3):  # The mount can refuse first the journal and then its header.
+            with contextlib.suppress(sqlite3.OperationalError):
+                late.execute("create table late (x)")
+        late.commit()
+    with contextlib.closing(sqlite3.connect(one)) as db:
+        assert db.execute("select name from sqlite_master").fetchall() == [("early",), ("late",)]

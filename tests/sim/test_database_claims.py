@@ -14,7 +14,7 @@ from dfs.base.ids import ROOT_INO
 from dfs.client.data.filelocks import LockSpec
 from dfs.errors import FsError
 from dfs.fuse.handles import OpenInodes
-from dfs.fuse.locking import reader_guard
+from dfs.fuse.locking import reader_guard, writer_guard
 from dfs.fuse.locking.claims import DatabaseClaim, DatabaseClaims
 from dfs.fuse.locking.memory_files import SQLITE_LOCK_BYTES
 from dfs.fuse.locking.mount_locks import KernelLock, MountLocks
@@ -29,6 +29,7 @@ from tests.unit.client.support import write_file
 pytestmark = pytest.mark.full
 
 WAL_HEADER = b"SQLite format 3\0\x10\0\2\2"
+FIRST_JOURNAL = bytes(20) + b"\0\0\2\0\0\0\x10\0"
 SHARED = "two mounts use the database"
 
 
@@ -53,11 +54,13 @@ class ClaimingMount:
     def __init__(self, fs):
         self.fs = fs
         self.handles = OpenInodes()
+        self.stale_sizes = set()
         cache = SimpleNamespace(
             open_inodes=self.handles,
             inodes=SimpleNamespace(root=ROOT_INO, name_of=lambda _: None),
             invalidator=SimpleNamespace(is_current=lambda _: True),
-            sizes=SimpleNamespace(may_be_stale=lambda _: False),
+            sizes=SimpleNamespace(may_be_stale=lambda ino: ino in self.stale_sizes),
+            grown=SimpleNamespace(deliver=mock.AsyncMock()),
         )
         self.claims = DatabaseClaims(fs, cache)
         self.writers = DatabaseWriterGuard(fs, self.claims)
@@ -76,6 +79,9 @@ class ClaimingMount:
 
     async def may_create(self, name):
         return await is_admitted(self.writers.before_create(ROOT_INO, name))
+
+    async def may_begin_journal(self, header):
+        return await is_admitted(self.writers.before_header_write(ROOT_INO, b"db-journal", header))
 
     async def open_lmdb(self):
         """Return a process that has the database open, or None if it was refused."""
@@ -147,6 +153,23 @@ async def a_creator_that_finds_the_journal_of_another(scene):
     assert not await is_admitted(two.writers.before_open(ROOT_INO, b"db-journal", journal))
 
 
+async def a_late_creator(scene):
+    one, two, handle = await sqlite_on_two_mounts(scene, b"")
+    database = one.handles.inode(handle)
+    assert await one.may_create(b"db-journal")
+    assert await one.may_begin_journal(FIRST_JOURNAL)
+    await one.fs.write(await one.fs.open(database, writable=True), 0, WAL_HEADER.ljust(4096))
+    await write_file(one.fs, ROOT_INO, b"db-wal", b"commits")
+    await one.close(handle)
+    two.stale_sizes.add(database)
+    assert not await is_admitted(two.writers.before_unlink(ROOT_INO, b"db-wal")), SHARED
+    assert await two.may_create(b"db-shm")
+    assert not await two.may_begin_journal(FIRST_JOURNAL), SHARED
+    for other in (bytes(12), bytes(28), bytes(19) + b"\1" + FIRST_JOURNAL[20:]):
+        assert await two.may_begin_journal(other)
+    assert await is_admitted(two.writers.before_unlink(ROOT_INO, b"db-wal"))
+
+
 async def an_older_mount(scene):
     new = await mount(scene, "new")
     old = await mount(scene, "old")
@@ -212,6 +235,7 @@ async def an_exclusive_mount(scene):
         a_failover_and_a_crash,
         two_creators,
         a_creator_that_finds_the_journal_of_another,
+        a_late_creator,
         an_older_mount,
         read_only_mounts,
         an_exclusive_mount,
@@ -273,6 +297,8 @@ def test_all_kinds_of_mounts_take_turns_through_a_failover(seed):
     [
         (DatabaseClaim, "lock", a_second_writer, SHARED),
         (DatabaseWriterGuard, "_may_be_entering_wal", two_creators, SHARED),
+        (writer_guard, "_is_first_journal", a_late_creator, SHARED),
+        (DatabaseClaims, "has_changed_elsewhere", a_late_creator, SHARED),
         (DatabaseReaderGuard, "_exclude_writers", read_only_mounts, SHARED),
         (reader_guard, "has_exclusive_mount", an_exclusive_mount, SHARED),
         (SharedMemoryGuard, "may_be_locked_unseen", an_exclusive_mount, SHARED),
