@@ -53,7 +53,7 @@ from dfs.metadata.leader.leases.recall import RECALL_WAIT, Access
 from dfs.metadata.leader.leases.write_lease import SESSION_TIMEOUT, Delegated
 from dfs.metadata.leader.locking.lock_service import LockService
 from dfs.metadata.leader.replica import VolumeReplica
-from dfs.metadata.leader.sessions import EXCLUSIVE, SessionRecord
+from dfs.metadata.leader.sessions import EXCLUSIVE, Outcome, SessionRecord
 from dfs.metadata.leader.term import LeaderTerm, OwnershipLost
 from dfs.metadata.leader.view.watch_service import MAX_WATCH, WatchService
 from dfs.system.scheduling.future import ResultCallback
@@ -63,6 +63,7 @@ from dfs.volume.grants.sharing import EVERYTHING
 from dfs.volume.validation import validate
 from dfs.wire.methods.intent_rpc import PermitReply
 from dfs.wire.methods.session_rpc import (
+    KEEP_LOCK_HISTORY,
     CommitReply,
     CommitRequest,
     FlushReply,
@@ -139,7 +140,7 @@ class VolumeService:
         if request.mode == "rwx":  # An exclusive mount leaves its locks to the kernel.
             term.locks.retain(term.core.sessions)
             term.locks.history.note_gap()
-        outcomes = tuple([await term.execute(Succeed(sid, old)) for old in request.before])
+        outcomes = tuple([await _succeed(term, sid, old, request) for old in request.before])
         core = term.core
         flushed = True
         if sid not in core.leases.writers:  # Two successors would wait for each other.
@@ -543,9 +544,7 @@ class VolumeService:
         term = self.replica.current_term()
         self._closed_nonces.append(nonce)
         await term.execute(Close(()))  # waits for an open that is on its way into the journal
-        sid = term.core.nonces.get(nonce)
-        if sid is not None and term.locks.may_have_locks(sid):  # Its client will reclaim them.
-            term.history_keeper.begin_absence(sid)
+        _keep_lock_history(term, nonce)
         await self._close_by_nonce(term, nonce)
         return ()
 
@@ -585,6 +584,20 @@ class VolumeService:
             await term.execute(Close(sids))
         except DfsError as e:
             log.info("volume %s: cannot close sessions now: %s", volume, e)
+
+
+async def _succeed(term: LeaderTerm, sid: SessionId, old: bytes, request: Open) -> Outcome:
+    """Replace the session with the nonce `old` by `sid`, which the request has opened."""
+    if KEEP_LOCK_HISTORY in request.before:
+        _keep_lock_history(term, old)
+    return await term.execute(Succeed(sid, old))
+
+
+def _keep_lock_history(term: LeaderTerm, nonce: bytes) -> None:
+    """Prepare for the end of a session whose client may reclaim its locks."""
+    sid = term.core.nonces.get(nonce)
+    if sid is not None and term.locks.may_have_locks(sid):
+        term.history_keeper.begin_absence(sid)
 
 
 async def _flush_for_snapshot(term: LeaderTerm) -> None:

@@ -11,6 +11,7 @@ from dfs.client.session.requests import closing
 from dfs.client.session.router import VolumeRouter
 from dfs.client.session.session import Session
 from dfs.errors import DfsError
+from dfs.wire.methods.session_rpc import KEEP_LOCK_HISTORY
 
 
 class HelperSessions(SessionRecovery):
@@ -100,6 +101,8 @@ class HelperSessions(SessionRecovery):
         is_first = len(self.sids) == 1
         if is_first and not self._stranded.had_write_lease:
             self.predecessors = (self._stranded.nonce,)
+            if self._stranded.locks:  # The leader may close a successor before its ID is known.
+                self.predecessors += (KEEP_LOCK_HISTORY,)
         elif is_first and self._stranded.locks:  # A successor would also inherit the leases.
             await closing.leave_locks(self._router, lost.volume, self.sids[0], self._stranded.nonce)
         elif is_first or not self.keeps_locks:

@@ -22,6 +22,9 @@ _NONCES = ArgumentType(
     "a tuple of up to 16 nonces",
     lambda v: v.__class__ is tuple and len(v) <= 16 and all(map(ID.test, v)),
 )
+# Among the predecessors, it asks for the history of their locks. It is the nonce of no session, so
+# older leaders ignore it.
+KEEP_LOCK_HISTORY = b"keep the history"
 
 Mode = Annotated[str, one_of("rw", "ro", "rwx")]
 Nonces = Annotated[tuple[bytes, ...], _NONCES]
@@ -133,7 +136,8 @@ RESUME = Method(
     about="`vol.succeed` for a client that has had a session before. `since` is the `seq` in the"
     ' reply to its first open. Errors: Forbidden with the detail "evicted" if its host was fenced'
     " after that entry, or if it is exclusive and another client has opened the volume for writing"
-    " since its last session.",
+    ' since its last session. If `before` includes b"keep the history", the journal records the'
+    " grants of locks from then on, so that `vol.reclaim` works after a lost reply.",
 )
 
 

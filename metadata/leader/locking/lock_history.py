@@ -24,6 +24,7 @@ class _SessionEnd(NamedTuple):
     event: int
     awaited_until: float  # a monotonic time
     recorded_until: float  # likewise
+    heir: SessionId = 0  # the latest session that has got its locks
 
 
 class LockHistory:
@@ -72,15 +73,40 @@ class LockHistory:
         now = self._now()
         self._ends[sid] = _SessionEnd(self.last_event, now + RETURN_TIMEOUT, now + RECORD_TIMEOUT)
         if len(self._ends) > MAX_ENDED:
-            del self._ends[next(iter(self._ends))]
+            # Many short sessions must not displace the end of an absent client.
+            dropped = next(iter(self._forget_at or self._ends))
+            self._forget_at.pop(dropped, None)
+            del self._ends[dropped]
 
-    def stop_awaiting(self, sid: SessionId, *, may_repeat: bool = False) -> None:
-        """Record that the client of an ended session has returned, or never will."""
-        if (end := self._ends.get(sid)) is not None:
-            until = self._now() + (REPEAT_TIMEOUT if may_repeat else 0.0)
-            self._ends[sid] = end._replace(awaited_until=until)
+    def pass_on(self, sid: SessionId, heir: SessionId, *, may_repeat: bool = False) -> None:
+        """Record that `heir` has got the locks of an ended session.
+
+        The client may miss the reply and be cut off again. It can then only ask about the earlier
+        holders of its locks, so their ends stay until `settle`.
+        """
+        self._await_for(sid, REPEAT_TIMEOUT if may_repeat else 0.0)
+        for holder in self._holders_until(sid):
+            self._ends[holder] = self._ends[holder]._replace(heir=heir)
+            self._forget_at.pop(holder, None)
+
+    def settle(self, sid: SessionId) -> None:
+        """Record that a client knows which locks `sid` has, and so needs no earlier history."""
+        for holder in self._holders_until(sid):
             # A client whose reply is lost asks again, so the end stays for a while.
-            self._forget_at.setdefault(sid, self._now() + RETURN_TIMEOUT)
+            self._forget_at.setdefault(holder, self._now() + RETURN_TIMEOUT)
+
+    def stop_awaiting(self, sid: SessionId) -> None:
+        """Record that the client of an ended session will not get its locks back."""
+        self._await_for(sid, 0.0)
+        self.settle(sid)
+
+    def _await_for(self, sid: SessionId, seconds: float) -> None:
+        if (end := self._ends.get(sid)) is not None:
+            self._ends[sid] = end._replace(awaited_until=self._now() + seconds)
+
+    def _holders_until(self, sid: SessionId) -> list[SessionId]:
+        """The ended sessions among `sid` and those whose locks it has got."""
+        return [holder for holder, end in self._ends.items() if sid in (holder, end.heir)]
 
     def _forget_settled(self) -> None:
         """Drop the ends that nobody will ask about, and with the last of them all grants."""

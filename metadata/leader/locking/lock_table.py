@@ -81,7 +81,10 @@ class LeaderLockTable:
                 self.table.put(place, lock._replace(owner=(successor, lock.owner[1])))
             self._unreported.add(successor)
         self._forget(old)
-        self.history.stop_awaiting(old)
+        if tells:
+            self.history.pass_on(old, successor)
+        else:
+            self.history.stop_awaiting(old)
 
     def known_outcomes(self, sid: SessionId, no: int) -> Outcomes | None:
         """The outcomes of a resent request, or None if the request is new."""
@@ -95,16 +98,19 @@ class LeaderLockTable:
         self.table.replace(sid, [parts(sid, asked) for asked in asks])
         self._unreported.discard(sid)
         self._last[sid] = no, ()
+        self.history.settle(sid)
         return ()
 
     def reclaim(self, sid: SessionId, lost: SessionId, asks: Sequence[LockRequestTuple]) -> bool:
         """Make these the locks of `sid`, unless a grant since the end of `lost` may conflict."""
         locks = [parts(sid, asked) for asked in asks]
         uncontested = self.history.is_uncontested(lost, locks)
-        self.history.stop_awaiting(lost, may_repeat=uncontested)
         if uncontested:
+            self.history.pass_on(lost, sid, may_repeat=True)
             self.table.replace(sid, locks)
             self._last.setdefault(sid, (0, ()))  # so that `retain` knows the session
+        else:
+            self.history.stop_awaiting(lost)
         return uncontested
 
     def apply(self, sid: SessionId, no: int, asks: Sequence[LockRequestTuple]) -> Outcomes:

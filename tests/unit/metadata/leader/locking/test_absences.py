@@ -6,6 +6,7 @@ import pytest
 
 from dfs.metadata.leader.commit.requests import Checkpoint, Close, NoteAbsence, NoteGrants, Open
 from dfs.metadata.leader.locking import grant_record, lock_history
+from dfs.metadata.leader.locking.lock_table import LeaderLockTable
 from dfs.metadata.leader.sessions import ControlState
 from dfs.volume import entries
 from dfs.volume.grants.locks import LockTable, LockTarget, RangeLock
@@ -81,6 +82,30 @@ def test_a_new_leader_does_not_prolong_the_record_of_a_dead_client(journal, hour
     assert history.is_worth_keeping(1)
     now += lock_history.RETURN_TIMEOUT
     assert history.is_worth_keeping(1) == kept
+
+
+def test_sessions_that_close_properly_do_not_displace_an_absent_client(monkeypatch):
+    monkeypatch.setattr(lock_history, "MAX_ENDED", 3)
+    history = lock_history.LockHistory(float)
+    history.note_end(1)
+    for sid in range(2, 10):
+        history.note_end(sid)
+        history.stop_awaiting(sid)
+    assert [sid for sid in range(10) if history.is_worth_keeping(sid)] == [1, 8, 9]
+
+
+def test_a_record_lasts_until_the_last_heir_of_the_locks_has_reported():
+    now = 0.0
+    table = LeaderLockTable([1], now=lambda: now)
+    table.retain([2])
+    assert table.reclaim(2, lost=1, asks=())
+    table.report(2, no=1, asks=())
+    table.succeed(2, 3, tells=True)
+    now += lock_history.RETURN_TIMEOUT
+    assert table.history.is_worth_keeping(1)
+    table.report(3, no=1, asks=())
+    now += lock_history.RETURN_TIMEOUT
+    assert not table.history.is_worth_keeping(1)
 
 
 def wanting(ino):
