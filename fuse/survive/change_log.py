@@ -33,6 +33,7 @@ from dfs.client.session.recovery import LastCommit
 from dfs.errors import DfsError
 from dfs.fuse.survive.handoff_log import HandoffLog, HandoffLogFull
 from dfs.fuse.survive.record_kinds import RecordKind
+from dfs.fuse.survive.session_log import is_unbroken
 from dfs.volume.items import ENTRY, inode_key
 
 log = logging.getLogger(__name__)
@@ -219,7 +220,7 @@ class LoggedChanges(ChangeRecorder):
             if number > committed.get((piece := _decode_piece(number, data))[1], 0)
         ]
         overflowed = bool(handoff.numbers(RecordKind.OVERFLOW))
-        complete = bool(last_commit) and not overflowed
+        complete = bool(last_commit) and is_unbroken(fs.session) and not overflowed
         missing = [operation for number, operation in operations if number > journaled]
         self.redone = bool(missing)
         if complete:
@@ -251,19 +252,28 @@ class LoggedChanges(ChangeRecorder):
         self._recording = True
         on_resolved(complete)
         if complete:
-            await self._replay_writes(fs, pieces)
+            await self._replay_writes(fs, pieces, on_lost)
         for ino in [ino for ino in self._written if not fs.files.is_dirty(ino)]:
             self.data_committed(ino, self._last)
         return complete
 
-    async def _replay_writes(self, fs: FileSystem, pieces: Sequence[Piece]) -> None:
+    async def _replay_writes(
+        self, fs: FileSystem, pieces: Sequence[Piece], on_lost: Callable[[], None]
+    ) -> None:
+        """Buffer the writes again. Any wait can outlast the session, and let another writer in."""
         files = _apply_truncations(pieces)
         self._to_replay = {ino: deque(n for n, _, _ in writes) for ino, writes in files.items()}
         for ino, writes in files.items():
             if await _exists(fs, ino):
                 _, guard = self._guards.get(ino, (0, None))
-                await fs.files.replay_writes(ino, [(at, data) for _, at, data in writes], guard)
+                valid = ((at, data) for _, at, data in writes if is_unbroken(fs.session))
+                await fs.files.replay_writes(ino, valid, guard)
             del self._to_replay[ino]
+            if not is_unbroken(fs.session):
+                _report_losses(fs, operations=(), durable=0, written={ino})
+                on_lost()
+                if (file := fs.files.dirty.files.get(ino)) is not None:
+                    fs.files.dirty.drop(file)
 
     def _committed_writes(self, last_commit: LastCommit) -> tuple[dict[int, int], set[int]]:
         """Each inode's last committed WRITE record, and the inodes with an unknown append.

@@ -7,7 +7,7 @@ steps of `MountRecovery`, which find nothing to recover in the first process:
 2. `wrap_factory` reopens the inherited files before the file system could purge them.
 3. `root`, `transport`, `hooks` and `locks` supply the parts from which the mount is built.
 4. `adopt` takes over the existing mount, or `mounted` hands a new one to the supervisor.
-5. `restore` takes over the locks and redoes the uncommitted changes, or fences the mount.
+5. `restore` redoes the uncommitted changes and takes over the locks, or fences the mount.
 6. `serving` notifies the supervisor, and the request loop replays the unanswered requests.
 """
 
@@ -18,6 +18,7 @@ import signal
 import socket
 import sys
 from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
 from struct import Struct
 from typing import NoReturn
@@ -43,7 +44,7 @@ from dfs.fuse.survive.lock_log import LoggedLocks
 from dfs.fuse.survive.loss_log import LoggedCrashes, LoggedLosses
 from dfs.fuse.survive.record_kinds import RecordKind
 from dfs.fuse.survive.request_log import LoggedRequestBuffer, TracedChanges
-from dfs.fuse.survive.session_log import LoggedSessions
+from dfs.fuse.survive.session_log import LoggedSessions, is_unbroken
 from dfs.fuse.survive.spares import SupervisorHandoff, exit_with_supervisor
 from dfs.fuse.survive.supervisor import END, MOUNTED, SERVING, SESSION_FILE
 from dfs.fuse.survive.takeover import cancel_recovery_timeout
@@ -158,17 +159,8 @@ class MountRecovery:
             self._end_exclusive_mount()
         await self.handles.reopen_history()
         self._inodes.restore(cache)
-        if self._locks is not None:
-            inodes = {handle.number: handle.ino for handle in self.handles.inherited}
-            if self._locks.restore(inodes, inherited=bool(last_commit)):
-                self._crashes.note_loss()
-        if (claims := operations.claims) is not None:
-            open_inos = {handle.ino for handle in self.handles.inherited}
-            if restore_claims(fs, claims, self.log, open_inos, inherited=bool(last_commit)):
-                self._crashes.note_loss()
-        await self._changes.restore(
-            fs, last_commit, self._changes_resolved, self._crashes.note_loss
-        )
+        on_resolved = partial(self._changes_resolved, fs, operations)
+        await self._changes.restore(fs, last_commit, on_resolved, self._crashes.note_loss)
         if lost_exclusivity and self._crashes.has_loss:
             self._end_exclusive_mount()
         if self._locks is not None and self._locks.ends_locks:
@@ -194,8 +186,21 @@ class MountRecovery:
         lost = self_eviction("the exclusive session was lost with its process: mount again")
         raise FsError(str(lost)) from lost
 
-    def _changes_resolved(self, complete: bool) -> None:
+    def _changes_resolved(self, fs: FileSystem, operations: Operations, complete: bool) -> None:
+        """Take over the locks and the log in one step, after which a lost session reintegrates.
+
+        Locks that were taken over earlier would pass to the next session without any check.
+        """
         last_commit = self._sessions.last_commit
+        inherited = bool(last_commit) and is_unbroken(fs.session)
+        if self._locks is not None:
+            inodes = {handle.number: handle.ino for handle in self.handles.inherited}
+            if self._locks.restore(inodes, inherited=inherited):
+                self._crashes.note_loss()
+        if (claims := operations.claims) is not None:
+            open_inos = {handle.ino for handle in self.handles.inherited}
+            if restore_claims(fs, claims, self.log, open_inos, inherited=inherited):
+                self._crashes.note_loss()
         self.requests.resolve(last_commit, complete=complete, redone=self._changes.redone)
         self._sessions.take_ownership()
 

@@ -4,11 +4,21 @@ from collections.abc import Sequence
 
 from dfs.client.session.naming import make_session_name
 from dfs.client.session.recovery import LastCommit, SessionRecovery
+from dfs.client.session.session import Session
 from dfs.fuse.survive.handoff_log import HandoffLog
 from dfs.fuse.survive.record_kinds import RecordKind
 
 KEPT_NONCES = 4  # a process may die while it opens a session, so the newest nonce is not enough
 MAX_PREDECESSORS = 16
+
+
+def is_unbroken(session: Session) -> bool:
+    """Whether no other client can have had what this process has inherited at its start.
+
+    Only the first session inherits locks and leases. If it is lost, a reintegration protects only
+    what the recovery has already taken from the log. An exclusive client ends after another writer.
+    """
+    return session.exclusive or (session.generation == 1 and not session.over)
 
 
 class LoggedSessions(SessionRecovery):

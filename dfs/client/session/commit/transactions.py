@@ -211,8 +211,12 @@ class TransactionRunner:
 
     async def redo(self, done: Sequence[tuple[int, Ranges, Sequence[Change]]]) -> None:
         """Apply a predecessor's operations; see `Session.redo`."""
+        generation = self._state.generation
 
         def replay(ranges: Ranges, changes: Sequence[Change], txn: Txn) -> None:
+            # It reads nothing, so in a later session it would overwrite other clients' changes.
+            if not self._state.is_current(generation):
+                raise FsError("the session that inherited the changes was lost", errno.EIO)
             for start, end in ranges:
                 txn.delete_range(start, end)
             for key, value in changes:
@@ -224,7 +228,6 @@ class TransactionRunner:
         if done:
             await self._holder.inherit(self._clock.monotonic() + INHERIT)
         in_subtrees = self._pending.lease_kind is WriteLeaseKind.SUBTREES
-        generation = self._state.generation
         for oldest, ranges, changes in done:
             op = partial(replay, ranges, changes)
             if in_subtrees:
