@@ -17,8 +17,9 @@ the mount keeps an upper bound of that size, and a lower bound of where padding 
 
 A READ fails if the size cannot be lowered. That happens if a write that extends the file waits for
 a page of this very READ, because the kernel accepts no size until that write has ended. It also
-happens if the helper cannot reach the file. The kernel repeats a failed read-ahead page by page,
-and only a failure of such a single page reaches the program, as EINTR.
+happens if the helper cannot reach the file, unless the truncation is this mount's own. The kernel
+repeats a failed read-ahead page by page, and only a failure of such a single page reaches the
+program, as EINTR.
 
 The invariant does not cover a thread that is preempted inside the kernel for the whole of a resize.
 A reader takes its pages before it checks the size, and a writer sets the size after its reply.
@@ -56,6 +57,7 @@ BLOCKING_PROBES = 8  # for a READ that a write may be waiting for; about 0.12 s
 READ_AHEAD_PROBES = 4  # A read-ahead locks many pages, and no program sees its failure.
 PAUSE = 0.0005  # seconds; it doubles with each probe
 LONGEST_PAUSE = 0.25  # seconds
+APPLY_TIME = 0.1  # seconds for a truncating thread to apply its reply, if no probe can observe that
 
 
 class _RefusedRead(NamedTuple):
@@ -66,6 +68,7 @@ class _RefusedRead(NamedTuple):
 @dataclass(slots=True)
 class _KernelSize:
     bound: int = MAX_SIZE
+    applied_bound: int = MAX_SIZE  # holds once the kernel has applied this mount's last truncation
     padding: int = MAX_SIZE  # No cached page has padding below this offset.
     recent: int = 0  # the largest size that the kernel may have received since the last probe began
     raising: list[int] = field(default_factory=list)  # the sizes of unfinished notifications
@@ -78,6 +81,7 @@ class _KernelSize:
 
     def may_receive(self, size: int) -> None:
         self.bound = max(self.bound, size)
+        self.applied_bound = max(self.applied_bound, size)
         self.recent = max(self.recent, size)
 
     def probes_for(self, wanted: range, *, is_cached: bool) -> int:
@@ -168,8 +172,7 @@ class ShortReads:
     def may_grow(self, ino: int, size: int) -> None:
         """Note a size that the kernel may take, and below which no page has padding."""
         if (file := self.files.get(ino)) is not None:
-            file.bound = max(file.bound, size)
-            file.recent = max(file.recent, size)
+            file.may_receive(size)
             file.padding = max(file.padding, size)
             file.refused = None
 
@@ -212,7 +215,9 @@ class ShortReads:
             return
         if not file.waiters:  # They need a probe, because the kernel takes the size only later.
             file.bound = size
+        file.applied_bound = max([size, *file.raising])
         file.padding = size
+        file.refused = None  # A short reply that a truncation overtakes does not lower the size.
         file.may_receive(size)
 
     def expects_setattr(self, ino: int) -> bool:
@@ -319,7 +324,11 @@ class ShortReads:
             found = await helper.lower_size(ino, path, thread, device, size, DELIVERY_ATIME)
             file.expects_setattr = found is not None and found > size
             if found is None:
-                return False
+                if file.applied_bound > file.recent:
+                    return False
+                # The truncating thread sets the size before it waits for the pages of any READ.
+                found = file.applied_bound
+                await trio.sleep(APPLY_TIME)
             file.bound = max(found, file.recent)
             return True
 

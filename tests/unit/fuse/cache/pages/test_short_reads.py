@@ -40,6 +40,10 @@ class OpenLog:
     async def resize_unnoticed(self, size):
         await self.fs.setattr(self.ino, size=size)
 
+    async def truncate_here(self, size):
+        await self.resize_unnoticed(size)
+        self.operations.cache.short_reads.resized(self.ino, size)
+
 
 @asynccontextmanager
 async def open_log(*sizes):
@@ -90,6 +94,25 @@ async def test_without_the_helper_only_a_retry_that_nothing_has_overtaken_is_ser
         log.kernel.activity += 1
         assert await log.read() == "EINTR"
         assert await log.read() == 10
+
+
+@pytest.mark.parametrize("is_retry", [False, True])
+async def test_without_the_helper_a_read_waits_out_a_truncation_on_this_mount(is_retry):
+    async with open_log(None, None) as log:
+        if is_retry:
+            assert await log.read(PAGESIZE) == "EINTR"
+        await log.truncate_here(10)
+        start = trio.current_time()
+        assert await log.read(PAGESIZE) == 0
+        assert trio.current_time() > start + 0.05
+
+
+async def test_a_truncation_on_this_mount_does_not_vouch_for_a_later_one_elsewhere():
+    async with open_log(None) as log:
+        await log.truncate_here(10)
+        await log.operations.write(log.handle, 10, b"x" * 90)
+        await log.resize_unnoticed(50)
+        assert await log.read() == "EINTR"
 
 
 async def test_a_probe_does_not_overlook_an_unfinished_notification():
