@@ -667,7 +667,7 @@ class Operations(binding.Operations):
                 self.cache.dirty_pages.forget(ino)
             if fields.update_size:
                 await self.cache.grown.truncated(ino)
-                self._short_reads.resized(ino, changed.size)
+                self._short_reads.resized(ino, changed.size, 0 if ctx is None else ctx.pid)
             else:
                 await self.cache.before_setattr_reply(changed)
         except FsError as e:
@@ -978,6 +978,7 @@ class Operations(binding.Operations):
         `flags` are the handle's open flags, and those of the single write. pyfuse3 passes none.
         """
         ino = self.cache.open_inodes.inode(fh)
+        self._short_reads.resize_applied(ino)
         if self._writer_guard and offset == 0 and self.cache.is_mappable(fh):
             place = self.cache.inodes.name_of(ino)
             if place is not None:

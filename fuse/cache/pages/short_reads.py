@@ -72,6 +72,7 @@ class _KernelSize:
     padding: int = MAX_SIZE  # No cached page has padding below this offset.
     recent: int = 0  # the largest size that the kernel may have received since the last probe began
     raising: list[int] = field(default_factory=list)  # the sizes of unfinished notifications
+    truncator: int | None = None  # a thread that may have yet to apply its truncation
     waiters: int = 0  # requests that wait for a lower bound
     expects_setattr: bool = False
     refused: _RefusedRead | None = None
@@ -84,12 +85,13 @@ class _KernelSize:
         self.applied_bound = max(self.applied_bound, size)
         self.recent = max(self.recent, size)
 
-    def probes_for(self, wanted: range, *, is_cached: bool) -> int:
+    def probes_for(self, wanted: range, end: int, *, is_cached: bool) -> int:
         """Return after how many probes a READ fails; `is_cached` rules out a direct read."""
         may_block_write = bool(self.writers) and self.bound <= wanted.stop
         if len(wanted) > mmap.PAGESIZE and (is_cached or may_block_write):
             return READ_AHEAD_PROBES
-        return BLOCKING_PROBES if may_block_write else PROBES
+        # No write can hold up this mount's own truncation, which has the inode's lock.
+        return BLOCKING_PROBES if may_block_write and end < self.applied_bound else PROBES
 
 
 class ShortReads:
@@ -209,16 +211,28 @@ class ShortReads:
 
     # ------------------------------------------------------------------ truncation
 
-    def resized(self, ino: int, size: int) -> None:
-        """Note a creation or truncation on this mount, whose size the kernel always takes."""
+    def resized(self, ino: int, size: int, truncator: int | None = None) -> None:
+        """Note a creation or truncation on this mount, whose size the kernel always takes.
+
+        The `truncator` of a SETATTR sets the size when it wakes up, and a reader whose reply comes
+        later can wake up first. The old bound therefore stays until a probe or `resize_applied`.
+        """
         if (file := self.files.get(ino)) is None:
             return
-        if not file.waiters:  # They need a probe, because the kernel takes the size only later.
+        file.truncator = truncator
+        if truncator is None and not file.waiters:  # Waiters need a probe for the same reason.
             file.bound = size
         file.applied_bound = max([size, *file.raising])
         file.padding = size
         file.refused = None  # A short reply that a truncation overtakes does not lower the size.
         file.may_receive(size)
+
+    def resize_applied(self, ino: int) -> None:
+        """Note a request that the kernel cannot have sent during a truncation, such as a WRITE."""
+        file = self.files.get(ino)
+        if file is not None and file.truncator is not None:
+            file.truncator = None
+            file.bound = min(file.bound, file.applied_bound)
 
     def expects_setattr(self, ino: int) -> bool:
         """Return whether the helper was asked to send a SETATTR that is still needed."""
@@ -236,6 +250,8 @@ class ShortReads:
             return data
         if thread is None and handle in file.direct_handles:
             return data
+        if thread and thread == file.truncator:  # All threads of other PID namespaces have ID 0.
+            self.resize_applied(ino)
         # The kernel asks for no page beyond its size. That also reveals a truncation on this
         # mount, whose reply the kernel has yet to apply.
         if thread is not None:
@@ -280,7 +296,7 @@ class ShortReads:
             if self._is_undisturbed_retry(ino, file, wanted):
                 file.bound = end
                 return data
-            if probes >= file.probes_for(wanted, is_cached=thread is not None):
+            if probes >= file.probes_for(wanted, end, is_cached=thread is not None):
                 raise _refusal(ino, wanted, "a write on this mount holds the old size")
             if not await self._probe(ino, file, end, thread or 0, probes):
                 if self._invalidator.is_current(ino):

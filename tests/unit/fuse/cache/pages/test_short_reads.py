@@ -40,9 +40,9 @@ class OpenLog:
     async def resize_unnoticed(self, size):
         await self.fs.setattr(self.ino, size=size)
 
-    async def truncate_here(self, size):
+    async def truncate_here(self, size, thread=CALLER.pid + 1):
         await self.resize_unnoticed(size)
-        self.operations.cache.short_reads.resized(self.ino, size)
+        self.operations.cache.short_reads.resized(self.ino, size, thread)
 
 
 @asynccontextmanager
@@ -79,6 +79,22 @@ async def test_a_short_reply_waits_until_the_kernel_has_the_smaller_size(grown_b
         assert await log.read() == 150
         assert log.sizes == []
         assert await log.read() == 150
+
+
+async def test_a_short_reply_does_not_overtake_a_truncation_by_another_thread():
+    async with open_log(*[100] * 20, 10) as log:
+        await log.truncate_here(10)
+        assert await log.read() == 10
+        assert log.sizes == []
+
+
+async def test_a_truncation_that_has_evidently_returned_needs_no_helper():
+    async with open_log() as log:
+        await log.truncate_here(50, CALLER.pid)
+        assert await log.read() == 50
+        await log.truncate_here(10)
+        await log.operations.write(log.handle, 10, b"x")
+        assert await log.read() == 11
 
 
 async def test_a_read_fails_if_the_kernel_keeps_the_old_size():
