@@ -46,7 +46,7 @@ async def stored(cluster):
     return report.totals["chunk_bytes"]
 
 
-@pytest.mark.parametrize("seed", tiered(range(20), 2, 4))
+@pytest.mark.parametrize("seed", tiered(range(20), 1, 4))
 async def test_quota_and_stored_bytes_follow_the_model_through_snapshots_clones_and_a_crash(seed):
     random, options = Random(seed), {"delegate": seed % 2 == 0}
 

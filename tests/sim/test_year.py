@@ -7,6 +7,7 @@ from tests.support.plugins.pinned import expect_case
 from tests.support.plugins.tiers import tiered
 
 
+@pytest.mark.full_only
 def test_a_busy_volume_thins_out_only_its_own_history_at_the_first_visit():
     visit = scenario_year.trace(13, days=1)
     assert visit.violations == []

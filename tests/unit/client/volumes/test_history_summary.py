@@ -39,6 +39,7 @@ async def remove_budget(volumes, name):
 
 
 @pytest.mark.parametrize("setting", [{}, {BUDGET: 5000}])
+@pytest.mark.full
 async def test_copies_have_exactly_the_budget_of_their_source_and_none_of_its_gaps(setting):
     async with (
         make_sites(Random(1), {"a": 3, "b": 3}) as (here, there),
@@ -53,6 +54,7 @@ async def test_copies_have_exactly_the_budget_of_their_source_and_none_of_its_ga
             assert {k: v for k, v in copy.params.items() if k in (BUDGET, THINNED)} == setting
 
 
+@pytest.mark.full
 async def test_health_proposes_a_budget_and_reports_the_gaps_that_a_small_one_causes(monkeypatch):
     async def run_cycle(_urgent, _dry):
         return (await GcCycle(world.connect("collector"), counts).run()).as_dict()

@@ -83,6 +83,7 @@ CONTINUED = [("ready", "/in"), ("created", "/in/new")]
 EXPIRED = [("rescan", "/in"), ("ready", "/in")]
 
 
+@pytest.mark.full
 async def test_a_cursor_outlasts_checkpoints_and_collections_but_keeps_no_chunks():
     async with past() as p:
         inbox = await Inbox(p).begin()
@@ -99,6 +100,7 @@ async def test_a_cursor_outlasts_checkpoints_and_collections_but_keeps_no_chunks
         assert inbox.counts.totals()["waiting"] < 10
 
 
+@pytest.mark.full
 async def test_a_cursor_outlasts_a_power_failure_and_the_new_leader_reads_only_the_end(monkeypatch):
     async with past() as p:
         inbox = await Inbox(p).begin()
@@ -116,6 +118,7 @@ async def test_a_cursor_outlasts_a_power_failure_and_the_new_leader_reads_only_t
 
 
 @pytest.mark.parametrize("limit", ["journal", "disk"])
+@pytest.mark.full
 async def test_a_lack_of_space_ends_a_cursor_early(monkeypatch, limit):
     async with past() as p:
         inbox = await Inbox(p).begin()
@@ -137,6 +140,7 @@ async def test_a_volume_that_was_never_watched_keeps_nothing():
         assert inbox.kept_entries() < 10
 
 
+@pytest.mark.full
 async def test_ready_renews_the_cursor_of_a_quiet_path_and_an_idle_volume_stays_idle():
     async with past() as p:
         inbox = await Inbox(p).begin()

@@ -169,6 +169,7 @@ def settled(events, since, settle):
 
 
 @pytest.mark.parametrize("settle", [0, 3])
+@pytest.mark.full
 def test_restarts_neither_lose_nor_repeat_an_upload(settle):
     for seed in range(200):
         random = Random(seed)
