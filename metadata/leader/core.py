@@ -195,6 +195,9 @@ class LeaderCore:
             self.absences.apply_exclusive_open()
         if session.writes and session.name not in HOUSEKEEPING_SESSIONS:
             exclusive = session.mode == EXCLUSIVE
+            if exclusive and not self.params.get(evictions.EXCLUSIVE_CLIENT):
+                # Checkpoints have omitted the value so far, so a rebuilt core may have another one.
+                self.writers_known_after = self.seq - 1
             self.params = evictions.with_writer(self.params, session.name, exclusive=exclusive)
 
     def _apply_control(self, seq: int, kind: int, body: tuple[Any, ...]) -> None:

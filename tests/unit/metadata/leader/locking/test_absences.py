@@ -65,7 +65,7 @@ def test_the_checkpoint_of_an_older_leader_does_not_vouch_for_the_last_writer():
     journal.run(Open(sid=1, mode="rwx", nonce=b"1", name="database"))
     journal.run(Close((1,)))
     outdated = checkpoint(journal)
-    assert journal.again(len(journal.log) - 1).writers_known_after == 0
+    assert journal.again(len(journal.log) - 1).writers_known_after == 1  # before the open
     journal.learn(entries.encode(entries.CHECKPOINT, 2000, len(journal.log), b"r" * 32, outdated))
     doubtful = len(journal.log)
     for _ in range(2):  # The checkpoints of a newer leader keep the doubt.
