@@ -28,8 +28,8 @@ READERS = (
     "monitor/health/advice.py",
     "monitor/health/checks.py",
 )
-# These belong to other maps: roles, backlogs, labels of metrics and volume parameters.
-OTHER_KEYS = {"metadata", "catch-up", "method", "le", "csi", "claim"}
+# These belong to other maps: roles, backlogs, counters, labels of metrics and volume parameters.
+OTHER_KEYS = {"metadata", "catch-up", "method", "le", "csi", "claim", "waiting_partitions"}
 
 
 def optional_keys(source):
