@@ -32,6 +32,7 @@ from dfs.client.chunks import dedup, put, touch
 from dfs.client.cluster import agreed_time
 from dfs.client.registry import Registry
 from dfs.client.rollback import roll_back
+from dfs.client.scheduler import lane, transfer
 from dfs.client.session import router as selector
 from dfs.client.session.requests import checkpoints
 from dfs.client.session.requests.volume_deletion import mark_volume_deleted
@@ -78,7 +79,7 @@ MUTANTS = {
 _WAIT = (  # modules whose coroutines run in `fast_loop`
     *(hedging, blobs, checkpointer, chunkclient, collecting, dedup, groupsync, checkpoints, put),
     *(diagnosis, gc_cycle, segmentfiles, segments, selector, touch, transfers, workers),
-    disk_survey,
+    *(disk_survey, lane, transfer),
 )
 _OPEN = (collecting, registry, rollback)  # modules that open sessions
 _PATIENT = [  # older clients, which wait for each server until it answers or times out

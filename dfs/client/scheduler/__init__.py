@@ -1,0 +1,1 @@
+"""The scheduler of all chunk transfers of a client."""

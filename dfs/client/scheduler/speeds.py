@@ -1,0 +1,47 @@
+"""The recent read speed of each chunkserver, over the network or from its local disk."""
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+UNIT = 256 << 10  # bytes that are assumed to cost as much as a request itself
+INITIAL_LATENCY = 0.001  # seconds for a unit; it is low, so that an unknown server gets a try
+SLOW = 0.1  # seconds for a unit, from which a server on this host can lose its preference
+CLEARLY = 4  # a server is clearly faster than one that takes so many times as long
+MEMORY = 30.0  # seconds after which a server that was not asked is unknown again
+_WEIGHT = 0.2  # of a new read in the average
+
+
+class _Pace(NamedTuple):
+    seconds: float  # for a unit
+    valid_until: float
+
+
+class ServerSpeeds:
+    """Moving averages of the duration of reads, by node number."""
+
+    def __init__(self, monotonic: Callable[[], float]) -> None:
+        self._monotonic = monotonic
+        self._paces: dict[int, _Pace] = {}
+
+    def note(self, node: int, size: int, seconds: float) -> None:
+        """Record that a read of `size` bytes took so long."""
+        pace = seconds / (1 + size / UNIT)
+        if (old := self.expected(node)) is not None:
+            pace = old + (pace - old) * _WEIGHT
+        self._paces[node] = _Pace(pace, self._monotonic() + MEMORY)
+
+    def note_loser(self, node: int, size: int, seconds: float) -> None:
+        """Record that a read was cancelled after so long, and would have taken longer."""
+        if seconds > (self.expected(node, size) or 0.0):
+            self.note(node, size, seconds)
+
+    def expected(self, node: int, size: int = 0) -> float | None:
+        """Return the seconds that a read should take, or None for an unknown server."""
+        pace = self._paces.get(node)
+        if pace is None or pace.valid_until <= self._monotonic():
+            return None
+        return pace.seconds * (1 + size / UNIT)
+
+    def cost(self, node: int) -> float:
+        """Return the seconds by which servers are ranked."""
+        return self.expected(node) or INITIAL_LATENCY

@@ -1,0 +1,204 @@
+"""One admitted transfer, and the progress of the requests that it sends.
+
+Time without progress counts only while this process watches: each poll adds at most its own
+interval. A client that was paused, or starved of CPU time, therefore blames no server.
+"""
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Protocol, Self
+
+import trio
+
+from dfs.client.scheduler.demand import Demand, Urgency
+from dfs.env import Buffer, Buffers, Priority, Rpc
+from dfs.errors import DfsError
+from dfs.rpc import calls
+from dfs.wire.method import Method, ReplyT, RequestT
+
+if TYPE_CHECKING:
+    from dfs.env import Transfer
+
+REQUEST_TIMEOUT = 20.0  # seconds without progress after which a request fails
+GIVE_UP = 27.0  # the same for a whole transfer, whose caller must have the error within 30 s
+MAX_POLL = 0.5  # seconds between two looks at the progress
+_ROUNDING = 1e-6  # seconds
+
+
+class TransferLane(Protocol):
+    """The parts of `dfs.client.scheduler.lane.Lane` that a transfer uses."""
+
+    rpc: Rpc
+    max_express: float
+    moved_at: float
+
+    @property
+    def patience(self) -> float: ...  # noqa: D102 - see the implementation
+    @property
+    def silence_limit(self) -> float: ...  # noqa: D102
+    def occupy(self, transfer: "ScheduledTransfer", now: float) -> None: ...  # noqa: D102
+    def vacate(self, transfer: "ScheduledTransfer") -> None: ...  # noqa: D102
+    def note_standstill(self, seconds: float, now: float) -> None: ...  # noqa: D102
+    def note_success(self, transfer: "ScheduledTransfer", size: int) -> None: ...  # noqa: D102
+    def pay_for_hedge(self, size: int) -> bool: ...  # noqa: D102
+
+
+class TransferLeg:
+    """One request of a transfer. `ScheduledTransfer.wait` updates its fields."""
+
+    __slots__ = ("_open_legs", "age", "idle", "received", "stalled")
+
+    def __init__(self, open_legs: "dict[TransferLeg, Transfer]") -> None:
+        self.age = 0.0  # seconds for which it has been watched
+        self.idle = 0.0  # seconds since its bytes, or those ahead of them, have moved
+        self.received = 0  # bytes of its reply
+        self.stalled = False  # whether `idle` has reached the lane's patience
+        self._open_legs = open_legs
+
+    def cancel(self) -> None:
+        """Withdraw the request, unless it has ended. Its callback is not called."""
+        if (request := self._open_legs.pop(self, None)) is not None:
+            request.cancel()
+
+
+class ScheduledTransfer:
+    """A read, a put or a barrier, with all its copies and retries. One task drives it.
+
+    Leaving its `with` block frees the window. Requests that were not cancelled go on.
+    """
+
+    __slots__ = (
+        "_changed", "_lane", "_legs", "_polled_at", "began", "demand", "size", "standstill",
+        "unhindered",
+    )  # fmt: skip
+
+    def __init__(self, lane: TransferLane, size: int, demand: Demand) -> None:
+        self.size = size
+        self.demand = demand
+        self.began = trio.current_time()  # when it was queued, and then when it was admitted
+        self.unhindered = False  # whether it started in a nearly empty lane
+        self.standstill = 0.0  # seconds since any of its requests has made progress
+        self._lane = lane
+        self._legs: dict[TransferLeg, Transfer] = {}  # unanswered
+        self._changed = trio.Event()
+        self._polled_at = self.began
+
+    def start(self, now: float, blocked: float, *, unhindered: bool) -> None:
+        """Record the admission, after `blocked` seconds in a lane in which nothing moved."""
+        self.began = self._polled_at = now
+        self.standstill = blocked
+        self.unhindered = unhindered
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._lane.vacate(self)
+
+    @property
+    def priority(self) -> Priority:
+        """The priority of its next request."""
+        urgency = self.demand.urgency
+        if urgency is Urgency.URGENT and self.size <= self._lane.max_express:
+            return Priority.NORMAL
+        return Priority.BACKGROUND if urgency is Urgency.BACKGROUND else Priority.BULK
+
+    def send(
+        self,
+        address: str,
+        method: Method[RequestT, ReplyT],
+        request: RequestT,
+        data: Buffers = b"",
+        *,
+        on_reply: Callable[[tuple[ReplyT, Buffer] | DfsError], None],
+        epoch: int = 0,
+        timeout: float = REQUEST_TIMEOUT,
+        priority: Priority | None = None,
+    ) -> TransferLeg:
+        """Send a request like `calls.call_with_callback`. Its reply also ends a `wait`."""
+        leg = TransferLeg(self._legs)
+
+        def answered(answer: "tuple[ReplyT, Buffer] | DfsError") -> None:
+            if self._legs.pop(leg, None) is None:  # It was cancelled.
+                return
+            if not isinstance(answer, DfsError):
+                self.standstill = 0.0
+                self._lane.moved_at = trio.current_time()
+            self._changed.set()
+            on_reply(answer)
+
+        self._legs[leg] = calls.call_with_callback(
+            self._lane.rpc,
+            address,
+            method,
+            request,
+            data,
+            timeout=timeout,
+            on_reply=answered,
+            priority=self.priority if priority is None else priority,
+            epoch=epoch,
+        )
+        return leg
+
+    def wake(self) -> None:
+        """End the current or the next `wait`."""
+        self._changed.set()
+
+    async def wait(self) -> None:
+        """Wait for a reply, for `wake`, or until it is time to look at the progress."""
+        interval = min(MAX_POLL, self._lane.patience / 2)
+        due = self._polled_at + interval
+        with trio.move_on_after(max(0.0, due - trio.current_time())):
+            await self._changed.wait()
+        self._changed = trio.Event()
+        if (now := trio.current_time()) + _ROUNDING >= due:
+            self._poll(interval, now)
+
+    def _poll(self, interval: float, now: float) -> None:
+        lane = self._lane
+        self.standstill += interval
+        for leg, request in self._legs.items():
+            progress = request.progress()
+            # The kernel of a hung server acknowledges a new request too, so the first look at a
+            # request proves nothing.
+            if leg.age and progress.silence + _ROUNDING < now - self._polled_at:
+                self.standstill = 0.0
+                lane.moved_at = now
+            leg.age += interval
+            leg.idle = min(progress.silence, leg.idle + interval)
+            leg.received = progress.received
+            leg.stalled = leg.idle + _ROUNDING >= lane.patience
+        self._polled_at = now
+        if self.silent:  # A hung server must not take the window from the healthy ones.
+            lane.vacate(self)
+        else:
+            lane.occupy(self, now)
+        lane.note_standstill(self.standstill, now)
+
+    @property
+    def silent(self) -> bool:
+        """Whether nothing has moved for longer than congestion explains."""
+        return self.standstill + _ROUNDING >= self._lane.silence_limit
+
+    @property
+    def expired(self) -> bool:
+        """Whether nothing has moved for so long that the transfer must fail."""
+        return self.standstill >= GIVE_UP
+
+    def may_hedge(self, times: int = 1) -> bool:
+        """Return whether the bytes may be requested or sent so many more `times`, and charge them.
+
+        A silent transfer needs no budget, because its requests do not load the link.
+        """
+        return self.silent or self._lane.pay_for_hedge(times * self.size)
+
+    def cancel_legs(self) -> None:
+        """Withdraw all unanswered requests."""
+        for leg in [*self._legs]:
+            leg.cancel()
+
+    def succeed(self, size: int | None = None) -> None:
+        """Record that the bytes have arrived. Call this once, inside the `with` block.
+
+        `size` is their number, if the admitted size was an estimate.
+        """
+        self._lane.note_success(self, self.size if size is None else size)
