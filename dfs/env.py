@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from random import Random
-from typing import Any, Generic, NewType, Protocol, TypeVar, TypeVarTuple
+from typing import Any, Generic, NamedTuple, NewType, Protocol, TypeVar, TypeVarTuple
 
 from dfs.auth.grants import Grants
 from dfs.base.clock import Clock
@@ -169,8 +169,12 @@ class Disk(Protocol):
 
 
 class Priority(IntEnum):
-    """The order in which a connection sends its frames; lower values go first."""
+    """How urgent a message is, which selects its connection (`dfs.rpc.flow.traffic_class`).
 
+    Within a connection, lower values go first.
+    """
+
+    LEASE = -1  # renewals; they travel as `NORMAL`, on a connection that carries nothing else
     HIGH = 0  # ping, journal, confirm
     NORMAL = 1  # metadata
     BULK = 2  # chunk data
@@ -238,6 +242,29 @@ Handler = Callable[
 # or finishes (coroutine).
 
 
+class TransferProgress(NamedTuple):
+    """How far a request and its reply have come. The byte counts include headers."""
+
+    sent: int  # bytes of the request that the peer's host has acknowledged
+    received: int  # bytes of the reply
+    silence: float  # seconds for which it has not moved; see `dfs.rpc.flow.progress`
+
+
+class Transfer(Protocol):
+    """A request whose callback has not been called yet."""
+
+    def progress(self) -> TransferProgress:
+        """Look at the request's connection now."""
+        ...
+
+    def cancel(self) -> None:
+        """Give the request up without a callback, and send no more of it than necessary.
+
+        Its handler may run nevertheless. Cancelling a finished request does nothing.
+        """
+        ...
+
+
 class Rpc(Protocol):
     """A client for requests to other nodes, at addresses such as `tcp://127.0.0.1:7401`.
 
@@ -255,7 +282,10 @@ class Rpc(Protocol):
         priority: int = Priority.NORMAL,
         epoch: int = 0,
     ) -> tuple[Any, Buffer]:
-        """Send a request, wait for its answer (result, data); `timeout` in seconds.
+        """Send a request, wait for its answer (result, data).
+
+        `timeout` limits the seconds of silence: it does not run while a slow link carries the
+        request or its reply. A request that is given up before it has begun is not sent.
 
         Raises the handler's `DfsError`, or `Unreachable`, or `DeadlineExceeded`.
         """
@@ -272,10 +302,11 @@ class Rpc(Protocol):
         on_reply: Callable[[tuple[Any, Buffer] | DfsError], None],
         priority: int = Priority.NORMAL,
         epoch: int = 0,
-    ) -> None:
+    ) -> Transfer | None:
         """Send a request and return at once; quorums are built on this without tasks.
 
-        `on_reply` is called exactly once, from the loop, never from inside `request`.
+        `on_reply` is called exactly once, from the loop, never from inside `request`, unless the
+        transfer is cancelled. The result is None if there is no transfer to observe.
         """
         ...
 

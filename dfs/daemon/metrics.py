@@ -27,6 +27,7 @@ from dfs.daemon.workers import ListedWorker
 from dfs.env import Answer, Handler, RequestContext
 from dfs.errors import ConfigError
 from dfs.rpc import calls
+from dfs.rpc.client import LinkStatistics
 from dfs.rpc.endpoint import EndpointStatistics
 from dfs.system.git_commit import COMMIT
 from dfs.version import VERSION
@@ -324,22 +325,29 @@ def measure_rpc(page: MetricsPage, statistics: EndpointStatistics) -> None:
     for method, latency in statistics["latencies"].items():
         text = "Time from receiving a commit, intent, key-value or chunk request to its reply"
         page.histogram("request_seconds", text, latency, method=method)
+    grouped: dict[tuple[str, str], list[LinkStatistics]] = {}
     for link in statistics["links"]:
-        label = {"peer": link["address"], "link": "bulk" if link["bulk"] else "control"}
+        kind = "bulk" if link["bulk"] else "control"
+        grouped.setdefault((link["address"], kind), []).append(link)
+    for (address, kind), links in grouped.items():
+        label = {"peer": address, "link": kind}
         page.summary(
-            "rpc_client_seconds", "Latency of requests to the peer", link["answers"],
-            link["seconds"], **label,
-        )  # fmt: skip
+            "rpc_client_seconds",
+            "Latency of requests to the peer",
+            sum(link["answers"] for link in links),
+            sum(link["seconds"] for link in links),
+            **label,
+        )
         page.gauge(
             "rpc_in_flight",
             "Requests that are waiting for a reply from the peer",
-            link["in_flight"],
+            sum(link["in_flight"] for link in links),
             **label,
         )
         page.gauge(
             "rpc_queued_bytes",
             "Bytes queued for sending to the peer",
-            link["queued_bytes"],
+            sum(link["queued_bytes"] for link in links),
             **label,
         )
     for peer, breaker in statistics["breakers"].items():

@@ -72,7 +72,7 @@ class BulkTlsChannel(TlsChannel):
 
     def flush(self) -> None:
         """See `Channel.flush`. A long queue is left to the sender task."""
-        if self.connection.queue.size < INLINE:  # never while lent: the job's bytes still count
+        if self.connection.queue.size < INLINE and not self._lent:
             super().flush()
         else:
             self.wake()

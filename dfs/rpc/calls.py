@@ -7,6 +7,7 @@ The `Rpc` below these functions carries a name and plain tuples, and knows no de
 """
 
 from collections.abc import Awaitable, Callable, Generator
+from math import inf
 from typing import Generic
 
 from dfs.env import (
@@ -21,10 +22,25 @@ from dfs.env import (
     Priority,
     RequestContext,
     Rpc,
+    Transfer,
+    TransferProgress,
 )
 from dfs.errors import DfsError, RemoteProtocolError
 from dfs.wire.message_format import WireTuple
 from dfs.wire.method import Method, ReplyT, RequestT
+
+
+class _UnobservedTransfer:
+    """Stands for a request that the `Rpc` can neither observe nor cancel."""
+
+    def progress(self) -> TransferProgress:
+        return TransferProgress(sent=0, received=0, silence=inf)
+
+    def cancel(self) -> None:
+        """Leave the request to its timeout."""
+
+
+_UNOBSERVED = _UnobservedTransfer()
 
 
 async def call(
@@ -57,7 +73,7 @@ def call_with_callback(
     on_reply: Callable[[tuple[ReplyT, Buffer] | DfsError], None],
     priority: int = Priority.NORMAL,
     epoch: int = 0,
-) -> None:
+) -> Transfer:
     """Send a request and return at once; see `Rpc.request`."""
 
     # Annotations of a nested function are evaluated in each call, unless they are strings.
@@ -74,7 +90,7 @@ def call_with_callback(
             on_reply((reply, payload))
 
     args = method.request.encode(request) if method.request.may_shorten else request
-    rpc.request(
+    transfer = rpc.request(
         to,
         method.name,
         args,
@@ -84,6 +100,7 @@ def call_with_callback(
         priority=priority,
         epoch=epoch,
     )
+    return transfer or _UNOBSERVED
 
 
 def notify(

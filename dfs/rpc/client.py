@@ -5,6 +5,9 @@ open and the send queue has space. They are dropped at their deadline, so a peer
 does not use up memory. If connecting fails or the connection breaks, all pending requests fail with
 `Unreachable`. During the back-off, new requests fail with the same reason.
 
+A request's deadline moves while its bytes do (`dfs.rpc.flow.progress`). Its timer finds that out
+once a second, so a request that is answered sooner costs no measurement.
+
 A *stream* is the number that matches a reply to its request. A request's `meta` is its encoded
 method and arguments, and `data` is its payload. The circuit breaker (`dfs.rpc.breaker`) is `CLOSED`
 while the peer is healthy. Otherwise it can fail requests without sending them.
@@ -14,6 +17,7 @@ import logging
 import socket
 from collections import deque
 from collections.abc import Callable
+from math import inf
 from random import Random
 from typing import TypedDict, TypeVar
 
@@ -26,7 +30,7 @@ from dfs.auth.local_trust import VARIABLE, LocalTrust
 from dfs.base.backoff import backoff
 from dfs.base.clock import current_clock
 from dfs.cluster.address import is_local
-from dfs.env import Buffer, Buffers, Priority
+from dfs.env import Buffer, Buffers, Priority, TransferProgress
 from dfs.errors import (
     Busy,
     DeadlineExceeded,
@@ -42,12 +46,17 @@ from dfs.errors import (
 )
 from dfs.rpc.breaker import CLOSED, MIN_COUNTED_TIMEOUT, CircuitBreaker
 from dfs.rpc.bulk_tls import BulkTlsChannel
+from dfs.rpc.flow.drops import DropDetector, DropWatch
+from dfs.rpc.flow.meter import ConnectionMeter
+from dfs.rpc.flow.progress import CANCEL_GRACE, CHECK_INTERVAL, RequestProgress
+from dfs.rpc.flow.tcp_state import read_tcp_state
+from dfs.rpc.flow.traffic_class import BULK_SIZE, DATA_CLASSES, TrafficClass
 from dfs.rpc.timers import Timer, Timers
 from dfs.rpc.tls import DoesNotEncrypt, TlsChannel
 from dfs.rpc.transport import Channel, connect, explain, unacknowledged
 from dfs.system.scheduling.threads import ThreadPool
-from dfs.wire.connection import RECONNECT, Connection, ConnectionState, Event
-from dfs.wire.frame import CAST, ERROR, REPLY, REQUEST
+from dfs.wire.connection import CANCEL, RECONNECT, Connection, ConnectionState, Event, encode_value
+from dfs.wire.frame import CAST, ERROR, HEADER_SIZE, REPLY, REQUEST
 
 log = logging.getLogger(__name__)
 
@@ -70,13 +79,16 @@ class PendingRequest:
     """
 
     __slots__ = (
+        "asked_at",
         "cast",
         "data",
         "deadline",
+        "end",
         "epoch",
         "link",
         "meta",
         "method",
+        "motion",
         "on_reply",
         "priority",
         "queued_bytes",
@@ -100,7 +112,10 @@ class PendingRequest:
         self.timeout = timeout
         self.priority = priority
         self.epoch = epoch
+        self.asked_at = 0.0
         self.deadline = 0.0
+        self.motion: RequestProgress | None = None  # once it has been measured
+        self.end = 0  # see `FrameOwner`
         self.stream = 0  # 0 = not sent
         self.timer: Timer | None = None  # None = answered or abandoned, or a cast
         self.task = task
@@ -112,6 +127,16 @@ class PendingRequest:
         self.task = None
         self.link.forget(self)
         return Abort.SUCCEEDED
+
+    def progress(self) -> TransferProgress:
+        """See `dfs.env.Transfer.progress`."""
+        return self.link.measure(self)
+
+    def cancel(self) -> None:
+        """See `dfs.env.Transfer.cancel`."""
+        if self.timer is not None:
+            self.on_reply = None
+            self.link.cancel(self)
 
     def finish(self, answer: tuple[object, Buffer] | DfsError) -> None:
         """Deliver the reply or error to the waiting task or the callback."""
@@ -131,6 +156,7 @@ class PendingRequest:
 
 
 INTERRUPTED = "interrupted"  # a detail of `Unreachable`; see `was_interrupted`
+_REPLACED = "replaced"  # a detail of `Unreachable`: this side has given the connection up
 # with at most this many requests in flight, each is sent at once instead of batched
 MAX_UNBATCHED = 3
 
@@ -139,6 +165,7 @@ class LinkStatistics(TypedDict):
     """The state and counters of a link."""
 
     address: str
+    traffic_class: TrafficClass
     bulk: bool
     connected: bool
     in_flight: int
@@ -157,13 +184,14 @@ class Link:
         self,
         address: str,
         *,
-        bulk: bool,
+        traffic_class: TrafficClass,
         greet: Callable[[], Connection],
         timers: Timers,
         nursery: trio.Nursery,
         random: Random,
         counts: dict[str, int],
         breaker: CircuitBreaker,
+        drops: DropDetector,
         trust: LocalTrust,
         credential: Credential | None,
         welcome: RevocationCheck = never_revoked,
@@ -176,7 +204,11 @@ class Link:
         with TLS sends on the pool that `send_threads` returns.
         """
         self.address = address
-        self.bulk = bulk
+        self.traffic_class = traffic_class
+        self.bulk = traffic_class in DATA_CLASSES
+        # A renewal waits at the server on purpose, and an idle mount should sleep meanwhile.
+        self._check_interval = inf if traffic_class == "lease" else CHECK_INTERVAL
+        self._drops = drops
         self._greet = greet
         self._timers = timers
         self._nursery = nursery
@@ -193,6 +225,10 @@ class Link:
         self._answers = 0
         self._seconds = 0.0  # from request to answer, summed up
         self._channel: Channel | None = None  # open and greeted
+        self._meter = ConnectionMeter()  # These three belong to the channel.
+        self._watch: DropWatch | None = None
+        self._scope = trio.CancelScope()
+        self._check_casts_at = 0.0
         self._running = False
         self._streams: dict[int, PendingRequest] = {}  # sent and not yet answered, by stream
         self._backlog: deque[PendingRequest] = deque()
@@ -207,6 +243,7 @@ class Link:
         channel = self._channel
         return {
             "address": self.address,
+            "traffic_class": self.traffic_class,
             "bulk": self.bulk,
             "connected": channel is not None,
             "in_flight": len(self._streams),
@@ -222,8 +259,10 @@ class Link:
 
     def submit(self, pending: PendingRequest) -> None:
         """Send or queue a request, or fail it from the timer task; raises `LocalProtocolError`."""
-        now = self._now()
-        pending.deadline = deadline = now + pending.timeout
+        pending.asked_at = now = self._now()
+        pending.deadline = now + pending.timeout
+        interval = self._check_interval
+        check_at = pending.deadline if pending.timeout < interval else now + interval
         channel = self._channel
         wants_reply = not pending.cast
         breaker = self._breaker
@@ -243,7 +282,11 @@ class Link:
         ):
             self._send(channel, pending, now, len(self._streams) + wants_reply <= MAX_UNBATCHED)
             if wants_reply:
-                pending.timer = self._timers.at(deadline, self._expire, pending)
+                pending.timer = self._timers.at(check_at, self._check, pending)
+            elif self._watch is not None and now > self._check_casts_at:
+                self._check_casts_at = now + CHECK_INTERVAL
+                if read_tcp_state(channel.sock).retransmissions:
+                    self._watch.check()
             return
         if not self._running and now < self._retry_at:
             if wants_reply:
@@ -257,7 +300,7 @@ class Link:
                 pending.timer = self._timers.at(now, self._fail, pending, busy)
             return
         if wants_reply:
-            pending.timer = self._timers.at(deadline, self._expire, pending)
+            pending.timer = self._timers.at(check_at, self._check, pending)
         self._backlog.append(pending)
         self._backlog_bytes += pending.size
         pending.queued_bytes = pending.size
@@ -274,15 +317,16 @@ class Link:
         if not 0 < milliseconds < _MAX_DEADLINE:
             milliseconds = _MAX_DEADLINE if milliseconds > 0 else 1
         kind, stream = (CAST, 0) if pending.cast else (REQUEST, self._stream + 1)
-        if at_once and not pending.data:
+        if at_once and not pending.data and not connection.queue.size:
             frame = connection.head(
                 kind, stream, pending.meta, 0, priority, pending.epoch, milliseconds
             )
             channel.send_now(priority, frame)
+            pending.end = connection.queue.total
         else:
             connection.send(
                 kind, stream, pending.meta, pending.data,
-                priority=priority, epoch=pending.epoch, deadline=milliseconds,
+                priority=priority, epoch=pending.epoch, deadline=milliseconds, owner=pending,
             )  # fmt: skip
             if at_once:
                 channel.flush()
@@ -303,6 +347,9 @@ class Link:
             pending = backlog.popleft()
             self._backlog_bytes -= pending.queued_bytes
             pending.queued_bytes = 0
+            if pending.timer is not None and pending.deadline <= now:
+                self._timers.cancel(pending.timer)
+                self._check(pending)
             if pending.deadline > now and (pending.cast or pending.timer is not None):
                 try:
                     self._send(channel, pending, now, at_once=False)
@@ -310,7 +357,39 @@ class Link:
                     self._fail(pending, e)
         channel.wake()
 
-    def _expire(self, pending: PendingRequest) -> None:
+    def measure(self, pending: PendingRequest) -> TransferProgress:
+        """Find out how far a request has come, and move its deadline accordingly."""
+        now = self._now()
+        motion = pending.motion or RequestProgress(pending.asked_at, pending.priority)
+        pending.motion = motion
+        sent = received = 0
+        if self._channel is not None and pending.timer is not None:
+            meter = self._meter
+            meter.sample(self._channel, now)
+            size = HEADER_SIZE + len(pending.meta) + pending.size
+            if pending.end:
+                sent = max(0, size - max(0, pending.end - meter.acknowledged))
+                received = meter.reply_bytes if meter.reply_stream == pending.stream else 0
+            motion.update(meter, sending=sent < size, receiving=received > 0)
+            timeout = pending.timeout
+            if 0 < sent < size or received:  # Starting again would only add to an overload.
+                timeout = self._drops.stalls.stretch(timeout)
+            pending.deadline = motion.moved_at + timeout
+        return TransferProgress(sent, received, silence=now - motion.moved_at)
+
+    def _check(self, pending: PendingRequest) -> None:
+        """Fail a request that has been silent for too long, or else look again later."""
+        now = self._now()
+        silent_since = now - self.measure(pending).silence
+        if pending.deadline <= now:
+            self._expire(pending, silent_since)
+            return
+        if self._watch is not None:
+            self._watch.check()
+        again = min(pending.deadline, now + CHECK_INTERVAL)
+        pending.timer = self._timers.at(again, self._check, pending)
+
+    def _expire(self, pending: PendingRequest, silent_since: float) -> None:
         state = (
             ""
             if pending.stream
@@ -322,8 +401,9 @@ class Link:
         self.forget(pending)
         if pending.timeout >= MIN_COUNTED_TIMEOUT:
             self._breaker.failed(self._now())
-        if pending.stream and self._channel is not None:
-            self._abort_if_stuck(pending.deadline - pending.timeout, self._channel)
+        has_arrived = 0 < pending.end <= self._meter.acknowledged
+        if pending.stream and not has_arrived and self._channel is not None:
+            self._abort_if_stuck(silent_since, self._channel)
         pending.finish(
             DeadlineExceeded(
                 f"{pending.method} to {self.address}: no answer within {pending.timeout:g} s{state}"
@@ -360,7 +440,8 @@ class Link:
             self._timers.cancel(pending.timer)
             pending.timer = None
         if pending.stream:
-            self._streams.pop(pending.stream, None)
+            if self._streams.pop(pending.stream, None) and self._channel is not None:
+                self._withdraw(self._channel, pending)
             return
         backlog = self._backlog
         self._backlog_bytes -= pending.queued_bytes
@@ -369,6 +450,42 @@ class Link:
         # Abandoned requests are removed only at the front. `_drain_backlog` skips the others.
         while backlog and backlog[0].timer is None and not backlog[0].cast:
             backlog.popleft()
+
+    def _withdraw(self, channel: Channel, pending: PendingRequest) -> None:
+        """Save the bytes of an abandoned request, or else those of its reply."""
+        connection = channel.connection
+        pending.data = b""
+        if self._watch is not None:  # A caller that hedges may never wait for a check.
+            self._watch.check()
+        if not pending.end and connection.queue.withdraw(pending.stream):
+            self._timers.soon(self._progress)
+        elif self.bulk and connection.state is ConnectionState.OPEN:
+            connection.send(CAST, 0, encode_value((CANCEL, (pending.stream,))))
+            channel.wake()
+
+    def cancel(self, pending: PendingRequest) -> None:
+        """Abandon a request, and stop even a frame that has begun if no other request suffers."""
+        self.forget(pending)
+        if self.traffic_class == "bulk" and pending.end and self._channel is not None:
+            self._timers.at(self._now() + CANCEL_GRACE, self._reset_if_unwanted, self._channel)
+
+    def _reset_if_unwanted(self, channel: Channel) -> None:
+        if channel is not self._channel or self._streams:
+            return
+        self._meter.sample(channel, self._now())
+        unsent = channel.connection.queue.total - self._meter.acknowledged
+        if unsent > BULK_SIZE or channel.is_inside_frame:
+            self._replace()
+
+    def _replace(self) -> None:
+        """End the connection. The backlog and new requests wait for the next one."""
+        self._channel = None
+        self._scope.cancel()
+
+    async def _replace_when_dropped(self, watch: DropWatch) -> None:
+        await watch.wait_until_dropped()
+        log.info("the network has dropped a connection to %s without notice", self.address)
+        self._replace()
 
     def _reason(self) -> DfsError:
         """A fresh copy of the last failure: an exception is raised in one place only."""
@@ -385,8 +502,8 @@ class Link:
             self._running = False
             self._channel = None
             self._last_error = why
-            self._fail_all()
-        if RECONNECT in why.details and not self._running:
+            self._fail_all(keep_backlog=_REPLACED in why.details)
+        if (RECONNECT in why.details or self._backlog) and not self._running:
             self._running = True
             self._nursery.start_soon(self._run)
 
@@ -394,8 +511,9 @@ class Link:
         channel: Channel | None = None
         opened = timed_out = False
         why: DfsError = Unreachable(f"the connection to {self.address} ended")
+        timeout = self._drops.stalls.stretch(CONNECT_TIMEOUT)
         try:
-            with trio.fail_after(CONNECT_TIMEOUT):
+            with trio.fail_after(timeout):
                 sock = await connect(self.address, bulk=self.bulk)
                 channel = await self._open_channel(sock)
                 await self._handshake(channel)
@@ -403,7 +521,12 @@ class Link:
             self._failures = 0
             self._counts["connects"] += 1
             self._channel = channel
+            self._meter = ConnectionMeter()
             async with trio.open_nursery() as nursery:
+                self._scope = nursery.cancel_scope
+                if not is_local(self.address):
+                    self._watch = DropWatch(self._drops, channel.sock, self.address)
+                    nursery.start_soon(self._replace_when_dropped, self._watch)
                 nursery.start_soon(channel.send_loop)
                 self._drain_backlog()
                 while True:
@@ -411,10 +534,14 @@ class Link:
                         await channel.deliver(self._handle)
                     else:
                         self._handle(await channel.receive())
+            return Unreachable(
+                f"the network has dropped the connection to {self.address}; check its firewalls",
+                _REPLACED,
+            )
         except* trio.TooSlowError:
             timed_out = True
             why = Unreachable(
-                f"cannot reach {self.address}: no answer within {CONNECT_TIMEOUT:g} s; check the "
+                f"cannot reach {self.address}: no answer within {timeout:g} s; check the "
                 "host, the network and its firewalls, and whether the node hangs"
             )
         except* EOFError:
@@ -426,7 +553,7 @@ class Link:
         except* DfsError as group:
             why = self._connection_error(first_error(group))
         finally:
-            self._channel = None
+            self._channel = self._watch = None
             if channel is not None:
                 channel.close()
         if not opened:
@@ -506,6 +633,7 @@ class Link:
     def _handle(self, events: list[Event]) -> bool:
         """Deliver replies; always returns True, because a client can accept any number."""
         streams = self._streams
+        newest_answered = self._meter.newest_answered
         breaker = self._breaker
         now = self._now()
         for kind, stream, _, _, _, value, data in events:
@@ -516,7 +644,10 @@ class Link:
             self._timers.cancel(pending.timer, now)
             breaker.answers += 1
             self._answers += 1
-            self._seconds += now - pending.deadline + pending.timeout
+            self._seconds += now - pending.asked_at
+            newest_answered[pending.priority] = max(
+                newest_answered[pending.priority], pending.asked_at
+            )
             if breaker.state is not CLOSED:
                 breaker.answered(now, urgent=pending.priority == Priority.HIGH)
             if kind == REPLY:
@@ -538,12 +669,13 @@ class Link:
             if credential.stamp != self._credential_stamp:
                 channel.abort()
 
-    def _fail_all(self) -> None:
+    def _fail_all(self, *, keep_backlog: bool) -> None:
         streams = self._streams
-        backlog = self._backlog
         self._streams = {}
-        self._backlog = deque()
-        self._backlog_bytes = 0
+        backlog: deque[PendingRequest] = deque()
+        if not keep_backlog:
+            backlog, self._backlog = self._backlog, backlog
+            self._backlog_bytes = 0
         for pending in backlog:  # first, because a callback may cancel another request
             pending.queued_bytes = 0
         for pending in streams.values():

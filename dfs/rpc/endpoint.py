@@ -12,7 +12,7 @@ from dfs.auth.local_trust import LocalTrust
 from dfs.base.clock import Clock
 from dfs.base.histogram import LatencyHistogram
 from dfs.cluster.address import is_local
-from dfs.env import Buffer, Buffers, Handler, Priority
+from dfs.env import Buffer, Buffers, Handler, Priority, Transfer
 from dfs.errors import ConfigError, LocalProtocolError, Unreachable
 from dfs.rpc.breaker import BreakerStatistics
 from dfs.rpc.budget import RequestBudget
@@ -186,7 +186,11 @@ class RpcEndpoint:
         size = 0
         if data:
             data, size = gather(data)
-        link = pool.link(to, priority, size)
+        # Casts with long arguments, such as journal entries, stay in order with the short ones.
+        is_cast = task is None and on_reply is None
+        link = pool.link(to, priority, size if is_cast else size + len(meta))
+        if link.traffic_class == "lease":
+            priority = Priority.NORMAL
         epoch = epoch or self._epoch()
         pending = PendingRequest(
             method, meta, data, size, timeout, priority, epoch, task, on_reply, link
@@ -224,12 +228,13 @@ class RpcEndpoint:
         on_reply: OnReply,
         priority: int = Priority.NORMAL,
         epoch: int = 0,
-    ) -> None:
+    ) -> Transfer | None:
         """See `dfs.env.Rpc.request`; `data` must not change until `on_reply` was called."""
         try:
-            self._submit(to, method, args, data, timeout, priority, epoch, None, on_reply)
+            return self._submit(to, method, args, data, timeout, priority, epoch, None, on_reply)
         except Unreachable as e:
             trio.lowlevel.current_trio_token().run_sync_soon(on_reply, e)
+            return None
 
     def cast(
         self,
@@ -296,6 +301,11 @@ class RpcEndpoint:
     def clients(self) -> tuple[ClientTotals, ...]:
         """The traffic of each client, as `node.clients` returns it."""
         return tuple(row for server in self._servers for row in server.traffic.rows())
+
+    def count_sent(self, peer: str, size: int) -> None:
+        """Count bytes that the client `RequestContext.peer` has obtained without a request."""
+        for server in self._servers:
+            server.traffic.count_sent(peer, size)
 
     def has_mounts_of(self, machine: str) -> bool:
         """Whether a mount process of this machine is connected."""

@@ -1,4 +1,4 @@
-"""Two links per peer, control and bulk, so that a heartbeat never queues behind megabytes."""
+"""The links of an endpoint: one for each peer and traffic class that is in use."""
 
 from collections.abc import Callable
 from functools import partial
@@ -8,16 +8,15 @@ import trio
 
 from dfs.auth.credentials import Credential, RevocationCheck, never_revoked
 from dfs.auth.local_trust import LocalTrust
-from dfs.env import Priority
 from dfs.rpc.breaker import BreakerStatistics, CircuitBreaker
 from dfs.rpc.client import Link, LinkStatistics
+from dfs.rpc.flow.drops import DropDetector
+from dfs.rpc.flow.traffic_class import TrafficClass, classify
 from dfs.rpc.timers import Timers
 from dfs.system.cgroup import usable_cores
 from dfs.system.scheduling.threads import ThreadPool
 from dfs.wire.connection import Connection
 
-BULK_SIZE = 64 << 10  # a request with more data than this is bulk whatever its priority
-_BULK = int(Priority.BULK)  # An enum member is slow to look up and to compare.
 MAX_SEND_THREADS = 8  # for all bulk links together; one event loop cannot keep more of them busy
 
 
@@ -43,6 +42,7 @@ class LinkPool:
             nursery=nursery,
             random=random,
             counts=counts,
+            drops=DropDetector(trio.current_time),
             trust=trust,
             credential=credential,
             welcome=welcome,
@@ -50,20 +50,19 @@ class LinkPool:
         )
         self._threads: ThreadPool | None = None
         self._random = random
-        self._breakers: dict[str, CircuitBreaker] = {}  # one for both links: the peer is the same
-        self._control: dict[str, Link] = {}
-        self._bulk: dict[str, Link] = {}
+        self._breakers: dict[str, CircuitBreaker] = {}  # one for all links to a peer
+        self._links: dict[tuple[str, TrafficClass], Link] = {}
 
     def link(self, address: str, priority: int, size: int) -> Link:
-        """The link for a request of this priority with `size` bytes of data."""
-        bulk = priority >= _BULK or size > BULK_SIZE
-        links = self._bulk if bulk else self._control
-        link = links.get(address)
+        """The link for a message of this priority and `size` bytes."""
+        traffic_class = classify(priority, size)
+        link = self._links.get((address, traffic_class))
         if link is None:
             breaker = self._breakers.get(address)
             if breaker is None:
                 breaker = self._breakers[address] = CircuitBreaker(self._random)
-            links[address] = link = self._new_link(address, bulk=bulk, breaker=breaker)
+            link = self._new_link(address, traffic_class=traffic_class, breaker=breaker)
+            self._links[address, traffic_class] = link
         return link
 
     def _send_threads(self) -> ThreadPool:
@@ -78,7 +77,7 @@ class LinkPool:
 
     def review(self) -> None:
         """End the connections to servers whose certificates have been revoked."""
-        for link in (*self._control.values(), *self._bulk.values()):
+        for link in self._links.values():
             link.review()
 
     def breakers(self) -> dict[str, BreakerStatistics]:
@@ -87,4 +86,4 @@ class LinkPool:
 
     def statistics(self) -> list[LinkStatistics]:
         """State of every link."""
-        return [x.statistics() for links in (self._control, self._bulk) for x in links.values()]
+        return [link.statistics() for link in self._links.values()]

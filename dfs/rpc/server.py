@@ -55,6 +55,7 @@ from dfs.errors import (
 )
 from dfs.rpc.budget import ConnectionShare, RequestBudget
 from dfs.rpc.client import MAX_UNBATCHED, first_error
+from dfs.rpc.flow.tcp_state import unread_bytes
 from dfs.rpc.grant_cache import GrantCache
 from dfs.rpc.handler_tasks import HandlerTasks
 from dfs.rpc.message_batch import MessageBatch
@@ -62,7 +63,7 @@ from dfs.rpc.tls import HANDSHAKE, TlsChannel
 from dfs.rpc.traffic import ClientTraffic, TrafficTable
 from dfs.rpc.transport import Channel, accept, explain, peek
 from dfs.wire.arguments import CallerRole
-from dfs.wire.connection import RECONNECT, Connection, ConnectionState, Event, encode_value
+from dfs.wire.connection import CANCEL, RECONNECT, Connection, ConnectionState, Event, encode_value
 from dfs.wire.frame import ERROR, REPLY, REQUEST
 from dfs.wire.message_format import WireTuple
 
@@ -84,6 +85,7 @@ _HOW_TO_GET_CREDENTIAL = (
     " cluster invite`)"
 )
 TASK_LIMIT = 4096  # coroutine handlers running for one connection
+MAX_UNWANTED = 256  # cancelled requests that a connection remembers
 _ENDED = (errno.ECONNRESET, errno.EPIPE)
 
 
@@ -207,7 +209,8 @@ class _ServerConnection:
 
     __slots__ = (
         "_channel", "_charge", "_closed", "_drained", "_grants", "_identity", "_is_node", "_peer",
-        "_permitted", "_revoked", "_senders", "_server", "_share", "_tasks", "_traffic", "_workers",
+        "_permitted", "_revoked", "_senders", "_server", "_share", "_tasks", "_traffic",
+        "_unwanted", "_workers",
     )  # fmt: skip
 
     def __init__(
@@ -227,6 +230,7 @@ class _ServerConnection:
         self._charge = 0  # bytes taken from the budget for the frame that is being received
         self._tasks = 0  # unfinished coroutine handlers and `Deferred` replies
         self._traffic = ClientTraffic()  # replaced once the peer has given its name
+        self._unwanted: dict[int, None] = {}  # cancelled streams, oldest first
         self._closed = False
         self._drained: trio.Event | None = None  # what the reader awaits above `REPLY_LIMIT`
 
@@ -417,11 +421,17 @@ class _ServerConnection:
         return queue.size <= REPLY_LIMIT
 
     async def _receive_more(self) -> list[Event]:
-        with trio.move_on_after(STALL_TIMEOUT):
-            return await self._channel.receive()
-        raise DeadlineExceeded(
-            f"a request of {self._charge} bytes made no progress for {STALL_TIMEOUT:g} s"
-        )
+        """Receive more of a large request. The kernel collects a large piece before it tells."""
+        channel = self._channel
+        unread = 0
+        while True:
+            with trio.move_on_after(STALL_TIMEOUT):
+                return await channel.receive()
+            before, unread = unread, unread_bytes(channel.sock)
+            if unread == before:
+                raise DeadlineExceeded(
+                    f"a request of {self._charge} bytes made no progress for {STALL_TIMEOUT:g} s"
+                )
 
     def _progress(self) -> None:
         drained = self._drained
@@ -470,6 +480,9 @@ class _ServerConnection:
             method, args = value
             handler = handlers.get(method)
             if handler is None:
+                if method == CANCEL and not wants_reply:
+                    self._cancel(args)
+                    continue
                 error: DfsError = UnknownMethod(
                     f"the server does not know the method {method!r}; it may have another version"
                     " or role"
@@ -521,6 +534,18 @@ class _ServerConnection:
                     self._workers.start_soon(partial(self._finish, outcome, *request))
         if charge:
             self._uncharge(charge)
+
+    def _cancel(self, args: WireTuple) -> None:
+        """Drop a reply that has not begun. Its handler runs on, as after a disconnection."""
+        stream = args[0] if args else None
+        if type(stream) is not int or self._closed:
+            return
+        if self._channel.connection.queue.withdraw(stream):
+            return
+        # The handler still runs, or the reply has left. A client never reuses the number.
+        self._unwanted[stream] = None
+        if len(self._unwanted) > MAX_UNWANTED:
+            del self._unwanted[next(iter(self._unwanted))]
 
     def _answered(
         self,
@@ -582,7 +607,7 @@ class _ServerConnection:
 
     def _reply(self, stream: int, priority: int, method: str, reply: Reply, at_once: bool) -> None:
         """Queue a reply, or with `at_once` send it without waiting for others."""
-        if self._closed:
+        if self._closed or stream in self._unwanted:
             return
         try:
             result, data = reply

@@ -13,7 +13,7 @@ from typing import cast
 import trio
 from trio.lowlevel import current_task, wait_task_rescheduled
 
-from dfs.errors import DeadlineExceeded, Forbidden
+from dfs.errors import Forbidden
 from dfs.rpc.transport import SENDS, SMALL_RECEIVE, Channel
 from dfs.wire.connection import Connection
 
@@ -31,7 +31,16 @@ class DoesNotEncrypt(Forbidden):
 class TlsChannel(Channel):
     """An encrypted `Channel`. Call `handshake` first."""
 
-    __slots__ = ("_incoming", "_more", "_outgoing", "_read", "_rest", "_write", "tls")
+    __slots__ = (
+        "_incoming",
+        "_inside_record",
+        "_more",
+        "_outgoing",
+        "_read",
+        "_rest",
+        "_write",
+        "tls",
+    )
 
     def __init__(
         self,
@@ -54,6 +63,17 @@ class TlsChannel(Channel):
         self._write = wrapped.write
         self._rest: bytes | memoryview = b""  # encrypted, and not with the kernel yet
         self._more = False  # the last record that was decrypted may not have been read to its end
+        self._inside_record = False
+
+    @property
+    def written(self) -> int:
+        """See `Channel.written`."""
+        return super().written - len(self._rest)
+
+    @property
+    def is_inside_frame(self) -> bool:
+        """See `Channel.is_inside_frame`. TLS shows nothing of an incomplete record."""
+        return self._inside_record or super().is_inside_frame
 
     async def handshake(self) -> None:
         """Authenticate both ends; raises `Forbidden`, `EOFError` or `OSError`."""
@@ -93,7 +113,8 @@ class TlsChannel(Channel):
                         return -1
                 try:
                     got = cast("int", read(size - n, buffer[n:] if n else buffer))
-                except ssl.SSLWantReadError:  # a part of a record
+                except ssl.SSLWantReadError:
+                    self._inside_record = True
                     self._more = False
                     continue
                 except (ssl.SSLZeroReturnError, ssl.SSLEOFError):
@@ -103,6 +124,7 @@ class TlsChannel(Channel):
                 if not got:
                     break
                 n += got
+                self._inside_record = False
                 self._more = n == size
         finally:
             del buffer  # a traceback would keep it: see `Connection.release`
@@ -167,17 +189,7 @@ class TlsChannel(Channel):
             try:
                 self._rest = memoryview(self._rest)[self.sock.send(self._rest) :]
             except BlockingIOError:
-                self._blocked = True
-                try:
-                    with trio.move_on_after(self.send_timeout) as scope:
-                        await trio.lowlevel.wait_writable(self.sock)
-                finally:
-                    self._blocked = False
-                if scope.cancelled_caught:
-                    raise DeadlineExceeded(
-                        f"{self.connection.queue.size + len(self._rest)} bytes are queued for the"
-                        f" peer, which has accepted none for {self.send_timeout:g} s"
-                    ) from None
+                await self._wait_writable()
 
     def _encrypt(self) -> bool:
         """Encrypt the next of what is queued; whether there was any."""

@@ -20,6 +20,7 @@ from trio.lowlevel import Abort, Task, current_task, reschedule, wait_task_resch
 
 from dfs.cluster.address import ANY_HOST
 from dfs.errors import ConfigError, DeadlineExceeded, InvalidArgument, Unreachable
+from dfs.rpc.flow.tcp_state import read_tcp_state, set_keepalive, unacknowledged_bytes
 from dfs.rpc.resolver import resolve_host
 from dfs.system import linux
 from dfs.system.scheduling.poller import current_poller
@@ -32,7 +33,6 @@ _CONTROL_LOWAT = 128 << 10
 _BULK_LOWAT = 4 << 20
 _USER_TIMEOUT = 20_000  # ms without an acknowledged byte after which the kernel gives up
 _ABORT = struct.pack("ii", 1, 0)  # linger: on, 0 s
-_TCP_INFO = struct.Struct("=24xI28xI")  # tcpi_unacked, tcpi_last_ack_recv (ms); linux/tcp.h
 REFUSED = "refused"  # a detail of `Unreachable`: connecting failed, instead of timing out
 SMALL_RECEIVE = 16 << 10  # bytes; after a shorter receive, TLS expects an empty socket
 # If more than `_LARGE` bytes of a frame are still to come, the kernel wakes the receiver only when
@@ -67,8 +67,7 @@ def _tune(sock: socket.socket, *, bulk: bool) -> None:
     sock.setsockopt(tcp, linux.TCP_NOTSENT_LOWAT, lowat)
     sock.setsockopt(tcp, socket.TCP_USER_TIMEOUT, _USER_TIMEOUT)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    sock.setsockopt(tcp, socket.TCP_KEEPIDLE, 10)
-    sock.setsockopt(tcp, socket.TCP_KEEPINTVL, 5)
+    set_keepalive(sock, quick=False)
     sock.setsockopt(tcp, socket.TCP_KEEPCNT, 3)
 
 
@@ -117,11 +116,8 @@ async def _connect_one(family: int, target: Any, *, bulk: bool) -> socket.socket
 
 def unacknowledged(sock: socket.socket) -> float:
     """Seconds since the peer's host last acknowledged data; 0 if no data is outstanding."""
-    if sock.family == socket.AF_UNIX:
-        return 0.0
-    info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
-    packets, milliseconds = _TCP_INFO.unpack(info)
-    return milliseconds / 1000 if packets else 0.0
+    state = read_tcp_state(sock)
+    return state.ms_since_acknowledgement / 1000 if state.unacknowledged_segments else 0.0
 
 
 def explain(error: OSError) -> str:
@@ -274,6 +270,17 @@ class Channel:
         self._low = 0 if sock.family == socket.AF_UNIX else 1
         self._blocked = False  # the kernel's buffer is full, the sender waits for it
 
+    @property
+    def written(self) -> int:
+        """The position in the send queue up to which the kernel has taken the bytes."""
+        queue = self.connection.queue
+        return queue.total - queue.size
+
+    @property
+    def is_inside_frame(self) -> bool:
+        """Whether only a part of a frame has arrived."""
+        return self.connection.decoder.is_inside_frame
+
     def close(self) -> None:
         """Close the socket and drop what was not sent; when neither task uses it any more."""
         self.sock.close()
@@ -289,11 +296,14 @@ class Channel:
         size = len(self.connection.next_buffer())
         if self._drained:
             await self._wait(size)
+        else:
+            await trio.lowlevel.checkpoint_if_cancelled()
         while (n := self._receive_nowait()) < 0:
             await self._wait(size)
         events = self.connection.received(n)
         if n == size:
-            await trio.lowlevel.checkpoint()  # a fast peer must not starve the other tasks
+            # A fast peer must not starve the other tasks, and a timeout must not lose the events.
+            await trio.lowlevel.cancel_shielded_checkpoint()
         return events
 
     @property
@@ -361,17 +371,7 @@ class Channel:
                 n = sock.sendmsg(batch)
             except BlockingIOError:
                 sends = 0
-                self._blocked = True
-                try:
-                    with trio.move_on_after(self.send_timeout) as scope:
-                        await trio.lowlevel.wait_writable(sock)
-                finally:
-                    self._blocked = False
-                if scope.cancelled_caught:
-                    raise DeadlineExceeded(
-                        f"{queue.size} bytes are queued for the peer, which has accepted none for"
-                        f" {self.send_timeout:g} s"
-                    ) from None
+                await self._wait_writable()
                 continue
             queue.sent(n)
             if self.on_progress is not None:
@@ -380,6 +380,23 @@ class Channel:
             if sends >= SENDS:
                 sends = 0
                 await trio.lowlevel.checkpoint()
+
+    async def _wait_writable(self) -> None:
+        """Wait for space in the kernel, which on a slow link can take longer than the timeout."""
+        self._blocked = True
+        try:
+            while True:
+                before = unacknowledged_bytes(self.sock)
+                with trio.move_on_after(self.send_timeout):
+                    await trio.lowlevel.wait_writable(self.sock)
+                    return
+                if unacknowledged_bytes(self.sock) == before:
+                    raise DeadlineExceeded(
+                        f"{self.connection.queue.total - self.written} bytes are queued for the"
+                        f" peer, which has accepted none for {self.send_timeout:g} s"
+                    )
+        finally:
+            self._blocked = False
 
     def _unpark(self, _: object) -> Abort:
         """Let trio cancel the sleeping sender task, which `wake` must then not reschedule."""
@@ -417,6 +434,8 @@ class Channel:
             n = self.sock.send(frame)
         except OSError:  # as in `flush`
             n = 0
-        if n < len(frame):
+        size = len(frame)
+        queue.total += size
+        if n < size:
             queue.begun(frame, n)
             self.wake()

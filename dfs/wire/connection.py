@@ -3,7 +3,8 @@
 The client sends HELLO. The server replies with HELLO, or with a GOODBYE that explains a wrong
 cluster, version or secret. If the server's owner has set `refusal`, the GOODBYE carries only that
 error. The client then sends REQUEST and CAST frames. The server answers each request with REPLY or
-ERROR, in any order, under the request's stream number.
+ERROR, in any order, under the request's stream number. A CAST of the method `CANCEL`, whose
+argument is such a number, allows the server to omit that answer. Releases up to 0.5 ignore it.
 
 The meta of HELLO is `(protocol version, cluster id, name, secret, release)`, and may be extended by
 appending. Releases up to 0.2 omit the last field. The secret is sent in plain text, so it does not
@@ -29,10 +30,11 @@ from dfs.errors import (
 )
 from dfs.wire import frame
 from dfs.wire.frame import CAST, ERROR, GOODBYE, HELLO, KIND_NAMES, REPLY, REQUEST, Buffers
-from dfs.wire.outgoing import SendQueue
+from dfs.wire.outgoing import FrameOwner, SendQueue
 
 PROTOCOL = 1
 RECONNECT = "reconnect"  # a detail of the error in a GOODBYE: even an idle client must return
+CANCEL = "rpc.cancel"
 _CALLS = (REQUEST, CAST)
 _GREETING_LIMIT = 64 << 10  # the largest frame before the handshake
 
@@ -151,11 +153,12 @@ class Connection:
         priority: int = 0,
         epoch: int = 0,
         deadline: int = 0,
+        owner: FrameOwner | None = None,
     ) -> None:
         """Queue a frame with encoded `meta`; raises `LocalProtocolError` and queues nothing."""
         parts, length = frame.gather(data)
         head = self.head(kind, stream, meta, length, priority, epoch, deadline)
-        self.queue.put(priority, head, parts, length)
+        self.queue.put(priority, head, parts, length, owner)
 
     def head(
         self,

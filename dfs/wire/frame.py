@@ -89,6 +89,11 @@ def encode(
     return _PREFIX.pack(MAGIC, VERSION, kind, crc32(body, kind << 8 | VERSION)) + body
 
 
+def stream_of(head: bytes) -> int:
+    """The stream number of an encoded frame."""
+    return int.from_bytes(head[12:20])
+
+
 def gather(data: Buffers) -> tuple[Sequence[Buffer], int]:
     """The buffers that bulk data consists of and their length together, without copying."""
     if type(data) is bytes:
@@ -141,6 +146,18 @@ class FrameDecoder:
     def idle(self) -> bool:
         """Whether no large frame is under way, and no error waits to be raised."""
         return self._head is None and self._error is None
+
+    @property
+    def is_inside_frame(self) -> bool:
+        """Whether only a part of a frame, of any size, has arrived."""
+        return self._head is not None or self._end > self._start
+
+    @property
+    def arriving(self) -> tuple[int, int, int]:
+        """The stream, the filled bytes and the size of the large frame's buffer, or all 0."""
+        if self._head is None or self._body is None:
+            return 0, 0, 0
+        return self._head[3], self._filled, len(self._body)
 
     @property
     def head(self) -> Head:
@@ -283,7 +300,7 @@ class FrameDecoder:
         """The peer sent everything; raises `RemoteProtocolError` if that ends inside a frame."""
         if self._error is not None:
             raise self._error
-        if self._head is not None or self._end > self._start:
+        if self.is_inside_frame:
             raise self.fail(RemoteProtocolError("the connection ended inside a frame"))
 
     def fail(self, error: DfsError) -> DfsError:

@@ -17,10 +17,12 @@ one page and loses names in the same way.
 crash or a kill, pending calls of `run` never return and files that were open refuse every call.
 
 `capacity` and `full` inject ENOSPC, `fail_next` and `fail_sync` inject EIO, and `flip` corrupts a
-bit.
+bit.  `rate` limits the bytes per second, and `hang` stops the disk.  Both delay only `run` and
+`sync`, which also wait for the bytes that were read or written inline before.
 """
 
 from collections.abc import Callable, Sequence
+from math import inf
 from random import Random
 from typing import Literal, TypeVar
 
@@ -165,7 +167,9 @@ class SimFile:
 
     def pread(self, length: int, offset: int) -> bytes:
         self._check("read")
-        return bytes(self._inode.data[offset : offset + length])
+        data = bytes(self._inode.data[offset : offset + length])
+        self._disk.occupy(len(data))
+        return data
 
     def append(self, buffers: Sequence[Buffer], *, cached: bool = True) -> int:
         del cached  # there is no cache
@@ -188,6 +192,7 @@ class SimFile:
         filled = inode.holes.intersection(blocks) if inode.holes else set()
         growth = max(0, offset + len(data) - len(inode.data)) + BLOCK * len(filled)
         self._disk.take(growth, self._name)
+        self._disk.occupy(len(data))
         inode.holes -= filled
         op = offset, bytes(data)
         _apply(inode.data, op)
@@ -265,6 +270,9 @@ class SimDisk:
         self.capacity = capacity
         self.sync_delay = sync_delay
         self.full = False
+        self.rate = inf  # bytes per second, for reads and writes together
+        self._busy_until = -inf
+        self._resumed: trio.Event | None = None  # only while the disk hangs
         self.generation = 0
         self.inodes = 0  # change it to make the files look like copies
         self.syncs = 0  # tried so far, of files and directories
@@ -300,6 +308,20 @@ class SimDisk:
         for inode in {id(i): i for i in self._names.values()}.values():
             if inode.stale and self._random.random() < 0.5:
                 inode.forget(self._random)
+
+    def hang(self) -> None:
+        """Make `run` and `sync` wait for `resume`."""
+        self._resumed = self._resumed or trio.Event()
+
+    def resume(self) -> None:
+        if self._resumed is not None:
+            self._resumed.set()
+            self._resumed = None
+
+    def occupy(self, size: int) -> None:
+        """Queue the transfer of `size` bytes; called by `SimFile`."""
+        if self.rate < inf:
+            self._busy_until = max(self._busy_until, trio.current_time()) + size / self.rate
 
     def doom(self, inode: _Inode) -> None:
         """Apply a failed sync to a file; called by `SimFile`."""
@@ -434,10 +456,16 @@ class SimDisk:
         generation = self.generation
         delay = self._random.random() * self.sync_delay
         part = self._random.random()
+        while self._resumed is not None:
+            await self._resumed.wait()  # without a shield, so that a failed test can end
         with trio.CancelScope(shield=True):
             await trio.sleep(delay * part)
+            if self.rate < inf:
+                await trio.sleep_until(self._busy_until)
             if self.generation == generation:
                 result = outcome.capture(fn, *args)
+                if self.rate < inf:
+                    await trio.sleep_until(self._busy_until)
                 await trio.sleep(delay * (1 - part))
         if self.generation != generation:
             await trio.sleep_forever()  # the calling process is dead; wait to be cancelled
@@ -448,9 +476,10 @@ class SimDisk:
         await self.run(fdatasync)
 
     def sync_nowait(self, fdatasync: Callable[[], None]) -> bool:
-        if self.quick:
+        is_quick = self.quick and self.rate == inf and self._resumed is None
+        if is_quick:
             fdatasync()
-        return self.quick
+        return is_quick
 
 
 def _rename(names: dict[str, _Inode], old: str, new: str, inode: _Inode | None) -> None:

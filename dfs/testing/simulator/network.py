@@ -11,6 +11,8 @@
                           rather than at its deadline
     block, partition      one-way partitions by endpoint name, which also drop messages in flight
     processors            endpoint name -> the `Processor` that each of its messages occupies
+    add_link              a cable of limited rate, which a message crosses before all of the above
+    drop_connections      a firewall forgets the connections over such cables
 
 Closing an endpoint simulates a crash: its messages are lost and its handlers are cancelled.  A new
 endpoint with the same name simulates a restart.  A message to an address without a listener fails
@@ -20,6 +22,7 @@ with `Unreachable`.
 import inspect
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from functools import partial
 from random import Random
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
@@ -30,7 +33,17 @@ from outcome import Error, Value
 from dfs.base.clock import Clock
 from dfs.base.codec import pack, unpack
 from dfs.base.hashing import crc32
-from dfs.env import Buffer, Buffers, Deferred, Handler, Priority, Reply, RequestContext
+from dfs.env import (
+    Buffer,
+    Buffers,
+    Deferred,
+    Handler,
+    Priority,
+    Reply,
+    RequestContext,
+    Transfer,
+    TransferProgress,
+)
 from dfs.errors import (
     ConfigError,
     DeadlineExceeded,
@@ -42,7 +55,11 @@ from dfs.errors import (
     from_wire,
     to_wire,
 )
+from dfs.rpc.client import INTERRUPTED
+from dfs.rpc.flow.progress import CANCEL_GRACE, CHECK_INTERVAL, RequestProgress
+from dfs.rpc.flow.traffic_class import DATA_CLASSES, TrafficClass, classify
 from dfs.rpc.timers import Timer, Timers
+from dfs.testing.simulator.links import OVERHEAD, LinkTraffic, SimConnection, SimFrame, SimLink
 from dfs.wire.catalogue import CHECKS
 
 if TYPE_CHECKING:
@@ -50,6 +67,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 OnReply = Callable[[tuple[Any, Buffer] | DfsError], None]
+DROP_DETECTION = 3.5  # seconds that a real endpoint needs to replace dropped connections
 
 
 def _joined(data: Buffers) -> bytes:
@@ -103,6 +121,7 @@ class SimNetwork:
         self.fingerprint = 0  # of everything delivered so far: equal for equal seeds
         self.counts = {"sent": 0, "delivered": 0, "dropped": 0, "duplicated": 0, "refused": 0}
         self.timers = Timers()
+        self.traffic = LinkTraffic(self.timers)
         self.processors: dict[str, Processor] = {}
         self._blocked: set[tuple[str, str]] = set()
         self._endpoints: dict[str, SimEndpoint] = {}
@@ -142,11 +161,27 @@ class SimNetwork:
         self._endpoints[name] = made = SimEndpoint(self, name, clock or self.clock)
         return made
 
+    def add_link(self, rate: float, names: Iterable[str]) -> SimLink:
+        """Put endpoints, which need not exist yet, behind one cable of `rate` bytes per second."""
+        link = SimLink(self.traffic, rate, names)
+        self.traffic.links.append(link)
+        return link
+
     # ---------------------------------------------------------------------------------- faults
+
+    def drop_connections(self, name: str) -> None:
+        """Silently drop the connections from and to an endpoint that cross a link."""
+        for endpoint in self._endpoints.values():
+            for connection in endpoint._connections.values():
+                connection.dropped |= name in connection.ends
+            for pending in endpoint._pending.values():
+                endpoint._watch(pending.connection)
+        self.traffic.apply_cuts()
 
     def block(self, source: str, target: str) -> None:
         """Swallow everything from `source` to `target`; the other direction still works."""
         self._blocked.add((source, target))
+        self.traffic.apply_cuts()
 
     def unblock(self, source: str, target: str) -> None:
         self._blocked.discard((source, target))
@@ -157,6 +192,7 @@ class SimNetwork:
         for i, group in enumerate(sets):
             for other in sets[:i] + sets[i + 1 :]:
                 self._blocked.update((a, b) for a in group for b in other)
+        self.traffic.apply_cuts()
 
     def isolate(self, name: str) -> None:
         """Cut one endpoint off from all that exist, both ways."""
@@ -224,6 +260,7 @@ class SimNetwork:
 
     def _forget(self, gone: "SimEndpoint") -> None:
         """Unregister a crashed endpoint, and let some of its callers notice."""
+        self.traffic.apply_cuts()
         for address in [a for a, e in self._listeners.items() if e is gone]:
             del self._listeners[address]
         for other in self._endpoints.values():
@@ -235,19 +272,73 @@ def _unknown(context: RequestContext, args: tuple[Any, ...], data: memoryview) -
     raise UnknownMethod("the server knows no such method; is it of another version?")
 
 
-class _Pending:
-    """A request that waits for its reply."""
+def _on_wire(priority: int) -> int:
+    return Priority.NORMAL if priority == Priority.LEASE else priority
 
-    __slots__ = ("address", "method", "on_reply", "target", "timer")
+
+class _Pending:
+    """A request that waits for its reply; implements `dfs.env.Transfer`."""
+
+    connection: SimConnection | None = None  # These three are only set across a link.
+    request: SimFrame | None = None
+    reply: SimFrame | None = None
 
     def __init__(
-        self, address: str, method: str, target: "SimEndpoint | None", on_reply: OnReply
+        self,
+        source: "SimEndpoint",
+        stream: int,
+        address: str,
+        method: str,
+        size: int,
+        priority: int,
+        on_reply: OnReply,
     ) -> None:
+        self.stream = stream
         self.address = address
         self.method = method
-        self.target = target
+        self.size = size
+        self.priority = priority
+        self.target = source.network._listeners.get(address)
         self.on_reply = on_reply
         self.timer: Timer = []
+        self.asked_at = trio.current_time()
+        self._source = source
+        self._progress: RequestProgress | None = None
+
+    def moved_at(self) -> float:
+        if self.connection is None or self.request is None:
+            return self.asked_at
+        self.connection.sample()
+        self._progress = self._progress or RequestProgress(self.asked_at, self.priority)
+        sending = self.request in self.connection.requests.frames
+        if sending or self.request.moved == self.size:  # Otherwise a fault has lost it.
+            receiving = self.reply in self.connection.replies.frames[:1]
+            self._progress.update(self.connection.progress, sending=sending, receiving=receiving)
+        return self._progress.moved_at
+
+    def progress(self) -> TransferProgress:
+        silence = trio.current_time() - self.moved_at()
+        if self.request is not None:
+            received = self.reply.moved if self.reply else 0
+            return TransferProgress(int(self.request.moved), int(received), silence)
+        source = self._source
+        is_cut = self.target is None or source.network.blocked(source.name, self.target.name)
+        return TransferProgress(0 if is_cut else self.size, 0, silence)
+
+    def cancel(self) -> None:
+        source = self._source
+        connection = self.connection
+        if source._take(self.stream) and connection and connection.traffic_class == "bulk":
+            when = trio.current_time() + CANCEL_GRACE
+            source.network.timers.at(when, source._reset_if_unwanted, connection)
+
+    def withdraw(self) -> None:
+        """Remove what has not begun to cross a link."""
+        if self.connection is not None:
+            self.connection.requests.withdraw(self.request)
+            if self.connection.traffic_class in DATA_CLASSES:
+                self.connection.replies.withdraw(self.reply)
+            self.request = self.reply = None
 
 
 class SimEndpoint:
@@ -262,6 +353,9 @@ class SimEndpoint:
         self.closed = False
         self.grants: Grants | None = None  # set if the endpoint stands for a user
         self._pending: dict[int, _Pending] = {}
+        self._connections: dict[tuple[str, SimEndpoint, TrafficClass], SimConnection] = {}
+        self._unanswered: dict[int, _Pending] = {}  # delivered over a link, even if given up
+        self._suspects_drop = False
         self._serial = 0
         self._services: dict[str, tuple[dict[str, Handler], trio.Nursery]] = {}
 
@@ -316,8 +410,9 @@ class SimEndpoint:
         on_reply: OnReply,
         priority: int = Priority.NORMAL,
         epoch: int = 0,
-    ) -> None:
-        self._send(to, method, args, data, timeout, on_reply, priority, epoch)
+    ) -> Transfer | None:
+        stream = self._send(to, method, args, data, timeout, on_reply, priority, epoch)
+        return self._pending.get(stream)
 
     def cast(
         self,
@@ -332,12 +427,22 @@ class SimEndpoint:
         meta = _encode((method, args))
         raw = _joined(data)
         target = self.network._listeners.get(to)
-        if target is not None and not self.closed:
+        if target is None or self.closed:
+            return
+
+        def post() -> None:
             deadline = trio.current_time() + 60.0
             self.network._post(
                 self, target, method, target._serve_one,
-                self, 0, to, meta, raw, deadline, priority, epoch,
+                self, 0, to, meta, raw, deadline, _on_wire(priority), epoch,
             )  # fmt: skip
+
+        traffic = self.network.traffic
+        if traffic.links and (connection := self._connect(to, target, priority, len(raw))):
+            frame = SimFrame(OVERHEAD + len(meta) + len(raw), _on_wire(priority), post)
+            traffic.send(connection.requests, frame)
+        else:
+            post()
 
     def later(self, fn: Callable[[], None]) -> bool:
         """Defer `fn` to the next step if `turns` is set; messages arrive one by one here."""
@@ -360,18 +465,36 @@ class SimEndpoint:
         raw = _joined(data)
         network = self.network
         self._serial = stream = self._serial + 1
-        target = network._listeners.get(to)
-        self._pending[stream] = pending = _Pending(to, method, target, on_reply)
-        deadline = trio.current_time() + timeout
+        size = len(meta) + len(raw)
+        pending = _Pending(self, stream, to, method, OVERHEAD + size, _on_wire(priority), on_reply)
+        self._pending[stream] = pending
+        target = pending.target
+        if network.traffic.links and target is not None:
+            pending.connection = self._connect(to, target, priority, size)
         late = DeadlineExceeded(f"{method} to {to}: no answer within {timeout:g} s")
-        pending.timer = network.timers.at(deadline, self._fail, stream, late)
-        if self.closed:
-            network.timers.soon(self._fail, stream, Unreachable(f"{self.name} is closed"))
-        elif target is not None:
+        if pending.connection is None:
+            pending.timer = network.timers.at(pending.asked_at + timeout, self._fail, stream, late)
+        else:
+            when = pending.asked_at + min(timeout, CHECK_INTERVAL)
+            pending.timer = network.timers.at(when, self._check, pending, timeout, late)
+
+        def post(target: SimEndpoint) -> None:
+            sent_at = pending.asked_at
+            if pending.connection is not None:
+                sent_at = trio.current_time()
+                self._unanswered[stream] = pending
             network._post(
                 self, target, method, target._serve_one,
-                self, stream, to, meta, raw, deadline, priority, epoch,
+                self, stream, to, meta, raw, sent_at + timeout, pending.priority, epoch,
             )  # fmt: skip
+
+        if self.closed:
+            network.timers.soon(self._fail, stream, Unreachable(f"{self.name} is closed"))
+        elif target is not None and pending.connection is not None:
+            pending.request = SimFrame(pending.size, pending.priority, partial(post, target))
+            network.traffic.send(pending.connection.requests, pending.request)
+        elif target is not None:
+            post(target)
         elif not network.blocked(self.name, network._owners.get(to, "")):
             network.counts["refused"] += 1
             error = Unreachable(f"{method} to {to}: connection refused; is the node running?")
@@ -382,6 +505,7 @@ class SimEndpoint:
         pending = self._pending.pop(stream, None)
         if pending is not None:
             self.network.timers.cancel(pending.timer)
+            pending.withdraw()
         return pending
 
     def _fail(self, stream: int, error: DfsError) -> None:
@@ -402,8 +526,69 @@ class SimEndpoint:
     def _answered(self, stream: int, ok: bool, meta: bytes, data: bytes) -> None:
         pending = self._take(stream)
         if pending is not None:  # else it is late, or the second copy
+            if pending.connection is not None:
+                newest = pending.connection.progress.newest_answered
+                newest[pending.priority] = max(newest[pending.priority], pending.asked_at)
             value = unpack(meta)
             pending.on_reply((value, memoryview(data)) if ok else from_wire(*value))
+
+    # ------------------------------------------------------------------------------------- links
+
+    def _connect(
+        self, address: str, target: "SimEndpoint", priority: int, size: int
+    ) -> SimConnection | None:
+        """The connection for a message, or None if it crosses no link."""
+        network = self.network
+        traffic = network.traffic
+        path = traffic.path(self.name, target.name)
+        if not path:
+            return None
+
+        def is_cut() -> bool:
+            ends = self.name, target.name
+            is_blocked = network.blocked(*ends) or network.blocked(*reversed(ends))
+            return is_blocked or self.closed or target.closed
+
+        traffic_class = classify(priority, size)
+        connection = self._connections.get((address, target, traffic_class))
+        if connection is None:
+            connection = SimConnection(traffic, traffic_class, self.name, target.name, is_cut)
+            self._connections[address, target, traffic_class] = connection
+        elif connection.requests.path != path:
+            connection.requests.path = path
+            connection.replies.path = traffic.path(target.name, self.name)
+        self._watch(connection)
+        return connection
+
+    def _check(self, pending: "_Pending", timeout: float, late: DeadlineExceeded) -> None:
+        """Fail a request over a link if it has been silent for too long, or else look again."""
+        now = trio.current_time()
+        deadline = pending.moved_at() + timeout
+        if deadline <= now:
+            self._fail(pending.stream, late)
+        else:
+            again = min(deadline, now + CHECK_INTERVAL)
+            pending.timer = self.network.timers.at(again, self._check, pending, timeout, late)
+
+    def _reset_if_unwanted(self, connection: SimConnection) -> None:
+        is_wanted = any(pending.connection is connection for pending in self._pending.values())
+        if not (is_wanted or connection.dropped):
+            connection.reset()
+
+    def _watch(self, connection: SimConnection | None) -> None:
+        if connection is not None and connection.dropped and not self._suspects_drop:
+            self._suspects_drop = True
+            self.network.timers.at(trio.current_time() + DROP_DETECTION, self._replace_dropped)
+
+    def _replace_dropped(self) -> None:
+        self._suspects_drop = False
+        dropped = [connection for connection in self._connections.values() if connection.dropped]
+        for connection in dropped:
+            connection.reset()
+        for stream, pending in list(self._pending.items()):
+            if pending.connection in dropped:
+                text = f"{pending.method} to {pending.address}: the connection was dropped"
+                self._fail(stream, Unreachable(text, INTERRUPTED))
 
     # ------------------------------------------------------------------------------------ server
 
@@ -504,6 +689,14 @@ class SimEndpoint:
     def _post_reply(
         self, source: "SimEndpoint", stream: int, method: str, ok: bool, meta: bytes, data: bytes
     ) -> None:
-        if not self.closed:
-            label = f"{method}{'=' if ok else '!'}"
-            self.network._post(self, source, label, source._answered, stream, ok, meta, data)
+        if self.closed:
+            return
+        label = f"{method}{'=' if ok else '!'}"
+        network = self.network
+        post = partial(network._post, self, source, label, source._answered, stream, ok, meta, data)
+        pending = source._unanswered.pop(stream, None)
+        if pending is None or pending.connection is None:
+            post()
+        elif stream in source._pending or pending.connection.traffic_class not in DATA_CLASSES:
+            pending.reply = SimFrame(OVERHEAD + len(meta) + len(data), pending.priority, post)
+            network.traffic.send(pending.connection.replies, pending.reply)

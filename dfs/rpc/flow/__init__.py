@@ -1,0 +1,1 @@
+"""The bytes on connections: which one carries them, whether they move, and whether it is dead."""

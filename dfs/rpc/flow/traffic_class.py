@@ -1,0 +1,24 @@
+"""The classes of traffic, each of which has its own connection to a peer.
+
+Nothing overtakes a frame that has begun, or the bytes in the kernel's buffer, and on a slow link
+those take minutes. TCP shares a link among connections, so no class waits for another or starves.
+"""
+
+from typing import Literal
+
+from dfs.env import Priority
+
+TrafficClass = Literal["lease", "control", "large", "bulk", "background"]
+
+BULK_SIZE = 64 << 10  # bytes; a larger message never uses the control connection
+DATA_CLASSES: frozenset[TrafficClass] = frozenset({"large", "bulk", "background"})
+_OWN_CLASSES: dict[int, TrafficClass] = {
+    Priority.LEASE: "lease",
+    Priority.BULK: "bulk",
+    Priority.BACKGROUND: "background",
+}
+
+
+def classify(priority: int, size: int) -> TrafficClass:
+    """The class of a message of `size` bytes, and of its reply."""
+    return _OWN_CLASSES.get(priority) or ("large" if size > BULK_SIZE else "control")
