@@ -63,7 +63,9 @@ from dfs.system.vfs.mountinfo import fuse_connection, has_block_device, mounts_a
 
 log = logging.getLogger(__name__)
 
-READ_AHEAD_KB = 1024  # the kernel's default of 128 makes 128 KiB requests
+# This is also the size of the kernel's requests, which cost less if they are large. But the kernel
+# asks for up to twice as much beyond a program's last read.
+READ_AHEAD_KB = 768
 MAX_BACKGROUND, CONGESTION = 64, 48  # numbers of background requests; see `tune`
 DIRTY_PERCENT = 10  # of memory that may wait in the writeback cache; the kernel's default here is 1
 WARM_TIMEOUT = 0.2  # seconds that readiness waits for the warm-up to fetch tree nodes

@@ -930,6 +930,8 @@ class FileSystem:
         h = self.handles.pop(handle)
         if not isinstance(h, FileHandle):
             return
+        if h.pattern is not None:
+            self.files.reader.read_ahead.end(h.pattern)
         if h.file.failures.fate is WriteFate.FAILED:
             self._drop_failed_writes(h)
         self._errors.closed(h.ino)

@@ -1,6 +1,7 @@
 """COMPAT(0.1), COMPAT(0.2), COMPAT(0.3): released names that have no exact successor."""
 
 import contextlib
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import Unpack
 
@@ -8,6 +9,7 @@ from dfs.client import lifetime
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.chunks.store import ChunkStore
 from dfs.client.connect import Cluster
+from dfs.client.data.reader import SMALL_READ
 from dfs.client.filesystem import FileSystem
 from dfs.client.posix import limits
 from dfs.client.session.router import VolumeRouter
@@ -121,6 +123,14 @@ def find_secret() -> bytes:
 def truncate_extents(found: Sequence[extents.Extent], size: int) -> list[extents.Extent]:
     """COMPAT(0.4): return the extents as they will be after a truncation to `size`."""
     return [e if e.end <= size else e.part(e.offset, size) for e in found if e.offset < size]
+
+
+def barely_used(plan: Sequence[extents.Piece]) -> set[bytes]:
+    """COMPAT(0.4): return the chunks of which a plan needs at most 128 KiB."""
+    used = Counter[bytes]()
+    for piece in plan:
+        used[piece.chunk_id] += piece.length
+    return {chunk_id for chunk_id, length in used.items() if length <= SMALL_READ}
 
 
 def chunk_client(cluster: Cluster, session: Session) -> ChunkClient:

@@ -522,4 +522,4 @@ def test_parallel_writers_keep_their_data(mount):
 def test_the_read_ahead_of_the_kernel_is_raised(mount):
     m = mount()
     minor = os.minor(os.stat(m.path).st_dev)
-    assert Path(f"/sys/class/bdi/0:{minor}/read_ahead_kb").read_text().strip() == "1024"
+    assert Path(f"/sys/class/bdi/0:{minor}/read_ahead_kb").read_text().strip() == "768"

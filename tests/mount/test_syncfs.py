@@ -53,7 +53,7 @@ def test_syncfs_succeeds_only_when_the_data_is_stored(mount):
     m = mount("syncfs")
     (there,) = mounts_at(m.path)
     assert there.source == "dfs:fake"
-    assert Path(f"/sys/class/bdi/{there.device}-fuseblk/read_ahead_kb").read_text() == "1024\n"
+    assert Path(f"/sys/class/bdi/{there.device}-fuseblk/read_ahead_kb").read_text() == "768\n"
     with (m.path / "f").open("w+b", buffering=0) as f:
         m.other("break")
         f.write(b"\1" * 50_000)

@@ -14,6 +14,9 @@ COLLECTIONS = (dict, list, set, deque)
 # Caches and windows that take longer to fill than a test runs, each with what limits it.
 BOUNDED = {
     "ChunkCache._parts": "the budget in bytes",
+    "ChunkCache._by_place": "ChunkCache._parts",
+    "CachedPart": "ChunkCache._parts",
+    "PartPins": "ChunkCache._parts",
     "ChunkIndex._*": "the number of partitions",
     "SortedRows*": "the number of partitions, and the stored chunks",
     "ClusterMap._preferences": "the number of partitions",

@@ -1,13 +1,16 @@
 """A bounded cache of verified parts of chunks.
 
-Chunks are immutable, so the cache needs no invalidation. A part is 1 MiB for sequential readers, or
-one 64 KiB block for small random reads and short extents. Concurrent readers of a part share one
-fetch, which runs in a background task so that it survives the reader that started it. Read-ahead
-fetches adjacent parts at once, because the overhead of a fetch exceeds the cost of a part's bytes.
+Chunks are immutable, so the cache needs no invalidation. It fetches exactly the 64 KiB blocks that
+are wanted and absent. A *part* is a series of blocks that were fetched together, within one aligned
+MiB of a chunk. Concurrent readers of a part share one fetch, which runs in a background task so
+that it survives the reader that started it. Adjacent parts are fetched at once, because the
+overhead of a fetch exceeds the cost of a part's bytes.
 """
 
+from bisect import insort
 from collections import deque
 from collections.abc import Iterable
+from operator import attrgetter
 from typing import Protocol, TypedDict
 
 import trio
@@ -15,15 +18,20 @@ import trio
 from dfs.base.allowance import MemoryAllowance
 from dfs.base.codec import Buffer
 from dfs.client.data.tasks import BackgroundTasks
+from dfs.client.hard.outages import OUTAGE_ERRORS
 from dfs.errors import DfsError
+from dfs.volume import extents
 
-LARGE, SMALL = 1 << 20, 64 << 10  # bytes of a part
-MAX_FETCH_PARTS = 4  # the most parts in one read-ahead fetch
+LARGE, SMALL = 1 << 20, 64 << 10  # bytes of the largest part, and of a block
+MAX_FETCH_PARTS = 4  # the most parts in one fetch
 READ_ONCE = 32  # blocks that are remembered as read but not cached
 BUDGET = 64 << 20
 
-Key = tuple[bytes, int, int]  # (chunk id, part size, part number)
+Key = tuple[bytes, int]  # (chunk ID, number of a MiB or of a block)
 Pieces = list[memoryview]
+
+_start_of = attrgetter("start")
+_place_of = attrgetter("chunk_id", "chunk_offset")
 
 
 class ChunkSource(Protocol):
@@ -36,17 +44,29 @@ class ChunkSource(Protocol):
         """Return verified bytes if that needs no wait, otherwise None."""
 
 
-class _Fetch:
-    __slots__ = ("data", "done", "error")
+class PartPins:
+    """Counts the pins of a part. Their holders lack the part itself, so an eviction frees it."""
 
-    def __init__(self) -> None:
+    __slots__ = ("count", "size")
+
+    def __init__(self, size: int) -> None:
+        self.size = size
+        self.count = 0
+
+
+class CachedPart:
+    """The bytes [start, end) of a chunk. Once `done` is set, it has `data` or an `error`."""
+
+    __slots__ = ("chunk_id", "data", "done", "end", "error", "pins", "start")
+
+    def __init__(self, chunk_id: bytes, start: int, end: int) -> None:
+        self.chunk_id = chunk_id
+        self.start = start
+        self.end = end
+        self.pins = PartPins(end - start)
         self.done = trio.Event()
         self.data: memoryview | None = None
         self.error: DfsError | None = None
-
-
-def _shutdown_error() -> DfsError:
-    return DfsError("the client has shut down")
 
 
 class ChunkCacheStatistics(TypedDict):
@@ -68,11 +88,12 @@ class ChunkCache:
         self._tasks = tasks
         self.budget = budget
         self.allowance = MemoryAllowance()
-        self._parts: dict[Key, memoryview] = {}
-        self._fetches: dict[Key, _Fetch] = {}
+        self._parts: dict[CachedPart, None] = {}  # those with data, the least recently used first
+        self._by_place: dict[Key, list[CachedPart]] = {}  # also those being fetched, by offset
         self._read_once: deque[Key] = deque(maxlen=READ_ONCE)
-        self._fetching = 0  # bytes
+        self._fetching = 0  # parts
         self.used = 0
+        self.pinned = 0  # bytes, including those being fetched
         self._hits = 0
         self._misses = 0
 
@@ -84,7 +105,7 @@ class ChunkCache:
             "budget": self.budget,
             "hits": self._hits,
             "misses": self._misses,
-            "fetching": len(self._fetches),
+            "fetching": self._fetching,
         }
 
     async def read(
@@ -92,172 +113,179 @@ class ChunkCache:
     ) -> Pieces:
         """Return a range of a chunk as a list of views. Does not yield if all of it is cached.
 
-        `small`: fetch 64 KiB blocks instead of 1 MiB. Raises the `DfsError` of a failed fetch.
+        `small`: the read is short and random. Raises the `DfsError` of a failed fetch.
         """
-        pieces: Pieces = []
         end = offset + length
-        waiting: list[tuple[int, int, int, _Fetch]] = []
-        while offset < end:
-            key, data = self._find(chunk_id, offset, small)
-            if data is None and small and key[1] == SMALL and key not in self._fetches:
-                data = self._read_nowait(key, chunk_length)
-            begin = offset - key[1] * key[2]
-            count = min(end - offset, key[1] - begin)
-            if data is not None:
-                self._hits += 1
-                pieces.append(data[begin : begin + count])
-            else:
+        if small and (direct := self._read_nowait(chunk_id, offset, end, chunk_length)):
+            return direct
+        pieces: Pieces = []
+        for part in self.prefetch(chunk_id, offset, length, chunk_length):
+            if part.data is None:
                 self._misses += 1
-                fetch = self._fetches.get(key) or self._start(key, chunk_length)
-                waiting.append((len(pieces), begin, count, fetch))
-                pieces.append(memoryview(b""))
-            offset += count
-        for index, begin, count, fetch in waiting:  # all fetches have been started
-            await fetch.done.wait()
-            if fetch.error is not None:
-                raise fetch.error
-            if fetch.data is not None:
-                pieces[index] = fetch.data[begin : begin + count]
+                await part.done.wait()
+            else:
+                self._hits += 1
+            if part.error is not None:
+                raise part.error
+            if part.data is not None:
+                pieces.append(part.data[max(0, offset - part.start) : end - part.start])
         return pieces
 
-    def fit_window(self, window: int) -> int:
-        """Reduce a read-ahead window so that its parts stay cached until they are read."""
-        if self.allowance.allows(3 * window):
-            return window
-        return max(SMALL, self.allowance.limit // 3)
-
     def prefetch(
-        self, chunk_id: bytes, offset: int, length: int, chunk_length: int, *, small: bool = False
-    ) -> None:
-        """Start fetching the parts of a range that are neither cached nor being fetched."""
-        if not self.allowance.allows(self._fetching):
-            return
-        run: list[Key] = []
-        size = SMALL if small else LARGE
-        for number in range(offset // size, -(-(offset + length) // size)):
-            key = (chunk_id, size, number)
-            absent = not self._has(key) and not (
-                small and self._has((chunk_id, LARGE, number * SMALL // LARGE))
+        self, chunk_id: bytes, offset: int, length: int, chunk_length: int
+    ) -> list[CachedPart]:
+        """Return the parts of a range in order, and start fetching the absent ones."""
+        at = offset - offset % SMALL
+        end = min(_block_end(offset + length), chunk_length)
+        found: list[CachedPart] = []
+        fetches: list[list[CachedPart]] = []
+        while at < end:
+            part = self._first_from(chunk_id, at)
+            if part is None or part.start > at:
+                gap_end = (at // LARGE + 1) * LARGE if part is None else part.start
+                part = self._begin(chunk_id, at, min(end, gap_end))
+                if not fetches or fetches[-1][-1].end < at or len(fetches[-1]) == MAX_FETCH_PARTS:
+                    fetches.append([])
+                fetches[-1].append(part)
+            elif part.data is not None:
+                self._parts[part] = self._parts.pop(part)
+            found.append(part)
+            at = part.end
+        for adjacent in fetches:
+            self._tasks.start_soon(self._fetch, adjacent)
+        return found
+
+    def prefetch_plan(self, plan: Iterable[extents.Piece]) -> list[CachedPart]:
+        """`prefetch` a read plan. Pieces in adjacent blocks of a chunk share a fetch."""
+        joined: list[extents.Piece] = []
+        for piece in sorted([p for p in plan if p.kind == extents.CHUNK], key=_place_of):
+            if joined and _adjoins(last := joined[-1], piece):
+                length = piece.chunk_offset + piece.length - last.chunk_offset
+                joined[-1] = last._replace(length=max(length, last.length))
+            else:
+                joined.append(piece)
+        parts: list[CachedPart] = []
+        for piece in joined:
+            parts += self.prefetch(
+                piece.chunk_id, piece.chunk_offset, piece.length, piece.chunk_length
             )
-            if absent:
-                run.append(key)
-            if run and (not absent or len(run) == MAX_FETCH_PARTS):
-                self._start_adjacent(run, chunk_length)
-                run = []
-        if run:
-            self._start_adjacent(run, chunk_length)
+        return parts
 
-    def _has(self, key: Key) -> bool:
-        return key in self._parts or key in self._fetches
+    def pin(self, parts: Iterable[CachedPart]) -> list[PartPins]:
+        """Keep these parts until `unpin`, as long as any others can be evicted instead."""
+        taken = [part.pins for part in parts]
+        for pins in taken:
+            if not pins.count:
+                self.pinned += pins.size
+            pins.count += 1
+        return taken
 
-    def _find(self, chunk_id: bytes, offset: int, small: bool) -> tuple[Key, memoryview | None]:
-        parts = self._parts
-        key = (chunk_id, LARGE, offset // LARGE)
-        data = parts.pop(key, None)
-        if data is None and key not in self._fetches:
-            block = (chunk_id, SMALL, offset // SMALL)
-            if small or self._has(block):
-                key = block
-                data = parts.pop(block, None)
-        if data is not None:
-            parts[key] = data  # most recently used is last
-        return key, data
+    def unpin(self, taken: Iterable[PartPins]) -> None:
+        """Release a result of `pin`."""
+        for pins in taken:
+            pins.count -= 1
+            if not pins.count:
+                self.pinned -= pins.size
 
-    def _read_nowait(self, key: Key, chunk_length: int) -> memoryview | None:
-        """Read a block directly if that needs no wait, which is cheaper than starting a task.
+    def _first_from(self, chunk_id: bytes, offset: int) -> CachedPart | None:
+        """Return the part that has this offset, or else the next one in the same MiB."""
+        for part in self._by_place.get((chunk_id, offset // LARGE), ()):
+            if part.end > offset:
+                return part
+        return None
+
+    def _read_nowait(self, chunk_id: bytes, offset: int, end: int, chunk_length: int) -> Pieces:
+        """Read absent blocks directly if that needs no wait, which is cheaper than starting a task.
 
         Such a block is cached only when it is read again soon. A random reader rarely returns to a
         block, and filling new memory for each one costs more than reading some of them twice.
         """
-        chunk_id, size, number = key
-        offset = size * number
-        data = self._chunks.read_nowait(chunk_id, offset, min(size, chunk_length - offset))
-        if data is None:
-            return None
-        view = memoryview(data)
-        if key in self._read_once:
-            self._add(key, view)
-        else:
-            self._read_once.append(key)
-        return view
+        pieces: Pieces = []
+        for at in range(offset - offset % SMALL, end, SMALL):
+            part = self._first_from(chunk_id, at)
+            if part is not None and part.start <= at:
+                if part.data is None:
+                    return []
+                self._parts[part] = self._parts.pop(part)
+                block = part.data[at - part.start : at - part.start + SMALL]
+            else:
+                data = self._chunks.read_nowait(chunk_id, at, min(SMALL, chunk_length - at))
+                if data is None:
+                    return []
+                block = memoryview(data)
+                if (key := (chunk_id, at // SMALL)) in self._read_once:
+                    self._fill(self._begin(chunk_id, at, at + len(block)), block)
+                else:
+                    self._read_once.append(key)
+            pieces.append(block[max(0, offset - at) : end - at])
+        self._hits += 1
+        return pieces
 
-    def _begin(self, key: Key) -> _Fetch:
-        fetch = self._fetches[key] = _Fetch()
-        self._fetching += key[1]
-        return fetch
+    def _begin(self, chunk_id: bytes, start: int, end: int) -> CachedPart:
+        part = CachedPart(chunk_id, start, end)
+        insort(self._by_place.setdefault((chunk_id, start // LARGE), []), part, key=_start_of)
+        self._fetching += 1
+        return part
 
-    def _end(self, key: Key) -> _Fetch:
-        self._fetching -= key[1]
-        return self._fetches.pop(key)
-
-    def _start(self, key: Key, chunk_length: int) -> _Fetch:
-        fetch = self._begin(key)
-        self._tasks.start_soon(self._fetch_one, key, chunk_length, fetch)
-        return fetch
-
-    def _start_adjacent(self, run: list[Key], chunk_length: int) -> None:
-        if len(run) == 1:
-            self._start(run[0], chunk_length)
-            return
-        for key in run:
-            self._begin(key)
-        self._tasks.start_soon(self._fetch_adjacent, run, chunk_length)
-
-    async def _fetch_adjacent(self, run: list[Key], chunk_length: int) -> None:
-        chunk_id, size, first = run[0]
-        offset = size * first
-        length = min(size * len(run), chunk_length - offset)
+    async def _fetch(self, adjacent: list[CachedPart]) -> None:
+        start = adjacent[0].start
         try:
-            data = memoryview(await self._chunks.read(chunk_id, offset, length))
-        except DfsError:  # the parts may still be readable one by one
-            for key in run:
-                self._tasks.start_soon(self._fetch_one, key, chunk_length, self._fetches[key])
-            return
-        except BaseException:  # shutdown: waiting readers must fail, not continue without data
-            for key in run:
-                fetch = self._end(key)
-                fetch.error = _shutdown_error()
-                fetch.done.set()
-            raise
-        for at, key in enumerate(run):
-            fetch = self._end(key)
-            fetch.data = data[at * size : (at + 1) * size]
-            self._add(key, fetch.data)
-            fetch.done.set()
-
-    async def _fetch_one(self, key: Key, chunk_length: int, fetch: _Fetch) -> None:
-        chunk_id, size, number = key
-        offset = size * number
-        try:
-            data = await self._chunks.read(chunk_id, offset, min(size, chunk_length - offset))
-            fetch.data = memoryview(data)
-            self._add(key, fetch.data)
+            data = await self._chunks.read(adjacent[0].chunk_id, start, adjacent[-1].end - start)
         except DfsError as e:
-            fetch.error = e
-        except BaseException:
-            fetch.error = _shutdown_error()
+            if len(adjacent) == 1 or isinstance(e, OUTAGE_ERRORS):
+                self._fail(adjacent, e)
+            else:  # The parts may still be readable one by one.
+                for part in adjacent:
+                    self._tasks.start_soon(self._fetch, [part])
+        except BaseException:  # Waiting readers must fail, and not continue without data.
+            self._fail(adjacent, DfsError("the client has shut down"))
             raise
-        finally:
-            self._end(key)
-            fetch.done.set()
+        else:
+            for part in adjacent:
+                self._fill(part, memoryview(data)[part.start - start : part.end - start])
 
-    def _add(self, key: Key, data: memoryview) -> None:
-        self._parts[key] = data
-        self.used += len(data)
+    def _fail(self, parts: list[CachedPart], error: DfsError) -> None:
+        for part in parts:
+            part.error = error
+            part.done.set()
+            self._fetching -= 1
+            self._forget(part)
+
+    def _fill(self, part: CachedPart, data: memoryview) -> None:
+        part.data = data
+        part.done.set()
+        self._fetching -= 1
+        self._parts[part] = None
+        self.used += part.end - part.start
         if not self.allowance.allows(self.used) or self.used > self.budget:
             limit = min(self.budget, self.allowance.limit)
-            self.shrink(limit - (limit >> 3), keep=key)
+            self.shrink(limit - (limit >> 3), keep=part)
 
-    def shrink(self, size: int, keep: Key | None = None) -> None:
-        """Evict the least recently used parts until `size` bytes are left, or `keep` is next."""
-        victims = []
-        for old, part in self._parts.items():
-            if self.used <= size or old == keep:
-                break
-            self.used -= len(part)
-            victims.append(old)
-        for old in victims:
-            del self._parts[old]
+    def _forget(self, part: CachedPart) -> None:
+        key = (part.chunk_id, part.start // LARGE)
+        self._by_place[key].remove(part)
+        if not self._by_place[key]:
+            del self._by_place[key]
+
+    def shrink(self, size: int, keep: CachedPart | None = None) -> None:
+        """Evict the least recently used parts, pinned ones last, until `size` bytes are left."""
+        for part in sorted(self._parts, key=attrgetter("pins.count")):
+            if self.used <= size:
+                return
+            if part is not keep:
+                self.used -= part.end - part.start
+                del self._parts[part]
+                self._forget(part)
+
+
+def _block_end(offset: int) -> int:
+    return -(-offset // SMALL) * SMALL
+
+
+def _adjoins(first: extents.Piece, second: extents.Piece) -> bool:
+    """Whether two pieces are in one chunk, with no whole block between them."""
+    next_block = _block_end(first.chunk_offset + first.length)
+    return first.chunk_id == second.chunk_id and second.chunk_offset < next_block + SMALL
 
 
 def join(pieces: Iterable[Buffer], length: int) -> Buffer:

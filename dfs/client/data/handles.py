@@ -5,13 +5,9 @@ from collections.abc import Collection
 from typing import Protocol
 
 from dfs.client.data.openfile import OpenFile
+from dfs.client.data.readahead import ReadPattern
 from dfs.client.posix.attributes import fs_error
 from dfs.volume.items import Inode
-
-READAHEAD_MIN, READAHEAD_MAX = 1 << 20, 16 << 20
-SLACK = 2 << 20  # bytes by which the kernel's own read-ahead may deliver reads out of order
-NARROW_GAP = 16 << 10  # bytes that a sequential reader may skip, however small its reads are
-NEAR_READS = 4  # reads in a row within `SLACK` that start the read-ahead, although they leave gaps
 
 
 class OpenHandle:
@@ -34,10 +30,7 @@ class OpenHandle:
 class FileHandle(OpenHandle):
     """One open of a file: its access mode, its locks and its read-ahead state."""
 
-    __slots__ = (
-        "file", "locked_since", "locks", "near_reads", "next_read", "prefetched_to", "readable",
-        "sequential_reads", "window", "writable",
-    )  # fmt: skip
+    __slots__ = ("file", "locked_since", "locks", "pattern", "readable", "writable")
 
     def __init__(self, file: OpenFile, *, readable: bool, writable: bool) -> None:
         super().__init__()
@@ -46,11 +39,7 @@ class FileHandle(OpenHandle):
         self.writable = writable
         self.locks: frozenset[tuple[bool, int]] | None = None  # (flock, owner) of those it took
         self.locked_since = 0  # when it last asked for a lock while it had none, like `mtime`
-        self.next_read = 0  # the offset at which a sequential reader continues
-        self.near_reads = 0  # in a row, each within `SLACK` of `next_read`
-        self.sequential_reads = 0
-        self.prefetched_to = 0
-        self.window = READAHEAD_MIN
+        self.pattern: ReadPattern | None = None  # from the first read on
 
     @property
     def ino(self) -> int:
@@ -62,30 +51,9 @@ class FileHandle(OpenHandle):
         if self.file.appender is self:
             self.file.end_append()
 
-    def plan_readahead(self, offset: int, length: int) -> tuple[int, int] | None:
-        """Record a read, and return the range (start, end) to prefetch, if any."""
-        end = offset + length
-        distance = abs(offset - self.next_read)
-        self.near_reads = self.near_reads + 1 if distance <= SLACK else 0
-        # One random read in thirty lands near the last one in a file of 128 MiB, and the read-ahead
-        # would cost as much as thirty reads. A wide gap therefore needs more evidence.
-        adjoins = distance <= length or distance <= NARROW_GAP
-        continues = self.sequential_reads or adjoins or self.near_reads >= NEAR_READS
-        if not (self.near_reads and continues):
-            self.sequential_reads = 0
-            self.next_read = self.prefetched_to = end
-            self.window = READAHEAD_MIN
-            return None
-        self.next_read = max(self.next_read, end)
-        self.sequential_reads += 1
-        # Refill when half of the window is used up, so that several parts are fetched together.
-        if self.prefetched_to - end > self.window // 2:
-            return None
-        start = max(self.prefetched_to, end)
-        stop = end + self.window
-        self.window = min(2 * self.window, READAHEAD_MAX)
-        self.prefetched_to = stop
-        return (start, stop) if stop > start else None
+    def announce_reads(self, start: int, end: int) -> None:
+        """Declare that [start, end) will be read in order, and nothing beyond it."""
+        self.pattern = ReadPattern(range(start, end))
 
 
 class DirHandle(OpenHandle):

@@ -1,16 +1,16 @@
 """Reading files: committed extents, overlaid with uncommitted writes, and read-ahead."""
 
 from bisect import bisect_left, bisect_right
-from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from operator import attrgetter
 from typing import Final
 
 from dfs.base.codec import Buffer
-from dfs.client.data.cache import ChunkCache, join
+from dfs.client.data.cache import LARGE, ChunkCache, join
 from dfs.client.data.contents import find_extents, scan_extents
 from dfs.client.data.handles import FileHandle
 from dfs.client.data.openfile import OpenFile
+from dfs.client.data.readahead import ReadAhead, ReadPattern
 from dfs.client.data.writing.change_queue import wait_for_changes
 from dfs.client.posix.attributes import get_fields, get_inode
 from dfs.client.session.session import Session
@@ -25,10 +25,10 @@ RANDOM_LOOKAHEAD = 32  # extents beyond a random read that are looked up with it
 MAX_CACHED_SIZE = 2 << 30  # all extents of a file are cached if it has at most this many bytes
 MAX_CACHED = 1024  # and, judging by the part seen so far, at most this many extents
 NO_SEARCH = 16  # so few extents are used without a binary search
-SMALL_READ = 128 << 10  # a random read up to this size fetches blocks instead of megabytes
+SMALL_READ = 128 << 10  # a random read up to this size may bypass the cache
 
 _offset = attrgetter("offset")
-# Positions in a read-ahead range and in `OpenFile.cached_extents`.
+# Positions in `OpenFile.cached_extents`.
 _START: Final = 0
 _END: Final = 1
 
@@ -39,6 +39,7 @@ class FileReader:
     def __init__(self, session: Session, cache: ChunkCache) -> None:
         self._session = session
         self._cache = cache
+        self.read_ahead = ReadAhead(cache)
 
     async def read(
         self, handle: FileHandle, offset: int, length: int, *, hides_appends: bool = False
@@ -57,16 +58,19 @@ class FileReader:
             dirty = file.buffer.overlapping(offset, offset + length)
             if len(dirty) == 1 and dirty[0].start <= offset and dirty[0].end >= offset + length:
                 return join(dirty[0].read(offset, length), length)
-        if handle.sequential_reads:
-            handle.window = self._cache.fit_window(handle.window)
-        ahead = handle.plan_readahead(offset, length)
-        small = handle.sequential_reads <= 1 and length <= SMALL_READ
+        pattern = handle.pattern = handle.pattern or ReadPattern()
+        ahead = self.read_ahead.plan(pattern, offset, length)
+        small = pattern.sequential_reads <= 1 and length <= SMALL_READ
+        wanted = length
+        if not offset and pattern.sequential_reads == 1 and not pattern.announced:
+            # Most files are small and are read whole, which should take one round trip.
+            wanted = max(length, self.read_ahead.budget(LARGE))
         size, committed = await self._find_committed(
             file,
             offset,
             offset + length,
-            reach=offset + length if ahead is None else ahead[_END],
-            random_access=ahead is None and not handle.sequential_reads,
+            reach=ahead.stop if ahead else offset + wanted,
+            random_access=not pattern.sequential_reads,
         )
         if file.truncating_to >= 0:  # It has begun during the lookup.
             return await self.read(handle, offset, length, hides_appends=hides_appends)
@@ -77,11 +81,10 @@ class FileReader:
             return b""
         dirty_end = min(offset + length, visible_end)
         dirty = file.buffer.overlapping(offset, dirty_end) if dirty_end > offset else []
-        if ahead is not None and ahead[_START] < size:
-            start = ahead[_START]
-            end = min(ahead[_END], size)
-            coming = extents.plan_read(committed, start, end - start)
-            self._prefetch(coming, barely_used(coming))
+        if (ahead or wanted > length) and offset + length < size:
+            self._cache.prefetch_plan(extents.plan_read(committed, offset, wanted))
+            if ahead:
+                self.read_ahead.start(pattern, ahead, committed)
         plan = extents.plan_read(committed, offset, length)
         try:
             found = await self.fetch(plan, small=small)
@@ -203,10 +206,8 @@ class FileReader:
         self, plan: Sequence[extents.Piece], *, small: bool = False
     ) -> list[memoryview]:
         """Return the bytes of a read plan as views, in order."""
-        by_block: Collection[bytes] = ()
         if len(plan) > 1:  # start all fetches before waiting for the first
-            by_block = barely_used(plan)
-            self._prefetch(plan, by_block)
+            self._cache.prefetch_plan(plan)
         found: list[memoryview] = []
         for piece in plan:
             if piece.kind == extents.CHUNK:
@@ -216,7 +217,7 @@ class FileReader:
                         piece.chunk_offset,
                         piece.length,
                         piece.chunk_length,
-                        small=small or piece.chunk_id in by_block,
+                        small=small,
                     )
                 except DfsError as e:
                     what = f"chunk {piece.chunk_id.hex()}"
@@ -227,34 +228,12 @@ class FileReader:
                 found.append(memoryview(bytes(piece.length)))
         return found
 
-    def _prefetch(self, plan: Sequence[extents.Piece], by_block: Collection[bytes]) -> None:
-        for piece in plan:
-            if piece.kind == extents.CHUNK:
-                self._cache.prefetch(
-                    piece.chunk_id,
-                    piece.chunk_offset,
-                    piece.length,
-                    piece.chunk_length,
-                    small=piece.chunk_id in by_block,
-                )
-
 
 def _visible_end(file: OpenFile, hides_appends: bool) -> int:
     """Return the end of the buffered writes that a read shows."""
     if hides_appends and file.append_start >= 0:
         return file.place_appended(0)
     return file.buffer.end
-
-
-def barely_used(plan: Sequence[extents.Piece]) -> set[bytes]:
-    """Return the chunks of which a plan needs so little that it should fetch only blocks.
-
-    The rest of a chunk of scattered overwrites belongs to distant ranges, or has been replaced.
-    """
-    used = Counter[bytes]()
-    for piece in plan:
-        used[piece.chunk_id] += piece.length
-    return {chunk_id for chunk_id, length in used.items() if length <= SMALL_READ}
 
 
 def scan_ahead(

@@ -219,6 +219,8 @@ class _Content:
         self._data = range(0)  # found last; a comparison asks again at each hole of the other file
         self.handle = handle
         self.size = attr.size
+        _, opened = fs.open_file(handle)
+        opened.announce_reads(0, attr.size)
 
     async def changed(self) -> bool:
         now = await self._fs.getattr(self._ino)

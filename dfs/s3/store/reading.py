@@ -39,6 +39,8 @@ class OpenObject:
         end = self.info.size if end is None else min(end, self.info.size)
         if self._handle is None:
             return
+        _, opened = self.fs.open_file(self._handle)
+        opened.announce_reads(start, end)
         for at in range(start, end, BLOCK):
             block = await self.fs.read(self._handle, at, min(BLOCK, end - at))
             await self.fs.session.read(lambda txn: require_unchanged(txn, self.attr, self.info.key))

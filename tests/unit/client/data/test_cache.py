@@ -1,11 +1,12 @@
 """The cache of chunk parts, whose read-ahead fetches several parts at a time."""
 
 import contextlib
+from random import Random
 
 import pytest
 import trio
 
-from dfs.client.data.cache import LARGE, MAX_FETCH_PARTS, ChunkCache, join
+from dfs.client.data.cache import LARGE, MAX_FETCH_PARTS, SMALL, ChunkCache, join
 from dfs.errors import Corrupt
 
 CHUNK = b"c" * 32
@@ -65,9 +66,36 @@ async def test_cached_parts_are_not_fetched_again():
         assert await content(cache, 5, LENGTH - 5) == CONTENT[5:LENGTH]
         assert sorted(chunks.asked) == [
             (0, LARGE),
-            (LARGE, LARGE),
-            (2 * LARGE, LENGTH - 2 * LARGE),
+            (LARGE, SMALL),
+            (LARGE + SMALL, LENGTH - LARGE - SMALL),
         ]
+
+
+async def test_overlapping_readers_fetch_each_block_once():
+    async def check(offset, length, delay):
+        await trio.sleep(delay)
+        assert await content(cache, offset, length) == CONTENT[offset : offset + length]
+
+    chunks, random = Chunks(), Random(1)
+    async with cache_of(chunks) as cache, trio.open_nursery() as nursery:
+        for _ in range(60):
+            offset = random.randrange(LENGTH)
+            length = min(random.choice((1, SMALL, 300_000)), LENGTH - offset)
+            nursery.start_soon(check, offset, length, random.random() / 10)
+        nursery.start_soon(check, 0, LENGTH, 0.05)
+    assert sum(length for _, length in chunks.asked) == LENGTH
+
+
+async def test_pinned_parts_are_evicted_last():
+    chunks = Chunks()
+    async with cache_of(chunks, 3 * LARGE) as cache:
+        cache.pin(cache.prefetch(CHUNK, 0, LARGE, LENGTH))
+        await trio.sleep(1)
+        await content(cache, LARGE, LENGTH - LARGE)
+        await content(cache, 0, LARGE)
+        assert len(chunks.asked) == 2
+        cache.shrink(0)
+        assert not cache.used
 
 
 async def test_one_bad_part_does_not_fail_the_others():

@@ -5,7 +5,7 @@ from random import Random
 import pytest
 import trio
 
-from dfs.client.data import reader
+from dfs.client.data import cache
 from dfs.client.data.contents import scan_extents
 from dfs.client.data.rewriting import compaction
 from dfs.testing.client.fake_chunks import FakeChunks
@@ -111,6 +111,6 @@ async def test_a_read_fetches_only_the_blocks_of_the_overwrites_that_it_meets():
 
 @pytest.mark.full
 async def test_a_reader_that_fetches_megabytes_is_detected(monkeypatch):
-    monkeypatch.setattr(reader, "barely_used", lambda plan: ())
+    monkeypatch.setattr(cache, "SMALL", cache.LARGE)
     with violates("assert fetched < 3 << 20"):
         await test_a_read_fetches_only_the_blocks_of_the_overwrites_that_it_meets()

@@ -119,7 +119,7 @@ async def test_a_scattered_read_of_a_crowded_file_decodes_few_extents(monkeypatc
             length = rng.choice((1, 4096, 20_000, 131_072))
             want = bytes(content[where : where + length])
             assert bytes(await fs.read(handle, where, length)) == want
-            scattered.next_read = 1 << 40  # the next read is a jump, wherever it goes
+            scattered.pattern.next_read = 1 << 40  # the next read is a jump, wherever it goes
         assert len(decoded) > 390
         assert max(decoded) <= 64
 
@@ -135,6 +135,8 @@ async def test_alternating_reads_and_writes_look_up_only_the_ranges_read(monkeyp
             await fs.write(handle, at, b"new")
             await fs.fsync(handle)
             decoded.clear()
-            fs.handles.file(handle).next_read = 1 << 40  # a jump: nothing is read ahead
+            fs.handles.file(handle).announce_reads(
+                1 << 40, 1 << 40
+            )  # a jump: nothing is read ahead
             assert bytes(await fs.read(handle, at, 4096)) == content[at : at + 4096]
             assert 0 < sum(map(len, decoded)) < 10
