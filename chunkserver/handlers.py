@@ -210,6 +210,8 @@ class ChunkHandlers:
         if len(ids := request.chunk_ids) > REUSE_LIMIT:
             raise InvalidArgument(f"{len(ids)} chunks exceed the limit of {REUSE_LIMIT}")
         self._check_disk()
+        if not any(map(self.store.has, ids)):  # New data need not wait for the disk's sync.
+            return ChunkTouchReply((False,) * len(ids), self.cycles.now), b""
         for chunk_id in filter(self.store.has, ids):
             self._check_write(ctx, chunk_id)
             await self._drop_if_corrupt(chunk_id)

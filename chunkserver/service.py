@@ -11,10 +11,12 @@ import trio
 from dfs.auth.user_status import status_for
 from dfs.chunkserver.accounts import UserAccounts
 from dfs.chunkserver.boot import ChunkBoot
+from dfs.chunkserver.foreground import ForegroundLoad
 from dfs.chunkserver.handlers import ChunkHandlers
 from dfs.chunkserver.metrics import measure
 from dfs.chunkserver.presence import ChunkPresence
 from dfs.chunkserver.readiness import ChunkReadiness
+from dfs.chunkserver.relay import RelayHandlers
 from dfs.chunkserver.replication.catchup import CatchUp
 from dfs.chunkserver.replication.handover import HandOver
 from dfs.chunkserver.replication.peers import ChunkPeers
@@ -40,7 +42,7 @@ from dfs.env import Answer, Env, Handler, Priority, RequestContext
 from dfs.errors import DfsError, StoreFailed
 from dfs.rpc import calls
 from dfs.rpc.mapkeeper import MapKeeper
-from dfs.wire.methods import gc_rpc, map_rpc, node_rpc
+from dfs.wire.methods import chunk_rpc, gc_rpc, map_rpc, node_rpc
 from dfs.wire.reports.node_status import NodeStatus
 
 log = logging.getLogger(__name__)
@@ -79,6 +81,7 @@ class ChunkNode:
         self.settings = SettingsPoller(env.rpc, number, keeper)
         self.cycles = GcCycleKeeper(env.disk, lambda: self.store.disk_watch.level())
         self.short_circuit = ShortCircuitServer(env, self.run_id)
+        self.foreground = ForegroundLoad(env.clock, env.rpc)
         self.metrics_address = ""
         self.presence: ChunkPresence | None = None
 
@@ -100,7 +103,8 @@ class ChunkNode:
         self.accounts = UserAccounts(
             env.clock.monotonic, store.disk_watch.room, store.has, self._request_gc
         )
-        rate = RepairRate(env.clock, lambda: self.settings.current.repair_rate)
+        contended = self.foreground.is_active
+        rate = RepairRate(env.clock, lambda: self.settings.current.repair_rate, contended)
         self.rebuilder = FragmentRebuilder(env, peers)
         self.corruptions = CorruptionLog(env)
         self.repair = Repair(
@@ -111,6 +115,7 @@ class ChunkNode:
             store,
             self.repair.handle_corrupt,
             interval=lambda: self.settings.current.scrub_period,
+            contended=contended,
         )
         self.catch_up = CatchUp(env, store, peers, self.rebuilder, self._peer_status, rate)
         self.hand_over = HandOver(env, store, peers, self.repair.verify, rate)
@@ -120,6 +125,8 @@ class ChunkNode:
             env, self.run_id, self._keeper, peers, store, self.cycles, arrivals, self.accounts,
             self.repair, self.catch_up, self.hand_over, self.health,
         )  # fmt: skip
+        put = self.chunk_handlers.table()[chunk_rpc.PUT.name]
+        self.relay = RelayHandlers(env.rpc, peers, store, put)
         self._status = ChunkserverStatus(
             env, started, self.health, peers, store, self.accounts, self.repair, self.catch_up,
             self.hand_over, self.scrub, self.rebuilder, self.workers,
@@ -151,6 +158,7 @@ class ChunkNode:
                     nursery.start_soon(self.settings.run)
                 if self.metrics_address:  # where a probe may be waiting
                     nursery.start_soon(readiness.run)
+                nursery.start_soon(self.relay.run)
                 nursery.start_soon(self.short_circuit.run)
                 nursery.start_soon(self._exit_when_disk_recovers)
                 nursery.start_soon(self.cycles.ask, env.rpc, self._metadata_nodes)
@@ -175,7 +183,8 @@ class ChunkNode:
         ]
         return {
             **dict(own),
-            **self.chunk_handlers.table(),
+            **self.foreground.watch(self.chunk_handlers.table()),
+            **self.relay.table(),
             **self.short_circuit.handlers(),
             **self.cycles.handlers(),
             **worker_handlers(lambda: self.workers),
@@ -206,7 +215,8 @@ class ChunkNode:
 
     def measure(self, page: MetricsPage) -> None:
         """Write the current metrics to a page."""
-        measure(page, self._status, self.presence, self.chunk_handlers.served_bytes)
+        served_bytes = self.chunk_handlers.served_bytes
+        measure(page, self._status, self.presence, served_bytes, self.foreground.local_bytes)
 
     def _show_progress(self, progress: str) -> None:
         self.health.starting = f"starting: loading data from disk ({progress})"

@@ -101,9 +101,9 @@ class Moody(FakeChunks):
         self.rnd = rnd
         self.fails = fails
 
-    async def sync(self):
+    async def sync(self, ids=None):
         await self._mood()
-        return await super().sync()
+        return await super().sync(ids)
 
     async def put_prepared(self, prepared, **options):
         await self._mood()

@@ -1,7 +1,7 @@
 """The chunk client: writing chunks to their replicas, making them durable, and reading them.
 
-A put goes to all replicas in parallel and returns when W of them have the chunk. The remaining
-copies complete in the background, within a byte budget. See `dfs.client.chunks.put` for failures.
+A put waits for its turn in the scheduler, and returns when W replicas have the chunk. The remaining
+copies complete in the background, within a memory limit. See `dfs.client.chunks.put` for failures.
 
 Servers acknowledge a put from their page cache, so a commit must wait for `sync`. This barrier asks
 every server that has acknowledged a put to sync. Each reply contains the server's `run_id`, which
@@ -15,6 +15,7 @@ Erasure-coded chunks are written by `dfs.client.chunks.stripe_writer`, and read 
 
 import logging
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from random import Random
@@ -29,8 +30,10 @@ from dfs.base.clock import Clock
 from dfs.base.gc_epochs import gc_cycle_of
 from dfs.base.ids import Redundancy, redundancy_for, scheme_in, scheme_of, with_copies
 from dfs.chunks import format as chunks
+from dfs.client.chunks.barrier import ChunkBarrier
 from dfs.client.chunks.put import ChunkPut
 from dfs.client.chunks.reader import ChunkReader
+from dfs.client.chunks.relay_routes import RelayRoutes
 from dfs.client.chunks.store import PreparedChunk, PreparedStripe
 from dfs.client.chunks.stripe_quorum import RenewalQuorum, StripeQuorum, stripe_scheme
 from dfs.client.chunks.stripe_reader import StripeReader
@@ -39,18 +42,19 @@ from dfs.client.chunks.touch import ChunkTouch
 from dfs.client.diskcache.blocks import CacheFormat
 from dfs.client.diskcache.cache import DiskCache
 from dfs.client.diskcache.directory import CacheDirectory
+from dfs.client.scheduler.demand import SMALL
+from dfs.client.scheduler.lane import Lane
+from dfs.client.scheduler.scheduler import scheduler_of
+from dfs.client.scheduler.transfer import ScheduledTransfer
 from dfs.cluster import chunk_replicas
-from dfs.cluster.map import CHUNK, ClusterMap
-from dfs.env import Buffer, Priority, Rpc
-from dfs.errors import Corrupt, DfsError, DiskFull, NoQuorum, StaleEpoch
-from dfs.rpc import calls
-from dfs.rpc.client import was_interrupted
+from dfs.cluster.map import ClusterMap
+from dfs.env import Buffer, Rpc
+from dfs.errors import Corrupt, DfsError, DiskFull, NoQuorum
 from dfs.rpc.descriptors import boot_id as this_machine
 from dfs.rpc.unresponsive import unresponsive_nodes_of
 from dfs.system.cgroup import usable_cores
+from dfs.system.network.stack import network_stack_id
 from dfs.system.scheduling.threads import Offload, ThreadPool
-from dfs.wire.methods import chunk_rpc
-from dfs.wire.methods.chunk_rpc import ChunkSyncReply
 
 if TYPE_CHECKING:
     from dfs.chunks.sealing import Sealer
@@ -60,18 +64,21 @@ log = logging.getLogger(__name__)
 INLINE = 64 << 10  # bytes that are encoded or verified in the event loop instead of on a thread
 SHORT = 64 << 10  # the pieces of a chunk are joined if their average size is below this
 THREADS = 2  # for hashing and compression; more if there are spare cores
-MAX_THREADS = 6  # each adds an upload, and all uploads together must stay well below `PER_SERVER`
-IN_FLIGHT = 256 << 20  # bytes of puts that some server has not answered yet
+MAX_THREADS = 6
+IN_FLIGHT = 256 << 20  # bytes of memory for puts that some server has not answered yet
 PER_SERVER = 64 << 20  # the same for one server; a server with such a backlog is skipped
 KEEP = 64 << 20  # unsynced bytes that start a barrier; at twice as many, puts wait for it
-WRITE_TIMEOUT = 60.0  # seconds for a put with all its attempts
-REPLY_TIMEOUT = 2.0  # seconds without a reply before another server stands in
-SYNC_TIMEOUT = 20.0
 REUSED_AT_ONCE = 8  # chunks that a server verifies for one request
 PARALLEL_RESENDS = 8  # concurrent puts when a barrier has to send chunks again
 WARN_EVERY = 600.0  # seconds between warnings that chunks are replicated instead of erasure-coded
 
-_SyncAnswer = tuple[ChunkSyncReply, Buffer] | DfsError
+
+@dataclass(slots=True)
+class _Resend:
+    """A barrier's attempt to put a chunk again."""
+
+    ended: trio.Event
+    error: DfsError | None = None
 
 
 class ChunkClient:
@@ -142,8 +149,12 @@ class ChunkClient:
         self._backlog: dict[int, int] = {}  # node -> bytes sent to it and not answered
         self.allowance = MemoryAllowance()  # for the backlog of each server
         self._stalled: set[int] = set()  # nodes above the allowance that have stopped replying
-        self._budget_freed = trio.lowlevel.ParkingLot()
-        self._barrier = trio.Lock()
+        self._unwritten = 0  # bytes of puts that are being sent and lack their quorum
+        self._short_of_memory: list[ScheduledTransfer] = []
+        self._random = random
+        stack = network_stack_id() if machine is None else b""
+        self._routes = RelayRoutes(rpc, get_map, host, stack)
+        self._resending: dict[ChunkPut, _Resend] = {}
         self._nursery: trio.Nursery | None = None
         self._syncing_in_background = False
         self._puts = self._put_bytes = self._syncs = self._reputs = self._fallbacks = 0
@@ -152,6 +163,10 @@ class ChunkClient:
     def put_flags(self) -> tuple[bool, int] | tuple[()]:
         """The arguments `copy` and `reserve` of `chunk.put`, if needed. 0.4 refuses them."""
         return (False, max(self.reserve_shares)) if self.reserve_shares else ()
+
+    @property
+    def _lane(self) -> Lane:
+        return scheduler_of(self.rpc, self.clock).up
 
     @property
     def encrypts(self) -> bool:
@@ -258,7 +273,6 @@ class ChunkClient:
         put = ChunkPut(
             self, prepared.chunk_id, prepared.buffers, durable=durable, least=gc_cycle_of(least)
         )
-        await self._wait_for_budget(put)
         await self._send(put)
         gc_epoch = put.fix_gc_epoch()
         self._prepared.pop(prepared.chunk_id, None)
@@ -289,10 +303,16 @@ class ChunkClient:
         *,
         stand_ins: bool = False,
     ) -> int:
-        await self._wait_for_slow_servers()
-        gc_epoch = await self._stripe_writer.put(
-            self, stripe, rule, gc_cycle_of(least), stand_ins=stand_ins
-        )
+        with await self._lane.admit(stripe.size) as transfer:
+            await self._wait_for_slow_servers(transfer)
+            self._unwritten += stripe.size
+            try:
+                gc_epoch = await self._stripe_writer.put(
+                    self, transfer, stripe, rule, gc_cycle_of(least), stand_ins=stand_ins
+                )
+            finally:
+                self._unwritten -= stripe.size
+            transfer.succeed()
         self._puts += 1
         self._put_bytes += stripe.size
         return gc_epoch
@@ -313,68 +333,62 @@ class ChunkClient:
         self._backlog[node] = self._backlog.get(node, 0) + size
         if size < 0:
             self._stalled.discard(node)
-            self._budget_freed.unpark_all()
+            for transfer in self._short_of_memory:
+                transfer.wake()
 
-    async def _wait_for_budget(self, put: ChunkPut) -> None:
-        """Wait until the byte budget allows the put, and W servers have a small enough backlog."""
-        if self._above_allowance():
-            await self._wait_for_slow_servers()
-        put.choose_servers()
-        while (self._in_flight and self._in_flight + put.size > IN_FLIGHT) or not put.is_quorum(
-            [*filter(self.has_room, put.preference)]
-        ):
-            await self._budget_freed.park()
+    async def _wait_for_memory(self, transfer: ScheduledTransfer) -> None:
+        """Wait briefly for a reply that frees memory. Any upload's progress counts as our own."""
+        self._short_of_memory.append(transfer)
+        try:
+            await transfer.wait()
+        finally:
+            self._short_of_memory.remove(transfer)
+        transfer.standstill = min(transfer.standstill, trio.current_time() - self._lane.moved_at)
+        if transfer.expired:
+            raise NoQuorum("a chunk was not written: the chunkservers do not answer earlier puts")
 
     def _above_allowance(self) -> set[int]:
         allows = self.allowance.allows
         return {node for node, size in self._backlog.items() if not allows(size)} - self._stalled
 
-    async def _wait_for_slow_servers(self) -> None:
-        """Wait for the servers whose backlog exceeds the allowance, and skip only silent ones.
+    async def _wait_for_slow_servers(self, transfer: ScheduledTransfer) -> None:
+        """Wait for the servers whose backlog exceeds the allowance, but not for a straggler.
 
-        A healthy server often lags by a small allowance, and skipping it would cost a replica.
+        A healthy server often lags by a small allowance, and skipping it would cost a replica. It
+        is a straggler if it completes nothing for a while, although all puts have their quorum.
         """
-        while slow := self._above_allowance():
-            with trio.move_on_after(REPLY_TIMEOUT) as silence:
-                await self._budget_freed.park()
-            if silence.cancelled_caught:
-                self._stalled |= slow & self._above_allowance()
+        if transfer.size <= SMALL < self._unwritten:  # A small write does not wait for a copy.
+            return
+        since = trio.current_time()
+        while self._above_allowance():
+            in_flight = sum(self._backlog.values())
+            await self._wait_for_memory(transfer)
+            if self._unwritten or sum(self._backlog.values()) < in_flight:
+                since = trio.current_time()
+            elif trio.current_time() - since >= self._lane.patience:
+                self._stalled |= self._above_allowance()
 
     async def _send(self, put: ChunkPut) -> None:
-        """Send until W servers have the chunk, or raise."""
-        self._in_flight += put.size
-        put.start()
-        if not put.pending:  # All servers were skipped, so no reply returns the bytes.
-            self.put_ended(put)
-        deadline = self.clock.monotonic() + WRITE_TIMEOUT
-        retries = 0
-        while not put.has_quorum():
-            with trio.move_on_after(REPLY_TIMEOUT):
-                await put.changed.wait()
-            put.changed = trio.Event()
-            if put.has_quorum():
-                break
-            if self.clock.monotonic() >= deadline:
-                raise put.error("timed out")
-            if put.pending and not put.map_changed:
-                put.send_next()  # a server is unresponsive, so another one stands in
-                continue
-            old = [e for e in put.errors.values() if isinstance(e, StaleEpoch)]
-            # All servers may reset their connections at once, as when a credential is rotated.
-            if not (old or any(map(was_interrupted, put.errors.values()))) or retries >= 10:
-                raise old[0] if old else put.error("not written")
-            retries += 1
-            if not put.map_changed:
-                await trio.sleep(0.1 * retries)  # the map keeper may be fetching a newer map
-            put.map_changed = False
-            if not put.pending:
-                self._in_flight += put.size
-            put.start()
+        """Wait for the window and for memory, and send until W servers have the chunk."""
+        lane = self._lane
+        with await lane.admit(put.size) as transfer:
+            if self._above_allowance():
+                await self._wait_for_slow_servers(transfer)
+            while self._in_flight and self._in_flight + put.size > IN_FLIGHT:
+                await self._wait_for_memory(transfer)
+            put.choose_servers()
+            self._in_flight += put.size
+            self._unwritten += put.size
+            try:
+                await put.run(lane, transfer, self._routes, self._random)
+            finally:
+                self._unwritten -= put.size
 
     def put_ended(self, put: ChunkPut) -> None:
         """Return a put's bytes to the budget, once every server that it asked has replied."""
         self._in_flight -= put.size
-        self._budget_freed.unpark_all()
+        for transfer in self._short_of_memory:
+            transfer.wake()
 
     def _keep_until_synced(self, put: ChunkPut) -> None:
         old = self._unsynced.pop(put.chunk_id, None)
@@ -389,11 +403,11 @@ class ChunkClient:
             self._syncing_in_background = True
             self._nursery.start_soon(self._sync_in_background)
         if self._unsynced_bytes >= 2 * KEEP:
-            await self._sync_all()
+            await self._sync(self._unsynced)
 
     async def _sync_in_background(self) -> None:
         try:
-            await self._sync_all()
+            await self._sync(self._unsynced)
         except DfsError as e:  # the buffers are kept; the next `sync` tries again and raises
             log.warning("a barrier in the background failed: %s", e)
         finally:
@@ -401,83 +415,35 @@ class ChunkClient:
 
     # ------------------------------------------------------------------------------------ barrier
 
-    async def sync(self) -> None:
-        """Make every chunk that this client has put durable on at least W servers.
+    async def sync(self, ids: Iterable[bytes] | None = None) -> None:
+        """Make these chunks, or all that this client has put, durable on at least W servers.
 
         After `NoQuorum` or `DiskFull` the chunks are still kept, and the next call tries again.
         """
-        await self._sync_all()
+        await self._sync(self._unsynced if ids is None else dict.fromkeys(ids))
 
-    async def _sync_all(self) -> None:
-        wanted = list(self._unsynced)
-        if not wanted:
+    async def _sync(self, ids: Iterable[bytes]) -> None:
+        puts = [self._unsynced[chunk_id] for chunk_id in ids if chunk_id in self._unsynced]
+        if not puts:
             return
-        async with self._barrier:  # the previous barrier may have covered these chunks
-            # Look them up by ID, because a chunk may have been put again in the meantime.
-            puts = [self._unsynced[chunk_id] for chunk_id in wanted if chunk_id in self._unsynced]
-            if not puts:
-                return
-            self._syncs += 1
-            unproven = await self._sync_servers(puts)
-            again = [p for p in puts if p.chunk_id in unproven]
-            for put in puts:
-                if put.chunk_id not in unproven:
-                    self._mark_durable(put)
-            if again:
-                await self._put_all_again(again)
+        self._syncs += 1
+        barrier = ChunkBarrier(puts, self.provers)
+        await barrier.run(self._lane, self.get_map())
+        unproven = []
+        for put in puts:
+            if barrier.proves(put):
+                self._mark_durable(put)
+            else:
+                unproven.append(put)
+        if unproven:
+            await self._put_all_again(unproven, barrier)
 
     def _mark_durable(self, put: ChunkPut) -> None:
         """Release the buffers of a durable put, unless the chunk has been put again since."""
+        put.is_synced = True
         if self._unsynced.get(put.chunk_id) is put:
             del self._unsynced[put.chunk_id]
             self._unsynced_bytes -= put.size
-
-    async def _sync_servers(self, puts: list[ChunkPut]) -> set[bytes]:
-        """Ask the acknowledging servers to sync, and return the IDs that fewer than W proved.
-
-        Returns as soon as every chunk is proven, all servers have replied, or `REPLY_TIMEOUT`
-        passes without a reply.
-        """
-        cluster = self.get_map()
-        # The replies cover only the acknowledgements that arrived before the requests.
-        acks = {
-            p.chunk_id: {n: run for n, run in p.acks.items() if p.gc_cycles.get(n, 0) >= p.least}
-            for p in puts
-        }
-        runs: dict[int, int] = {}
-        waiting: set[int] = set()
-        changed = trio.Event()
-
-        def answered(node: int, answer: _SyncAnswer) -> None:
-            waiting.discard(node)
-            if not isinstance(answer, DfsError):
-                reply, _ = answer
-                runs[node] = reply.run
-            changed.set()
-
-        members = {node.number for node in cluster.nodes}  # removed nodes do not count
-        for node in sorted({n for a in acks.values() for n in a} & members):
-            waiting.add(node)
-            calls.call_with_callback(
-                self.rpc,
-                cluster.address(CHUNK, node),
-                chunk_rpc.SYNC,
-                (),
-                timeout=SYNC_TIMEOUT,
-                on_reply=partial(answered, node),
-                priority=Priority.NORMAL,
-            )
-        while True:
-            left = {
-                p.chunk_id for p in puts if not p.is_quorum(self.provers(acks[p.chunk_id], runs))
-            }
-            if not left or not waiting:
-                return left
-            with trio.move_on_after(REPLY_TIMEOUT) as scope:
-                await changed.wait()
-            if scope.cancelled_caught:
-                return left
-            changed = trio.Event()
 
     def provers(self, acks: dict[int, int], runs: dict[int, int]) -> list[int]:
         """The servers that proved a chunk durable: they synced in the run that acknowledged it."""
@@ -493,8 +459,8 @@ class ChunkClient:
         """COMPAT(0.2): the number of `provers`. Release 0.1 called `runs` `boots`."""
         return len(self.provers(acks, runs or boots or {}))
 
-    async def _put_all_again(self, puts: list[ChunkPut]) -> None:
-        """Send chunks again, durably, after their servers have restarted or disappeared.
+    async def _put_all_again(self, puts: list[ChunkPut], barrier: ChunkBarrier) -> None:
+        """Put chunks again, durably, after their servers have restarted or fallen silent.
 
         Concurrent puts share the servers' disk syncs. After an error no further put starts.
         """
@@ -503,14 +469,10 @@ class ChunkClient:
 
         async def send() -> None:
             for put in left:
-                again = ChunkPut(self, put.chunk_id, put.buffers, durable=True, least=put.least)
-                self._reputs += 1
                 try:
-                    await self._send(again)
+                    await self._put_again(put, barrier)
                 except DfsError as e:
                     errors.append(e)
-                else:
-                    self._mark_durable(put)
                 if errors:
                     return
 
@@ -519,6 +481,32 @@ class ChunkClient:
                 nursery.start_soon(send)
         if errors:
             raise errors[0]
+
+    async def _put_again(self, put: ChunkPut, barrier: ChunkBarrier) -> None:
+        """Make one chunk durable. Only the servers that lack it get its bytes.
+
+        Concurrent barriers share the attempt and its error, so that they do not fail in turns.
+        """
+        while (resend := self._resending.get(put)) is not None:
+            await resend.ended.wait()
+            if resend.error is not None:
+                raise type(resend.error)(str(resend.error), *resend.error.details)
+        if put.is_synced or barrier.proves(put):
+            self._mark_durable(put)
+            return
+        held = barrier.holders(put)
+        again = ChunkPut(self, put.chunk_id, put.buffers, durable=True, least=put.least, held=held)
+        self._reputs += 1
+        resend = self._resending[put] = _Resend(trio.Event())
+        try:
+            await self._send(again)
+            self._mark_durable(put)
+        except DfsError as e:
+            resend.error = e
+            raise
+        finally:
+            del self._resending[put]
+            resend.ended.set()
 
     async def touch(self, ids: Iterable[bytes]) -> list[bool]:
         """Renew chunks that may already exist. True: W replicas have it durably. False: put it.

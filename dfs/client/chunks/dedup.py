@@ -5,8 +5,6 @@ import trio
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.chunks.store import PreparedChunk
 
-TOUCH_TIMEOUT = 2.0  # seconds, after which the chunk is sent anyway
-
 
 class DedupChunkClient(ChunkClient):
     """Touches each chunk first, and sends it only if fewer than W servers have an intact copy.
@@ -22,7 +20,7 @@ class DedupChunkClient(ChunkClient):
     ) -> int:
         """See `ChunkClient.put_prepared`."""
         gc_epoch = -1
-        with trio.move_on_after(TOUCH_TIMEOUT):
+        with trio.move_on_after(self._lane.silence_limit):  # Then the chunk is sent anyway.
             (gc_epoch,) = await self.reuse([prepared.chunk_id], least=least)
         if gc_epoch < least:
             return await super().put_prepared(prepared, durable=durable, least=least)

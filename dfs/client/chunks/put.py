@@ -1,12 +1,17 @@
 """The state machine that sends one chunk to its replicas.
 
-The callbacks of `Rpc.request` drive it, so it needs no task, lock or timer. If a replica cannot
-take the chunk, the next node of the preference list stands in and hands the chunk over later. The
-acknowledging servers must be on different hosts (`chunk_replicas.host_quorum`).
+Each replica acknowledges a request of the client itself. That is a put with the bytes, a pull of
+the bytes from another replica (`dfs.client.chunks.relay`), or a sync of a copy that it already has.
+A task drives the put until it has its quorum, and callbacks complete the remaining copies.
+
+If a replica cannot take the chunk, the next node of the preference list stands in and hands the
+chunk over later. The acknowledging servers must be on different hosts
+(`chunk_replicas.host_quorum`). A silent server never gets the bytes a second time.
 """
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
+from random import Random
 from typing import Protocol
 
 import trio
@@ -14,15 +19,38 @@ import trio
 from dfs.base.clock import Clock
 from dfs.base.gc_epochs import gc_epoch_of
 from dfs.client.chunks.reader import learn_map
+from dfs.client.chunks.relay import ChunkRelay
+from dfs.client.chunks.relay_routes import RelayRoutes
+from dfs.client.scheduler.demand import SMALL, Urgency
+from dfs.client.scheduler.lane import Lane
+from dfs.client.scheduler.transfer import ScheduledTransfer, TransferLeg
 from dfs.cluster import chunk_replicas
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Buffer, Priority, Rpc
-from dfs.errors import DfsError, DiskFull, NoQuorum, Outdated, StaleEpoch, Unreachable
-from dfs.rpc import calls
+from dfs.errors import (
+    Busy,
+    Corrupt,
+    DfsError,
+    DiskFull,
+    NoQuorum,
+    NotFound,
+    Outdated,
+    StaleEpoch,
+    UnknownMethod,
+    Unreachable,
+)
+from dfs.rpc.client import was_interrupted
 from dfs.wire.methods import chunk_rpc
-from dfs.wire.methods.chunk_rpc import ChunkPutReply, ChunkPutRequest
+from dfs.wire.methods.chunk_rpc import (
+    ChunkPullReply,
+    ChunkPullRequest,
+    ChunkPutReply,
+    ChunkPutRequest,
+    ChunkSyncReply,
+)
 
-TIMEOUT = 20.0  # seconds of one request
+MAX_DIRECT = 64 << 10  # bytes up to which a relay would cost more than the copies that it saves
+RETRIES = 10  # after a map change, a connection reset, or a refusal by a busy server
 
 
 class PutSender(Protocol):
@@ -46,8 +74,9 @@ class ChunkPut:
     """One put of a chunk: which servers have acknowledged it, which have failed, which is next."""
 
     __slots__ = (
-        "acks", "buffers", "changed", "chunk_id", "client", "copies", "durable", "errors",
-        "gc_cycles", "hosts", "least", "map", "map_changed", "next", "pending", "preference",
+        "_has_prompt_reply", "_held", "_interrupted", "_relay", "_skipped", "_transfer", "_untried",
+        "_waiting", "acks", "buffers", "chunk_id", "client", "copies", "durable", "errors",
+        "gc_cycles", "hosts", "is_synced", "least", "map", "map_changed", "pending", "preference",
         "quorum", "size", "time_ns",
     )  # fmt: skip
 
@@ -59,25 +88,34 @@ class ChunkPut:
         *,
         durable: bool,
         least: int = 0,
+        held: Mapping[int, int] | None = None,
     ) -> None:
+        """`held` has the run IDs of servers with an unsynced copy of GC cycle `least` or later."""
         self.client = client
         self.chunk_id = chunk_id
         self.buffers = buffers
         self.size = sum(memoryview(b).nbytes for b in buffers)
         self.durable = durable
+        self.is_synced = False  # whether a barrier has made it durable
         self.time_ns = client.clock.time_ns()
         self.acks: dict[int, int] = {}  # node -> run_id
         self.gc_cycles: dict[int, int] = {}  # node -> the GC cycle that it recorded for its copy
         self.least = least  # copies from earlier GC cycles do not count: they may be deleted
         self.errors: dict[int, DfsError] = {}
-        self.pending: list[int] = []  # servers that have not replied yet
-        self.next = 0
+        self.pending: dict[int, TransferLeg] = {}  # servers that have not replied yet
         self.map: ClusterMap  # this and the next four are set by `choose_servers`
         self.preference: tuple[int, ...] = ()
         self.copies = self.quorum = 0  # servers to send to, and servers that must acknowledge
         self.hosts = 0  # distinct hosts that must acknowledge
         self.map_changed = False  # a server has refused and supplied a newer map
-        self.changed = trio.Event()
+        self._held = dict(held or ())
+        self._untried: list[int] = []  # the rest of the preference list
+        self._skipped: list[int] = []  # servers that had too large a backlog
+        self._interrupted: set[int] = set()  # servers whose request was repeated after a reset
+        self._has_prompt_reply = False
+        self._waiting = False  # whether `run` is still active
+        self._relay: ChunkRelay | None = None
+        self._transfer: ScheduledTransfer  # set by `run`
 
     def choose_servers(self) -> None:
         """Choose the servers and the quorum from the newest map."""
@@ -87,86 +125,239 @@ class ChunkPut:
         self.copies, self.quorum = len(replicas), self.client.quorum(cluster, self.chunk_id)
         self.hosts = chunk_replicas.host_quorum(cluster, replicas, self.quorum)
 
-    def start(self) -> None:
-        """Send to all replicas of the newest map that have not acknowledged yet."""
-        self.choose_servers()
-        replicas = self.preference[: self.copies]
-        self.next = 0
+    async def run(
+        self, lane: Lane, transfer: ScheduledTransfer, routes: RelayRoutes, random: Random
+    ) -> None:
+        """Send until W servers have the chunk, or raise. Call `choose_servers` first.
+
+        `PutSender.put_ended` is called once, when this has returned and no request is left.
+        """
+        self._transfer = transfer
+        self._waiting = True
+        measures_link = not self._held
+        try:
+            retries = 0
+            while True:
+                if self.size > MAX_DIRECT:
+                    await self._offer(routes, random)
+                self._start()
+                if await self._wait(lane):
+                    break
+                retries += 1
+                await self._prepare_retry(retries)
+        except BaseException:
+            self._cancel([*self.pending])
+            raise
+        else:
+            if measures_link:
+                transfer.succeed()
+            if len(self.acks) + len(self.pending) > self.copies:  # These hedges have lost.
+                self._cancel([n for n in self.preference[self.copies :] if n in self.pending])
+        finally:
+            self._waiting = False
+            self._report_end()
+
+    async def _offer(self, routes: RelayRoutes, random: Random) -> None:
+        """Bring the bytes to a source, unless the direct way is better."""
+        self._relay = None
+        is_urgent = self.durable and self._transfer.demand.urgency is Urgency.URGENT
+        if self._held or (is_urgent and self.size <= SMALL):
+            return
+        servers = [*filter(self.client.has_room, self.preference)][: self.copies]
+        lacking = [node for node in servers if node not in self.acks]
+        relay = ChunkRelay(routes, self._transfer, self.map, ticket=random.getrandbits(62))
+        if await relay.offer(self.chunk_id, self.buffers, lacking):
+            self._relay = relay
+        self.choose_servers()  # On a slow link, the map may have changed in the meantime.
+
+    def _start(self) -> None:
+        """Send to all replicas that have not acknowledged yet."""
+        if self.acks:  # Stand-ins for the old replicas do not count for the new ones.
+            replicas = self.preference[: self.copies]
+            self.acks = {node: run_id for node, run_id in self.acks.items() if node in replicas}
+        self._untried = [node for node in self.preference if node not in self.acks]
+        self._skipped = []
+        self._use_stand_ins()
+
+    async def _wait(self, lane: Lane) -> bool:
+        """Return whether the quorum is reached before the servers or the map run out."""
+        transfer = self._transfer
+        while not self.has_quorum():
+            if not self.pending or self.map_changed:
+                return False
+            if transfer.expired:
+                raise self.error("timed out")
+            if self._relay is not None:
+                for node in self._relay.held_up():
+                    self._put_instead(node)
+            if self._untried or self._skipped:
+                self._hedge(lane)
+            await transfer.wait()
+        return True
+
+    def _hedge(self, lane: Lane) -> None:
+        """Add a stand-in if the quorum depends on a server that is overdue."""
+        prompt = self._has_prompt_reply
+        live = [n for n, leg in self.pending.items() if not is_overdue(leg, lane, prompt=prompt)]
+        if not self.is_quorum([*self.acks, *live]) and self._transfer.may_hedge():
+            self._send_next(needed=True)
+
+    async def _prepare_retry(self, retries: int) -> None:
+        """Raise the put's error, unless another attempt can succeed."""
+        errors = self.errors.values()
+        stale = [e for e in errors if isinstance(e, StaleEpoch)]
+        # All servers may reset their connections at once, as when a credential is rotated.
+        passing = any(was_interrupted(e) or isinstance(e, Busy) for e in errors)
+        if not (stale or passing) or retries > RETRIES or self._transfer.expired:
+            raise stale[0] if stale else self.error("not written")
+        self._cancel([*self.pending])
+        if not self.map_changed:
+            await trio.sleep(0.1 * retries)  # the map keeper may be fetching a newer map
+        self.map_changed = False
         self.errors.clear()
-        # Stand-ins for the old replicas do not count for the new ones.
-        self.acks = {node: run_id for node, run_id in self.acks.items() if node in replicas}
-        for _ in range(len(replicas) - len(self.acks)):
-            self.send_next()
-        self._reach_enough_hosts()
+        self.choose_servers()
+
+    # ----------------------------------------------------------------------------------- requests
 
     def _use_stand_ins(self) -> None:
-        """Replace a server that has failed, or whose copy does not count."""
-        if len(self.acks) + len(self.pending) < self.copies:
-            self.send_next()
-        self._reach_enough_hosts()
-
-    def _reach_enough_hosts(self) -> None:
-        while not self._on_enough_hosts([*self.acks, *self.pending]) and self.send_next():
+        """Ask further servers, until there are enough for all copies and for the quorum."""
+        while len(self.acks) + len(self.pending) < self.copies and self._send_next(needed=False):
+            pass
+        while not self.is_quorum([*self.acks, *self.pending]) and self._send_next(needed=True):
             pass
 
-    def send_next(self) -> bool:
+    def _send_next(self, *, needed: bool) -> bool:
         """Send to the next server of the preference list. Returns False if none is left.
 
-        A server with a large backlog is skipped, so that it cannot stall the client. It fetches the
-        chunk later, when it catches up.
+        A server with a large backlog is skipped, so that it cannot stall the client, unless it is
+        `needed` for the quorum. It fetches the chunk later, when it catches up.
         """
-        while True:
-            if self.next >= len(self.preference):
-                return False
-            node = self.preference[self.next]
-            self.next += 1
-            if node not in self.acks and self.client.has_room(node):
-                break
-        self.pending.append(node)
-        self.client.sent(node, self.size)
-        cluster = self.client.get_map()
+        while self._untried:
+            node = self._untried.pop(0)
+            if self.client.has_room(node):
+                return self._ask(node)
+            self._skipped.append(node)
+        return needed and bool(self._skipped) and self._ask(self._skipped.pop(0))
+
+    def _ask(self, node: int) -> bool:
+        """Send the cheapest request with which the server can acknowledge the chunk."""
+        try:
+            if node in self._held:
+                leg = self._send_sync(node)
+            elif self._relay is not None and self._relay.supplies(node):
+                leg = self._send_pull(node, self._relay)
+            else:
+                leg = self._send_put(node)
+        except Unreachable as e:  # our own endpoint is closing
+            self.errors[node] = e
+            if node in self.pending:
+                self._cancel([node])
+                self._report_end()
+            return False
+        if node not in self.pending:
+            self.client.sent(node, self.size)
+        self.pending[node] = leg
+        return True
+
+    def _send_put(self, node: int) -> TransferLeg:
         copy, reserve = self.client.put_flags or (None, None)
         request = ChunkPutRequest(
             self.chunk_id, self.durable, stamp=self.time_ns, copy=copy, reserve=reserve
         )
-        try:
-            calls.call_with_callback(
-                self.client.rpc,
-                cluster.address(CHUNK, node),
-                chunk_rpc.PUT,
-                request,
-                self.buffers,
-                timeout=TIMEOUT,
-                on_reply=partial(self.answered, node),
-                priority=Priority.BULK,
-                epoch=cluster.epoch,
-            )
-        except Unreachable as e:  # our own endpoint is closing
-            self.pending.remove(node)
-            self.client.sent(node, -self.size)
-            self.errors[node] = e
-            return False
-        return True
+        return self._transfer.send(
+            self.map.address(CHUNK, node),
+            chunk_rpc.PUT,
+            request,
+            self.buffers,
+            on_reply=partial(self._put_answered, node),
+            epoch=self.map.epoch,
+        )
 
-    def answered(self, node: int, answer: tuple[ChunkPutReply, Buffer] | DfsError) -> None:
-        """Record an acknowledgement, or replace a server that has failed."""
-        self.pending.remove(node)
-        self.client.sent(node, -self.size)
+    def _send_pull(self, node: int, relay: ChunkRelay) -> TransferLeg:
+        _, reserve = self.client.put_flags or (False, 0)
+        return self._transfer.send(
+            self.map.address(CHUNK, node),
+            chunk_rpc.PULL,
+            ChunkPullRequest(self.chunk_id, relay.ticket, relay.source, self.durable, reserve),
+            on_reply=partial(self._pull_answered, node, relay),
+            epoch=self.map.epoch,
+            priority=Priority.NORMAL,
+        )
+
+    def _send_sync(self, node: int) -> TransferLeg:
+        return self._transfer.send(
+            self.map.address(CHUNK, node),
+            chunk_rpc.SYNC,
+            (),
+            on_reply=partial(self._sync_answered, node),
+            priority=Priority.NORMAL,
+        )
+
+    def _put_instead(self, node: int) -> None:
+        """Replace a pull that the relay no longer supplies."""
+        if node in self.pending:
+            self.pending[node].cancel()
+            self._ask(node)
+
+    def _cancel(self, nodes: Collection[int]) -> None:
+        for node in nodes:
+            self.pending.pop(node).cancel()
+            self.client.sent(node, -self.size)
+
+    def _report_end(self) -> None:
+        if not self.pending and not self._waiting:
+            self.client.put_ended(self)
+
+    # ------------------------------------------------------------------------------------ replies
+
+    def _put_answered(self, node: int, answer: tuple[ChunkPutReply, Buffer] | DfsError) -> None:
         if isinstance(answer, DfsError):
-            self.errors[node] = answer
-            learn_map(self.client.get_map, answer)
-            if self.map.epoch < self.client.get_map().epoch and isinstance(answer, StaleEpoch):
-                # The server is no longer a replica, so restart with the new map.
-                self.map_changed = True
-            else:
-                self._use_stand_ins()
+            self._record_error(node, answer)
         else:
             reply, _ = answer
             self._record_ack(node, reply.run, reply.cycle)
-        if not self.pending:
-            self.client.put_ended(self)
-        if self.has_quorum() or not self.pending or self.map_changed:
-            self.changed.set()
+
+    def _pull_answered(
+        self, node: int, relay: ChunkRelay, answer: tuple[ChunkPullReply, Buffer] | DfsError
+    ) -> None:
+        if isinstance(answer, NotFound | Corrupt | Busy | UnknownMethod):
+            relay.cut(node)
+            self._put_instead(node)
+        elif isinstance(answer, DfsError):
+            self._record_error(node, answer)
+        else:
+            reply, _ = answer
+            if reply.run is None:
+                relay.note_progress(node, reply.received)
+                self._ask(node)
+            else:
+                self._record_ack(node, reply.run, reply.cycle)
+
+    def _sync_answered(self, node: int, answer: tuple[ChunkSyncReply, Buffer] | DfsError) -> None:
+        if isinstance(answer, DfsError):
+            self._record_error(node, answer)
+            return
+        reply, _ = answer
+        if reply.run == self._held.pop(node):
+            self._record_ack(node, reply.run, self.least)
+        else:  # The server has restarted, and may have lost its copy.
+            self._ask(node)
+
+    def _record_error(self, node: int, error: DfsError) -> None:
+        """Replace a server that has failed. After a reset, it first gets a new connection."""
+        if was_interrupted(error) and node not in self._interrupted:
+            self._interrupted.add(node)
+            self._ask(node)
+            return
+        self._cancel([node])
+        self.errors[node] = error
+        learn_map(self.client.get_map, error)
+        if self.map.epoch < self.client.get_map().epoch and isinstance(error, StaleEpoch):
+            # The server is no longer a replica, so restart with the new map.
+            self.map_changed = True
+        else:
+            self._use_stand_ins()
+        self._report_end()
 
     def _record_ack(self, node: int, run_id: int, known: int | None) -> None:
         """Count an acknowledgement, unless the server's GC cycle `known` is too old.
@@ -174,13 +365,20 @@ class ChunkPut:
         A server of a release without GC cycles reports none. It also never deletes chunks.
         """
         self.gc_cycles[node] = known = self.least if known is None else known
-        if known >= self.least:
-            self.acks[node] = run_id
+        if known < self.least:
+            text = f"the chunkserver is at GC cycle {known}, not {self.least}"
+            self._record_error(node, Outdated(text, self.least))
             return
-        self.errors[node] = Outdated(
-            f"the chunkserver is at GC cycle {known}, not {self.least}", self.least
-        )
-        self._use_stand_ins()
+        self.acks[node] = run_id
+        self._has_prompt_reply |= not self.pending.pop(node).stalled
+        self.client.sent(node, -self.size)
+        self._report_end()
+
+    # ------------------------------------------------------------------------------------ results
+
+    def holders(self) -> dict[int, int]:
+        """The run IDs of the servers whose copies count, by node."""
+        return {n: run for n, run in self.acks.items() if self.gc_cycles[n] >= self.least}
 
     def fix_gc_epoch(self) -> int:
         """Return the GC epoch that W copies have, or 0. From now on older copies do not count."""
@@ -212,6 +410,14 @@ class ChunkPut:
         full = [node for node, e in self.errors.items() if isinstance(e, DiskFull)]
         only_space = kinds == {DiskFull} or self.is_quorum([*self.acks, *full])
         return write_error(message, causes, full=only_space)
+
+
+def is_overdue(leg: TransferLeg, lane: Lane, *, prompt: bool) -> bool:
+    """Whether to look for another server. `prompt` says that one has replied without a stall.
+
+    Without such a reply, all disks may be busy, and further requests would only add to their work.
+    """
+    return leg.stalled and (prompt or leg.idle >= 2 * lane.patience)
 
 
 def write_error(message: str, causes: Collection[DfsError], *, full: bool) -> DfsError:

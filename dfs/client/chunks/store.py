@@ -122,8 +122,8 @@ class ChunkStore(Protocol):
         Unlike `renew`, this works while a host is down. Raises the errors of a read or a put.
         """
 
-    async def sync(self) -> None:
-        """Make all chunks put so far durable on W servers."""
+    async def sync(self, ids: Iterable[bytes] | None = None) -> None:
+        """Make these chunks, or all that were put so far, durable on W servers."""
 
     async def read(self, chunk_id: bytes, offset: int, length: int) -> Buffer:
         """Verified bytes of a chunk."""

@@ -4,25 +4,30 @@ Every put is durable, so stripes need no barrier. A put returns once its `Stripe
 remaining requests complete in the background, and the servers rebuild what does not arrive. The
 garbage collector deletes the fragments of a failed put.
 
+Fragments go directly to their homes. No two homes get the same bytes, so a relay could save only
+the parity, which a server would then have to compute a second time.
+
 A stripe from a backup, a mirror or a site must keep its ID, so it cannot fall back to replicas. If
 k of its homes work, other servers *stand in* for the rest, and hand the fragments over later. Such
 a fragment counts towards the quorum once it is on its home's host or on two others. Before and
 after the hand-over, it then survives every loss of a host that it would survive at home.
 """
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from functools import partial
 
 import trio
 
 from dfs.base.ids import fragment_id
-from dfs.client.chunks.put import TIMEOUT, PutSender, write_error
+from dfs.client.chunks.put import RETRIES, PutSender, write_error
 from dfs.client.chunks.reader import learn_map
 from dfs.client.chunks.store import PreparedStripe
 from dfs.client.chunks.stripe_quorum import StripeQuorum, require_homes
+from dfs.client.scheduler.lane import MAX_SILENCE
+from dfs.client.scheduler.transfer import REQUEST_TIMEOUT, ScheduledTransfer, TransferLeg
 from dfs.cluster import chunk_replicas
 from dfs.cluster.map import CHUNK
-from dfs.env import Buffer, Priority
+from dfs.env import Buffer
 from dfs.errors import (
     DeadlineExceeded,
     DfsError,
@@ -38,10 +43,11 @@ from dfs.wire.methods import chunk_rpc, node_rpc
 from dfs.wire.methods.chunk_rpc import ChunkPutReply, ChunkPutRequest
 from dfs.wire.methods.node_rpc import NodeSpaceReply
 
-REPLY_TIMEOUT = 10.0  # seconds without any reply, after which a stripe is replicated instead
+STRAGGLER_SILENCE = 4.0  # seconds without progress, if k other homes have replied promptly
 PROBE_WAIT = 0.5  # seconds that writes wait to learn whether a failed server is back
 MIN_ROOM = 4 << 20  # bytes that a full server must accept again before it gets fragments
-RETRIES = 10  # after a map change or a connection reset
+
+_PutAnswer = tuple[ChunkPutReply, Buffer] | DfsError
 
 
 class StripeWriter:
@@ -59,6 +65,7 @@ class StripeWriter:
     async def put(
         self,
         client: PutSender,
+        transfer: ScheduledTransfer,
         stripe: PreparedStripe,
         rule: type[StripeQuorum],
         least: int,
@@ -75,17 +82,24 @@ class StripeWriter:
             await self._check_homes(client, rule(get_map(), stripe.chunk_id), self._full)
         retries = 0
         while True:
-            attempt = _Attempt(client, stripe, rule, least, self._failed, self._full)
-            if stand_ins:
-                stored = await attempt.run_with_stand_ins(await self._down(client, attempt.quorum))
-            else:
-                stored = await attempt.run(REPLY_TIMEOUT if stripe.fallback_id else TIMEOUT)
+            attempt = _Attempt(client, transfer, stripe, rule, least, self._failed, self._full)
+            stored = False
+            try:
+                if stand_ins:
+                    down = await self._down(client, attempt.quorum)
+                    stored = await attempt.run_with_stand_ins(down)
+                else:
+                    stored = await attempt.run()
+            finally:
+                if not stored:
+                    attempt.cancel()
             if stored:
                 return attempt.quorum.gc_epoch(attempt.gc_cycles)
             errors = attempt.errors.values()
             stale = [e for e in errors if isinstance(e, StaleEpoch)]
             outdated = attempt.map.epoch < get_map().epoch
-            if retries == RETRIES or not (stale or outdated or any(map(was_interrupted, errors))):
+            may_pass = stale or outdated or any(map(was_interrupted, errors))
+            if retries == RETRIES or transfer.expired or not may_pass:
                 raise stale[0] if stale else attempt.error()
             retries += 1
             if not outdated:
@@ -143,11 +157,21 @@ class StripeWriter:
             address = client.get_map().address(CHUNK, node)
             if node in self._failed:
                 calls.call_with_callback(
-                    client.rpc, address, chunk_rpc.SYNC, (), timeout=TIMEOUT, on_reply=synced
+                    client.rpc,
+                    address,
+                    chunk_rpc.SYNC,
+                    (),
+                    timeout=REQUEST_TIMEOUT,
+                    on_reply=synced,
                 )
             else:
                 calls.call_with_callback(
-                    client.rpc, address, node_rpc.SPACE, (), timeout=TIMEOUT, on_reply=measured
+                    client.rpc,
+                    address,
+                    node_rpc.SPACE,
+                    (),
+                    timeout=REQUEST_TIMEOUT,
+                    on_reply=measured,
                 )
         return probe
 
@@ -158,6 +182,7 @@ class _Attempt:
     def __init__(
         self,
         client: PutSender,
+        transfer: ScheduledTransfer,
         stripe: PreparedStripe,
         rule: type[StripeQuorum],
         least: int,
@@ -173,11 +198,12 @@ class _Attempt:
         self._least = least
         self._failed = failed
         self._full_servers = full
-        self._pending: set[int] = set()
-        self._replied = trio.Event()
+        self._transfer = transfer
+        self._pending: dict[int, TransferLeg] = {}
+        self._prompt_replies = 0
 
-    async def run(self, patience: float) -> bool:
-        """Return whether the quorum was met before `patience` seconds passed without a reply."""
+    async def run(self) -> bool:
+        """Return whether the quorum was met before the remaining homes failed or fell silent."""
         servers = self.quorum.homes
         # A server with a large backlog gets its fragment only if the quorum needs it.
         wanted = [i for i in range(len(servers)) if i not in self.errors]
@@ -192,31 +218,42 @@ class _Attempt:
             # After a lack of space, the remaining replies decide which error is raised.
             if not self._pending or not self._is_met_with([*self._pending, *self._full()]):
                 return False
-            with trio.move_on_after(patience) as silence:
-                await self._replied.wait()
-            self._replied = trio.Event()
-            if silence.cancelled_caught:
+            await self._transfer.wait()
+            if not self.quorum.is_met(self.gc_cycles) and self._has_waited_enough():
                 for index in self._pending:
                     self._fail(index, DeadlineExceeded("no answer"))
-                self._pending.clear()
+                self.cancel()
         return True
+
+    def _has_waited_enough(self) -> bool:
+        """Whether to give up the silent homes, which is cheap if the chunk can be replicated."""
+        if not self._stripe.fallback_id:
+            return self._transfer.expired
+        are_stragglers = self._prompt_replies >= self.quorum.scheme.k and self._transfer.silent
+        limit = STRAGGLER_SILENCE if are_stragglers else MAX_SILENCE
+        return all(leg.idle >= limit for leg in self._pending.values())
+
+    def cancel(self) -> None:
+        """Withdraw the fragments that are still on their way."""
+        for index, leg in self._pending.items():
+            leg.cancel()
+            self._client.sent(self.quorum.homes[index], -self._stripe.size)
+        self._pending.clear()
 
     async def run_with_stand_ins(self, down: Collection[int]) -> bool:
         """Like `run`, but other servers take the fragments in `down` and those whose homes fail."""
         scheme = self.quorum.scheme
         if len(down) <= scheme.m:  # otherwise the put fails unless some of them are back
             self.errors = {i: Unreachable("it has not recovered from a failure") for i in down}
-        if await self.run(TIMEOUT):
+        if await self.run():
             return True
         while self._pending and len(self.errors) <= scheme.m:
-            await self._replied.wait()  # each request has a timeout
-            self._replied = trio.Event()
+            await self._transfer.wait()  # each request has a timeout
         if len(self.gc_cycles) < scheme.k:
             return False
-        async with trio.open_nursery() as nursery:
-            for index, error in sorted(self.errors.items()):
-                if not isinstance(error, StaleEpoch | DiskFull):
-                    nursery.start_soon(self._store_elsewhere, index)
+        for index, error in sorted(self.errors.items()):
+            if not isinstance(error, StaleEpoch | DiskFull):
+                await self._store_elsewhere(index)
         return self.quorum.is_met(self.gc_cycles)
 
     async def _store_elsewhere(self, index: int) -> None:
@@ -230,27 +267,30 @@ class _Attempt:
         ):
             if host_of(node) in cycles:
                 continue
-            try:
-                reply, _ = await calls.call(
-                    self._client.rpc,
-                    self.map.address(CHUNK, node),
-                    chunk_rpc.PUT,
-                    self._request(index),
-                    self._stripe.fragments[index],
-                    timeout=TIMEOUT,
-                    priority=Priority.BULK,
-                    epoch=self.map.epoch,
-                )
-            except (StaleEpoch, DiskFull) as e:
-                learn_map(self._client.get_map, e)
-            except DfsError:
+            if self._transfer.expired:
+                return
+            answer = await self._call(node, index)
+            if isinstance(answer, StaleEpoch | DiskFull):
+                learn_map(self._client.get_map, answer)
+            elif isinstance(answer, DfsError):
                 self._failed.add(node)
             else:
+                reply, _ = answer
                 if (cycle := reply.cycle or 0) >= self._least:
                     cycles[host_of(node)] = cycle
             if host_of(server) in cycles or len(cycles) > 1:
                 self.gc_cycles[index] = min(cycles.values())
                 return
+
+    async def _call(self, node: int, index: int) -> _PutAnswer:
+        answers: list[_PutAnswer] = []
+        leg = self._request(node, index, answers.append)
+        try:
+            while not answers and not self._transfer.expired:
+                await self._transfer.wait()
+        finally:
+            leg.cancel()
+        return answers[0] if answers else DeadlineExceeded("no answer")
 
     def _is_met_with(self, more: Collection[int]) -> bool:
         return self.quorum.is_met({*self.gc_cycles, *more})
@@ -258,35 +298,33 @@ class _Attempt:
     def _full(self) -> list[int]:
         return [i for i, e in self.errors.items() if isinstance(e, DiskFull)]
 
-    def _request(self, index: int) -> ChunkPutRequest:
+    def _request(
+        self, node: int, index: int, on_reply: Callable[[_PutAnswer], None]
+    ) -> TransferLeg:
         chunk_id = fragment_id(self._stripe.chunk_id, index)
         stamp = self._client.clock.time_ns()
         copy, reserve = self._client.put_flags or (None, None)
-        return ChunkPutRequest(chunk_id, durable=True, stamp=stamp, copy=copy, reserve=reserve)
+        return self._transfer.send(
+            self.map.address(CHUNK, node),
+            chunk_rpc.PUT,
+            ChunkPutRequest(chunk_id, durable=True, stamp=stamp, copy=copy, reserve=reserve),
+            self._stripe.fragments[index],
+            on_reply=on_reply,
+            epoch=self.map.epoch,
+        )
 
     def _send(self, index: int) -> None:
-        client = self._client
         node = self.quorum.homes[index]
-        self._pending.add(index)
-        client.sent(node, self._stripe.size)  # one request keeps the whole stripe in memory
         try:
-            calls.call_with_callback(
-                client.rpc,
-                self.map.address(CHUNK, node),
-                chunk_rpc.PUT,
-                self._request(index),
-                self._stripe.fragments[index],
-                timeout=TIMEOUT,
-                on_reply=partial(self._answered, index),
-                priority=Priority.BULK,
-                epoch=self.map.epoch,
-            )
+            self._pending[index] = self._request(node, index, partial(self._answered, index))
         except Unreachable as e:  # our own endpoint is closing
-            self._answered(index, e)
+            self._fail(index, e)
+        else:  # One request keeps the whole stripe in memory.
+            self._client.sent(node, self._stripe.size)
 
-    def _answered(self, index: int, answer: tuple[ChunkPutReply, Buffer] | DfsError) -> None:
+    def _answered(self, index: int, answer: _PutAnswer) -> None:
         node = self.quorum.homes[index]
-        self._pending.discard(index)
+        leg = self._pending.pop(index)
         self._client.sent(node, -self._stripe.size)
         if isinstance(answer, DfsError):
             learn_map(self._client.get_map, answer)
@@ -298,7 +336,7 @@ class _Attempt:
             self._failed.discard(node)
             self._full_servers.discard(node)
             self.gc_cycles[index] = cycle
-        self._replied.set()
+            self._prompt_replies += not leg.stalled
 
     def _fail(self, index: int, error: DfsError) -> None:
         self.errors[index] = error

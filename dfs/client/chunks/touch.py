@@ -13,6 +13,7 @@ from dfs.base.gc_epochs import gc_cycle_of, gc_epoch_of
 from dfs.base.ids import scheme_of, stored_ids
 from dfs.client.chunks.reader import learn_map
 from dfs.client.chunks.stripe_quorum import StripeQuorum
+from dfs.client.scheduler.transfer import REQUEST_TIMEOUT
 from dfs.cluster import chunk_replicas
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Buffer, Rpc
@@ -23,8 +24,7 @@ from dfs.wire.method import Method, RequestT
 from dfs.wire.methods import chunk_rpc
 from dfs.wire.methods.chunk_rpc import ChunkReuseRequest, ChunkTouchReply, ChunkTouchRequest
 
-TIMEOUT = 20.0
-REPLY_TIMEOUT = 2.0  # seconds without a reply after which the remaining servers are given up
+REPLY_TIMEOUT = 2.0  # least seconds without a reply after which the remaining servers are given up
 GRACE = 0.1  # the same if their replies could only improve the GC epoch
 
 _TouchAnswer = tuple[ChunkTouchReply, Buffer] | DfsError
@@ -84,7 +84,7 @@ class ChunkTouch:
                 cluster.address(CHUNK, node),
                 method,
                 request,
-                timeout=TIMEOUT,
+                timeout=REQUEST_TIMEOUT,
                 on_reply=on_reply,
                 epoch=cluster.epoch,
             )
@@ -110,14 +110,20 @@ class ChunkTouch:
         self._replied.set()
 
     async def _wait(self, cluster: ClusterMap, wanted: list[bytes]) -> None:
-        """Wait for all replies, except from servers that are unresponsive while others reply."""
+        """Wait for all replies, except from servers that are unresponsive while others reply.
+
+        If the replies so far were slow, the link or all disks are busy. The remaining servers then
+        get more time, because giving them up would mean sending the chunks.
+        """
+        began = self._clock.monotonic()
         asked = len(self._pending)
         avoids = self._unresponsive.avoids
         while self._pending and (
             len(self._pending) == asked or not all(avoids(CHUNK, node) for node in self._pending)
         ):
             undecided = self._is_undecided(cluster, wanted)
-            with trio.move_on_after(REPLY_TIMEOUT if undecided else GRACE) as scope:
+            patience = max(REPLY_TIMEOUT, 2 * (self._clock.monotonic() - began))
+            with trio.move_on_after(patience if undecided else GRACE) as scope:
                 await self._replied.wait()
             if scope.cancelled_caught and len(self._pending) < asked:
                 for node in self._pending:

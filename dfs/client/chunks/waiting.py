@@ -48,9 +48,9 @@ class WaitingChunkStore:
         """Wait until enough fragments are renewed."""
         return await self._call(partial(self.inner.keep_stripe, stripe_id, least=least))
 
-    async def sync(self) -> None:
-        """Wait until all chunks are durable."""
-        await self._call(self.inner.sync)
+    async def sync(self, ids: Iterable[bytes] | None = None) -> None:
+        """Wait until the chunks are durable."""
+        await self._call(partial(self.inner.sync, None if ids is None else [*ids]))
 
     async def read(self, chunk_id: bytes, offset: int, length: int) -> Buffer:
         """Wait for the bytes, as long as an unreachable server may have them."""

@@ -141,8 +141,8 @@ class _BadCable:
     def request(
         self, to: str, method: str, args: tuple[Any, ...] = (), data: Any = b"", **more: Any
     ) -> None:
-        if method == "chunk.put" and self._random.random() < 0.05:
-            whole = bytearray(b"".join(data))
+        if method in ("chunk.put", "chunk.offer") and data and self._random.random() < 0.05:
+            whole = bytearray(data if isinstance(data, bytes) else b"".join(data))
             whole[self._random.randrange(len(whole))] ^= 1 << self._random.randrange(8)
             data = bytes(whole)
         self._rpc.request(to, method, args, data, **more)

@@ -87,11 +87,12 @@ class FakeChunks:
         """Raise `NotFound`, because this store never erasure-codes a chunk."""
         raise NotFound(f"chunk {stripe_id.hex()}")
 
-    async def sync(self) -> None:
+    async def sync(self, ids: Iterable[bytes] | None = None) -> None:
         await trio.sleep(self.store.delay)
         self._check(writing=True)
-        self.store.durable |= self._mine
-        self._mine.clear()
+        synced = self._mine.intersection(self._mine if ids is None else ids)
+        self.store.durable |= synced
+        self._mine -= synced
 
     def statistics(self) -> dict[str, int]:
         """Return the counters that a mount exports. The fake stores no stripes."""

@@ -478,7 +478,7 @@ class _NoBarrier(ChunkClient):
         del durable
         return await super().put_prepared(prepared, least=least)
 
-    async def sync(self) -> None:
+    async def sync(self, ids: object = None) -> None:
         pass
 
 

@@ -48,6 +48,83 @@ PUT = Method(
 )
 
 
+class ChunkOfferRequest(NamedTuple):
+    chunk_id: Hash
+    ticket: Count
+    takers: Count
+    stack: Bytes
+
+
+class ChunkOfferReply(NamedTuple):
+    is_local: bool
+
+
+OFFER = Method(
+    "chunk.offer",
+    ChunkOfferRequest,
+    ChunkOfferReply,
+    senders=ANYBODY,
+    needs=Permission.WRITE_ANYWHERE,
+    repeatable=True,
+    payload="the encoded chunk",
+    about="Keeps a chunk in memory for a short time, so that `takers` servers, including this one,"
+    " can get it for a `chunk.pull`. The server verifies and stores nothing. `ticket` is a random"
+    " number. An offer without takers only tests the server and the link. `is_local` says that the"
+    " server has the caller's network `stack` (`dfs/system/network/stack.py`). Servers of release"
+    " 0.5 or older reply with UnknownMethod. Errors: Busy.",
+)
+
+
+class ChunkPullRequest(NamedTuple):
+    chunk_id: Hash
+    ticket: Count
+    source: Count
+    durable: Flag
+    reserve: Count
+
+
+class ChunkPullReply(NamedTuple):
+    received: int
+    run: int | None = None
+    cycle: int | None = None
+
+
+def _pull_needs(request: ChunkPullRequest) -> Permission:
+    """A user needs a write grant for any volume, and may not set `reserve`."""
+    return Permission.OPERATOR if request.reserve else Permission.WRITE_ANYWHERE
+
+
+PULL = Method(
+    "chunk.pull",
+    ChunkPullRequest,
+    ChunkPullReply,
+    senders=ANYBODY,
+    needs=_pull_needs,
+    repeatable=True,
+    about="A client's `chunk.put` of the bytes that it has offered to the node with the number"
+    " `source`. A reply without `run` acknowledges nothing: the pull is advancing, and the client"
+    " repeats the request. `received` counts the bytes that the server has so far. Errors: those of"
+    " `chunk.put`, Busy, and NotFound if the source does not supply the bytes.",
+)
+
+
+class ChunkTakeRequest(NamedTuple):
+    chunk_id: Hash
+    ticket: Count
+
+
+TAKE = Method(
+    "chunk.take",
+    ChunkTakeRequest,
+    NO_FIELDS,
+    senders=NODE,
+    repeatable=True,
+    reply_payload="the encoded chunk",
+    about="Returns the bytes of an offer, or the stored chunk if the offer has ended. Errors:"
+    " NotFound, Corrupt.",
+)
+
+
 class ChunkTouchRequest(NamedTuple):
     chunk_ids: ChunkIds
     stamp: Integer

@@ -364,7 +364,7 @@ async def test_an_unresponsive_server_causes_only_a_short_delay():
         began = trio.current_time()
         chunk_id = await client.put(b"z" * 1000)
         await client.sync()
-        assert trio.current_time() - began < 2 * chunkio.REPLY_TIMEOUT + 1
+        assert trio.current_time() - began < 5
         began = trio.current_time()
         assert bytes(await client.read(chunk_id, 0, 1000)) == b"z" * 1000
         assert trio.current_time() - began < 1
@@ -392,7 +392,7 @@ async def test_a_small_allowance_skips_only_a_silent_server():
             await client.put(cluster.random.randbytes(30_000))
             assert all(map(client.has_room, (1, 2, 3)))
         cluster.network.isolate("n1")
-        with trio.fail_after(3 * chunkio.REPLY_TIMEOUT):
+        with trio.fail_after(6):
             for _ in range(40):
                 await client.put(cluster.random.randbytes(30_000))
                 assert client.statistics()["in_flight"] < 100_000
@@ -567,7 +567,8 @@ async def test_the_local_host_is_read_first_and_a_slow_replica_last():
         assert {client._reader.order(chunk_id)[0] for _ in range(20)} == {3}
         client._reader._host = ""
         replicas = cluster.map.replicas(CHUNK, partition_of(chunk_id))
-        client._reader._latency = {replicas[0]: 1.0, replicas[1]: 0.001, replicas[2]: 0.5}
+        for node, seconds in zip(replicas, (1.0, 0.001, 0.5), strict=True):
+            client._reader._speeds.note(node, 0, seconds)
         order = client._reader.order(chunk_id)
         assert order[0] == replicas[1]
         assert order[3] not in replicas

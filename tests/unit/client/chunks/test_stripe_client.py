@@ -168,7 +168,7 @@ async def test_writes_are_replicated_only_during_an_outage(fault):
             cluster.network.isolate("n1")
         assert copies_of(await client.put(other_data(0))) == 3
         client.rpc.take("chunk.put")
-        with trio.fail_after(stripe_writer.REPLY_TIMEOUT):
+        with trio.fail_after(stripe_writer.STRAGGLER_SILENCE):
             for i in range(1, 4):
                 assert await client.read(await client.put(other_data(i)), 0, 8) == other_data(i)[:8]
         assert {copies_of(chunk_id) for chunk_id, *_ in client.rpc.take("chunk.put")} == {3}

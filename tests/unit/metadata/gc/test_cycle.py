@@ -172,8 +172,8 @@ async def test_an_upload_that_spans_many_cycles_is_committed_whole():
             real = fs._chunks.sync
             pauses = [30.0]
 
-            async def slow():
-                await real()
+            async def slow(*args):
+                await real(*args)
                 await trio.sleep(pauses.pop() if pauses else 0)
 
             fs._chunks.sync = slow

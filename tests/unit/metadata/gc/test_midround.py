@@ -127,8 +127,8 @@ async def test_uploads_in_flight_at_the_start_of_the_first_cycle_are_spared():
     async with gc_cluster() as gc, gc.world.filesystem(gc.world.connect("c"), "v") as fs:
         real = fs._chunks.sync
 
-        async def sync():  # the chunk is there, and its commit comes after the round
-            await real()
+        async def sync(*args):  # the chunk is there, and its commit comes after the round
+            await real(*args)
             report = await gc.round(urgent=True)
             assert (report.round, report.deleted) == (1, 0)
 

@@ -1,0 +1,224 @@
+"""The requests that pass a client's chunk on; see "Relayed writes" in `README.md`.
+
+A pull obtains the bytes, and then calls the handler of `chunk.put` with the context of the client's
+own request. The server that supplied the bytes has no part in any check or acknowledgement.
+
+A pull runs in a task of its own, so it finishes even if the client has left with its quorum. While
+it advances, its request is answered with the progress, and the client asks again. While it does
+not, the request stays unanswered, so that a hung disk looks the same as it does for a put.
+"""
+
+import traceback
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+import trio
+
+from dfs.chunkserver.offers import LIFETIME, OfferKey, OfferTable
+from dfs.chunkserver.replication.peers import ChunkPeers
+from dfs.chunkserver.store.segments import SegmentStore
+from dfs.cluster.map import CHUNK
+from dfs.env import Answer, Buffer, Handler, Priority, RequestContext, Rpc, Transfer
+from dfs.errors import Busy, DfsError, NotFound
+from dfs.rpc import calls
+from dfs.rpc.client import was_interrupted
+from dfs.rpc.mapkeeper import await_reply
+from dfs.system.network.stack import network_stack_id
+from dfs.wire.methods import chunk_rpc
+from dfs.wire.methods.chunk_rpc import (
+    ChunkOfferReply,
+    ChunkOfferRequest,
+    ChunkPullReply,
+    ChunkPullRequest,
+    ChunkPutRequest,
+    ChunkTakeRequest,
+)
+
+BUFFERS = 16  # chunks from other servers that are being received or stored
+MAX_PULLS = 8192  # including those that wait for a buffer, or for the client to get their result
+REPORT_INTERVAL = 0.5  # seconds
+SOURCE_SILENCE = 3.0  # seconds without a byte, after which the client must send the chunk itself
+
+_TakeAnswer = tuple[tuple[()], Buffer] | DfsError
+
+
+class _PullKey(NamedTuple):
+    """Only the same request of the same caller gets the result of a pull."""
+
+    identity: str
+    epoch: int
+    request: ChunkPullRequest
+
+
+@dataclass(slots=True, eq=False)
+class _RunningPull:
+    size: int = 0  # once all bytes are here
+    transfer: Transfer | None = None  # while the bytes arrive
+    result: ChunkPullReply | Exception | None = None
+    ended: trio.Event = field(default_factory=trio.Event)
+    delivered: trio.Event = field(default_factory=trio.Event)
+
+
+class RelayHandlers:
+    """Serves `chunk.offer`, `chunk.pull` and `chunk.take`."""
+
+    def __init__(self, rpc: Rpc, peers: ChunkPeers, store: SegmentStore, put: Handler) -> None:
+        """`put` is the handler of `chunk.put`, with all its guards."""
+        self.offers = OfferTable()
+        self._rpc = rpc
+        self._peers = peers
+        self._store = store
+        self._put = put
+        self._pulls: dict[_PullKey, _RunningPull] = {}
+        self._storing: list[_RunningPull] = []  # the pulls that wait for the disk, oldest first
+        self._receiving = 0
+        self._buffers = trio.Semaphore(BUFFERS)
+        self._nursery: trio.Nursery | None = None
+
+    async def run(self) -> None:
+        """Host the pulls until cancelled."""
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            try:
+                await self.offers.run()
+            finally:
+                self._nursery = None
+
+    def table(self) -> dict[str, Handler]:
+        """Return the handlers by RPC name."""
+        return dict(
+            [
+                calls.serve(chunk_rpc.OFFER, self._offer),
+                calls.serve(chunk_rpc.PULL, self._pull),
+                calls.serve(chunk_rpc.TAKE, self._take),
+            ]
+        )
+
+    async def _offer(
+        self, _ctx: RequestContext, request: ChunkOfferRequest, data: memoryview
+    ) -> Answer[ChunkOfferReply]:
+        await self.offers.add(OfferKey(request.chunk_id, request.ticket), data, request.takers)
+        is_local = bool(request.stack) and request.stack == network_stack_id()
+        return ChunkOfferReply(is_local), b""
+
+    async def _take(
+        self, _ctx: RequestContext, request: ChunkTakeRequest, _data: memoryview
+    ) -> Answer[tuple[()]]:
+        offered = self.offers.take(OfferKey(request.chunk_id, request.ticket))
+        if offered is not None:
+            return (), offered
+        _, stored = await self._store.read(request.chunk_id, 0, -1)
+        return (), stored
+
+    async def _pull(
+        self, ctx: RequestContext, request: ChunkPullRequest, _data: memoryview
+    ) -> Answer[ChunkPullReply]:
+        key = _PullKey(ctx.identity, ctx.epoch, request)
+        pull = self._pulls.get(key) or self._start(ctx, key)
+        while pull.result is None:
+            ahead = self._ahead_of(pull)
+            with trio.move_on_after(REPORT_INTERVAL):
+                await pull.ended.wait()
+            bytes_arrive = self._receiving > 0 and not pull.size
+            disk_advances = ahead is not None and ahead.result is not None
+            if pull.result is None and (bytes_arrive or disk_advances):
+                transfer = pull.transfer
+                received = pull.size if transfer is None else transfer.progress().received
+                return ChunkPullReply(received), b""
+        pull.delivered.set()
+        if isinstance(pull.result, Exception):
+            raise pull.result
+        return pull.result, b""
+
+    def _ahead_of(self, pull: _RunningPull) -> _RunningPull | None:
+        """The pull that has waited longest for the disk, unless that is `pull` itself."""
+        oldest = self._storing[0] if self._storing else None
+        return None if oldest is pull else oldest
+
+    def _start(self, ctx: RequestContext, key: _PullKey) -> _RunningPull:
+        if self._nursery is None or len(self._pulls) >= MAX_PULLS:
+            raise Busy("the chunkserver cannot pull another chunk now; put it instead")
+        pull = self._pulls[key] = _RunningPull()
+        self._nursery.start_soon(self._run_pull, ctx, key, pull)
+        return pull
+
+    async def _run_pull(self, ctx: RequestContext, key: _PullKey, pull: _RunningPull) -> None:
+        try:
+            pull.result = await self._obtain_and_put(ctx, key.request, pull)
+        except Exception as e:  # The request raises it, like the error of any handler.
+            pull.result = e
+            traceback.clear_frames(e.__traceback__)  # They hold the chunk.
+        pull.ended.set()
+        with trio.move_on_after(LIFETIME):  # The client may be between two requests.
+            await pull.delivered.wait()
+        del self._pulls[key]
+
+    async def _obtain_and_put(
+        self, ctx: RequestContext, request: ChunkPullRequest, pull: _RunningPull
+    ) -> ChunkPullReply:
+        if request.source != self._peers.number:
+            async with self._buffers:
+                return await self._put_for(ctx, request, pull, await self._receive(request, pull))
+        key = OfferKey(request.chunk_id, request.ticket)
+        data = self.offers.hold(key)
+        if data is None:
+            raise self._unavailable(request, "the offer has ended")
+        try:
+            return await self._put_for(ctx, request, pull, data)
+        finally:
+            self.offers.release(key)
+
+    async def _put_for(
+        self, ctx: RequestContext, request: ChunkPullRequest, pull: _RunningPull, data: Buffer
+    ) -> ChunkPullReply:
+        """Store the bytes as if the caller had sent them. Its map epoch is checked only now."""
+        put = ChunkPutRequest(
+            request.chunk_id, request.durable, stamp=0, copy=False, reserve=request.reserve
+        )
+        pull.size = len(data)
+        self._storing.append(pull)
+        try:
+            fields, _ = await await_reply(self._put(ctx, put, memoryview(data)))
+        finally:
+            self._storing.remove(pull)
+        stored = chunk_rpc.PUT.reply.decode(fields)
+        return ChunkPullReply(received=len(data), run=stored.run, cycle=stored.cycle)
+
+    async def _receive(self, request: ChunkPullRequest, pull: _RunningPull) -> Buffer:
+        """Get the bytes from the source. Every failure of the source is `NotFound`."""
+        address = self._peers.map().address(CHUNK, request.source)
+        if not address:
+            raise self._unavailable(request, "it is not a chunkserver")
+        take = ChunkTakeRequest(request.chunk_id, request.ticket)
+        answer = await self._ask_source(address, take, pull)
+        if isinstance(answer, DfsError) and was_interrupted(answer):
+            answer = await self._ask_source(address, take, pull)
+        if isinstance(answer, DfsError):
+            raise self._unavailable(request, str(answer))
+        _, data = answer
+        return data
+
+    async def _ask_source(
+        self, address: str, take: ChunkTakeRequest, pull: _RunningPull
+    ) -> _TakeAnswer:
+        deliver, answers = trio.open_memory_channel[_TakeAnswer](1)
+        pull.transfer = calls.call_with_callback(
+            self._rpc,
+            address,
+            chunk_rpc.TAKE,
+            take,
+            timeout=SOURCE_SILENCE,
+            on_reply=deliver.send_nowait,
+            priority=Priority.BULK,
+        )
+        self._receiving += 1
+        try:
+            return await answers.receive()
+        finally:
+            self._receiving -= 1
+            pull.transfer = None
+
+    def _unavailable(self, request: ChunkPullRequest, cause: str) -> NotFound:
+        source = self._peers.map().name_of(request.source)
+        chunk = request.chunk_id.hex()[:16]
+        return NotFound(f"chunk {chunk} cannot be pulled from {source}: {cause}; put it instead")

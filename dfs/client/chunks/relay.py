@@ -1,0 +1,184 @@
+"""Sending a chunk once, to a source from which its replicas pull it.
+
+"Relayed writes" in `chunkserver/README.md` describes the protocol. This module only moves bytes.
+The acknowledgements come from each replica, and `dfs.client.chunks.put` counts them.
+
+Bytes that move slowly do not show whether the source or the client's own link is slow. The client
+therefore sends a *trial*, a short offer without takers, to the other replicas. A full link slows
+the trial down as well. The client leaves the source only if the trial is clearly faster.
+"""
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from functools import partial
+from math import inf
+
+import trio
+
+from dfs.client.chunks.relay_routes import OfferAnswer, RelayRoutes
+from dfs.client.scheduler.lane import MAX_SILENCE
+from dfs.client.scheduler.transfer import ScheduledTransfer, TransferLeg
+from dfs.cluster.map import CHUNK, ClusterMap
+from dfs.env import Buffer, Priority
+from dfs.errors import DfsError
+from dfs.wire.methods import chunk_rpc
+from dfs.wire.methods.chunk_rpc import ChunkOfferRequest
+
+TRIAL = 65 << 10  # bytes; just too many for the connection that carries the control messages
+CLEARLY = 8  # how many times sooner another server must have the whole chunk
+MIN_GAIN = 1.0  # seconds that leaving a source must be able to save
+MIN_SAMPLE = 0.4  # seconds over which a rate is measured
+STALE_AFTER = 1.0  # seconds without a report, after which a pull must be waiting for its disk
+
+
+@dataclass(slots=True)
+class _HopProgress:
+    """The bytes of a chunk that one server has, at the first and at the latest look."""
+
+    first: int = 0
+    first_at: float = 0.0
+    latest: int = 0
+    latest_at: float = 0.0
+
+    def note(self, arrived: int) -> None:
+        self.latest = arrived
+        self.latest_at = trio.current_time()
+        if not self.first:  # Until now, the chunk has waited behind others.
+            self.first = arrived
+            self.first_at = self.latest_at
+
+    def seconds_left(self, size: int) -> float:
+        """The time that the remaining bytes need, or 0 if that is unknown."""
+        seconds = self.latest_at - self.first_at
+        if self.latest <= self.first or seconds < MIN_SAMPLE:
+            return 0.0
+        return (size - self.latest) * seconds / (self.latest - self.first)
+
+
+class ChunkRelay:
+    """The way of one chunk to its source, and from there to the other replicas."""
+
+    def __init__(
+        self, routes: RelayRoutes, transfer: ScheduledTransfer, cluster: ClusterMap, ticket: int
+    ) -> None:
+        self.ticket = ticket
+        self.source: int  # set by `offer`
+        self._routes = routes
+        self._transfer = transfer
+        self._map = cluster
+        self._hops: dict[int, _HopProgress] = {}  # by receiver
+        self._supplied: dict[int, bool] = {}
+        self._stalled: TransferLeg | None = None  # the offer, once it has had a trial for a stall
+
+    async def offer(self, chunk_id: bytes, buffers: Sequence[Buffer], nodes: list[int]) -> bool:
+        """Bring the chunk to one of its replicas. False means that all of them need a put."""
+        routes = self._routes
+        await routes.explore(nodes)
+        tried: list[int] = []
+        while (source := routes.choose(nodes, tried)) is not None:
+            self.source = source
+            tried.append(source)
+            takers = len(routes.takers(source, nodes))
+            request = ChunkOfferRequest(chunk_id, self.ticket, takers, stack=b"")
+            if await self._send(request, buffers, nodes, tried):
+                return True
+            routes.forget(source)
+            if self._transfer.standstill >= MAX_SILENCE:  # Only stand-ins can still help.
+                break
+        return False
+
+    async def _send(
+        self,
+        request: ChunkOfferRequest,
+        buffers: Sequence[Buffer],
+        nodes: list[int],
+        tried: list[int],
+    ) -> bool:
+        routes = self._routes
+        transfer = self._transfer
+        answers: list[OfferAnswer] = []
+        address = self._map.address(CHUNK, self.source)
+        leg = transfer.send(address, chunk_rpc.OFFER, request, buffers, on_reply=answers.append)
+        routes.add_load(self.source, transfer.size)
+        try:
+            while transfer.standstill < MAX_SILENCE or not leg.stalled:
+                await transfer.wait()
+                if answers:
+                    return not isinstance(answers[0], DfsError)
+                if routes.is_demoted(self.source):
+                    break
+                self.note_progress(self.source, leg.sent)
+                rivals = [node for node in routes.takers(self.source, nodes) if node not in tried]
+                if leg.stalled and self._stalled is None:
+                    self._stalled = leg
+                    self._send_trials(rivals)
+                else:
+                    self._challenge(rivals)
+            return False
+        finally:
+            routes.add_load(self.source, -transfer.size)
+            transfer.cancel_legs()
+            self._hops.clear()
+            self._stalled = None
+
+    def supplies(self, node: int) -> bool:
+        """Whether a server should pull the chunk. Only this relay's own events change that."""
+        if node not in self._supplied:
+            self._supplied[node] = self._routes.can_pull(self.source, node)
+        return self._supplied[node]
+
+    def cut(self, node: int) -> None:
+        """Record that a server's pull has failed, so that it needs a put."""
+        self._supplied[node] = False
+        self._hops.pop(node, None)
+        self._routes.cut(self.source, node)
+
+    def note_progress(self, node: int, arrived: int) -> None:
+        """Record how many bytes a server has so far."""
+        self._hops.setdefault(node, _HopProgress()).note(arrived)
+
+    def held_up(self) -> list[int]:
+        """Cut off and return the servers that wait for a source that is clearly too slow."""
+        waiting = [*self._receiving()]
+        if self._routes.is_demoted(self.source):
+            for node in waiting:
+                self.cut(node)
+            return waiting
+        self._challenge(waiting)
+        return []
+
+    def _receiving(self) -> dict[int, _HopProgress]:
+        recently = trio.current_time() - STALE_AFTER
+        return {
+            node: hop
+            for node, hop in self._hops.items()
+            if hop.latest < self._transfer.size and hop.latest_at >= recently
+        }
+
+    def _seconds_left(self) -> float:
+        """The time until the next server has the chunk, or 0 if that is unknown."""
+        size = self._transfer.size
+        return min((hop.seconds_left(size) for hop in self._receiving().values()), default=0.0)
+
+    def _challenge(self, rivals: Collection[int]) -> None:
+        if self._seconds_left() > MIN_GAIN and self._routes.claim_trial(self.source):
+            self._send_trials(rivals)
+
+    def _send_trials(self, rivals: Collection[int]) -> None:
+        for node in rivals:
+            self._transfer.send(
+                self._map.address(CHUNK, node),
+                chunk_rpc.OFFER,
+                self._routes.probe,
+                bytes(TRIAL),
+                on_reply=partial(self._judge, node, trio.current_time()),
+                priority=Priority.NORMAL,
+            )
+
+    def _judge(self, rival: int, began: float, answer: OfferAnswer) -> None:
+        if isinstance(answer, DfsError):
+            return
+        needed = (trio.current_time() - began) * self._transfer.size / TRIAL
+        stands_still = self._stalled is not None and self._stalled.stalled
+        if CLEARLY * needed < (inf if stands_still else self._seconds_left()):
+            self._routes.demote(self.source, rival)
