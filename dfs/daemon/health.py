@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 from dfs.base.clock import Clock
 from dfs.base.codec import pack, unpack
 from dfs.base.disk_limits import DiskLevel, DiskWatch
+from dfs.daemon.links.history import LinkHistory
 from dfs.daemon.trends import Trends
 from dfs.daemon.workers import ListedWorker, Worker
 from dfs.env import Disk
@@ -42,6 +43,7 @@ class Health:
         self.warnings: list[tuple[str, str]] = []  # (code, text); nor do these
         self.disk_fault = ""  # the verdict of the `DiskProbe`, which runs on another thread
         self.trends = Trends()
+        self.links = LinkHistory()
         self.catching_up: HealthCheck = lambda: ""  # why a healthy daemon is not ready yet
         # A real daemon sets this to `ProcessResources.measure`.
         self.resources: Callable[[], tuple[LimitUse, ...]] = tuple
@@ -94,6 +96,7 @@ class Health:
             "exit_reason": self.exit_reason,
             "resources": self.resources(),
             "awake": self.trends.awake(self._clock.monotonic()),
+            "links": self.links.report(self._clock.monotonic()),
             **self.trends.fields(),
         }
 

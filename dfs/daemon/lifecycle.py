@@ -48,6 +48,7 @@ from dfs.daemon.datadir import (
 from dfs.daemon.disk_watchdog import DiskWatchdog
 from dfs.daemon.health import Health, read_exit_reason, save_exit_reason
 from dfs.daemon.job_pool import WorkerProcesses
+from dfs.daemon.links.sampler import sample_links
 from dfs.daemon.log_level_handler import set_log_level
 from dfs.daemon.metrics import (
     MetricsPage,
@@ -353,6 +354,7 @@ class _Daemon:
                 raise
             serving = True
             nursery.start_soon(_sample_trends, service, disk, keeper)
+            nursery.start_soon(sample_links, service.health.links, keeper, (self.number, self.role))
             freeze_startup_objects()
             log.info("serving %s", bound)
             notify(READY)

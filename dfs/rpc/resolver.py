@@ -5,6 +5,7 @@ last writes, for which they may need new connections.
 """
 
 import contextlib
+import ipaddress
 import socket
 from collections import defaultdict
 from collections.abc import Sequence
@@ -39,6 +40,14 @@ async def resolve_host(host: str, port: int) -> Sequence[Any]:
             _refresh, host, port, abandon_on_cancel=True, limiter=_limiters.get()[host, port]
         )
     return _answers.get((host, port), known)
+
+
+def known_ips(host: str, port: int) -> list[str]:
+    """Return a host's IP addresses without a lookup; none if it has not been resolved yet."""
+    try:
+        return [str(ipaddress.ip_address(host))]
+    except ValueError:
+        return [target[0] for *_, target in _answers.get((host, port), ())]
 
 
 def _refresh(host: str, port: int) -> None:

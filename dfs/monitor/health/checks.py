@@ -10,6 +10,7 @@ from dfs.monitor.health.codes import CODES
 from dfs.monitor.health.keyspace_checks import check_keyspaces
 from dfs.monitor.health.kubernetes_advice import remedies_for
 from dfs.monitor.health.limit_checks import check_limits
+from dfs.monitor.health.link_checks import check_links
 from dfs.monitor.health.node_checks import check_nodes
 from dfs.monitor.health.protection_checks import check_protection
 from dfs.monitor.health.rotation_checks import check_rotations
@@ -36,6 +37,7 @@ _MOVEMENTS = {  # by the name of a daemon's backlog
 def evaluate(seen: ClusterObservation) -> list[Check]:
     """Return the raised checks in the order of `CODES`, which has the most severe first."""
     findings = [*check_nodes(seen), *check_volumes(seen), *check_limits(seen)]
+    findings += check_links(seen)
     findings += check_keyspaces(seen)
     findings += check_protection(seen)
     findings += check_claims(seen)

@@ -8,6 +8,8 @@ user gets only a few (`dfs.auth.user_status`). Every daemon sends `role`, `numbe
 from collections.abc import Mapping
 from typing import NotRequired, TypedDict
 
+from dfs.wire.reports.links import LinkReport
+
 LimitUse = tuple[str, int, int]  # what, used, limit
 OldClient = tuple[str, str, tuple[bytes, ...]]  # name, host, volumes
 
@@ -124,6 +126,7 @@ class NodeStatus(NodeSpace, total=False):
     exit_reason: str
     resources: tuple[LimitUse, ...]
     awake: float
+    links: LinkReport
 
     # `dfs.daemon.trends`
     recent_syncs: tuple[int, float]  # count, total duration

@@ -291,6 +291,7 @@ def test_every_code_is_raised_and_the_most_severe_come_first():
     others = [check.code for check in evaluate(seen) + unreachable_report(DOWN).checks]
     codes = {x.split()[0] for expected, _ in CASES if expected for x in expected.split("; ")}
     codes |= {"DIRECTORY_FULL", "DIRECTORY_SUMS_STALE"}  # tests/sim/test_directory_quotas.py
+    codes.add("LINK_DEGRADED")  # test_link_checks.py
     assert {*others, *codes} == CODES.keys()
     severities = [kind.severity for kind in CODES.values()]
     assert severities == sorted(severities, reverse=True)
