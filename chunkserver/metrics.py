@@ -34,6 +34,7 @@ def measure(
     node: ChunkserverStatus,
     presence: ChunkPresence | None,
     served_bytes: int = 0,
+    local_bytes: int = 0,
 ) -> None:
     """Write the current metrics of a chunkserver to a page."""
     store = node.store
@@ -52,6 +53,8 @@ def measure(
     page.gauge("chunks_to_move", "Chunks that must move to other servers", node.to_move())
     text = "Bytes of encoded chunks sent to readers, without short-circuit reads on this host"
     page.counter("chunks_get_bytes", text, served_bytes)
+    text = "Bytes that clients on this host have read directly from the disk"
+    page.counter("chunks_local_read_bytes", text, local_bytes)
     page.counter("chunks_repaired", "Chunks repaired", node.repair.repaired)
     page.counter("chunks_pulled", "Chunks fetched from other servers", node.catch_up.pulled)
     page.counter(

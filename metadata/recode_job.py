@@ -16,6 +16,7 @@ from dfs.client.data.rewriting.recode import TIMEOUT, FallbackScan, run_paced
 from dfs.client.data.rewriting.recopy import ExtentToRecopy, recopy_extents
 from dfs.client.posix.namespace import Namespace
 from dfs.client.registry import CREATED, VolumeInfo, list_volumes
+from dfs.client.scheduler.demand import Urgency, transferring
 from dfs.client.session.requests.checkpoints import force_checkpoint
 from dfs.client.session.session import open_session
 from dfs.client.volumes.links import is_mirror
@@ -69,7 +70,8 @@ class ClusterRecoder:
                 salt=salt, random=cluster.random, offload=self._offload, machine=b"",
             )  # fmt: skip
             contents = FileContents(Namespace(salt), clear_privileges=False)
-            return await recopy_extents(session, contents, chunks, found)
+            with transferring(Urgency.BACKGROUND):
+                return await recopy_extents(session, contents, chunks, found)
 
 
 async def require_yielding_sessions(cluster: Cluster, volume: bytes) -> None:

@@ -27,6 +27,8 @@ SAVE_EVERY = 60.0  # seconds
 RECHECK = 60.0  # seconds until a waiting scrubber notices a new period or a step of the clock
 PAGE = 1000  # chunks
 BUSY_SHARE = 0.75  # of the period that a pass may take; the rest allows for downtime and growth
+CONTENDED_SHARE = 0.1  # of the disk's time that a pass takes while programs use the disk
+MAX_READ = 1.0  # seconds; a longer read has waited for something other than the disk
 MAX_BURST = 1.0  # seconds of delay that a pass makes up for by reading faster
 
 
@@ -52,16 +54,19 @@ class Scrub(Worker):
         *,
         rate: float = 16 << 20,
         interval: float | Callable[[], float] = SCRUB_PERIOD,
+        contended: Callable[[], bool] = bool,
     ) -> None:
         """Load the saved state. `bad(id, reason)` handles a corrupt chunk.
 
-        `rate` is the lowest rate of a pass, in bytes per second. `interval` is or returns the
-        period in seconds. With a period of 0, a pass begins only on request.
+        `rate` is the usual rate of a pass, in bytes per second. `interval` is or returns the
+        period in seconds. With a period of 0, a pass begins only on request. `contended` says
+        whether programs use the disk. The pass then slows down as far as the period allows.
         """
         super().__init__(env, RECHECK)
         self._store = store
         self._bad = bad
         self._min_rate = rate
+        self._contended = contended
         self.period = interval if callable(interval) else lambda: interval
         self.verified = 0  # bytes
         self.found = 0  # bad copies
@@ -104,12 +109,13 @@ class Scrub(Worker):
         looked = 0
         while page := self._store.index.after(self._pass.cursor, PAGE):
             for chunk_id, entry in page:
+                began = clock.monotonic()
                 looked += await self._verify(chunk_id)
                 self._pass = self._pass._replace(cursor=chunk_id)
                 self.fraction = self.share_done()
                 self._report(f"{100 * self.fraction:.0f} % of this pass")
                 now = clock.monotonic()
-                ready = max(ready, now - MAX_BURST) + entry.stored / self._rate()
+                ready = max(ready, now - MAX_BURST) + self._allot(entry.stored, now - began)
                 await trio.sleep(max(0.0, ready - now))
                 if now - saved > SAVE_EVERY:
                     await self._env.disk.run(self._save)
@@ -134,9 +140,13 @@ class Scrub(Worker):
             self.did(1, size)
         return True
 
-    def _rate(self) -> float:
-        seconds = BUSY_SHARE * (self.period() or SCRUB_PERIOD)
-        return max(self._min_rate, self._store.index.stored_bytes / seconds)
+    def _allot(self, size: int, took: float) -> float:
+        """The seconds of the pass for a chunk whose verification `took` so many of them."""
+        seconds = size / self._min_rate
+        if self._contended():
+            seconds = max(seconds, min(took, MAX_READ) / CONTENDED_SHARE)
+        whole_pass = BUSY_SHARE * (self.period() or SCRUB_PERIOD)
+        return min(seconds, whole_pass * size / max(1, self._store.index.stored_bytes))
 
     def _report(self, position: str) -> None:
         self.progress = f"{position}, {self.found} corrupt replicas found"

@@ -167,11 +167,12 @@ ROWS = {
         ),
         chart(
             "Chunk throughput",
-            "Writes count once per replica. Reads from the client's own host are not counted.",
+            "Writes count once per replica.",
             "Bps",
             {
                 "written": rate("dfs_chunks_put_bytes_total"),
                 "read": rate("dfs_chunks_get_bytes_total"),
+                "read locally": rate("dfs_chunks_local_read_bytes_total"),
             },
         ),
         chart(

@@ -22,6 +22,7 @@ from dfs.base.ids import redundancy_of
 from dfs.client.backup.sending import chunk_of
 from dfs.client.chunks.store import PreparedChunk
 from dfs.client.data.replication import admit_class
+from dfs.client.scheduler.demand import Urgency, transferring
 from dfs.errors import DfsError, DiskFull, NotFound
 from dfs.geo.peer_reader import PeerReader
 from dfs.geo.storage import INCOMING, ClusterTrees, FreshChunks
@@ -162,7 +163,8 @@ class TreeFetcher:
             nonlocal in_flight
             try:
                 encoded = await peer.read_chunk(keys[chunk_id], chunk_id)
-                await fresh.put(PreparedChunk(chunk_id, (encoded,), ()))
+                with transferring(Urgency.BACKGROUND):
+                    await fresh.put(PreparedChunk(chunk_id, (encoded,), ()))
             except DfsError as e:
                 errors.append(e)
             in_flight -= share

@@ -144,7 +144,7 @@ class PeerLine:
                         method,
                         args,
                         timeout=RPC_TIMEOUT,
-                        priority=Priority.BULK,
+                        priority=Priority.BACKGROUND,
                         epoch=epoch,
                     )
                     self._note_progress(scope)
@@ -188,5 +188,5 @@ class PeerLine:
                 (),
                 timeout=STALL_TIMEOUT,
                 on_reply=answered,
-                priority=Priority.BULK,
+                priority=Priority.BACKGROUND,
             )

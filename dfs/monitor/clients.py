@@ -30,7 +30,7 @@ class ClientLoad:
     volume: str = ""  # empty unless it mainly uses one
     requests: float = 0.0
     written_bytes: float = 0.0
-    read_bytes: float = 0.0  # without reads from a chunkserver on the client's own machine
+    read_bytes: float = 0.0
 
 
 @dataclass(slots=True)

@@ -18,6 +18,7 @@ from dfs.wire.methods import node_rpc, session_rpc
 TIMEOUT = 2.0  # seconds
 _FAMILIES = (
     "rpc_requests", "request_seconds", "fsync_seconds", "chunks_get_bytes", "chunks_put_bytes",
+    "chunks_local_read_bytes",
 )  # fmt: skip
 
 
@@ -43,7 +44,7 @@ class DaemonLoad:
     interval: float = 0.0  # seconds
     requests: float = 0.0  # including those of other daemons
     commits: float = 0.0  # `vol.commit` requests
-    read_bytes: float = 0.0  # of chunks; readers on the same host bypass the chunkserver
+    read_bytes: float = 0.0  # of chunks, including short-circuit reads
     written_bytes: float = 0.0  # of chunks; each replica counts its own copy
     cpu: float = 0.0  # 1 is one core; worker processes are not included
     # By "fsync", and by the names of the RPC methods that are declared as `timed`.
@@ -143,7 +144,7 @@ def _load_between(
         interval=interval,
         requests=totals["rpc_requests_total"],
         commits=0.0 if commits is None else commits.rate,
-        read_bytes=totals["chunks_get_bytes_total"],
+        read_bytes=totals["chunks_get_bytes_total"] + totals["chunks_local_read_bytes_total"],
         written_bytes=totals["chunks_put_bytes_total"],
         cpu=(now.cpu_seconds - before.cpu_seconds) / interval,
         latencies=latencies,

@@ -18,6 +18,10 @@ def mount_client_name(machine: str, mountpoint: str) -> str:
     return f"fuse {session_host(machine)}:{mountpoint}"
 
 
+def _client_key(name: str, address: str) -> tuple[str, str]:
+    return name[:MAX_NAME], address.rpartition(":")[0]
+
+
 @dataclass(slots=True)
 class ClientTraffic:
     """The totals of one client. Bytes are those of chunks and tree nodes."""
@@ -46,7 +50,7 @@ class TrafficTable:
     @contextmanager
     def connected(self, name: str, address: str) -> Iterator[ClientTraffic]:
         """Yield the counters for a connection from `address`, which is HOST:PORT."""
-        key = name[:MAX_NAME], address.rpartition(":")[0]
+        key = _client_key(name, address)
         self._departed.pop(key, None)
         traffic = self._clients.setdefault(key, ClientTraffic())
         traffic.connections += 1
@@ -59,6 +63,12 @@ class TrafficTable:
             if len(self._departed) > MAX_DEPARTED:
                 oldest = next(iter(self._departed))
                 del self._departed[oldest], self._clients[oldest]
+
+    def count_sent(self, peer: str, size: int) -> None:
+        """Add to the bytes that a connected client has read. `peer` is NAME@HOST:PORT."""
+        name, _, address = peer.rpartition("@")
+        if traffic := self._clients.get(_client_key(name, address)):
+            traffic.sent += size
 
     def has_mounts_of(self, machine: str) -> bool:
         """Whether a mount process of this machine is connected."""

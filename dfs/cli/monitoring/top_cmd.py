@@ -39,7 +39,7 @@ def top(
     """Show which volumes and clients cause the load, and how busy each daemon is.
 
     Rates are measured at the daemons. Written bytes count once for each replica. Reads from a
-    client's cache, or from a chunkserver on the client's own machine, are not counted.
+    client's cache are not counted.
     """
     from dfs.cli.monitoring.top_view import show_load
 

@@ -19,6 +19,7 @@ from dfs.base.formatting import printable
 from dfs.client.backup.format import Change, StreamHead, StreamWriter
 from dfs.client.backup.lost_nodes import SkippedKeys, SurvivingDiff
 from dfs.client.history.tree_paths import TreePaths
+from dfs.client.scheduler.demand import Urgency, transferring
 from dfs.client.session.view.fixed import FixedSession
 from dfs.errors import Corrupt, DfsError, FsError, NoQuorum, NotFound
 from dfs.volume import items
@@ -223,7 +224,8 @@ class StreamSender:
 
     async def _fetch(self, fetched: _Fetched) -> None:
         try:
-            fetched.encoded = await self._chunks.read_encoded(fetched.chunk_id)
+            with transferring(Urgency.BACKGROUND):
+                fetched.encoded = await self._chunks.read_encoded(fetched.chunk_id)
         except DfsError as e:
             fetched.error = e
         fetched.done.set()

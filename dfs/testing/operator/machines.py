@@ -280,8 +280,10 @@ class MachineRoom:
         self.repair_rate = 0.0  # in place of the setting, which the servers read only every 10 s
 
     def controlling_repair_rate(self) -> contextlib.AbstractContextManager[None]:
-        def construct(real: Any, rate: RepairRate, clock: SimClock, _setting: object) -> None:
-            real(rate, clock, lambda: self.repair_rate)
+        def construct(
+            real: Any, rate: RepairRate, clock: SimClock, _setting: object, contended: object
+        ) -> None:
+            real(rate, clock, lambda: self.repair_rate, contended)
 
         return wrapped([(RepairRate, "__init__", construct)])
 

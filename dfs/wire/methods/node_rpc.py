@@ -5,7 +5,7 @@ from typing import Annotated, NamedTuple
 from dfs.wire.arguments import OPTIONS, ArgumentType, many, one_of, text
 from dfs.wire.fields import Bytes, Count, Seconds, Text
 from dfs.wire.message_format import NO_FIELDS, UnnamedFormat, WireTuple
-from dfs.wire.method import ANYBODY, FORMER, NODE, OPERATOR, Method, Permission
+from dfs.wire.method import ANYBODY, FORMER, NODE, OPERATOR, PROGRAM, Method, Permission
 from dfs.wire.reports.node_status import MemberStatus, NodeSpace, NodeStatus
 from dfs.wire.reports.worker_status import WorkerStatus
 
@@ -57,9 +57,10 @@ STATUS = Method(
     " daemon cannot work), errors ((text, count), ...) for the operator, and workers ((name,"
     " state, progress, last error), ...).\n"
     "Fields for health checks: time_ns, problems ((code, text), ...), exit_reason, unreachable"
-    " ((number, role, gossip status, seconds), ...), and those of `dfs.daemon.trends`. Metadata"
-    " nodes add gc_held_up (seconds, reason), old_clients ((name, host, volumes), ...) and"
-    " checks_since ({code: Unix time}). Chunkservers add run (the ID of the process), repair_rate,"
+    " ((number, role, gossip status, seconds), ...), links (`dfs.wire.reports.links`), and those"
+    " of `dfs.daemon.trends`. Metadata nodes add gc_held_up (seconds, reason), old_clients ((name,"
+    " host, volumes), ...) and checks_since ({code: Unix time})."
+    " Chunkservers add run (the ID of the process), repair_rate,"
     " fragments_foreign, fragments_waiting, fragments_unobtainable, lost_ids, corrupt (replicas"
     " that await repair) and unavailable (chunks, the unresponsive servers that may have them).\n"
     "Disk fields: disk_total, disk_free, disk_room and used (bytes), disk_path, and disk_level"
@@ -219,6 +220,22 @@ CLIENTS = Method(
     repeatable=True,
     about="Returns the totals of each connected or recently disconnected client. `received` and"
     " `sent` are bytes, and `volumes` has the requests for each volume.",
+)
+
+
+class NodeReadRequest(NamedTuple):
+    size: Count
+
+
+READ = Method(
+    "node.read",
+    NodeReadRequest,
+    NO_FIELDS,
+    senders=PROGRAM,
+    repeatable=False,
+    one_way=True,
+    about="A client tells a chunkserver on its machine how many more bytes it has read directly"
+    " from the server's disk. `node.clients` counts them as sent.",
 )
 
 

@@ -18,6 +18,10 @@ from threading import Event
 
 import pytest
 
+from dfs.monitor.clients import ClientMeter
+from dfs.monitor.load import LoadMeter
+from dfs.rpc import calls
+from dfs.wire.methods import node_rpc
 from tests.integration.cluster.corruption import flip_a_byte
 from tests.support.clusters.localcluster import ROLES
 from tests.support.clusters.netcluster import NetCluster
@@ -147,6 +151,19 @@ def test_load_raises_nothing_and_top_names_its_source(net):
         wait_until(source_is_named, TIMEOUT)
         assert "node3 chunkserver" in net.dfs("top").stdout
         net.expect()
+
+
+def test_top_counts_the_reads_that_bypass_the_chunkserver(net):
+    async def read_locally(cluster):
+        clients, daemons = ClientMeter(cluster), LoadMeter(cluster)
+        await clients.read({})
+        await daemons.read()
+        address = cluster.get_map().nodes[0].chunk_addr
+        calls.notify(cluster.rpc, address, node_rpc.READ, node_rpc.NodeReadRequest(1 << 50))
+        return await clients.read({}), await daemons.read()
+
+    for loads in net.ask(read_locally):
+        assert sum(load.read_bytes > 1 << 40 for load in loads) == 1
 
 
 def test_a_hung_node_raises_its_health_codes(net):

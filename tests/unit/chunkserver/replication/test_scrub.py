@@ -105,3 +105,15 @@ async def test_saved_positions(saved, left):
     scrub = server.start()
     assert await scrub.run_once() == left
     assert ("unreadable" in scrub.last_error) == (left == len(IDS))
+
+
+@pytest.mark.parametrize(
+    ("contended", "period", "seconds"), [(False, HOUR, 32), (True, HOUR, 320), (True, 200, 150)]
+)
+async def test_a_pass_yields_to_programs_as_far_as_its_period_allows(contended, period, seconds):
+    server = Server()
+    server.stored_bytes = 1 << 20
+    scrub = Scrub(server.env, server, None, interval=period, contended=lambda: contended)
+    began = trio.current_time()
+    assert await scrub.run_once() == len(IDS)
+    assert trio.current_time() - began == pytest.approx(seconds, abs=2)

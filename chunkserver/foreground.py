@@ -1,0 +1,54 @@
+"""Notices when programs use a chunkserver, so that its background work can yield to them."""
+
+from math import inf
+
+from dfs.base.clock import Clock
+from dfs.env import Answer, Handler, HandlerResult, Priority, RequestContext, Rpc
+from dfs.rpc import calls
+from dfs.rpc.endpoint import RpcEndpoint
+from dfs.wire.message_format import WireTuple
+from dfs.wire.methods import chunk_rpc, node_rpc
+
+LINGER = 5.0  # seconds after a request for which programs count as active
+_DATA_METHODS = (chunk_rpc.PUT.name, chunk_rpc.PULL.name, chunk_rpc.GET.name)
+_BACKGROUND = int(Priority.BACKGROUND)
+
+
+class ForegroundLoad:
+    """The reads and writes of programs, including the reads that bypass the server."""
+
+    def __init__(self, clock: Clock, rpc: Rpc) -> None:
+        self._clock = clock
+        self._rpc = rpc
+        self._last_request = -inf
+        self.local_bytes = 0  # of short-circuit reads
+
+    def is_active(self) -> bool:
+        """Whether a program has recently read or written a chunk."""
+        return self._clock.monotonic() - self._last_request < LINGER
+
+    def watch(self, handlers: dict[str, Handler]) -> dict[str, Handler]:
+        """Return handlers that also note the requests of programs, and serve `node.read`."""
+        watched = {
+            name: self._watched(handlers[name]) for name in handlers if name in _DATA_METHODS
+        }
+        return handlers | watched | dict([calls.serve(node_rpc.READ, self._count_local_reads)])
+
+    def _watched(self, handler: Handler) -> Handler:
+        def handle(
+            ctx: RequestContext, request: WireTuple, data: memoryview
+        ) -> HandlerResult[WireTuple]:
+            if ctx.priority != _BACKGROUND:
+                self._last_request = self._clock.monotonic()
+            return handler(ctx, request, data)
+
+        return handle
+
+    def _count_local_reads(
+        self, ctx: RequestContext, request: node_rpc.NodeReadRequest, _data: memoryview
+    ) -> Answer[tuple[()]]:
+        self._last_request = self._clock.monotonic()
+        self.local_bytes += request.size
+        if isinstance(self._rpc, RpcEndpoint):
+            self._rpc.count_sent(ctx.peer, request.size)
+        return (), b""
