@@ -1,9 +1,10 @@
 """Notices when programs use a chunkserver, so that its background work can yield to them."""
 
+from collections.abc import Awaitable
 from math import inf
 
 from dfs.base.clock import Clock
-from dfs.env import Answer, Handler, HandlerResult, Priority, RequestContext, Rpc
+from dfs.env import Answer, Deferred, Handler, Priority, Reply, RequestContext, Rpc
 from dfs.rpc import calls
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.wire.message_format import WireTuple
@@ -37,7 +38,7 @@ class ForegroundLoad:
     def _watched(self, handler: Handler) -> Handler:
         def handle(
             ctx: RequestContext, request: WireTuple, data: memoryview
-        ) -> HandlerResult[WireTuple]:
+        ) -> Reply | Deferred[WireTuple] | Awaitable[Reply]:
             if ctx.priority != _BACKGROUND:
                 self._last_request = self._clock.monotonic()
             return handler(ctx, request, data)
