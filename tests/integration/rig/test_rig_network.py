@@ -140,3 +140,13 @@ def test_connections_use_cubic_whatever_the_host_uses(rig):
     with rig.network.connection("a", "b") as ends:
         for end in ends:
             assert end.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 5) == b"cubic"
+
+
+def test_dropped_connections_are_silent_and_new_ones_work(rig):
+    with rig.network.connection("a", "b") as (near, far):
+        with rig.network.drop_connections("a"):
+            near.send(b"x")
+            far.send(b"y")
+            transfer(rig, "a", "b", 1)
+            assert not select.select([near, far], [], [], 0.3)[0]
+        assert far.recv(1) == b"x"

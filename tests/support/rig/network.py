@@ -142,6 +142,15 @@ class Network:
         paths = self._paths(side, other_side, one_way)
         return self._drops.add([f"{path} -j DROP" for path in paths])
 
+    def drop_connections(self, name):
+        """Silently drop a machine's present TCP connections, as a firewall does that forgets them."""
+        rules = []
+        for line in run(*within(self.netns(name)), "ss", "-Htn").stdout.splitlines():
+            near, far = (end.rpartition(":")[2] for end in line.split()[3:5])
+            rules.append(f"-i {self._ports[name]} -p tcp --sport {near} --dport {far} -j DROP")
+            rules.append(f"-o {self._ports[name]} -p tcp --sport {far} --dport {near} -j DROP")
+        return self._drops.add(rules)
+
     def lose(self, share, name):
         """Drop a random fraction of the packets on their way to a machine."""
         chance = f"-m statistic --mode random --probability {share}"
