@@ -1,7 +1,7 @@
 """The chunks that clients have offered to this server, so that their replicas can pull them.
 
 An offer is only unverified bytes in memory. It promises nothing, and if it is lost, the client
-sends the chunk directly. "Relayed writes" in `README.md` describes the protocol.
+sends the chunk directly. `relay.py` describes the protocol.
 
 An offer ends when all its takers have it. When memory is short, it ends as soon as this server has
 stored its own replica, and late takers are served from the disk. A slow taker therefore delays no

@@ -1,4 +1,10 @@
-"""The requests that pass a client's chunk on; see "Relayed writes" in `README.md`.
+"""The requests with which servers pass a client's chunk on, so that it leaves the client once.
+
+1. `chunk.offer`: the client sends the bytes to one replica, the *source*, which keeps them in
+   memory. The reply waits for no write, so a full or hung disk there delays no other replica.
+2. `chunk.pull`: the client asks every replica, including the source, to store these bytes.
+3. `chunk.take`: the other replicas get them from the source in parallel, so a slow one delays only
+   itself. The client varies the source, which spreads this traffic over the servers' links.
 
 A pull obtains the bytes, and then calls the handler of `chunk.put` with the context of the client's
 own request. The server that supplied the bytes has no part in any check or acknowledgement.

@@ -183,8 +183,7 @@ class ChunkNode:
         ]
         return {
             **dict(own),
-            **self.foreground.watch(self.chunk_handlers.table()),
-            **self.relay.table(),
+            **self.foreground.watch(self.chunk_handlers.table() | self.relay.table()),
             **self.short_circuit.handlers(),
             **self.cycles.handlers(),
             **worker_handlers(lambda: self.workers),

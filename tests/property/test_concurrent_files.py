@@ -649,7 +649,7 @@ def leaves_orphans(patch):
 def syncs_nothing(patch):
     """A commit does not wait until its chunks are durable."""
 
-    async def sync(self):
+    async def sync(self, ids=None):
         await trio.lowlevel.checkpoint()
         return 0
 

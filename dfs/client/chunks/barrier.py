@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from dfs.client.chunks.put import ChunkPut, is_overdue
+from dfs.client.chunks.put import ChunkPut
 from dfs.client.scheduler.lane import Lane
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Buffer, Priority
@@ -25,6 +25,7 @@ class ChunkBarrier:
         self, puts: Sequence[ChunkPut], provers: Callable[[RunIds, RunIds], list[int]]
     ) -> None:
         """`provers` is `ChunkClient.provers`."""
+        self.waited = 0.0  # seconds for which servers were silent when `run` returned
         # The replies cover only the acknowledgements that arrived before the requests.
         self._acks = {put: put.holders() for put in puts}
         self._provers = provers
@@ -49,6 +50,7 @@ class ChunkBarrier:
                 )
             while not all(map(self.proves, self._acks)) and self._expects_reply(lane):
                 await transfer.wait()
+        self.waited = max([leg.idle for leg in self._pending.values()], default=0.0)
 
     def proves(self, put: ChunkPut) -> bool:
         """Whether a write quorum has synced the chunk."""
@@ -59,8 +61,9 @@ class ChunkBarrier:
         return {n: run for n, run in put.holders().items() if self._runs.get(n, run) == run}
 
     def _expects_reply(self, lane: Lane) -> bool:
-        prompt = self._has_prompt_reply
-        return not all(is_overdue(leg, lane, prompt=prompt) for leg in self._pending.values())
+        """Servers get more time if none was prompt, because all disks may be busy."""
+        limit = lane.patience * (1 if self._has_prompt_reply else 2)
+        return any(leg.idle < limit for leg in self._pending.values())
 
     def _answered(self, node: int, answer: tuple[ChunkSyncReply, Buffer] | DfsError) -> None:
         leg = self._pending.pop(node)

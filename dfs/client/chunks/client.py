@@ -68,6 +68,7 @@ MAX_THREADS = 6
 IN_FLIGHT = 256 << 20  # bytes of memory for puts that some server has not answered yet
 PER_SERVER = 64 << 20  # the same for one server; a server with such a backlog is skipped
 KEEP = 64 << 20  # unsynced bytes that start a barrier; at twice as many, puts wait for it
+KEEP_TIME = 30.0  # seconds after which an unsynced chunk gets a barrier, at most twice as many
 REUSED_AT_ONCE = 8  # chunks that a server verifies for one request
 PARALLEL_RESENDS = 8  # concurrent puts when a barrier has to send chunks again
 WARN_EVERY = 600.0  # seconds between warnings that chunks are replicated instead of erasure-coded
@@ -157,6 +158,7 @@ class ChunkClient:
         self._resending: dict[ChunkPut, _Resend] = {}
         self._nursery: trio.Nursery | None = None
         self._syncing_in_background = False
+        self._watches_age = False
         self._puts = self._put_bytes = self._syncs = self._reputs = self._fallbacks = 0
 
     @property
@@ -370,8 +372,7 @@ class ChunkClient:
 
     async def _send(self, put: ChunkPut) -> None:
         """Wait for the window and for memory, and send until W servers have the chunk."""
-        lane = self._lane
-        with await lane.admit(put.size) as transfer:
+        with await self._lane.admit(put.size) as transfer:
             if self._above_allowance():
                 await self._wait_for_slow_servers(transfer)
             while self._in_flight and self._in_flight + put.size > IN_FLIGHT:
@@ -380,7 +381,7 @@ class ChunkClient:
             self._in_flight += put.size
             self._unwritten += put.size
             try:
-                await put.run(lane, transfer, self._routes, self._random)
+                await put.run(transfer, self._routes, self._random)
             finally:
                 self._unwritten -= put.size
 
@@ -394,6 +395,20 @@ class ChunkClient:
         old = self._unsynced.pop(put.chunk_id, None)
         self._unsynced_bytes += put.size - (old.size if old else 0)
         self._unsynced[put.chunk_id] = put
+        if self._nursery is not None and not self._watches_age:
+            self._watches_age = True
+            self._nursery.start_soon(self._sync_old_puts)
+
+    async def _sync_old_puts(self) -> None:
+        """Free the chunks that no commit names, because their data was overwritten or deleted."""
+        try:
+            while ids := [*self._unsynced]:
+                await trio.sleep(KEEP_TIME)
+                await self._sync(ids)
+        except DfsError as e:  # The buffers are kept, and the next put starts this task again.
+            log.warning("a barrier in the background failed: %s", e)
+        finally:
+            self._watches_age = False
 
     async def _limit_unsynced(self) -> None:
         """Start a barrier when many buffers are kept, and wait for it when there are too many."""
@@ -494,8 +509,15 @@ class ChunkClient:
         if put.is_synced or barrier.proves(put):
             self._mark_durable(put)
             return
-        held = barrier.holders(put)
-        again = ChunkPut(self, put.chunk_id, put.buffers, durable=True, least=put.least, held=held)
+        again = ChunkPut(
+            self,
+            put.chunk_id,
+            put.buffers,
+            durable=True,
+            least=put.least,
+            held=barrier.holders(put),
+            waited=barrier.waited,
+        )
         self._reputs += 1
         resend = self._resending[put] = _Resend(trio.Event())
         try:

@@ -22,8 +22,7 @@ from dfs.client.chunks.reader import learn_map
 from dfs.client.chunks.relay import ChunkRelay
 from dfs.client.chunks.relay_routes import RelayRoutes
 from dfs.client.scheduler.demand import SMALL, Urgency
-from dfs.client.scheduler.lane import Lane
-from dfs.client.scheduler.transfer import ScheduledTransfer, TransferLeg
+from dfs.client.scheduler.transfer import GIVE_UP, ScheduledTransfer, TransferLeg
 from dfs.cluster import chunk_replicas
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Buffer, Priority, Rpc
@@ -50,6 +49,7 @@ from dfs.wire.methods.chunk_rpc import (
 )
 
 MAX_DIRECT = 64 << 10  # bytes up to which a relay would cost more than the copies that it saves
+BUSY_DISKS = 12.0  # seconds of silence that are tolerated if no server replies promptly
 RETRIES = 10  # after a map change, a connection reset, or a refusal by a busy server
 
 
@@ -74,10 +74,10 @@ class ChunkPut:
     """One put of a chunk: which servers have acknowledged it, which have failed, which is next."""
 
     __slots__ = (
-        "_has_prompt_reply", "_held", "_interrupted", "_relay", "_skipped", "_transfer", "_untried",
-        "_waiting", "acks", "buffers", "chunk_id", "client", "copies", "durable", "errors",
-        "gc_cycles", "hosts", "is_synced", "least", "map", "map_changed", "pending", "preference",
-        "quorum", "size", "time_ns",
+        "_has_prompt_reply", "_held", "_interrupted", "_is_running", "_relay", "_skipped",
+        "_transfer", "_untried", "_waited", "acks", "buffers", "chunk_id", "client", "copies",
+        "durable", "errors", "gc_cycles", "hosts", "is_synced", "least", "map", "map_changed",
+        "pending", "preference", "quorum", "size", "time_ns",
     )  # fmt: skip
 
     def __init__(
@@ -89,8 +89,12 @@ class ChunkPut:
         durable: bool,
         least: int = 0,
         held: Mapping[int, int] | None = None,
+        waited: float = 0.0,
     ) -> None:
-        """`held` has the run IDs of servers with an unsynced copy of GC cycle `least` or later."""
+        """`held` has the run IDs of servers with an unsynced copy of GC cycle `least` or later.
+
+        A barrier has already `waited` so many seconds for them.
+        """
         self.client = client
         self.chunk_id = chunk_id
         self.buffers = buffers
@@ -109,11 +113,12 @@ class ChunkPut:
         self.hosts = 0  # distinct hosts that must acknowledge
         self.map_changed = False  # a server has refused and supplied a newer map
         self._held = dict(held or ())
+        self._waited = waited
         self._untried: list[int] = []  # the rest of the preference list
         self._skipped: list[int] = []  # servers that had too large a backlog
         self._interrupted: set[int] = set()  # servers whose request was repeated after a reset
         self._has_prompt_reply = False
-        self._waiting = False  # whether `run` is still active
+        self._is_running = False
         self._relay: ChunkRelay | None = None
         self._transfer: ScheduledTransfer  # set by `run`
 
@@ -125,15 +130,13 @@ class ChunkPut:
         self.copies, self.quorum = len(replicas), self.client.quorum(cluster, self.chunk_id)
         self.hosts = chunk_replicas.host_quorum(cluster, replicas, self.quorum)
 
-    async def run(
-        self, lane: Lane, transfer: ScheduledTransfer, routes: RelayRoutes, random: Random
-    ) -> None:
+    async def run(self, transfer: ScheduledTransfer, routes: RelayRoutes, random: Random) -> None:
         """Send until W servers have the chunk, or raise. Call `choose_servers` first.
 
         `PutSender.put_ended` is called once, when this has returned and no request is left.
         """
         self._transfer = transfer
-        self._waiting = True
+        self._is_running = True
         measures_link = not self._held
         try:
             retries = 0
@@ -141,7 +144,7 @@ class ChunkPut:
                 if self.size > MAX_DIRECT:
                     await self._offer(routes, random)
                 self._start()
-                if await self._wait(lane):
+                if await self._wait():
                     break
                 retries += 1
                 await self._prepare_retry(retries)
@@ -154,7 +157,7 @@ class ChunkPut:
             if len(self.acks) + len(self.pending) > self.copies:  # These hedges have lost.
                 self._cancel([n for n in self.preference[self.copies :] if n in self.pending])
         finally:
-            self._waiting = False
+            self._is_running = False
             self._report_end()
 
     async def _offer(self, routes: RelayRoutes, random: Random) -> None:
@@ -179,28 +182,39 @@ class ChunkPut:
         self._skipped = []
         self._use_stand_ins()
 
-    async def _wait(self, lane: Lane) -> bool:
+    async def _wait(self) -> bool:
         """Return whether the quorum is reached before the servers or the map run out."""
         transfer = self._transfer
+        has_hedged = False
         while not self.has_quorum():
             if not self.pending or self.map_changed:
                 return False
-            if transfer.expired:
+            if transfer.expired or (has_hedged and self._is_hopeless()):
                 raise self.error("timed out")
             if self._relay is not None:
                 for node in self._relay.held_up():
                     self._put_instead(node)
             if self._untried or self._skipped:
-                self._hedge(lane)
+                has_hedged |= self._hedge()
             await transfer.wait()
         return True
 
-    def _hedge(self, lane: Lane) -> None:
-        """Add a stand-in if the quorum depends on a server that is overdue."""
-        prompt = self._has_prompt_reply
-        live = [n for n, leg in self.pending.items() if not is_overdue(leg, lane, prompt=prompt)]
-        if not self.is_quorum([*self.acks, *live]) and self._transfer.may_hedge():
-            self._send_next(needed=True)
+    def _hedge(self) -> bool:
+        """Add a stand-in if the quorum depends on a silent server, and return whether it did.
+
+        If several servers are silent and none has replied promptly, all disks are probably busy.
+        Further copies would only add to their work.
+        """
+        limit = BUSY_DISKS if len(self.pending) > 1 and not self._has_prompt_reply else 0.0
+        live = [node for node, leg in self.pending.items() if not leg.stalled or leg.idle < limit]
+        if self.is_quorum([*self.acks, *live]) or not self._transfer.may_hedge():
+            return False
+        return self._send_next(needed=True)
+
+    def _is_hopeless(self) -> bool:
+        """Whether the search for stand-ins must end, although one of them has replied meanwhile."""
+        age = trio.current_time() - self._transfer.began + self._waited
+        return age >= GIVE_UP and self._transfer.silent
 
     async def _prepare_retry(self, retries: int) -> None:
         """Raise the put's error, unless another attempt can succeed."""
@@ -305,7 +319,7 @@ class ChunkPut:
             self.client.sent(node, -self.size)
 
     def _report_end(self) -> None:
-        if not self.pending and not self._waiting:
+        if not self.pending and not self._is_running:
             self.client.put_ended(self)
 
     # ------------------------------------------------------------------------------------ replies
@@ -410,14 +424,6 @@ class ChunkPut:
         full = [node for node, e in self.errors.items() if isinstance(e, DiskFull)]
         only_space = kinds == {DiskFull} or self.is_quorum([*self.acks, *full])
         return write_error(message, causes, full=only_space)
-
-
-def is_overdue(leg: TransferLeg, lane: Lane, *, prompt: bool) -> bool:
-    """Whether to look for another server. `prompt` says that one has replied without a stall.
-
-    Without such a reply, all disks may be busy, and further requests would only add to their work.
-    """
-    return leg.stalled and (prompt or leg.idle >= 2 * lane.patience)
 
 
 def write_error(message: str, causes: Collection[DfsError], *, full: bool) -> DfsError:

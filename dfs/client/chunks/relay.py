@@ -1,6 +1,6 @@
 """Sending a chunk once, to a source from which its replicas pull it.
 
-"Relayed writes" in `chunkserver/README.md` describes the protocol. This module only moves bytes.
+`dfs.chunkserver.relay` describes the protocol. This module only moves bytes.
 The acknowledgements come from each replica, and `dfs.client.chunks.put` counts them.
 
 Bytes that move slowly do not show whether the source or the client's own link is slow. The client
@@ -178,7 +178,10 @@ class ChunkRelay:
     def _judge(self, rival: int, began: float, answer: OfferAnswer) -> None:
         if isinstance(answer, DfsError):
             return
-        needed = (trio.current_time() - began) * self._transfer.size / TRIAL
+        seconds = trio.current_time() - began
+        needed = seconds * self._transfer.size / TRIAL
         stands_still = self._stalled is not None and self._stalled.stalled
         if CLEARLY * needed < (inf if stands_still else self._seconds_left()):
             self._routes.demote(self.source, rival)
+        else:
+            self._routes.confirm(self.source, seconds)

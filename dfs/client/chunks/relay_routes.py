@@ -24,6 +24,7 @@ PROBE_TIMEOUT = 20.0
 PROBE_WAIT = 4.0  # seconds after the start of a probe during which puts may wait for it
 PROBE_PAUSE = 2.0  # seconds after a failed probe
 TRIAL_PAUSE = 10.0  # seconds between two comparisons of a moving source with other servers
+TRIAL_SHARE = 0.01  # of the time; it makes that pause longer on a slow link
 
 OfferAnswer = tuple[ChunkOfferReply, Buffer] | DfsError
 
@@ -121,6 +122,11 @@ class RelayRoutes:
             return False
         server.next_trial = trio.current_time() + TRIAL_PAUSE
         return True
+
+    def confirm(self, source: int, seconds: float) -> None:
+        """Record that a trial has taken so long, and has not beaten the source."""
+        server = self._server(source)
+        server.next_trial = max(server.next_trial, trio.current_time() + seconds / TRIAL_SHARE)
 
     def _server(self, node: int) -> _RelayServer:
         server = self._servers.get(node)

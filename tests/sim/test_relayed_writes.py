@@ -1,0 +1,382 @@
+"""Puts and barriers on links and disks of limited rate. All times are virtual.
+
+The chunks are small and the links slow, which costs little CPU time. The scenario `chunks` runs the
+same code under random faults.
+"""
+
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from random import Random
+
+import pytest
+import trio
+
+from dfs.auth.grants import Grants
+from dfs.base.gc_epochs import gc_epoch_of
+from dfs.chunks import format as chunks
+from dfs.chunkserver import offers
+from dfs.chunkserver.relay import RelayHandlers
+from dfs.chunkserver.service import ChunkNode
+from dfs.client.chunks.client import KEEP_TIME, ChunkClient
+from dfs.client.chunks.put import ChunkPut
+from dfs.cluster.chunk_replicas import replicas_of
+from dfs.cluster.map import CHUNK
+from dfs.errors import Corrupt, DfsError, Forbidden, NoQuorum, NotFound, StaleEpoch
+from dfs.rpc import calls
+from dfs.testing.clusters.chunk_cluster import SALT, ChunkCluster, SimClock
+from dfs.testing.simulator.network import SimNetwork
+from dfs.wire.methods import chunk_rpc
+from dfs.wire.methods.chunk_rpc import ChunkOfferRequest, ChunkPullRequest, ChunkTakeRequest
+
+SIZE = 300_000
+FAST = 10_000_000  # bytes a second
+WRITER = Grants(b"writer", volumes={b"v" * 16: ("v", True)})
+
+
+class NodeWithoutCatchUp(ChunkNode):
+    """Has only the copies that writes have brought."""
+
+    async def recover(self):
+        await super().recover()
+        self.workers = ()
+
+
+class Scene:
+    """A client behind a link."""
+
+    def __init__(self, cluster, rate, host):
+        self.cluster = cluster
+        self.network = cluster.network
+        self.link = cluster.network.add_link(rate, ["client"])
+        self.client = cluster.client(client_class=lambda *a, **k: ChunkClient(*a, **k, host=host))
+        self.ids = []
+        self.bytes = 0
+
+    async def put(self, size=SIZE, **options):
+        self.bytes += size
+        self.ids.append(await self.client.put(self.cluster.random.randbytes(size), **options))
+
+    async def copy(self, count, size=SIZE):
+        """Write and sync chunks, and return the seconds that this took."""
+        began = trio.current_time()
+        async with trio.open_nursery() as nursery:
+            for _ in range(count):
+                nursery.start_soon(self.put, size)
+        await self.client.sync()
+        return trio.current_time() - began
+
+    def times_sent(self):
+        return self.link.up.carried / self.bytes
+
+    def copies(self):
+        return {sum(node.store.has(i) for node in self.cluster.nodes.values()) for i in self.ids}
+
+    def slow_syncs(self, seconds, numbers):
+        for number in numbers:
+            store = self.cluster.nodes[number].store
+
+            async def sync(real=store.sync):
+                await trio.sleep(seconds)
+                await real()
+
+            store.sync = sync
+
+    async def call(self, number, method, request, data=b"", epoch=0):
+        address = self.cluster.map.address(CHUNK, number)
+        rpc = self.client.rpc
+        reply, _ = await calls.call(rpc, address, method, request, data, timeout=9, epoch=epoch)
+        return reply
+
+    async def offer(self, chunk_id, data):
+        """Offer bytes to server 1, and return the request that pulls them."""
+        await self.call(1, chunk_rpc.OFFER, ChunkOfferRequest(chunk_id, 7, 3, b""), data)
+        return ChunkPullRequest(chunk_id, ticket=7, source=1, durable=False, reserve=0)
+
+
+@asynccontextmanager
+async def scene(rate=FAST, *, nodes=3, host="", node_class=NodeWithoutCatchUp):
+    random, clock = Random(1), SimClock()
+    async with SimNetwork(random, clock) as network, trio.open_nursery() as nursery:
+        cluster = ChunkCluster(random, network, clock, nursery, nodes, node_class=node_class)
+        await cluster.start_all()
+        yield Scene(cluster, rate, host)
+        nursery.cancel_scope.cancel()
+
+
+def encoded(data):
+    chunk_id, buffers = chunks.encode(data, SALT)
+    return chunk_id, b"".join(buffers)
+
+
+@pytest.mark.parametrize("host", ["", "h1"], ids=["apart", "on-a-node"])
+async def test_bulk_data_crosses_the_link_once(host):
+    rate = 1_000_000
+    async with scene(rate, host=host) as s:
+        if host:
+            s.link.names.add("n1")
+        assert await s.copy(8) < 8 * SIZE / (0.8 * rate)
+        await trio.sleep(1)
+        assert s.times_sent() < 1.05
+        assert s.link.down.carried < SIZE / 10
+        assert s.copies() == {3}
+        assert not any(node.relay.offers.bytes for node in s.cluster.nodes.values())
+        assert s.client.statistics()["in_flight"] == 0
+
+
+async def test_a_small_synced_write_goes_directly():
+    async with scene() as s:
+        await s.put(100_000, durable=True)
+        await trio.sleep(1)
+        assert round(s.times_sent()) == 3
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("slow", ["client", "servers"])
+async def test_a_chunk_may_take_longer_than_any_timeout_while_it_moves(slow):
+    async with scene(100_000 if slow == "client" else FAST) as s:
+        if slow == "servers":
+            for name in ("n1", "n2", "n3"):
+                s.network.add_link(100_000, [name])
+        assert await s.copy(1, 4 << 20) > 40
+        assert s.times_sent() < 1.15
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("fault", ["slow link", "hung disk", "silent", "dead", "cut from peers"])
+async def test_one_bad_member_does_not_hold_up_the_quorum(fault):
+    async with scene() as s:
+        await s.copy(1)
+        if fault == "slow link":
+            s.network.add_link(10_000, ["n1"])
+        elif fault == "hung disk":
+            s.cluster.disks[1].hang()
+        elif fault == "silent":
+            s.network.isolate("n1")
+        elif fault == "dead":
+            s.cluster.crash(1)
+        else:
+            s.network.block("n1", "n2")
+            s.network.block("n1", "n3")
+        assert await s.copy(9) < 5
+        assert await s.copy(3) < 1
+        assert s.times_sent() < (2.5 if fault == "cut from peers" else 1.5)
+        s.cluster.disks[1].resume()
+
+
+async def test_a_source_that_sends_slowly_is_replaced_by_puts():
+    async with scene() as s:
+        for name in ("n1", "n2", "n3"):
+            s.network.add_link(FAST, [name]).up.rate = 10_000
+        assert await s.copy(1) < 3
+
+
+async def test_dropped_connections_are_replaced():
+    async with scene() as s:
+        await s.copy(3)
+        for name in ("client", "n1", "n2", "n3"):
+            s.network.drop_connections(name)
+        assert await s.copy(3) < 5
+
+
+@pytest.mark.parametrize(("old", "times"), [({1}, 2), ({1, 2, 3}, 3)])
+async def test_older_servers_get_puts_and_no_wasted_offer(old, times):
+    class MixedNode(NodeWithoutCatchUp):
+        def handlers(self):
+            unknown = self.relay.table() if self.peers.number in old else ()
+            return {name: h for name, h in super().handlers().items() if name not in unknown}
+
+    async with scene(node_class=MixedNode) as s:
+        await s.copy(3)
+        await trio.sleep(1)
+        assert s.copies() == {3}
+        assert s.times_sent() == pytest.approx(times, abs=0.05)
+
+
+@pytest.mark.parametrize(("nodes", "seconds"), [(3, 2.5), (5, 2.5), (3, 15), (5, 10)])
+async def test_slow_syncs_cause_no_resend(nodes, seconds):
+    async with scene(nodes=nodes) as s:
+        s.slow_syncs(seconds, s.cluster.nodes)
+        await s.copy(2)
+        assert s.times_sent() < 1.05
+
+
+@pytest.mark.full
+async def test_a_long_queue_at_slow_disks_fails_no_put():
+    async with scene() as s:
+        await s.copy(4)
+        for disk in s.cluster.disks.values():
+            disk.rate = SIZE / 3
+        assert await s.copy(12) > 30
+        assert s.times_sent() < 1.05
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("nodes", [3, 5])
+@pytest.mark.parametrize("working", [0, 1])
+@pytest.mark.parametrize("fault", ["hung disk", "silent"])
+async def test_puts_and_barriers_fail_within_30_s_without_a_quorum(fault, working, nodes):
+    async def fail(call):
+        with pytest.raises(NoQuorum):
+            await call()
+
+    async with scene(nodes=nodes) as s:
+        await s.put()
+        for number in range(1 + working, 1 + nodes):
+            if fault == "silent":
+                s.network.isolate(f"n{number}")
+            else:
+                s.cluster.disks[number].hang()
+        with trio.fail_after(30):
+            async with trio.open_nursery() as nursery:
+                for call in (s.put, s.put, s.put, s.client.sync, s.client.sync):
+                    nursery.start_soon(fail, call)
+        s.network.heal()
+        for disk in s.cluster.disks.values():
+            disk.resume()
+        await s.client.sync()
+        await trio.sleep(30)
+        assert s.client.statistics()["in_flight"] == s.client.statistics()["unsynced"] == 0
+
+
+async def test_a_barrier_does_not_wait_for_the_chunks_of_another():
+    async with scene(30_000) as s, trio.open_nursery() as nursery:
+        await s.put()
+        for number in s.cluster.disks:
+            s.cluster.crash(number)
+        await s.cluster.start_all()
+        nursery.start_soon(s.client.sync)  # It must send the large chunk again.
+        await trio.sleep(1)
+        with trio.fail_after(1):
+            await s.put(100)
+            await s.client.sync(s.ids[-1:])
+        assert s.client.statistics()["unsynced"] == 1
+
+
+async def test_a_chunk_that_no_barrier_names_is_not_kept_for_good():
+    async with scene() as s:
+        await s.cluster.nursery.start(s.client.run)
+        await s.put(100)
+        await trio.sleep(KEEP_TIME + 1)
+        assert s.client.statistics()["unsynced_bytes"] == 0
+
+
+async def test_the_last_copy_completes_after_the_client_has_left():
+    async with scene() as s:
+        data = s.cluster.random.randbytes(SIZE)
+        chunk_id, raw = encoded(data)
+        s.network.add_link(SIZE / 5, ["n2"])
+        assert (await s.call(2, chunk_rpc.PULL, await s.offer(chunk_id, raw))).run is None
+        s.client.rpc.close()
+        await trio.sleep(offers.LIFETIME + 2)
+        assert s.cluster.nodes[2].store.has(chunk_id)
+        assert s.cluster.nodes[1].relay.offers.bytes == 0
+
+
+async def test_an_offer_waits_for_memory_and_a_late_taker_is_served_from_the_disk(monkeypatch):
+    monkeypatch.setattr(offers, "MEMORY", 1)
+    async with scene() as s:
+        pull = await s.offer(*encoded(b"first"))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(s.offer, *encoded(b"second"))
+            await trio.sleep(1)
+            assert nursery.child_tasks
+            await s.call(1, chunk_rpc.PULL, pull)
+        assert s.cluster.nodes[1].relay.offers.bytes == offers.MIN_CHARGE
+        assert (await s.call(2, chunk_rpc.PULL, pull)).run == s.cluster.nodes[2].run_id
+
+
+async def test_a_pull_has_the_checks_of_a_put():
+    async with scene(nodes=4) as s:
+        chunk_id, raw = encoded(b"data")
+        pull = await s.offer(chunk_id, raw[:-1] + b"?")
+        for number in (1, 2):
+            with pytest.raises(Corrupt):
+                await s.call(number, chunk_rpc.PULL, pull)
+        with pytest.raises(NotFound):
+            await s.call(2, chunk_rpc.PULL, pull._replace(source=99))
+        old = s.cluster.map
+        gone = max(replicas_of(old, chunk_id))
+        s.cluster.map = old.successor(node for node in old.nodes if node.number != gone)
+        with pytest.raises(StaleEpoch):
+            await s.call(2, chunk_rpc.PULL, pull, epoch=old.epoch)
+        for grants, method, request in (
+            (Grants(b"reader"), chunk_rpc.OFFER, ChunkOfferRequest(chunk_id, 8, 3, b"")),
+            (Grants(b"reader"), chunk_rpc.PULL, pull),
+            (WRITER, chunk_rpc.PULL, pull._replace(reserve=50)),
+            (WRITER, chunk_rpc.TAKE, ChunkTakeRequest(chunk_id, 7)),
+        ):
+            s.client.rpc.grants = grants
+            with pytest.raises(Forbidden):
+                await s.call(1, method, request)
+        assert not any(node.store.has(chunk_id) for node in s.cluster.nodes.values())
+
+
+async def test_each_replica_reports_its_own_gc_cycle():
+    async with scene() as s:
+        await s.cluster.nodes[1].cycles.hear(5)
+        prepared = await s.client.prepare(s.cluster.random.randbytes(SIZE))
+        with pytest.raises(NoQuorum, match="is at GC cycle 0, not 5"):
+            await s.client.put_prepared(prepared, least=gc_epoch_of(5))
+        await s.cluster.nodes[2].cycles.hear(5)
+        assert await s.client.put_prepared(prepared, least=gc_epoch_of(5)) == gc_epoch_of(5)
+
+
+# Each of the following schedules shows that a rule holds, and that its mutant breaks it.
+with_mutant = pytest.mark.parametrize(
+    "mutant", [False, pytest.param(True, marks=pytest.mark.mutant)]
+)
+
+
+@with_mutant
+async def test_every_replica_charges_the_user(mutant, monkeypatch):
+    start = RelayHandlers._start
+
+    def as_node(self, ctx, key):
+        return start(self, replace(ctx, grants=None), key)
+
+    if mutant:
+        monkeypatch.setattr(RelayHandlers, "_start", as_node)
+    async with scene() as s:
+        s.client.rpc.grants = WRITER
+        await s.copy(1)
+        await trio.sleep(1)
+        for node in s.cluster.nodes.values():
+            _, charged = node.accounts.page_for_gc(0, 9)
+            assert len(charged) == (0 if mutant else 1)
+
+
+@with_mutant
+async def test_a_report_of_progress_acknowledges_nothing(mutant, monkeypatch):
+    def trusting(self, node, _relay, answer):
+        if not isinstance(answer, DfsError):
+            self._record_ack(node, 0, 0)
+
+    if mutant:
+        monkeypatch.setattr(ChunkPut, "_pull_answered", trusting)
+    async with scene() as s:
+        for name in ("n1", "n2", "n3"):
+            s.network.add_link(SIZE, [name])
+        await s.put(durable=True)
+        for number in s.cluster.disks:
+            s.cluster.crash(number)
+        await s.cluster.start_all()
+        assert (min(s.copies()) < 2) == mutant
+
+
+@with_mutant
+async def test_a_second_sync_proves_nothing_after_a_restart(mutant, monkeypatch):
+    def trusting(self, node, _answer):
+        self._record_ack(node, 0, 0)
+
+    if mutant:
+        monkeypatch.setattr(ChunkPut, "_sync_answered", trusting)
+    async with scene() as s:
+        await s.put()
+        await trio.sleep(1)
+        for number in s.cluster.disks:
+            s.cluster.crash(number)
+        await s.cluster.start_all()
+        assert min(s.copies()) < 2
+        s.slow_syncs(12, s.cluster.nodes)  # The barrier ends before it learns the new run IDs.
+        await s.client.sync()
+        assert (min(s.copies()) < 2) == mutant
