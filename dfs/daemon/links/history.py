@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from math import inf
 
 from dfs.system.network.tcp_table import InterfaceBytes, TcpConnection, TcpInfo
-from dfs.wire.reports.links import LinkReport, LossReport, PathReport
+from dfs.wire.reports.links import LinkReport, PacketLosses, PathReport
 
 # All in seconds.
 INTERVAL = 2.0
@@ -171,8 +171,8 @@ def _shows_the_link(before: TcpInfo, after: TcpInfo) -> bool:
     )
 
 
-def _sum_losses(counts: Iterable[tuple[float, _PacketCount]]) -> LossReport:
-    report = LossReport(sent=0.0, lost=0.0, ages=())
+def _sum_losses(counts: Iterable[tuple[float, _PacketCount]]) -> PacketLosses:
+    report = PacketLosses(sent=0.0, lost=0.0, ages=())
     for age, packets in counts:
         weight = MAX_WEIGHT / max(MAX_WEIGHT, packets.sent)
         report["sent"] += weight * packets.sent

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from dfs.daemon.links.history import INTERVAL, OUTAGE_WINDOW, SLOW_RATE, WINDOW
 from dfs.daemon.links.sampler import ports_by_host
 from dfs.monitor.observation import ClusterObservation, Finding
-from dfs.wire.reports.links import LinkReport, LossReport, PathReport
+from dfs.wire.reports.links import LinkReport, PacketLosses, PathReport
 
 MAX_LOSS = 0.02
 MIN_LOSSY_INTERVALS = 5
@@ -177,7 +177,7 @@ def _lossy(paths: Sequence[_NetworkPath]) -> str:
     return f"loses {100 * share:.0f} % of the packets" if share else ""
 
 
-def _excessive_loss(reports: Sequence[LossReport], overflowed: float) -> float:
+def _excessive_loss(reports: Sequence[PacketLosses], overflowed: float) -> float:
     """The share of lost packets, or 0 if it is small, brief, or due to `overflowed` packets."""
     sent = sum(report["sent"] for report in reports)
     lost = sum(report["lost"] for report in reports)

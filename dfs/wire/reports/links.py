@@ -6,7 +6,7 @@ An *age* is the number of seconds from the end of a measured interval until the 
 from typing import TypedDict
 
 
-class LossReport(TypedDict):
+class PacketLosses(TypedDict):
     """The packets of one kind. The counts of busy intervals are scaled down."""
 
     sent: float
@@ -17,8 +17,8 @@ class LossReport(TypedDict):
 class PathReport(TypedDict):
     """What has happened to the packets for one other machine."""
 
-    small: LossReport  # of connections with small messages
-    unqueued: LossReport  # of bulk data whose round trips were too short for a full queue
+    small: PacketLosses  # of connections with small messages
+    unqueued: PacketLosses  # of bulk data whose round trips were too short for a full queue
     waits: tuple[tuple[float, float], ...]  # age, share of the time in which slow data was queued
     outages: tuple[float, ...]  # the ages of their starts
 
