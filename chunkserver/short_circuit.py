@@ -10,6 +10,7 @@ allocated until it resumes or exits.
 
 import contextlib
 import os
+from pathlib import Path
 
 from dfs.chunkserver.store.open_segments import segment_name
 from dfs.disk.real import RealDisk, translate
@@ -50,9 +51,13 @@ class ShortCircuitServer:
         path = self._disk.path(segment_name(number))
         flags = os.O_RDONLY | os.O_CLOEXEC
         try:
+            # An update of the access time would make even a cached read wait for the journal.
+            if Path(path).stat().st_uid == os.geteuid():
+                flags |= os.O_NOATIME
             fds = [os.open(path, flags)]
         except OSError as e:
             raise translate(e, f"open {path}") from e
+        # COMPAT(0.5): older clients read long ranges through a second descriptor.
         with contextlib.suppress(OSError):  # the file system may lack O_DIRECT
             fds.append(os.open(path, flags | os.O_DIRECT))
         return fds

@@ -11,6 +11,7 @@ from dfs.base.hashing import digest, partition_of
 from dfs.base.ids import scheme_of
 from dfs.chunks.header import BLOCK, ChunkHeader
 from dfs.client.chunks.client import INLINE
+from dfs.client.chunks.read_race import FragmentDetour
 from dfs.client.chunks.reader import ChunkReader
 from dfs.client.chunks.stripe_reader import StripeReader
 from dfs.cluster.map import CHUNK, METADATA
@@ -77,6 +78,7 @@ class _PiecewiseReader(ChunkReader):
         verified: Callable[[Buffer], Awaitable[T]],
         *,
         everywhere: bool = False,
+        detour: FragmentDetour | None = None,
     ) -> T:
         """See `ChunkReader.fetch`. The range must be the whole chunk or fragment."""
         failures: dict[int, DfsError] = {}

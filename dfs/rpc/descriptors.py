@@ -22,6 +22,7 @@ import contextlib
 import errno
 import os
 import socket
+import sys
 from collections.abc import Callable
 from hmac import compare_digest
 from pathlib import Path
@@ -69,6 +70,23 @@ def decode(packet: bytes) -> tuple[int, bytes | bool]:
     return value[1], value[2]
 
 
+def _close_file(fds: list[int]) -> None:
+    """Close the descriptors of one file, without waiting for its disk."""
+
+    def close() -> None:
+        for fd in fds:
+            os.close(fd)
+
+    try:
+        is_linked = os.fstat(fds[0]).st_nlink > 0
+    except OSError:  # The file system has shut down.
+        is_linked = False
+    if is_linked or sys.is_finalizing():
+        close()
+    else:  # The last close of a removed file frees its blocks.
+        trio.lowlevel.start_thread_soon(close, lambda result: result.unwrap())
+
+
 class DescriptorServer:
     """Passes descriptors of numbered files to local clients."""
 
@@ -77,10 +95,11 @@ class DescriptorServer:
     ) -> None:
         """`open_file` returns one or two new read-only descriptors, or raises `NotFound`.
 
-        `trust` defaults to root and the current user.
+        It runs on a thread. `trust` defaults to root and the current user.
         """
         self._trust = LocalTrust.of_environment() if trust is None else trust
         self._open_file = open_file
+        self._openers = trio.CapacityLimiter(1)
         self.token = random.randbytes(16)
         self.name = f"dfs/{random.randbytes(16).hex()}"
         self._clients: dict[socket.socket, set[int]] = {}
@@ -136,14 +155,15 @@ class DescriptorServer:
             sock.close()
 
     async def _give(self, sock: socket.socket, number: int) -> None:
+        numbers = self._clients[sock]
+        numbers.add(number)  # first, because the file may be removed while it is being opened
         try:
-            fds = self._open_file(number)
+            fds = await trio.to_thread.run_sync(self._open_file, number, limiter=self._openers)
         except NotFound:
+            numbers.discard(number)
             await trio.lowlevel.wait_writable(sock)
             sock.send(encode(number, False))
             return
-        numbers = self._clients[sock]
-        numbers.add(number)
         try:
             while number in numbers:  # otherwise `revoke` has notified the client
                 try:
@@ -154,8 +174,7 @@ class DescriptorServer:
                     self._given += 1
                     return
         finally:
-            for fd in fds:
-                os.close(fd)
+            _close_file(fds)
 
     def revoke(self, number: int) -> None:
         """The file is removed: have every client close it."""
@@ -200,9 +219,7 @@ class Descriptor:
 
     def _close(self) -> None:
         if self.revoked and not self._users and self.fd >= 0:
-            os.close(self.fd)
-            if self.direct >= 0:
-                os.close(self.direct)
+            _close_file([fd for fd in (self.fd, self.direct) if fd >= 0])
             self.fd = self.direct = -1
 
     def __del__(self) -> None:

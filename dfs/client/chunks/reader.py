@@ -1,10 +1,13 @@
 """Reading chunks over the network, with verification, hedging and failover between replicas.
 
 A chunk on this host is read directly instead (`dfs.client.chunks.short_circuit`). Otherwise the
-reader prefers this host's chunkserver, then the replicas by recent latency, then the rest of the
-preference list. Some randomness spreads the load and lets a slow replica be tried again. If a
-server is slow, the next one is asked too, and the first good reply wins. A corrupt reply is
-reported to its server, which checks its copy.
+reader prefers this host's chunkserver, then the replicas by recent speed, then the rest of the
+preference list. Some randomness spreads the load. If a request lags, the next server is asked too
+(`dfs.client.chunks.read_race`). The first good reply wins, and the other requests are cancelled. A
+corrupt reply is reported to its server, which checks its copy.
+
+On a slow link, a long range is read in pieces. An urgent read then waits for few bytes, and a hedge
+wastes few.
 
 While replicas move, the preference list has the new replicas and then the old ones, so one of the W
 copies is among the first 2N nodes. A server that lacks the chunk and has a newer map returns that
@@ -13,8 +16,9 @@ a search, so the reader asks them once more before it gives up.
 """
 
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from itertools import pairwise
 from random import Random
 from typing import TYPE_CHECKING, TypeVar
 
@@ -23,7 +27,11 @@ import trio
 from dfs.base.clock import Clock
 from dfs.base.ids import WHOLE, index_of
 from dfs.chunks import format as chunks
+from dfs.client.chunks.read_race import FragmentDetour, ReadRace
 from dfs.client.chunks.short_circuit import ShortCircuitReader
+from dfs.client.scheduler.demand import demand_for
+from dfs.client.scheduler.scheduler import scheduler_of
+from dfs.client.scheduler.speeds import CLEARLY, SLOW
 from dfs.cluster import chunk_replicas
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Buffer, Priority, Rpc
@@ -34,7 +42,6 @@ from dfs.errors import (
     InvalidArgument,
     NoQuorum,
     NotFound,
-    StaleEpoch,
 )
 from dfs.rpc import calls
 from dfs.rpc.client import was_interrupted
@@ -48,15 +55,14 @@ if TYPE_CHECKING:
     from dfs.chunks.sealing import Sealer
 
 T = TypeVar("T")
-_GetAnswer = tuple[ChunkGetReply, Buffer] | DfsError
 
-TIMEOUT = 30.0
-HEDGE_LOW, HEDGE_HIGH = 0.1, 2.0  # seconds without a reply before another server is asked too
-INITIAL_LATENCY = 0.001  # seconds, assumed for a server that was never asked
+PIECE_TIME = 0.125  # seconds of the link that one request asks for
+MIN_PIECE = 256 << 10  # bytes
+WIDE_SEARCH = 10.0  # seconds of silence after which a fragment is looked for beyond its homes
 
 
 class ChunkReader:
-    """Reads ranges of chunks and fragments. Its only state is the latency of each server."""
+    """Reads ranges of chunks and fragments, as the endpoint's scheduler admits them."""
 
     def __init__(
         self,
@@ -74,12 +80,14 @@ class ChunkReader:
         self.sealer: Sealer | None = None
         self._rpc = rpc
         self._get_map = get_map
-        self._clock = clock
         self._random = random
         self._host = host
         self._offload = offload
         self._inline = inline
-        self._latency: dict[int, float] = {}
+        scheduler = scheduler_of(rpc, clock)
+        self._lane = scheduler.down
+        self._speeds = scheduler.speeds
+        self._typical_chunk = chunks.MAX_CHUNK  # bytes to expect when a whole chunk is requested
         self._unresponsive = unresponsive_nodes_of(rpc, clock)
         self._reads = self._bytes = self._hedges = self._corrupt = 0
 
@@ -94,26 +102,31 @@ class ChunkReader:
             return [*replicas, *chunk_replicas.old_replicas_of(cluster, chunk_id)]
         first = len(replicas)
         random = self._random.random
-        unresponsive = self._unresponsive
+        costs = [*map(self._speeds.cost, replicas)]
+        too_slow = max(SLOW, CLEARLY * min(costs, default=0.0))
 
         def cost(item: tuple[int, int]) -> tuple[bool, bool, bool, float]:
             rank, node = item
-            return (
-                bool(unresponsive) and unresponsive.avoids(CHUNK, node),
-                rank >= first,
-                not self._host or cluster.node(node).host != self._host,
-                rank
-                if rank >= first
-                else self._latency.get(node, INITIAL_LATENCY) * (1 + random()),
-            )
+            is_remote = not self._host or cluster.node(node).host != self._host
+            if rank >= first:
+                return self._avoids(node), True, is_remote, rank
+            seconds = costs[rank]
+            is_ordinary = is_remote or seconds > too_slow
+            return self._avoids(node), False, is_ordinary, seconds * (1 + random())
 
         return [node for _, node in sorted(enumerate((*replicas, *others)), key=cost)]
+
+    def _avoids(self, node: int) -> bool:
+        """Whether a server is asked last, because it or its disk has stopped answering."""
+        return self._unresponsive.avoids(CHUNK, node) or self.short_circuit.is_hung(node)
 
     def read_nowait(self, chunk_id: bytes, offset: int, length: int) -> Buffer | None:
         """Return verified bytes if a local server has them at hand, otherwise None."""
         return self.short_circuit.read_nowait(chunk_id, offset, length)
 
-    async def read(self, chunk_id: bytes, offset: int, length: int) -> Buffer:
+    async def read(
+        self, chunk_id: bytes, offset: int, length: int, detour: FragmentDetour | None = None
+    ) -> Buffer:
         """Return the verified plain bytes `[offset, offset + length)` of a chunk.
 
         Raises `NotFound` if no server has it, `Corrupt` if the only copies are bad, `NoQuorum` if
@@ -130,13 +143,26 @@ class ChunkReader:
             )
             if data is not None:
                 return data
+        blocks = self._lane.bytes_in(PIECE_TIME, MIN_PIECE, chunks.MAX_CHUNK) // chunks.BLOCK
+        piece = blocks * chunks.BLOCK
+        end = offset + length
+        # A detour replaces the whole range, so one transfer must pay for it.
+        if detour or length < 2 * piece or end > chunks.MAX_CHUNK:
+            return await self._read_remote(chunk_id, offset, length, detour)
+        cuts = [offset, *range(offset - offset % chunks.BLOCK + piece, end, piece), end]
+        reads = [partial(self._read_remote, chunk_id, a, b - a) for a, b in pairwise(cuts)]
+        return await read_pieces(reads, length)
+
+    async def _read_remote(
+        self, chunk_id: bytes, offset: int, length: int, detour: FragmentDetour | None = None
+    ) -> Buffer:
         first = offset // chunks.BLOCK
         count = chunks.block_count(offset + length) - first
 
         async def plain(answer: Buffer) -> Buffer:
             return await self._verified(answer, chunk_id, offset, length)
 
-        data = await self.fetch(chunk_id, first, count, plain)
+        data = await self.fetch(chunk_id, first, count, plain, detour=detour)
         self._bytes += length
         return data
 
@@ -159,43 +185,51 @@ class ChunkReader:
         verified: Callable[[Buffer], Awaitable[T]],
         *,
         everywhere: bool = False,
+        detour: FragmentDetour | None = None,
     ) -> T:
-        """Return the first reply that passes `verified`, which raises `Corrupt` for a bad one."""
-        order = partial(self.order, chunk_id, everywhere=everywhere)
-        candidates = deque(order())
-        answers: deque[tuple[int, _GetAnswer]] = deque()
-        failures: dict[int, DfsError] = {}
-        changed = trio.Event()
-        waiting: set[int] = set()
-        deadline = self._clock.monotonic() + TIMEOUT
-        pause = HEDGE_LOW
+        """Return the first reply that passes `verified`, which raises `Corrupt` for a bad one.
 
-        def answered(node: int, sent: float, answer: _GetAnswer) -> None:
-            waiting.discard(node)
-            self._record_latency(node, sent, answer)
-            answers.append((node, answer))
-            changed.set()
+        `detour` is taken instead of a hedge when no other server is left.
+        """
+        request = ChunkGetRequest(chunk_id, first_block=first, blocks=count)
+        most = chunks.MAX_CHUNK if count < 0 else min(count * chunks.BLOCK, chunks.MAX_CHUNK)
+        size = self._typical_chunk if count < 0 else most
+        order = partial(self.order, chunk_id, everywhere=everywhere)
+        is_hedge = detour is not None and detour.is_hedge
+        with await self._lane.admit(size, demand_for(most), is_hedge=is_hedge) as transfer:
+            if detour:
+                transfer.standstill += detour.standstill
+            race = ReadRace(transfer, request, self._speeds, self._unresponsive)
+            try:
+                reply, data = await self._search(race, chunk_id, order, verified, detour)
+            finally:
+                race.cancel_losers()
+            delivered = min(most, reply.plain_length)
+            transfer.succeed(delivered)
+        if count < 0:
+            self._typical_chunk = max(delivered, chunks.BLOCK, self._typical_chunk * 3 // 4)
+        self._reads += 1
+        return data
+
+    async def _search(
+        self,
+        race: ReadRace,
+        chunk_id: bytes,
+        order: Callable[[], list[int]],
+        verified: Callable[[Buffer], Awaitable[T]],
+        detour: FragmentDetour | None,
+    ) -> tuple[ChunkGetReply, T]:
+        """Ask one server after another, until a reply is good."""
+        candidates = deque(order())
+        failures: dict[int, DfsError] = {}
+        answers = race.answers
+        waiting = race.waiting
 
         def ask() -> None:
-            nonlocal pause
-            node = candidates.popleft()
-            waiting.add(node)
-            now = self._clock.monotonic()
-            pause = min(HEDGE_HIGH, max(HEDGE_LOW, 4 * self._latency.get(node, INITIAL_LATENCY)))
-            cluster = self._get_map()
-            calls.call_with_callback(
-                self._rpc,
-                cluster.address(CHUNK, node),
-                chunk_rpc.GET,
-                ChunkGetRequest(chunk_id, first_block=first, blocks=count),
-                timeout=max(0.1, deadline - now),
-                on_reply=partial(answered, node, now),
-                priority=Priority.BULK,
-                epoch=cluster.epoch,
-            )
+            race.ask(self._get_map(), candidates.popleft())
 
         epoch = self._get_map().epoch
-        asked_again = False
+        asked_again = detoured = False
         ask()
         while True:
             while answers:
@@ -203,8 +237,8 @@ class ChunkReader:
                 try:
                     if isinstance(answer, DfsError):
                         raise answer
-                    _, payload = answer
-                    data = await verified(payload)
+                    reply, payload = answer
+                    return reply, await verified(payload)
                 except InvalidArgument:
                     raise
                 except DfsError as e:
@@ -223,24 +257,26 @@ class ChunkReader:
                         candidates += self._possible_recipients(chunk_id, failures)
                     if candidates:
                         ask()
-                else:
-                    self._reads += 1
-                    return data
             if not waiting:
                 raise self._give_up(chunk_id, failures)
-            left = deadline - self._clock.monotonic()
-            if left <= 0:
-                for node in waiting:
-                    failures[node] = DeadlineExceeded("no answer")
+            if race.transfer.expired:
+                failures |= dict.fromkeys(waiting, DeadlineExceeded("no answer"))
                 raise _failure(self._get_map(), chunk_id, failures)
-            with trio.move_on_after(min(left, pause)):
-                await changed.wait()
-            changed = trio.Event()
-            if not answers and candidates:
-                for node in waiting:
-                    self._unresponsive.failed(CHUNK, node)  # until it answers
+            await race.transfer.wait()
+            if answers:
+                continue
+            if candidates and race.claim_hedge([candidates[0]]):
                 self._hedges += 1
                 ask()
+            elif detour and not detoured and race.claim_hedge(detour.nodes, detour.cost):
+                self._hedges += 1
+                detour.take(race.transfer.standstill)
+                detoured = True
+            elif detour and detoured and race.transfer.standstill >= WIDE_SEARCH:
+                detour.on_wide_search()
+                detour = None
+                order = partial(self.order, chunk_id, everywhere=True)
+                candidates += [n for n in order() if n not in waiting and n not in failures]
 
     async def _verified(self, answer: Buffer, chunk_id: bytes, offset: int, length: int) -> Buffer:
         """Verify a reply against the chunk's ID, and return the range. Raises `Corrupt`."""
@@ -268,16 +304,6 @@ class ChunkReader:
         report = ChunkReportRequest(chunk_id)
         calls.notify(self._rpc, address, chunk_rpc.REPORT, report, priority=Priority.NORMAL)
 
-    def _record_latency(self, node: int, sent: float, answer: _GetAnswer) -> None:
-        now = self._clock.monotonic()
-        if isinstance(answer, DfsError) and not isinstance(answer, NotFound | StaleEpoch):
-            self._unresponsive.failed(CHUNK, node)
-            return
-        self._unresponsive.answered(CHUNK, node)
-        old = self._latency.get(node)
-        took = now - sent
-        self._latency[node] = took if old is None else old * 0.9 + took * 0.1
-
     def statistics(self) -> dict[str, int]:
         """Return counters for metrics and tests."""
         return {
@@ -287,6 +313,27 @@ class ChunkReader:
             "corrupt": self._corrupt,
             **self.short_circuit.statistics(),
         }
+
+
+async def read_pieces(reads: Sequence[Callable[[], Awaitable[Buffer]]], length: int) -> bytes:
+    """Run the reads that make up `length` bytes, and join them. Raises the first `DfsError`."""
+    pieces: list[Buffer] = [b""] * len(reads)
+    errors: list[DfsError] = []
+
+    async def read(i: int) -> None:
+        try:
+            pieces[i] = await reads[i]()
+        except DfsError as e:
+            errors.append(e)
+            nursery.cancel_scope.cancel()
+
+    with demand_for(length).applied():  # A piece is not urgent merely because it is small.
+        async with trio.open_nursery() as nursery:
+            for i in range(len(reads)):
+                nursery.start_soon(read, i)
+    if errors:
+        raise errors[0]
+    return b"".join(pieces)
 
 
 def learn_map(get_map: Callable[[], ClusterMap], error: DfsError) -> bool:

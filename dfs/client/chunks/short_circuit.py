@@ -9,49 +9,49 @@ therefore needs no revocation: a deleted chunk reads as a hole, segments are nev
 flipped bit is detected. After a mismatch the reader asks the server for the location again. If it
 is unchanged, the copy is corrupt. The reader reports it, and the caller uses another replica.
 
-`read_nowait` serves ranges from the page cache and short ranges from a fast medium; `read` uses a
-thread. Long ranges are read with O_DIRECT. That halves the CPU time and avoids caching them twice,
-and they were probably written past the page cache too.
+`read_nowait` serves only ranges from the page cache. `read` uses a thread of the scheduler, and
+gives up if the disk hangs. Long ranges do not stay in the page cache, because callers cache them.
+
+O_DIRECT would save a copy, but its wait cannot be interrupted even by SIGKILL. With a hung disk, a
+command would then never end, and a mount process could not be replaced.
 """
 
+import errno
+import logging
 import os
-from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
 from time import perf_counter  # used on threads, which have no trio clock
-from typing import TYPE_CHECKING, TypeVarTuple
+from typing import TYPE_CHECKING
 
 import trio
 
-from dfs.base.buffers import PAGE, allocate, allocate_aligned
+from dfs.base.buffers import allocate
 from dfs.base.clock import Clock
 from dfs.chunks import format as chunks
+from dfs.client.chunks.local_usage import LocalReadReporter
+from dfs.client.scheduler.scheduler import scheduler_of
+from dfs.client.scheduler.speeds import SLOW
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Buffer, Priority, Rpc
-from dfs.errors import Corrupt, DfsError
+from dfs.errors import Corrupt, DeadlineExceeded, DfsError
 from dfs.rpc import calls
 from dfs.rpc.descriptors import Descriptor, DescriptorClient
 from dfs.system import linux
-from dfs.system.scheduling.threads import ThreadPool
 from dfs.wire.methods import chunk_rpc
 from dfs.wire.methods.chunk_rpc import ChunkLocateRequest, ChunkReportRequest
 
-Ts = TypeVarTuple("Ts")
-
 if TYPE_CHECKING:
     from dfs.chunks.sealing import Sealer
+
+log = logging.getLogger(__name__)
 
 MAX_LOCATIONS = 2048  # 7 KiB each for chunks of 4 MiB
 LOCATE_TIMEOUT = 1.0
 CONNECT_TIMEOUT = 5.0
 REFUSED_DELAY = 60.0  # seconds before a server that offers no socket is asked again
 RECONNECT_DELAY = 2.0  # the same for a server that disconnected or did not reply
-UNCACHED_READ_BYTES = 256 << 10  # bytes of a range that is read past the kernel's cache
-THREADS = 3
-SHORT = 64 << 10  # bytes of a range that may be read in the loop
-READS = 16  # recent short reads whose median is compared with `QUICK_READ`
-QUICK_READ = 0.0004  # seconds, including the hash
-STALL = 0.01  # seconds; one slower read discards the measurements
+UNCACHED_READ_BYTES = 256 << 10  # bytes of a range that does not stay in the page cache
 
 
 class _LocalServer:
@@ -87,37 +87,6 @@ class _Location:
         self.header: chunks.ChunkHeader
 
 
-class _MediumSpeed:
-    """Decides whether short reads are fast enough to run in the event loop.
-
-    Handing a read to a thread and back costs 100 us of CPU time and two wake-ups. Short reads run
-    in the loop while their median is below `QUICK_READ`. One stall moves them back to threads.
-    `dfs.disk.real.RealDisk.sync` does the same for syncs.
-    """
-
-    __slots__ = ("_quick", "_times")
-
-    def __init__(self) -> None:
-        self._times: deque[float] = deque(maxlen=READS)
-        self._quick = False
-
-    def inline(self, length: int) -> bool:
-        """Whether a read of this length may be done in the loop."""
-        return self._quick and length <= SHORT
-
-    def timed(self, read: Callable[[*Ts], Buffer | None], *args: *Ts) -> Buffer | None:
-        """Do a short read and record its duration."""
-        start = perf_counter()
-        data = read(*args)
-        took = perf_counter() - start
-        times = self._times
-        if took > STALL:
-            times.clear()
-        times.append(took)
-        self._quick = len(times) == READS and sorted(times)[READS // 2] < QUICK_READ
-        return data
-
-
 class ShortCircuitReader:
     """Reads local chunks once `run` has started. `machine=b""` disables it."""
 
@@ -129,12 +98,14 @@ class ShortCircuitReader:
         self._clock = clock
         self._machine = machine
         self.sealer: Sealer | None = None
-        self._pool = ThreadPool(THREADS, name="shortcut")
+        scheduler = scheduler_of(rpc, clock)
+        self._disks = scheduler.disks
+        self._speeds = scheduler.speeds
+        self._usage = LocalReadReporter(rpc, get_map)
         self._nursery: trio.Nursery | None = None
         self._servers: dict[int, _LocalServer] = {}
         self._locations: dict[bytes, _Location] = {}  # most recently used last
         self._locating: dict[bytes, trio.Event] = {}
-        self._quick = _MediumSpeed()
         self._reads = self._bytes = self._locates = self._misses = self._corrupt = 0
 
     async def run(self) -> None:
@@ -142,11 +113,10 @@ class ShortCircuitReader:
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
-                await trio.sleep_forever()
+                await self._usage.run()
         finally:
             self._nursery = None
             self._locations.clear()
-            self._pool.close()
 
     def __contains__(self, chunk_id: object) -> bool:
         return chunk_id in self._locations
@@ -168,28 +138,19 @@ class ShortCircuitReader:
     # ------------------------------------------------------------------------------------ reading
 
     def read_nowait(self, chunk_id: bytes, offset: int, length: int) -> Buffer | None:
-        """Return verified bytes if the location is known and the read is fast, otherwise None."""
+        """Return verified bytes if the location is known and the kernel has them, else None."""
         location = self._locations.pop(chunk_id, None)
         if location is None or location.file.revoked:
             return None
         self._locations[chunk_id] = location
-        if not location.base:
+        if not location.base or self._disks[location.node].overdue:
             return None
         try:
-            data = _read_range(location, offset, length, linux.RWF_NOWAIT)
-        except BlockingIOError:
-            data = None
+            data = _read_cached(location, offset, length)
         except (OSError, DfsError):  # `read` meets the same error and handles it
             return None
-        if data is None:
-            if not self._quick.inline(length):
-                return None
-            try:
-                data = self._quick.timed(_read_range, location, offset, length, 0)
-            except (OSError, DfsError):
-                return None
-        self._reads += 1
-        self._bytes += length
+        if data is not None:
+            self._count(location, length)
         return data
 
     async def read(
@@ -208,18 +169,14 @@ class ShortCircuitReader:
                 self._locations[chunk_id] = location  # most recently used
             else:
                 location = await self._find(chunk_id, nodes)
-            if location is None:
+            if location is None or location.file.revoked or self._shuns(location.node, nodes):
                 break
-            location.file.acquire()
             try:
-                if not location.base:
-                    data = await self._pool.run(_first_read, location, chunk_id, offset, length)
-                elif length <= SHORT:
-                    data = await self._pool.run(
-                        self._quick.timed, _read_range, location, offset, length, 0
-                    )
-                else:
-                    data = await self._pool.run(_read_range, location, offset, length, 0)
+                return await self._read_on_thread(location, chunk_id, offset, length)
+            except DeadlineExceeded as e:
+                name = self._get_map().name_of(location.node)
+                log.info("reading other replicas, because the disk of %s is slow: %s", name, e)
+                break
             except OSError:
                 self._forget(chunk_id, location)
                 break
@@ -227,14 +184,47 @@ class ShortCircuitReader:
                 self._forget(chunk_id, location)
                 if await self._confirm_corrupt(chunk_id, location):
                     break
-            else:
-                self._reads += 1
-                self._bytes += length
-                return data
-            finally:
-                location.file.release()
         self._misses += 1
         return None
+
+    def is_hung(self, node: int) -> bool:
+        """Whether the node's disk is local, and still works on a read that was given up."""
+        return node in self._disks and bool(self._disks[node].overdue)
+
+    def _shuns(self, node: int, nodes: Callable[[], Iterable[int]]) -> bool:
+        """Whether a local disk hangs, or is so slow that another server goes first."""
+        if self.is_hung(node):
+            return True
+        return self._speeds.cost(node) > SLOW and next(iter(nodes()), node) != node
+
+    async def _read_on_thread(
+        self, location: _Location, chunk_id: bytes, offset: int, length: int
+    ) -> Buffer:
+        seconds = 0.0
+
+        def read() -> Buffer:
+            nonlocal seconds
+            began = perf_counter()
+            if not location.base:
+                _verify_header(location, chunk_id)
+            data = _read_range(location, offset, length)
+            seconds = perf_counter() - began
+            return data
+
+        def release() -> None:
+            location.file.release()
+            if seconds:  # also for a read that was given up
+                self._speeds.note(location.node, length, seconds)
+
+        location.file.acquire()
+        data = await self._disks[location.node].run(read, length, release)
+        self._count(location, length)
+        return data
+
+    def _count(self, location: _Location, length: int) -> None:
+        self._reads += 1
+        self._bytes += length
+        self._usage.add(location.node, length)
 
     def _forget(self, chunk_id: bytes, location: _Location) -> None:
         if self._locations.get(chunk_id) is location:
@@ -262,7 +252,7 @@ class ShortCircuitReader:
         try:
             for node in nodes():
                 server = self._connected_server(node)
-                if server is None:
+                if server is None or self.is_hung(node):
                     continue
                 location = await self._open_location(node, server, chunk_id)
                 if location is not None:
@@ -367,52 +357,49 @@ def _verify_header(location: _Location, chunk_id: bytes) -> None:
     location.base = offset + header.size
 
 
-def _first_read(location: _Location, chunk_id: bytes, offset: int, length: int) -> Buffer | None:
-    """Verify the header and read a range, in one job for a thread. Blocks."""
-    _verify_header(location, chunk_id)
-    return _read_range(location, offset, length, 0)
-
-
-def _read_range(location: _Location, offset: int, length: int, flags: int) -> Buffer | None:
-    """Return verified bytes, or None if RWF_NOWAIT finds only a part. Blocks without that flag."""
+def _stored_range(location: _Location, offset: int, length: int) -> tuple[int, int]:
+    """Return the offset in the segment, and the size, of the blocks that cover a plain range."""
     header = location.header
     header.check_range(offset, length)
-    first = offset // chunks.BLOCK
-    start = header.offsets[first]
-    size = header.offsets[chunks.block_count(offset + length)] - start
-    start += location.base
-    if size >= UNCACHED_READ_BYTES and location.file.direct >= 0 and not flags:
-        stored = _read_direct(location.file.direct, start, size)
+    start = header.offsets[offset // chunks.BLOCK]
+    return location.base + start, header.offsets[chunks.block_count(offset + length)] - start
+
+
+def _read_cached(location: _Location, offset: int, length: int) -> Buffer | None:
+    """Return verified bytes from the page cache. Otherwise return None or raise `OSError`."""
+    start, size = _stored_range(location, offset, length)
+    # With RWF_NOWAIT, newer kernels still submit the read of missing pages, and that can wait for
+    # the file's extents or for a place in the queue of the device.
+    if linux.lacks_cached_pages(location.file.fd, start, size):
+        return None
+    stored = memoryview(allocate(size))
+    if linux.preadv(location.file.fd, [stored], start, linux.RWF_NOWAIT) < size:
+        return None
+    return location.header.range(offset, length, stored)
+
+
+def _read_range(location: _Location, offset: int, length: int) -> Buffer:
+    """Return verified bytes. Blocks."""
+    start, size = _stored_range(location, offset, length)
+    fd = location.file.fd
+    stored = memoryview(allocate(size))
+    if size < UNCACHED_READ_BYTES:
+        _fill(fd, stored, start)
     else:
-        stored = memoryview(allocate(size))
-        if not _fill(location.file.fd, stored, start, flags):
-            return None
-    return header.range(offset, length, stored)
+        try:
+            _fill(fd, stored, start, linux.RWF_DONTCACHE)
+        except OSError as e:  # The flag needs Linux 6.14, and a file system that supports it.
+            if e.errno not in (errno.EOPNOTSUPP, errno.EAGAIN):
+                raise
+            _fill(fd, stored, start)
+            os.posix_fadvise(fd, start, size, os.POSIX_FADV_DONTNEED)
+    return location.header.range(offset, length, stored)
 
 
-def _fill(fd: int, into: memoryview, start: int, flags: int) -> bool:
-    """Fill the buffer. Returns False if RWF_NOWAIT finds only a part."""
-    got = linux.preadv(fd, [into], start, flags)
+def _fill(fd: int, into: memoryview, start: int, flags: int = 0) -> None:
+    got = 0
     while got < len(into):
-        if flags & linux.RWF_NOWAIT:
-            return False
         more = linux.preadv(fd, [into[got:]], start + got, flags)
         if not more:
             raise Corrupt("a segment ends in the middle of a chunk")
         got += more
-    return True
-
-
-def _read_direct(fd: int, start: int, size: int) -> memoryview:
-    """Read whole pages around a range, past the kernel's cache."""
-    skip = start % PAGE
-    pages = allocate_aligned(-(-(skip + size) // PAGE) * PAGE)
-    got = os.preadv(fd, [pages], start - skip)
-    while got < skip + size:  # only the last page of a file may be short
-        if not got or got % PAGE:
-            raise Corrupt("a segment ends in the middle of a chunk")
-        more = os.preadv(fd, [pages[got:]], start - skip + got)
-        if not more:
-            raise Corrupt("a segment ends in the middle of a chunk")
-        got += more
-    return pages[skip : skip + size]

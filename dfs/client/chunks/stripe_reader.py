@@ -9,9 +9,8 @@ are asked only if that yields fewer than k fragments.
 """
 
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from math import inf
 
 import trio
 
@@ -19,7 +18,8 @@ from dfs.base.ids import fragment_id, rows_of
 from dfs.chunks import fragments
 from dfs.chunks.fragments import FragmentRows
 from dfs.chunks.header import BLOCK, block_count, first_block
-from dfs.client.chunks.reader import HEDGE_HIGH, ChunkReader
+from dfs.client.chunks.read_race import FragmentDetour
+from dfs.client.chunks.reader import ChunkReader, read_pieces
 from dfs.client.chunks.stripe_quorum import require_homes, stripe_scheme
 from dfs.cluster import chunk_replicas
 from dfs.cluster.map import CHUNK, ClusterMap
@@ -27,8 +27,6 @@ from dfs.env import Buffer
 from dfs.errors import Corrupt, DfsError, InvalidArgument, NoQuorum, NotFound
 from dfs.rpc.unresponsive import UnresponsiveNodes
 from dfs.system.scheduling.threads import Offload
-
-HEDGE_LOW = 0.2  # seconds; longer than for replicas, because this hedge costs k requests
 
 
 class StripeReader:
@@ -50,7 +48,6 @@ class StripeReader:
         self._get_map = get_map
         self._unresponsive = unresponsive
         self._offload = offload
-        self._latency = 0.0  # a moving average of the successful requests, in seconds
 
     def read_nowait(self, stripe_id: bytes, offset: int, length: int) -> Buffer | None:
         """Return verified bytes if one local fragment has them at hand, otherwise None."""
@@ -66,22 +63,8 @@ class StripeReader:
         await require_homes(self._get_map, stripe_id)
         if len(parts) == 1:
             return await self._read_part(stripe_id, *parts[0])
-        pieces: list[Buffer] = [b""] * len(parts)
-        errors: list[DfsError] = []
-
-        async def read_part(i: int) -> None:
-            try:
-                pieces[i] = await self._read_part(stripe_id, *parts[i])
-            except DfsError as e:
-                errors.append(e)
-                nursery.cancel_scope.cancel()
-
-        async with trio.open_nursery() as nursery:
-            for i in range(len(parts)):
-                nursery.start_soon(read_part, i)
-        if errors:
-            raise errors[0]
-        return b"".join(pieces)
+        reads = [partial(self._read_part, stripe_id, *part) for part in parts]
+        return await read_pieces(reads, length)
 
     async def read_encoded(self, stripe_id: bytes) -> Buffer:
         """The verified whole chunk that was split into this stripe."""
@@ -115,36 +98,30 @@ class StripeReader:
     async def _run(self, search: "_Search") -> None:
         """Request fragments until the search is complete, or raise."""
         servers = chunk_replicas.replicas_of(self._get_map(), search.stripe_id)
-        avoids = self._unresponsive.avoids
-        order = sorted(
-            range(len(servers)), key=lambda i: (avoids(CHUNK, servers[i]), i != search.index)
-        )
-        search.queue.extend(order)
-        pause = min(HEDGE_HIGH, max(HEDGE_LOW, 4 * self._latency)) if self._hedges else inf
+        avoided = [*map(self._avoids, servers)]
+        search.queue += sorted(range(len(servers)), key=lambda i: (avoided[i], i != search.index))
         async with trio.open_nursery() as nursery:
             while not search.complete and not search.invalid and (search.queue or search.running):
                 while search.queue and search.needs_more():
                     index = search.queue.popleft()
                     search.running.add(index)
-                    nursery.start_soon(self._request, search, index)
-                with trio.move_on_after(pause) as silence:
-                    await search.changed.wait()
+                    detour = search.detour(index, servers) if self._hedges else None
+                    nursery.start_soon(self._request, search, index, detour)
+                await search.changed.wait()
                 search.changed = trio.Event()
-                if silence.cancelled_caught:
-                    search.slow |= search.running
-            for index in search.slow.difference(search.errors):
-                self._unresponsive.failed(CHUNK, servers[index])  # until it answers
             nursery.cancel_scope.cancel()
         if not search.complete:
             raise search.invalid or search.error()
 
-    async def _request(self, search: "_Search", index: int) -> None:
+    def _avoids(self, node: int) -> bool:
+        return self._unresponsive.avoids(CHUNK, node) or self._reader.short_circuit.is_hung(node)
+
+    async def _request(self, search: "_Search", index: int, detour: FragmentDetour | None) -> None:
         """Request one fragment: first from its homes, and the second time from all servers."""
         again = index in search.errors
-        began = trio.current_time()
         try:
             if search.direct and index == search.index and not again:
-                search.plain = await search.direct()
+                search.plain = await search.direct(detour)
             else:
                 chunk_id = fragment_id(search.stripe_id, index)
                 rows = search.rows
@@ -155,6 +132,7 @@ class StripeReader:
                     len(rows),
                     lambda answer: self._offload(FragmentRows, answer, chunk_id, rows),
                     everywhere=again,
+                    detour=detour,
                 )
         except InvalidArgument as e:
             search.invalid = e
@@ -162,11 +140,10 @@ class StripeReader:
             # A server quarantines a corrupt fragment, so the second error would hide the cause.
             if not isinstance(search.errors.get(index), Corrupt):
                 search.errors[index] = e
-            if not again:
+            if not again and index not in search.sought_everywhere:
                 search.queue.append(index)
         else:
             search.errors.pop(index, None)
-            self._latency += (trio.current_time() - began - self._latency) * 0.1
         search.running.discard(index)
         search.slow.discard(index)
         search.changed.set()
@@ -180,7 +157,7 @@ class _Search:
         stripe_id: bytes,
         rows: range,
         index: int | None = None,
-        direct: Callable[[], Awaitable[Buffer]] | None = None,
+        direct: Callable[[FragmentDetour | None], Awaitable[Buffer]] | None = None,
     ) -> None:
         self.stripe_id = stripe_id
         self.scheme = stripe_scheme(stripe_id)
@@ -190,6 +167,8 @@ class _Search:
         self.queue: deque[int] = deque()  # the fragments to request next
         self.running: set[int] = set()
         self.slow: set[int] = set()  # running, but no longer counted on
+        self.sought_everywhere: set[int] = set()  # already during their first request
+        self.standstill = 0.0  # seconds; requests that replace a slow one share its deadline
         self.plain: Buffer | None = None  # the result of `direct`
         self.known: dict[int, FragmentRows] = {}
         self.errors: dict[int, DfsError] = {}
@@ -204,6 +183,23 @@ class _Search:
     def needs_more(self) -> bool:
         """Whether the requests that are on time cannot complete the search."""
         return not self._suffice(self.known.keys() | (self.running - self.slow))
+
+    def detour(self, index: int, servers: Sequence[int]) -> FragmentDetour:
+        """Return the way to do without a fragment whose request lags."""
+
+        def take(standstill: float) -> None:
+            self.standstill = standstill
+            self.slow.add(index)
+            self.changed.set()
+
+        return FragmentDetour(
+            nodes=[node for node in servers if node != servers[index]],
+            cost=self.scheme.k if index == self.index else 1,
+            is_hedge=bool(self.slow),
+            standstill=self.standstill,
+            take=take,
+            on_wide_search=partial(self.sought_everywhere.add, index),
+        )
 
     def _suffice(self, indexes: set[int]) -> bool:
         return self.index in indexes or len(indexes) >= self.scheme.k

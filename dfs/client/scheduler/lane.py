@@ -45,6 +45,8 @@ class Lane:
         self._bytes = [0 for _ in Urgency]
         self._yield_until = -inf
         self._hedge_credit: float = MIN_WINDOW  # bytes
+        self._last_hedge = 0  # bytes
+        self._hedged_at = self._delivered_at = -inf
 
     # ------------------------------------------------------------------------------- measurements
 
@@ -75,15 +77,19 @@ class Lane:
 
     # ---------------------------------------------------------------------------------- admission
 
-    async def admit(self, size: int, demand: Demand | None = None) -> ScheduledTransfer:
+    async def admit(
+        self, size: int, demand: Demand | None = None, *, is_hedge: bool = False
+    ) -> ScheduledTransfer:
         """Wait until `size` bytes may be transferred. Use the result as a context manager.
 
         This does not yield if the window is open. The default `demand` is that of the task.
+        A hedge never waits, because the transfer that it replaces may be what fills the window.
         """
         demand = demand or demand_for(size)
         transfer = ScheduledTransfer(self, size, demand)
         urgency = demand.urgency
-        if _never_waits(transfer) or (not self._queued[urgency] and self._has_room(urgency)):
+        is_exempt = is_hedge or size <= (SMALL if urgency is Urgency.URGENT else 0)
+        if is_exempt or (not self._queued[urgency] and self._has_room(urgency)):
             self._start(transfer)
             return transfer
         admitted = self._queued[urgency][transfer] = trio.Event()
@@ -168,19 +174,29 @@ class Lane:
 
     def note_success(self, transfer: ScheduledTransfer, size: int) -> None:
         """Measure a transfer, and add its share to the hedge budget."""
-        now = trio.current_time()
+        self._delivered_at = now = trio.current_time()
         self.occupy(transfer, now)
         seconds = now - transfer.began
         self._meter.delivered(size, seconds, now, unhindered=transfer.unhindered)
         self._hedge_credit += HEDGE_SHARE * size
 
     def pay_for_hedge(self, size: int) -> bool:
-        """Take bytes from the hedge budget, unless it is used up. It saves at most one window."""
-        if self._hedge_credit <= 0:
-            return False
+        """Take bytes from the hedge budget, unless it is used up. It saves at most one window.
+
+        A debt lapses once the link could have earned it, so that a light user can hedge too. The
+        rate may be outdated, so that needs a delivery since the last hedge.
+        """
+        now = trio.current_time()
+        if self._hedge_credit < 0:
+            earnable = HEDGE_SHARE * self.rate * (now - self._hedged_at)
+            if self._delivered_at <= self._hedged_at or earnable < self._last_hedge:
+                return False
+            self._hedge_credit = 0
         self._hedge_credit = min(self._hedge_credit, self.window) - size
+        self._hedged_at = now
+        self._last_hedge = size
         return True
 
-
-def _never_waits(transfer: ScheduledTransfer) -> bool:
-    return transfer.size <= (SMALL if transfer.demand.urgency is Urgency.URGENT else 0)
+    def refund_hedge(self, size: int) -> None:
+        """Undo `pay_for_hedge`."""
+        self._hedge_credit += size

@@ -5,21 +5,18 @@ interval. A client that was paused, or starved of CPU time, therefore blames no 
 """
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Protocol, Self
+from typing import Protocol, Self
 
 import trio
 
 from dfs.client.scheduler.demand import Demand, Urgency
-from dfs.env import Buffer, Buffers, Priority, Rpc
+from dfs.env import Buffer, Buffers, Priority, Rpc, Transfer
 from dfs.errors import DfsError
 from dfs.rpc import calls
 from dfs.wire.method import Method, ReplyT, RequestT
 
-if TYPE_CHECKING:
-    from dfs.env import Transfer
-
 REQUEST_TIMEOUT = 20.0  # seconds without progress after which a request fails
-GIVE_UP = 27.0  # the same for a whole transfer, whose caller must have the error within 30 s
+GIVE_UP = 25.0  # the same for a whole transfer, whose caller must have the error within 30 s
 MAX_POLL = 0.5  # seconds between two looks at the progress
 _ROUNDING = 1e-6  # seconds
 
@@ -40,16 +37,18 @@ class TransferLane(Protocol):
     def note_standstill(self, seconds: float, now: float) -> None: ...  # noqa: D102
     def note_success(self, transfer: "ScheduledTransfer", size: int) -> None: ...  # noqa: D102
     def pay_for_hedge(self, size: int) -> bool: ...  # noqa: D102
+    def refund_hedge(self, size: int) -> None: ...  # noqa: D102
 
 
 class TransferLeg:
     """One request of a transfer. `ScheduledTransfer.wait` updates its fields."""
 
-    __slots__ = ("_open_legs", "age", "idle", "received", "stalled")
+    __slots__ = ("_open_legs", "age", "idle", "received", "sent", "stalled")
 
     def __init__(self, open_legs: "dict[TransferLeg, Transfer]") -> None:
         self.age = 0.0  # seconds for which it has been watched
         self.idle = 0.0  # seconds since its bytes, or those ahead of them, have moved
+        self.sent = 0  # bytes of it that the server's host has acknowledged
         self.received = 0  # bytes of its reply
         self.stalled = False  # whether `idle` has reached the lane's patience
         self._open_legs = open_legs
@@ -67,8 +66,8 @@ class ScheduledTransfer:
     """
 
     __slots__ = (
-        "_changed", "_lane", "_legs", "_polled_at", "began", "demand", "size", "standstill",
-        "unhindered",
+        "_changed", "_lane", "_legs", "_paid", "_polled_at", "began", "demand", "size",
+        "standstill", "unhindered",
     )  # fmt: skip
 
     def __init__(self, lane: TransferLane, size: int, demand: Demand) -> None:
@@ -81,6 +80,7 @@ class ScheduledTransfer:
         self._legs: dict[TransferLeg, Transfer] = {}  # unanswered
         self._changed = trio.Event()
         self._polled_at = self.began
+        self._paid = 0  # bytes of the hedge budget
 
     def start(self, now: float, blocked: float, *, unhindered: bool) -> None:
         """Record the admission, after `blocked` seconds in a lane in which nothing moved."""
@@ -145,7 +145,8 @@ class ScheduledTransfer:
 
     async def wait(self) -> None:
         """Wait for a reply, for `wake`, or until it is time to look at the progress."""
-        interval = min(MAX_POLL, self._lane.patience / 2)
+        youngest = min([leg.age for leg in self._legs], default=0.0)
+        interval = min(MAX_POLL, max(self._lane.patience, youngest) / 2)  # Long waits stay cheap.
         due = self._polled_at + interval
         with trio.move_on_after(max(0.0, due - trio.current_time())):
             await self._changed.wait()
@@ -165,10 +166,12 @@ class ScheduledTransfer:
                 lane.moved_at = now
             leg.age += interval
             leg.idle = min(progress.silence, leg.idle + interval)
+            leg.sent = progress.sent
             leg.received = progress.received
             leg.stalled = leg.idle + _ROUNDING >= lane.patience
         self._polled_at = now
-        if self.silent:  # A hung server must not take the window from the healthy ones.
+        # A hung server must not take the window from the healthy ones. A hedge is tried first.
+        if min(self.standstill, now - self.began) >= 2 * lane.silence_limit:
             lane.vacate(self)
         else:
             lane.occupy(self, now)
@@ -177,7 +180,9 @@ class ScheduledTransfer:
     @property
     def silent(self) -> bool:
         """Whether nothing has moved for longer than congestion explains."""
-        return self.standstill + _ROUNDING >= self._lane.silence_limit
+        # Time in the queue says nothing about its servers, and each request gets its own chance.
+        seconds = min([self.standstill, *(leg.age for leg in self._legs)])
+        return seconds + _ROUNDING >= self._lane.silence_limit
 
     @property
     def expired(self) -> bool:
@@ -189,7 +194,17 @@ class ScheduledTransfer:
 
         A silent transfer needs no budget, because its requests do not load the link.
         """
-        return self.silent or self._lane.pay_for_hedge(times * self.size)
+        if self.silent:
+            return True
+        if not self._lane.pay_for_hedge(times * self.size):
+            return False
+        self._paid += times * self.size
+        return True
+
+    def refund_hedges(self) -> None:
+        """Return their cost to the budget, because the server was slow and the link was not."""
+        self._lane.refund_hedge(self._paid)
+        self._paid = 0
 
     def cancel_legs(self) -> None:
         """Withdraw all unanswered requests."""

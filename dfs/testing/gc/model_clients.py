@@ -88,7 +88,9 @@ class SweepBlobs:
 class SweepReader(ChunkReader):
     """Reads a chunk from any server that has it, without hedging."""
 
-    async def read(self, chunk_id: bytes, offset: int, length: int) -> Buffer:
+    async def read(
+        self, chunk_id: bytes, offset: int, length: int, detour: object = None
+    ) -> Buffer:
         failed: DfsError | None = None
         cluster = self._get_map()
         for node in cluster.preference(CHUNK, partition_of(chunk_id)):

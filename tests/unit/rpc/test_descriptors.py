@@ -191,7 +191,7 @@ async def test_a_removed_file_is_closed_at_once_but_not_under_a_reader(files):
         assert os.pread(two.fd, 9, 0) == b"content"
         two.release()
         assert two.fd == -1
-        assert files.held() == 0
+        await settle(lambda: files.held() == 0)
         assert await client.get(1) is None
         files.write(1, b"anew")
         assert os.pread((await client.get(1)).fd, 9, 0) == b"anew"

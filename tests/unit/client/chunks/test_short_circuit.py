@@ -5,9 +5,12 @@ directly. The client gets two descriptors per segment, one of them with O_DIRECT
 chunk's *place* is its cached location in a segment.
 """
 
+import itertools
 import os
 import random
+import threading
 from contextlib import asynccontextmanager
+from math import inf
 from pathlib import Path
 
 import pytest
@@ -21,17 +24,30 @@ from dfs.chunkserver.service import ChunkNode
 from dfs.chunkserver.store.segments import ChunkStoreOptions
 from dfs.client.chunks import short_circuit
 from dfs.client.chunks.client import ChunkClient
+from dfs.client.chunks.read_race import ReadRace
+from dfs.client.scheduler import disk
+from dfs.client.scheduler.scheduler import scheduler_of
 from dfs.cluster.map import CHUNK, ClusterMap, ClusterNode, ReplicationParams
 from dfs.disk.real import RealDisk
 from dfs.env import Env
 from dfs.errors import InvalidArgument, NotFound
 from dfs.rpc.descriptors import DescriptorServer, boot_id
 from dfs.rpc.endpoint import RpcEndpoint
+from dfs.system import linux
 from dfs.testing.clusters.fixed_map import FixedMapKeeper
 
 pytestmark = pytest.mark.realtime
 ID = b"shortcut tests.."
 SIZE = 1_000_003
+
+
+@pytest.fixture(autouse=True)
+def _patient(monkeypatch):
+    """Keep the speed of this machine from deciding where a read goes."""
+    monkeypatch.setattr(disk, "PATIENCE", inf)
+    monkeypatch.setattr(disk, "MAX_WAIT", inf)
+    monkeypatch.setattr(short_circuit, "SLOW", inf)
+    monkeypatch.setattr(ReadRace, "claim_hedge", lambda *_: False)
 
 
 class World:
@@ -386,56 +402,84 @@ def test_this_machine_is_known():
     assert boot_id()
 
 
-def test_short_reads_run_inline_while_the_disk_is_fast(monkeypatch):
-    now, took = 0.0, 0.0001
-
-    def clock():
-        return now
-
-    def pull(*args):
-        nonlocal now
-        now += took
-        return args
-
-    monkeypatch.setattr(short_circuit, "perf_counter", clock)
-    quick = short_circuit._MediumSpeed()
-    for _ in range(short_circuit.READS):
-        assert not quick.inline(4096)
-        assert quick.timed(pull, 1, 2) == (1, 2)
-    assert quick.inline(4096)
-    assert quick.inline(short_circuit.SHORT)
-    assert not quick.inline(short_circuit.SHORT + 1)
-    took = 1.0  # after one stall, the disk must prove fast again
-    quick.timed(pull)
-    took = 0.0001
-    for _ in range(short_circuit.READS - 1):
-        assert not quick.inline(4096)
-        quick.timed(pull)
-    quick.timed(pull)
-    assert quick.inline(4096)
-    took = 0.005  # slow, but no stall: when most of the last ones were
-    for n in range(short_circuit.READS):
-        assert quick.inline(4096) == (n < short_circuit.READS // 2)
-        quick.timed(pull)
-
-
-async def test_cold_short_reads_of_a_quick_medium_need_no_thread(tmp_path, monkeypatch):
-    monkeypatch.setattr(short_circuit, "perf_counter", lambda: 0.0)  # whatever this machine is like
+async def test_the_event_loop_reads_only_what_the_kernel_has_cached(tmp_path, monkeypatch):
     async with world(tmp_path) as w:
         data = random.Random(2).randbytes(SIZE)
         chunk_id = await w.put(data)
         await w.opened(chunk_id)
-        local = w.client._reader.short_circuit
-        assert not local._quick.inline(4096)
-        for k in range(short_circuit.READS + 1):  # the slow way, on threads
-            assert bytes(await w.client.read(chunk_id, 65_536 + k, 100)) == data[65_536 + k :][:100]
-        (place,) = local._locations.values()
-        os.posix_fadvise(place.file.fd, 0, 0, os.POSIX_FADV_DONTNEED)
-        for k in range(0, SIZE - 65_536, 65_536):
-            assert bytes(w.client.read_nowait(chunk_id, k, 65_536)) == data[k : k + 65_536]
+        for k in range(20):  # However fast the disk has been, it can hang in the next read.
+            assert await w.client.read(chunk_id, k, 100) == data[k : k + 100]
+        flags_seen = []
+
+        def uncached(_fd, _buffers, _offset, flags):
+            flags_seen.append(flags)
+            raise BlockingIOError
+
+        monkeypatch.setattr(linux, "preadv", uncached)
+        for kernel_says_so in (False, True):
+            monkeypatch.setattr(linux, "lacks_cached_pages", lambda *_, so=kernel_says_so: so)
+            assert w.client.read_nowait(chunk_id, 0, 100) is None
+            assert flags_seen == [linux.RWF_NOWAIT]
 
 
-def _unverified(place, offset, length, _flags):
+async def test_a_hung_disk_is_routed_around_and_used_again_when_it_returns(tmp_path, monkeypatch):
+    returned = threading.Event()
+    hanging = []
+
+    def hang(*args, read=short_circuit._read_range):
+        hanging.append(args)
+        returned.wait()
+        return read(*args)
+
+    async def read(offset):
+        assert await w.client.read(chunk_id, offset, 70_000) == data[offset:][:70_000]
+
+    async with world(tmp_path, 2) as w:
+        data = random.Random(2).randbytes(SIZE)
+        chunk_id = await w.put(data)
+        before = await w.opened(chunk_id)
+        ((node, queue),) = scheduler_of(w.client.rpc, w.clock).disks.items()
+        monkeypatch.setattr(short_circuit, "_read_range", hang)
+        try:
+            async with trio.open_nursery() as nursery:
+                for offset in range(10):
+                    nursery.start_soon(read, offset)
+                await settle(lambda: len(hanging) == disk.THREADS)
+                monkeypatch.setattr(disk, "PATIENCE", 0)
+            monkeypatch.setattr(disk, "PATIENCE", inf)
+            await read(0)  # It would never end if it waited for the disk.
+            assert w.client._reader.order(chunk_id)[-1] == node
+            assert len(hanging) == disk.THREADS
+        finally:
+            returned.set()
+        await settle(lambda: not queue.overdue)
+        await read(0)
+        assert w.client.statistics()["local_reads"] == before + 1
+
+
+async def test_a_slow_disk_gives_way_to_a_faster_replica(tmp_path, monkeypatch):
+    async with world(tmp_path, 2, host="h") as w:
+        data = random.Random(2).randbytes(SIZE)
+        chunk_id = await w.put(data)
+        before = await w.opened(chunk_id)
+        monkeypatch.setattr(short_circuit, "SLOW", 1)
+        monkeypatch.setattr(short_circuit, "perf_counter", itertools.count(step=10_000).__next__)
+        for _ in range(3):
+            assert await w.client.read(chunk_id, 0, 70_000) == data[:70_000]
+        assert w.client.statistics()["local_reads"] == before + 1
+
+
+async def test_on_a_kernel_without_rwf_dontcache(tmp_path, monkeypatch):
+    monkeypatch.setattr(linux, "RWF_DONTCACHE", 1 << 30)  # No kernel knows this flag.
+    async with world(tmp_path) as w:
+        data = random.Random(2).randbytes(SIZE)
+        chunk_id = await w.put(data)
+        before = await w.opened(chunk_id)
+        assert await w.client.read(chunk_id, 0, SIZE) == data
+        assert w.client.statistics()["local_reads"] == before + 1
+
+
+def _unverified(place, offset, length):
     """A mutant that returns data without verifying it."""
     return os.pread(place.file.fd, length, place.base + offset)
 
@@ -484,8 +528,6 @@ async def test_removing_a_safeguard_for_readers_or_space_is_detected(tmp_path, m
 
 
 async def test_fragments_are_read_directly_and_a_damaged_one_is_decoded(tmp_path, monkeypatch):
-    monkeypatch.setattr("dfs.client.chunks.stripe_reader.HEDGE_LOW", 60)
-    monkeypatch.setattr("dfs.client.chunks.stripe_reader.HEDGE_HIGH", 60)
     async with world(tmp_path) as w:
         scheme, data, at = Scheme(2, 1), w.random.randbytes(2 << 20), 3 << 19
         w.map = w.map.with_scheme(scheme, force=True)
@@ -496,7 +538,7 @@ async def test_fragments_are_read_directly_and_a_damaged_one_is_decoded(tmp_path
         assert await w.client.read(stripe.chunk_id, 5, len(data) - 5) == data[5:]
         assert await w.client.read(stripe.chunk_id, at, 99) == data[at : at + 99]
         assert w.client.statistics()["local_reads"] == before + 3
-        monkeypatch.setattr(short_circuit.linux, "RWF_NOWAIT", 0)  # some file systems refuse it
+        monkeypatch.setattr(linux, "RWF_NOWAIT", 0)  # some file systems refuse it
         assert w.client.read_nowait(stripe.chunk_id, at, 99) == data[at : at + 99]
         path, entry = w.segment_of(1, fragment_id(stripe.chunk_id, 1))
         with path.open("r+b") as file:

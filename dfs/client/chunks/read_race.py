@@ -1,0 +1,107 @@
+"""The requests of one read to several servers, and the decision to send another."""
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from functools import partial
+from math import inf
+from statistics import median
+from typing import NamedTuple
+
+import trio
+
+from dfs.client.scheduler.speeds import CLEARLY, ServerSpeeds
+from dfs.client.scheduler.transfer import GIVE_UP, ScheduledTransfer, TransferLeg
+from dfs.cluster.map import CHUNK, ClusterMap
+from dfs.env import Buffer
+from dfs.errors import DfsError, NotFound, StaleEpoch
+from dfs.rpc.unresponsive import UnresponsiveNodes
+from dfs.wire.methods import chunk_rpc
+from dfs.wire.methods.chunk_rpc import ChunkGetReply, ChunkGetRequest
+
+HEAD_START = 0.2  # seconds before a request that moves is hedged, or any for which k are needed
+
+_GetAnswer = tuple[ChunkGetReply, Buffer] | DfsError
+
+
+class FragmentDetour(NamedTuple):
+    """The way around a slow fragment: `take` requests `cost` other fragments from `nodes`."""
+
+    nodes: Sequence[int]
+    cost: int
+    is_hedge: bool  # whether this fragment itself replaces a slow one
+    standstill: float  # seconds that the read of the stripe has already waited in vain
+    take: Callable[[float], None]  # gets the new `standstill`
+    on_wide_search: Callable[[], None]  # all servers are asked, since the detour did not help
+
+
+class ReadRace:
+    """Sends one request to servers, collects their answers, and records how they performed."""
+
+    def __init__(
+        self,
+        transfer: ScheduledTransfer,
+        request: ChunkGetRequest,
+        speeds: ServerSpeeds,
+        unresponsive: UnresponsiveNodes,
+    ) -> None:
+        self.transfer = transfer
+        self.waiting: dict[int, TransferLeg] = {}  # by node
+        self.answers: deque[tuple[int, _GetAnswer]] = deque()
+        self._request = request
+        self._hedged_at = -inf  # the time of the latest hedge
+        self._speeds = speeds
+        self._unresponsive = unresponsive
+
+    def ask(self, cluster: ClusterMap, node: int) -> None:
+        """Send the request to a server, unless its answer is still expected."""
+        if node not in self.waiting:
+            self.waiting[node] = self.transfer.send(
+                cluster.address(CHUNK, node),
+                chunk_rpc.GET,
+                self._request,
+                on_reply=partial(self._answered, node, trio.current_time()),
+                epoch=cluster.epoch,
+                timeout=GIVE_UP,
+            )
+
+    def _answered(self, node: int, sent: float, answer: _GetAnswer) -> None:
+        del self.waiting[node]
+        self.answers.append((node, answer))
+        if not isinstance(answer, DfsError):
+            self._speeds.note(node, self.transfer.size, trio.current_time() - sent)
+        elif not isinstance(answer, NotFound | StaleEpoch):
+            self._unresponsive.failed(CHUNK, node)
+            return
+        self._unresponsive.answered(CHUNK, node)
+
+    def claim_hedge(self, others: Sequence[int], cost: int = 1) -> bool:
+        """Return whether to send `cost` more requests to `others` now, and pay for them."""
+        if not all(self._lags(leg, others, cost) for leg in self.waiting.values()):
+            return False
+        if not self.transfer.may_hedge(cost):
+            return False
+        self._hedged_at = trio.current_time()
+        for node in self.waiting:
+            self._unresponsive.failed(CHUNK, node)  # until it answers
+        return True
+
+    def _lags(self, leg: TransferLeg, others: Sequence[int], cost: int) -> bool:
+        """Whether a request has stopped moving, or the other servers are clearly faster."""
+        if leg.age < HEAD_START:
+            return leg.stalled and cost == 1
+        if leg.stalled:
+            return True
+        size = self.transfer.size
+        expected = [self._speeds.expected(node, size) for node in others]
+        known = [seconds for seconds in expected if seconds is not None]
+        # A request that has half of its bytes needs less time for the rest than it has had.
+        return bool(known) and 2 * leg.received < size and leg.age > CLEARLY * cost * median(known)
+
+    def cancel_losers(self) -> None:
+        """Withdraw the unanswered requests."""
+        for node, leg in self.waiting.items():
+            # A hedge that wins so clearly has found spare capacity on the link.
+            if leg.age > CLEARLY * (trio.current_time() - self._hedged_at):
+                self.transfer.refund_hedges()
+            self._speeds.note_loser(node, self.transfer.size, leg.age)
+            leg.cancel()

@@ -1,0 +1,162 @@
+"""Reads of replicas and stripes through slow links and disks, and past hung servers."""
+
+from contextlib import asynccontextmanager
+
+import pytest
+import trio
+
+from dfs.base.ids import Scheme
+from dfs.client.chunks.read_race import ReadRace
+from dfs.client.scheduler import lane
+from dfs.client.scheduler.transfer import ScheduledTransfer
+from dfs.daemon.workers import Worker
+from dfs.errors import NoQuorum
+from dfs.testing.chunks.stripe_cluster import stripe_cluster
+
+pytestmark = pytest.mark.full
+
+MIB = 1 << 20
+MBIT = 125_000  # bytes a second
+SCHEME = Scheme(k=2, m=1)
+both_forms = pytest.mark.parametrize("copies", [3, SCHEME.redundancy()], ids=["copies", "stripes"])
+
+
+@pytest.fixture(autouse=True)
+def _without_workers(monkeypatch):
+    """Let only the readers use the links and the disks."""
+    monkeypatch.setattr(Worker, "run", lambda _self: trio.Event().wait())
+
+
+@asynccontextmanager
+async def stored(copies):
+    """Yield three servers, and their chunks of 1 MiB as (ID, data)."""
+    async with stripe_cluster(SCHEME, 3, seed=1) as cluster:
+        writer = cluster.client("writer", copies=copies)
+        datas = [cluster.random.randbytes(MIB) for _ in range(4)]
+        chunks = [(await writer.put(data, durable=True), data) for data in datas]
+        await trio.sleep(1)
+        yield cluster, chunks
+
+
+async def read_all(clients, chunks):
+    """Let each client read all chunks at once, and return the virtual seconds."""
+
+    async def read(client, chunk_id, data):
+        assert bytes(await client.read(chunk_id, 0, len(data))) == data
+
+    began = trio.current_time()
+    async with trio.open_nursery() as nursery:
+        for client in clients:
+            for chunk in chunks:
+                nursery.start_soon(read, client, *chunk)
+    return trio.current_time() - began
+
+
+async def fill_link(copies, mbit, count):
+    """Return the share of a link that readers put to use, and its bytes for each byte read."""
+    async with stored(copies) as (cluster, chunks):
+        names = [f"reader{i}" for i in range(count)]
+        link = cluster.network.add_link(mbit * MBIT, names)
+        wanted = (chunks * 10)[: 40 // count]
+        seconds = await read_all([*map(cluster.client, names)], wanted)
+        return 40 * MIB / seconds / (mbit * MBIT), link.down.carried / (40 * MIB)
+
+
+@both_forms
+@pytest.mark.parametrize(("mbit", "count"), [(2, 20), (20, 4), (500, 1)])
+async def test_readers_fill_a_link_and_fetch_each_byte_once(copies, mbit, count):
+    used, fetched = await fill_link(copies, mbit, count)
+    assert used > 0.85
+    assert fetched < 1.1
+
+
+@pytest.mark.parametrize("budget", [True, pytest.param(False, marks=pytest.mark.mutant)])
+async def test_the_budget_limits_the_cost_of_needless_hedges(monkeypatch, budget):
+    monkeypatch.setattr(ReadRace, "_lags", lambda *_: True)
+    if not budget:
+        monkeypatch.setattr(ScheduledTransfer, "may_hedge", lambda *_: True)
+    _, fetched = await fill_link(3, 10, 1)
+    assert (fetched < 1.15) == budget
+
+
+@both_forms
+async def test_a_link_that_becomes_slow_fails_no_read(copies):
+    async with stored(copies) as (cluster, chunks):
+        link = cluster.network.add_link(1000 * MBIT, ["client"])
+        client = cluster.client()
+        await read_all([client], chunks * 4)
+        link.set_rate(2 * MBIT)
+        assert await read_all([client], chunks * 6) < 1.2 * 24 * MIB / (2 * MBIT)
+
+
+async def test_a_distant_link_is_filled():
+    async with stored(3) as (cluster, chunks):
+        cluster.network.delay = (0.15, 0.15)
+        cluster.network.add_link(100 * MBIT, ["client"])
+        client = cluster.client()
+        await read_all([client], chunks * 6)
+        assert await read_all([client], chunks * 10) < 1.25 * 40 * MIB / (100 * MBIT)
+
+
+@both_forms
+async def test_a_small_read_overtakes_bulk_reads(copies):
+    async with stored(copies) as (cluster, chunks), trio.open_nursery() as nursery:
+        cluster.network.add_link(20 * MBIT, ["client"])
+        client = cluster.client()
+        nursery.start_soon(read_all, [client], chunks * 4)
+        for chunk_id, data in chunks:
+            await trio.sleep(1)
+            assert await read_all([client], [(chunk_id, data[:4096])]) < 0.2
+
+
+@both_forms
+@pytest.mark.parametrize("fault", ["cut", "hung disk", "slow link", "dropped connections"])
+async def test_one_fault_stalls_no_read_for_long(copies, fault):
+    async with stored(copies) as (cluster, chunks):
+        link = cluster.network.add_link(1000 * MBIT, ["n1"])
+        client = cluster.client()
+        await read_all([client], chunks * 2)
+        await trio.sleep(60)  # The client forgets which server is the fastest.
+        if fault == "cut":
+            cluster.network.isolate("n1")
+        elif fault == "hung disk":
+            cluster.disks[1].hang()
+        elif fault == "slow link":
+            link.set_rate(MBIT)
+        else:
+            cluster.network.drop_connections("client")
+        seconds = await read_all([client], chunks * 6)
+        cluster.disks[1].resume()
+        assert 0.05 < seconds < 5
+
+
+@both_forms
+@pytest.mark.parametrize("rate", [MIB // 8, 2 * MIB])
+async def test_slow_disks_are_not_asked_twice(copies, rate):
+    async with stored(copies) as (cluster, chunks):
+        before = cluster.served_bytes()
+        for disk in cluster.disks.values():
+            disk.rate = rate
+        await read_all([cluster.client()], chunks * 8)
+        await trio.sleep(30)
+        assert (cluster.served_bytes() - before) / (32 * MIB) < 1.3
+
+
+@both_forms
+@pytest.mark.parametrize("together", [True, pytest.param(False, marks=pytest.mark.mutant)])
+async def test_without_servers_even_queued_reads_fail_within_30_s(monkeypatch, copies, together):
+    if not together:
+        monkeypatch.setattr(lane.Lane, "note_standstill", lambda *_: None)
+
+    async def fail(chunk_id):
+        with pytest.raises(NoQuorum):
+            await client.read(chunk_id, 0, MIB)
+
+    async with stored(copies) as (cluster, chunks):
+        client = cluster.client()
+        cluster.network.isolate("client")
+        with trio.move_on_after(30) as limit:
+            async with trio.open_nursery() as nursery:
+                for chunk_id, _ in chunks * 4:
+                    nursery.start_soon(fail, chunk_id)
+        assert limit.cancelled_caught != together
