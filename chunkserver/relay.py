@@ -195,27 +195,26 @@ class RelayHandlers:
         address = self._peers.map().address(CHUNK, request.source)
         if not address:
             raise self._unavailable(request, "it is not a chunkserver")
-        take = ChunkTakeRequest(request.chunk_id, request.ticket)
-        answer = await self._ask_source(address, take, pull)
+        answer = await self._ask_source(address, request, pull)
         if isinstance(answer, DfsError) and was_interrupted(answer):
-            answer = await self._ask_source(address, take, pull)
+            answer = await self._ask_source(address, request, pull)
         if isinstance(answer, DfsError):
             raise self._unavailable(request, str(answer))
         _, data = answer
         return data
 
     async def _ask_source(
-        self, address: str, take: ChunkTakeRequest, pull: _RunningPull
+        self, address: str, request: ChunkPullRequest, pull: _RunningPull
     ) -> _TakeAnswer:
         deliver, answers = trio.open_memory_channel[_TakeAnswer](1)
         pull.transfer = calls.call_with_callback(
             self._rpc,
             address,
             chunk_rpc.TAKE,
-            take,
+            ChunkTakeRequest(request.chunk_id, request.ticket),
             timeout=SOURCE_SILENCE,
             on_reply=deliver.send_nowait,
-            priority=Priority.BULK,
+            priority=Priority.BACKGROUND if request.background else Priority.BULK,
         )
         self._receiving += 1
         try:

@@ -90,7 +90,9 @@ class Scene:
     async def offer(self, chunk_id, data):
         """Offer bytes to server 1, and return the request that pulls them."""
         await self.call(1, chunk_rpc.OFFER, ChunkOfferRequest(chunk_id, 7, 3, b""), data)
-        return ChunkPullRequest(chunk_id, ticket=7, source=1, durable=False, reserve=0)
+        return ChunkPullRequest(
+            chunk_id, ticket=7, source=1, durable=False, reserve=0, background=False
+        )
 
 
 @asynccontextmanager

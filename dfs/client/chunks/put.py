@@ -74,7 +74,7 @@ class ChunkPut:
     """One put of a chunk: which servers have acknowledged it, which have failed, which is next."""
 
     __slots__ = (
-        "_has_prompt_reply", "_held", "_interrupted", "_is_running", "_relay", "_skipped",
+        "_has_prompt_reply", "_held", "_interrupted", "_is_running", "_pull", "_relay", "_skipped",
         "_transfer", "_untried", "_waited", "acks", "buffers", "chunk_id", "client", "copies",
         "durable", "errors", "gc_cycles", "hosts", "is_synced", "least", "map", "map_changed",
         "pending", "preference", "quorum", "size", "time_ns",
@@ -120,6 +120,7 @@ class ChunkPut:
         self._has_prompt_reply = False
         self._is_running = False
         self._relay: ChunkRelay | None = None
+        self._pull: ChunkPullRequest  # set with `_relay`; a repeated pull must be the same request
         self._transfer: ScheduledTransfer  # set by `run`
 
     def choose_servers(self) -> None:
@@ -171,6 +172,11 @@ class ChunkPut:
         relay = ChunkRelay(routes, self._transfer, self.map, ticket=random.getrandbits(62))
         if await relay.offer(self.chunk_id, self.buffers, lacking):
             self._relay = relay
+            _, reserve = self.client.put_flags or (False, 0)
+            background = self._transfer.demand.urgency is Urgency.BACKGROUND
+            self._pull = ChunkPullRequest(
+                self.chunk_id, relay.ticket, relay.source, self.durable, reserve, background
+            )
         self.choose_servers()  # On a slow link, the map may have changed in the meantime.
 
     def _start(self) -> None:
@@ -288,11 +294,10 @@ class ChunkPut:
         )
 
     def _send_pull(self, node: int, relay: ChunkRelay) -> TransferLeg:
-        _, reserve = self.client.put_flags or (False, 0)
         return self._transfer.send(
             self.map.address(CHUNK, node),
             chunk_rpc.PULL,
-            ChunkPullRequest(self.chunk_id, relay.ticket, relay.source, self.durable, reserve),
+            self._pull,
             on_reply=partial(self._pull_answered, node, relay),
             epoch=self.map.epoch,
             priority=Priority.NORMAL,

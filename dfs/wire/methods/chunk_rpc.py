@@ -81,6 +81,7 @@ class ChunkPullRequest(NamedTuple):
     source: Count
     durable: Flag
     reserve: Count
+    background: Flag
 
 
 class ChunkPullReply(NamedTuple):
@@ -104,7 +105,8 @@ PULL = Method(
     about="A client's `chunk.put` of the bytes that it has offered to the node with the number"
     " `source`. A reply without `run` acknowledges nothing: the pull is advancing, and the client"
     " repeats the request. `received` counts the bytes that the server has so far. Errors: those of"
-    " `chunk.put`, Busy, and NotFound if the source does not supply the bytes.",
+    " `chunk.put`, Busy, and NotFound if the source does not supply the bytes. With"
+    " `background`, the bytes travel at the priority of repairs.",
 )
 
 
