@@ -3,7 +3,8 @@
 During an outage of the cluster, a *hard* mount waits, whereas a *soft* mount fails calls after a
 deadline. An *exclusive* mount is the volume's only writer. `daemons` gives the cluster's processes
 on this machine. A daemon is *starved* while it waits for a CPU or a busy disk, and that time does
-not count towards the timeouts of an unmount (`dfs.system.progress`).
+not count towards the timeouts of an unmount (`dfs.system.progress`). Neither does the time in
+which the last writes move over a slow link.
 """
 
 import contextlib
@@ -11,7 +12,7 @@ import errno
 import logging
 import os
 import signal
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from functools import partial
 from math import inf
 
@@ -102,8 +103,10 @@ async def until_signal(
     # The mount must still be serving to receive the kernel's dirty pages.
     collect = partial(_collect_last_pages, fs, mountpoint, transport, cache)
     collected = False
+    uploading = fs.files.uploads.is_progressing
     try:
-        with _move_on_unless_starved(FLUSH_TIMEOUT, daemons):
+        # Programs can prolong this commit for ever, and `finish` completes it in any case.
+        with _move_on_unless_starved(FLUSH_TIMEOUT, daemons, lambda: not collected and uploading()):
             if not fs.read_only:
                 await collect()
                 collected = True
@@ -112,7 +115,7 @@ async def until_signal(
         log.warning("not everything is committed: %s", e)
     # Programs have kept writing into the kernel's cache while the commit waited for the cluster.
     if collected and cache.possibly_dirty():
-        with _move_on_unless_starved(FLUSH_TIMEOUT, daemons):
+        with _move_on_unless_starved(FLUSH_TIMEOUT, daemons, uploading):
             await collect()
     transport.stop()
 
@@ -237,7 +240,7 @@ async def finish(fs: FileSystem, give_up: ProgressDeadline, daemons: Pids) -> No
         raise FsError(str(eviction), errno.EIO) from eviction
     if session.fence_reason:  # Nothing is left to commit.
         raise FsError(session.fence_reason, errno.EIO)
-    with _move_on_unless_starved(FLUSH_TIMEOUT, daemons) as limit:
+    with _move_on_unless_starved(FLUSH_TIMEOUT, daemons, fs.files.uploads.is_progressing) as limit:
         await commit_last_writes(fs, give_up)
     if limit.cancelled_caught:
         raise FsError("written data could not be committed before the unmount", errno.EIO)
@@ -291,7 +294,10 @@ def describe_losses(fs: FileSystem) -> str:
 
 
 def _move_on_unless_starved(
-    seconds: float, daemons: Pids
+    seconds: float, daemons: Pids, transfers: Callable[[], bool] = lambda: False
 ) -> contextlib.AbstractContextManager[trio.CancelScope]:
     """As `trio.move_on_after`, without counting the time in which one of `daemons` is starved."""
-    return move_on_at_expiry(ProgressDeadline(SoftTimeout(seconds), daemons, trio.current_time))
+    deadline = ProgressDeadline(
+        SoftTimeout(seconds), daemons, trio.current_time, transfers=transfers
+    )
+    return move_on_at_expiry(deadline)

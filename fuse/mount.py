@@ -53,6 +53,7 @@ from dfs.fuse.protocol import InitFeature
 from dfs.fuse.survive.recovery import MountRecovery
 from dfs.fuse.survive.supervisor import is_disconnected
 from dfs.fuse.transport import KERNEL, FuseTransport, default_transport
+from dfs.fuse.upload_waits import showing_uploads
 from dfs.mounts.local_daemons import LocalDaemons
 from dfs.mounts.local_waits import sampled_deadline
 from dfs.system import linux
@@ -500,7 +501,8 @@ async def serve(
         expected.append(signal.SIGHUP)
     receiver = ending.last_signal_receiver if then_exits else trio.open_signal_receiver
     daemons = LocalDaemons(fs.session.cluster.get_map().cluster_id)
-    with receiver(*expected) as signals, contextlib.ExitStack() as stack:
+    uploads = fs.files.uploads
+    with receiver(*expected) as signals, showing_uploads(uploads), contextlib.ExitStack() as stack:
         async with (
             mounted(fs, options, recovery) as mount,
             trio.open_nursery() as nursery,
@@ -537,7 +539,9 @@ async def serve(
                 await transport.serve()
             fs.outages.limit_waiting(daemons)
             timeout = SoftTimeout(fs.session.deadline)
-            give_up = stack.enter_context(sampled_deadline(timeout, daemons))
+            give_up = stack.enter_context(
+                sampled_deadline(timeout, daemons, uploads.is_progressing)
+            )
             on_unmounted()
             nursery.cancel_scope.cancel()
         await ending.finish(fs, give_up, daemons)

@@ -48,6 +48,7 @@ from dfs.daemon.datadir import (
 )
 from dfs.disk.sharedfile import replace_file
 from dfs.errors import ConfigError, DfsError
+from dfs.mounts.upload_note import is_uploading
 from dfs.system import linux
 from dfs.system.command_line import command_line
 from dfs.system.configfile import FILE as CONFIG
@@ -485,7 +486,11 @@ def stop(
                     "that user or as root"
                 ) from None
             _send(fd, signal.SIGCONT)  # a stopped process cannot handle SIGTERM
-        deadline = ProgressDeadline(timeout, lambda: [*with_descendants(pids), *awaited()])
+        deadline = ProgressDeadline(
+            timeout,
+            lambda: [*with_descendants(pids), *awaited()],
+            transfers=lambda: is_uploading(with_descendants(pids)),
+        )
         for process, fd in running:
             if not deadline.wait(partial(_wait_ended, fd)):
                 killed.append(process.name)

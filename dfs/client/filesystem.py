@@ -886,7 +886,7 @@ class FileSystem:
         committed = self._begin_fsync(h)
         try:
             if not committed:
-                await self._writeback.flush(h.file)
+                await self._writeback.flush_for_sync(h.file)
             await self._sync_session()
         except FsError as e:
             if h.writable and not h.revoked:

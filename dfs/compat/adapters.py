@@ -21,6 +21,7 @@ from dfs.errors import ConfigError, FsError
 from dfs.system.scheduling.future import ResultCallback, ResultWaiter
 from dfs.volume import entries, extents, items
 
+UPLOAD_SLOTS = 4  # COMPAT(0.1): it has no effect, because the scheduler admits uploads
 IsOwn = Callable[[entries.JournalEntry, int], bool]  # COMPAT(0.4): an argument of `JournalFeed`
 
 

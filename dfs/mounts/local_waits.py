@@ -47,9 +47,11 @@ def _sampling(look: Callable[[], None]) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def sampled_deadline(timeout: float, pids: Pids) -> Iterator[ProgressDeadline]:
+def sampled_deadline(
+    timeout: float, pids: Pids, transfers: Callable[[], bool] = lambda: False
+) -> Iterator[ProgressDeadline]:
     """Begin a deadline that keeps watching its processes while the block awaits something."""
-    deadline = ProgressDeadline(timeout, pids, trio.current_time)
+    deadline = ProgressDeadline(timeout, pids, trio.current_time, transfers=transfers)
     with _sampling(deadline.sample):
         yield deadline
 

@@ -7,13 +7,14 @@ machine would need.
     The process                             The timeout
     waits for a CPU, also under a quota     pauses
     waits for a disk that still responds    pauses
+    sends its data over a slow link         pauses, if the caller can tell (`transfers`)
     computes, even in an endless loop       runs
     sleeps, or polls for a quorum           runs
     is stopped, or hangs in the kernel      runs
     has died                                runs, but callers watch for that and fail at once
 
-Every wait ends after `MAX_STRETCH` times its timeout. A plain number, such as a timeout that the
-user has given, is never extended.
+Every wait ends after `MAX_STRETCH` times its timeout, plus `MAX_TRANSFER`. A plain number, such as
+a timeout that the user has given, is never extended.
 
 The states of the threads are sampled from /proc. The run-queue times in `schedstat` would be more
 exact, but some kernels lack them, and they grow only once a thread gets a CPU. Only the waiting
@@ -32,6 +33,7 @@ from typing import AnyStr, NamedTuple
 from dfs.system.scheduling.run_delay import RunDelay
 
 MAX_STRETCH = 20
+MAX_TRANSFER = 3600.0  # seconds; a program may go on writing for ever
 SAMPLE_INTERVAL = 0.2  # seconds; a shorter wait does not read /proc at all
 PROC = Path("/proc")
 
@@ -65,7 +67,12 @@ class ProgressDeadline:
     """The end of one wait. Call `remaining` or `expired` about every `SAMPLE_INTERVAL`."""
 
     def __init__(
-        self, timeout: float, pids: Pids, clock: Callable[[], float] = time.monotonic
+        self,
+        timeout: float,
+        pids: Pids,
+        clock: Callable[[], float] = time.monotonic,
+        *,
+        transfers: Callable[[], bool] = lambda: False,
     ) -> None:
         """Begin a wait of `timeout` seconds. Only the creating thread may use the object."""
         self._timeout = timeout
@@ -75,6 +82,8 @@ class ProgressDeadline:
         self._own_delay = _own_delay.seconds()
         self._samples: dict[int, _ProcessSample] = {}
         self._starved = 0.0
+        self._transfers = transfers
+        self._transferred = 0.0  # seconds
 
     @property
     def elapsed(self) -> float:
@@ -93,6 +102,7 @@ class ProgressDeadline:
         limit = self._timeout
         if isinstance(limit, SoftTimeout):
             limit = min(limit + self._starved, MAX_STRETCH * limit)
+            limit += min(self._transferred, MAX_TRANSFER)
         return max(0.0, limit - self.elapsed)
 
     def expired(self) -> bool:
@@ -134,7 +144,10 @@ class ProgressDeadline:
             if sample.has_work(before):
                 waits.append(interval - (sample.cpu - before.cpu))
         # The processes wait for each other, so the most starved one delays them all.
-        self._starved += min(interval, max(waits))
+        starved = min(interval, max(waits))
+        self._starved += starved
+        if self._transfers():
+            self._transferred += interval - starved
         self._sampled = now
         self._own_delay = own_delay
         self._samples = samples

@@ -58,6 +58,7 @@ from dfs.fuse.locking.mount_locks import MountLocks
 from dfs.fuse.locking.reader_guard import DatabaseReaderGuard
 from dfs.fuse.locking.writer_guard import DatabaseWriterGuard
 from dfs.fuse.processes.visitor import is_visitor
+from dfs.fuse.upload_waits import move_on_unless_uploading
 from dfs.volume import items
 
 BLOCK_SIZE = 4096  # of statfs
@@ -65,7 +66,7 @@ REMOVED = 0  # handle of a directory that was opened after it was removed
 NO_LIMIT = 1 << 60  # bytes that statfs shows if no limit is known
 KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 1, 2, 16  # of fallocate(2)
 SEEK_WAIT = 1.0  # seconds that a search for data or holes waits for the kernel's dirty pages
-SYNC_WAIT = 30.0  # seconds that SYNCFS may take, because a `sync` of the machine waits for it
+SYNC_WAIT = 30.0  # seconds that SYNCFS may stall, because a `sync` of the machine waits for it
 EXEC = 0o40  # in the flags of an open(2) that the kernel does to run a program (__FMODE_EXEC)
 KEEP_SET_GID = 1 << 16  # in the flags of `setxattr`: the kernel lets the caller keep that bit
 
@@ -1106,11 +1107,11 @@ class Operations(binding.Operations):
 
     @fuse_handler
     async def syncfs(self, ctx: FuseCaller) -> None:
-        """SYNCFS: make all acknowledged changes durable, or fail within `SYNC_WAIT`."""
+        """SYNCFS: make all acknowledged changes durable, or fail after a stall of `SYNC_WAIT`."""
         self.idle_commits.disable()
         if self._fs.read_only or is_visitor(ctx.pid):  # A visitor only collects dirty pages.
             return
-        with trio.move_on_after(SYNC_WAIT) as limit:
+        with move_on_unless_uploading(SYNC_WAIT, self._fs.files.uploads) as limit:
             await self._fs.sync()
         if limit.cancelled_caught:
             raise fs_error(errno.EIO, f"the changes are not durable after {SYNC_WAIT:g} s")

@@ -39,6 +39,7 @@ from dfs.mounts.mount_users import (
 )
 from dfs.mounts.serving import fence_at, fenced_processes, mount_point, servers_of
 from dfs.mounts.stop_order import END_NOW
+from dfs.mounts.upload_note import is_uploading
 from dfs.system.command_line import command_line
 from dfs.system.progress import ProgressDeadline, SoftTimeout, communicate, with_descendants
 from dfs.system.vfs.mountinfo import KIND, MountEntry, canonical, mounts_at
@@ -301,7 +302,11 @@ def _wait_for_exit(mount: MountEntry, servers: list[int], *, lazy: bool) -> bool
 def _deadline(timeout: float, processes: list[int]) -> ProgressDeadline:
     """Begin a wait for a mount's processes, which in turn wait for the cluster's local daemons."""
     daemons = LocalDaemons.of_mount(processes)
-    return ProgressDeadline(timeout, lambda: [*with_descendants(processes), *daemons()])
+    return ProgressDeadline(
+        timeout,
+        lambda: [*with_descendants(processes), *daemons()],
+        transfers=lambda: is_uploading(with_descendants(processes)),
+    )
 
 
 def _refuse_stopped(state: str, servers: list[int]) -> None:

@@ -19,6 +19,7 @@ from dfs.base.allowance import MemoryAllowance
 from dfs.base.codec import Buffer
 from dfs.client.data.tasks import BackgroundTasks
 from dfs.client.hard.outages import OUTAGE_ERRORS
+from dfs.client.scheduler.demand import Demand, Urgency, current_demand
 from dfs.errors import DfsError
 from dfs.volume import extents
 
@@ -57,13 +58,14 @@ class PartPins:
 class CachedPart:
     """The bytes [start, end) of a chunk. Once `done` is set, it has `data` or an `error`."""
 
-    __slots__ = ("chunk_id", "data", "done", "end", "error", "pins", "start")
+    __slots__ = ("chunk_id", "data", "demand", "done", "end", "error", "pins", "start")
 
     def __init__(self, chunk_id: bytes, start: int, end: int) -> None:
         self.chunk_id = chunk_id
         self.start = start
         self.end = end
         self.pins = PartPins(end - start)
+        self.demand = current_demand()  # of its fetch
         self.done = trio.Event()
         self.data: memoryview | None = None
         self.error: DfsError | None = None
@@ -122,6 +124,8 @@ class ChunkCache:
         for part in self.prefetch(chunk_id, offset, length, chunk_length):
             if part.data is None:
                 self._misses += 1
+                if part.demand is not None:
+                    _hurry(part.demand)
                 await part.done.wait()
             else:
                 self._hits += 1
@@ -136,7 +140,7 @@ class ChunkCache:
     ) -> list[CachedPart]:
         """Return the parts of a range in order, and start fetching the absent ones."""
         at = offset - offset % SMALL
-        end = min(_block_end(offset + length), chunk_length)
+        end = min(-(-(offset + length) // SMALL) * SMALL, chunk_length)
         found: list[CachedPart] = []
         fetches: list[list[CachedPart]] = []
         while at < end:
@@ -278,13 +282,15 @@ class ChunkCache:
                 self._forget(part)
 
 
-def _block_end(offset: int) -> int:
-    return -(-offset // SMALL) * SMALL
+def _hurry(fetch: Demand) -> None:
+    """Promote a background fetch if the running task, which waits for it, serves a program."""
+    if fetch.urgency is Urgency.BACKGROUND and current_demand() is None:
+        fetch.promote()
 
 
 def _adjoins(first: extents.Piece, second: extents.Piece) -> bool:
     """Whether two pieces are in one chunk, with no whole block between them."""
-    next_block = _block_end(first.chunk_offset + first.length)
+    next_block = -(-(first.chunk_offset + first.length) // SMALL) * SMALL
     return first.chunk_id == second.chunk_id and second.chunk_offset < next_block + SMALL
 
 

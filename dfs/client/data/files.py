@@ -37,6 +37,7 @@ from dfs.client.data.writing.writeback import APPENDED, WriteBack
 from dfs.client.data.zeros import ZeroChunk
 from dfs.client.posix.attributes import MAX_SIZE, Attr, fs_error
 from dfs.client.posix.namespace import Namespace
+from dfs.client.scheduler.scheduler import scheduler_of
 from dfs.client.session.commit.change_recorder import ChangeRecorder
 from dfs.client.session.session import Session
 from dfs.errors import FsError
@@ -84,14 +85,15 @@ class Files:
         self.orphans = orphans = OrphanPurger(session, namespace, table)
         self.contents = contents = FileContents(namespace, clear_privileges=clear_privileges)
         self.cache = ChunkCache(chunks, tasks, cache_bytes)
-        self.reader = FileReader(session, self.cache)
+        scheduler = scheduler_of(session.cluster.rpc, session.cluster.clock)
+        self.reader = FileReader(session, self.cache, scheduler.down)
         self._compactor = Compactor(session, chunks, self.reader, contents, table, tasks)
         self.cleaner = ChunkCleaner(session, chunks, self.reader, table, tasks)
         namespace.discarded = self.cleaner.note_discarded
         self._spiller = InlineSpiller(session, chunks, tasks)
-        self.dirty = dirty = DirtyFiles(session.cluster.clock, table, quota, recorder)
+        self.uploads = uploads = ChunkUploader(session, chunks, quota, tasks, scheduler.up)
+        self.dirty = dirty = DirtyFiles(session.cluster.clock, table, quota, recorder, uploads)
         self.errors = errors = WriteErrors(session, table, dirty, handles)
-        self._uploads = uploads = ChunkUploader(session, chunks, quota, tasks)
         self.zeros = ZeroChunk(session, chunks, uploads)
         queues = ChangeQueues(table, tasks)
         self.commits = commits = FileCommitter(
@@ -124,7 +126,7 @@ class Files:
             "open": sum(1 for f in self.table.files.values() if f.handles),
             "dirty": len(self.dirty.files),
             "uncommitted": self.dirty.size,
-            "uploading": len(self._uploads),
+            "uploading": len(self.uploads),
             "commits": self.commits.count,
             "compacted": self._compactor.extents_saved,
             "cleaned": self.cleaner.bytes_copied,

@@ -20,7 +20,7 @@ class OpenFile(OldFailureNames):
         "append_rest", "append_start", "appender", "buffer", "cached_extents", "commit_count",
         "dirty_since", "expected_writes", "failures", "handles", "ino", "mtime", "orphan",
         "previous_writes", "queued", "quotas", "removed_elsewhere", "replaced_path", "reserved",
-        "rewritten", "size", "sync_count", "truncating_to", "unnamed", "writes",
+        "rewritten", "size", "sync_count", "truncating_to", "unnamed", "writes", "written",
     )  # fmt: skip
 
     def __init__(self, ino: int) -> None:
@@ -40,6 +40,7 @@ class OpenFile(OldFailureNames):
         self.buffer = WriteBuffer()
         self.mtime = 0  # of the newest uncommitted write
         self.dirty_since = 0.0
+        self.written = 0  # bytes since the last commit, including those that were overwritten
         self.commit_count = 0
         self.failures = WriteFailures()
         self.truncating_to = -1  # the size that a running truncation sets; -1: none is running

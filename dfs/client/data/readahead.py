@@ -15,9 +15,13 @@ from typing import NamedTuple
 import trio
 
 from dfs.client.data.cache import LARGE, MAX_FETCH_PARTS, SMALL, ChunkCache, PartPins
+from dfs.client.scheduler.demand import Urgency, transferring
+from dfs.client.scheduler.lane import Lane
 from dfs.volume import extents
 
 READAHEAD_MAX = 16 << 20  # bytes of one window
+BUDGET_TIME = 1.0  # seconds of the link that all windows together may take
+MIN_BUDGET = 4 << 20  # bytes, however slow the link is
 GROWTH = 1.5  # bytes of window for each byte used
 UNPROVEN_READS, MAX_UNPROVEN = 4, 3 << 20  # requests, and their bytes
 SKIP_PENALTY = 8  # used bytes that each skipped byte cancels, because a window would fetch it
@@ -96,7 +100,8 @@ class ReadAhead:
     What is fetched for a run stays pinned in the cache until the run has passed it or has ended.
     """
 
-    def __init__(self, cache: ChunkCache) -> None:
+    def __init__(self, cache: ChunkCache, lane: Lane) -> None:
+        self._lane = lane
         self._cache = cache
         self._streams: dict[ReadPattern, _Stream] = {}  # the least recently read first
 
@@ -140,7 +145,8 @@ class ReadAhead:
         at = max(planned.start, stream.steps[-1].end if stream.steps else 0)
         while at < planned.stop and self.budget(cache.pinned + 1) > cache.pinned:
             end = min(planned.stop, (at // planned.step + 1) * planned.step)
-            parts = cache.prefetch_plan(extents.plan_read(committed, at, end - at))
+            with transferring(Urgency.BULK):
+                parts = cache.prefetch_plan(extents.plan_read(committed, at, end - at))
             stream.steps.append(_Step(end, cache.pin(parts)))
             at = end
 
@@ -154,6 +160,8 @@ class ReadAhead:
         """Return how many of `wanted` bytes all runs together may have fetched and not read."""
         cache = self._cache
         wanted = min(wanted, cache.budget // 2)
+        if self._lane.rate:  # Reads from local disks are not measured.
+            wanted = self._lane.bytes_in(BUDGET_TIME, MIN_BUDGET, wanted)
         return wanted if cache.allowance.allows(3 * wanted) else cache.allowance.limit // 3
 
     def _end_idle(self, now: float) -> None:

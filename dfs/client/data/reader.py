@@ -13,6 +13,7 @@ from dfs.client.data.openfile import OpenFile
 from dfs.client.data.readahead import ReadAhead, ReadPattern
 from dfs.client.data.writing.change_queue import wait_for_changes
 from dfs.client.posix.attributes import get_fields, get_inode
+from dfs.client.scheduler.lane import Lane
 from dfs.client.session.session import Session
 from dfs.errors import DfsError, FsError
 from dfs.volume import extents, items
@@ -36,10 +37,10 @@ _END: Final = 1
 class FileReader:
     """Reads the files of one session through a chunk cache."""
 
-    def __init__(self, session: Session, cache: ChunkCache) -> None:
+    def __init__(self, session: Session, cache: ChunkCache, lane: Lane) -> None:
         self._session = session
         self._cache = cache
-        self.read_ahead = ReadAhead(cache)
+        self.read_ahead = ReadAhead(cache, lane)
 
     async def read(
         self, handle: FileHandle, offset: int, length: int, *, hides_appends: bool = False

@@ -43,12 +43,23 @@ class OutageRetrier:
         self._hard = hard
         self._check = check
         self._running: dict[trio.CancelScope, float] = {}  # with their start, the oldest first
+        self._repeated: set[trio.CancelScope] = set()  # those that have met an outage
         self._next_warning = float("-inf")
 
     @property
     def longest_wait(self) -> float:
         """Seconds since the oldest unfinished request began; 0 if there is none."""
         return next((trio.current_time() - began for began in self._running.values()), 0.0)
+
+    def is_stalled(self, patience: float, moved_at: float) -> bool:
+        """Whether a request has waited for `patience` seconds, and not merely for a slow link.
+
+        `moved_at` is when the client's data last moved. That does not excuse a request which has
+        failed, because its further attempts move bytes to the remaining servers.
+        """
+        since = trio.current_time() - patience
+        suspects = self._running if moved_at < since else self._repeated
+        return any(self._running[scope] < since for scope in suspects)
 
     async def call(self, request: Callable[[], Awaitable[T]]) -> T:
         """Return the result of `request`, or raise its first error that is not an outage."""
@@ -57,12 +68,13 @@ class OutageRetrier:
         with trio.CancelScope() as scope:
             self._running[scope] = trio.current_time()
             try:
-                return await self._repeat(request)
+                return await self._repeat(request, scope)
             finally:
                 del self._running[scope]
+                self._repeated.discard(scope)
         raise FsError("the client has stopped waiting for the cluster", errno.EIO)
 
-    async def _repeat(self, request: Callable[[], Awaitable[T]]) -> T:
+    async def _repeat(self, request: Callable[[], Awaitable[T]], scope: trio.CancelScope) -> T:
         attempts = count()
         corrupt = count(1)
         while True:
@@ -73,6 +85,7 @@ class OutageRetrier:
                     raise
             except OUTAGE_ERRORS as e:
                 self._check()
+                self._repeated.add(scope)
                 if trio.current_time() >= self._next_warning:
                     self._next_warning = trio.current_time() + 2 * DEADLINE
                     log.warning("waiting for the cluster: %s", e)

@@ -15,6 +15,7 @@ import trio
 from dfs.base import ids
 from dfs.client.connect import Cluster
 from dfs.client.hard import outages
+from dfs.client.scheduler.scheduler import scheduler_of
 from dfs.client.session.commit.change_recorder import ChangeRecorder, Ranges
 from dfs.client.session.commit.commit_trace import CommitTrace
 from dfs.client.session.commit.committer import CommitCounts, Committer
@@ -47,6 +48,7 @@ from dfs.client.session.view.follower import JournalFollower
 from dfs.client.session.view.freshness import FRESH_SECONDS
 from dfs.client.session.watcher import Watcher
 from dfs.errors import DfsError, FsError
+from dfs.rpc.flow.slow_requests import slow_requests_of
 from dfs.system.scheduling.future import SyncCallback
 from dfs.volume.items import inode_key
 from dfs.volume.localtxn import LocalTxn
@@ -150,8 +152,12 @@ class Session(OldSessionNames):
         The first open may raise `NotFound`, `InUse` if a live session blocks this one, or
         `FsError`: EIO if no replica answers within the deadline, ENOSPC if their disks are full.
         """
-        await self._watcher.open()
-        task_status.started()
+        with slow_requests_of(self.cluster.rpc).listening(self._state.note_slow_request):
+            await self._watcher.open()
+            task_status.started()
+            await self._run_tasks()
+
+    async def _run_tasks(self) -> None:
         async with self._inodes.open_nursery() as nursery:
             nursery.start_soon(self._watcher.watch)
             nursery.start_soon(self._committer.run)
@@ -237,10 +243,14 @@ class Session(OldSessionNames):
         patience = LEASE_SECONDS if self._watcher.sparse else STALLED_REQUEST
         needs_leader = not self._freshness.permanent
         return self.hard and (
-            (needs_leader and self._freshness.journal_age > patience)
-            or self.retrier.longest_wait > STALLED_REQUEST
+            (needs_leader and self._state.grace.contact_age > patience)
+            or self.retrier.is_stalled(STALLED_REQUEST, self._data_moved_at())
             or bool(self.disk_full_reason)
         )
+
+    def _data_moved_at(self) -> float:
+        scheduler = scheduler_of(self.cluster.rpc, self.cluster.clock)
+        return max(scheduler.up.moved_at, scheduler.down.moved_at)
 
     def end_on_loss(self) -> None:
         """Let all operations fail when the session is lost, instead of replacing it."""

@@ -15,6 +15,7 @@ from dfs.errors import DfsError
 from dfs.mounts.local_daemons import LocalDaemons
 from dfs.mounts.serving import fenced_processes, serving
 from dfs.mounts.stop_order import END_NOW
+from dfs.mounts.upload_note import is_uploading
 from dfs.system import linux
 from dfs.system.progress import ProgressDeadline, SoftTimeout, with_descendants
 from dfs.system.vfs.mountinfo import mounts_at
@@ -65,7 +66,9 @@ class MountProcess:
         poll.register(self._descriptor, select.POLLIN)
         family = partial(with_descendants, [self.pid])
         daemons = LocalDaemons.of_mount([self.pid])
-        deadline = ProgressDeadline(EXIT_TIMEOUT, lambda: [*family(), *daemons()])
+        deadline = ProgressDeadline(
+            EXIT_TIMEOUT, lambda: [*family(), *daemons()], transfers=lambda: is_uploading(family())
+        )
         if not deadline.wait(lambda seconds: poll.poll(seconds * 1000)):
             raise DfsError(
                 f"process {self.pid} still serves an unmounted volume and does not exit: see its"

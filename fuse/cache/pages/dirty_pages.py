@@ -10,14 +10,14 @@ a worker for the WRITE requests, so RENAME and LINK are exempt from the limit of
 """
 
 from collections.abc import Callable, Collection
-
-import trio
+from math import inf
 
 from dfs.base.ids import HISTORY_INO
 from dfs.client.data.writing.earlier_writes import may_be_below
 from dfs.client.filesystem import FileSystem
 from dfs.errors import FsError
 from dfs.fuse.cache.invalidator import Invalidator
+from dfs.fuse.upload_waits import move_on_unless_uploading
 from dfs.volume.grants.coverage import is_directory
 from dfs.volume.view import Txn
 
@@ -66,9 +66,9 @@ class DirtyPages:
         return [ino for ino in files if may_be_below(txn.view, ino, moved)]
 
     async def _collect(self, files: Collection[int]) -> None:
-        with trio.move_on_after(WRITE_WAIT):
+        with move_on_unless_uploading(WRITE_WAIT, self._fs.files.uploads):
             for ino in files:
-                await self._invalidator.write_back(ino, WRITE_WAIT)
+                await self._invalidator.write_back(ino, inf)
         self._raise_if_refused(files)
 
     def _raise_if_refused(self, files: Collection[int]) -> None:

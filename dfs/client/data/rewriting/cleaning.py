@@ -22,6 +22,7 @@ from dfs.client.data.file_table import FileTable
 from dfs.client.data.reader import FileReader
 from dfs.client.data.tasks import BackgroundTasks
 from dfs.client.posix.object_marks import mark_converted
+from dfs.client.scheduler.demand import Urgency, transferring
 from dfs.client.session.session import Session
 from dfs.client.volumes.directory_sums import SumsReader
 from dfs.errors import DfsError, DiskFull, FsError, Outdated
@@ -177,7 +178,8 @@ class ChunkCleaner:
         old = [extent for _, extent in batch]
         plan = [piece for e in old for piece in extents.plan_read([e], e.offset, e.length)]
         try:
-            pieces = await self._reader.fetch(plan)
+            with transferring(Urgency.BACKGROUND):
+                pieces = await self._reader.fetch(plan)
         except FsError as e:  # One lost chunk must not keep the other files from being cleaned.
             self._failure = e
             return 0
@@ -186,7 +188,8 @@ class ChunkCleaner:
         chunk = await self._chunks.prepare(pieces)
         put = partial(self._chunks.put_prepared, chunk, durable=True, least=min_gc_epoch)
         try:
-            gc_epoch = await put()
+            with transferring(Urgency.BACKGROUND):
+                gc_epoch = await put()
         except DiskFull:  # Otherwise a cluster that is full of dead space would stay so.
             with using_reserve(self._chunks, CLEANING_SHARE):
                 gc_epoch = await put()

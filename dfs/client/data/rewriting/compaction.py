@@ -24,6 +24,7 @@ from dfs.client.data.openfile import OpenFile
 from dfs.client.data.reader import FileReader
 from dfs.client.data.tasks import BackgroundTasks
 from dfs.client.posix.attributes import get_inode
+from dfs.client.scheduler.demand import Urgency, transferring
 from dfs.client.session.session import Session
 from dfs.errors import DfsError
 from dfs.volume import extents
@@ -183,11 +184,13 @@ class Compactor:
         ranges = [(run[0].offset, run[-1].end - run[0].offset) for run in runs]
         seen = [extent for run in runs for extent in run]
         plan = [piece for at, n in ranges for piece in extents.plan_read(seen, at, n)]
-        pieces = await self._reader.fetch(plan)
+        with transferring(Urgency.BACKGROUND):
+            pieces = await self._reader.fetch(plan)
         began = self._clock.elapsed_ns()
         least = self._session.min_gc_epoch
         chunk = await self._chunks.prepare(pieces)
-        gc_epoch = await self._chunks.put_prepared(chunk, durable=True, least=least)
+        with transferring(Urgency.BACKGROUND):
+            gc_epoch = await self._chunks.put_prepared(chunk, durable=True, least=least)
         *places, size = accumulate((n for _, n in ranges), initial=0)
         new = [
             extents.in_chunk(at, n, chunk.chunk_id, place, size)

@@ -481,6 +481,7 @@ class FileCommitter:
             self._quota.committed(file)
         if file.buffer.size:
             file.dirty_since = began
+            file.written = file.buffer.size
             self._dirty.files[file.ino] = file
         file.failures.writes_left()
         if file.replaced_path:

@@ -5,24 +5,46 @@ import sys
 import trio
 
 from dfs.base.allowance import MemoryAllowance
+from dfs.base.buffers import PAGE
 from dfs.base.clock import Clock
 from dfs.client.data.file_table import FileTable
 from dfs.client.data.openfile import OpenFile
 from dfs.client.data.quotas.quota import Quota
+from dfs.client.data.writing.uploads import ChunkUploader
 from dfs.client.data.writing.write_failures import WriteFate
 from dfs.client.data.writing.writebuffer import WriteBuffer
 from dfs.client.session.commit.change_recorder import ChangeRecorder
 
 MAX_DIRTY = 96 << 20  # bytes that may be uncommitted, or uploading, before writers wait
+# On a slow link, the limit is this multiple of `ChunkUploader.backlog_limit`. A copy stays below
+# it, although its data remains dirty for the second before its commit and during that commit.
+BACKLOGS = 4
+SMALL_WRITER = 1 << 20  # bytes since a file's last commit, up to which it may use the reserve
+RESERVE_SHARE = 8  # the reserve is this fraction of the limit, and comes on top of it
 
 
 class DirtyFiles:
     """The dirty files of a client by inode, oldest first, and the bytes in their buffers."""
 
-    __slots__ = ("_clock", "_quota", "_table", "_wake", "allowance", "files", "recorder", "size")
+    __slots__ = (
+        "_clock",
+        "_quota",
+        "_table",
+        "_uploads",
+        "_wake",
+        "allowance",
+        "files",
+        "recorder",
+        "size",
+    )
 
     def __init__(
-        self, clock: Clock, table: FileTable, quota: Quota, recorder: ChangeRecorder
+        self,
+        clock: Clock,
+        table: FileTable,
+        quota: Quota,
+        recorder: ChangeRecorder,
+        uploads: ChunkUploader,
     ) -> None:
         self.files: dict[int, OpenFile] = {}
         self.size = 0
@@ -31,6 +53,7 @@ class DirtyFiles:
         self._clock = clock
         self._table = table
         self._quota = quota
+        self._uploads = uploads
         self._wake = trio.Event()
 
     @property
@@ -42,9 +65,38 @@ class DirtyFiles:
             or self.recorder.backlogged
         )
 
+    @property
+    def outruns_link(self) -> bool:
+        """Whether a commit of everything would take too long at the measured rate."""
+        return self.size > BACKLOGS * self._uploads.backlog_limit
+
+    def fits_reserve(self, file: OpenFile, coming: int) -> bool:
+        """Whether a file has so few writes that `coming` more bytes need not wait at any limit.
+
+        A copy keeps the client at its limits, and must not hold up a log or a database.
+        """
+        own = coming + (file.written if file.buffer else 0)
+        if own > SMALL_WRITER:
+            return False
+        limit = min(MAX_DIRTY, BACKLOGS * self._uploads.backlog_limit, self.allowance.limit)
+        room = limit // RESERVE_SHARE
+        largest = min(SMALL_WRITER, room)
+        room -= max(own, PAGE)
+        for other in self.files.values():
+            if room < 0:
+                break
+            if other is not file and other.written <= largest:
+                room -= max(other.written, PAGE)
+        return room >= 0
+
+    def leave_reserve(self, file: OpenFile) -> None:
+        """Count a waiting writer's file as large, so that copies do not fill the reserve."""
+        file.written = max(file.written, SMALL_WRITER + 1)
+
     def add(self, file: OpenFile) -> None:
         """Record the first write to a clean file."""
         file.dirty_since = self._clock.monotonic()
+        file.written = 0
         self.files[file.ino] = file
         self._wake.set()
 

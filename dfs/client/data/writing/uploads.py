@@ -3,7 +3,8 @@
 import errno
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import TypeVar
+from math import inf
+from typing import NamedTuple, TypeVar
 
 import trio
 
@@ -15,31 +16,46 @@ from dfs.client.data.quotas.quota import SPACE_TIMEOUT, Quota
 from dfs.client.data.tasks import BackgroundTasks
 from dfs.client.data.writing.writebuffer import ChunkUpload
 from dfs.client.posix.attributes import fs_error
+from dfs.client.scheduler.lane import Lane
 from dfs.client.session.session import Session
 from dfs.errors import DfsError, DiskFull
 
 T = TypeVar("T")
-SLOTS = 4  # concurrent uploads, at least
-SENDING = 2  # uploads that can be on the network while every thread prepares another
+# Writers may be this far ahead of the link. That is what `close` and an unlock have to wait for.
+BACKLOG_TIME = 1.0  # seconds
+MIN_BACKLOG, MAX_BACKLOG = 8 << 20, 32 << 20  # bytes; the link needs a second chunk to stay busy
+# The seconds of `ChunkUploader.is_progressing`.
+FIRST_BYTES = 0.5  # in which even the kernel of a hung server accepts data
+MOVED_LATELY = 3.0
+FAILED_LATELY = 10.0
 RENEW = (
     6 * 3600.0
 )  # seconds after which an uncommitted chunk is put again; leaders accept twice that
 
 
+class _RunningUpload(NamedTuple):
+    began: float
+    done: trio.Event
+
+
 class ChunkUploader:
-    """Runs the chunk uploads of one client."""
+    """Runs the chunk uploads of one client. The scheduler's `lane` decides when each is sent."""
 
     def __init__(
-        self, session: Session, chunks: ChunkStore, quota: Quota, tasks: BackgroundTasks
+        self, session: Session, chunks: ChunkStore, quota: Quota, tasks: BackgroundTasks, lane: Lane
     ) -> None:
         self.bytes = 0  # in running uploads, including data that has been overwritten since
+        self.backlog_limit = lane.bytes_in(BACKLOG_TIME, MIN_BACKLOG, MAX_BACKLOG)  # for `bytes`
         self._session = session
         self._chunks = chunks
         self._quota = quota
         self._tasks = tasks
         self._clock = session.cluster.clock
-        self._running: dict[ChunkUpload, trio.Event] = {}  # oldest first
-        self._slots = trio.Semaphore(max(SLOTS, chunks.threads + SENDING))
+        self._running: dict[ChunkUpload, _RunningUpload] = {}  # oldest first
+        self._lane = lane
+        self._started = trio.lowlevel.ParkingLot()
+        self._ended = trio.lowlevel.ParkingLot()
+        self._failed_at = -inf
         session.set_chunk_renewer(self._renew)
 
     def __len__(self) -> int:
@@ -48,27 +64,32 @@ class ChunkUploader:
     def start(self, upload: ChunkUpload, *, durable: bool = False) -> None:
         """Start an upload. A failure is kept in `upload.error` for the commit that needs it."""
         upload.error = None
-        self._running[upload] = trio.Event()
+        self._running[upload] = _RunningUpload(trio.current_time(), trio.Event())
+        if self._started:
+            self._started.unpark_all()
         self.bytes += upload.length
         self._tasks.start_soon(self._upload, upload, durable)
 
     async def _upload(self, upload: ChunkUpload, durable: bool) -> None:
         try:
-            async with self._slots:
-                began = self._clock.elapsed_ns()
-                upload.generation = self._session.generation
-                prepared = await self._chunks.prepare(upload.pieces)
-                upload.share_memory(prepared)
-                upload.gc_epoch = await self.put(prepared, durable=durable) or began
-                upload.chunk_id = prepared.chunk_id
+            began = self._clock.elapsed_ns()
+            upload.generation = self._session.generation
+            prepared = await self._chunks.prepare(upload.pieces)
+            upload.share_memory(prepared)
+            upload.gc_epoch = await self.put(prepared, durable=durable) or began
+            upload.chunk_id = prepared.chunk_id
         except DfsError as e:
             upload.error = e
+            self._failed_at = trio.current_time()
         except BaseException:  # the client is shutting down; no commit may reference this chunk
             upload.error = fs_error(errno.EIO, "the client has shut down")
             raise
         finally:
             self.bytes -= upload.length
-            self._running.pop(upload).set()
+            self._running.pop(upload).done.set()
+            self.backlog_limit = self._lane.bytes_in(BACKLOG_TIME, MIN_BACKLOG, MAX_BACKLOG)
+            if self._ended:
+                self._ended.unpark_all()
 
     async def put(self, prepared: PreparedChunk, *, durable: bool) -> int:
         """Put a chunk and return its GC epoch. Retries while space is being freed."""
@@ -97,9 +118,30 @@ class ChunkUploader:
         return await renew_chunks(without_waiting(self._chunks), self._clock, chunks, least=least)
 
     async def wait_below(self, size: int) -> None:
-        """Wait until at most `size` bytes are being uploaded."""
-        while self.bytes > size:
-            await next(iter(self._running.values())).wait()
+        """Wait until at most `size` bytes are being uploaded, or an upload fails.
+
+        In an outage, the retries of other files would otherwise keep the caller here for ever.
+        """
+        failed_at = self._failed_at
+        while self.bytes > size and self._failed_at == failed_at:
+            await self._ended.park()
+
+    async def wait_running(self) -> None:
+        """Wait until an upload starts, unless one is running."""
+        if not self._running:
+            await self._started.park()
+
+    def is_progressing(self) -> bool:
+        """Whether uploads take long although their bytes move, so that timeouts should pause.
+
+        Without a quorum, each new attempt still moves bytes to the remaining servers. That does
+        not count, or a wait would outlast any outage.
+        """
+        oldest = next(iter(self._running.values()), None)
+        now = trio.current_time()
+        if oldest is None or now < self._failed_at + FAILED_LATELY or self._session.in_outage:
+            return False
+        return self._lane.moved_at > max(oldest.began + FIRST_BYTES, now - MOVED_LATELY)
 
     async def wait_durable(self, uploads: Sequence[ChunkUpload]) -> int:
         """Wait until a commit may reference these chunks, and return their oldest GC epoch.
@@ -113,10 +155,11 @@ class ChunkUploader:
             if (upload.error is not None or old) and upload not in self._running:
                 self.start(upload)
         for upload in uploads:
-            if (done := self._running.get(upload)) is not None:
-                await done.wait()
+            if (running := self._running.get(upload)) is not None:
+                await running.done.wait()
         for upload in uploads:
             if upload.error is not None:
                 raise upload.error
-        await self._retry_for_space(self._chunks.sync)  # It may put chunks again.
+        sync = partial(self._chunks.sync, [upload.chunk_id for upload in uploads])
+        await self._retry_for_space(sync)  # It may put chunks again.
         return min(upload.gc_epoch for upload in uploads)

@@ -4,6 +4,9 @@ A complete 4 MiB window of a file is uploaded at once, in the background. The re
 the file is committed: on flush or fsync, when it is `MAX_AGE` old or has `MAX_SEGMENTS`, or when
 the client has too much uncommitted data. After a failure the data stays buffered and is retried.
 
+A writer that is ahead of the link waits for single uploads, so the link never runs empty. Only at
+the limit of uncommitted data does it wait for commits. Files with few writes wait at neither limit.
+
 A write that fails is never buffered. Data from a page cache is never refused for lack of room,
 because its program has already been told that the write succeeded. `WriteFate` says what becomes of
 the buffered writes once `fsync` or `close` has reported that their commit failed.
@@ -21,12 +24,13 @@ from dfs.client.data.orphans import OrphanPurger
 from dfs.client.data.quotas.quota import NO_ROOM, Quota
 from dfs.client.data.tasks import BackgroundTasks
 from dfs.client.data.writing.commits import INLINE_LEASED, FileCommitter
-from dfs.client.data.writing.dirty import MAX_DIRTY, DirtyFiles
+from dfs.client.data.writing.dirty import MAX_DIRTY, SMALL_WRITER, DirtyFiles
 from dfs.client.data.writing.sync_prediction import SyncPredictor
 from dfs.client.data.writing.uploads import ChunkUploader
 from dfs.client.data.writing.write_failures import WriteFate
 from dfs.client.data.writing.writebuffer import WINDOW
 from dfs.client.posix.attributes import MAX_SIZE, fs_error, get_inode
+from dfs.client.scheduler.demand import Urgency, transferring
 from dfs.client.session.session import Session
 from dfs.errors import FsError
 from dfs.volume.items import inode_key
@@ -66,6 +70,7 @@ class WriteBack:
         self._predictor = predictor
         self._tasks = BackgroundTasks()
         self._stalled: set[int] = set()  # inodes whose commits `_try_commits` no longer waits for
+        self._committing: set[int] = set()  # inodes whose commits `_try_commits` has started
         self._kernel_times = kernel_times
         self._clock = session.cluster.clock
 
@@ -95,8 +100,8 @@ class WriteBack:
         if not length:
             return 0
         file.end_append()
-        if not cached and self._must_wait(length):
-            await self._throttle(file)
+        if not cached and self._must_wait(file, length, paced=True):
+            await self._throttle(file, length, paced=True)
         growth = 0
         while True:
             while 0 <= file.append_start < offset + length:  # appended data needs its final offset
@@ -109,7 +114,8 @@ class WriteBack:
                 break
         check()
         self._buffer(file, offset, data, growth)
-        if cached and self._must_wait():  # A page cache would discard data that is refused.
+        # A page cache would discard data that is refused, and a delay does not slow its program.
+        if cached and self._must_wait(file, 0, paced=False):
             await self._throttle_cached(file)
         return length
 
@@ -127,9 +133,10 @@ class WriteBack:
         if file.failures.error is not None and not cached:
             file.failures.refuse_write()
         self._session.check()
-        if not cached and self._must_wait(len(data)):
+        paced = file.append_rest is None  # A pause inside a split append lets a commit cut it.
+        if not cached and self._must_wait(file, len(data), paced=paced):
             file.end_append()
-            await self._throttle(file)
+            await self._throttle(file, len(data), paced=paced)
         length = len(data)
         admitted_at = -1
         growth = 0
@@ -212,6 +219,7 @@ class WriteBack:
         elif file.failures.fate is WriteFate.FAILED:
             file.failures.written_again()
         buffer.write(offset, data)
+        file.written += len(data)
         # A client that appends first may arrive only after this process has died.
         may_move = 0 <= file.append_start <= offset and not self._session.exclusive
         dirty.recorder.data_written(file.ino, APPENDED if may_move else offset, data)
@@ -224,15 +232,32 @@ class WriteBack:
                 if buffer.loose.get(window, 0) == WINDOW and _may_pack(file, window):
                     self._uploads.start(buffer.pack_window(window))
 
-    def _must_wait(self, coming: int = 0) -> bool:
-        """Whether the buffers are too full for `coming` more bytes."""
+    def _must_wait(self, file: OpenFile, coming: int, *, paced: bool) -> bool:
+        """Whether the buffers are too full for `coming` more bytes of this file.
+
+        All writes wait for memory. Those that are `paced` also wait for the link.
+        """
         dirty = self._dirty
         uploading = self._uploads.bytes
-        if dirty.over_limit or uploading > MAX_DIRTY:
-            return True
-        return not dirty.allowance.allows(max(uploading, dirty.size + coming))
+        is_full = (
+            dirty.over_limit
+            or uploading > MAX_DIRTY
+            or not dirty.allowance.allows(max(uploading, dirty.size + coming))
+            or (paced and (uploading > self._uploads.backlog_limit or dirty.outruns_link))
+        )
+        return is_full and not dirty.fits_reserve(file, coming)
 
-    async def _throttle(self, file: OpenFile) -> None:
+    async def _throttle(self, file: OpenFile, coming: int, *, paced: bool) -> None:
+        """Wait for what `_must_wait` has found lacking."""
+        dirty = self._dirty
+        dirty.leave_reserve(file)
+        lacks_memory = dirty.over_limit or not dirty.allowance.allows(dirty.size + coming)
+        if lacks_memory or (paced and dirty.outruns_link):
+            await self._commit_below_limit(file)
+        backlog = self._uploads.backlog_limit if paced else MAX_DIRTY
+        await self._uploads.wait_below(min(backlog, MAX_DIRTY, dirty.allowance.limit))
+
+    async def _commit_below_limit(self, file: OpenFile) -> None:
         """Commit the writer's file, then the oldest ones, until the client is below its limit.
 
         If other files fail and the limit is still exceeded, the writer gets an error too.
@@ -246,12 +271,11 @@ class WriteBack:
             if failed is not None and self._dirty.over_limit:
                 message = f"too much data is waiting to be committed: {failed}"
                 raise FsError(message, failed.errno) from failed
-        await self._uploads.wait_below(min(MAX_DIRTY, self._dirty.allowance.limit))
 
     async def _throttle_cached(self, file: OpenFile) -> None:
         """`_throttle` after data was buffered. It stays there until the cluster has room."""
         try:
-            await self._throttle(file)
+            await self._throttle(file, 0, paced=False)
         except FsError as e:
             if e.errno not in NO_ROOM:
                 raise
@@ -261,6 +285,14 @@ class WriteBack:
         """Commit the file's writes. Raises the error of this commit."""
         if file.buffer or file.truncating_to >= 0:
             await self._commits.commit(file)
+
+    async def flush_for_sync(self, file: OpenFile) -> None:
+        """`flush` for a program that waits. A few writes overtake the uploads of other files."""
+        if file.buffer.size > SMALL_WRITER:
+            await self.flush(file)
+            return
+        with transferring(Urgency.URGENT):
+            await self.flush(file)
 
     def note_reported_failure(self, file: OpenFile, error: FsError) -> None:
         """Record that a writer's `fsync` or `close` has failed with this error."""
@@ -299,10 +331,12 @@ class WriteBack:
             nonlocal failure
             failure = await self.try_commit(file) or failure
             self._stalled.discard(file.ino)
+            self._committing.discard(file.ino)
             left.remove(file.ino)
             if not left:
                 done.set()
 
+        self._committing |= left
         for file in files:
             self._tasks.start_soon(commit, file)
         while left:
@@ -375,12 +409,13 @@ class WriteBack:
                 now = self._clock.monotonic()
                 due = [
                     file
-                    for file in self._unstalled()
+                    for file in self._dirty.files.values()
+                    if file.ino not in self._committing
                     if (age := now - file.dirty_since) >= MAX_AGE
                     or (age >= 0 and len(file.buffer) >= MAX_SEGMENTS)
                 ]
-                if due:
-                    await self._try_commits(due[:PARALLEL])
+                if due:  # The commit of a large file must not delay those that become due later.
+                    nursery.start_soon(self._try_commits, due[:PARALLEL])
                 await trio.sleep(MAX_AGE / 4)
 
 

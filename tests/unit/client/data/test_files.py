@@ -762,7 +762,7 @@ async def test_a_client_that_ends_commits_no_chunk_that_was_not_stored():
                 fs.files.tasks.attach(nursery)
                 await fs.write(fh, 0, b"x" * 10_000)
                 fs.files.commits._start_uploads(fs.files.table.files[attr.ino].buffer)
-                [upload] = fs.files._uploads._running
+                [upload] = fs.files.uploads._running
                 broken.set()
         except* ValueError:
             pass
