@@ -171,10 +171,11 @@ class Disk(Protocol):
 class Priority(IntEnum):
     """How urgent a message is, which selects its connection (`dfs.rpc.flow.traffic_class`).
 
-    Within a connection, lower values go first.
+    Within a connection, lower values go first. A negative one travels as `NORMAL`.
     """
 
-    LEASE = -1  # renewals; they travel as `NORMAL`, on a connection that carries nothing else
+    HEARTBEAT = -2  # a session's sign of life, while the reply to its renewal is slow
+    LEASE = -1  # watches, which renew leases
     HIGH = 0  # ping, journal, confirm
     NORMAL = 1  # metadata
     BULK = 2  # chunk data

@@ -27,13 +27,13 @@ from dfs.daemon.workers import ListedWorker
 from dfs.env import Answer, Handler, RequestContext
 from dfs.errors import ConfigError
 from dfs.rpc import calls
-from dfs.rpc.client import LinkStatistics
 from dfs.rpc.endpoint import EndpointStatistics
 from dfs.system.git_commit import COMMIT
 from dfs.version import VERSION
 from dfs.wire.methods import node_rpc
 
 if TYPE_CHECKING:
+    from dfs.rpc.client import LinkStatistics
     from dfs.system.network.http_server import HttpRequest
 
 LOOPBACK = "127.0.0.1"

@@ -9,7 +9,8 @@ fail, the write turns to a sloppy quorum (`dfs.cluster.stand_ins`): N nodes that
 hold the blob until they can hand it over, and W of them are enough.
 
 A read asks the replicas in order, and then the rest of the preference list. If a node is slow, the
-next is asked as well. Replies arrive as callbacks, so neither operation starts a task.
+next is asked as well. Replies arrive as callbacks, so neither operation starts a task. Timeouts
+and hedges count from the last time that a request moved on a slow link.
 
 N is the replication factor, and W is the write quorum. A partition's *preference list* orders the
 nodes, beginning with its replicas. A *stand-in* is a node that takes a blob without being one of
@@ -20,6 +21,7 @@ identified by their numbers in the cluster map.
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from math import inf
+from typing import NamedTuple
 
 import trio
 
@@ -28,7 +30,7 @@ from dfs.base.clock import Clock
 from dfs.base.hashing import digest, partition_of
 from dfs.cluster import stand_ins
 from dfs.cluster.map import METADATA, ClusterMap
-from dfs.env import Buffer, Priority, Rpc
+from dfs.env import Buffer, Priority, Rpc, Transfer
 from dfs.errors import (
     Busy,
     Corrupt,
@@ -43,6 +45,7 @@ from dfs.errors import (
 )
 from dfs.rpc import calls
 from dfs.rpc.budget import WriteBudget, WriteCharge
+from dfs.rpc.flow.progress import SLOW_AFTER
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.rpc.unresponsive import unresponsive_nodes_of
 from dfs.wire.method import Method, ReplyT, RequestT
@@ -59,10 +62,12 @@ from dfs.wire.methods.blob_rpc import (
 PUT_BYTES = 8 << 20  # of blobs in one request
 PUT_COUNT = 1024
 GET_COUNT = 256
+BULK_COUNT = 8  # blobs in a read above which its reply stays off the control connection
 ATTEMPT_TIMEOUT = 2.0  # seconds for the first request to a node; each failure doubles it
 BELOW_QUORUM = "below quorum"  # see `BlobClient.get_many`
 HEDGE = 0.5  # seconds after which the next node is asked as well
 _TRANSIENT = (Unreachable, Busy, DeadlineExceeded, StaleEpoch)
+_FORGIVEN = 2  # failures of a node after which its requests still extend the deadline
 _PAUSE = (0.05, 1.0)  # seconds before a node that failed is tried again: first, longest
 
 _Answer = tuple[ReplyT, Buffer] | DfsError
@@ -128,7 +133,11 @@ class BlobClient:
         wanted = dict.fromkeys(hashes)
         if not wanted:
             return {}
-        return await _Get(self, list(wanted), timeout).run()
+        read = _Get(self, list(wanted), timeout)
+        try:
+            return await read.run()
+        finally:
+            read.cancel_slow_requests()
 
     def learn(self, error: DfsError) -> bool:
         """Adopt the map in a `StaleEpoch` error; return whether it was newer."""
@@ -148,6 +157,19 @@ class BlobClient:
         return bool(self._unresponsive) and self._unresponsive.avoids(METADATA, node)
 
 
+class _SentRequest(NamedTuple):
+    node: int
+    sent_at: float
+    transfer: Transfer
+
+    def moved_at(self, now: float) -> float:
+        """When a slow link last carried the request or its reply; `-inf` if none has."""
+        if now < self.sent_at + SLOW_AFTER:
+            return -inf
+        at = now - self.transfer.progress().silence
+        return at if at > self.sent_at + SLOW_AFTER else -inf
+
+
 class _Batch:
     """The state that writes and reads share: requests, failures and one waiting task."""
 
@@ -158,6 +180,8 @@ class _Batch:
         self.failures: dict[int, DfsError] = {}  # the last one of each node
         self.attempts: dict[int, int] = {}  # the number of transient failures of each node
         self.retry_at: dict[int, float] = {}  # inf = never again
+        self.moved_at: dict[int, float] = {}  # by node, as of the last `wait`
+        self.unanswered: dict[object, _SentRequest] = {}
         self._changed = trio.Event()
 
     def send(
@@ -167,6 +191,7 @@ class _Batch:
         request: RequestT,
         data: Sequence[bytes],
         on_reply: Callable[[_Answer[ReplyT]], None],
+        priority: Priority = Priority.NORMAL,
     ) -> None:
         """Request something of a node; whatever comes back wakes the waiting task."""
         client = self.client
@@ -174,7 +199,11 @@ class _Batch:
         # A lost message must not cost the whole deadline, a slow node must get the time it needs.
         timeout = ATTEMPT_TIMEOUT * 2.0 ** min(self.attempts.get(node, 0), 10)
 
+        key = object()
+        now = client.clock.monotonic()
+
         def receive(answer: "_Answer[ReplyT]") -> None:
+            self.unanswered.pop(key, None)
             if not isinstance(answer, DfsError):
                 client.trust(node)
             elif not (method == HOLD and isinstance(answer, UnknownMethod)):
@@ -182,17 +211,18 @@ class _Batch:
             on_reply(answer)
             self._changed.set()
 
-        calls.call_with_callback(
+        transfer = calls.call_with_callback(
             client.rpc,
             cluster.address(METADATA, node),
             method,
             request,
             data,
-            timeout=max(min(timeout, self.deadline - client.clock.monotonic()), 0.001),
+            timeout=max(min(timeout, self.deadline - now), 0.001),
             on_reply=receive,
-            priority=Priority.NORMAL,
+            priority=priority,
             epoch=cluster.epoch,
         )
+        self.unanswered[key] = _SentRequest(node, now, transfer)
 
     def replicas(self, name: bytes) -> tuple[int, ...]:
         """All replicas of a blob, including the old ones during a transition."""
@@ -223,6 +253,13 @@ class _Batch:
         with trio.move_on_after(max(seconds, 0.0)):
             await self._changed.wait()
         self._changed = trio.Event()
+        for request in self.unanswered.values():
+            node = request.node
+            moved_at = request.moved_at(self.client.clock.monotonic())
+            self.moved_at[node] = max(moved_at, self.moved_at.get(node, -inf))
+            # Requests to a node that keeps failing move too, and must not wait forever.
+            if moved_at > -inf and self.attempts.get(node, 0) <= _FORGIVEN:
+                self.deadline = max(self.deadline, moved_at + self.timeout)
 
     def reasons(self, nodes: Iterable[int]) -> str:
         """One clause per node, for messages."""
@@ -411,8 +448,11 @@ class _Get(_Batch):
             self.follow_map()
             groups: dict[int, list[bytes]] = {}
             for name, due in list(self.todo.items()):
-                if self.asked[name] and now < due:
-                    continue
+                if self.asked[name]:
+                    moved_at = max(self.moved_at.get(node, -inf) for node in self.asked[name])
+                    self.todo[name] = max(due, moved_at + HEDGE)
+                    if now < self.todo[name]:
+                        continue
                 node = self.next_node(name, now)
                 if node is None and self.recheck(name):
                     node = self.next_node(name, now)
@@ -495,7 +535,14 @@ class _Get(_Batch):
             if not isinstance(answer, DfsError):
                 self.take(node, names, *answer)
 
-        self.send(node, GET, BlobsRequest(hashes=tuple(names)), (), answered)
+        priority = Priority.BULK if len(names) > BULK_COUNT else Priority.NORMAL
+        self.send(node, GET, BlobsRequest(hashes=tuple(names)), (), answered, priority)
+
+    def cancel_slow_requests(self) -> None:
+        """Free the link of unwanted replies. A silent request goes on, and tests its node."""
+        for request in self.unanswered.values():
+            if request.moved_at(self.client.clock.monotonic()) > -inf:
+                request.transfer.cancel()
 
     def take(self, node: int, names: list[bytes], reply: BlobGetReply, data: Buffer) -> None:
         """Verify and keep what a node sent."""

@@ -6,7 +6,7 @@ does not use up memory. If connecting fails or the connection breaks, all pendin
 `Unreachable`. During the back-off, new requests fail with the same reason.
 
 A request's deadline moves while its bytes do (`dfs.rpc.flow.progress`). Its timer finds that out
-once a second, so a request that is answered sooner costs no measurement.
+from time to time, so a request that is answered quickly costs no measurement.
 
 A *stream* is the number that matches a reply to its request. A request's `meta` is its encoded
 method and arguments, and `data` is its payload. The circuit breaker (`dfs.rpc.breaker`) is `CLOSED`
@@ -17,7 +17,6 @@ import logging
 import socket
 from collections import deque
 from collections.abc import Callable
-from math import inf
 from random import Random
 from typing import TypedDict, TypeVar
 
@@ -48,7 +47,8 @@ from dfs.rpc.breaker import CLOSED, MIN_COUNTED_TIMEOUT, CircuitBreaker
 from dfs.rpc.bulk_tls import BulkTlsChannel
 from dfs.rpc.flow.drops import DropDetector, DropWatch
 from dfs.rpc.flow.meter import ConnectionMeter
-from dfs.rpc.flow.progress import CANCEL_GRACE, CHECK_INTERVAL, RequestProgress
+from dfs.rpc.flow.progress import CANCEL_GRACE, CHECK_INTERVAL, RequestProgress, first_check
+from dfs.rpc.flow.slow_requests import SlowRequests
 from dfs.rpc.flow.tcp_state import read_tcp_state
 from dfs.rpc.flow.traffic_class import BULK_SIZE, DATA_CLASSES, TrafficClass
 from dfs.rpc.timers import Timer, Timers
@@ -192,6 +192,8 @@ class Link:
         counts: dict[str, int],
         breaker: CircuitBreaker,
         drops: DropDetector,
+        slow: SlowRequests,
+        on_forbidden: Callable[[str], None],
         trust: LocalTrust,
         credential: Credential | None,
         welcome: RevocationCheck = never_revoked,
@@ -206,8 +208,9 @@ class Link:
         self.address = address
         self.traffic_class = traffic_class
         self.bulk = traffic_class in DATA_CLASSES
-        # A renewal waits at the server on purpose, and an idle mount should sleep meanwhile.
-        self._check_interval = inf if traffic_class == "lease" else CHECK_INTERVAL
+        self._first_check = first_check(traffic_class)
+        self._slow = slow
+        self._on_forbidden = on_forbidden
         self._drops = drops
         self._greet = greet
         self._timers = timers
@@ -261,8 +264,7 @@ class Link:
         """Send or queue a request, or fail it from the timer task; raises `LocalProtocolError`."""
         pending.asked_at = now = self._now()
         pending.deadline = now + pending.timeout
-        interval = self._check_interval
-        check_at = pending.deadline if pending.timeout < interval else now + interval
+        check_at = now + min(pending.timeout, self._first_check)
         channel = self._channel
         wants_reply = not pending.cast
         breaker = self._breaker
@@ -373,7 +375,7 @@ class Link:
             motion.update(meter, sending=sent < size, receiving=received > 0)
             timeout = pending.timeout
             if 0 < sent < size or received:  # Starting again would only add to an overload.
-                timeout = self._drops.stalls.stretch(timeout)
+                timeout = self._drops.stretch(timeout)
             pending.deadline = motion.moved_at + timeout
         return TransferProgress(sent, received, silence=now - motion.moved_at)
 
@@ -386,6 +388,8 @@ class Link:
             return
         if self._watch is not None:
             self._watch.check()
+        if pending.motion is not None and pending.motion.take_news():
+            self._timers.soon(self._slow.report, pending.method)
         again = min(pending.deadline, now + CHECK_INTERVAL)
         pending.timer = self._timers.at(again, self._check, pending)
 
@@ -511,10 +515,10 @@ class Link:
         channel: Channel | None = None
         opened = timed_out = False
         why: DfsError = Unreachable(f"the connection to {self.address} ended")
-        timeout = self._drops.stalls.stretch(CONNECT_TIMEOUT)
         try:
-            with trio.fail_after(timeout):
+            with trio.fail_after(CONNECT_TIMEOUT) as limit:
                 sock = await connect(self.address, bulk=self.bulk)
+                limit.deadline += self._drops.stretch(0.0)  # The host is there.
                 channel = await self._open_channel(sock)
                 await self._handshake(channel)
             opened = True
@@ -525,11 +529,12 @@ class Link:
             async with trio.open_nursery() as nursery:
                 self._scope = nursery.cancel_scope
                 if not is_local(self.address):
+                    self._slow.are_possible = True
                     self._watch = DropWatch(self._drops, channel.sock, self.address)
                     nursery.start_soon(self._replace_when_dropped, self._watch)
                 nursery.start_soon(channel.send_loop)
                 self._drain_backlog()
-                while True:
+                while self._channel is channel:  # until `_replace`
                     if channel.trickles:
                         await channel.deliver(self._handle)
                     else:
@@ -541,7 +546,7 @@ class Link:
         except* trio.TooSlowError:
             timed_out = True
             why = Unreachable(
-                f"cannot reach {self.address}: no answer within {timeout:g} s; check the "
+                f"cannot reach {self.address}: no answer within {CONNECT_TIMEOUT:g} s; check the "
                 "host, the network and its firewalls, and whether the node hangs"
             )
         except* EOFError:
@@ -654,13 +659,13 @@ class Link:
                 pending.finish((value, data))
             elif kind == ERROR:
                 if isinstance(value, Forbidden):
-                    self._reconnect_if_renewed()
+                    self._on_forbidden(self.address)
                 pending.finish(value)
             else:
                 raise RemoteProtocolError(f"unexpected frame of kind {kind}")
         return True
 
-    def _reconnect_if_renewed(self) -> None:
+    def reconnect_if_renewed(self) -> None:
         """End the connection if the credential has changed, so that the next one presents it."""
         credential = self._credential
         channel = self._channel

@@ -17,6 +17,7 @@ from dfs.errors import ConfigError, LocalProtocolError, Unreachable
 from dfs.rpc.breaker import BreakerStatistics
 from dfs.rpc.budget import RequestBudget
 from dfs.rpc.client import LinkStatistics, OnReply, PendingRequest
+from dfs.rpc.flow.slow_requests import slow_requests_of
 from dfs.rpc.grant_cache import GrantCache
 from dfs.rpc.message_batch import MessageBatch
 from dfs.rpc.pool import LinkPool
@@ -125,6 +126,7 @@ class RpcEndpoint:
                     nursery=nursery,
                     random=self._random,
                     counts=self._counts,
+                    slow=slow_requests_of(self),
                     trust=self.trust,
                     credential=self.credential,
                     welcome=self._welcome,
@@ -189,7 +191,7 @@ class RpcEndpoint:
         # Casts with long arguments, such as journal entries, stay in order with the short ones.
         is_cast = task is None and on_reply is None
         link = pool.link(to, priority, size if is_cast else size + len(meta))
-        if link.traffic_class == "lease":
+        if priority < 0:
             priority = Priority.NORMAL
         epoch = epoch or self._epoch()
         pending = PendingRequest(

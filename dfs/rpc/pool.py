@@ -11,6 +11,7 @@ from dfs.auth.local_trust import LocalTrust
 from dfs.rpc.breaker import BreakerStatistics, CircuitBreaker
 from dfs.rpc.client import Link, LinkStatistics
 from dfs.rpc.flow.drops import DropDetector
+from dfs.rpc.flow.slow_requests import SlowRequests
 from dfs.rpc.flow.traffic_class import TrafficClass, classify
 from dfs.rpc.timers import Timers
 from dfs.system.cgroup import usable_cores
@@ -31,6 +32,7 @@ class LinkPool:
         nursery: trio.Nursery,
         random: Random,
         counts: dict[str, int],
+        slow: SlowRequests,
         trust: LocalTrust,
         credential: Credential | None,
         welcome: RevocationCheck = never_revoked,
@@ -42,7 +44,9 @@ class LinkPool:
             nursery=nursery,
             random=random,
             counts=counts,
-            drops=DropDetector(trio.current_time),
+            drops=DropDetector(),
+            slow=slow,
+            on_forbidden=self._present_new_credential,
             trust=trust,
             credential=credential,
             welcome=welcome,
@@ -64,6 +68,12 @@ class LinkPool:
             link = self._new_link(address, traffic_class=traffic_class, breaker=breaker)
             self._links[address, traffic_class] = link
         return link
+
+    def _present_new_credential(self, address: str) -> None:
+        """A peer that refuses an outdated credential on one link would do so on the others."""
+        for link in self._links.values():
+            if link.address == address:
+                link.reconnect_if_renewed()
 
     def _send_threads(self) -> ThreadPool:
         if self._threads is None:

@@ -59,7 +59,7 @@ class TlsChannel(Channel):
         self.tls = context.wrap_bio(self._incoming, self._outgoing, server_side=server)
         # Bypass the Python wrapper `SSLObject`, which costs a microsecond for each message.
         wrapped: ssl.SSLObject = getattr(self.tls, "_sslobj", self.tls)
-        self._read = wrapped.read
+        self._read = cast("Callable[[int, memoryview], int]", wrapped.read)
         self._write = wrapped.write
         self._rest: bytes | memoryview = b""  # encrypted, and not with the kernel yet
         self._more = False  # the last record that was decrypted may not have been read to its end
@@ -112,7 +112,7 @@ class TlsChannel(Channel):
                     if not self._fill(buffer):
                         return -1
                 try:
-                    got = cast("int", read(size - n, buffer[n:] if n else buffer))
+                    got = read(size - n, buffer[n:] if n else buffer)
                 except ssl.SSLWantReadError:
                     self._inside_record = True
                     self._more = False

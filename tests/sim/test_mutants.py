@@ -375,6 +375,7 @@ OWN_TABLES = {
     "gossip",  # test_gossip.py
     "joint",  # tests/property/test_joint.py
     "journal",  # test_journal_cores.py and test_journal_hosts.py
+    "links",  # test_slow_links.py
     "overload",  # test_overload.py
 }
 # Random schedules expose these mutants too rarely, so a fixed sequence of steps does.

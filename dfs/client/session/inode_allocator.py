@@ -103,7 +103,7 @@ class InodeAllocator:
     async def wait(self) -> None:
         """Wait until `allocate` succeeds; raises `FsError` EIO at the session's deadline."""
         state = self._state
-        with trio.move_on_after(state.deadline):
+        with state.grace.limit(state.clock.monotonic() + state.deadline):
             while self.exhausted:
                 state.check()
                 self._start_reservation()

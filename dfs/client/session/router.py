@@ -29,6 +29,7 @@ from dfs.errors import (
     Unreachable,
 )
 from dfs.rpc import calls
+from dfs.rpc.flow.progress import SLOW_AFTER
 from dfs.rpc.hedging import HEAD_START
 from dfs.rpc.latency import MARGIN, MAX_TIMEOUT, latencies_of
 from dfs.rpc.unresponsive import unresponsive_nodes_of
@@ -292,7 +293,7 @@ class VolumeRouter:
                 answered, last, address, self._latency_start(method.name, last) + waits
             )
             limit = waits + latency.stretch(timeout - waits)
-            calls.call_with_callback(
+            transfer = calls.call_with_callback(
                 self._cluster.rpc,
                 address,
                 method,
@@ -301,9 +302,12 @@ class VolumeRouter:
                 on_reply=on_reply,
                 epoch=epoch,
             )
-            with trio.move_on_after(waits + latency.stretch(HEAD_START)):
-                while not replies:
-                    await arrived.park()
+            left = head_start = waits + latency.stretch(HEAD_START)
+            while left > SLOW_AFTER:  # A second copy of a reply that moves would only delay it.
+                with trio.move_on_after(left):
+                    while not replies:
+                        await arrived.park()
+                left = 0.0 if replies else head_start - transfer.progress().silence
             if replies:
                 break
         while not replies:
@@ -373,6 +377,7 @@ class VolumeRouter:
         *,
         timeout: float,
         then: Callable[[ReplyT | DfsError], None],
+        priority: int = Priority.NORMAL,
     ) -> None:
         """`ask` without a task: the event loop later calls `then` with the result or error.
 
@@ -400,6 +405,7 @@ class VolumeRouter:
             args,
             timeout=latency.stretch(timeout),
             on_reply=answered,
+            priority=priority,
             epoch=epoch,
         )
 

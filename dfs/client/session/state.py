@@ -21,11 +21,13 @@ from dfs.client.session.leases.own_oplocks import OwnOplocks
 from dfs.client.session.open_sessions import OpenSessions
 from dfs.client.session.recovery import LastCommit, SessionRecovery
 from dfs.client.session.router import VolumeRouter
+from dfs.client.session.slow_link import SlowLinkGrace
 from dfs.client.session.view.freshness import Freshness
 from dfs.errors import DfsError, FsError, VolumeDeleted
 from dfs.volume import entries
 from dfs.volume.grants.evictions import EXCLUSIVE_CLIENT, PROCESS_SUFFIX, client_of, eviction_behind
 from dfs.volume.grants.leases import LeaseTable
+from dfs.wire.methods import session_rpc
 
 if TYPE_CHECKING:
     from dfs.volume.view import View
@@ -88,6 +90,7 @@ class SessionState:
         self.commit_wakeup = trio.lowlevel.ParkingLot()  # where the commit task sleeps
         self.own_leases = OwnLeases(self.hooks, self.commit_wakeup.unpark_all)
         self.freshness = Freshness(cluster.clock, self.own_leases)
+        self.grace = SlowLinkGrace(cluster.clock, self.router, self.freshness, deadline)
         self.pending = WriteLease()  # the changes under own write leases that the journal lacks
         self.oplocks = OwnOplocks(self.pending)
         self.lease_table = LeaseTable()  # of all sessions; `JournalFollower` keeps it at the view
@@ -309,6 +312,17 @@ class SessionState:
         if self.is_refused:
             raise FsError(self.freshness.denied, self.freshness.denied_errno)
 
+    def note_slow_request(self, method: str) -> None:
+        """React to a request of this process that is slow but moves."""
+        if not self.active or method.startswith("chunk."):
+            return
+        self.grace.extend()
+        self.grace.keep_contact(self.volume, self.sid)
+        if method == session_rpc.COMMIT.name and self.pending.in_flight is not None:
+            self.pending.pace.note_delay()
+            # The fast path of a sync has no deadline but the timeout of its one request.
+            self.pending.resolve_waiters(False)
+
     def note_gc_cycle(self, number: int) -> None:
         """Record that this GC cycle has begun in the volume."""
         self._gc_cycle = max(self._gc_cycle, number)
@@ -327,7 +341,7 @@ class SessionState:
         began = self.clock.monotonic() if began is None else began
         if self.active and not (freshness.denied or freshness.covers(began)):
             freshness.request_refresh()  # The long poll in flight may be too old, or take seconds.
-        if not await freshness.wait(give_up, began):
+        if not await freshness.wait(self.grace.limit(give_up), began):
             self.check()
             if freshness.denied:
                 raise FsError(freshness.denied, freshness.denied_errno)

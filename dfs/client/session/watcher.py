@@ -33,6 +33,7 @@ from dfs.client.session.view.feed import Entries
 from dfs.client.session.view.follower import JournalFollower
 from dfs.client.session.view.quick_look import QuickLook
 from dfs.client.session.view.resting import RestTimer
+from dfs.env import Priority
 from dfs.errors import (
     Corrupt,
     DeadlineExceeded,
@@ -63,6 +64,7 @@ DENIED_PAUSE = 3.0  # seconds between attempts after access was denied
 NO_FOLLOW_SECONDS = 10.0  # seconds until a request that the leader did not know is tried again
 HOLDER_WAIT = 1.0  # seconds for which the leader may hold a look, until lease holders answer
 REDUNDANT_WATCH_DELAY = 0.05  # seconds between watches whose entries the view already had
+SHORT_SESSION = 1.0  # seconds; a command that ends sooner needs no connection for its watches
 MAX_LAST_COMMITS = 1000  # ended sessions; a commit of an older one has an unknown outcome
 
 Need = watch_rpc.Need
@@ -100,6 +102,7 @@ class Watcher:
         self._name = name
         self._mode = "rwx" if state.exclusive else state.mode
         self._clock = state.clock
+        self._created_at = state.clock.monotonic()
         self._nonce = b""  # of an open request whose outcome is still unknown
         self._failing_since: float | None = None  # with errors that no outage explains
         self._unknown_until = dict.fromkeys(
@@ -340,9 +343,9 @@ class Watcher:
             while waiting:
                 error = await self._refresh(waiting[0][0] + state.deadline)
                 # A timeout fails only the callers whose own deadline has passed.
-                now = self._clock.monotonic()
-                expired = sum(asked + state.deadline <= now for asked, _ in waiting)
-                served = expired if error and expired else len(waiting)
+                ends = (asked + state.deadline for asked, _ in waiting)
+                expired = sum(map(state.grace.is_over, ends)) if error else 0
+                served = expired or len(waiting)
                 for _, waiter in waiting[:served]:
                     waiter.resolve(error or True)
                 del waiting[:served]
@@ -358,11 +361,11 @@ class Watcher:
         give_up = self._clock.monotonic() + state.deadline
         earlier = self._looks.get(key)  # It was sent before this call, so it proves nothing.
         while (running := self._looks.get(key)) is not None:
-            with trio.move_on_after(max(0.0, give_up - self._clock.monotonic())):
+            with state.grace.limit(give_up):
                 await running.ended.wait()
             if running.succeeded and running is not earlier:
                 return
-            if not running.ended.is_set() or self._clock.monotonic() >= give_up:
+            if not running.ended.is_set() or state.grace.is_over(give_up):
                 raise state.router.no_quorum(state.deadline)
         own = self._looks[key] = _Look()
         try:
@@ -405,7 +408,7 @@ class Watcher:
                 log.debug("sync of volume %s: %s", state.volume.hex(), e)
                 if self._note_denial(e):
                     continue
-                if self._clock.monotonic() > give_up:
+                if state.grace.is_over(give_up):
                     return state.router.no_quorum(state.deadline, e)
                 if isinstance(e, Fenced):
                     state.lose(str(e), generation)
@@ -456,8 +459,6 @@ class Watcher:
         The orphans must match the `seq` in the request, so there is no await between the two.
         """
         state = self._state
-        router = self._state.router
-        ask = router.ask if wait else router.ask_any  # A caller waits for a refresh: hedge it.
         shared = state.open_sessions.has_peers(state.sid)
         # A lone reader waits passively too, or it would keep the lease on `/` from a new writer.
         passive = shared or state.lease_table.partitioned or (wait and state.mode == "ro")
@@ -477,8 +478,7 @@ class Watcher:
                 needs=(*needs,),
             )
             try:
-                send = router.ask if waits else router.ask_any
-                return await send(watch_rpc.TAIL, tail, timeout=timeout + waits - wait, waits=waits)
+                return await self._ask(watch_rpc.TAIL, tail, timeout + waits - wait, wait, waits)
             except UnknownMethod:  # COMPAT(0.1), COMPAT(0.2)
                 self._note_unknown(watch_rpc.TAIL.name)
             except InvalidArgument:  # COMPAT(0.3): the node does not accept a release of oplocks.
@@ -494,11 +494,27 @@ class Watcher:
                     wait=wait,
                     held=self.open_orphans(),
                 )
-                return await ask(watch_rpc.FOLLOW, follow, timeout=timeout, waits=wait)
+                return await self._ask(watch_rpc.FOLLOW, follow, timeout, wait, wait)
             except UnknownMethod:  # COMPAT(0.1)
                 self._note_unknown(watch_rpc.FOLLOW.name)
         watch = watch_rpc.WatchRequest(state.volume, state.sid, have=state.view.seq, wait=wait)
-        return await ask(watch_rpc.WATCH, watch, timeout=timeout, waits=wait)
+        return await self._ask(watch_rpc.WATCH, watch, timeout, wait, wait)
+
+    def _ask(
+        self,
+        method: Method[RequestT, ReplyT],
+        request: RequestT,
+        timeout: float,
+        wait: float,
+        waits: float,
+    ) -> Awaitable[ReplyT]:
+        """Send a poll that may `wait` for entries. `waits` includes a wait for lease holders."""
+        router = self._state.router
+        if not waits:  # A caller waits for a refresh: hedge it.
+            return router.ask_any(method, request, timeout=timeout)
+        is_renewal = wait and self._clock.monotonic() > self._created_at + SHORT_SESSION
+        priority = Priority.LEASE if is_renewal else Priority.NORMAL
+        return router.ask(method, request, timeout=timeout, waits=waits, priority=priority)
 
     def _is_known(self, method: str) -> bool:
         return self._clock.monotonic() >= self._unknown_until[method]

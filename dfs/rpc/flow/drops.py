@@ -3,25 +3,30 @@
 A connection counts as dropped if the peer's host acknowledges nothing on it, but accepts a new
 one. Only kernels take part in that test, so a paused or starved process never fails it. A host that
 accepts no connection either is cut off, and its connections may outlive the outage.
+
+When dozens of connections overfill a slow link, TCP loses several retransmissions in a row, and a
+live connection is silent for many seconds. An endpoint that has just seen such loss waits longer.
 """
 
 import logging
 import socket
-from collections.abc import Callable
 from math import inf
 
 import trio
 
 from dfs.errors import Unreachable
-from dfs.rpc.flow.tcp_state import read_tcp_state, set_keepalive
-from dfs.rpc.latency import MARGIN, Latency
+from dfs.rpc.flow.tcp_state import TcpState, read_tcp_state, set_keepalive
 from dfs.rpc.transport import connect
 
 log = logging.getLogger(__name__)
 
 QUIET = 1.0  # seconds without a segment, after which the kernel probes the peer
 DROP_TIMEOUT = 2.2  # seconds from then on, which are enough for three probes
+CONGESTED_TIMEOUT = 15.0  # the same after heavy loss; enough for six retransmissions
 _SUSPICION = 0.2  # the share of that time after which the other tests begin
+_ROUND_TRIPS = 4  # that are added to these times
+_HEAVY_LOSS = 0.05  # of the segments
+_FEW_SEGMENTS = 100  # in a second; a faster connection repairs its losses without a pause
 _LAST_CHANCE = 1.1  # seconds for an answer after a new connection has succeeded
 _POLL = 0.25  # seconds
 
@@ -29,11 +34,25 @@ _POLL = 0.25  # seconds
 class DropDetector:
     """The state that all connections of an endpoint share."""
 
-    def __init__(self, now: Callable[[], float]) -> None:
-        # The silences from which connections have recovered. On an overloaded link, TCP often
-        # loses several retransmissions in a row, and only a much longer silence means anything.
-        self.stalls = Latency(now)
+    def __init__(self) -> None:
         self.watches: set[DropWatch] = set()
+        self._congested_until = -inf
+
+    def note_congestion(self) -> None:
+        """Record that a live connection suffers heavy loss."""
+        self._congested_until = trio.current_time() + CONGESTED_TIMEOUT
+
+    def stretch(self, timeout: float) -> float:
+        """Lengthen a wait for packets while the network is congested."""
+        is_congested = trio.current_time() < self._congested_until
+        return max(timeout, CONGESTED_TIMEOUT) if is_congested else timeout
+
+
+def shows_congestion(earlier: TcpState, later: TcpState, seconds: float) -> bool:
+    """Whether a connection was slow and lossy. TCP causes some loss on every full link."""
+    lost = later.segments_retransmitted - earlier.segments_retransmitted
+    sent = later.data_segments_sent - earlier.data_segments_sent
+    return lost >= max(2, _HEAVY_LOSS * sent) and sent < _FEW_SEGMENTS * seconds
 
 
 class DropWatch:
@@ -45,6 +64,8 @@ class DropWatch:
         self._address = address
         self._asked = trio.Event()
         self._connected_at = inf  # when a new connection succeeded during this test
+        self._last_alive = read_tcp_state(sock)
+        self._last_alive_at = trio.current_time()
 
     def check(self) -> None:
         """Start a test, unless one is running."""
@@ -64,11 +85,12 @@ class DropWatch:
 
     async def _is_dropped(self) -> bool:
         before = read_tcp_state(self._sock)
+        self._note_loss(before)
         await trio.sleep(max(0.0, QUIET - before.quiet_seconds))
         state = read_tcp_state(self._sock)
         if state.segments_received != before.segments_received:
+            self._note_loss(state)
             return False
-        stalls = self._detector.stalls
         probed_at = trio.current_time()
         is_suspect = is_dropped = False
         self._connected_at = inf
@@ -81,10 +103,10 @@ class DropWatch:
                 state = read_tcp_state(self._sock)
                 if state.segments_received != before.segments_received or not state.awaits_answer:
                     if had_loss:
-                        stalls.note(QUIET + now - probed_at)
+                        self._detector.note_congestion()
                     break
-                waited = now - probed_at - MARGIN * state.round_trip_us / 1e6
-                timeout = stalls.stretch(DROP_TIMEOUT)
+                waited = now - probed_at - _ROUND_TRIPS * state.round_trip_us / 1e6
+                timeout = self._detector.stretch(DROP_TIMEOUT)
                 if not is_suspect and waited >= _SUSPICION * timeout:
                     is_suspect = True
                     nursery.start_soon(self._connect_again)
@@ -96,6 +118,15 @@ class DropWatch:
             nursery.cancel_scope.cancel()
         set_keepalive(self._sock, quick=False)
         return is_dropped
+
+    def _note_loss(self, state: TcpState) -> None:
+        now = trio.current_time()
+        if state.retransmissions or state.quiet_seconds > QUIET:  # A drop may be the cause.
+            return
+        if shows_congestion(self._last_alive, state, now - self._last_alive_at):
+            self._detector.note_congestion()
+        self._last_alive = state
+        self._last_alive_at = now
 
     async def _connect_again(self) -> None:
         while True:

@@ -7,11 +7,18 @@ limits. The rule needs no help from the server. All times are those of trio's cl
 
 from math import inf
 
+from dfs.rpc.flow.traffic_class import TrafficClass
 from dfs.wire.frame import PRIORITIES
 
 CHECK_INTERVAL = 1.0  # seconds between two looks at a request that waits
 # Seconds for which a bulk connection may carry only cancelled frames, before it is reset.
 CANCEL_GRACE = 0.25
+SLOW_AFTER = 0.1  # seconds on the link from which a request counts as slow
+
+
+def first_check(traffic_class: TrafficClass) -> float:
+    """Seconds until the first look. A watch waits on purpose, and an idle mount should sleep."""
+    return 4 * CHECK_INTERVAL if traffic_class == "lease" else CHECK_INTERVAL
 
 
 class ConnectionProgress:
@@ -39,13 +46,21 @@ class ConnectionProgress:
 class RequestProgress:
     """The time from which the silence of one request counts."""
 
-    __slots__ = ("_delivered_at", "_priority", "_was_sending", "moved_at")
+    __slots__ = ("_delivered_at", "_priority", "_reported_at", "_was_sending", "moved_at")
 
     def __init__(self, asked_at: float, priority: int) -> None:
         self.moved_at = asked_at
         self._delivered_at = asked_at
+        self._reported_at = asked_at
         self._priority = priority
         self._was_sending = False
+
+    def take_news(self) -> bool:
+        """Whether the request has spent time on the link since this last returned True."""
+        if self.moved_at < self._reported_at + SLOW_AFTER:
+            return False
+        self._reported_at = self.moved_at
+        return True
 
     def update(self, connection: ConnectionProgress, *, sending: bool, receiving: bool) -> None:
         """Advance `moved_at`, given whether the request or its own reply is under way."""

@@ -7,7 +7,7 @@ import termios
 from typing import NamedTuple
 
 # The fields of `TcpState` within `struct tcp_info` (linux/tcp.h).
-_TCP_INFO = struct.Struct("=2xBB20xI24xII8xI48xQQ4xI")
+_TCP_INFO = struct.Struct("=2xBB20xI24xII8xI28xI16xQQ4xI12xI")
 _COUNT = struct.Struct("i")
 _IDLE_KEEPALIVE = 10, 5  # seconds before the first probe, and between probes
 _QUICK_KEEPALIVE = 1, 1
@@ -22,9 +22,11 @@ class TcpState(NamedTuple):
     ms_since_data: int
     ms_since_acknowledgement: int
     round_trip_us: int
+    segments_retransmitted: int
     bytes_acknowledged: int
     bytes_received: int
     segments_received: int
+    data_segments_sent: int
 
     @property
     def quiet_seconds(self) -> float:

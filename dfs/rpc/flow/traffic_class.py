@@ -8,11 +8,12 @@ from typing import Literal
 
 from dfs.env import Priority
 
-TrafficClass = Literal["lease", "control", "large", "bulk", "background"]
+TrafficClass = Literal["heartbeat", "lease", "control", "large", "bulk", "background"]
 
 BULK_SIZE = 64 << 10  # bytes; a larger message never uses the control connection
 DATA_CLASSES: frozenset[TrafficClass] = frozenset({"large", "bulk", "background"})
 _OWN_CLASSES: dict[int, TrafficClass] = {
+    Priority.HEARTBEAT: "heartbeat",
     Priority.LEASE: "lease",
     Priority.BULK: "bulk",
     Priority.BACKGROUND: "background",

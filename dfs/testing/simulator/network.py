@@ -56,7 +56,8 @@ from dfs.errors import (
     to_wire,
 )
 from dfs.rpc.client import INTERRUPTED
-from dfs.rpc.flow.progress import CANCEL_GRACE, CHECK_INTERVAL, RequestProgress
+from dfs.rpc.flow.progress import CANCEL_GRACE, CHECK_INTERVAL, RequestProgress, first_check
+from dfs.rpc.flow.slow_requests import slow_requests_of
 from dfs.rpc.flow.traffic_class import DATA_CLASSES, TrafficClass, classify
 from dfs.rpc.timers import Timer, Timers
 from dfs.testing.simulator.links import OVERHEAD, LinkTraffic, SimConnection, SimFrame, SimLink
@@ -273,7 +274,7 @@ def _unknown(context: RequestContext, args: tuple[Any, ...], data: memoryview) -
 
 
 def _on_wire(priority: int) -> int:
-    return Priority.NORMAL if priority == Priority.LEASE else priority
+    return Priority.NORMAL if priority < 0 else priority
 
 
 class _Pending:
@@ -303,18 +304,18 @@ class _Pending:
         self.timer: Timer = []
         self.asked_at = trio.current_time()
         self._source = source
-        self._progress: RequestProgress | None = None
+        self.motion: RequestProgress | None = None
 
     def moved_at(self) -> float:
         if self.connection is None or self.request is None:
             return self.asked_at
         self.connection.sample()
-        self._progress = self._progress or RequestProgress(self.asked_at, self.priority)
+        self.motion = self.motion or RequestProgress(self.asked_at, self.priority)
         sending = self.request in self.connection.requests.frames
         if sending or self.request.moved == self.size:  # Otherwise a fault has lost it.
             receiving = self.reply in self.connection.replies.frames[:1]
-            self._progress.update(self.connection.progress, sending=sending, receiving=receiving)
-        return self._progress.moved_at
+            self.motion.update(self.connection.progress, sending=sending, receiving=receiving)
+        return self.motion.moved_at
 
     def progress(self) -> TransferProgress:
         silence = trio.current_time() - self.moved_at()
@@ -475,7 +476,7 @@ class SimEndpoint:
         if pending.connection is None:
             pending.timer = network.timers.at(pending.asked_at + timeout, self._fail, stream, late)
         else:
-            when = pending.asked_at + min(timeout, CHECK_INTERVAL)
+            when = pending.asked_at + min(timeout, first_check(pending.connection.traffic_class))
             pending.timer = network.timers.at(when, self._check, pending, timeout, late)
 
         def post(target: SimEndpoint) -> None:
@@ -552,6 +553,7 @@ class SimEndpoint:
         traffic_class = classify(priority, size)
         connection = self._connections.get((address, target, traffic_class))
         if connection is None:
+            slow_requests_of(self).are_possible = True
             connection = SimConnection(traffic, traffic_class, self.name, target.name, is_cut)
             self._connections[address, target, traffic_class] = connection
         elif connection.requests.path != path:
@@ -567,6 +569,8 @@ class SimEndpoint:
         if deadline <= now:
             self._fail(pending.stream, late)
         else:
+            if pending.motion is not None and pending.motion.take_news():
+                self.network.timers.soon(slow_requests_of(self).report, pending.method)
             again = min(deadline, now + CHECK_INTERVAL)
             pending.timer = self.network.timers.at(again, self._check, pending, timeout, late)
 

@@ -648,7 +648,7 @@ async def test_urgent_and_bulk_use_connections_of_their_own():
         await client.call(to, "echo", (), bytes(MIB), timeout=5, priority=Priority.HIGH)
         links = client.statistics()["links"]
         connected = [link["traffic_class"] for link in links if link["connected"]]
-        assert connected == ["lease", "control", "bulk", "background", "large"]
+        assert connected == ["heartbeat", "lease", "control", "bulk", "background", "large"]
 
 
 async def test_only_a_stale_unix_socket_is_replaced(tmp_path):

@@ -1,5 +1,8 @@
 """The send queue: priorities, joining, bulk without copies, partial sends."""
 
+from types import SimpleNamespace
+
+from dfs.wire.frame import REQUEST, encode
 from dfs.wire.outgoing import SMALL, SendQueue
 
 
@@ -86,3 +89,18 @@ def test_nothing_is_taken_from_a_partly_sent_queue():
     queue.put(0, b"second", (), 0)
     assert queue.take(SMALL) == b""
     assert drain(queue) == b"rstsecond"
+
+
+def test_only_a_frame_that_has_not_begun_is_withdrawn():
+    queue = SendQueue()
+    data = bytes(1 << 20)
+    heads = {stream: encode(REQUEST, stream, b"", len(data)) for stream in (1, 2, 3)}
+    owners = {stream: SimpleNamespace(end=0) for stream in heads}
+    size = len(heads[1]) + len(data)
+    for stream, head in heads.items():
+        queue.put(2, head, (data,), len(data), owners[stream])
+    queue.batch()
+    assert [queue.withdraw(stream) for stream in (1, 2, 2, 9)] == [0, size, 0, 0]
+    assert drain(queue) == heads[1] + data + heads[3] + data
+    assert [owner.end for owner in owners.values()] == [size, 0, 2 * size]
+    assert queue.total == 2 * size

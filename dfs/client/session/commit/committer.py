@@ -16,6 +16,7 @@ import logging
 from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial
+from math import inf
 from typing import TypedDict
 
 import trio
@@ -33,6 +34,7 @@ from dfs.client.session.router import ATTEMPT_TIMEOUT
 from dfs.client.session.state import SessionState
 from dfs.client.session.view.follower import JournalFollower
 from dfs.errors import DfsError, Fenced, Forbidden, FsError, InvalidArgument, NotFound, Outdated
+from dfs.rpc.flow.slow_requests import slow_requests_of
 from dfs.system.scheduling.future import ResultCallback, ResultWaiter, SyncCallback
 from dfs.wire.methods import session_rpc
 from dfs.wire.methods.session_rpc import CommitReply, CommitRequest, WireTxn
@@ -96,6 +98,8 @@ class Committer:
 
     def _on_opened(self) -> None:
         self._pending.last_op = self._pending.gate = 0
+        if slow_requests_of(self._state.cluster.rpc).are_possible:
+            self._pending.pace.start()
         self._direct_request = None
         self.stall.note_result()
         self._wakeup.unpark_all()
@@ -140,7 +144,7 @@ class Committer:
     async def wait_unblocked(self, give_up: float) -> None:
         """Wait until a stopped lease on `/` is returned and the backlog of batches has shrunk."""
         pending = self._pending
-        with trio.move_on_at(give_up):
+        with self._state.grace.limit(give_up):
             while self._stopped_volume_lease or pending.backlogged:
                 self.stall.check()
                 await pending.wait_change()
@@ -161,7 +165,7 @@ class Committer:
             state.check_may_wait()
             if trace.nonce != state.nonce and state.active:
                 return trace.result_from(state.last_commits.get(trace.nonce, ()))
-            if self._clock.monotonic() >= give_up:
+            if state.grace.is_over(give_up):
                 raise state.router.no_quorum(deadline)
             self.stall.check()
             with trio.move_on_after(STALLED):
@@ -296,6 +300,7 @@ class Committer:
                 if unconfirmed:
                     pending.confirm(view, batch.last_op, seq)
                 self.stall.note_result()
+                self._note_pace(batch)
                 self.counts["commits"] += 1
                 self._holder.note_reply(asked_at, reply.leader, reply.lease)
                 if any(b.waiters for b in pending.batches) and self._send_nowait():
@@ -314,7 +319,7 @@ class Committer:
         state = self._state
         deadline = self._state.deadline
         incomplete = state.incomplete_reintegrations
-        with trio.move_on_after(deadline):
+        with state.grace.limit(self._clock.monotonic() + deadline):
             while self._pending.batches:
                 waiter: ResultWaiter[bool] = ResultWaiter()
                 self._pending.batches[-1].waiters.append(waiter)
@@ -469,9 +474,16 @@ class Committer:
         except DfsError as e:  # The journal must not skip an acknowledged operation.
             state.lose(f"the leader refused this client's changes: {e}", generation)
             return
+        self._note_pace(batch)
         if results != (True,):
             why = "the leader found a conflict in changes made under the write lease"
             state.lose(why, generation)
+
+    def _note_pace(self, batch: LeaseBatch) -> None:
+        pending = self._pending
+        if pending.pace.limit < inf:
+            pending.pace.note_commit(batch.size, self._clock.monotonic())
+            pending.notify_change()
 
     def _batch_request(self, batch: LeaseBatch) -> CommitRequest:
         """Build the request for a batch, which has no reads to validate, and mark it as sent."""
@@ -479,6 +491,7 @@ class Committer:
         txns = (((), (), batch.effects),)
         batch.request = self._request(batch.last_op, txns, batch.oldest, pending.epoch)
         pending.in_flight, pending.last_sent = batch, max(pending.last_sent, batch.last_op)
+        pending.pace.sent_at = self._clock.monotonic()
         pending.recorder.batch_sending(batch.number, batch.last_op)
         return batch.request
 
@@ -582,7 +595,7 @@ class Committer:
                 if isinstance(e, Forbidden) and state.router.access_denied:
                     state.lose(str(e), generation)
                     raise FsError(f"commit refused: {e}", errno.EACCES) from e
-                if batch is None and (self._clock.monotonic() > give_up or state.is_refused):
+                if batch is None and (state.grace.is_over(give_up) or state.is_refused):
                     if not self.stall.disk_full_reason:
                         state.lose(f"no commit result within {state.deadline:g} s: {e}", generation)
                         raise state.router.no_quorum(state.deadline, e) from e

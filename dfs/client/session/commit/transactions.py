@@ -125,7 +125,7 @@ class TransactionRunner:
                 return result
             conflicts += 1
             self._committer.counts["conflicts"] += 1
-            if self._clock.monotonic() > give_up:
+            if self._state.grace.is_over(give_up):
                 raise self._not_committed(conflicts)
             if turn is not None and conflicts == FASTER:
                 await turn()
@@ -184,7 +184,7 @@ class TransactionRunner:
             return None if outdated else {}
         try:
             if obstacles := self._guard.obstacles(txn):
-                if self._clock.monotonic() > give_up:
+                if self._state.grace.is_over(give_up):
                     raise state.router.no_quorum(self._state.deadline)
                 await self._guard.clear(obstacles, give_up, self._committer.stall.check)
                 return None
@@ -192,7 +192,7 @@ class TransactionRunner:
         except Missing as e:
             await self._follower.fetch(e.hashes)
             return None
-        if oplocks is None and self._clock.monotonic() > give_up:
+        if oplocks is None and self._state.grace.is_over(give_up):
             raise state.router.no_quorum(state.deadline)
         txn.keys[items.LEASES_KEY] = None
         return oplocks

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from dfs.client.session.commit.change_recorder import ChangeRecorder
+from dfs.client.session.commit.pace import CommitPace
 from dfs.client.session.commit.stranded import StrandedOperation
 from dfs.errors import DfsError
 from dfs.volume import commitsize
@@ -146,8 +147,9 @@ class WriteLease:
     __slots__ = (
         "_changed", "_charges", "_committed", "_last_batch", "_last_op_with_chunk", "_open",
         "added_usage", "batches", "committed_batches", "epoch", "gate", "in_flight",
-        "last_durable", "last_journaled", "last_op", "last_sent", "lease_kind", "pending_bytes",
-        "recorder", "slack", "sync_waiters", "volatile", "volatile_bytes", "volatile_oldest",
+        "last_durable", "last_journaled", "last_op", "last_sent", "lease_kind", "pace",
+        "pending_bytes", "recorder", "slack", "sync_waiters", "volatile", "volatile_bytes",
+        "volatile_oldest",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -162,6 +164,7 @@ class WriteLease:
         self.pending_bytes = 0  # in `batches`
         self.in_flight: LeaseBatch | None = None  # the first batch, once it has been sent
         self.committed_batches = 0
+        self.pace = CommitPace()
         # Operation numbers. Commit requests without the lease also count in `last_op`.
         self.last_op = self.last_sent = self.last_durable = self.last_journaled = 0
         self.sync_waiters: deque[tuple[int, SyncCallback]] = deque()  # by the awaited operation
@@ -177,7 +180,7 @@ class WriteLease:
     @property
     def backlogged(self) -> bool:
         """Whether so much is pending that new operations must wait."""
-        return self.pending_bytes > MAX_PENDING
+        return self.pending_bytes > MAX_PENDING or self.pending_bytes > self.pace.limit
 
     @property
     def partial(self) -> bool:
@@ -281,6 +284,8 @@ class WriteLease:
         batch = self._open
         if batch is None:
             self._last_batch += 1
+            if not self.batches:
+                self.pace.note_first_change(now)
             batch = self._open = LeaseBatch(self._last_batch, now, view.seq)
             self.batches.append(batch)
         for start, end in ranges:
@@ -314,6 +319,10 @@ class WriteLease:
         if txn.on_applied is not None:
             txn.on_applied()
         self.recorder.operation_applied(batch.number, changes, ranges, oldest)
+        if 2 * batch.size >= self.pace.limit:
+            batch.ready = True
+            self._close(view)
+            return
         if not batch.witnessed:
             if batch.size >= BATCH_BYTES:
                 self._close(view)

@@ -25,8 +25,6 @@ from contextlib import suppress
 from math import inf
 from typing import TypeVar
 
-import trio
-
 from dfs.base.ids import ROOT_INO, Ino
 from dfs.client.session.leases.lease_planner import SharedWish
 from dfs.client.session.leases.oplock_client import OplockClient
@@ -367,7 +365,7 @@ class LeaseGuard:
             self._own_leases.release(each)
         if needs:
             await self._watcher.look(needs)
-        with trio.move_on_at(give_up):
+        with state.grace.limit(give_up):
             while any(subtrees.own.get(each.row.root) is each for each in rows):
                 check()
                 await state.pending.wait_change()

@@ -457,7 +457,7 @@ class LockClient:
                 return
             except DfsError as e:
                 log.debug("locks of volume %s: %s", state.volume.hex(), e)
-                if self._clock.monotonic() > give_up or state.is_refused:
+                if self._state.grace.is_over(give_up) or state.is_refused:
                     self._report = LockReport.DUE  # The outcome of the request is unknown.
                     self._fail_requests(state.router.no_quorum(state.deadline, e))
                     return

@@ -122,9 +122,9 @@ class Freshness:
         """Wait until the view is confirmed or advances, or waiting becomes pointless."""
         await self._news.park()
 
-    async def wait(self, give_up: float, began: float) -> bool:
-        """Wait for `covers(began)`, at most until `give_up`; returns whether it holds."""
-        with trio.move_on_at(give_up):
+    async def wait(self, limit: trio.CancelScope, began: float) -> bool:
+        """Wait for `covers(began)`, within the scope `limit`; returns whether it holds."""
+        with limit:
             while not (self.covers(began) or self._ended or self.denied):
                 await self._news.park()
         return self.covers(began)

@@ -77,7 +77,7 @@ class Omissions:
             generation = state.generation
             error = None
             try:
-                with trio.move_on_after(max(0.0, give_up - self._now())):
+                with state.grace.limit(give_up):
                     async with self._fetching:
                         if await self._fetch_some(groups):
                             continue
@@ -88,7 +88,7 @@ class Omissions:
             except DfsError as e:
                 log.debug("omitted changes of volume %s: %s", state.volume.hex(), e)
                 error = e
-            if self._now() >= give_up:
+            if state.grace.is_over(give_up):
                 raise state.router.no_quorum(state.deadline, error)
             attempt += 1
             await state.router.back_off(attempt)
