@@ -23,7 +23,7 @@ _Totals = dict[_Client, node_rpc.ClientTotals]
 
 @dataclass(slots=True)
 class ClientLoad:
-    """The rates of one client per second, summed over all daemons, so each replica counts."""
+    """The rates of one client per second, summed over all daemons."""
 
     name: str
     hosts: list[str] = field(default_factory=list)  # the addresses that daemons see it at

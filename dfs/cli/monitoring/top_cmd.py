@@ -38,8 +38,8 @@ def top(
 ) -> None:
     """Show which volumes and clients cause the load, and how busy each daemon is.
 
-    Rates are measured at the daemons. Written bytes count once for each replica. Reads from a
-    client's cache are not counted.
+    Rates are measured at the daemons. A client's written bytes count once for each copy that it
+    sends. Reads from a client's cache are not counted.
     """
     from dfs.cli.monitoring.top_view import show_load
 

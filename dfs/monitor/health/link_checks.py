@@ -145,7 +145,9 @@ def _slow(paths: Sequence[_NetworkPath]) -> str:
     rates = {age: rate for path in paths for age, rate in _low_rates(path).items()}
     if _count_intervals(rates) < MIN_SLOW_INTERVALS:
         return ""
-    return f"carries at most {median(rates.values()) * 8 / 1e6:.2g} Mbit/s"
+    # Other traffic of the peers inflates the rates, so the lowest ones are closest to the truth.
+    rate = median(sorted(rates.values())[:MIN_SLOW_INTERVALS])
+    return f"carries at most {rate * 8 / 1e6:.2g} Mbit/s"
 
 
 def _overflow(rate: float, opposite_rate: float) -> float:
