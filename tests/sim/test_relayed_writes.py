@@ -125,6 +125,7 @@ async def test_bulk_data_crosses_the_link_once(host):
         assert s.client.statistics()["in_flight"] == 0
 
 
+@pytest.mark.full
 async def test_a_small_synced_write_goes_directly():
     async with scene() as s:
         await s.put(100_000, durable=True)
@@ -165,6 +166,7 @@ async def test_one_bad_member_does_not_hold_up_the_quorum(fault):
         s.cluster.disks[1].resume()
 
 
+@pytest.mark.full
 async def test_a_source_that_sends_slowly_is_replaced_by_puts():
     async with scene() as s:
         for name in ("n1", "n2", "n3"):
@@ -172,6 +174,7 @@ async def test_a_source_that_sends_slowly_is_replaced_by_puts():
         assert await s.copy(1) < 3
 
 
+@pytest.mark.full
 async def test_dropped_connections_are_replaced():
     async with scene() as s:
         await s.copy(3)
@@ -195,6 +198,7 @@ async def test_older_servers_get_puts_and_no_wasted_offer(old, times):
 
 
 @pytest.mark.parametrize(("nodes", "seconds"), [(3, 2.5), (5, 2.5), (3, 15), (5, 10)])
+@pytest.mark.full
 async def test_slow_syncs_cause_no_resend(nodes, seconds):
     async with scene(nodes=nodes) as s:
         s.slow_syncs(seconds, s.cluster.nodes)
@@ -240,6 +244,7 @@ async def test_puts_and_barriers_fail_within_30_s_without_a_quorum(fault, workin
         assert s.client.statistics()["in_flight"] == s.client.statistics()["unsynced"] == 0
 
 
+@pytest.mark.full
 async def test_a_barrier_does_not_wait_for_the_chunks_of_another():
     async with scene(30_000) as s, trio.open_nursery() as nursery:
         await s.put()
@@ -254,6 +259,7 @@ async def test_a_barrier_does_not_wait_for_the_chunks_of_another():
         assert s.client.statistics()["unsynced"] == 1
 
 
+@pytest.mark.full
 async def test_a_chunk_that_no_barrier_names_is_not_kept_for_good():
     async with scene() as s:
         await s.cluster.nursery.start(s.client.run)
@@ -262,6 +268,7 @@ async def test_a_chunk_that_no_barrier_names_is_not_kept_for_good():
         assert s.client.statistics()["unsynced_bytes"] == 0
 
 
+@pytest.mark.full
 async def test_the_last_copy_completes_after_the_client_has_left():
     async with scene() as s:
         data = s.cluster.random.randbytes(SIZE)
