@@ -58,6 +58,7 @@ T = TypeVar("T")
 
 PIECE_TIME = 0.125  # seconds of the link that one request asks for
 MIN_PIECE = 256 << 10  # bytes
+RESENDS = 3  # to one server after broken connections, which a congested link causes repeatedly
 WIDE_SEARCH = 10.0  # seconds of silence after which a fragment is looked for beyond its homes
 
 
@@ -86,6 +87,7 @@ class ChunkReader:
         self._inline = inline
         scheduler = scheduler_of(rpc, clock)
         self._lane = scheduler.down
+        self._disks = scheduler.disks
         self._speeds = scheduler.speeds
         self._typical_chunk = chunks.MAX_CHUNK  # bytes to expect when a whole chunk is requested
         self._unresponsive = unresponsive_nodes_of(rpc, clock)
@@ -104,15 +106,17 @@ class ChunkReader:
         random = self._random.random
         costs = [*map(self._speeds.cost, replicas)]
         too_slow = max(SLOW, CLEARLY * min(costs, default=0.0))
+        may_avoid = bool(self._unresponsive or self._disks)
 
         def cost(item: tuple[int, int]) -> tuple[bool, bool, bool, float]:
             rank, node = item
             is_remote = not self._host or cluster.node(node).host != self._host
+            is_avoided = may_avoid and self._avoids(node)
             if rank >= first:
-                return self._avoids(node), True, is_remote, rank
+                return is_avoided, True, is_remote, rank
             seconds = costs[rank]
             is_ordinary = is_remote or seconds > too_slow
-            return self._avoids(node), False, is_ordinary, seconds * (1 + random())
+            return is_avoided, False, is_ordinary, seconds * (1 + random())
 
         return [node for _, node in sorted(enumerate((*replicas, *others)), key=cost)]
 
@@ -222,6 +226,7 @@ class ChunkReader:
         """Ask one server after another, until a reply is good."""
         candidates = deque(order())
         failures: dict[int, DfsError] = {}
+        resent: list[int] = []
         answers = race.answers
         waiting = race.waiting
 
@@ -242,7 +247,8 @@ class ChunkReader:
                 except InvalidArgument:
                     raise
                 except DfsError as e:
-                    if was_interrupted(e) and node not in failures:
+                    if was_interrupted(e) and resent.count(node) < RESENDS:
+                        resent.append(node)
                         candidates.append(node)
                     failures[node] = e
                     if isinstance(e, Corrupt):

@@ -21,6 +21,7 @@ import logging
 import os
 from collections.abc import Callable, Iterable
 from functools import partial
+from math import inf
 from time import perf_counter  # used on threads, which have no trio clock
 from typing import TYPE_CHECKING
 
@@ -28,6 +29,7 @@ import trio
 
 from dfs.base.buffers import allocate
 from dfs.base.clock import Clock
+from dfs.base.ids import WHOLE, index_of
 from dfs.chunks import format as chunks
 from dfs.client.chunks.local_usage import LocalReadReporter
 from dfs.client.scheduler.scheduler import scheduler_of
@@ -105,6 +107,7 @@ class ShortCircuitReader:
         self._nursery: trio.Nursery | None = None
         self._servers: dict[int, _LocalServer] = {}
         self._locations: dict[bytes, _Location] = {}  # most recently used last
+        self._all_remote_until = -inf  # No search can find a local server before this time.
         self._locating: dict[bytes, trio.Event] = {}
         self._reads = self._bytes = self._locates = self._misses = self._corrupt = 0
 
@@ -162,6 +165,9 @@ class ShortCircuitReader:
         `InvalidArgument`, for a range outside the chunk.
         """
         if not self._machine or self._nursery is None:
+            return None
+        if self._clock.monotonic() < self._all_remote_until:
+            self._misses += 1
             return None
         for _ in range(2):
             location = self._locations.pop(chunk_id, None)
@@ -260,10 +266,19 @@ class ShortCircuitReader:
                     if len(self._locations) > MAX_LOCATIONS:
                         del self._locations[next(iter(self._locations))]
                     return location
+            if index_of(chunk_id) == WHOLE:  # The search for a fragment covers only its homes.
+                self._pause_if_all_remote()
             return None
         finally:
             del self._locating[chunk_id]
             done.set()
+
+    def _pause_if_all_remote(self) -> None:
+        """Skip the next searches, but only briefly, because a local server may join the cluster."""
+        servers = self._servers.values()
+        if not any(server.connecting or server.socket is not None for server in servers):
+            soon = self._clock.monotonic() + RECONNECT_DELAY
+            self._all_remote_until = min([soon, *(server.retry_at for server in servers)])
 
     async def _open_location(
         self, node: int, server: _LocalServer, chunk_id: bytes

@@ -18,7 +18,8 @@ QUEUE_DELAY = 0.25  # seconds of data that the window holds beyond what fills th
 GAIN = 1.5  # a window that limits the rate grows by this factor in each round trip
 YIELD_TIME = 1.0  # seconds after a program's transfer during which background ones still yield
 HEDGE_SHARE = 0.05  # hedged bytes for each delivered byte
-MIN_SILENCE, MAX_SILENCE = 1.0, 8.0  # seconds; the bounds of `Lane.silence_limit`
+MIN_SILENCE, MAX_SILENCE = 0.2, 8.0  # seconds; the bounds of `Lane.silence_limit`
+LOSS_RECOVERY = 1.0  # seconds that TCP may pause on a full link, or on one that is not measured
 OUTAGE = 10.0  # seconds without any progress, after which no transfer stays queued
 
 
@@ -73,7 +74,9 @@ class Lane:
     @property
     def silence_limit(self) -> float:
         """The seconds without progress that even a congested link does not explain."""
-        return max(MIN_SILENCE, self.patience, min(2 * self._meter.duration, MAX_SILENCE))
+        duration = self._meter.duration
+        recovery = min(LOSS_RECOVERY, 20 * duration or inf)  # Quick transfers rule out a full link.
+        return max(MIN_SILENCE, self.patience, recovery, min(2 * duration, MAX_SILENCE))
 
     # ---------------------------------------------------------------------------------- admission
 
