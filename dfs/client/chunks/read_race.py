@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import trio
 
-from dfs.client.scheduler.speeds import CLEARLY, ServerSpeeds
+from dfs.client.scheduler.speeds import CLEARLY, ServedRead, ServerSpeeds
 from dfs.client.scheduler.transfer import GIVE_UP, ScheduledTransfer, TransferLeg
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Buffer
@@ -48,6 +48,7 @@ class ReadRace:
         self.waiting: dict[int, TransferLeg] = {}  # by node
         self.answers: deque[tuple[int, _GetAnswer]] = deque()
         self._request = request
+        self._sent: dict[int, float] = {}  # the time of the request to each node
         self._hedged_at = -inf  # the time of the latest hedge
         self._speeds = speeds
         self._unresponsive = unresponsive
@@ -55,20 +56,34 @@ class ReadRace:
     def ask(self, cluster: ClusterMap, node: int) -> None:
         """Send the request to a server, unless its answer is still expected."""
         if node not in self.waiting:
+            self._sent[node] = trio.current_time()
             self.waiting[node] = self.transfer.send(
                 cluster.address(CHUNK, node),
                 chunk_rpc.GET,
                 self._request,
-                on_reply=partial(self._answered, node, trio.current_time()),
+                on_reply=partial(self._answered, node),
                 epoch=cluster.epoch,
                 timeout=GIVE_UP,
             )
 
-    def _answered(self, node: int, sent: float, answer: _GetAnswer) -> None:
+    async def wait(self) -> None:
+        """Wait for an answer or a poll. A request moves while its server answers earlier ones.
+
+        The connection cannot show that, because the request is then queued at the server's disk.
+        """
+        await self.transfer.wait()
+        for node, leg in self.waiting.items():
+            served = self._speeds.last_served.get(node)
+            if served is not None and served.sent <= self._sent[node] < served.answered:
+                self.transfer.note_progress(leg, trio.current_time() - served.answered)
+
+    def _answered(self, node: int, answer: _GetAnswer) -> None:
         del self.waiting[node]
         self.answers.append((node, answer))
         if not isinstance(answer, DfsError):
-            self._speeds.note(node, self.transfer.size, trio.current_time() - sent)
+            served = ServedRead(self._sent[node], trio.current_time())
+            self._speeds.last_served[node] = served
+            self._speeds.note(node, self.transfer.size, served.answered - served.sent)
         elif not isinstance(answer, NotFound | StaleEpoch):
             self._unresponsive.failed(CHUNK, node)
             return

@@ -268,7 +268,7 @@ class ChunkReader:
             if race.transfer.expired:
                 failures |= dict.fromkeys(waiting, DeadlineExceeded("no answer"))
                 raise _failure(self._get_map(), chunk_id, failures)
-            await race.transfer.wait()
+            await race.wait()
             if answers:
                 continue
             if candidates and race.claim_hedge([candidates[0]]):

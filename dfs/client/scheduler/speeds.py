@@ -16,12 +16,20 @@ class _Pace(NamedTuple):
     valid_until: float
 
 
+class ServedRead(NamedTuple):
+    """When a read was requested and answered, by trio's clock."""
+
+    sent: float
+    answered: float
+
+
 class ServerSpeeds:
     """Moving averages of the duration of reads, by node number."""
 
     def __init__(self, monotonic: Callable[[], float]) -> None:
         self._monotonic = monotonic
         self._paces: dict[int, _Pace] = {}
+        self.last_served: dict[int, ServedRead] = {}  # over the network
 
     def note(self, node: int, size: int, seconds: float) -> None:
         """Record that a read of `size` bytes took so long."""

@@ -5,6 +5,7 @@ interval. A client that was paused, or starved of CPU time, therefore blames no 
 """
 
 from collections.abc import Callable
+from math import inf
 from typing import Protocol, Self
 
 import trio
@@ -171,11 +172,19 @@ class ScheduledTransfer:
             leg.stalled = leg.idle + _ROUNDING >= lane.patience
         self._polled_at = now
         # A hung server must not take the window from the healthy ones. A hedge is tried first.
-        if min(self.standstill, now - self.began) >= 2 * lane.silence_limit:
+        # Before anything has moved, all servers may just be slow, and must not get more work.
+        waited = min(self.standstill, now - self.began)
+        if waited >= 2 * lane.silence_limit and lane.moved_at > -inf:
             lane.vacate(self)
         else:
             lane.occupy(self, now)
         lane.note_standstill(self.standstill, now)
+
+    def note_progress(self, leg: TransferLeg, ago: float) -> None:
+        """Record that a request moved so many seconds `ago`, unseen by its connection."""
+        self.standstill = min(self.standstill, ago)
+        leg.idle = min(leg.idle, ago)
+        leg.stalled = leg.idle + _ROUNDING >= self._lane.patience
 
     @property
     def silent(self) -> bool:

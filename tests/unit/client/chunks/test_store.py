@@ -63,11 +63,19 @@ async def test_a_barrier_covers_a_chunk_that_was_put_again_while_it_waited():
         await cluster.start_all()
         client = cluster.client()
         await nursery.start(client.run)
-        await client.put(b"two files hold the same")
-        async with trio.open_nursery() as syncing, client._barrier:  # one is under way
+        chunk_id = await client.put(b"two files hold the same")
+        for disk in cluster.disks.values():
+            disk.sync_delay = 1.0
+        async with trio.open_nursery() as syncing:
             syncing.start_soon(client.sync)
-            await client.put(b"two files hold the same")
+            syncing.start_soon(client.put, b"two files hold the same")
         assert client.statistics()["syncs"] == 1
+        assert client.statistics()["unsynced"] == 1  # The second put needs its own barrier.
+        for number in cluster.disks:
+            cluster.crash(number)
+        cluster.network.partition([["n1"], ["n2"], ["n3"]])
+        await cluster.start_all()
+        assert sum(node.store.has(chunk_id) for node in cluster.nodes.values()) >= 2
         nursery.cancel_scope.cancel()
 
 
