@@ -61,6 +61,7 @@ GRANTED = -7  # likewise marks a GRANTS entry
 PLACEHOLDER_BIT = 1 << 39
 GrantFields = tuple[int, bool, int, int, int]  # one lock of a GRANTS entry
 SpanFields = tuple[int, int, int]  # a `GrantedSpan` in a checkpoint
+FinalCommitFields = tuple[bytes, tuple[int, int, tuple[bool, ...]]]  # a nonce, and a `LastCommit`
 # Placeholders for a GC cycle in a request: the current cycle, the next cycle, and the current cycle
 # with a new entry in any case.
 SAME, NEXT, BARRIER = 0, -1, -2
@@ -111,6 +112,8 @@ class JournalParams(TypedDict, total=False):
     ]
     writers_checked: tuple[int, int]  # only in checkpoints; `grants/evictions.py`
     writers_known_after: int  # only in the reply to an exclusive open; likewise
+    ended_exclusive: tuple[int, tuple[FinalCommitFields, ...]]  # `FinalCommits.save`
+    final_commits: tuple[FinalCommitFields, ...]  # only in the reply to an exclusive open
 
 
 class JournalEntry(NamedTuple):

@@ -14,6 +14,7 @@ import trio
 from dfs.client.data.filelocks import LockSpec
 from dfs.client.data.handles import FileHandle
 from dfs.client.filesystem import FileSystem
+from dfs.client.session.commit.stranded import HeldLock
 from dfs.errors import FsError
 from dfs.fuse.cache.coherence import KernelCache
 from dfs.fuse.locking.barrier import TIMEOUT, kernel_path
@@ -49,16 +50,16 @@ class DatabaseClaim:
         self.ranges.append(ClaimedRange(ino, start, end, SHARED if shared else EXCLUSIVE))
         return handle
 
-    def adopt(self, held: ClaimedRange) -> None:
-        """Add a lock that the session has inherited from the mount's previous process."""
+    def adopt(self, held: ClaimedRange) -> HeldLock:
+        """Add a lock of the mount's previous process, which the caller gives to the session."""
         fs = self._fs
         opened = FileHandle(fs.files.open(held.ino), readable=True, writable=False)
         handle = fs.handles.add(opened)
         target = LockTarget(held.ino, flock=False)
         opened.locks = frozenset({(target.flock, handle)})
-        fs.session.locks.adopt([(target, RangeLock(held.start, held.end, held.kind, (0, handle)))])
         self._handles.append(handle)
         self.ranges.append(held)
+        return target, RangeLock(held.start, held.end, held.kind, (0, handle))
 
     def is_valid(self) -> bool:
         """Whether the locks are still held; `--after-conflict reopen` continues without them."""
@@ -94,11 +95,10 @@ class DatabaseClaims:
         """The anchor and the locks of each claim."""
         return [(anchor, claim.ranges) for anchor, claim in self._held.items() if claim.is_valid()]
 
-    def adopt(self, anchor: int, ranges: list[ClaimedRange]) -> None:
-        """Take over a claim of the mount's previous process."""
+    def adopt(self, anchor: int, ranges: list[ClaimedRange]) -> list[HeldLock]:
+        """Take over a claim of the mount's previous process; see `DatabaseClaim.adopt`."""
         claim = self._held[anchor] = DatabaseClaim(self._fs)
-        for held in ranges:
-            claim.adopt(held)
+        return [claim.adopt(held) for held in ranges]
 
     def _notify(self) -> None:
         for listener in self.listeners:

@@ -13,8 +13,9 @@ volume in between, because the lease passes directly from the dead session to it
 It then replays the file data that no commit carried.  The data keeps its records, and the log
 belongs to the new session by then, because this process may commit a part and die as well.
 
-If the leader no longer knows the dead session, other clients may have changed the volume.  Unsynced
-changes are then lost, which counts as a crash (`dfs.client.reintegration.crash`).
+If the leader has closed the dead session, other clients may have changed the volume. The leader can
+rule that out for an exclusive session. Otherwise, unsynced changes are lost, which counts as a
+crash (`dfs.client.reintegration.crash`).
 """
 
 import logging
@@ -26,6 +27,7 @@ from struct import Struct
 from dfs.base.codec import Buffer, pack, unpack
 from dfs.client.data.writing.write_errors import LossAudience
 from dfs.client.filesystem import FileSystem
+from dfs.client.reintegration.logged_operations import merge_logged
 from dfs.client.session.commit.change_recorder import ChangeRecorder, Ranges
 from dfs.client.session.commit.commit_trace import was_committed
 from dfs.client.session.commit.write_lease import inodes_of
@@ -199,12 +201,15 @@ class LoggedChanges(ChangeRecorder):
         last_commit: LastCommit,
         on_resolved: Callable[[bool], None],
         on_lost: Callable[[], None] = lambda: None,
+        *,
+        was_closed: bool = False,
     ) -> bool:
         """Redo the previous process's changes or report them as lost, then begin to record.
 
         `last_commit` is that of its session, or () if unknown.  Returns whether the recovery is
         complete.  `on_resolved` gets that result as soon as no record refers to the old session.
         `on_lost` is called before the records of lost changes are dropped.
+        `was_closed` is the result of `LoggedSessions.find_final_commit`.
 
         A known `last_commit` is (request number, journal seq, the result of each transaction).
         """
@@ -225,7 +230,10 @@ class LoggedChanges(ChangeRecorder):
         self.redone = bool(missing)
         if complete:
             try:
-                await fs.session.redo(missing)
+                if was_closed and missing:
+                    await merge_logged(fs.session, fs.namespace, fs.chunk_store, missing)
+                else:
+                    await fs.session.redo(missing)
             except DfsError as e:
                 log.warning("cannot replay the operations of the previous mount process: %s", e)
                 complete = False

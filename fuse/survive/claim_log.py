@@ -2,22 +2,18 @@
 
 from dfs.base.codec import pack, unpack
 from dfs.client.filesystem import FileSystem
+from dfs.client.session.commit.stranded import HeldLock
 from dfs.fuse.locking.claims import ClaimedRange, DatabaseClaims
 from dfs.fuse.survive.handoff_log import HandoffLog
 from dfs.fuse.survive.record_kinds import RecordKind
 
 
 def restore_claims(
-    fs: FileSystem,
-    claims: DatabaseClaims,
-    handoff: HandoffLog,
-    open_inos: set[int],
-    *,
-    inherited: bool,
-) -> bool:
-    """Take over the logged claims, record all later changes, and return whether some are lost.
+    fs: FileSystem, claims: DatabaseClaims, handoff: HandoffLog, open_inos: set[int]
+) -> list[HeldLock]:
+    """Take over the logged claims, and record all later changes.
 
-    `inherited` says whether the leader has passed the dead process's locks on to this one.
+    Returns their locks, which the session inherits or reclaims together with those of the programs.
     """
 
     def record() -> None:
@@ -32,9 +28,8 @@ def restore_claims(
     in_use = sorted(logged.keys() & open_inos)
     claims.listeners.append(record)
     fs.crashes.listeners.append(record)
-    if in_use and not inherited:
-        return True
+    locks = []
     for anchor in in_use:
-        claims.adopt(anchor, [ClaimedRange(*each) for each in logged[anchor]])
+        locks += claims.adopt(anchor, [ClaimedRange(*each) for each in logged[anchor]])
     record()
-    return False
+    return locks

@@ -7,6 +7,7 @@ If the leader has closed that session, the successor reclaims the locks as a rei
 """
 
 import logging
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
 import trio
@@ -14,6 +15,7 @@ import trio
 from dfs.base.codec import pack, unpack
 from dfs.base.ids import HISTORY_INO
 from dfs.client.filesystem import FileSystem
+from dfs.client.session.commit.stranded import HeldLock
 from dfs.errors import DfsError, FsError
 from dfs.fuse.locking.barrier import LockBarrier
 from dfs.fuse.locking.mount_locks import KernelLock, MountLocks
@@ -28,12 +30,22 @@ if TYPE_CHECKING:
 # The LOCK_PIDS record of a file has the number of its LOCKS record.
 _LOCKS, _HANDLE_LOCKS = RecordKind.LOCKS, RecordKind.HANDLE_LOCKS
 _LOST_LOCKS, _LOCK_PIDS = RecordKind.LOST_LOCKS, RecordKind.LOCK_PIDS
+_UNRECLAIMED = 0  # a LOST_LOCKS record. COMPAT(0.4): those with other numbers are final.
 RECLAIM_ATTEMPTS = 10  # with a pause of a second, which outlasts a change of the leader
 
 log = logging.getLogger(__name__)
 
 EncodedLock = tuple[bool, int, int, int, int]  # flock, start, end, kind, owner
 _Locks = list[tuple[LockTarget, table.RangeLock]]
+
+
+def note_heir(handoff: HandoffLog, sid: int) -> None:
+    """Record the session that has succeeded the dead one, if that had the logged locks.
+
+    The heir can be closed during the recovery, and the journal then keeps only its history.
+    """
+    if not handoff.numbers(_LOST_LOCKS):
+        handoff.put(RecordKind.LOCK_HOLDER, 0, b"%d" % sid)
 
 
 class LoggedLocks(MountLocks):
@@ -54,8 +66,10 @@ class LoggedLocks(MountLocks):
         self._to_reclaim: _Locks = []
         fs.crashes.listeners.append(self._record_all)
 
-    def restore(self, inodes: dict[int, int], *, inherited: bool = True) -> bool:
-        """Take over the logged locks, and return whether some are lost.
+    def restore(
+        self, inodes: dict[int, int], claimed: Iterable[HeldLock] = (), *, inherited: bool = True
+    ) -> bool:
+        """Take over the logged locks and those of claims, and return whether some are lost.
 
         `inodes` maps each inherited handle to its inode. `inherited` says whether the leader has
         passed the locks of the dead process's session on to this one. If not, `reclaim` decides.
@@ -72,7 +86,7 @@ class LoggedLocks(MountLocks):
             handle.locks = frozenset(unpack(owners))
             open_owners |= {(ino, *owner) for owner in handle.locks}
             self._files[ino] = session, handle.file.ino
-        held: dict[Session, _Locks] = {self._fs.session: []}
+        held: dict[Session, _Locks] = {self._fs.session: [*claimed]}
 
         def still_held(ino: int, encoded: tuple[EncodedLock, ...]) -> _Locks:
             session_ino = self._files[ino][1]
@@ -87,13 +101,14 @@ class LoggedLocks(MountLocks):
             self.ends_locks |= any((ino, lock[0], lock[-1]) not in open_owners for lock in encoded)
             if ino in self._files:
                 held.setdefault(self._files[ino][0], []).extend(still_held(ino, encoded))
-        lost = bool(handoff.numbers(_LOST_LOCKS))
-        stranded = [] if inherited else held.pop(self._fs.session)
+        marks = handoff.numbers(_LOST_LOCKS)
+        lost = any(mark != _UNRECLAIMED for mark in marks)
+        stranded = [] if inherited and not marks else held.pop(self._fs.session)
         if stranded and not self._holder:  # COMPAT(0.5): its processes record none.
             lost = True
         if stranded and not lost:
             # If this process dies too, the next one inherits its session, which lacks the locks.
-            handoff.put(_LOST_LOCKS, 0, pack(()))
+            handoff.put(_LOST_LOCKS, _UNRECLAIMED, pack(()))
             self._to_reclaim = stranded
         for session, locks in held.items():
             session.locks.adopt(locks)
@@ -101,32 +116,28 @@ class LoggedLocks(MountLocks):
             self._pids.update(unpack(data))
         return lost
 
-    async def reclaim(self) -> bool:
-        """Get the locks that the session has not inherited, and return whether that succeeded.
+    async def reclaim(self, on_lost: Callable[[], None]) -> None:
+        """Get the locks that the session has not inherited, or call `on_lost`.
 
         The session must be allowed to send lock requests.
         """
-        succeeded = True
-        if self._to_reclaim and (succeeded := await self._ask_leader()):
-            self._handoff.drop(_LOST_LOCKS, 0)
+        if self._to_reclaim and not await self._ask_leader():
+            on_lost()  # It comes first, because the history of the next holder shows no rival.
+        else:
+            self._handoff.drop(_LOST_LOCKS, _UNRECLAIMED)
         self._record_holder()
         self._fs.session.on_opened(self._record_holder)
-        return succeeded
 
     async def _ask_leader(self) -> bool:
         session = self._fs.session
-        generation = session.generation
         for _ in range(RECLAIM_ATTEMPTS):
             try:
-                uncontested = await session.locks.reclaim(self._holder, self._to_reclaim)
+                return await session.locks.reclaim(self._holder, self._to_reclaim)
             except DfsError as e:
                 log.warning("cannot reclaim the locks of the previous mount process: %s", e)
                 if isinstance(e, FsError):  # The session has already waited for its deadline.
                     break
                 await trio.sleep(1)
-            else:
-                # A session that was lost before the reply has not passed the locks on.
-                return uncontested and session.generation == generation and not session.over
         return False
 
     def _record_holder(self) -> None:

@@ -46,7 +46,7 @@ class RecordKind(IntEnum):
     # lock_log
     LOCKS = 20  # the locks on one file
     HANDLE_LOCKS = 21  # the lock owners that have used one handle
-    LOST_LOCKS = 45  # the recorded locks were lost with a session, and are not reclaimed
+    LOST_LOCKS = 45  # the recorded locks were lost with a session, and are not yet reclaimed
     LOCK_PIDS = 46  # the process IDs of the lock owners
     LOCK_HOLDER = 48  # the ID of the last session that had the recorded locks
     # claim_log

@@ -40,7 +40,7 @@ from dfs.fuse.survive.claim_log import restore_claims
 from dfs.fuse.survive.handle_log import LoggedHandles
 from dfs.fuse.survive.handoff_log import HandoffLog
 from dfs.fuse.survive.inode_log import LoggedInodes
-from dfs.fuse.survive.lock_log import LoggedLocks
+from dfs.fuse.survive.lock_log import LoggedLocks, note_heir
 from dfs.fuse.survive.loss_log import LoggedCrashes, LoggedLosses
 from dfs.fuse.survive.record_kinds import RecordKind
 from dfs.fuse.survive.request_log import LoggedRequestBuffer, TracedChanges
@@ -94,6 +94,8 @@ class MountRecovery:
 
         def make_recorded(*args: object, **options: object) -> FileSystem:
             fs = make(*args, recorder=self._changes, purge_after=self._restored, **options)
+            if self._sessions.last_commit and is_unbroken(fs.session):
+                note_heir(self.log, fs.session.sid)
             LoggedLosses(self.log, fs.files.errors)
             self._crashes = LoggedCrashes(self.log, fs)
             if self.device >= 0:
@@ -152,24 +154,28 @@ class MountRecovery:
     async def restore(self, fs: FileSystem, operations: Operations) -> None:
         """Continue where the previous process stopped; raises `FsError` if that is impossible."""
         cache = operations.cache
-        last_commit = self._sessions.last_commit
+        sessions = self._sessions
         self.requests.restore(operations)
-        lost_exclusivity = self.device >= 0 and fs.session.exclusive and not last_commit
-        if lost_exclusivity and not rules_out_writers(fs.session.params, self._sessions.since):
+        lost_exclusivity = self.device >= 0 and fs.session.exclusive and not sessions.last_commit
+        was_closed = sessions.find_final_commit(fs.session)
+        had_no_rival = was_closed or rules_out_writers(fs.session.params, sessions.since)
+        if lost_exclusivity and not had_no_rival:
             self._end_exclusive_mount()
         await self.handles.reopen_history()
         self._inodes.restore(cache)
         on_resolved = partial(self._changes_resolved, fs, operations)
-        await self._changes.restore(fs, last_commit, on_resolved, self._crashes.note_loss)
+        await self._changes.restore(
+            fs, sessions.last_commit, on_resolved, self._crashes.note_loss, was_closed=was_closed
+        )
         if lost_exclusivity and self._crashes.has_loss:
             self._end_exclusive_mount()
         if self._locks is not None and self._locks.ends_locks:
             # The first report of locks passes them on, and their next owner must see the writes.
             await fs.files.writeback.commit_each(fs.files.dirty.files.values())
-        self._sessions.finish_recovery()
+        sessions.finish_recovery()
         fs.session.locks.wake()
-        if self._locks is not None and not await self._locks.reclaim():
-            self._crashes.note_loss()
+        if self._locks is not None:
+            await self._locks.reclaim(on_lost=self._crashes.note_loss)
         if self.device >= 0:
             cache.inherit()
         for handle in self.handles.inherited:
@@ -195,11 +201,10 @@ class MountRecovery:
         inherited = bool(last_commit) and is_unbroken(fs.session)
         if self._locks is not None:
             inodes = {handle.number: handle.ino for handle in self.handles.inherited}
-            if self._locks.restore(inodes, inherited=inherited):
-                self._crashes.note_loss()
-        if (claims := operations.claims) is not None:
-            open_inos = {handle.ino for handle in self.handles.inherited}
-            if restore_claims(fs, claims, self.log, open_inos, inherited=inherited):
+            claimed = []
+            if operations.claims is not None:
+                claimed = restore_claims(fs, operations.claims, self.log, set(inodes.values()))
+            if self._locks.restore(inodes, claimed, inherited=inherited):
                 self._crashes.note_loss()
         self.requests.resolve(last_commit, complete=complete, redone=self._changes.redone)
         self._sessions.take_ownership()

@@ -7,6 +7,8 @@ from dfs.client.session.recovery import LastCommit, SessionRecovery
 from dfs.client.session.session import Session
 from dfs.fuse.survive.handoff_log import HandoffLog
 from dfs.fuse.survive.record_kinds import RecordKind
+from dfs.volume.grants.evictions import FINAL_COMMITS
+from dfs.wire.methods import session_rpc
 
 KEPT_NONCES = 4  # a process may die while it opens a session, so the newest nonce is not enough
 MAX_PREDECESSORS = 16
@@ -72,6 +74,17 @@ class LoggedSessions(SessionRecovery):
         self._other_mounts.after_open(outcomes)
         if self.recovered:
             self.take_ownership()
+
+    def find_final_commit(self, session: Session) -> bool:
+        """Set an unknown `last_commit` from the leader's record of closed exclusive sessions.
+
+        Returns whether that has happened. The volume is then as the closed session has left it.
+        """
+        final = dict(session.params.get(FINAL_COMMITS, ())).get(self._owner)
+        if self.last_commit or final is None:
+            return False
+        self.last_commit = session_rpc.LastCommit(*final)
+        return True
 
     def take_ownership(self) -> None:
         """Record that the commit numbers in the log belong to the session that is open.

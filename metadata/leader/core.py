@@ -41,6 +41,7 @@ from typing import Any
 from dfs.base.gc_epochs import CYCLE_BASE, gc_cycle_of
 from dfs.base.ids import SessionId
 from dfs.errors import Corrupt, DfsError, InvalidArgument, Outdated
+from dfs.metadata.leader.clients import final_commits
 from dfs.metadata.leader.clients.exclusion import HOUSEKEEPING_SESSIONS, conflicting
 from dfs.metadata.leader.commit.batches import (
     Answer,
@@ -108,6 +109,7 @@ class LeaderCore:
         self.tree_bytes = 0
         self.sessions: dict[SessionId, SessionRecord] = {}
         self.absences = absences.ClientAbsences()
+        self.final_commits = final_commits.FinalCommits()
         self.writers_known_after = 0  # see `dfs.volume.grants.evictions`
         self.leases = LeaseTable()
         self.sums = DirectorySums(self.leases)
@@ -198,7 +200,14 @@ class LeaderCore:
             if exclusive and not self.params.get(evictions.EXCLUSIVE_CLIENT):
                 # Checkpoints have omitted the value so far, so a rebuilt core may have another one.
                 self.writers_known_after = self.seq - 1
+            if not self._is_of_exclusive_client(session):
+                self.final_commits.forget()
             self.params = evictions.with_writer(self.params, session.name, exclusive=exclusive)
+
+    def _is_of_exclusive_client(self, session: SessionRecord) -> bool:
+        """Whether a session is exclusive, and its client was the last to open for writing."""
+        last_writer = self.params.get(evictions.EXCLUSIVE_CLIENT)
+        return session.mode == EXCLUSIVE and last_writer == evictions.client_of(session.name)
 
     def _apply_control(self, seq: int, kind: int, body: tuple[Any, ...]) -> None:
         """Apply an entry to the control state. `dfs.volume.entries` lists the bodies."""
@@ -230,6 +239,8 @@ class LeaderCore:
         record = self._window.record
         writers = self.writers
         self.last_data = seq
+        if self.final_commits.ended:
+            self.final_commits.forget()
         for sid, no, results, effects in parts:
             session = sessions.get(sid)
             if session is not None:
@@ -246,10 +257,12 @@ class LeaderCore:
             state = ControlState.decode(control)
             self.leases.restore(self.seq, state.params, state.epoch, state.holder)
             self.absences.restore(self.seq, state.params)
+            self.final_commits.restore(self.seq, state.params)
             self.writers_known_after = evictions.writers_known_after(state.params, self.seq)
             params = state.params.copy()
             params.pop(evictions.WRITERS_CHECKED, None)
             params.pop(absences.PARAMETER, None)
+            params.pop(final_commits.PARAMETER, None)
             params.pop(leases.PARAMETER, None)
             self._set_gc_cycle(params.get("round", 0), params)
             self.evicted = evictions.evicted_sessions(params)
@@ -317,6 +330,8 @@ class LeaderCore:
             session = self.sessions.pop(sid, None)
             if session is not None:
                 self.nonces.pop(session.nonce, None)
+                if self._is_of_exclusive_client(session):
+                    self.final_commits.add(session)
                 self.deletion = (
                     None if session is self.deletion else self.deletion
                 )  # only older releases close the marker
@@ -625,6 +640,7 @@ class LeaderCore:
             params = {**params, entries.TIMELINE: timeline}
         params = self.leases.save(self.seq + 1, params)
         params = self.absences.save(self.seq + 1, params)
+        params = self.final_commits.save(self.seq + 1, params)
         params = evictions.with_writers_checked(params, self.seq + 1, self.writers_known_after)
         sessions = [*self.sessions.values(), *self.absences.placeholders.values()]
         state = ControlState(params, sessions, self.epoch, self.holder, tree_bytes)

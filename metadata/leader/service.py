@@ -58,7 +58,7 @@ from dfs.metadata.leader.term import LeaderTerm, OwnershipLost
 from dfs.metadata.leader.view.watch_service import MAX_WATCH, WatchService
 from dfs.system.scheduling.future import ResultCallback
 from dfs.volume.entries import JOURNALED, OWNER_SEPARATOR, SAME
-from dfs.volume.grants.evictions import WRITERS_KNOWN_AFTER
+from dfs.volume.grants.evictions import FINAL_COMMITS, WRITERS_KNOWN_AFTER
 from dfs.volume.grants.sharing import EVERYTHING
 from dfs.volume.validation import validate
 from dfs.wire.methods.intent_rpc import PermitReply
@@ -169,6 +169,7 @@ class VolumeService:
         params = core.params
         if request.mode == EXCLUSIVE and request.since:
             params = {**params, WRITERS_KNOWN_AFTER: core.writers_known_after}
+            params[FINAL_COMMITS] = core.final_commits.of(request.before)
         return SucceedReply(
             sid=sid,
             seq=core.seq,

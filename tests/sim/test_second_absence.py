@@ -100,8 +100,9 @@ async def create_file(process, fs):
 
 
 @pytest.mark.parametrize("rival", [False, True])
+@pytest.mark.parametrize("failover", [False, True])
 def test_a_process_that_loses_its_session_in_its_recovery_asks_for_the_locks(
-    start, rival, monkeypatch
+    start, rival, failover, monkeypatch
 ):
     async def story(scene):
         process, fs = await start(scene, "first")
@@ -118,6 +119,8 @@ def test_a_process_that_loses_its_session_in_its_recovery_asks_for_the_locks(
             async with scene.world.filesystem(scene.operator, "v") as other:
                 if rival:
                     assert await try_lock(other, ino)
+            if failover:
+                scene.leader().crash()
             await come_back(scene, fs)
 
         monkeypatch.setattr(LoggedHandles, "reopen_history", stall)

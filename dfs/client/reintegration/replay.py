@@ -124,7 +124,7 @@ class StrandedReplay:
         """
         moved = MovedDirectories(self._stranded, self._namespace, session)
         await _require_in_place(moved, self.waiting)
-        for group in _groups(self.waiting):
+        for group in group_operations(self.waiting):
             txn = await read_view(session, scratch, partial(self._merge_locally, group))
             scratch.commit_local(txn.changes, txn.ranges, 1)
 
@@ -138,11 +138,11 @@ class StrandedReplay:
         Another client may still cause a conflict between two transactions. The volume then has a
         prefix that was applied while nothing conflicted, as if this client had crashed just now.
         """
-        oldest = await self._renew(session)
+        oldest = await renew_written(session, self._chunks, self.waiting)
         moved = MovedDirectories(self._stranded, self._namespace, session)
         await _require_in_place(moved, self.waiting)  # It notes the files that did not exist yet.
         while self.waiting:
-            group = next(_groups(self.waiting))
+            group = next(group_operations(self.waiting))
             await _require_in_place(moved, group)
             commit = partial(self._merge, session, group, moved)
             if await session.transact(commit, oldest=oldest):
@@ -160,15 +160,18 @@ class StrandedReplay:
         self._sent = SentOperations(session.sid, txn.base, group, atomic=True)
         return True
 
-    async def _renew(self, session: Session) -> int:
-        """Renew the chunks of the waiting operations, and return the `oldest` for their commits."""
-        written = [each for op in self.waiting for each in merge.written_extents(op).items()]
-        wanted = (extent for _, found in written for extent in found)
-        oldest, gone = await renew_extents(session, self._chunks, wanted)
-        for ino, found in written if gone else ():
-            if any(extent.chunk_id in gone for extent in found):
-                raise ReplayConflict("garbage collection has deleted new data of", ino)
-        return oldest
+
+async def renew_written(
+    session: Session, chunks: ChunkStore, operations: list[StrandedOperation]
+) -> int:
+    """Renew the chunks of operations, and return the `oldest` for their commits."""
+    written = [each for op in operations for each in merge.written_extents(op).items()]
+    wanted = (extent for _, found in written for extent in found)
+    oldest, gone = await renew_extents(session, chunks, wanted)
+    for ino, found in written if gone else ():
+        if any(extent.chunk_id in gone for extent in found):
+            raise ReplayConflict("garbage collection has deleted new data of", ino)
+    return oldest
 
 
 async def _require_in_place(moved: MovedDirectories, operations: list[StrandedOperation]) -> None:
@@ -180,7 +183,7 @@ def _inode_of(key: bytes) -> int:
     return int.from_bytes(key[:8])
 
 
-def _groups(operations: list[StrandedOperation]) -> Iterator[list[StrandedOperation]]:
+def group_operations(operations: list[StrandedOperation]) -> Iterator[list[StrandedOperation]]:
     """Split operations into the groups that form one transaction each."""
     start = 0
     while start < len(operations):

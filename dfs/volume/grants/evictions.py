@@ -31,6 +31,7 @@ EXCLUSIVE_CLIENT: Final = (
 WRITERS_CHECKED: Final = "writers_checked"  # (the checkpoint's entry, `WRITERS_KNOWN_AFTER`)
 # No checkpoint has this parameter, so an older leader cannot repeat it in a reply.
 WRITERS_KNOWN_AFTER: Final = "writers_known_after"
+FINAL_COMMITS: Final = "final_commits"  # likewise; see `metadata/leader/clients/final_commits.py`
 MAX_EVICTIONS = 4096  # clients that a volume remembers; only an operator makes it forget one
 # The end of a session name that no other process uses; see `dfs.client.session.naming`.
 PROCESS_SUFFIX = re.compile(r" \(process \d+, since ([^)]*)\)$")

@@ -32,7 +32,7 @@ from dfs.client.session.router import ATTEMPT_TIMEOUT
 from dfs.client.session.state import SessionState
 from dfs.client.session.view.feed import Entries
 from dfs.client.session.view.follower import JournalFollower
-from dfs.errors import DfsError, Fenced, FsError, UnknownMethod
+from dfs.errors import Busy, DfsError, Fenced, FsError, UnknownMethod
 from dfs.volume.grants.leases import Lease
 from dfs.volume.grants.lock_requests import (
     DONE,
@@ -238,11 +238,14 @@ class LockClient:
         state = self._state
         await self.request(TEST, *held[0])  # Its reply follows all reports that are due or sent.
         asks = tuple(make_request(HAVE, 0, target, lock) for target, lock in held)
+        generation = state.generation
         request = lock_rpc.ReclaimRequest(state.volume, state.sid, lost, asks)
         try:
             reply = await state.router.ask(lock_rpc.RECLAIM, request, timeout=ATTEMPT_TIMEOUT)
         except UnknownMethod:  # COMPAT(0.4): that leader remembers no grants.
             return False
+        if not state.is_current(generation):  # Its successor has not inherited these locks.
+            raise Busy("the session was lost while it reclaimed its locks: try again")
         return bool(reply.uncontested)
 
     def forfeit(self, error: FsError) -> None:

@@ -14,6 +14,7 @@ from dfs.client.session.recovery import SessionRecovery
 from dfs.fuse.cache.coherence import KernelCache
 from dfs.fuse.handlers.operations import Operations
 from dfs.fuse.kernel import replies
+from dfs.fuse.locking.claims import DatabaseClaims
 from dfs.fuse.locking.mount_locks import KernelLock
 from dfs.fuse.survive.recovery import MountRecovery
 from dfs.fuse.survive.spares import SupervisorHandoff
@@ -44,7 +45,9 @@ class SurvivingProcess(SimulatedMountProcess):
     async def prepare(self, fs: FileSystem) -> None:
         await super().prepare(fs)
         kernel: Any = _AbsentKernel()
-        operations = Operations(fs, KernelCache(fs, kernel), replies.FORMS)
+        self.cache = KernelCache(fs, kernel)
+        self.claims = DatabaseClaims(fs, self.cache) if fs.read_only else None
+        operations = Operations(fs, self.cache, replies.FORMS, claims=self.claims)
         self._locks = self._steps.locks(fs, kernel)
         await self._steps.restore(fs, operations)
 
