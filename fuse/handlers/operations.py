@@ -224,7 +224,9 @@ class Operations(binding.Operations):
             valid = min(valid, SHORT)  # the block count is final only after the commit
         entry.entry_timeout = entry.attr_timeout = valid
         if attr.kind != items.DIR:
-            if not valid and attr.ino not in self._direct_reads.files:
+            # SQLite would remove the log of a database that only seems to be empty.
+            may_lag = attr.size or not self._writer_guard
+            if not valid and may_lag and attr.ino not in self._direct_reads.files:
                 entry.attr_timeout = self.cache.validity.for_open_file(attr.ino)
         elif self._fs.session.oplocks.is_shared(attr.ino):
             entry.attr_timeout = 0.0  # The lease protects its name, but not its size and times.
@@ -324,6 +326,8 @@ class Operations(binding.Operations):
         try:
             if parent > TOP:
                 await self.history_access.require(parent, SEARCH, ctx)
+            if self._writer_guard and parent < TOP:
+                await self._inside(self._writer_guard.before_lookup(parent, name), parent)
             with self.cache.walks.through(parent):
                 attr = await self._inside(find(parent, name), parent)
             session = self._fs.session
@@ -448,12 +452,14 @@ class Operations(binding.Operations):
     @fuse_handler
     async def unlink(self, parent: int, name: bytes, _ctx: FuseCaller) -> None:
         """UNLINK."""
-        if self._writer_guard and parent < TOP:
-            await self._inside(self._writer_guard.before_unlink(parent, name), parent)
         ino = self._note_target(parent, name) or await self.cache.find_inherited(parent, name)
         self.cache.lingering.pin(ino)
         try:
-            self._keep_removed(await self._inside(self._fs.unlink(parent, name), parent))
+            if self._writer_guard and parent < TOP:
+                work = self._writer_guard.unlink(parent, name)
+            else:
+                work = self._fs.unlink(parent, name)
+            self._keep_removed(await self._inside(work, parent))
         finally:
             self.cache.lingering.release_if_linked(ino)
 
@@ -665,6 +671,8 @@ class Operations(binding.Operations):
             changed = await change
             if changes["size"] == 0:
                 self.cache.dirty_pages.forget(ino)
+                if self._writer_guard:
+                    self._writer_guard.journals.emptied(ino)
             if fields.update_size:
                 await self.cache.grown.truncated(ino)
                 self._short_reads.resized(ino, changed.size, 0 if ctx is None else ctx.pid)
@@ -782,7 +790,7 @@ class Operations(binding.Operations):
         place = self.cache.inodes.name_of(ino) if guard else None
         try:
             if guard and place:
-                await guard.before_open(*place, ino)
+                await guard.before_open(*place, ino, ctx.pid)
             if ino > TOP:
                 await self.history_access.require(ino, SEARCH if flags & EXEC else READ, ctx)
             if flags & os.O_TRUNC:
@@ -979,10 +987,8 @@ class Operations(binding.Operations):
         """
         ino = self.cache.open_inodes.inode(fh)
         self._short_reads.resize_applied(ino)
-        if self._writer_guard and offset == 0 and self.cache.is_mappable(fh):
-            place = self.cache.inodes.name_of(ino)
-            if place is not None:
-                await self._writer_guard.before_header_write(*place, data)
+        if self._writer_guard:
+            await self._writer_guard.journals.before_write(ino, offset, data)
         if not self._privileges.has_none(ino):
             await self._privileges.before_write(ino, ctx, forced=kill_privileges)
         # pyfuse3 does not tell pages from a write(2).
@@ -1122,6 +1128,8 @@ class Operations(binding.Operations):
         self._privileges.released(ino)
         self.cache.released(fh)
         await self._fs.release(fh)
+        if self._writer_guard:
+            await self._writer_guard.released(ino)
         if self.claims is not None:
             await self.claims.released(ino)
 

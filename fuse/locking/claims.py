@@ -1,8 +1,8 @@
 """Locks that a mount takes on behalf of a database library whose own locks it does not receive.
 
 A *claim* is a set of ordinary locks, so leases, failovers, lost sessions and older releases need no
-special case. It lasts while the kernel has any handle of one file, its *anchor*. `writer_guard` and
-`reader_guard` choose the locks.
+special case. It ends at the latest with the kernel's last handle of one file, its *anchor*.
+`writer_guard`, `journal_guard` and `reader_guard` take the claims.
 """
 
 import errno
@@ -18,7 +18,7 @@ from dfs.client.session.commit.stranded import HeldLock
 from dfs.errors import FsError
 from dfs.fuse.cache.coherence import KernelCache
 from dfs.fuse.locking.barrier import TIMEOUT, kernel_path
-from dfs.fuse.locking.memory_files import DatabaseLibrary
+from dfs.fuse.locking.memory_files import SQLITE_LOCK_BYTES, DatabaseLibrary
 from dfs.fuse.locking.refusals import OPEN_ELSEWHERE, RefusalLog
 from dfs.fuse.locking.shared_memory import OPEN_ATTEMPTS, RETRY_DELAY
 from dfs.volume.grants.locks import EXCLUSIVE, SHARED, LockTarget, RangeLock
@@ -111,7 +111,7 @@ class DatabaseClaims:
     async def find_open(self, parent: int, name: bytes) -> int | None:
         """The inode of a file, if a program on this mount has it open."""
         attr = await self._fs.find(parent, name)
-        if attr is None or not attr.is_file or not self._is_open(attr.ino):
+        if attr is None or not attr.is_file or not self.is_open(attr.ino):
             return None
         return attr.ino
 
@@ -119,7 +119,15 @@ class DatabaseClaims:
         """Whether a program may have seen a size of this file that another client has changed."""
         return self._cache.sizes.may_be_stale(ino)
 
-    def _is_open(self, ino: int) -> bool:
+    def has_other_writers(self, ino: int) -> bool:
+        """Whether another client has changed a file at any time since the kernel got its inode.
+
+        This holds only with pyfuse3, where no `LockBarrier` forgets those changes.
+        """
+        return ino in self._cache.sizes.behind
+
+    def is_open(self, ino: int) -> bool:
+        """Whether the kernel has a handle of a file."""
         return ino in self._cache.open_inodes.all()
 
     async def take(self, anchor: int, take_locks: TakeLocks) -> bool:
@@ -142,6 +150,15 @@ class DatabaseClaims:
             await trio.sleep(RETRY_DELAY)
         return False
 
+    async def take_sqlite(self, database: int) -> bool:
+        """`take` the claim of a writer, which conflicts with each of SQLite's own locks."""
+
+        async def take_locks(claim: DatabaseClaim) -> None:
+            await claim.lock(database, *SQLITE_LOCK_BYTES, shared=False)
+            await self.refresh(database)
+
+        return await self.take(database, take_locks)
+
     async def _attempt(self, anchor: int, take_locks: TakeLocks) -> None:
         if lost := self._held.pop(anchor, None):
             await lost.release()
@@ -157,8 +174,12 @@ class DatabaseClaims:
 
     async def released(self, ino: int) -> None:
         """Note that the kernel has released a handle, and end a claim with the last one."""
-        if ino in self._held and not self._is_open(ino):
-            claim = self._held.pop(ino)
+        if ino in self._held and not self.is_open(ino):
+            await self.end(ino)
+
+    async def end(self, anchor: int) -> None:
+        """End a claim, if the mount has it."""
+        if claim := self._held.pop(anchor, None):
             self._notify()
             await claim.release()
 
@@ -168,17 +189,19 @@ class DatabaseClaims:
         `LockBarrier` would deadlock here. It waits for the invalidation of names, which waits for
         the directory that the kernel has locked for the caller's request.
         """
-        cache = self._cache
-        if not (
-            cache.invalidator.is_current(ino) or await cache.invalidator.write_back(ino, TIMEOUT)
-        ):
+        await self.drop_old_pages(ino)
+        if self.has_changed_elsewhere(ino) and self.is_open(ino):
+            await self._cache.grown.deliver(ino, (await self._fs.getattr(ino)).size)
+
+    async def drop_old_pages(self, ino: int) -> None:
+        """Make the kernel drop the pages and attributes that are older than the view."""
+        invalidator = self._cache.invalidator
+        if not (invalidator.is_current(ino) or await invalidator.write_back(ino, TIMEOUT)):
             raise FsError(f"the kernel did not drop its pages within {TIMEOUT:g} s", errno.EIO)
-        if self.has_changed_elsewhere(ino) and self._is_open(ino):
-            await cache.grown.deliver(ino, (await self._fs.getattr(ino)).size)
 
     def refusal(
         self, anchor: int, library: DatabaseLibrary, cause: str = OPEN_ELSEWHERE
     ) -> FsError:
         """Log why the library may not open a database, and return the error for it."""
-        self._refusals.warn(anchor, kernel_path(self._cache.inodes, anchor), library.name, cause)
+        self._refusals.warn(anchor, kernel_path(self._cache.inodes, anchor), library.need, cause)
         return FsError(cause, library.refusal)

@@ -23,15 +23,18 @@ from dfs.volume import items
 class DatabaseLibrary(NamedTuple):
     """A library whose processes share memory through a file."""
 
-    name: str
+    need: str  # why the library cannot work on two mounts, for the log
     suffix: bytes  # turns the name of a database into that of its memory file
     presence_byte: int  # which each process locks while it uses the memory
     refusal: int  # the errno with which a mount refuses an `open`
 
 
+NEEDS_MEMORY = "needs shared memory, which mounts do not share"
 # After any other error, SQLite opens its log again read-only, as a backup would, and continues.
-SQLITE = DatabaseLibrary("SQLite in WAL mode", b"-shm", presence_byte=128, refusal=errno.EISDIR)
-LMDB = DatabaseLibrary("LMDB", b"-lock", presence_byte=0, refusal=errno.EAGAIN)
+SQLITE = DatabaseLibrary(
+    f"SQLite in WAL mode {NEEDS_MEMORY}", b"-shm", presence_byte=128, refusal=errno.EISDIR
+)
+LMDB = DatabaseLibrary(f"LMDB {NEEDS_MEMORY}", b"-lock", presence_byte=0, refusal=errno.EAGAIN)
 _LIBRARIES = {library.presence_byte: library for library in (SQLITE, LMDB)}
 
 SQLITE_LOG = b"-wal"
@@ -70,9 +73,14 @@ def lmdb_database_of(name: bytes) -> bytes | None:
 
 async def read_header(fs: FileSystem, ino: int) -> bytes:
     """The first bytes of a regular file."""
+    return await read_range(fs, ino, 0, HEADER)
+
+
+async def read_range(fs: FileSystem, ino: int, offset: int, length: int) -> bytes:
+    """A part of a regular file."""
     handle = await fs.open(ino)
     try:
-        return bytes(await fs.read(handle, 0, HEADER))
+        return bytes(await fs.read(handle, offset, length))
     finally:
         with trio.CancelScope(shield=True):
             await fs.release(handle)

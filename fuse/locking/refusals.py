@@ -29,14 +29,9 @@ class RefusalLog:
         self._quiet_until = {each: end for each, end in self._quiet_until.items() if end > now}
         return ino not in self._quiet_until
 
-    def warn(self, ino: int, path: bytes, library: str, cause: str) -> None:
+    def warn(self, ino: int, path: bytes, need: str, cause: str) -> None:
         """Log a refusal, unless the file has had a recent one."""
         if not self.is_due(ino):
             return
         self._quiet_until[ino] = self._clock.monotonic() + LOG_INTERVAL
-        log.warning(
-            "refused %r: %s needs shared memory, which mounts do not share, and %s",
-            os.fsdecode(path),
-            library,
-            cause,
-        )
+        log.warning("refused %r: %s, and %s", os.fsdecode(path), need, cause)

@@ -199,4 +199,4 @@ class SharedMemoryGuard:
 
     def _warn(self, file: MemoryFile, cause: str) -> None:
         path = self._barrier.path(file.ino) or file.name
-        self._refusals.warn(file.ino, path, file.library.name, cause)
+        self._refusals.warn(file.ino, path, file.library.need, cause)

@@ -6,23 +6,22 @@ locks on other mounts. The kernel's locks still make this mount's first process 
 
 SQLite's claim is on the database, and not on the memory file. The last connection removes that file
 before the log, and would otherwise remove a log that another mount has just begun to use.
+`journal_guard` has the rules for rollback journals.
 """
 
 import errno
 from functools import partial
-from struct import Struct
 
-from dfs.base.codec import Buffer
-from dfs.client.filesystem import FileSystem
+from dfs.client.filesystem import Attr, FileSystem
 from dfs.errors import FsError
 from dfs.fuse.locking.claims import DatabaseClaim, DatabaseClaims
+from dfs.fuse.locking.journal_guard import RollbackJournalGuard
 from dfs.fuse.locking.memory_files import (
     LMDB,
     LMDB_LOCK_FILE,
     LMDB_MAGIC,
     LMDB_SMALLEST_MEMORY,
     SQLITE,
-    SQLITE_LOCK_BYTES,
     SQLITE_LOG,
     lmdb_database_of,
     read_header,
@@ -30,22 +29,7 @@ from dfs.fuse.locking.memory_files import (
 from dfs.volume.grants.locks import CONFINING_OFFSET
 
 JOURNAL = b"-journal"
-SQLITE_MAGIC = b"SQLite format 3\0"
-SQLITE_VERSIONS = slice(18, 20)  # in the header
-WAL_VERSIONS = b"\2\2"
 CREATED_ELSEWHERE = "another mount has just created this database. Open it again"
-# The magic, the database's pages at the start of the transaction, and the size of a page.
-JOURNAL_HEADER = Struct(">8s8xI4xI")
-JOURNAL_MAGICS = bytes.fromhex("d9d505f920a163d7"), bytes(8)  # It can be zero until the first sync.
-SQLITE_PAGE_SIZES = tuple(1 << bits for bits in range(9, 17))
-
-
-def _is_first_journal(data: Buffer) -> bool:
-    """Whether `data` begins the journal of a transaction that has found its database empty."""
-    if len(data) < JOURNAL_HEADER.size:
-        return False
-    magic, pages, page_size = JOURNAL_HEADER.unpack_from(data)
-    return magic in JOURNAL_MAGICS and pages == 0 and page_size in SQLITE_PAGE_SIZES
 
 
 class DatabaseWriterGuard:
@@ -54,91 +38,97 @@ class DatabaseWriterGuard:
     def __init__(self, fs: FileSystem, claims: DatabaseClaims) -> None:
         self._fs = fs
         self._claims = claims
+        self.journals = RollbackJournalGuard(fs, claims)
 
-    async def before_open(self, parent: int, name: bytes, ino: int) -> None:
+    async def before_lookup(self, parent: int, name: bytes) -> None:
+        """Precedes a LOOKUP. SQLite looks for a journal before each transaction's first read."""
+        if not name.endswith(JOURNAL):
+            return
+        database = await self._open_file_beside(parent, name)
+        if database is not None and not self._claims.holds(database):
+            await self._fs.session.refresh(database)
+            await self._claims.drop_old_pages(database)
+
+    async def before_open(self, parent: int, name: bytes, ino: int, thread: int = 0) -> None:
         """Precedes an OPEN with O_RDWR."""
-        database = await self._sqlite_database_of(parent, name)
-        if database is None:
-            return
-        await self._claim_sqlite(database)
-        found = await self._fs.find(parent, name)
-        if found is not None and found.ino == ino:
-            return
-        if name.endswith(JOURNAL):  # The kernel's retry would create it; see `before_create`.
-            raise self._claims.refusal(database, SQLITE, CREATED_ELSEWHERE)
-        raise FsError("the database's previous user has removed the file", errno.ESTALE)
+        if database := await self._database_of_journal(parent, name):
+            await self.journals.before_open(database, parent, name, ino, thread)
+        elif database := await self._database_of_log(parent, name):
+            await self._claim_for_log(database)
+            found = await self._fs.find(parent, name)
+            if found is None or found.ino != ino:
+                raise FsError("the database's previous user has removed the file", errno.ESTALE)
 
     async def before_create(self, parent: int, name: bytes) -> None:
-        """Precedes a CREATE with O_RDWR.
+        """Precedes a CREATE with O_RDWR."""
+        if database := await self._database_of_journal(parent, name):
+            await self.journals.before_create(database)
+        elif database := await self._database_of_log(parent, name):
+            await self._claim_for_log(database)
 
-        A connection that creates a journal without the claim has found the database empty. If
-        another mount has filled it since, the connection would write an empty first page over that.
-        """
-        database = await self._sqlite_database_of(parent, name)
-        if database is None or self._claims.holds(database):
-            return
-        await self._claim_sqlite(database)
-        if name.endswith(JOURNAL) and (await self._fs.getattr(database)).size:
-            raise self._claims.refusal(database, SQLITE, CREATED_ELSEWHERE)
-
-    async def before_header_write(self, parent: int, name: bytes, data: Buffer) -> None:
-        """Precedes a WRITE at offset 0 through a handle with O_RDWR.
-
-        A transaction can have found the database empty before this mount got the claim, and it
-        survives a refusal by `before_create`. The header of its journal says what it has found,
-        and a failed write makes SQLite roll back before it has changed the database.
-        """
-        stem = name.removesuffix(JOURNAL)
-        if stem in (name, b"") or not _is_first_journal(data):
-            return
-        database = await self._claims.find_open(parent, stem)
+    async def unlink(self, parent: int, name: bytes) -> Attr | None:
+        """`FileSystem.unlink`, under the claim of the file's database."""
+        if database := await self._database_of_journal(parent, name):
+            return await self.journals.unlink(database, parent, name)
+        database = await self._database_of_log(parent, name)
         if database is None:
-            return
-        await self._fs.session.refresh(database)
-        if (await self._fs.getattr(database)).size >= min(SQLITE_PAGE_SIZES):
-            await self._claims.refresh(database)
-            raise self._claims.refusal(database, SQLITE, CREATED_ELSEWHERE)
+            return await self._fs.unlink(parent, name)
+        await self._before_log_removal(database, name)
+        removed = await self._fs.unlink(parent, name)
+        if name.endswith(SQLITE_LOG):  # The database may be leaving WAL mode.
+            self.journals.with_log.discard(database)
+        return removed
 
-    async def before_unlink(self, parent: int, name: bytes) -> None:
-        """Precedes an UNLINK.
+    async def _before_log_removal(self, database: int, name: bytes) -> None:
+        """SQLite removes the log of a database that it finds empty, without opening that log.
 
-        SQLite removes the log of a database that it believes to be empty, without opening that log.
-        Another mount may have filled the database since, and left commits in the log.
+        It asks for the size after it has seen the log, so the kernel may cache a size of 0 only
+        under a lease. Even so, another mount may have filled the database since, and left commits
+        in a new log.
         """
-        database = await self._sqlite_database_of(parent, name)
-        if database is None or self._claims.holds(database):
+        was_claimed = self._claims.holds(database)
+        await self._claim_for_log(database)
+        if was_claimed or not name.endswith(SQLITE_LOG):
             return
-        await self._claim_sqlite(database)
-        is_in_doubt = name.endswith(SQLITE_LOG) and self._claims.has_changed_elsewhere(database)
-        if is_in_doubt and (await self._fs.getattr(database)).size:
+        if self._claims.has_changed_elsewhere(database) and (await self._fs.getattr(database)).size:
             raise self._claims.refusal(database, SQLITE, CREATED_ELSEWHERE)
 
-    async def _sqlite_database_of(self, parent: int, name: bytes) -> int | None:
-        """The open database to which a file belongs, unless that has only a rollback journal."""
+    async def released(self, ino: int) -> None:
+        """Note that the kernel has released a handle."""
+        if self.journals.follows(ino) and not self._claims.is_open(ino):
+            await self.journals.released(ino)
+
+    async def _open_file_beside(self, parent: int, name: bytes) -> int | None:
         stem, _, _ = name.rpartition(b"-")
-        if not stem or not name.endswith((SQLITE_LOG, SQLITE.suffix, JOURNAL)):
+        return await self._claims.find_open(parent, stem) if stem else None
+
+    async def _database_of_journal(self, parent: int, name: bytes) -> int | None:
+        """The open database of which a file is the rollback journal."""
+        if not name.endswith(JOURNAL):
             return None
-        database = await self._claims.find_open(parent, stem)
-        if database and name.endswith(JOURNAL) and not await self._may_be_entering_wal(database):
+        database = await self._open_file_beside(parent, name)
+        return database if database and await self.journals.is_database(database) else None
+
+    async def _database_of_log(self, parent: int, name: bytes) -> int | None:
+        """The open database of which a file is the log or the memory."""
+        if not name.endswith((SQLITE_LOG, SQLITE.suffix)):
             return None
-        return database
+        return await self._open_file_beside(parent, name)
 
-    async def _may_be_entering_wal(self, database: int) -> bool:
-        """A new database gets its first page, which selects WAL mode, under a rollback journal."""
-        header = await read_header(self._fs, database)
-        is_wal = header.startswith(SQLITE_MAGIC) and header[SQLITE_VERSIONS] == WAL_VERSIONS
-        return is_wal or not header
-
-    async def _claim_sqlite(self, database: int) -> None:
-        async def take_locks(claim: DatabaseClaim) -> None:
-            await claim.lock(database, *SQLITE_LOCK_BYTES, shared=False)
-            await self._claims.refresh(database)
-
-        if not await self._claims.take(database, take_locks):
+    async def _claim_for_log(self, database: int) -> None:
+        if not await self._claims.take_sqlite(database):
             raise self._claims.refusal(database, SQLITE)
+        self.journals.with_log.add(database)
 
     async def after_open(self, parent: int, name: bytes, ino: int) -> None:
-        """Follows an OPEN or CREATE with O_RDWR, once its handle is registered.
+        """Follows an OPEN or CREATE with O_RDWR, once its handle is registered."""
+        if database := await self._database_of_journal(parent, name):
+            await self.journals.after_open(database, parent, name, ino)
+        else:
+            await self._claim_lmdb(parent, name, ino)
+
+    async def _claim_lmdb(self, parent: int, name: bytes, ino: int) -> None:
+        """Claim a file that may be LMDB's memory.
 
         LMDB creates its memory file before the database. Until then, `NAME-lock` looks like any
         program's lock file. The mount claims such a file too, but refuses it only if its holder has
