@@ -56,6 +56,11 @@ def row_for(partition: int) -> bytes:
     return b"r" + partition.to_bytes(2) + bytes((SPACE,)) + b"purged"
 
 
+def is_row(row: bytes) -> bool:
+    """Whether a row of the store is the horizon of a partition."""
+    return row.endswith(b"purged") and row == row_for(int.from_bytes(row[1:3]))
+
+
 def raised(horizon: Register, purged: Vector, logs: Logs = ()) -> Register:
     """The horizon that also covers the vector and the receipts of a tombstone."""
     entries = [(_entry_of(actor), hlc) for actor, hlc in purged]

@@ -208,7 +208,9 @@ class Handover:
         for index, (row, data) in enumerate(copies):
             copy = versions.decode(data)
             is_counter = self._is_counter(row)
-            needs_quorum = is_counter or horizon.has_old_value(copy, self._now)
+            # A horizon must not travel without the old values (`witnesses.py`).
+            is_old = horizon.is_row(row) or horizon.has_old_value(copy, self._now)
+            needs_quorum = is_counter or is_old
             if needs_quorum and len(answers) < majority(replica_count):
                 continue
             known = merge_all([answer[index] for answer in answers.values()])

@@ -5,10 +5,10 @@ have purged. While a partition waits, an entry with a value older than 23 h (`ho
 sent and not merged into. `KvReplica` refuses such merges with `Busy`, and the pull sets the peers'
 copies aside.
 
-Only a *witness* can show that a value may be deleted: another replica that is complete, because it
-neither waits nor is still being filled. A value that no witness knows, and that their purge horizon
-covers (`kv/horizon.py`), is left out and kept for the operator (`doubtful.py`). That needs the
-answers of all other replicas. The rest of the row is merged with their copies.
+Only a *witness* can show that a value may be deleted: another replica that serves the partition.
+A value that no witness knows, and that their purge horizon covers (`kv/horizon.py`), is left out
+and kept for the operator (`doubtful.py`). That needs the answers of all other replicas. The rest of
+the row is merged with their copies. `witnesses.py` deals with witnesses that were never filled.
 
 Without a witness, every copy of the partition is outdated or damaged, and a missing value says
 nothing. The node then merges all that is left, including the rows that its peers withhold. It must
@@ -49,7 +49,8 @@ from dfs.errors import (
 from dfs.metadata.digests import REGISTERS, Op, rows_of, value_digest
 from dfs.metadata.kv import horizon, versions
 from dfs.metadata.kv.quorum import majority
-from dfs.metadata.sync import doubtful
+from dfs.metadata.kv.receipts import Sibling
+from dfs.metadata.sync import doubtful, witnesses
 from dfs.metadata.sync.antientropy import AntiEntropy, members
 from dfs.metadata.sync.exchange import Exchange, ExchangeArguments, Key
 from dfs.metadata.sync.handover import merge_all
@@ -79,6 +80,8 @@ class PullAnswers:
     # row -> number of witnesses with a different copy
     unknown: dict[bytes, int] = field(default_factory=dict)
     witnesses: list[int] = field(default_factory=list)
+    waiting: list[int] = field(default_factory=list)  # the peers that withhold their old rows
+    are_witnesses_unfilled: bool = False
 
 
 class Pull(Exchange):
@@ -123,6 +126,23 @@ class UnpurgedPull(Pull):
         yield from super()._take(items)
 
 
+class SalvagingPull(Pull):
+    """A pull that also takes the old rows of waiting peers, except those that `purged` covers."""
+
+    def __init__(
+        self, purged: versions.Register, asked: PullAnswers, *args: *ExchangeArguments
+    ) -> None:
+        super().__init__(asked, *args)
+        self._purged = purged
+        self.fetch_method = sync_rpc.SALVAGE if self.peer in asked.waiting else sync_rpc.ITEMS
+
+    def _take(self, items: Sequence[Item]) -> Steps[None]:
+        if self.peer in self.asked.waiting:
+            is_suspect = partial(_may_be_purged, self._purged, self.now)
+            items = [(row, value) for row, value in items if not is_suspect(value)]
+        yield from super()._take(items)
+
+
 def pull_partition(
     node: AntiEntropy,
     partition: int,
@@ -162,7 +182,11 @@ def _compare(
     reached = yield from _survey(node, partition, others, asked, told, away)
     if not asked.witnesses and len(reached) < len(others):  # A silent replica may be a witness.
         return False
-    kind = partial(Pull, asked)
+    try:
+        kind = yield from _choose_pull(node, partition, asked, now)
+    except _ABSENT as e:
+        told.append(f"partition {partition}: {e}")
+        return False
     asked.answered = yield from _pull_from(node, partition, reached, kind, now, told, away)
     if _has_moved(node, cluster, partition):
         return False
@@ -172,6 +196,35 @@ def _compare(
     if not has_all_writes and not (yield from _quorum_suffices(node, cluster, partition, asked)):
         return False
     return (yield from _settle_old_rows(node, partition, others, asked, now, told))
+
+
+def _choose_pull(
+    node: AntiEntropy, partition: int, asked: PullAnswers, now: int
+) -> Steps[Callable[[*ExchangeArguments], Pull]]:
+    """Note whether the witnesses are unfilled, and return a pull that misses no write.
+
+    If the undamaged copies among this node and its witnesses are no read quorum, an acknowledged
+    write may be only in a row that a waiting peer withholds.
+    """
+    cluster = node.get_map()
+    plain = partial(Pull, asked)
+    undamaged = set(asked.witnesses)
+    if not undamaged or _is_read_quorum(cluster, partition, undamaged):
+        return plain
+    if not asked.waiting and not _own_horizon(node, partition):
+        return plain
+    found = yield from witnesses.read_horizons(node, partition, asked.waiting, asked.witnesses)
+    if found is None:
+        return plain
+    asked.are_witnesses_unfilled = found.are_witnesses_unfilled()
+    if node.pull_first.is_intact(partition):
+        undamaged.add(node.me)
+    if _is_read_quorum(cluster, partition, undamaged):
+        return plain
+    if asked.are_witnesses_unfilled:
+        return partial(SalvagingPull, versions.EMPTY, asked)
+    recorded = merge_all([*found.of_waiting.values(), *found.of_witnesses.values()])
+    return partial(SalvagingPull, horizon.with_unrecorded(recorded, node.view, now), asked)
 
 
 def _merge_unpurged(
@@ -344,7 +397,7 @@ def _survey(
 ) -> Steps[list[int]]:
     """Note the witnesses in `asked`, and return the replicas that have responded."""
     cluster = node.get_map()
-    filled = {
+    serving = {
         *cluster.read_replicas(METADATA, partition),
         *cluster.old_replicas(METADATA, partition),
     }
@@ -359,7 +412,9 @@ def _survey(
             told.append(_absence(cluster, partition, peer, e, away))
             continue
         reached.append(peer)
-        if peer in filled and not is_waiting:
+        if is_waiting:
+            asked.waiting.append(peer)
+        elif peer in serving:
             asked.witnesses.append(peer)
     return reached
 
@@ -406,16 +461,32 @@ def _validate_old_rows(
             suspects.add(row)
         judged[row] = own, known, value
     purged = versions.EMPTY
+    undamaged: dict[int, witnesses.Copies] = {}
     if suspects:
         if not (yield from _still_witnesses(node, partition, asked)):
             return None
         purged = yield from _horizon(node, partition, asked.witnesses, now)
+        if asked.are_witnesses_unfilled:
+            rows = sorted(suspects)
+            undamaged = yield from witnesses.undamaged_copies(node, partition, asked.waiting, rows)
+
+    def is_unknown_to_quorum(row: bytes, sibling: Sibling) -> bool:
+        actor, hlc, _ = sibling
+        lacking = set(asked.witnesses)
+        for peer, copies in undamaged.items():
+            vector = merge_all([copies.get(row, b"")])[versions.F_VECTOR]
+            if not versions.covers(vector, actor, hlc):
+                lacking.add(peer)
+        return _is_read_quorum(node.get_map(), partition, lacking)
+
     items: dict[bytes, tuple[bytes, bytes, bytes]] = {}
     kept: list[Op] = []
     for row, (own, known, value) in judged.items():
         doubts = horizon.doubtful(own, known, purged, now) if row in suspects else ()
         if doubts and len(asked.answered) < len(others):
             return None
+        if asked.are_witnesses_unfilled:
+            doubts = tuple(sibling for sibling in doubts if is_unknown_to_quorum(row, sibling))
         kept += doubtful.keep_ops(row, doubts, now)
         data = versions.encode(horizon.without(versions.merge(own, known), doubts))
         if data != value:

@@ -48,7 +48,7 @@ VIOLATED = {
     "unique": ("oldclock",),
     "covered": ("sameactor", "lastingguest"),
     "kept": ("discards", "clears"),
-    "merged": ("allghosts",),
+    "merged": ("allghosts", "allfilled", "earlyhorizon"),
     "dead": (
         "purgeearly",
         "notall",

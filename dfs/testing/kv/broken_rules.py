@@ -25,6 +25,7 @@ from dfs.metadata.sync.handover import Handover, deliver
 from dfs.metadata.sync.hints import HintStore
 from dfs.metadata.sync.rejoin import PullFirst
 from dfs.metadata.sync.tombstones import Tombstones
+from dfs.metadata.sync.witnesses import ReplicaHorizons
 
 
 class _Keeps(RegainedPartitions):
@@ -533,6 +534,8 @@ PATCHES: dict[str, tuple[Any, str, Callable[..., Any]]] = {
     "needswitness": (pull, "_merge_unpurged", _never),
     "unpurged": (pull, "_may_be_purged", lambda *_: False),
     "peerhorizon": (pull, "_own_horizon", lambda _node, _partition: b""),
+    "allfilled": (ReplicaHorizons, "are_witnesses_unfilled", lambda _self: False),
+    "earlyhorizon": (horizon, "is_row", lambda _row: False),
     "nowitness": (pull, "_waits", _always_waits),
     "mixesold": (horizon, "has_old_value", _by_newest_write),
     "newestwrite": (horizon, "has_old_value", _by_newest_write),

@@ -7,6 +7,8 @@ code.  Its assertions check that it has reached the intended state.
 from collections.abc import Callable
 from math import inf
 
+from dfs.metadata.kv import horizon, versions
+from dfs.metadata.kv.replica import MERGE
 from dfs.metadata.sync.rejoin import PullFirst
 from dfs.testing.kv.oracle import KvViolation
 from dfs.testing.kv.stage import KvStage, stage
@@ -488,6 +490,26 @@ def ghost_and_a_waiting_peer(mutant: str | None) -> None:
         assert not _pull_without(s, 3, 2)
 
 
+def unfilled_witness(mutant: str | None) -> None:
+    """A new replica has missed its fill, and its peers wait with a value that a purge covers."""
+    with stage(ONE, mutant) as s:
+        assert s.ask(2, b"value")
+        vector = versions.decode(s.nodes[2].store.get(s.row) or b"")[versions.F_VECTOR]
+        raised = versions.encode(horizon.raised(versions.EMPTY, vector))
+        for number in (2, 3, 4):  # as after the purge of another key of the same actor
+            s.process(number).enqueue((MERGE, horizon.row_for(s.partition), raised), lambda _: None)
+        s.run_for()
+        s.hours(30)
+        s.away(0)
+        s.move(without=0)
+        _miss_changes(s, 2, 4)
+        s.back()
+        s.tell((0,))
+        s.exchange(0, 2)
+        assert _pull_without(s, 2)
+        assert _pull_without(s, 4)
+
+
 def guest_twice(mutant: str | None) -> None:
     """A node without a replica in reach takes a write, hands it over, and takes another."""
     with stage(ONE, mutant) as s:
@@ -557,6 +579,7 @@ SCHEDULES: dict[str, Schedule] = {
     "neverintact": missed_changes_and_a_dead_replica, "alwaysintact": restored_and_a_dead_replica,
     "anyage": ghost_and_dead_replicas, "peerhorizon": ghost_and_an_empty_witness,
     "needswitness": two_waiting_replicas_and_a_dead_one, "unpurged": ghost_and_a_waiting_peer,
+    "allfilled": unfilled_witness, "earlyhorizon": unfilled_witness,
     "keepsold": several_homes_again,
     "discards": only_on_a_former_replica, "allghosts": only_on_a_former_replica,
     "clears": only_on_a_returning_replica,

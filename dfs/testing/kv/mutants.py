@@ -80,6 +80,8 @@ MUTANTS = {
     "peerhorizon": "a waiting replica ignores the purges that only its own horizon records",
     "needswitness": "replicas that have all missed maps wait for a dead one to validate old values",
     "unpurged": "waiting replicas serve old values that their horizons cover",
+    "allfilled": "as in 0.5, a replica that has missed its fill casts doubt on old values",
+    "earlyhorizon": "as in 0.5, a horizon travels without the old values",
     "nohorizon": "a purge does not raise the horizon",
     "lastingguest": "a node keeps its guest actor after it has discarded that actor's writes",
     "nomap": "an operation goes on by the old map",
