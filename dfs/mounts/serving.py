@@ -2,12 +2,13 @@
 
 import contextlib
 import os
+from collections import defaultdict
 from pathlib import Path
 
 from dfs.mounts.fence_note import MountFence, read_fence
-from dfs.mounts.mount_users import pids
+from dfs.mounts.mount_users import namespace_of, pids
 from dfs.system.command_line import command_line
-from dfs.system.vfs.mountinfo import KIND, mounts_at
+from dfs.system.vfs.mountinfo import KIND, mounts, mounts_at
 
 
 def mount_point(pid: int) -> str | None:
@@ -22,6 +23,29 @@ def mount_point(pid: int) -> str | None:
 def serving(path: Path) -> list[int]:
     """Return the mount processes for a canonical path, including those of detached mounts."""
     return [pid for pid in pids() if mount_point(pid) == str(path)]
+
+
+def devices_served_elsewhere(point: str) -> set[str]:
+    """Return the devices of the mounts that processes serve at other points, in any namespace.
+
+    The kernel gives the number of a mount that has ended to the next one, which any user or
+    container may make. These numbers therefore no longer stand for earlier mounts at `point`.
+    """
+    servers = defaultdict[str | None, dict[int, str]](dict)  # namespace -> pid -> mount point
+    for pid in pids():
+        served = mount_point(pid)
+        if served is not None and served != point:
+            servers[namespace_of(pid)][pid] = served
+    devices: set[str] = set()
+    for points in servers.values():
+        for pid in points:
+            try:
+                visible = {mount.point: mount.device for mount in mounts(pid)}
+            except OSError:  # The process has ended, and another one has the same table.
+                continue
+            devices.update(visible[served] for served in points.values() if served in visible)
+            break
+    return devices
 
 
 def servers_of(supervisor: int) -> list[int]:

@@ -14,7 +14,7 @@ from pathlib import Path
 from dfs.disk.sharedfile import replace_file
 from dfs.errors import ConfigError
 from dfs.mounts.mount_users import MountCopy, copies, other_namespaces
-from dfs.mounts.serving import serving
+from dfs.mounts.serving import devices_served_elsewhere, serving
 from dfs.mountservice import nesting
 from dfs.system.progress import ProgressDeadline, SoftTimeout, communicate, with_descendants
 from dfs.system.vfs.mountinfo import MountEntry, mounts, mounts_at
@@ -87,8 +87,8 @@ class ContainerMounts:
 
     def _replace(self, dead: MountEntry, target: str) -> bool:
         """Replace the copies of a dead mount; returns whether none is left."""
-        if dead.device in self._live.values():  # the kernel has reused the device number
-            return True
+        if dead.device in self._live.values() or dead.device in devices_served_elsewhere(target):
+            return True  # The kernel has reused the device number.
         if [mount.device for mount in mounts_at(target)[-1:]] != [self._live[target]]:
             return False  # the target is being mounted again
         done = [self._run(copy, dead, target) for copy in copies(dead) if copy.pid is not None]

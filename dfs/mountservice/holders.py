@@ -12,6 +12,7 @@ from pathlib import PurePosixPath
 from typing import NamedTuple
 
 from dfs.mounts.mount_users import other_namespaces
+from dfs.mounts.serving import devices_served_elsewhere
 from dfs.system.vfs.mountinfo import KIND, MountEntry, mounts
 
 # A copy that gets no propagation keeps these bind mounts after the machine has removed them.
@@ -51,4 +52,6 @@ def has_volume(
 def containers_with(device: str, target: str) -> list[int]:
     """Return a process of each container that has a target's mount, even a dead one."""
     own = mounts()
-    return [pid for _, pid, table in other_namespaces() if has_volume(device, target, own, table)]
+    found = [pid for _, pid, table in other_namespaces() if has_volume(device, target, own, table)]
+    is_reused = bool(found) and device in devices_served_elsewhere(target)
+    return [] if is_reused else found

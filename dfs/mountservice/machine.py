@@ -33,6 +33,7 @@ from dfs.mounts import client_note, fence_note
 from dfs.mounts.eviction_note import NOTE_VARIABLE, read_eviction
 from dfs.mounts.fstab import program_arguments
 from dfs.mounts.mount_users import describe_process, other_namespaces, summarize
+from dfs.mounts.serving import devices_served_elsewhere
 from dfs.mountservice.containers import ContainerMounts
 from dfs.mountservice.forking import ForkServerClient
 from dfs.mountservice.memory import budget_variables
@@ -295,7 +296,7 @@ class LocalMountBackend:
         """Return a process of each container that still uses a dead, replaced mount of a target."""
 
         def run() -> list[int]:
-            taken = self._files.devices()
+            taken = self._files.devices() | devices_served_elsewhere(target)
             taken |= self._containers.live_devices()
             dead = self._files.dead(target)
             if not (users := dead.users(self._files.latest_device(target), taken)):
@@ -320,7 +321,7 @@ class LocalMountBackend:
                 if mount.kind == KIND and not mount.point.endswith(target)
             }
             # The kernel gives the number of a mount that has ended to the next one.
-            reused = self._files.devices()
+            reused = self._files.devices() | devices_served_elsewhere(target)
             unused = replaced - (used - reused)
             end_fenced(target, unused)
             for device in unused:

@@ -49,8 +49,8 @@ class DeadMounts:
         """Return a process of each container that uses a dead mount.
 
         `current` is the target's device now. The kernel gives the number of a mount that has ended
-        everywhere to the next one, so numbers that the service's other mounts have `taken` do not
-        count. Neither do those of another volume, which any program may have mounted.
+        everywhere to the next one, so numbers that other mounts have `taken` do not count.
+        Neither do those of another volume, which any program may have mounted.
         """
         age, devices = self._read()
         if age < GRACE:

@@ -2,6 +2,8 @@
 
 import pytest
 
+from dfs.mounts import serving
+from dfs.mountservice import holders
 from dfs.mountservice.targets import dead_mounts
 from dfs.mountservice.targets.files import TargetFiles
 from dfs.system.vfs.mountinfo import KIND, MountEntry
@@ -26,3 +28,14 @@ def test_only_a_mount_of_the_same_volume_counts_as_dead(tmp_path, monkeypatch, s
     dead = TargetFiles(tmp_path).dead("/staged")
     dead.add(["0:50"])
     assert dead.users("0:51", taken=()) == users
+
+
+@pytest.mark.parametrize(("served", "found"), [(None, [7]), ("/staged", [7]), ("/data", [])])
+def test_a_container_that_serves_its_own_mount_does_not_have_the_target(monkeypatch, served, found):
+    container = [MountEntry("0:50", point, KIND, "dfs:ours") for point in ("/staged", "/data")]
+    monkeypatch.setattr(holders, "mounts", list)
+    monkeypatch.setattr(holders, "other_namespaces", lambda: [("mnt:[1]", 7, container)])
+    monkeypatch.setattr(serving, "pids", lambda: [7])
+    monkeypatch.setattr(serving, "mount_point", lambda _: served)
+    monkeypatch.setattr(serving, "mounts", lambda _: container)
+    assert holders.containers_with("0:50", "/staged") == found
