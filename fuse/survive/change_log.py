@@ -248,6 +248,10 @@ class LoggedChanges(ChangeRecorder):
             written = unknown | _apply_truncations(pieces).keys()
             if _report_losses(fs, operations, durable, written) or overflowed:
                 on_lost()
+            # After `on_resolved`, the next process would take these writes for those of the current
+            # session, and replay them over what other clients have written.
+            for ino in [*self._written]:
+                self._drop_writes(ino, self._last)
         for ino in self._guards.keys() - self._written.keys():
             self._drop_guard(ino)
         for ino, upto in committed.items():  # while the commit records still cover them

@@ -46,13 +46,18 @@ from dfs.fuse.survive.record_kinds import RecordKind
 from dfs.fuse.survive.request_log import LoggedRequestBuffer, TracedChanges
 from dfs.fuse.survive.session_log import LoggedSessions, is_unbroken
 from dfs.fuse.survive.spares import SupervisorHandoff, exit_with_supervisor
-from dfs.fuse.survive.supervisor import END, MOUNTED, SERVING, SESSION_FILE
+from dfs.fuse.survive.supervisor import END, MOUNTED, SERVING, SESSION_FILE, UNAVAILABLE
 from dfs.fuse.survive.takeover import cancel_recovery_timeout
 from dfs.volume.grants.evictions import rules_out_writers, self_eviction
 
 log = logging.getLogger(__name__)
 
 _WORD = Struct("@Q")
+
+
+def _exit_for_restart() -> NoReturn:
+    """End the process without unwinding, which would record losses in the handoff log."""
+    os._exit(UNAVAILABLE)
 
 
 class MountRecovery:
@@ -62,7 +67,10 @@ class MountRecovery:
     _inodes: LoggedInodes  # from step 2 on
     _crashes: LoggedCrashes  # likewise
 
-    def __init__(self, handoff: SupervisorHandoff) -> None:
+    def __init__(
+        self, handoff: SupervisorHandoff, restart: Callable[[], None] = _exit_for_restart
+    ) -> None:
+        self._restart = restart
         self._supervisor = handoff
         self.device = handoff.device  # -1 unless an earlier process has mounted
         self._socket = socket.socket(fileno=handoff.supervisor_socket)
@@ -86,7 +94,8 @@ class MountRecovery:
             path, descriptor = other_mounts.own_file  # its lock must outlive this process
             self.log.put(RecordKind.SESSION_FILE_PATH, 0, os.fsencode(path))
             socket.send_fds(self._socket, [SESSION_FILE], [descriptor])
-        self._sessions = LoggedSessions(self.log, other_mounts, self._supervisor.supervisor)
+        supervisor = self._supervisor.supervisor
+        self._sessions = LoggedSessions(self.log, other_mounts, supervisor, self._restart)
         return self._sessions
 
     def wrap_factory(self, make: Callable[..., FileSystem]) -> Callable[..., FileSystem]:
@@ -208,6 +217,8 @@ class MountRecovery:
                 self._crashes.note_loss()
         self.requests.resolve(last_commit, complete=complete, redone=self._changes.redone)
         self._sessions.take_ownership()
+        if fs.session.exclusive:  # Its next session continues the replay, and numbers commits anew.
+            fs.session.on_opened(self._sessions.take_ownership)
 
     def serving(self) -> None:
         """Notify the supervisor that this process answers requests from now on."""

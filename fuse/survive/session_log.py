@@ -1,6 +1,6 @@
 """The sessions of a mount's processes, recorded so that the next process can take their place."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from dfs.client.session.naming import make_session_name
 from dfs.client.session.recovery import LastCommit, SessionRecovery
@@ -27,9 +27,17 @@ class LoggedSessions(SessionRecovery):
     """Makes the leader end the sessions of dead processes, and learns what they committed."""
 
     def __init__(
-        self, handoff: HandoffLog, other_mounts: SessionRecovery, supervisor: int = 0
+        self,
+        handoff: HandoffLog,
+        other_mounts: SessionRecovery,
+        supervisor: int = 0,
+        restart: Callable[[], None] = lambda: None,
     ) -> None:
-        """`other_mounts` adds the sessions of earlier mounts of the volume that have crashed."""
+        """`other_mounts` adds the sessions of earlier mounts of the volume that have crashed.
+
+        `restart` ends this process as a kill would, and has the supervisor start the next one.
+        """
+        self._restart = restart
         self._handoff = handoff
         self._other_mounts = other_mounts
         self._supervisor = supervisor
@@ -39,6 +47,9 @@ class LoggedSessions(SessionRecovery):
         own = [nonce for _, nonce in handoff.records(RecordKind.SESSION_NONCE)][::-1]
         if self._owner:  # any number of processes may have died since, before they served
             own.append(self._owner)
+        if handoff.numbers(RecordKind.LOCKS) or handoff.numbers(RecordKind.DATABASE_CLAIMS):
+            # The leader may close the successor before this process has learned its ID.
+            own.append(session_rpc.KEEP_LOCK_HISTORY)
         nonces = dict.fromkeys((*own, *other_mounts.predecessors))
         self.predecessors = tuple(nonces)[:MAX_PREDECESSORS]
         self._nonce = b""
@@ -74,6 +85,14 @@ class LoggedSessions(SessionRecovery):
         self._other_mounts.after_open(outcomes)
         if self.recovered:
             self.take_ownership()
+
+    def start_over(self) -> None:
+        """Leave the log to the next process, before this one records its operations as lost.
+
+        A reintegration cannot take over a partial redo. The next process asks the leader again
+        what the journal has, and whether another client has written.
+        """
+        self._restart()
 
     def find_final_commit(self, session: Session) -> bool:
         """Set an unknown `last_commit` from the leader's record of closed exclusive sessions.

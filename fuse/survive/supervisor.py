@@ -41,7 +41,7 @@ RESTART_TIMEOUT = 15.0  # seconds without a serving process, after which no furt
 START_TIMEOUT = 60.0
 POLL_INTERVAL = 1.0  # seconds; no signal reports a dead main thread while other threads hang
 RESTART_PAUSE = 0.3  # seconds before a process that never served is replaced
-UNAVAILABLE = os.EX_TEMPFAIL  # the exit status of a hard mount's process that met an outage
+UNAVAILABLE = os.EX_TEMPFAIL  # the exit status of a process whose recovery met an outage
 OUTAGE_PAUSE = 1.0  # further seconds before such a process is replaced
 EVICTED = os.EX_NOPERM  # the exit status of an evicted mount, which must not be restarted
 STABLE = 1.0  # seconds; a process that served for less may have died of a request
@@ -166,6 +166,7 @@ class MountSupervisor:
         """Supervise until the mount ends; returns the exit status."""
         while True:
             status = self._run_child()
+            limit = START_TIMEOUT if status == UNAVAILABLE else RESTART_TIMEOUT
             if status == UNAVAILABLE:
                 status = 1
                 if self._waits_for_cluster():
@@ -173,7 +174,7 @@ class MountSupervisor:
                     self._down_since = time.monotonic()
             if status == EVICTED:
                 break
-            if self._given_up or self._timed_out(RESTART_TIMEOUT) or self._device < 0:
+            if self._given_up or self._timed_out(limit) or self._device < 0:
                 break
             if status >= 0 and self._uptime() >= 0:  # an orderly exit
                 break

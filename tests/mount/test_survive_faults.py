@@ -233,3 +233,38 @@ def test_a_successor_outwaits_the_lease_of_a_stopped_mount(sides, tmp_path):
     finally:
         os.kill(holder, signal.SIGCONT)
         sides.cluster.dfs("umount", other.where, check=False)
+
+
+# This hook stops the first successor before it recovers the logged changes.
+STALLED = """
+import os, signal, sys
+if "fuse" in " ".join(sys.orig_argv):
+    from dfs.fuse.survive.change_log import LoggedChanges
+    async def restore(self, fs, last_commit, *args, restore=LoggedChanges.restore, **options):
+        if last_commit and not os.path.lexists(NOTE):
+            os.symlink(str(os.getpid()), NOTE)
+            os.kill(os.getpid(), signal.SIGSTOP)
+            await fs.session.refresh()
+        return await restore(self, fs, last_commit, *args, **options)
+    NOTE, LoggedChanges.restore = os.path.dirname(__file__) + "/stalled", restore
+"""
+
+
+def test_a_reader_does_not_end_an_exclusive_mount_in_its_recovery(sides, tmp_path, monkeypatch):
+    (tmp_path / "sitecustomize.py").write_text(STALLED)
+    path = os.pathsep.join(filter(None, [str(tmp_path), os.environ.get("PYTHONPATH")]))
+    monkeypatch.setitem(sides.cluster.env, "PYTHONPATH", path)
+    mount = Mount(sides, "stalled", "--exclusive")
+    server = mount.server()
+    for number in range(40):
+        (mount.where / str(number)).write_text("kept")
+        time.sleep(0.05)
+    os.kill(server, signal.SIGKILL)
+    wait_until((tmp_path / "stalled").is_symlink, what="the successor")
+    successor = int((tmp_path / "stalled").readlink().name)
+    try:
+        sides.cluster.dfs("ls", "stalled:/")
+    finally:
+        os.kill(successor, signal.SIGCONT)
+    assert mount.server() != successor
+    assert [file.read_text() for file in mount.where.iterdir()] == ["kept"] * 40

@@ -1,75 +1,35 @@
 """The process of a `--survive` mount dies, and its session is closed before the next one starts."""
 
 import os
-from itertools import count
-from math import inf
 from random import Random
 
 import pytest
 import trio
 
 from dfs.base.ids import ROOT_INO
+from dfs.chunks.sealing import Sealer
 from dfs.client.data.filelocks import LockSpec
 from dfs.client.fsck import fsck
 from dfs.client.reintegration.replay import StrandedReplay
-from dfs.client.session.recovery import SessionRecovery
 from dfs.client.session.requests.checkpoints import force_checkpoint
 from dfs.client.session.router import VolumeRouter
-from dfs.errors import DeadlineExceeded
+from dfs.client.session.session import open_session
+from dfs.client.volumes.quota_settings import set_quota
+from dfs.errors import DeadlineExceeded, FsError
 from dfs.metadata.leader.clients.final_commits import FinalCommits
-from dfs.testing.client.mounts.surviving import SurvivingProcess
 from dfs.volume.entries import BARRIER
 from dfs.wire.methods import lock_rpc
 from tests.sim.absence_stories import try_lock
-from tests.sim.client_scene import lease_whole_volume, name_on, play
+from tests.sim.client_scene import lease_whole_volume, play
 from tests.sim.eviction_stories import restart_all_nodes
+from tests.sim.lease_stories import mkdir
+from tests.sim.succession_stories import SurvivingMount, contents, work_until_cut_off
 from tests.support.plugins.pinned import violates
 from tests.unit.client.support import read_file, write_file
 
 pytestmark = pytest.mark.full
 
 CLAIMED = LockSpec(1, start=0, end=1)
-
-
-class SurvivingMount:
-    """The processes of one mount. Each has an address of its own, which stays cut after a kill."""
-
-    def __init__(self, scene, handoff, mode):
-        self._scene = scene
-        self._handoff = handoff
-        self._options = {"mode": mode, "name": name_on("host", "mount"), "deadline": inf}
-        self._numbers = count()
-        self._dead = []
-
-    async def start(self):
-        self._address = f"process{next(self._numbers)}"
-        self.process = SurvivingProcess(self._handoff, SessionRecovery())
-        self.fs = await self._scene.mount(self._address, **self._options, **self.process.options())
-
-    async def serve(self):
-        await self.start()
-        await self.process.prepare(self.fs)
-        return self.fs
-
-    async def open(self, ino, flags):
-        handle = await self.fs.open(ino, writable=flags == os.O_RDWR)
-        self.process.opened(handle, ino, flags)
-        self.process.cache.opened(handle, ino, flags)
-        self.process.answered()
-        return handle
-
-    def cut(self):
-        self._scene.world.network.isolate(self._address)
-
-    def heal(self):
-        self._scene.world.network.heal()
-        for address in self._dead:
-            self._scene.world.network.isolate(address)
-
-    def kill(self):
-        self.cut()
-        self.process.kill()
-        self._dead.append(self._address)
 
 
 @pytest.fixture
@@ -138,56 +98,6 @@ def test_only_a_rival_keeps_the_next_process_from_its_locks(
     play(story)
 
 
-async def contents(fs):
-    await fs.session.refresh()
-    entries = await fs.list(ROOT_INO)
-    return {name: await read_file(fs, attr.ino) for name, _, attr in entries if attr.is_file}
-
-
-async def change_files(fs, files, log, random, steps):
-    """Change the volume and its model `files`. `log` is the handle of the file of that name."""
-    for _ in range(steps):
-        data = random.randbytes(random.randint(1, 40))
-        name, other = random.sample([b"a", b"b", b"c"], 2)
-        step = random.choice(["append", "rename", "unlink", "truncate"])
-        if step == "append":
-            await fs.append(log, data)
-            files[b"log"] += data
-        elif name not in files:
-            await write_file(fs, ROOT_INO, name, data)
-            files[name] = data
-        elif step == "rename":
-            await fs.rename(ROOT_INO, name, ROOT_INO, other)
-            files[other] = files.pop(name)
-        elif step == "unlink":
-            await fs.unlink(ROOT_INO, name)
-            del files[name]
-        else:
-            await fs.setattr((await fs.lookup(ROOT_INO, name)).ino, size=1)
-            files[name] = files[name][:1]
-
-
-async def work_until_cut_off(mount, random):
-    """Leave changes that are committed, witnessed, in flight and unsent. Returns all files."""
-    fs = await mount.serve()
-    await lease_whole_volume(fs)
-    files = {b"log": b"", b"large": random.randbytes(200_000)}
-    log = await mount.open(await write_file(fs, ROOT_INO, b"log", b""), os.O_RDWR)
-    await write_file(fs, ROOT_INO, b"removed", b"still open")
-    await change_files(fs, files, log, random, 8)
-    await fs.session.commit_pending()
-    await change_files(fs, files, log, random, 8)
-    await fs.fsync(log)
-    await write_file(fs, ROOT_INO, b"large", files[b"large"])
-    await change_files(fs, files, log, random, 8)
-    with trio.move_on_after(random.choice([0, 0.001, 0.002, 0.004])):
-        await random.choice([fs.session.commit_pending, lambda: fs.fsync(log)])()
-    mount.cut()
-    await fs.unlink(ROOT_INO, b"removed")
-    await change_files(fs, files, log, random, 8)
-    return files
-
-
 @pytest.mark.parametrize("seed", range(6))
 def test_an_exclusive_mount_keeps_its_unsynced_changes_after_a_reader(handoff, seed):
     async def story(scene):
@@ -211,6 +121,38 @@ def test_an_exclusive_mount_keeps_its_unsynced_changes_after_a_reader(handoff, s
         assert not (await fsck(scene.operator, "v")).problems
 
     play(story, seed, delay=(0.0005, 0.002))
+
+
+def test_an_encrypted_volume_with_a_quota_keeps_the_unsynced_changes(handoff, monkeypatch):
+    async def story(scene):
+        make = scene.world.make_chunk_client
+
+        def make_encrypting(session):
+            client = make(session)
+            client.encrypt(Sealer(bytes(32)))
+            return client
+
+        monkeypatch.setattr(scene.world, "make_chunk_client", make_encrypting)
+        async with scene.world.filesystem(scene.operator, "v") as fs:
+            directory = await mkdir(fs, b"limited")
+        async with open_session(scene.operator, scene.info.volume_id, mode="ro") as session:
+            await set_quota(session, directory, size=300_000)
+        mount = SurvivingMount(scene, handoff, "rwx")
+        await lease_whole_volume(await mount.serve())
+        data = Random(1).randbytes(200_000)
+        ino = await write_file(mount.fs, directory, b"file", data)
+        await mount.fs.rename(directory, b"file", directory, b"renamed")
+        assert mount.fs.session.has_pending
+        mount.kill()
+        reader = await scene.mount("reader", mode="ro")
+        fs = await mount.serve()
+        await trio.sleep(5)
+        assert (await reader.lookup(directory, b"renamed")).ino == ino
+        assert await read_file(reader, ino) == data
+        with pytest.raises(FsError, match="quota"):
+            await write_file(fs, directory, b"excess", data)
+
+    play(story)
 
 
 def die_after_reintegration(handoff, monkeypatch):

@@ -54,11 +54,11 @@ class ClientCrashes:
         self.revoked_upto = self._handles.last_number
         self._handles.revoke(self.revoked_upto, REVOKED)
         self._session.locks.forfeit(FsError(REVOKED, errno.EIO))
+        self._notify()  # A handoff log must have the crash before it loses the writes.
         buffers = {}
         for file in [*self._files.dirty.files.values()]:
             buffers[file.ino] = file.buffer
             self._files.dirty.drop(file)
-        self._notify()
         return buffers
 
     def finish(self, why: str, *, had_locks: bool) -> None:

@@ -37,6 +37,9 @@ class SessionRecovery:
         """Called with the journal's position in the reply to an open."""
         self.since = self.since or seq
 
+    def start_over(self) -> None:
+        """Called if an exclusive session is lost before `redone`. It may end the process."""
+
     def after_open(self, outcomes: Sequence[LastCommit]) -> None:
         """Called when the session is open, with the last commits of the predecessors."""
         self.predecessors = ()

@@ -164,14 +164,17 @@ class SessionState:
         if self.phase is not SessionPhase.ENDED:
             self._enter(SessionPhase.CLOSING if self.active else SessionPhase.CLOSED)
 
-    def lose(self, why: str, generation: int = 0) -> None:
+    def lose(self, why: str, generation: int = 0, *, refused: bool = False) -> None:
         """Record that the session is lost. Its unfinished work is stranded or lost.
 
         The call has no effect if `generation` is given and names an earlier session.
+        `refused` means that the leader has rejected changes, and would reject them again.
         """
         if self.phase is not SessionPhase.OPEN or generation not in (0, self.generation):
             return
         log.warning("session %x on volume %s has ended: %s", self.sid, self.volume.hex(), why)
+        if self.exclusive and not (self.recovery.redone or self.single_use or refused):
+            self.recovery.start_over()
         self._enter(SessionPhase.OPENING)
         self.freshness.invalidate()
         locks = self.hooks.strand_locks()

@@ -467,11 +467,11 @@ class Committer:
         try:
             results = await self._send(request, batch)
         except DfsError as e:  # The journal must not skip an acknowledged operation.
-            state.lose(f"the leader refused this client's changes: {e}", generation)
+            state.lose(f"the leader refused this client's changes: {e}", generation, refused=True)
             return
         if results != (True,):
             why = "the leader found a conflict in changes made under the write lease"
-            state.lose(why, generation)
+            state.lose(why, generation, refused=True)
 
     def _batch_request(self, batch: LeaseBatch) -> CommitRequest:
         """Build the request for a batch, which has no reads to validate, and mark it as sent."""

@@ -35,7 +35,7 @@ class SurvivingProcess(SimulatedMountProcess):
 
     def __init__(self, log: int, other_mounts: SessionRecovery) -> None:
         supervisor = socket.socket(socket.AF_UNIX).detach()
-        self._steps = MountRecovery(SupervisorHandoff(log, supervisor, -1, -1, 0))
+        self._steps = MountRecovery(SupervisorHandoff(log, supervisor, -1, -1, 0), self.kill)
         self._steps._socket.close()  # No step of a simulated process sends anything.
         super().__init__(self._steps.succession(other_mounts))
 
