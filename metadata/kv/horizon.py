@@ -25,6 +25,10 @@ constant, which keeps the row from looking like a tombstone or like an old value
 has the bytes of each actor in reverse order. Beyond `MAX_ACTORS`, the oldest entries are folded
 into that of `_ANYONE`, which stands for all actors.
 
+Two more entries *date* the horizon, and merge like those of actors. `_LAST_EPOCH` is the epoch of
+the last purge. COMPAT(0.5): its nodes purge without dating. `_DATED_UNTIL` is therefore the newest
+time in the horizon when it was dated, and any later time reveals a purge in an unknown epoch.
+
 COMPAT(0.4): its nodes purge without raising a horizon. The row `nhorizon` has the time (u64,
 microseconds) from which this node knows that no such node is left. It is 0 if the node had no
 copy by then.
@@ -45,6 +49,9 @@ MAX_CALLS = 64
 CALL_SPAN = 2 * 3600_000_000  # us between the attempts of a call, with an hour of clock skew
 SINCE_ROW = b"nhorizon"
 _CALL = b"\xff\xff\xff\xfe"  # followed by half of a tag
+_DATED_UNTIL = b"\xff" * 7 + b"\xfa"
+_LAST_EPOCH = b"\xff" * 7 + b"\xfb"
+_EPOCH_OFFSET = 1 << 62  # It exceeds all times, so that no release folds the entry `_LAST_EPOCH`.
 _ANY_RESEND = b"\xff" * 7 + b"\xfc"
 _ANYONE = b"\xff" * 7 + b"\xfd"
 _MARK = b"\xff" * 7 + b"\xfe"  # the actor of the constant sibling
@@ -56,11 +63,6 @@ def row_for(partition: int) -> bytes:
     return b"r" + partition.to_bytes(2) + bytes((SPACE,)) + b"purged"
 
 
-def is_row(row: bytes) -> bool:
-    """Whether a row of the store is the horizon of a partition."""
-    return row.endswith(b"purged") and row == row_for(int.from_bytes(row[1:3]))
-
-
 def raised(horizon: Register, purged: Vector, logs: Logs = ()) -> Register:
     """The horizon that also covers the vector and the receipts of a tombstone."""
     entries = [(_entry_of(actor), hlc) for actor, hlc in purged]
@@ -69,6 +71,24 @@ def raised(horizon: Register, purged: Vector, logs: Logs = ()) -> Register:
         entries.append((name, _end_of_call(receipt.hlc)))
     # Of the entries with one name, the dictionary keeps the last, which is the newest.
     return joined(horizon, tuple(dict(sorted((*entries, *_trimmed_calls(logs)))).items()))
+
+
+def dated(horizon: Register, epoch: int) -> Register:
+    """The horizon that also records that its last purge was in this epoch."""
+    entries = ((_DATED_UNTIL, _newest_time(horizon)), (_LAST_EPOCH, _EPOCH_OFFSET + epoch))
+    return joined(horizon, entries)
+
+
+def may_have_purged_after(horizon: Register, epoch: int) -> bool:
+    """Whether the horizon records a purge in a later epoch, or in an unknown one."""
+    entries = dict(horizon[F_VECTOR])
+    is_dated = _newest_time(horizon) <= entries.get(_DATED_UNTIL, 0)
+    return not is_dated or entries.get(_LAST_EPOCH, 0) > _EPOCH_OFFSET + epoch
+
+
+def _newest_time(horizon: Register) -> int:
+    timeless = (_MARK, STAMP, _LAST_EPOCH)
+    return max((hlc for name, hlc in horizon[F_VECTOR] if name not in timeless), default=0)
 
 
 def _call_entry(tag: bytes) -> bytes:

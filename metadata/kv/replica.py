@@ -704,7 +704,7 @@ class KvReplica:
         old = self._current(row)
         purged = versions.decode(old) if old else versions.EMPTY
         raised = horizon.raised(purged, tombstone[F_VECTOR], versions.logs_of(tombstone))
-        self._set(row, old, versions.encode(raised), before)
+        self._set(row, old, versions.encode(horizon.dated(raised, self._map.epoch)), before)
 
     # -------------------------------------------------------------------------------------- fence
 

@@ -51,7 +51,6 @@ SCAN_BYTES = 4 << 20  # of values read for one answer
 IN_FLIGHT_AGE = 30_000_000  # us: a younger register may still be on its way to the other replicas
 MAX_CLOCK_SKEW = 3600_000_000  # us: a register from further in the future is not called fresh
 OLDEST = 3 * 3600_000_000  # us: a push that was sent longer ago is refused
-_SALVAGING = 0  # the time at which no row is old
 
 
 def members(cluster: ClusterMap, partition: int) -> tuple[int, ...]:
@@ -203,8 +202,8 @@ class AntiEntropy:
     def on_salvage(
         self, epoch: int, request: sync_rpc.SyncItemsRequest
     ) -> Steps[sync_rpc.SyncItemsReply]:
-        """Answer `sync.salvage`, which also returns the rows that `read` would withhold."""
-        return self.on_items(epoch, request, now=_SALVAGING)
+        """Answer `sync.salvage`, which also returns the rows that `holds_back` would withhold."""
+        return self.on_items(epoch, request, now=0)  # No value is old at time 0.
 
     def on_horizon(
         self, epoch: int, request: sync_rpc.SyncHorizonRequest, now: int
@@ -219,8 +218,9 @@ class AntiEntropy:
         recorded = versions.decode(stored) if stored else versions.EMPTY
         purged = horizon.with_unrecorded(recorded, self.view, now)
         encoded = b"" if purged == versions.EMPTY else versions.encode(purged)
+        since = self.pull_first.intact_since(partition)
         yield from ()
-        return sync_rpc.SyncHorizonReply(horizon=encoded)
+        return sync_rpc.SyncHorizonReply(horizon=encoded, intact_since=since)
 
     def on_push(
         self, epoch: int, request: sync_rpc.SyncPushRequest, now: int
@@ -287,10 +287,6 @@ class AntiEntropy:
             and horizon.has_old_value(versions.decode(value), now)
         )
 
-    def _is_waiting_horizon(self, row: bytes) -> bool:
-        """A horizon must not travel without the old values (`witnesses.py`)."""
-        return horizon.is_row(row) and self.pull_first.waiting(partition_of_row(REGISTERS, row))
-
     def read(self, table: int, rows: Sequence[bytes], now: int) -> tuple[list[Item], int]:
         """Return a batch of items, and how many `rows` it covers; absent or withheld ones count."""
         items: list[Item] = []
@@ -298,8 +294,6 @@ class AntiEntropy:
         for taken, row in enumerate(rows):
             value = self.view.get(row)
             if value is None or self.holds_back(table, row, value, now):
-                continue
-            if now != _SALVAGING and self._is_waiting_horizon(row):
                 continue
             size += len(value)
             if items and (size > BATCH_BYTES or len(items) >= BATCH_ITEMS):

@@ -15,7 +15,6 @@ from typing import Protocol
 from dfs.cluster.map import ClusterMap
 from dfs.errors import Corrupt
 from dfs.metadata.digests import BUCKETS, DIGEST, OrderedRows, PartitionDigests, value_digest
-from dfs.metadata.kv import horizon
 from dfs.metadata.sync.steps import Item, Merge, Pause, Steps, ask
 from dfs.wire.methods import sync_rpc
 
@@ -144,15 +143,11 @@ class Exchange:
         A local page covers the rows in (after, until]. The peer may need several replies for that
         range, each of which ends at its `cursor`. An empty `until` marks the last local page, and
         an empty `cursor` the peer's last reply for a page.
-
-        The horizons come last, because they show that a replica is filled (`witnesses.py`).
         """
         node = self.node
         table = self.table
         now = None if self.forced else self.now
         after = b""
-        my_horizons: list[Key] = []
-        their_horizons: list[Key] = []
         while True:
             mine, until = node.listing(table, wants, after, b"", now)
             at = 0
@@ -170,17 +165,14 @@ class Exchange:
                 end = at
                 while end < len(mine) and (not cursor or mine[end][0] <= cursor):
                     end += 1
-                my_keys = _defer_horizons(mine[at:end], my_horizons)
-                their_keys = _defer_horizons(theirs.keys, their_horizons)
-                yield from self._reconcile(my_keys, their_keys, pull, push)
+                yield from self._reconcile(mine[at:end], theirs.keys, pull, push)
                 at = end
                 if not cursor:
                     break
                 after = cursor
             if not until:
-                break
+                return
             after = until
-        yield from self._reconcile(my_horizons, their_horizons, pull, push)
 
     def _reconcile(
         self, mine: Sequence[Key], theirs: Sequence[Key], pull: bool, push: bool
@@ -257,15 +249,6 @@ class Exchange:
                 self.outcome.pushed += reply.taken
                 yield Pause(_size(items))
             del rows[:taken]
-
-
-def _defer_horizons(keys: Sequence[Key], deferred: list[Key]) -> list[Key]:
-    """Append the keys of purge horizons to `deferred`, and return the others."""
-    others: list[Key] = []
-    for row, digest in keys:
-        target = deferred if horizon.is_row(row) else others
-        target.append((row, digest))
-    return others
 
 
 def _size(items: Sequence[Item]) -> int:

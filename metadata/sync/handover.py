@@ -208,9 +208,7 @@ class Handover:
         for index, (row, data) in enumerate(copies):
             copy = versions.decode(data)
             is_counter = self._is_counter(row)
-            # A horizon must not travel without the old values (`witnesses.py`).
-            is_old = horizon.is_row(row) or horizon.has_old_value(copy, self._now)
-            needs_quorum = is_counter or is_old
+            needs_quorum = is_counter or horizon.has_old_value(copy, self._now)
             if needs_quorum and len(answers) < majority(replica_count):
                 continue
             known = merge_all([answer[index] for answer in answers.values()])

@@ -8,11 +8,11 @@ copies aside.
 Only a *witness* can show that a value may be deleted: another replica that serves the partition.
 A value that no witness knows, and that their purge horizon covers (`kv/horizon.py`), is left out
 and kept for the operator (`doubtful.py`). That needs the answers of all other replicas. The rest of
-the row is merged with their copies. `witnesses.py` deals with witnesses that were never filled.
+the row is merged with their copies.
 
-Without a witness, every copy of the partition is outdated or damaged, and a missing value says
-nothing. The node then merges all that is left, including the rows that its peers withhold. It must
-take those too, because it becomes their witness when it stops waiting.
+If the witnesses are no read quorum, `witnesses.py` also hears the waiting replicas. An acknowledged
+write may then be only in a row that a waiting peer withholds. The node judges such rows like its
+own and takes them, because it becomes a witness when it stops waiting.
 
 A node that has lost data must pull from N - W + 1 other replicas, one of which has each
 acknowledged write. An *intact* copy (`rejoin.py`) lacks no more than that of any replica that was
@@ -23,7 +23,7 @@ thus does without the unresponsive replicas:
 
 - The node and its witnesses are a read quorum, and no value is in doubt.
 - The node has merged the copies of a read quorum that has lost no data, and the horizons of that
-  quorum cover none of the values. Its members may all be waiting.
+  quorum cover none of the values, or no member has missed a purge. They may all be waiting.
 
 Both also bring the node every acknowledged write. It needs those even if it has no old value, since
 it becomes a witness, and would cast doubt on the old writes that it has missed.
@@ -49,7 +49,6 @@ from dfs.errors import (
 from dfs.metadata.digests import REGISTERS, Op, rows_of, value_digest
 from dfs.metadata.kv import horizon, versions
 from dfs.metadata.kv.quorum import majority
-from dfs.metadata.kv.receipts import Sibling
 from dfs.metadata.sync import doubtful, witnesses
 from dfs.metadata.sync.antientropy import AntiEntropy, members
 from dfs.metadata.sync.exchange import Exchange, ExchangeArguments, Key
@@ -81,7 +80,8 @@ class PullAnswers:
     unknown: dict[bytes, int] = field(default_factory=dict)
     witnesses: list[int] = field(default_factory=list)
     waiting: list[int] = field(default_factory=list)  # the peers that withhold their old rows
-    are_witnesses_unfilled: bool = False
+    # old row that differs on a waiting peer -> the copies of such peers, which may hold ghosts
+    disputed: dict[bytes, list[bytes]] = field(default_factory=dict)
 
 
 class Pull(Exchange):
@@ -98,13 +98,19 @@ class Pull(Exchange):
     ) -> Steps[None]:
         node = self.node
         others = dict(theirs)
-        unknown = self.asked.unknown
-        for row, digest in mine if self.peer in self.asked.witnesses else ():
+        for row, digest in mine:
             if others.get(row) != digest:
                 own = node.view.get(row)
                 if own is not None and node.holds_back(REGISTERS, row, own, self.now):
-                    unknown[row] = unknown.get(row, 0) + 1
+                    self._note_difference(row)
         yield from super()._reconcile(mine, theirs, pull, push)
+
+    def _note_difference(self, row: bytes) -> None:
+        asked = self.asked
+        if self.peer in asked.witnesses:
+            asked.unknown[row] = asked.unknown.get(row, 0) + 1
+        elif self.peer in asked.waiting and not asked.witnesses:
+            asked.disputed.setdefault(row, [])
 
     def set_aside(self, row: bytes, value: bytes) -> None:
         """Keep the peer's copy for validation; see `Exchange.set_aside`."""
@@ -127,20 +133,31 @@ class UnpurgedPull(Pull):
 
 
 class SalvagingPull(Pull):
-    """A pull that also takes the old rows of waiting peers, except those that `purged` covers."""
+    """A pull that also collects the old rows of waiting peers, without merging them yet."""
 
-    def __init__(
-        self, purged: versions.Register, asked: PullAnswers, *args: *ExchangeArguments
-    ) -> None:
+    def __init__(self, asked: PullAnswers, *args: *ExchangeArguments) -> None:
         super().__init__(asked, *args)
-        self._purged = purged
-        self.fetch_method = sync_rpc.SALVAGE if self.peer in asked.waiting else sync_rpc.ITEMS
+        if self.peer in asked.waiting:
+            self.fetch_method = sync_rpc.SALVAGE
+
+    def _fetch(self, rows: list[bytes]) -> Steps[None]:
+        try:
+            yield from super()._fetch(rows)
+        except UnknownMethod:  # COMPAT(0.4): it cannot salvage, so the witnesses must do.
+            if not self.asked.witnesses:
+                raise
+            self.fetch_method = sync_rpc.ITEMS
+            yield from super()._fetch(rows)
 
     def _take(self, items: Sequence[Item]) -> Steps[None]:
-        if self.peer in self.asked.waiting:
-            is_suspect = partial(_may_be_purged, self._purged, self.now)
-            items = [(row, value) for row, value in items if not is_suspect(value)]
-        yield from super()._take(items)
+        is_waiting = self.peer in self.asked.waiting
+        trusted = []
+        for row, value in items:
+            if is_waiting and horizon.has_old_value(versions.decode(value), self.now):
+                self.asked.disputed.setdefault(row, []).append(value)
+            else:
+                trusted.append((row, value))
+        yield from super()._take(trusted)
 
 
 def pull_partition(
@@ -182,11 +199,10 @@ def _compare(
     reached = yield from _survey(node, partition, others, asked, told, away)
     if not asked.witnesses and len(reached) < len(others):  # A silent replica may be a witness.
         return False
-    try:
-        kind = yield from _choose_pull(node, partition, asked, now)
-    except _ABSENT as e:
-        told.append(f"partition {partition}: {e}")
-        return False
+    undamaged = set(asked.witnesses)
+    if undamaged and node.pull_first.is_intact(partition):
+        undamaged.add(node.me)
+    kind = partial(Pull if _is_read_quorum(cluster, partition, undamaged) else SalvagingPull, asked)
     asked.answered = yield from _pull_from(node, partition, reached, kind, now, told, away)
     if _has_moved(node, cluster, partition):
         return False
@@ -196,35 +212,6 @@ def _compare(
     if not has_all_writes and not (yield from _quorum_suffices(node, cluster, partition, asked)):
         return False
     return (yield from _settle_old_rows(node, partition, others, asked, now, told))
-
-
-def _choose_pull(
-    node: AntiEntropy, partition: int, asked: PullAnswers, now: int
-) -> Steps[Callable[[*ExchangeArguments], Pull]]:
-    """Note whether the witnesses are unfilled, and return a pull that misses no write.
-
-    If the undamaged copies among this node and its witnesses are no read quorum, an acknowledged
-    write may be only in a row that a waiting peer withholds.
-    """
-    cluster = node.get_map()
-    plain = partial(Pull, asked)
-    undamaged = set(asked.witnesses)
-    if not undamaged or _is_read_quorum(cluster, partition, undamaged):
-        return plain
-    if not asked.waiting and not _own_horizon(node, partition):
-        return plain
-    found = yield from witnesses.read_horizons(node, partition, asked.waiting, asked.witnesses)
-    if found is None:
-        return plain
-    asked.are_witnesses_unfilled = found.are_witnesses_unfilled()
-    if node.pull_first.is_intact(partition):
-        undamaged.add(node.me)
-    if _is_read_quorum(cluster, partition, undamaged):
-        return plain
-    if asked.are_witnesses_unfilled:
-        return partial(SalvagingPull, versions.EMPTY, asked)
-    recorded = merge_all([*found.of_waiting.values(), *found.of_witnesses.values()])
-    return partial(SalvagingPull, horizon.with_unrecorded(recorded, node.view, now), asked)
 
 
 def _merge_unpurged(
@@ -243,8 +230,7 @@ def _merge_unpurged(
         return False
     if not node.digests.built(REGISTERS):  # All copies would look equal.
         return False
-    recorded = merge_all([_own_horizon(node, partition), *horizons.values()])
-    purged = horizon.with_unrecorded(recorded, node.view, now)
+    purged = _missed_purges(node, partition, horizons.values(), now)
     if (yield from _has_row(node, partition, partial(_may_be_purged, purged, now))):
         return False
     asked = PullAnswers()
@@ -259,9 +245,21 @@ def _merge_unpurged(
     return (yield from _settle_old_rows(node, partition, quorum, asked, now, told))
 
 
+def _missed_purges(
+    node: AntiEntropy, partition: int, replies: Collection[sync_rpc.SyncHorizonReply], now: int
+) -> versions.Register:
+    """The horizon of a read quorum, or an empty one if no member has missed a purge."""
+    recorded = merge_all([_own_horizon(node, partition), *(reply.horizon for reply in replies)])
+    purged = horizon.with_unrecorded(recorded, node.view, now)
+    # A peer without an epoch serves, but this node lacks one only if it has just lost data.
+    epochs = [reply.intact_since for reply in replies if reply.intact_since is not None]
+    epochs.append(node.pull_first.intact_since(partition) or 0)
+    return purged if horizon.may_have_purged_after(purged, min(epochs)) else versions.EMPTY
+
+
 def _intact_horizons(
     node: AntiEntropy, partition: int, peers: Sequence[int], told: list[str], away: set[int]
-) -> Steps[dict[int, bytes]]:
+) -> Steps[dict[int, sync_rpc.SyncHorizonReply]]:
     """The horizon of each of the peers that answers and has lost no data."""
     cluster = node.get_map()
     request = sync_rpc.SyncHorizonRequest(from_node=node.me, partition=partition)
@@ -274,7 +272,7 @@ def _intact_horizons(
         except (*_ABSENT, Corrupt, UnknownMethod) as e:  # COMPAT(0.5): it lacks the method.
             told.append(_absence(cluster, partition, peer, e, away))
             continue
-        horizons[peer] = reply.horizon
+        horizons[peer] = reply
     return horizons
 
 
@@ -397,10 +395,7 @@ def _survey(
 ) -> Steps[list[int]]:
     """Note the witnesses in `asked`, and return the replicas that have responded."""
     cluster = node.get_map()
-    serving = {
-        *cluster.read_replicas(METADATA, partition),
-        *cluster.old_replicas(METADATA, partition),
-    }
+    eligible = _possible_witnesses(cluster, partition)
     reached = []
     for peer in others:
         if peer in away:
@@ -414,9 +409,14 @@ def _survey(
         reached.append(peer)
         if is_waiting:
             asked.waiting.append(peer)
-        elif peer in serving:
+        elif peer in eligible:
             asked.witnesses.append(peer)
     return reached
+
+
+def _possible_witnesses(cluster: ClusterMap, partition: int) -> set[int]:
+    """The replicas, except those that a transition is still filling."""
+    return {*cluster.read_replicas(METADATA, partition), *cluster.old_replicas(METADATA, partition)}
 
 
 def _absence(
@@ -445,55 +445,81 @@ def _validate_old_rows(
     asked: PullAnswers,
     now: int,
 ) -> Steps[dict[bytes, tuple[bytes, bytes, bytes]] | None]:
-    """Return the replacements of old rows as {row: item of `ReplaceRows`}, or None if undecided."""
+    """Return the replacements of old rows as {row: item of `ReplaceRows`}, or None if undecided.
+
+    The validated rows of waiting peers are merged at once, unless this node has an old row there.
+    """
     yield Merge(REGISTERS, ())  # what is read must be durable
-    suspects: set[bytes] = set()
+    suspects: dict[bytes, bytes] = {}  # row -> this node's register
     judged = {}
-    for row in sorted({*asked.aside, *asked.unknown}):
-        value = node.view.get(row)
-        if value is None:
+    for row in sorted({*asked.aside, *asked.unknown, *asked.disputed}):
+        value = node.view.get(row) or b""
+        copy = merge_all([value, *asked.disputed.get(row, ())])
+        if copy == versions.EMPTY:
             continue
-        own, known = versions.decode(value), merge_all(asked.aside.get(row, ()))
-        # A register begins with (version vector, siblings). A row is suspect if no fetched copy has
-        # seen one of its siblings, and every witness lacks the row or has a different one.
-        is_unknown = any(not versions.covers(known[0], actor, hlc) for actor, hlc, _ in own[1])
-        if is_unknown and 0 < len(asked.witnesses) == asked.unknown.get(row):
-            suspects.add(row)
-        judged[row] = own, known, value
-    purged = versions.EMPTY
-    undamaged: dict[int, witnesses.Copies] = {}
+        known = merge_all(asked.aside.get(row, ()))
+        # A register begins with (version vector, siblings). A row is suspect if no trusted copy has
+        # seen one of its siblings, and it is disputed or differs on every witness.
+        is_unknown = any(not versions.covers(known[0], actor, hlc) for actor, hlc, _ in copy[1])
+        differs = row in asked.disputed or len(asked.witnesses) == asked.unknown.get(row)
+        if is_unknown and differs:
+            suspects[row] = value
+        judged[row] = copy, known, value
+    doubts = {}
     if suspects:
-        if not (yield from _still_witnesses(node, partition, asked)):
+        hearing = yield from _hear(node, partition, asked, suspects, now)
+        if hearing is None:
             return None
-        purged = yield from _horizon(node, partition, asked.witnesses, now)
-        if asked.are_witnesses_unfilled:
-            rows = sorted(suspects)
-            undamaged = yield from witnesses.undamaged_copies(node, partition, asked.waiting, rows)
-
-    def is_unknown_to_quorum(row: bytes, sibling: Sibling) -> bool:
-        actor, hlc, _ = sibling
-        lacking = set(asked.witnesses)
-        for peer, copies in undamaged.items():
-            vector = merge_all([copies.get(row, b"")])[versions.F_VECTOR]
-            if not versions.covers(vector, actor, hlc):
-                lacking.add(peer)
-        return _is_read_quorum(node.get_map(), partition, lacking)
-
+        for row in suspects:
+            copy, known, _ = judged[row]
+            doubts[row] = hearing.doubts(row, copy, known, now)
+    if any(doubts.values()) and len(asked.answered) < len(others):
+        return None
     items: dict[bytes, tuple[bytes, bytes, bytes]] = {}
+    salvaged: list[Item] = []
     kept: list[Op] = []
-    for row, (own, known, value) in judged.items():
-        doubts = horizon.doubtful(own, known, purged, now) if row in suspects else ()
-        if doubts and len(asked.answered) < len(others):
-            return None
-        if asked.are_witnesses_unfilled:
-            doubts = tuple(sibling for sibling in doubts if is_unknown_to_quorum(row, sibling))
-        kept += doubtful.keep_ops(row, doubts, now)
-        data = versions.encode(horizon.without(versions.merge(own, known), doubts))
-        if data != value:
+    for row, (copy, known, value) in judged.items():
+        left_out = doubts.get(row, ())
+        kept += doubtful.keep_ops(row, left_out, now)
+        data = versions.encode(horizon.without(versions.merge(copy, known), left_out))
+        if data == value:
+            continue
+        if value and node.holds_back(REGISTERS, row, value, now):
             items[row] = row, value_digest(REGISTERS, row, value), data
+        else:
+            salvaged.append((row, data))
     if kept:
         yield WriteLocal(kept)
+    for at in range(0, len(salvaged), BATCH):
+        yield Merge(REGISTERS, salvaged[at : at + BATCH])
     return items
+
+
+def _hear(
+    node: AntiEntropy, partition: int, asked: PullAnswers, suspects: dict[bytes, bytes], now: int
+) -> Steps[witnesses.Hearing | None]:
+    """Collect the evidence on suspect rows, or return None if a peer has changed its state.
+
+    A peer that has stopped waiting no longer proves that it has missed no purge. The next pull
+    counts it as a witness.
+    """
+    cluster = node.get_map()
+    is_read_quorum = partial(_is_read_quorum, cluster, partition)
+    needs_all = not is_read_quorum(set(asked.witnesses))
+    waiting = [peer for peer in asked.waiting if needs_all and peer in asked.answered]
+    testimonies = {}
+    for peer in (*asked.witnesses, *waiting) if needs_all else ():
+        testimonies[peer] = yield from witnesses.testimony_of(node, partition, peer, list(suspects))
+    for peer in waiting:
+        if not (yield from _waits(node.me, peer, partition, cluster.epoch)):
+            return None
+    if not (yield from _still_witnesses(node, partition, asked)):
+        return None
+    purged = yield from _horizon(node, partition, asked.witnesses, now)
+    since = node.pull_first.intact_since(partition) if needs_all else None
+    testimonies[node.me] = witnesses.Testimony(suspects, purged, since)
+    eligible = _possible_witnesses(cluster, partition)
+    return witnesses.Hearing(testimonies, asked.witnesses, eligible, is_read_quorum)
 
 
 def _horizon(

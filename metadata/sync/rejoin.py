@@ -24,6 +24,7 @@ from dfs.metadata.kv.regained import replica_since, stored_current
 
 ROW = b"npullfirst"  # format:u8, epoch of the last map that was followed:u32, bit map of partitions
 INTACT_ROW = b"npullintact"  # bit map of the waiting partitions that are intact
+SINCE_ROW = b"npullsince"  # the last epoch that was followed before any of those began to wait:u32
 _FORMAT = 1
 _BITS_AT = 5  # the offset of the bit map in `ROW`
 # COMPAT(0.5): `INTACT_ROW` counts only if this byte follows the bit map in `ROW`. That release
@@ -42,6 +43,7 @@ class PullFirst:
         self._bits = int.from_bytes(raw[_BITS_AT:], "little")
         intact = view.get(INTACT_ROW) if raw[_BITS_AT:].endswith(_HAS_INTACT) else None
         self._intact = int.from_bytes(intact or b"", "little")
+        self._intact_since = int.from_bytes(view.get(SINCE_ROW) or b"")
         self._held = stored_current(view) or set()  # a restarted node no longer has that map
         self._only_clearing: set[int] = set()  # After a restart, they are pulled like the others.
         self.begins = 0  # times that partitions began to wait since the start
@@ -68,6 +70,8 @@ class PullFirst:
         is_same_era = known > 0 and era_of(known) == era_of(new.epoch)
         if not is_same_era:
             self._intact = 0
+        if not self._intact:
+            self._intact_since = known
         for partition in range(PARTITIONS):
             if new.last_change(METADATA, partition) <= known:
                 continue
@@ -90,6 +94,10 @@ class PullFirst:
     def is_intact(self, partition: int) -> bool:
         """Whether the partition is waiting, but has lost no write that this node acknowledged."""
         return bool(self._intact >> partition & 1)
+
+    def intact_since(self, partition: int) -> int | None:
+        """An epoch up to which an intact partition has missed no purge, or None for any other."""
+        return self._intact_since if self.is_intact(partition) else None
 
     def needs_pull(self, partition: int) -> bool:
         """Whether a waiting partition needs more than the clearing of its old rows.
@@ -125,7 +133,11 @@ class PullFirst:
         waiting = bytes([_FORMAT]) + self._epoch.to_bytes(4, "big") + _packed(self._bits)
         if not self._intact:
             return [(ROW, waiting)]
-        return [(ROW, waiting + _HAS_INTACT), (INTACT_ROW, _packed(self._intact))]
+        return [
+            (ROW, waiting + _HAS_INTACT),
+            (INTACT_ROW, _packed(self._intact)),
+            (SINCE_ROW, self._intact_since.to_bytes(4)),
+        ]
 
 
 def _packed(bits: int) -> bytes:

@@ -48,7 +48,7 @@ VIOLATED = {
     "unique": ("oldclock",),
     "covered": ("sameactor", "lastingguest"),
     "kept": ("discards", "clears"),
-    "merged": ("allghosts", "allfilled", "earlyhorizon"),
+    "merged": ("allghosts", "missedall"),
     "dead": (
         "purgeearly",
         "notall",
@@ -67,6 +67,8 @@ VIOLATED = {
         "anyage",
         "unpurged",
         "peerhorizon",
+        "missednone",
+        "mergesall",
         "newestwrite",
         "outdated",
     ),

@@ -25,7 +25,7 @@ from dfs.metadata.sync.handover import Handover, deliver
 from dfs.metadata.sync.hints import HintStore
 from dfs.metadata.sync.rejoin import PullFirst
 from dfs.metadata.sync.tombstones import Tombstones
-from dfs.metadata.sync.witnesses import ReplicaHorizons
+from dfs.metadata.sync.witnesses import Hearing
 
 
 class _Keeps(RegainedPartitions):
@@ -534,8 +534,9 @@ PATCHES: dict[str, tuple[Any, str, Callable[..., Any]]] = {
     "needswitness": (pull, "_merge_unpurged", _never),
     "unpurged": (pull, "_may_be_purged", lambda *_: False),
     "peerhorizon": (pull, "_own_horizon", lambda _node, _partition: b""),
-    "allfilled": (ReplicaHorizons, "are_witnesses_unfilled", lambda _self: False),
-    "earlyhorizon": (horizon, "is_row", lambda _row: False),
+    "missedall": (horizon, "may_have_purged_after", lambda *_: True),
+    "missednone": (horizon, "may_have_purged_after", lambda *_: False),
+    "mergesall": (Hearing, "_is_unknown_to_quorum", lambda *_: False),
     "nowitness": (pull, "_waits", _always_waits),
     "mixesold": (horizon, "has_old_value", _by_newest_write),
     "newestwrite": (horizon, "has_old_value", _by_newest_write),

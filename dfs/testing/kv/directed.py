@@ -490,12 +490,22 @@ def ghost_and_a_waiting_peer(mutant: str | None) -> None:
         assert not _pull_without(s, 3, 2)
 
 
+def ghost_and_only_waiting_peers(mutant: str | None) -> None:
+    """All replicas have missed maps, and one of them has a purged value."""
+    with stage(ONE, mutant) as s:
+        _purged_while_out(s)
+        s.move(without=3)
+        _miss_changes(s, 2, 4)
+        for number in (3, 2, 4):
+            assert _pull_without(s, number)
+
+
 def unfilled_witness(mutant: str | None) -> None:
     """A new replica has missed its fill, and its peers wait with a value that a purge covers."""
     with stage(ONE, mutant) as s:
         assert s.ask(2, b"value")
         vector = versions.decode(s.nodes[2].store.get(s.row) or b"")[versions.F_VECTOR]
-        raised = versions.encode(horizon.raised(versions.EMPTY, vector))
+        raised = versions.encode(horizon.dated(horizon.raised(versions.EMPTY, vector), s.committed))
         for number in (2, 3, 4):  # as after the purge of another key of the same actor
             s.process(number).enqueue((MERGE, horizon.row_for(s.partition), raised), lambda _: None)
         s.run_for()
@@ -579,7 +589,8 @@ SCHEDULES: dict[str, Schedule] = {
     "neverintact": missed_changes_and_a_dead_replica, "alwaysintact": restored_and_a_dead_replica,
     "anyage": ghost_and_dead_replicas, "peerhorizon": ghost_and_an_empty_witness,
     "needswitness": two_waiting_replicas_and_a_dead_one, "unpurged": ghost_and_a_waiting_peer,
-    "allfilled": unfilled_witness, "earlyhorizon": unfilled_witness,
+    "missedall": unfilled_witness, "missednone": ghost_and_an_empty_witness,
+    "mergesall": ghost_and_only_waiting_peers,
     "keepsold": several_homes_again,
     "discards": only_on_a_former_replica, "allghosts": only_on_a_former_replica,
     "clears": only_on_a_returning_replica,

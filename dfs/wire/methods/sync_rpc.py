@@ -143,6 +143,7 @@ class SyncHorizonRequest(NamedTuple):
 
 class SyncHorizonReply(NamedTuple):
     horizon: bytes
+    intact_since: int | None = None
 
 
 HORIZON = Method(
@@ -152,6 +153,7 @@ HORIZON = Method(
     senders=NODE,
     repeatable=True,
     about='Returns the purge horizon of a partition, even of a waiting one, or b"" if it has none.'
+    " A waiting replica adds an epoch up to which it has missed no purge."
     " A replica that may have lost data of the partition answers `Busy`.",
 )
 

@@ -16,7 +16,7 @@ from dfs.metadata.kv import horizon, versions
 from dfs.metadata.kv.replica import MERGE, PURGE, RAW
 from dfs.metadata.sync import pull
 from dfs.metadata.sync.antientropy import AntiEntropy
-from dfs.metadata.sync.rejoin import INTACT_ROW, ROW, PullFirst
+from dfs.metadata.sync.rejoin import INTACT_ROW, ROW, SINCE_ROW, PullFirst
 from dfs.testing.sync.model_nodes import key_row, run
 from dfs.testing.sync.small_maps import NOW, OLD, first_map, make, member, transition
 from tests.support.clusters.synccluster import Cluster
@@ -71,7 +71,7 @@ def test_a_partition_stays_intact_across_a_restart_until_it_loses_data():
 
 def test_marks_that_an_older_release_has_rewritten_are_not_intact():
     older = bytes.fromhex("01 0000000a 06")
-    rows = {ROW: older + b"\x00", INTACT_ROW: b"\x02"}
+    rows = {ROW: older + b"\x00", INTACT_ROW: b"\x02", SINCE_ROW: bytes.fromhex("00000003")}
     assert dict(PullFirst(rows).ops()) == rows
     assert [PullFirst(rows).is_intact(p) for p in (1, 2)] == [True, False]
     assert not PullFirst(rows | {ROW: older}).is_intact(1)
