@@ -241,7 +241,7 @@ PINS = {
         "narrow_unlock": (2, "M2: a lock holder misses a change"),
         "late_write": (303, "M2: a failed change has landed late"),
         "provisional": (5, "M4:"),
-        "contested": (29, "M5:"),
+        "contested": (119, "M5:"),
         "own_truncation": (492, "after the truncate of"),
         "own_commit": (32, "M4: a record is repeated"),
         "hasty_snapshot": (43, "M2: a snapshot lacks a change"),
