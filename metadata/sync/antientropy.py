@@ -218,8 +218,9 @@ class AntiEntropy:
         recorded = versions.decode(stored) if stored else versions.EMPTY
         purged = horizon.with_unrecorded(recorded, self.view, now)
         encoded = b"" if purged == versions.EMPTY else versions.encode(purged)
+        since = self.pull_first.intact_since(partition)
         yield from ()
-        return sync_rpc.SyncHorizonReply(horizon=encoded)
+        return sync_rpc.SyncHorizonReply(horizon=encoded, intact_since=since)
 
     def on_push(
         self, epoch: int, request: sync_rpc.SyncPushRequest, now: int

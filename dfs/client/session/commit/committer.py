@@ -472,12 +472,12 @@ class Committer:
         try:
             results = await self._send(request, batch)
         except DfsError as e:  # The journal must not skip an acknowledged operation.
-            state.lose(f"the leader refused this client's changes: {e}", generation)
+            state.lose(f"the leader refused this client's changes: {e}", generation, refused=True)
             return
         self._note_pace(batch)
         if results != (True,):
             why = "the leader found a conflict in changes made under the write lease"
-            state.lose(why, generation)
+            state.lose(why, generation, refused=True)
 
     def _note_pace(self, batch: LeaseBatch) -> None:
         pending = self._pending

@@ -14,6 +14,7 @@ from dfs.client.session.recovery import SessionRecovery
 from dfs.fuse.cache.coherence import KernelCache
 from dfs.fuse.handlers.operations import Operations
 from dfs.fuse.kernel import replies
+from dfs.fuse.locking.claims import DatabaseClaims
 from dfs.fuse.locking.mount_locks import KernelLock
 from dfs.fuse.survive.recovery import MountRecovery
 from dfs.fuse.survive.spares import SupervisorHandoff
@@ -34,7 +35,7 @@ class SurvivingProcess(SimulatedMountProcess):
 
     def __init__(self, log: int, other_mounts: SessionRecovery) -> None:
         supervisor = socket.socket(socket.AF_UNIX).detach()
-        self._steps = MountRecovery(SupervisorHandoff(log, supervisor, -1, -1, 0))
+        self._steps = MountRecovery(SupervisorHandoff(log, supervisor, -1, -1, 0), self.kill)
         self._steps._socket.close()  # No step of a simulated process sends anything.
         super().__init__(self._steps.succession(other_mounts))
 
@@ -44,7 +45,9 @@ class SurvivingProcess(SimulatedMountProcess):
     async def prepare(self, fs: FileSystem) -> None:
         await super().prepare(fs)
         kernel: Any = _AbsentKernel()
-        operations = Operations(fs, KernelCache(fs, kernel), replies.FORMS)
+        self.cache = KernelCache(fs, kernel)
+        self.claims = DatabaseClaims(fs, self.cache) if fs.read_only else None
+        operations = Operations(fs, self.cache, replies.FORMS, claims=self.claims)
         self._locks = self._steps.locks(fs, kernel)
         await self._steps.restore(fs, operations)
 
