@@ -47,7 +47,7 @@ from dfs.rpc.breaker import CLOSED, MIN_COUNTED_TIMEOUT, CircuitBreaker
 from dfs.rpc.bulk_tls import BulkTlsChannel
 from dfs.rpc.flow.drops import DropDetector, DropWatch
 from dfs.rpc.flow.meter import ConnectionMeter
-from dfs.rpc.flow.progress import CANCEL_GRACE, CHECK_INTERVAL, RequestProgress, first_check
+from dfs.rpc.flow.progress import CANCEL_GRACE, CHECK_INTERVAL, CallProgress, first_check
 from dfs.rpc.flow.slow_requests import SlowRequests
 from dfs.rpc.flow.tcp_state import read_tcp_state
 from dfs.rpc.flow.traffic_class import BULK_SIZE, DATA_CLASSES, TrafficClass
@@ -114,7 +114,7 @@ class PendingRequest:
         self.epoch = epoch
         self.asked_at = 0.0
         self.deadline = 0.0
-        self.motion: RequestProgress | None = None  # once it has been measured
+        self.motion: CallProgress | None = None  # once it has been measured
         self.end = 0  # see `FrameOwner`
         self.stream = 0  # 0 = not sent
         self.timer: Timer | None = None  # None = answered or abandoned, or a cast
@@ -362,7 +362,7 @@ class Link:
     def measure(self, pending: PendingRequest) -> TransferProgress:
         """Find out how far a request has come, and move its deadline accordingly."""
         now = self._now()
-        motion = pending.motion or RequestProgress(pending.asked_at, pending.priority)
+        motion = pending.motion or CallProgress(pending.asked_at, pending.priority)
         pending.motion = motion
         sent = received = 0
         if self._channel is not None and pending.timer is not None:

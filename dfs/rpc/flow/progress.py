@@ -43,7 +43,7 @@ class ConnectionProgress:
         self._was_partial = partial
 
 
-class RequestProgress:
+class CallProgress:
     """The time from which the silence of one request counts."""
 
     __slots__ = ("_delivered_at", "_priority", "_reported_at", "_was_sending", "moved_at")

@@ -23,7 +23,7 @@ from dfs.client.session.commit.pace import CommitPace
 from dfs.client.session.slow_link import SlowLinkGrace
 from dfs.cluster.map import CHUNK
 from dfs.errors import DfsError, leaves
-from dfs.rpc.flow.progress import RequestProgress
+from dfs.rpc.flow.progress import CallProgress
 from dfs.testing.clusters.whole_cluster import WholeCluster, make_whole_cluster
 from dfs.testing.simulator.seeded import run_seeded
 
@@ -43,7 +43,7 @@ MUTANTS = {
     "fixed-backlog": "a lease holder accepts more changes than its link can carry",
 }
 _DISABLED = {
-    "fixed-timeouts": (RequestProgress, "update"),
+    "fixed-timeouts": (CallProgress, "update"),
     "fixed-deadlines": (SlowLinkGrace, "extend"),
     "no-heartbeat": (SlowLinkGrace, "keep_contact"),
     "fixed-backlog": (CommitPace, "start"),

@@ -56,7 +56,7 @@ from dfs.errors import (
     to_wire,
 )
 from dfs.rpc.client import INTERRUPTED
-from dfs.rpc.flow.progress import CANCEL_GRACE, CHECK_INTERVAL, RequestProgress, first_check
+from dfs.rpc.flow.progress import CANCEL_GRACE, CHECK_INTERVAL, CallProgress, first_check
 from dfs.rpc.flow.slow_requests import slow_requests_of
 from dfs.rpc.flow.traffic_class import DATA_CLASSES, TrafficClass, classify
 from dfs.rpc.timers import Timer, Timers
@@ -304,13 +304,13 @@ class _Pending:
         self.timer: Timer = []
         self.asked_at = trio.current_time()
         self._source = source
-        self.motion: RequestProgress | None = None
+        self.motion: CallProgress | None = None
 
     def moved_at(self) -> float:
         if self.connection is None or self.request is None:
             return self.asked_at
         self.connection.sample()
-        self.motion = self.motion or RequestProgress(self.asked_at, self.priority)
+        self.motion = self.motion or CallProgress(self.asked_at, self.priority)
         sending = self.request in self.connection.requests.frames
         if sending or self.request.moved == self.size:  # Otherwise a fault has lost it.
             receiving = self.reply in self.connection.replies.frames[:1]

@@ -9,8 +9,7 @@ import trio
 
 from dfs.auth.authority import CertificateAuthority
 from dfs.testing.contracts.slow_link import RATE, SlowLinkContract
-from tests.unit.rpc.support import ID, make_credential
-from tests.unit.rpc.test_contract import real_world
+from tests.unit.rpc.support import ID, make_credential, real_world
 
 HOST = "10.0.0.1"
 PORTS = "/proc/sys/net/ipv4/ip_local_port_range"

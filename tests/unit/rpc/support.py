@@ -10,6 +10,7 @@ from dfs.auth.credentials import NODE, Credential, PeerIdentity
 from dfs.base.clock import SystemClock
 from dfs.errors import Forbidden, Unreachable
 from dfs.rpc.endpoint import RpcEndpoint
+from dfs.testing.contracts.rpc import EndpointPair
 
 ID = b"c" * 16
 
@@ -56,3 +57,19 @@ async def refusal(endpoint, address, method="ping", args=()):
     with pytest.raises((Forbidden, Unreachable)) as caught:
         await endpoint.call(address, method, args, timeout=5)
     return str(caught.value)
+
+
+@asynccontextmanager
+async def real_world(address, nowhere, credentials=None):
+    def make(name):
+        return RpcEndpoint(
+            cluster_id=b"c" * 16, name=name, clock=SystemClock(), random=random.Random(4),
+            credential=credentials and credentials[name],
+        )  # fmt: skip
+
+    async with trio.open_nursery() as nursery:
+        client, server = make("client"), make("server")
+        await nursery.start(client.run)
+        await nursery.start(server.run)
+        yield EndpointPair(client, server, address, nowhere)
+        nursery.cancel_scope.cancel()

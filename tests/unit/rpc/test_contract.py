@@ -4,15 +4,13 @@ import random
 from contextlib import asynccontextmanager
 
 import pytest
-import trio
 
 from dfs.auth.authority import CertificateAuthority
 from dfs.base.clock import SystemClock
-from dfs.rpc.endpoint import RpcEndpoint
 from dfs.system.scheduling.poller import current_poller
 from dfs.testing.contracts.rpc import EndpointPair, RpcContract
 from dfs.testing.simulator.network import SimNetwork
-from tests.unit.rpc.support import make_credential
+from tests.unit.rpc.support import make_credential, real_world
 
 
 class TestSimEndpoint(RpcContract):
@@ -25,22 +23,6 @@ class TestSimEndpoint(RpcContract):
                 "tcp://server:1",
                 "tcp://nowhere:1",
             )
-
-
-@asynccontextmanager
-async def real_world(address, nowhere, credentials=None):
-    def make(name):
-        return RpcEndpoint(
-            cluster_id=b"c" * 16, name=name, clock=SystemClock(), random=random.Random(4),
-            credential=credentials and credentials[name],
-        )  # fmt: skip
-
-    async with trio.open_nursery() as nursery:
-        client, server = make("client"), make("server")
-        await nursery.start(client.run)
-        await nursery.start(server.run)
-        yield EndpointPair(client, server, address, nowhere)
-        nursery.cancel_scope.cancel()
 
 
 @pytest.mark.realtime

@@ -8,7 +8,7 @@ import trio
 from conftest import run_seeded
 
 from dfs.base.clock import SystemClock
-from dfs.rpc.flow.progress import RequestProgress
+from dfs.rpc.flow.progress import CallProgress
 from dfs.testing.contracts.rpc import HANDLERS, EndpointPair, RpcContract
 from dfs.testing.contracts.slow_link import RATE, SlowLinkContract
 from dfs.testing.simulator.disk import SimDisk
@@ -67,7 +67,7 @@ def test_a_hung_handler_would_hide_behind_other_replies(monkeypatch):
     def update(self, connection, **_):
         self.moved_at = max(self.moved_at, connection.receiving_at)
 
-    monkeypatch.setattr(RequestProgress, "update", update)
+    monkeypatch.setattr(CallProgress, "update", update)
     with violates("TooSlowError"):
         run_seeded(TestSimulatedLink().test_a_hung_handler_times_out_on_a_busy_connection)
 
