@@ -47,7 +47,8 @@ for line in sys.stdin:
                 db = db.close()
     except Exception as error:
         answer = error
-        db = db and db.close()
+        if "stay-open" not in line:
+            db = db and db.close()
     print(answer, flush=True)
 """
 LIBRARIES = {
@@ -143,7 +144,8 @@ def test_a_read_only_mount_reads_no_stale_rows_and_keeps_no_writer_out(sides, bo
     assert ask(reader, "count") == "1"
     writer = start(SQLITE, two / "read")
     assert ask(writer, "add") == "2"
-    assert ask(reader, "count") in ("database is locked", "locking protocol")
+    # A connection that closes here lets the writer remove the log, without which it cannot reopen.
+    assert ask(reader, "stay-open") in ("database is locked", "locking protocol")
     assert ask(writer, "add close") == "3"
     assert ask(reader, "count") == "3"
 
