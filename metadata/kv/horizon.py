@@ -20,18 +20,22 @@ Their entries begin with `_CALL`, and are folded into `_ANY_RESEND` beyond `MAX_
 cast no doubt on other writes.
 
 The horizon is stored as a register in the space `SPACE`, so anti-entropy and transitions copy it
-like any row. A replica raises it in the batch that removes a tombstone. Its one sibling is a
-constant, which keeps the row from looking like a tombstone or like an old value. Its vector
+like any row. A replica raises it in the batch that removes a tombstone. Its one sibling, the
+*mark*, keeps the row from looking like a tombstone or like an old value. Its vector
 has the bytes of each actor in reverse order. Beyond `MAX_ACTORS`, the oldest entries are folded
 into that of `_ANYONE`, which stands for all actors.
 
-Two more entries *date* the horizon, and merge like those of actors. `_LAST_EPOCH` is the epoch of
-the last purge. COMPAT(0.5): its nodes purge without dating. `_DATED_UNTIL` is therefore the newest
-time in the horizon when it was dated, and any later time reveals a purge in an unknown epoch.
+The mark *dates* the horizon: its `hlc` is `_EPOCH_OFFSET` plus the epoch of the last purge.
+
+COMPAT(0.5): its nodes purge without dating, and such a purge need not raise any actor's entry.
+However, they set the mark to `_UNDATED` whenever they write a horizon. That value exceeds all
+epochs, so it wins every merge. Only a later purge replaces it, on each replica. A merge with a copy
+that is still undated undoes this, which can only cause more doubt.
 
 COMPAT(0.4): its nodes purge without raising a horizon. The row `nhorizon` has the time (u64,
 microseconds) from which this node knows that no such node is left. It is 0 if the node had no
-copy by then.
+copy by then. The entry `_DATED_UNTIL` is the newest time in the horizon when it was dated. The date
+does not hold if `with_unrecorded` adds a later time.
 """
 
 from dfs.errors import Corrupt
@@ -50,12 +54,11 @@ CALL_SPAN = 2 * 3600_000_000  # us between the attempts of a call, with an hour 
 SINCE_ROW = b"nhorizon"
 _CALL = b"\xff\xff\xff\xfe"  # followed by half of a tag
 _DATED_UNTIL = b"\xff" * 7 + b"\xfa"
-_LAST_EPOCH = b"\xff" * 7 + b"\xfb"
-_EPOCH_OFFSET = 1 << 62  # It exceeds all times, so that no release folds the entry `_LAST_EPOCH`.
 _ANY_RESEND = b"\xff" * 7 + b"\xfc"
 _ANYONE = b"\xff" * 7 + b"\xfd"
-_MARK = b"\xff" * 7 + b"\xfe"  # the actor of the constant sibling
-_SIBLINGS = ((_MARK, versions.MAX_HLC, b""),)
+_MARK = b"\xff" * 7 + b"\xfe"  # the actor of the only sibling
+_EPOCH_OFFSET = 1 << 62  # It exceeds all times, so that the mark never looks old.
+_UNDATED = versions.MAX_HLC
 
 
 def row_for(partition: int) -> bytes:
@@ -75,19 +78,20 @@ def raised(horizon: Register, purged: Vector, logs: Logs = ()) -> Register:
 
 def dated(horizon: Register, epoch: int) -> Register:
     """The horizon that also records that its last purge was in this epoch."""
-    entries = ((_DATED_UNTIL, _newest_time(horizon)), (_LAST_EPOCH, _EPOCH_OFFSET + epoch))
-    return joined(horizon, entries)
+    kept = tuple(entry for entry in horizon[F_VECTOR] if entry != (_MARK, _UNDATED))
+    date = ((_DATED_UNTIL, _newest_time(horizon)), (_MARK, _EPOCH_OFFSET + epoch))
+    return joined((kept, ()), date)
 
 
 def may_have_purged_after(horizon: Register, epoch: int) -> bool:
     """Whether the horizon records a purge in a later epoch, or in an unknown one."""
     entries = dict(horizon[F_VECTOR])
     is_dated = _newest_time(horizon) <= entries.get(_DATED_UNTIL, 0)
-    return not is_dated or entries.get(_LAST_EPOCH, 0) > _EPOCH_OFFSET + epoch
+    return not is_dated or entries.get(_MARK, 0) > _EPOCH_OFFSET + epoch
 
 
 def _newest_time(horizon: Register) -> int:
-    timeless = (_MARK, STAMP, _LAST_EPOCH)
+    timeless = (_MARK, STAMP)
     return max((hlc for name, hlc in horizon[F_VECTOR] if name not in timeless), default=0)
 
 
@@ -113,14 +117,14 @@ def _entry_of(actor: bytes) -> bytes:
 def joined(horizon: Register, other: Vector) -> Register:
     """The horizon that also covers another one. The order of such steps does not matter."""
     newest = dict(versions.join(horizon[F_VECTOR], other))
-    newest.pop(_MARK, None)
-    entries = [(_MARK, versions.MAX_HLC)]
+    date = newest.pop(_MARK, _UNDATED)
+    entries = [(_MARK, date)]
     if stamp := newest.pop(STAMP, 0):
         entries.append((STAMP, stamp))
     names = [name for name in newest if name.startswith(_CALL) or name == _ANY_RESEND]
     entries += _folded({name: newest.pop(name) for name in names}, _ANY_RESEND, MAX_CALLS)
     entries += _folded(newest, _ANYONE, MAX_ACTORS)
-    return tuple(sorted(entries)), _SIBLINGS
+    return tuple(sorted(entries)), ((_MARK, date, b""),)
 
 
 def _folded(newest: dict[bytes, int], rest: bytes, limit: int) -> list[tuple[bytes, int]]:
@@ -158,7 +162,9 @@ def with_unrecorded(horizon: Register, view: OrderedRows, now: int) -> Register:
     """COMPAT(0.4): the horizon that also covers whatever a node of that release may have purged."""
     since = view.get(SINCE_ROW)
     floor = (now if since is None else int.from_bytes(since)) - KEEP
-    return joined(horizon, ((_ANYONE, floor),)) if floor > 0 else horizon
+    # The lowest mark keeps an empty horizon from erasing the date of another one in a merge.
+    unrecorded = ((_ANYONE, floor), (_MARK, _EPOCH_OFFSET))
+    return joined(horizon, unrecorded) if floor > 0 else horizon
 
 
 def doubtful(copy: Register, known: Register, horizon: Register, now: int) -> tuple[Sibling, ...]:

@@ -180,12 +180,45 @@ def test_a_damaged_replica_regains_a_write_that_only_a_waiting_peer_has():
     assert partition.nodes[1].values(GHOST) == [b"other"]
 
 
-def test_a_purge_by_release_0_5_may_have_been_missed():
-    partition = Partition(*parse("intact filled, intact filled, serving unfilled"))
-    undated = horizon.raised(versions.decode(registers()[HORIZON]), ((b"somebody", OLD + 3),))
-    partition.nodes[3].write([(MERGE, HORIZON, versions.encode(undated))], NOW)
+def rewritten_by_0_5(data):
+    """A horizon after that release has merged it, or has purged a delete that it covers already."""
+    vector, ((mark, _, _),) = versions.decode(data)
+    entries = dict(vector) | {mark: versions.MAX_HLC}
+    return versions.encode((tuple(entries.items()), ((mark, versions.MAX_HLC, b""),)))
+
+
+@pytest.mark.parametrize("informed", [1, 2, 3])
+def test_a_purge_by_release_0_5_may_have_been_missed(informed):
+    partition = Partition(*parse("intact filled, intact filled, serving half-filled"))
+    undated = rewritten_by_0_5(registers()[HORIZON])  # It has purged a delete of `KEY`.
+    partition.nodes[informed].write([(MERGE, HORIZON, undated)], NOW)
     assert partition.pull(1)
+    assert partition.nodes[1].values(KEY) == []
     assert partition.set_aside() == {b"value"}
+
+
+def test_replicas_agree_with_release_0_5_until_a_purge_dates_the_horizon_again():
+    node = node_with(1, Replica("serving", "filled"))
+    undated = rewritten_by_0_5(registers()[HORIZON])
+    node.write([(MERGE, HORIZON, undated), (MERGE, HORIZON, registers()[HORIZON])], NOW)
+    assert node.store.get(HORIZON) == undated
+    tombstone = node.put(KEY, None, NOW, node.context(KEY))
+    node.write([(PURGE, KEY, digest(tombstone))], NOW)
+    purged = versions.decode(node.store.get(HORIZON))
+    assert horizon.may_have_purged_after(purged, LAST_EPOCH - 1)
+    assert not horizon.may_have_purged_after(purged, LAST_EPOCH)
+
+
+def test_a_purge_by_release_0_4_may_have_been_missed():
+    purged = horizon.with_unrecorded(versions.decode(registers()[HORIZON]), {}, NOW)
+    assert horizon.may_have_purged_after(purged, LAST_EPOCH)
+
+
+def test_an_earlier_upgrade_from_release_0_4_erases_no_date():
+    view = dict([horizon.note_complete(OLD)])
+    unfilled = horizon.with_unrecorded(versions.EMPTY, view, NOW)
+    purged = versions.merge(versions.decode(registers()[HORIZON]), unfilled)
+    assert not horizon.may_have_purged_after(purged, PURGE_EPOCH)
 
 
 def test_a_horizon_keeps_its_date_when_its_actors_are_folded():
