@@ -25,10 +25,11 @@ from itertools import takewhile
 from struct import Struct
 
 from dfs.base.codec import Buffer, pack, unpack
+from dfs.client.data.writing.commits import UNKNOWN_APPEND
 from dfs.client.data.writing.write_errors import LossAudience
 from dfs.client.filesystem import FileSystem
 from dfs.client.reintegration.logged_operations import merge_logged
-from dfs.client.session.commit.change_recorder import ChangeRecorder, Ranges
+from dfs.client.session.commit.change_recorder import ChangeRecorder, OutcomeLookup, Ranges
 from dfs.client.session.commit.commit_trace import was_committed
 from dfs.client.session.commit.write_lease import inodes_of
 from dfs.client.session.recovery import LastCommit
@@ -47,6 +48,7 @@ _WRITE, _OPERATION, _BATCH_SENT = RecordKind.WRITE, RecordKind.OPERATION, Record
 _APPEND_COMMIT, _DATA_COMMIT = RecordKind.APPEND_COMMIT, RecordKind.DATA_COMMIT
 WITNESSED = 0  # the number of the BATCH_SENT record that names the last witnessed operation
 _COMMIT = Struct("@QQQQ")  # inode, number of its last WRITE record, commit, index in the commit
+_UNKNOWN_COMMIT = (1 << 64) - 1  # a commit of an earlier session whose outcome is unknown
 _PIECE = Struct("@QQQ")  # start of a WRITE record: inode, offset, whether it is a truncation
 _GUARD = Struct("@Qq")  # inode, version of its content
 _NUMBER = Struct("@Q")
@@ -146,6 +148,21 @@ class LoggedChanges(ChangeRecorder):
             if no:
                 kind = _APPEND_COMMIT if appended else _DATA_COMMIT
                 self._committing[ino] = kind, self._put(kind, _COMMIT.pack(ino, upto, no, index))
+
+    def session_replaced(self, outcome: OutcomeLookup) -> None:
+        """Drop the writes that the previous session has committed, and its commit numbers."""
+        if not self._recording:
+            return
+        for kind in (_APPEND_COMMIT, _DATA_COMMIT):
+            for number, data in self._handoff.records(kind):
+                ino, upto, no, index = _COMMIT.unpack(data)
+                committed = None if no == _UNKNOWN_COMMIT else outcome(no, index)
+                if committed is None and kind == _APPEND_COMMIT:
+                    self._handoff.put(kind, number, _COMMIT.pack(ino, upto, _UNKNOWN_COMMIT, 0))
+                    continue
+                if committed:
+                    self._drop_writes(ino, upto)
+                self._drop_commit_record(ino)
 
     def append_placing(self, ino: int, upto: int) -> None:
         """Record that the next operation contains the data, whose own records are dropped later."""
@@ -252,6 +269,8 @@ class LoggedChanges(ChangeRecorder):
             # session, and replay them over what other clients have written.
             for ino in [*self._written]:
                 self._drop_writes(ino, self._last)
+        elif unknown:
+            fs.files.errors.report_losses(unknown, UNKNOWN_APPEND)
         for ino in self._guards.keys() - self._written.keys():
             self._drop_guard(ino)
         for ino, upto in committed.items():  # while the commit records still cover them
@@ -297,7 +316,7 @@ class LoggedChanges(ChangeRecorder):
         for kind in (_APPEND_COMMIT, _DATA_COMMIT):
             for _, data in self._handoff.records(kind):
                 ino, upto, no, index = _COMMIT.unpack(data)
-                if not last_commit and kind == _APPEND_COMMIT:
+                if kind == _APPEND_COMMIT and (not last_commit or no == _UNKNOWN_COMMIT):
                     # The append may be committed, so it is reported as lost and never replayed.
                     unknown.add(ino)
                     committed[ino] = upto

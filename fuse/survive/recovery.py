@@ -178,6 +178,8 @@ class MountRecovery:
         )
         if lost_exclusivity and self._crashes.has_loss:
             self._end_exclusive_mount()
+        if not fs.session.exclusive:  # All writes are buffered, so a reintegration checks them.
+            fs.session.on_opened(sessions.take_ownership)
         if self._locks is not None and self._locks.ends_locks:
             # The first report of locks passes them on, and their next owner must see the writes.
             await fs.files.writeback.commit_each(fs.files.dirty.files.values())

@@ -20,7 +20,7 @@ from struct import Struct
 import trio
 
 from dfs.base.codec import Buffer
-from dfs.client.session.commit.change_recorder import Ranges
+from dfs.client.session.commit.change_recorder import OutcomeLookup, Ranges
 from dfs.client.session.commit.commit_trace import CommitTrace, was_committed
 from dfs.client.session.recovery import LastCommit
 from dfs.fuse import protocol as wire
@@ -174,6 +174,14 @@ class LoggedRequestBuffer(RequestBuffer):
         with contextlib.suppress(HandoffLogFull):  # the data does not fit either, which is logged
             self._note_commit(unique, progress, write_number)
 
+    def settle_commits(self, outcome: OutcomeLookup) -> None:
+        """Replace the commit numbers that this process has recorded with their outcomes."""
+        for unique, record in self._handoff.records(_PROGRESS):
+            progress, index = _PAIR.unpack(record)
+            if unique in self._sent and _UNDER_LEASE < progress < _COPYING:
+                settled = {True: _DONE, False: 0, None: _UNKNOWN}[outcome(progress, index)]
+                self._note_commit(unique, settled, 0)
+
     def _note_commit(self, unique: int, commit: int, index: int) -> None:
         """Record a commit's number or a `RequestProgress`. The number 0 drops the record."""
         if commit:
@@ -267,6 +275,11 @@ class TracedChanges(LoggedChanges):
     def trace_next_commit(self) -> CommitTrace | None:
         """Trace the commit that carries the current request's change."""
         return self._requests.trace_commit()
+
+    def session_replaced(self, outcome: OutcomeLookup) -> None:
+        """Settle the commits of file data and of requests."""
+        super().session_replaced(outcome)
+        self._requests.settle_commits(outcome)
 
     def data_written(self, ino: int, offset: int, data: Buffer) -> None:
         """Copy the data, and record the progress if the write may be an append."""

@@ -16,10 +16,10 @@ from tests.unit.client.support import read_file, write_file
 class SurvivingMount:
     """The processes of one mount. Each has an address of its own, which stays cut after a kill."""
 
-    def __init__(self, scene, handoff, mode):
+    def __init__(self, scene, handoff, mode, **options):
         self._scene = scene
         self._handoff = handoff
-        self._options = {"mode": mode, "name": name_on("host", "mount"), "deadline": inf}
+        self._options = {"mode": mode, "name": name_on("host", "mount"), "deadline": inf, **options}
         self._numbers = count()
         self._dead = []
 

@@ -28,6 +28,7 @@ from dfs.volume.grants.evictions import EXCLUSIVE_CLIENT, PROCESS_SUFFIX, client
 from dfs.volume.grants.leases import LeaseTable
 
 if TYPE_CHECKING:
+    from dfs.client.session.commit.commit_trace import CommitTrace
     from dfs.volume.view import View
 
 log = logging.getLogger(__name__)
@@ -117,6 +118,8 @@ class SessionState:
         # Reset when a session opens. `InodeAllocator` writes the first, `Committer` the second.
         self.inodes_allocated = 0
         self.traced_nonce = b""  # `nonce` if the last commit request has a `CommitTrace`
+        # The traces of the last validated request, by its number and their index in it.
+        self.last_traces: dict[tuple[int, int], CommitTrace] = {}
         # The last validated commit that the view has, and the `nonce` of its session.
         self.commit_in_view: tuple[bytes, LastCommit] = b"", ()
         self.traced_since: int | None = None  # the view's entry before it, while it is in flight
@@ -251,6 +254,23 @@ class SessionState:
         if not result.complete:
             self.incomplete_reintegrations += 1
         self._forget_stranded()
+
+    def settle_recorded_commits(self) -> None:
+        """Tell the `ChangeRecorder` what became of the previous session's transactions.
+
+        Their callers find that out only later, and the process may die before they do.
+        """
+
+        def outcome(number: int, index: int) -> bool | None:
+            trace = self.last_traces.get((number, index))
+            if trace is None:  # It got its reply, and the recorder keeps no refused transaction.
+                return True
+            if trace.in_doubt:
+                return trace.result_from(self.last_commits.get(trace.nonce, ()))
+            return trace.committed
+
+        self.pending.recorder.session_replaced(outcome)
+        self.last_traces = {}
 
     def _forget_stranded(self) -> None:
         self.stranded = None

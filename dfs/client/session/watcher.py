@@ -144,6 +144,7 @@ class Watcher:
             state.end_reintegration(reintegrated)
         state.last_commits.update(last_commits)
         state.last_commits = dict([*state.last_commits.items()][-MAX_LAST_COMMITS:])
+        state.settle_recorded_commits()  # before a handoff log passes to the new session
         state.nonce = self._nonce
         state.traced_nonce = b""
         self._nonce = b""

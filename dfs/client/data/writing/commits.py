@@ -64,6 +64,7 @@ LOG_SYNCS = 2  # fsyncs after which a file counts as such
 SCAN_EVERY = 32  # under the write lease, one commit in so many checks for fragmentation
 APPEND_REST_TIMEOUT = 0.25  # seconds that a commit waits for the rest of a split append
 APPEND_LOCK_TIMEOUT = 2.0  # seconds
+UNKNOWN_APPEND = "the outcome of an append is unknown"
 _APPEND_LOCK = RangeLock(0, END, EXCLUSIVE, (0, 1))
 
 _Result = tuple[int, bool]  # (the file's new size, whether the written range is fragmented)
@@ -305,9 +306,10 @@ class FileCommitter:
             last = fixed == 0 or len(segments) <= limit
             part = segments if last else segments[: min(limit, fixed)]
             record = partial(self._dirty.recorder.data_committing, file.ino, position, appends)
-            attempt = CommitInDoubt(
-                CommitTrace(record) if last else CommitTrace(), part, last and appends
-            )
+            if last:
+                attempt = CommitInDoubt(CommitTrace(record), part, appends, position)
+            else:
+                attempt = CommitInDoubt(CommitTrace(), part, has_appends=False)
             op = self._make_operation(file, buffer, part, position, last=last)
             if last and then is not None:
                 op = partial(_run_both, op, then)
@@ -454,13 +456,13 @@ class FileCommitter:
             raise
         if file.buffer is buffer:
             file.failures.doubt_resolved()
-            recorder = self._dirty.recorder
             self._remove_segments(file, doubt.segments)
-            if not buffer:
-                recorder.data_committed(file.ino, recorder.position(file.ino))
             self._finish(file, doubt.segments, self._clock.monotonic(), size, fragmented=False)
             if committed is None:
-                self._errors.report_losses((file.ino,), "the outcome of an append is unknown")
+                self._errors.report_losses((file.ino,), UNKNOWN_APPEND)
+            recorder = self._dirty.recorder  # It must have the loss before it drops the writes.
+            position = doubt.position if buffer else recorder.position(file.ino)
+            recorder.data_committed(file.ino, position)
 
     def _remove_segments(self, file: OpenFile, segments: list[DirtySegment]) -> None:
         before = file.buffer.size

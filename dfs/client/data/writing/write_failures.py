@@ -25,6 +25,7 @@ class CommitInDoubt(NamedTuple):
     trace: CommitTrace
     segments: list[DirtySegment]
     has_appends: bool
+    position: int = 0  # It completes the writes up to this `ChangeRecorder.position`.
 
 
 class WriteFailures:

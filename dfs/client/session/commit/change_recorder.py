@@ -1,10 +1,12 @@
 """The interface for recording acknowledged changes that would be lost if the process died."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 from dfs.client.session.commit.commit_trace import CommitTrace
 
 Ranges = Iterable[tuple[bytes, bytes]]
+# Whether the transaction with this commit number and index took effect, or None if that is unknown.
+OutcomeLookup = Callable[[int, int], bool | None]
 
 
 class ChangeRecorder:
@@ -24,6 +26,9 @@ class ChangeRecorder:
     def trace_next_commit(self) -> CommitTrace | None:
         """A trace for the transaction that the current task commits next, if one is wanted."""
         return None
+
+    def session_replaced(self, outcome: OutcomeLookup) -> None:
+        """A new session will reuse the commit numbers, so no record may keep an earlier one."""
 
     # ------------------------------------------------------------------ under the write lease
 

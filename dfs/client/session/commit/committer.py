@@ -430,6 +430,7 @@ class Committer:
         traces = [(index, s.trace) for index, s in enumerate(group) if s.trace is not None]
         for index, trace in traces:
             trace.note_sending(state.nonce, number, index)
+        state.last_traces = {(number, index): trace for index, trace in traces}
         state.traced_nonce = state.nonce if traces else b""
         state.traced_since = state.view.seq if traces else None
         generation = state.generation
