@@ -31,6 +31,8 @@ class Model:
         self.cutting: int | None = None  # size of the truncation under way
         self.gone = False  # it has neither names nor handles
         self.owed = False  # a loss has not been reported yet
+        self.sync_failed = False  # A sync has failed with EIO since the last write.
+        self.cuts: dict[int, int] = {}  # version -> size of the truncation that ended with it
         self.busy = 0  # changes of times under way
         self.mtime = 0
         self.times: tuple[int, int] | None = None  # (mtime that was set, version then)
@@ -51,6 +53,7 @@ class Model:
 
     def write(self, at: int, data: bytes) -> None:
         """A write was accepted."""
+        self.sync_failed = False
         self.edges |= {at, at + len(data)}
         states = [(over(c, at, data), cut) for c, cut in self.states]
         if self.cutting is not None:
@@ -66,10 +69,26 @@ class Model:
 
     def end_cut(self, done: bool | None) -> None:
         """Record that the operation succeeded, failed, or has an unknown outcome."""
+        if self.cutting is not None:
+            self.cuts[self.now + 1] = self.cutting
         self.cutting = None
         left = [(c, False) for c, cut in self.states if done is None or cut == done]
         self._push(left)
         self.cut_at = self.now
+
+    def close(self) -> None:
+        """The last handle is closed. Unsynced writes may end here, if all were reported failed."""
+        if not self.sync_failed:
+            return
+        left: dict[bytes, None] = {}
+        for index in range(self.floor, self.now + 1):
+            if index in self.cuts:  # A truncation can take effect without the writes before it.
+                left |= dict.fromkeys(resized(content, self.cuts[index]) for content in left)
+            left |= dict.fromkeys(self.versions[index])
+        older = [(content, False) for content in left if content not in self.versions[-1]]
+        if older:
+            self._push(older + self.states)
+            self.mtime = 0
 
     def rebase(self, content: bytes) -> None:
         """Record the loss of all data that was not on stable storage."""

@@ -424,9 +424,12 @@ class Crowd:
         try:
             await self.fs.fsync(h.number)
         except FsError as e:
+            model.sync_failed |= e.errno == errno.EIO
             self.reported(model, e)
             self.excuse(e)
             return
+        if model.now == since:
+            model.sync_failed = False
         assert not model.owed, "fsync does not tell what was lost"
         self.durable(model, since)
 
@@ -435,9 +438,12 @@ class Crowd:
         try:
             await self.fs.flush(h.number)
         except FsError as e:
+            model.sync_failed |= e.errno == errno.EIO
             self.reported(model, e)
             self.excuse(e)
             return
+        if model.now == since:
+            model.sync_failed = False
         if not self.delegates:
             self.durable(model, since)
 
@@ -454,6 +460,8 @@ class Crowd:
         self.handles.remove(h)
         model.handles -= 1
         model.leaving += 1
+        if not model.handles:
+            model.close()
         await self.fs.release(h.number)
         model.leaving -= 1
         self.left(model)
@@ -548,6 +556,38 @@ def run_noted(seed, mode):
 def test_concurrent_reads_and_stored_data_match_the_writes(mode, first):
     for seed in range(first, first + 5):
         run_noted(seed, mode)
+
+
+@pytest.mark.parametrize(
+    ("steps", "may_lose"),
+    [
+        ("write fsync", True),
+        ("write flush", True),
+        ("write fsync truncate", True),
+        ("write", False),
+        ("write fsync write", False),
+    ],
+)
+async def test_only_writes_whose_sync_has_failed_may_end_with_the_last_handle(steps, may_lose):
+    leader = new_leader()
+    async with filesystem(leader, deadline=2.0) as fs:
+        crowd = Crowd(leader, fs, random.Random(1), fails=True)
+        await crowd.open(b"a")
+        (handle,) = crowd.handles
+        model = handle.model
+        await crowd.write(handle, model, 0, b"synced")
+        await crowd.fsync(handle, model)
+        leader.chunks.broken = True
+        for step in steps.split():
+            arguments = (0, b"w" * 20_000) if step == "write" else ()
+            await getattr(crowd, step)(handle, model, *arguments)
+        leader.chunks.broken = False
+        await crowd.close(handle, model)
+        content = await read_file(fs, model.ino)
+        assert content.startswith(b"synced") == may_lose
+        assert content in model.versions[-1]
+        assert (len(model.states) > 1) == may_lose
+        assert b"" not in model.versions[-1]
 
 
 @pytest.mark.slow
