@@ -89,6 +89,7 @@ def test_a_revocation_applies_at_once_to_what_the_kernel_has_cached(sides, optio
             assert [user for user in tried if not run(user, where, use).returncode] == users, use
 
 
+@pytest.mark.full
 def test_the_owner_and_root_restore_a_deleted_tree_with_its_permissions(sides):
     where, _ = home(sides, "deleted")
     shared = listed(6, 4, 4, (USER, 6, BOB), mask=6)
@@ -125,6 +126,7 @@ def test_squashed_root_is_checked_as_the_anonymous_user(sides):
     assert readers(squashed, f"{then}/a/d/f") == [ALICE]
 
 
+@pytest.mark.full
 def test_the_group_of_a_mount_with_gid_restores_the_files_of_other_groups(sides):
     where, then = home(sides, "grouped")
     (where / "a/d/f").unlink()
@@ -133,6 +135,7 @@ def test_the_group_of_a_mount_with_gid_restores_the_files_of_other_groups(sides)
 
 @pytest.mark.kernel_transport("libfuse 3.14 does not know FUSE_ALLOW_IDMAP")
 @pytest.mark.needs("Linux 6.15")  # for the mappings in statmount
+@pytest.mark.full
 def test_the_owner_restores_through_an_idmapped_mount(sides, tmp_path):
     where, then = home(sides, "idmapped")
     (where / "a/d/f").unlink()
@@ -160,6 +163,7 @@ def test_a_caller_outside_the_pid_namespace_reads_nothing_that_was_closed(sides,
 
 
 @pytest.mark.parametrize("options", [(), ("--survive",)], ids=["plain", "survive"])
+@pytest.mark.full
 def test_a_mount_can_hide_the_directory(sides, options):
     assert (sides.mount("hiding") / ".snapshots").is_dir()
     assert not (sides.mount("hiding", "--hide-snapshots", *options) / ".snapshots").exists()
