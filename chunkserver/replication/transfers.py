@@ -5,8 +5,8 @@ not limit them. They share one rate limit.
 
 While programs use the server, a worker yields in two ways. It keeps only one large chunk in flight,
 so that queues stay short. If a transfer is slow even so, the link or a disk is the bottleneck, and
-the worker leaves it to the programs for as long as the transfer took. It thus never starves. Chunks
-are spread over all servers, so the programs of this server also stand for those of its peers.
+the worker leaves it to the programs for almost as long as the transfer took. It thus never starves.
+Chunks are spread over all servers, so the programs of this server stand for those of its peers.
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
@@ -27,7 +27,7 @@ IN_FLIGHT = 8  # chunks per worker, which bounds its buffers at 32 MiB
 AUTO_RATE = 128 << 20  # bytes/s without a backlog, unless the operator has set a rate
 SLOW_TRANSFER = 2.5  # seconds; a quarter of a request's timeout
 CONTENDED_BYTES = 4 << 20  # in flight per worker while programs are active
-QUICK_TRANSFER = 0.1  # seconds; after a longer transfer, programs get a turn
+QUICK_TRANSFER = 0.1  # seconds; programs get a turn for the time that a transfer takes beyond it
 MAX_TURN = 20.0  # seconds; a paused process must not yield for as long as it was paused
 RECHECK = 1.0  # seconds after which a waiting transfer notices a new rate
 BURST = 0.25  # seconds of unused rate that can be saved up
@@ -75,13 +75,17 @@ class RepairRate:
 
         `contended` says whether programs use the server.
         """
-        self.contended = contended
+        self._contended = contended
         self._clock = clock
         self._setting = setting
         self._auto = BandwidthLimit(AUTO_RATE)
         self._debt = 0.0
         self._updated = float("-inf")
         self._queue = trio.Lock()  # fair, so that no worker starves
+
+    def must_yield(self) -> bool:
+        """Whether programs go first now. An operator who raises the rate puts repairs first."""
+        return self._contended() and self._setting() <= AUTO_RATE
 
     def charge(self, size: int) -> None:
         """Count bytes whose number was not known in advance."""
@@ -146,7 +150,7 @@ class TransferWorker(Worker):
         self.tranquility = Tranquility(0)  # the rate is the only throttle
         self._rate = rate
         self._window = trio.CapacityLimiter(IN_FLIGHT)
-        self._gate = _YieldingGate(env.clock, rate.contended)
+        self._gate = _YieldingGate(env.clock, rate.must_yield)
 
     @asynccontextmanager
     async def transfer(self, size: int, backlog: float = 0) -> AsyncIterator[None]:
@@ -174,6 +178,6 @@ class TransferWorker(Worker):
                 self._gate.leave(expected)
             # A failure does not get here. It can be quick, or have waited without using the link.
             if took > QUICK_TRANSFER:
-                self._gate.close_for(took)
+                self._gate.close_for(took - QUICK_TRANSFER)
             if took <= SLOW_TRANSFER:
                 window.total_tokens = min(IN_FLIGHT, window.total_tokens + 1)

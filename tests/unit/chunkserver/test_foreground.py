@@ -4,8 +4,10 @@ import pytest
 import trio
 
 from dfs.chunkserver.foreground import LINGER
+from dfs.chunkserver.replication.transfers import for_each
 from dfs.client.chunks.local_usage import LocalReadReporter
 from dfs.client.scheduler.demand import Urgency, transferring
+from dfs.cluster.settings import ClusterSettings
 from tests.unit.chunkserver.changing_cluster import kept_cluster, put_some
 
 MBIT = 125_000  # bytes per second
@@ -32,6 +34,27 @@ async def test_writes_and_local_reads_count_as_programs_and_background_transfers
             await trio.sleep(1)
             assert load.local_bytes == total
         assert load.is_active()
+
+
+@pytest.mark.parametrize(
+    ("setting", "least", "most"), [(0, 2, 2.5), (100 << 20, 2, 2.5), (1 << 30, 0, 0.5)]
+)
+async def test_a_hard_disk_gets_short_pauses_and_a_raised_rate_ends_the_yielding(
+    setting, least, most
+):
+    async with kept_cluster(4) as (cluster, _):
+        node = cluster.nodes[1]
+        node.settings.current = ClusterSettings(repair_rate=setting)
+        cluster.nursery.start_soon(keep_reading, cluster, 1)
+        await trio.sleep(1)
+
+        async def move(_):
+            async with node.catch_up.transfer(4 << 20):
+                await trio.sleep(0.12)
+
+        began = trio.current_time()
+        await for_each(range(16), move)
+        assert least < trio.current_time() - began < most
 
 
 async def keep_reading(cluster, number):
