@@ -10,10 +10,11 @@ addresses. An *interval* is the time between two readings.
 from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
 from math import inf
 
 from dfs.system.network.tcp_table import InterfaceBytes, TcpConnection, TcpInfo
-from dfs.wire.reports.links import LinkReport, PacketLosses, PathReport
+from dfs.wire.reports.links import LinkReport, PacketLosses, PathReport, TrafficSample
 
 # All in seconds.
 INTERVAL = 2.0
@@ -24,6 +25,7 @@ SHORT_ROUND_TRIP = 0.001
 
 SMALL_PACKET = 1000  # bytes on average
 SMALL_QUEUE = 32 << 10  # bytes that any switch can hold
+MIN_BULK = 1 << 20  # bytes of an interval that show how fast a connection is
 MAX_WEIGHT = 20  # packets for which an interval counts, so that no burst decides the result
 STUCK_TIMEOUTS = 2
 MIN_WAITING = 0.5  # the share of an interval
@@ -54,9 +56,18 @@ class _PathInterval:
 class _LinkInterval:
     end: float
     seconds: float
-    received: float = 0.0  # bytes per second on the busiest interface
+    received: float = 0.0  # `TrafficSample` describes the rates.
     sent: float = 0.0
+    from_clients: float = 0.0
+    to_clients: float = 0.0
+    fastest: float = 0.0
     paths: dict[str, _PathInterval] = field(default_factory=dict)
+
+    def sample(self, now: float) -> TrafficSample:
+        age = now - self.end
+        return TrafficSample(
+            age, self.received, self.sent, self.from_clients, self.to_clients, self.fastest
+        )
 
 
 class LinkHistory:
@@ -68,6 +79,7 @@ class LinkHistory:
         self._interfaces: Mapping[str, InterfaceBytes] = {}
         self._intervals: deque[_LinkInterval] = deque(maxlen=int(WINDOW / INTERVAL))
         self._silent: set[str] = set()  # the hosts with an outage now
+        self._counted: set[int] = set()  # the connections that an earlier outage has left stuck
         self._outages: list[tuple[float, str]] = []  # start, host
 
     def add(
@@ -75,19 +87,20 @@ class LinkHistory:
         now: float,
         paths: Mapping[str, Sequence[TcpConnection]],
         interfaces: Mapping[str, InterfaceBytes],
+        clients: Sequence[TcpConnection] = (),
     ) -> None:
-        """Record a reading of the connections to each host, and of the interfaces."""
+        """Record a reading of the connections to each host, the interfaces, and the clients."""
         were_silent = set(self._silent)
         self._track_outages(now, paths)
         # The average over a longer time could hide that the link was full in a part of it.
         if 0 < now - self._read_at < 3 * INTERVAL:
-            interval = self._measure_traffic(now, interfaces)
+            interval = self._measure_traffic(now, interfaces, clients)
             for host in paths.keys() - self._silent - were_silent:
                 interval.paths[host] = self._measure_path(paths[host], interval)
             self._intervals.append(interval)
         self._read_at = now
         self._interfaces = interfaces
-        self._connections = {each.cookie: each.info for path in paths.values() for each in path}
+        self._connections = {each.cookie: each.info for each in chain(clients, *paths.values())}
 
     def report(self, now: float) -> LinkReport:
         """Return the field `links` of `node.status`."""
@@ -104,24 +117,30 @@ class LinkHistory:
                 waits=tuple((age, path.waiting) for age, path in by_age.items() if path.waiting),
                 outages=tuple(outages[host]),
             )
-        traffic = tuple((now - each.end, each.received, each.sent) for each in recent)
+        traffic = tuple(tuple(each.sample(now)) for each in recent)
         return LinkReport(traffic=traffic, paths=paths)
 
     def _track_outages(self, now: float, paths: Mapping[str, Sequence[TcpConnection]]) -> None:
+        # A connection can stay stuck although its path works, for example if a firewall has
+        # forgotten it. It must not turn every pause of the other connections into a new outage.
+        counted = self._counted
+        self._counted = set()
         for host, connections in paths.items():
+            stuck = {c.cookie for c in connections if _is_stuck(c) and not _has_heard(c)}
             if any(map(_has_heard, connections)):
                 self._silent.discard(host)
-            elif host not in self._silent and any(map(_is_stuck, connections)):
+            elif host not in self._silent and stuck - counted:
                 self._silent.add(host)
                 self._outages.append((now, host))
                 if self._intervals:  # The outage began then, and its losses must not count.
                     self._intervals[-1].paths.pop(host, None)
+            self._counted |= stuck if host in self._silent else stuck & counted
         self._outages = [
             (start, host) for start, host in self._outages if now - start < OUTAGE_WINDOW
         ]
 
     def _measure_traffic(
-        self, now: float, interfaces: Mapping[str, InterfaceBytes]
+        self, now: float, interfaces: Mapping[str, InterfaceBytes], clients: Iterable[TcpConnection]
     ) -> _LinkInterval:
         seconds = now - self._read_at
         interval = _LinkInterval(now, seconds)
@@ -129,6 +148,10 @@ class LinkHistory:
             before = self._interfaces.get(name, after)
             interval.received = max(interval.received, (after.received - before.received) / seconds)
             interval.sent = max(interval.sent, (after.sent - before.sent) / seconds)
+        for client in clients:
+            earlier = self._connections.get(client.cookie, _UNUSED)
+            interval.from_clients += (client.info.received_bytes - earlier.received_bytes) / seconds
+            interval.to_clients += (client.info.sent_bytes - earlier.sent_bytes) / seconds
         return interval
 
     def _measure_path(
@@ -138,12 +161,16 @@ class LinkHistory:
         for connection in connections:
             before = self._connections.get(connection.cookie, _UNUSED)
             after = connection.info
+            size = after.sent_bytes - before.sent_bytes
+            busy_seconds = (after.busy_us - before.busy_us) / 1e6
+            if size >= MIN_BULK and busy_seconds:
+                interval.fastest = max(interval.fastest, size / busy_seconds)
             if not connection.established or not _shows_the_link(before, after):
                 continue
             packets = after.packets - before.packets
             round_trip = after.round_trip_us / 1e6
-            busy = (after.busy_us - before.busy_us) / 1e6 / interval.seconds
-            if after.sent_bytes - before.sent_bytes <= SMALL_PACKET * packets:
+            busy = busy_seconds / interval.seconds
+            if size <= SMALL_PACKET * packets:
                 path.small.add(before, after)
             elif round_trip < SHORT_ROUND_TRIP and round_trip * interval.sent < SMALL_QUEUE:
                 path.unqueued.add(before, after)

@@ -1,12 +1,14 @@
 """Reads the kernel's counters of the connections between this machine and the other nodes.
 
 The readings include the connections of mounts and commands on this machine. All daemons of a
-machine would read the same, so only the first one in the map does. It sends no packets.
+machine would read the same, so only the first one in the map does. It sends no packets. A container
+with an address of its own sees only its own connections, and therefore reads them itself.
 """
 
 import logging
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple
 
 import trio
 
@@ -37,25 +39,47 @@ def ports_by_host(node_map: ClusterMap) -> HostPorts:
     return hosts
 
 
-def sort_by_host(
-    connections: Iterable[TcpConnection], hosts: HostPorts, own_host: str
-) -> dict[str, list[TcpConnection]]:
-    """Return the connections to each other host that have a daemon at one of their ends."""
+def machines_by_host(node_map: ClusterMap) -> dict[str, str]:
+    """Return the machine of each host. A machine has several if its daemons are in containers."""
+    machines = {}
+    for host, ports in ports_by_host(node_map).items():
+        number, _ = next(iter(ports))
+        machines[host] = node_map.host_of(number) or host
+    return machines
+
+
+class SortedConnections(NamedTuple):
+    """The connections that have a daemon at one of their ends."""
+
+    paths: dict[str, list[TcpConnection]]  # by the host of another machine
+    clients: list[TcpConnection]
+
+
+def sort_connections(
+    connections: Iterable[TcpConnection],
+    hosts: HostPorts,
+    machines: Mapping[str, str],
+    own_host: str,
+) -> SortedConnections:
+    """Sort the connections of `own_host`, and leave out those with its own machine's nodes."""
     host_at = {
-        ip: host
+        ip.partition("%")[0]: host  # The kernel lists an IPv6 address without its zone.
         for host, ports in hosts.items()
         for port in ports.values()
         for ip in known_ips(host, port)
     }
-    paths = defaultdict(list)
+    found = SortedConnections(defaultdict(list), [])
     for connection in connections:
-        host = host_at.get(connection.remote_ip, own_host)
-        if host != own_host and (
-            connection.remote_port in hosts[host].values()
-            or connection.local_port in hosts[own_host].values()
+        host = host_at.get(connection.remote_ip)
+        is_served_here = connection.local_port in hosts[own_host].values()
+        if host is None:
+            if is_served_here:
+                found.clients.append(connection)
+        elif machines[host] != machines[own_host] and (
+            is_served_here or connection.remote_port in hosts[host].values()
         ):
-            paths[host].append(connection)
-    return paths
+            found.paths[host].append(connection)
+    return found
 
 
 async def sample_links(history: LinkHistory, keeper: MapKeeper, daemon: DaemonKey) -> None:
@@ -63,14 +87,15 @@ async def sample_links(history: LinkHistory, keeper: MapKeeper, daemon: DaemonKe
     level = logging.WARNING
     while True:
         hosts = ports_by_host(keeper.current)
+        machines = machines_by_host(keeper.current)
         own_host = {next(iter(ports)): host for host, ports in hosts.items()}.get(daemon)
         if own_host is None or len(hosts) == 1:
             await keeper.wait_for(keeper.current.epoch + 1)
             continue
         try:
             connections = await trio.to_thread.run_sync(read_connections)
-            paths = sort_by_host(connections, hosts, own_host)
-            history.add(trio.current_time(), paths, read_interfaces())
+            paths, clients = sort_connections(connections, hosts, machines, own_host)
+            history.add(trio.current_time(), paths, read_interfaces(), clients)
         except OSError as e:
             log.log(level, "cannot read the TCP counters, so bad links may go unnoticed: %s", e)
             level = logging.DEBUG

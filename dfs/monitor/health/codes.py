@@ -152,10 +152,11 @@ _TYPES = (
         WARNING,
         "A link between nodes loses packets, is slow, or keeps failing",
         "The kernel's TCP counters of the last minute show one of three faults. The link lost 2 %"
-        " more packets than its load explains. Or data repeatedly waited while neither machine"
-        " carried 12 Mbit/s. Or the link was silent for 2 s, for the third time in 5 minutes. The"
+        " more packets than its load explains. Or data repeatedly waited while the link carried"
+        " under 12 Mbit/s. Or the link was silent for 2 s, for the third time in 5 minutes. The"
         " check names the machine's first node, or both ends if only one pair is affected. It needs"
-        " Linux 4.19, and does not cover machines that are only clients.",
+        " Linux 4.19, and does not cover machines that are only clients. For daemons in"
+        " containers, the load includes the traffic of all clients, but not of other containers.",
         "Check the cable, the switch port, and the speed and errors that `ethtool` shows. Check"
         " whether other traffic fills the network between these machines.",
         "sizing.md#network",

@@ -10,20 +10,21 @@ then no longer count against their other ends.
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from statistics import fmean, median
 from typing import NamedTuple
 
 from dfs.daemon.links.history import INTERVAL, OUTAGE_WINDOW, SLOW_RATE, WINDOW
-from dfs.daemon.links.sampler import ports_by_host
-from dfs.monitor.observation import ClusterObservation, Finding
+from dfs.daemon.links.sampler import machines_by_host, ports_by_host
+from dfs.monitor.health.link_load import FULL_RATE, LinkLoad, estimate_loads, slot_of
+from dfs.monitor.observation import ClusterObservation, Finding, RunningDaemon
 from dfs.wire.reports.links import LinkReport, PacketLosses, PathReport
 
 MAX_LOSS = 0.02
 MIN_LOSSY_INTERVALS = 5
 MIN_SLOW_INTERVALS = 4
 MIN_OUTAGES = 3
-FULL_RATE = 20e6 / 8  # bytes per second that fill the slowest link that a node should have
+FAST_RATE = 8 * SLOW_RATE  # TCP shares a full link more evenly than this
 FULL_LOSS = 0.6  # the share of small packets that a full link with a short queue can lose
 MAX_NAMES = 3
 
@@ -31,28 +32,29 @@ MAX_NAMES = 3
 class _LinkEnd:
     """A machine that has reported its links."""
 
-    def __init__(self, node: str, awake: float, report: LinkReport) -> None:
+    def __init__(self, node: str, loads: Mapping[int, LinkLoad]) -> None:
         self.node = node
-        self.awake = awake
-        self.report = report
-        traffic = report["traffic"]
-        self.overflow_in = fmean(_overflow(received, sent) for _, received, sent in traffic)
-        self.overflow_out = fmean(_overflow(sent, received) for _, received, sent in traffic)
+        self._loads = loads
+        self.overflow_in = fmean(_overflow(load.received, load.sent) for load in loads.values())
+        self.overflow_out = fmean(_overflow(load.sent, load.received) for load in loads.values())
 
     def rate_around(self, age: float) -> float:
         """The highest rate at about that time. If it is unknown, the link may have been full."""
-        rates = (
-            max(received, sent)
-            for when, received, sent in self.report["traffic"]
-            if abs(when - age) <= 2 * INTERVAL
-        )
-        return max(rates, default=FULL_RATE)
+        slots = range(slot_of(age - 2 * INTERVAL), slot_of(age + 2 * INTERVAL) + 1)
+        loads = filter(None, map(self._loads.get, slots))
+        return max((max(load.received, load.sent) for load in loads), default=FULL_RATE)
+
+    def had_room(self, age: float) -> bool:
+        """Whether one connection was so fast then that this link cannot have made another slow."""
+        load = self._loads.get(slot_of(age))
+        return load is not None and load.fastest >= FAST_RATE
 
 
 class _NetworkPath(NamedTuple):
     source: _LinkEnd
     target: _LinkEnd
     report: PathReport
+    awake: float  # seconds since the daemon at the target last started or was suspended
 
     def other_end(self, end: _LinkEnd) -> _LinkEnd:
         return self.target if end is self.source else self.source
@@ -76,17 +78,34 @@ def check_links(seen: ClusterObservation) -> Iterator[Finding]:
 def _working_paths(seen: ClusterObservation) -> Iterator[_NetworkPath]:
     """Leave out the paths that other checks explain: those that are cut, or end at a dead node."""
     host_of = {key: host for host, ports in ports_by_host(seen.map).items() for key in ports}
-    ends = {}
+    machines = machines_by_host(seen.map)
+    reporters: dict[str, RunningDaemon] = {}  # by host
     for daemon in seen.daemons():
         host = host_of.get((daemon.number, daemon.role))
         report = daemon.status.get("links")
-        if host and host not in ends and report and report["traffic"]:
-            ends[host] = _LinkEnd(daemon.node, daemon.status["awake"], report)
+        if host and report and report["traffic"]:
+            reporters.setdefault(host, daemon)
+    ends = _link_ends(machines, reporters)
     cut = {frozenset(host_of.get((d.number, d.role)) for d in pair) for pair in seen.cut_links()}
-    for host, source in ends.items():
-        for other_host, path in source.report["paths"].items():
-            if other_host in ends and frozenset((host, other_host)) not in cut:
-                yield _NetworkPath(source, ends[other_host], path)
+    for host, daemon in reporters.items():
+        for other_host, path in daemon.status["links"]["paths"].items():
+            if other_host in reporters and frozenset((host, other_host)) not in cut:
+                awake = reporters[other_host].status["awake"]
+                yield _NetworkPath(ends[machines[host]], ends[machines[other_host]], path, awake)
+
+
+def _link_ends(
+    machines: Mapping[str, str], reporters: Mapping[str, RunningDaemon]
+) -> dict[str, _LinkEnd]:
+    """Return the ends by machine. Both arguments are keyed by host."""
+    reports: dict[str, list[LinkReport | None]] = defaultdict(list)
+    names: dict[str, str] = {}
+    for host, machine in machines.items():
+        if daemon := reporters.get(host):
+            names.setdefault(machine, daemon.node)
+        reports[machine].append(daemon.status["links"] if daemon else None)
+    loads = estimate_loads(reports)
+    return {machine: _LinkEnd(node, loads[machine]) for machine, node in names.items()}
 
 
 def _blame(
@@ -116,12 +135,12 @@ def _some(names: Sequence[str]) -> str:
 
 def _count_intervals(ages: Iterable[float]) -> int:
     """Count events on several paths once if they happened at the same time."""
-    return len({age // INTERVAL for age in ages})
+    return len(set(map(slot_of, ages)))
 
 
 def _outages(path: _NetworkPath) -> list[float]:
     """The ages of the outages since the other machine last started or was suspended."""
-    return [age for age in path.report["outages"] if age < path.target.awake]
+    return [age for age in path.report["outages"] if age < path.awake]
 
 
 def _flapping(paths: Sequence[_NetworkPath]) -> str:
@@ -133,12 +152,18 @@ def _flapping(paths: Sequence[_NetworkPath]) -> str:
 
 
 def _low_rates(path: _NetworkPath) -> dict[float, float]:
-    """The rate of the busier end by age, whenever it was low although data was waiting."""
-    rates = {
-        age: max(path.source.rate_around(age), path.target.rate_around(age)) / share
-        for age, share in path.report["waits"]
-    }
-    return {age: rate for age, rate in rates.items() if rate < SLOW_RATE}
+    """The rate of the busier end by age, whenever it was low although data was waiting.
+
+    A busy source explains no wait while it sends quickly to other machines.
+    """
+    rates = {}
+    for age, share in path.report["waits"]:
+        rate = path.target.rate_around(age)
+        if not path.source.had_room(age):
+            rate = max(rate, path.source.rate_around(age))
+        if rate / share < SLOW_RATE:
+            rates[age] = rate / share
+    return rates
 
 
 def _slow(paths: Sequence[_NetworkPath]) -> str:

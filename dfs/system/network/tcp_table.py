@@ -24,7 +24,7 @@ _STATUS = Struct("=i")  # the body of the last message: 0, or a negative errno
 _REQUEST = Struct("=BBBxI48x")  # `struct inet_diag_req_v2`: family, protocol, attributes, states
 _SOCKET = Struct("!xB2xHH16x16s4xQ20x")  # `struct inet_diag_msg`: state, ports, remote IP, cookie
 _ATTRIBUTE = Struct("=HH")  # length, type
-_TCP_INFO = Struct("=2xB49xII8xI28xI40xI8xIQQQ16xQ8xI")  # `TcpInfo` within `struct tcp_info`
+_TCP_INFO = Struct("=2xB49xII8xI28xI24xQ8xI8xIQQQ16xQ8xI")  # `TcpInfo` within `struct tcp_info`
 
 
 class TcpInfo(NamedTuple):
@@ -35,6 +35,7 @@ class TcpInfo(NamedTuple):
     since_ack_ms: int
     round_trip_us: int  # smoothed
     retransmitted: int  # packets
+    received_bytes: int
     unsent_bytes: int
     packets: int  # that were sent with data, including retransmissions
     delivery_rate: int  # bytes per second, in a recent round trip

@@ -3,7 +3,18 @@
 An *age* is the number of seconds from the end of a measured interval until the report.
 """
 
-from typing import TypedDict
+from typing import NamedTuple, TypedDict
+
+
+class TrafficSample(NamedTuple):
+    """The bytes per second of one interval."""
+
+    age: float
+    received: float  # on the busiest interface
+    sent: float
+    from_clients: float = 0.0  # on the daemons' connections with addresses that are not in the map
+    to_clients: float = 0.0
+    fastest: float = 0.0  # of any connection to another machine's node, while it had bulk data
 
 
 class PacketLosses(TypedDict):
@@ -24,7 +35,7 @@ class PathReport(TypedDict):
 
 
 class LinkReport(TypedDict):
-    """The network of one machine. It is empty on all but one of the machine's daemons."""
+    """The network of one machine or container. It is empty on all but one of its daemons."""
 
-    traffic: tuple[tuple[float, float, float], ...]  # age, bytes per second received, and sent
+    traffic: tuple[tuple[float, ...], ...]  # the fields of each `TrafficSample`
     paths: dict[str, PathReport]  # by the host in the addresses of the other machine
