@@ -48,6 +48,7 @@ from dfs.rpc.bulk_tls import BulkTlsChannel
 from dfs.rpc.flow.drops import DropDetector, DropWatch
 from dfs.rpc.flow.meter import ConnectionMeter
 from dfs.rpc.flow.progress import CANCEL_GRACE, CHECK_INTERVAL, CallProgress, first_check
+from dfs.rpc.flow.round_trips import NOTICEABLE, LongRoundTrips
 from dfs.rpc.flow.slow_requests import SlowRequests
 from dfs.rpc.flow.tcp_state import read_tcp_state
 from dfs.rpc.flow.traffic_class import BULK_SIZE, DATA_CLASSES, TrafficClass
@@ -64,6 +65,7 @@ CONNECT_TIMEOUT = 3.0  # seconds for connecting and greeting
 QUEUE_LIMIT = 64 << 20  # bytes in the send queue before requests are held back
 BACKLOG_LIMIT = 256 << 20  # bytes held back before requests are refused with `Busy`
 ACK_TIMEOUT = 1.0  # seconds without a TCP acknowledgement before a connection may be aborted
+_GREETING_ROUND_TRIPS = 2  # for TLS and for HELLO
 _MAX_DEADLINE = 0xFFFFFFFF  # milliseconds that fit into a frame
 _JIFFIES = 0.01  # seconds; the resolution of the kernel's figure
 _BACKOFF = (0.05, 1.0)  # seconds: first and longest pause after a failed connect
@@ -192,6 +194,7 @@ class Link:
         counts: dict[str, int],
         breaker: CircuitBreaker,
         drops: DropDetector,
+        round_trips: LongRoundTrips,
         slow: SlowRequests,
         on_forbidden: Callable[[str], None],
         trust: LocalTrust,
@@ -212,6 +215,8 @@ class Link:
         self._slow = slow
         self._on_forbidden = on_forbidden
         self._drops = drops
+        self._round_trips = round_trips
+        self._host = address.rpartition(":")[0]
         self._greet = greet
         self._timers = timers
         self._nursery = nursery
@@ -365,6 +370,7 @@ class Link:
         motion = pending.motion or CallProgress(pending.asked_at, pending.priority)
         pending.motion = motion
         sent = received = 0
+        timeout = pending.timeout
         if self._channel is not None and pending.timer is not None:
             meter = self._meter
             meter.sample(self._channel, now)
@@ -373,11 +379,15 @@ class Link:
                 sent = max(0, size - max(0, pending.end - meter.acknowledged))
                 received = meter.reply_bytes if meter.reply_stream == pending.stream else 0
             motion.update(meter, sending=sent < size, receiving=received > 0)
-            timeout = pending.timeout
+            self._note_round_trip(meter.round_trip, meter.acknowledged_at)
             if 0 < sent < size or received:  # Starting again would only add to an overload.
                 timeout = self._drops.stretch(timeout)
-            pending.deadline = motion.moved_at + timeout
+        pending.deadline = motion.moved_at + timeout + self._round_trips.allowance(self._host, now)
         return TransferProgress(sent, received, silence=now - motion.moved_at)
+
+    def _note_round_trip(self, seconds: float, at: float) -> None:
+        if seconds >= NOTICEABLE and not is_local(self.address):
+            self._round_trips.note(self._host, seconds, at)
 
     def _check(self, pending: PendingRequest) -> None:
         """Fail a request that has been silent for too long, or else look again later."""
@@ -516,9 +526,13 @@ class Link:
         opened = timed_out = False
         why: DfsError = Unreachable(f"the connection to {self.address} ended")
         try:
-            with trio.fail_after(CONNECT_TIMEOUT) as limit:
+            queueing = self._round_trips.largest_allowance(self._now())
+            with trio.fail_after(CONNECT_TIMEOUT + queueing) as limit:
                 sock = await connect(self.address, bulk=self.bulk)
-                limit.deadline += self._drops.stretch(0.0)  # The host is there.
+                self._note_round_trip(read_tcp_state(sock).round_trip_us / 1e6, self._now())
+                queueing = self._round_trips.allowance(self._host, self._now())
+                # The host is there, so the greeting may take as long as the link needs.
+                limit.deadline += self._drops.stretch(_GREETING_ROUND_TRIPS * queueing)
                 channel = await self._open_channel(sock)
                 await self._handshake(channel)
             opened = True

@@ -11,6 +11,7 @@ from dfs.auth.local_trust import LocalTrust
 from dfs.rpc.breaker import BreakerStatistics, CircuitBreaker
 from dfs.rpc.client import Link, LinkStatistics
 from dfs.rpc.flow.drops import DropDetector
+from dfs.rpc.flow.round_trips import LongRoundTrips
 from dfs.rpc.flow.slow_requests import SlowRequests
 from dfs.rpc.flow.traffic_class import TrafficClass, classify
 from dfs.rpc.timers import Timers
@@ -45,6 +46,7 @@ class LinkPool:
             random=random,
             counts=counts,
             drops=DropDetector(),
+            round_trips=LongRoundTrips(),
             slow=slow,
             on_forbidden=self._present_new_credential,
             trust=trust,

@@ -5,7 +5,8 @@ one. Only kernels take part in that test, so a paused or starved process never f
 accepts no connection either is cut off, and its connections may outlive the outage.
 
 When dozens of connections overfill a slow link, TCP loses several retransmissions in a row, and a
-live connection is silent for many seconds. An endpoint that has just seen such loss waits longer.
+live connection is silent for many seconds. An endpoint that has just seen such loss waits longer,
+unless all its connections are silent together, which loss does not explain.
 """
 
 import logging
@@ -28,6 +29,7 @@ _ROUND_TRIPS = 4  # that are added to these times
 _HEAVY_LOSS = 0.05  # of the segments
 _FEW_SEGMENTS = 100  # in a second; a faster connection repairs its losses without a pause
 _LAST_CHANCE = 1.1  # seconds for an answer after a new connection has succeeded
+_ENOUGH_CONNECTIONS = 3  # that do not all lose their probes by chance
 _POLL = 0.25  # seconds
 
 
@@ -41,6 +43,16 @@ class DropDetector:
     def note_congestion(self) -> None:
         """Record that a live connection suffers heavy loss."""
         self._congested_until = trio.current_time() + CONGESTED_TIMEOUT
+
+    def drop_timeout(self) -> float:
+        """The seconds for which the probes of a connection may go unanswered."""
+        timeout = self.stretch(DROP_TIMEOUT)
+        if timeout > DROP_TIMEOUT:
+            old = [watch for watch in self.watches if watch.age > QUIET + DROP_TIMEOUT]
+            if len(old) >= _ENOUGH_CONNECTIONS and all(watch.is_silent() for watch in old):
+                self._congested_until = -inf
+                return DROP_TIMEOUT
+        return timeout
 
     def stretch(self, timeout: float) -> float:
         """Lengthen a wait for packets while the network is congested."""
@@ -65,7 +77,18 @@ class DropWatch:
         self._asked = trio.Event()
         self._connected_at = inf  # when a new connection succeeded during this test
         self._last_alive = read_tcp_state(sock)
-        self._last_alive_at = trio.current_time()
+        self._opened_at = self._last_alive_at = trio.current_time()
+
+    @property
+    def age(self) -> float:
+        """Seconds since the connection was opened."""
+        return trio.current_time() - self._opened_at
+
+    def is_silent(self) -> bool:
+        """Whether the peer's host has left several packets in a row unanswered."""
+        state = read_tcp_state(self._sock)
+        missed = max(state.retransmissions, state.unanswered_probes)
+        return missed > 1 and state.quiet_seconds > DROP_TIMEOUT
 
     def check(self) -> None:
         """Start a test, unless one is running."""
@@ -92,7 +115,7 @@ class DropWatch:
             self._note_loss(state)
             return False
         probed_at = trio.current_time()
-        is_suspect = is_dropped = False
+        is_suspect = is_connecting = is_dropped = False
         self._connected_at = inf
         set_keepalive(self._sock, quick=True)
         async with trio.open_nursery() as nursery:
@@ -106,10 +129,12 @@ class DropWatch:
                         self._detector.note_congestion()
                     break
                 waited = now - probed_at - _ROUND_TRIPS * state.round_trip_us / 1e6
-                timeout = self._detector.stretch(DROP_TIMEOUT)
-                if not is_suspect and waited >= _SUSPICION * timeout:
-                    is_suspect = True
+                timeout = self._detector.drop_timeout()
+                if not is_connecting and waited >= _SUSPICION * timeout:
+                    is_connecting = True
                     nursery.start_soon(self._connect_again)
+                if not is_suspect and waited >= _SUSPICION * DROP_TIMEOUT:
+                    is_suspect = True
                     # A firewall forgets all connections at once. An operation that found that out
                     # for one after the other would stall several times.
                     for watch in self._detector.watches:

@@ -19,6 +19,7 @@ class ConnectionMeter(ConnectionProgress):
         "acknowledged",
         "reply_bytes",
         "reply_stream",
+        "round_trip",
     )
 
     def __init__(self) -> None:
@@ -26,6 +27,7 @@ class ConnectionMeter(ConnectionProgress):
         self.acknowledged = 0  # a position in the send queue; with TLS, slightly too low
         self.reply_stream = 0  # of the large reply that is arriving, if any
         self.reply_bytes = 0
+        self.round_trip = 0.0  # seconds, as of `acknowledged_at`
         self._sampled_at = -inf
         self._outbound = 0  # These two change whenever bytes move.
         self._inbound: object = 0
@@ -43,6 +45,7 @@ class ConnectionMeter(ConnectionProgress):
         outbound = state.bytes_acknowledged or self.acknowledged
         if outbound != self._outbound:
             self._outbound = outbound
+            self.round_trip = state.round_trip_us / 1e6
             self.acknowledged_at = now - state.ms_since_acknowledgement / 1000
         inbound = state.bytes_received or (self.reply_stream, self.reply_bytes)
         if inbound != self._inbound:
