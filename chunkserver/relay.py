@@ -6,6 +6,8 @@
 3. `chunk.take`: the other replicas get them from the source in parallel, so a slow one delays only
    itself. The client varies the source, which spreads this traffic over the servers' links.
 
+The source of an erasure-coded chunk splits it, and each home pulls only its fragment.
+
 A pull obtains the bytes, and then calls the handler of `chunk.put` with the context of the client's
 own request. The server that supplied the bytes has no part in any check or acknowledgement.
 
@@ -20,14 +22,17 @@ from typing import NamedTuple
 
 import trio
 
-from dfs.chunkserver.offers import LIFETIME, OfferKey, OfferTable
+from dfs.chunks.format import MAX_ENCODED
+from dfs.chunkserver.offers import LIFETIME, MIN_CHARGE, OfferKey, OfferTable
 from dfs.chunkserver.replication.peers import ChunkPeers
 from dfs.chunkserver.store.segments import SegmentStore
 from dfs.cluster.map import CHUNK
 from dfs.env import Answer, Buffer, Handler, Priority, RequestContext, Rpc, Transfer
-from dfs.errors import Busy, DfsError, NotFound
+from dfs.errors import Busy, DfsError, InvalidArgument, NotFound
 from dfs.rpc import calls
+from dfs.rpc.budget import ConnectionShare, RequestBudget
 from dfs.rpc.client import was_interrupted
+from dfs.rpc.endpoint import RpcEndpoint
 from dfs.rpc.mapkeeper import await_reply
 from dfs.system.network.stack import network_stack_id
 from dfs.wire.methods import chunk_rpc
@@ -40,7 +45,12 @@ from dfs.wire.methods.chunk_rpc import (
     ChunkTakeRequest,
 )
 
-BUFFERS = 16  # chunks from other servers that are being received or stored
+# Bytes from other servers that are being received or stored. No priority waits for another.
+BUFFERS: dict[int, int] = {
+    Priority.NORMAL: 8 << 20,
+    Priority.BULK: 46 << 20,
+    Priority.BACKGROUND: 10 << 20,
+}
 MAX_PULLS = 8192  # including those that wait for a buffer, or for the client to get their result
 REPORT_INTERVAL = 0.5  # seconds
 SOURCE_SILENCE = 3.0  # seconds without a byte, after which the client must send the chunk itself
@@ -78,7 +88,7 @@ class RelayHandlers:
         self._pulls: dict[_PullKey, _RunningPull] = {}
         self._storing: list[_RunningPull] = []  # the pulls that wait for the disk, oldest first
         self._receiving = 0
-        self._buffers = trio.Semaphore(BUFFERS)
+        self._buffers = {priority: RequestBudget(limit) for priority, limit in BUFFERS.items()}
         self._nursery: trio.Nursery | None = None
 
     async def run(self) -> None:
@@ -111,14 +121,21 @@ class RelayHandlers:
         self, _ctx: RequestContext, request: ChunkTakeRequest, _data: memoryview
     ) -> Answer[tuple[()]]:
         offered = self.offers.take(OfferKey(request.chunk_id, request.ticket))
-        if offered is not None:
+        if offered is not None and len(offered) <= request.size:
             return (), offered
+        entry = self._store.index.get(request.chunk_id)
+        if entry is None or entry.stored > request.size:  # The taker has reserved only that much.
+            raise NotFound(f"it has no such chunk of up to {request.size} bytes")
         _, stored = await self._store.read(request.chunk_id, 0, -1)
         return (), stored
 
     async def _pull(
         self, ctx: RequestContext, request: ChunkPullRequest, _data: memoryview
     ) -> Answer[ChunkPullReply]:
+        if request.priority not in BUFFERS or request.size > MAX_ENCODED:
+            raise InvalidArgument(
+                f"no pull has {request.size} bytes at priority {request.priority}"
+            )
         key = _PullKey(ctx.identity, ctx.epoch, request)
         pull = self._pulls.get(key) or self._start(ctx, key)
         while pull.result is None:
@@ -163,8 +180,14 @@ class RelayHandlers:
         self, ctx: RequestContext, request: ChunkPullRequest, pull: _RunningPull
     ) -> ChunkPullReply:
         if request.source != self._peers.number:
-            async with self._buffers:
+            buffers = self._buffers[request.priority]
+            charge = max(request.size, MIN_CHARGE)
+            share = ConnectionShare(charge)
+            await buffers.acquire(share, charge)
+            try:
                 return await self._put_for(ctx, request, pull, await self._receive(request, pull))
+            finally:
+                buffers.release(share, charge)
         key = OfferKey(request.chunk_id, request.ticket)
         data = self.offers.hold(key)
         if data is None:
@@ -183,10 +206,13 @@ class RelayHandlers:
         )
         pull.size = len(data)
         self._storing.append(pull)
+        began = trio.current_time()
         try:
             fields, _ = await await_reply(self._put(ctx, put, memoryview(data)))
         finally:
             self._storing.remove(pull)
+            if isinstance(self._rpc, RpcEndpoint):
+                self._rpc.count_latency(chunk_rpc.PUT.name, trio.current_time() - began)
         stored = chunk_rpc.PUT.reply.decode(fields)
         return ChunkPullReply(received=len(data), run=stored.run, cycle=stored.cycle)
 
@@ -211,10 +237,10 @@ class RelayHandlers:
             self._rpc,
             address,
             chunk_rpc.TAKE,
-            ChunkTakeRequest(request.chunk_id, request.ticket),
+            ChunkTakeRequest(request.chunk_id, request.ticket, request.size),
             timeout=SOURCE_SILENCE,
             on_reply=deliver.send_nowait,
-            priority=Priority.BACKGROUND if request.background else Priority.BULK,
+            priority=Priority(request.priority),
         )
         self._receiving += 1
         try:

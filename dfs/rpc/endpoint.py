@@ -309,6 +309,12 @@ class RpcEndpoint:
         for server in self._servers:
             server.traffic.count_sent(peer, size)
 
+    def count_latency(self, method: str, seconds: float) -> None:
+        """Add to the histogram of a timed method whose handler was called without a request."""
+        for server in self._servers:
+            if (latency := server.latencies.get(method)) is not None:
+                latency.observe(seconds)
+
     def has_mounts_of(self, machine: str) -> bool:
         """Whether a mount process of this machine is connected."""
         return any(server.traffic.has_mounts_of(machine) for server in self._servers)

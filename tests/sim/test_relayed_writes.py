@@ -4,7 +4,7 @@ The chunks are small and the links slow, which costs little CPU time. The scenar
 same code under random faults.
 """
 
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import replace
 from random import Random
 
@@ -16,83 +16,19 @@ from dfs.base.gc_epochs import gc_epoch_of
 from dfs.chunks import format as chunks
 from dfs.chunkserver import offers
 from dfs.chunkserver.relay import RelayHandlers
-from dfs.chunkserver.service import ChunkNode
 from dfs.client.chunks.client import KEEP_TIME, ChunkClient
 from dfs.client.chunks.put import ChunkPut
+from dfs.client.scheduler.demand import Urgency, transferring
 from dfs.cluster.chunk_replicas import replicas_of
-from dfs.cluster.map import CHUNK
-from dfs.errors import Corrupt, DfsError, Forbidden, NoQuorum, NotFound, StaleEpoch
-from dfs.rpc import calls
+from dfs.errors import Corrupt, DfsError, Forbidden, InvalidArgument, NoQuorum, NotFound, StaleEpoch
 from dfs.testing.clusters.chunk_cluster import SALT, ChunkCluster, SimClock
 from dfs.testing.simulator.network import SimNetwork
 from dfs.wire.methods import chunk_rpc
-from dfs.wire.methods.chunk_rpc import ChunkOfferRequest, ChunkPullRequest, ChunkTakeRequest
+from dfs.wire.methods.chunk_rpc import ChunkOfferRequest, ChunkTakeRequest
+from tests.sim.relay_scene import FAST, SIZE, NodeWithoutCatchUp, Scene, with_mutant
+from tests.unit.chunks.fragment_samples import SEALER
 
-SIZE = 300_000
-FAST = 10_000_000  # bytes a second
 WRITER = Grants(b"writer", volumes={b"v" * 16: ("v", True)})
-
-
-class NodeWithoutCatchUp(ChunkNode):
-    """Has only the copies that writes have brought."""
-
-    async def recover(self):
-        await super().recover()
-        self.workers = ()
-
-
-class Scene:
-    """A client behind a link."""
-
-    def __init__(self, cluster, rate, host):
-        self.cluster = cluster
-        self.network = cluster.network
-        self.link = cluster.network.add_link(rate, ["client"])
-        self.client = cluster.client(client_class=lambda *a, **k: ChunkClient(*a, **k, host=host))
-        self.ids = []
-        self.bytes = 0
-
-    async def put(self, size=SIZE, **options):
-        self.bytes += size
-        self.ids.append(await self.client.put(self.cluster.random.randbytes(size), **options))
-
-    async def copy(self, count, size=SIZE):
-        """Write and sync chunks, and return the seconds that this took."""
-        began = trio.current_time()
-        async with trio.open_nursery() as nursery:
-            for _ in range(count):
-                nursery.start_soon(self.put, size)
-        await self.client.sync()
-        return trio.current_time() - began
-
-    def times_sent(self):
-        return self.link.up.carried / self.bytes
-
-    def copies(self):
-        return {sum(node.store.has(i) for node in self.cluster.nodes.values()) for i in self.ids}
-
-    def slow_syncs(self, seconds, numbers):
-        for number in numbers:
-            store = self.cluster.nodes[number].store
-
-            async def sync(real=store.sync):
-                await trio.sleep(seconds)
-                await real()
-
-            store.sync = sync
-
-    async def call(self, number, method, request, data=b"", epoch=0):
-        address = self.cluster.map.address(CHUNK, number)
-        rpc = self.client.rpc
-        reply, _ = await calls.call(rpc, address, method, request, data, timeout=9, epoch=epoch)
-        return reply
-
-    async def offer(self, chunk_id, data):
-        """Offer bytes to server 1, and return the request that pulls them."""
-        await self.call(1, chunk_rpc.OFFER, ChunkOfferRequest(chunk_id, 7, 3, b""), data)
-        return ChunkPullRequest(
-            chunk_id, ticket=7, source=1, durable=False, reserve=0, background=False
-        )
 
 
 @asynccontextmanager
@@ -126,11 +62,27 @@ async def test_bulk_data_crosses_the_link_once(host):
 
 
 @pytest.mark.full
-async def test_a_small_synced_write_goes_directly():
+async def test_a_pod_does_not_relay_through_its_own_machine(monkeypatch):
+    def in_pod(*args, **options):
+        return ChunkClient(*args, **options | {"machine": None})
+
+    monkeypatch.setenv("NODE_NAME", "h1")
+    monkeypatch.setattr("dfs.client.chunks.client.network_stack_id", lambda: b"pod")
     async with scene() as s:
-        await s.put(100_000, durable=True)
+        s.client = s.cluster.client("pod", client_class=in_pod)
+        s.link.names |= {"pod", "n1"}
+        await s.copy(6)
+        assert s.times_sent() < 1.05
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("synced", [True, False])
+async def test_a_small_write_goes_directly_only_if_it_is_synced(synced):
+    async with scene() as s:
+        with transferring(Urgency.URGENT) if synced else nullcontext():
+            await s.put(100_000, durable=True)
         await trio.sleep(1)
-        assert round(s.times_sent()) == 3
+        assert round(s.times_sent()) == (3 if synced else 1)
 
 
 @pytest.mark.full
@@ -149,17 +101,7 @@ async def test_a_chunk_may_take_longer_than_any_timeout_while_it_moves(slow):
 async def test_one_bad_member_does_not_hold_up_the_quorum(fault):
     async with scene() as s:
         await s.copy(1)
-        if fault == "slow link":
-            s.network.add_link(10_000, ["n1"])
-        elif fault == "hung disk":
-            s.cluster.disks[1].hang()
-        elif fault == "silent":
-            s.network.isolate("n1")
-        elif fault == "dead":
-            s.cluster.crash(1)
-        else:
-            s.network.block("n1", "n2")
-            s.network.block("n1", "n3")
+        s.break_node(1, fault)
         assert await s.copy(9) < 5
         assert await s.copy(3) < 1
         assert s.times_sent() < (2.5 if fault == "cut from peers" else 1.5)
@@ -228,10 +170,7 @@ async def test_puts_and_barriers_fail_within_30_s_without_a_quorum(fault, workin
     async with scene(nodes=nodes) as s:
         await s.put()
         for number in range(1 + working, 1 + nodes):
-            if fault == "silent":
-                s.network.isolate(f"n{number}")
-            else:
-                s.cluster.disks[number].hang()
+            s.break_node(number, fault)
         with trio.fail_after(30):
             async with trio.open_nursery() as nursery:
                 for call in (s.put, s.put, s.put, s.client.sync, s.client.sync):
@@ -242,6 +181,26 @@ async def test_puts_and_barriers_fail_within_30_s_without_a_quorum(fault, workin
         await s.client.sync()
         await trio.sleep(30)
         assert s.client.statistics()["in_flight"] == s.client.statistics()["unsynced"] == 0
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("nodes", "fault"), [(3, "silent"), (5, "silent"), (5, "hung disk")])
+async def test_queued_puts_fail_together_although_a_minority_takes_their_bytes(nodes, fault):
+    async def fail():
+        with pytest.raises(NoQuorum):
+            await s.put()
+
+    async with scene(2_500_000, nodes=nodes) as s:
+        await s.copy(2)
+        for number in range(2, 1 + nodes):
+            s.break_node(number, fault)
+        began = trio.current_time()
+        async with trio.open_nursery() as nursery:
+            for _ in range(24):
+                nursery.start_soon(fail)
+        for disk in s.cluster.disks.values():
+            disk.resume()
+    assert trio.current_time() - began < 30
 
 
 @pytest.mark.full
@@ -287,11 +246,54 @@ async def test_an_offer_waits_for_memory_and_a_late_taker_is_served_from_the_dis
         pull = await s.offer(*encoded(b"first"))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(s.offer, *encoded(b"second"))
-            await trio.sleep(1)
+            await trio.sleep(offers.SHORT_LIFETIME / 2)
             assert nursery.child_tasks
             await s.call(1, chunk_rpc.PULL, pull)
         assert s.cluster.nodes[1].relay.offers.bytes == offers.MIN_CHARGE
         assert (await s.call(2, chunk_rpc.PULL, pull)).run == s.cluster.nodes[2].run_id
+
+
+async def test_the_offers_of_a_dead_client_stall_no_other(monkeypatch):
+    monkeypatch.setattr(offers, "MEMORY", 1)
+    async with scene() as s:
+        await s.offer(*encoded(b"never pulled"))
+        with trio.fail_after(2):
+            await s.offer(*encoded(b"second"))
+
+
+async def test_a_pull_receives_no_more_than_it_has_reserved():
+    async with scene() as s:
+        pull = await s.offer(*encoded(b"data"))
+        await s.call(1, chunk_rpc.PULL, pull)
+        with pytest.raises(NotFound):
+            await s.call(2, chunk_rpc.PULL, pull._replace(size=pull.size - 1))
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("seed", range(12))
+async def test_synced_chunks_survive_a_power_cut_after_two_faults_in_mid_relay(seed):
+    async def disturb(number):
+        await trio.sleep(random.uniform(0, 2.5))
+        fault = random.choice(["hung disk", "full disk", "silent", "dead", "cut from peers"])
+        s.break_node(number, fault)
+        if fault == "dead" and random.random() < 0.7:
+            await s.cluster.start(number)
+
+    random = Random(seed)
+    async with scene(3 * SIZE, nodes=5) as s:
+        if seed % 2:
+            s.client.encrypt(SEALER)
+        for number in s.cluster.nodes:
+            s.network.add_link(3 * SIZE, [f"n{number}"])
+        async with trio.open_nursery() as nursery:
+            for number in random.sample(range(1, 6), 2):
+                nursery.start_soon(disturb, number)
+            assert await s.copy(6) < 30
+        for number in [*s.cluster.nodes]:
+            s.cluster.crash(number)
+            s.cluster.disks[number].resume()
+        await s.cluster.start_all()
+        assert min(s.copies()) >= 2
 
 
 async def test_a_pull_has_the_checks_of_a_put():
@@ -303,6 +305,8 @@ async def test_a_pull_has_the_checks_of_a_put():
                 await s.call(number, chunk_rpc.PULL, pull)
         with pytest.raises(NotFound):
             await s.call(2, chunk_rpc.PULL, pull._replace(source=99))
+        with pytest.raises(InvalidArgument):
+            await s.call(2, chunk_rpc.PULL, pull._replace(priority=0))
         old = s.cluster.map
         gone = max(replicas_of(old, chunk_id))
         s.cluster.map = old.successor(node for node in old.nodes if node.number != gone)
@@ -312,7 +316,7 @@ async def test_a_pull_has_the_checks_of_a_put():
             (Grants(b"reader"), chunk_rpc.OFFER, ChunkOfferRequest(chunk_id, 8, 3, b"")),
             (Grants(b"reader"), chunk_rpc.PULL, pull),
             (WRITER, chunk_rpc.PULL, pull._replace(reserve=50)),
-            (WRITER, chunk_rpc.TAKE, ChunkTakeRequest(chunk_id, 7)),
+            (WRITER, chunk_rpc.TAKE, ChunkTakeRequest(chunk_id, 7, SIZE)),
         ):
             s.client.rpc.grants = grants
             with pytest.raises(Forbidden):
@@ -331,11 +335,6 @@ async def test_each_replica_reports_its_own_gc_cycle():
 
 
 # Each of the following schedules shows that a rule holds, and that its mutant breaks it.
-with_mutant = pytest.mark.parametrize(
-    "mutant", [False, pytest.param(True, marks=pytest.mark.mutant)]
-)
-
-
 @with_mutant
 async def test_every_replica_charges_the_user(mutant, monkeypatch):
     start = RelayHandlers._start

@@ -79,6 +79,36 @@ async def test_a_copy_fills_the_link_and_small_syncs_pass_it():
                 assert (await fs.read(handle, n * MIB, MIB))[:8] == n.to_bytes(8)
 
 
+async def test_a_copy_fills_the_link_if_the_servers_have_no_faster_ones():
+    async with behind_link(20 * MBIT) as (world, fs):
+        for machine in world.machines:
+            world.network.add_link(20 * MBIT, machine.names())
+        link = world.network.add_link(1000 * MBIT, ["a"])  # It only counts.
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(write, fs, 200)
+            await trio.sleep(15)
+            link.up.carried = 0
+            await trio.sleep(30)
+            nursery.cancel_scope.cancel()
+    assert link.up.carried > 0.8 * 30 * 20 * MBIT
+
+
+@pytest.mark.parametrize("start", ["fsync", "flush"])
+async def test_a_small_commit_passes_a_copy_also_between_the_servers(start):
+    async with behind_link(100 * MBIT) as (world, fs), trio.open_nursery() as nursery:
+        for machine in world.machines:
+            world.network.add_link(100 * MBIT, machine.names())
+        nursery.start_soon(write, fs, 64)
+        _, log = await fs.create(ROOT_INO, b"log", 0o644)
+        for n in range(5):
+            await trio.sleep(0.4)
+            with trio.fail_after(0.5):
+                await fs.append(log, Random(n).randbytes(300 << 10))
+                await getattr(fs, start)(log)
+                await fs.fsync(log)
+        nursery.cancel_scope.cancel()
+
+
 @pytest.mark.parametrize("deadline", [DEADLINE, inf], ids=["soft", "hard"])
 async def test_an_unmount_waits_while_its_data_moves(deadline):
     async with behind_link(MBIT // 3, deadline) as (_, fs):

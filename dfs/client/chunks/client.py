@@ -14,7 +14,8 @@ Erasure-coded chunks are written by `dfs.client.chunks.stripe_writer`, and read 
 """
 
 import logging
-from collections.abc import Callable, Iterable, Sequence
+import os
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
@@ -39,11 +40,12 @@ from dfs.client.chunks.stripe_quorum import RenewalQuorum, StripeQuorum, stripe_
 from dfs.client.chunks.stripe_reader import StripeReader
 from dfs.client.chunks.stripe_writer import StripeWriter
 from dfs.client.chunks.touch import ChunkTouch
+from dfs.client.cluster.locality import MACHINE_NAME_VARIABLE
 from dfs.client.diskcache.blocks import CacheFormat
 from dfs.client.diskcache.cache import DiskCache
 from dfs.client.diskcache.directory import CacheDirectory
 from dfs.client.scheduler.demand import SMALL
-from dfs.client.scheduler.lane import Lane
+from dfs.client.scheduler.lane import MAX_SILENCE, Lane
 from dfs.client.scheduler.scheduler import scheduler_of
 from dfs.client.scheduler.transfer import ScheduledTransfer
 from dfs.cluster import chunk_replicas
@@ -139,7 +141,6 @@ class ChunkClient:
         )
         unresponsive = unresponsive_nodes_of(rpc, clock)
         self._stripe_reader = StripeReader(self._reader, get_map, unresponsive, offload)
-        self._stripe_writer = StripeWriter()
         self._next_fallback_warning = 0.0
         self._disk_cache: DiskCache | None = None
         # Prepared chunks that are not put yet. The callers of `prepare` keep them alive.
@@ -152,9 +153,13 @@ class ChunkClient:
         self._stalled: set[int] = set()  # nodes above the allowance that have stopped replying
         self._unwritten = 0  # bytes of puts that are being sent and lack their quorum
         self._short_of_memory: list[ScheduledTransfer] = []
-        self._random = random
-        stack = network_stack_id() if machine is None else b""
-        self._routes = RelayRoutes(rpc, get_map, host, stack)
+        stack = b""
+        if machine is None:
+            stack = network_stack_id()
+            # The pods of a machine share its link, but have separate network stacks.
+            host = host or os.environ.get(MACHINE_NAME_VARIABLE, "")
+        self._routes = RelayRoutes(rpc, get_map, host, stack, random)
+        self._stripe_writer = StripeWriter(self._routes)
         self._resending: dict[ChunkPut, _Resend] = {}
         self._nursery: trio.Nursery | None = None
         self._syncing_in_background = False
@@ -262,20 +267,26 @@ class ChunkClient:
         self, prepared: PreparedChunk, *, durable: bool = False, least: int = 0
     ) -> int:
         """Like `put`, for a prepared chunk. Returns its GC epoch; see `ChunkStore.put_prepared`."""
+        wasted = 0.0
         if scheme_of(prepared.chunk_id):
             received = not isinstance(prepared, PreparedStripe)
             stripe = await self._as_stripe(prepared)
+            transfer = await self._lane.admit(stripe.size)
             try:
-                return await self._put_stripe(stripe, self.stripe_quorum, least, stand_ins=received)
+                with transfer:
+                    rule = self.stripe_quorum
+                    return await self._put_stripe(transfer, stripe, rule, least, stand_ins=received)
             except (NoQuorum, DiskFull) as e:
                 # `DiskFull` with a delay means that this user must wait, also to write replicas.
-                if not stripe.fallback_id or (isinstance(e, DiskFull) and e.details):
+                must_wait = isinstance(e, DiskFull) and e.details
+                if must_wait or transfer.expired or not stripe.fallback_id:
                     raise
                 self._fall_back(stripe, e)
+                wasted = transfer.wasted
         put = ChunkPut(
             self, prepared.chunk_id, prepared.buffers, durable=durable, least=gc_cycle_of(least)
         )
-        await self._send(put)
+        await self._send(put, wasted)
         gc_epoch = put.fix_gc_epoch()
         self._prepared.pop(prepared.chunk_id, None)
         self._puts += 1
@@ -299,22 +310,22 @@ class ChunkClient:
 
     async def _put_stripe(
         self,
+        transfer: ScheduledTransfer,
         stripe: PreparedStripe,
         rule: type[StripeQuorum],
         least: int,
         *,
         stand_ins: bool = False,
     ) -> int:
-        with await self._lane.admit(stripe.size) as transfer:
-            await self._wait_for_slow_servers(transfer)
-            self._unwritten += stripe.size
-            try:
-                gc_epoch = await self._stripe_writer.put(
-                    self, transfer, stripe, rule, gc_cycle_of(least), stand_ins=stand_ins
-                )
-            finally:
-                self._unwritten -= stripe.size
-            transfer.succeed()
+        await self._wait_for_slow_servers(transfer)
+        self._unwritten += stripe.size
+        try:
+            gc_epoch = await self._stripe_writer.put(
+                self, transfer, stripe, rule, gc_cycle_of(least), stand_ins=stand_ins
+            )
+        finally:
+            self._unwritten -= stripe.size
+        transfer.succeed()
         self._puts += 1
         self._put_bytes += stripe.size
         return gc_epoch
@@ -370,9 +381,15 @@ class ChunkClient:
             elif trio.current_time() - since >= self._lane.patience:
                 self._stalled |= self._above_allowance()
 
-    async def _send(self, put: ChunkPut) -> None:
-        """Wait for the window and for memory, and send until W servers have the chunk."""
-        with await self._lane.admit(put.size) as transfer:
+    async def _send(self, put: ChunkPut, wasted: float = 0.0) -> None:
+        """Wait for the window and for memory, and send until W servers have the chunk.
+
+        The seconds that its stripe has `wasted` on silent servers shorten the timeout, so that both
+        attempts together fail as soon as one would. The put then does not queue again either.
+        """
+        with await self._lane.admit(put.size, is_hedge=wasted > 0) as transfer:
+            transfer.timeout = max(transfer.timeout - wasted, MAX_SILENCE)
+            transfer.wasted += wasted
             if self._above_allowance():
                 await self._wait_for_slow_servers(transfer)
             while self._in_flight and self._in_flight + put.size > IN_FLIGHT:
@@ -381,7 +398,10 @@ class ChunkClient:
             self._in_flight += put.size
             self._unwritten += put.size
             try:
-                await put.run(transfer, self._routes, self._random)
+                await put.run(transfer, self._routes)
+            except NoQuorum:
+                self._lane.note_failure(transfer)
+                raise
             finally:
                 self._unwritten -= put.size
 
@@ -585,7 +605,9 @@ class ChunkClient:
             return gc_epoch
         # Encoding the plain data anew could compress it differently, which changes the ID.
         whole = PreparedChunk(stripe_id, (await self.read_encoded(stripe_id),), ())
-        return await self._put_stripe(await self._as_stripe(whole), RenewalQuorum, least)
+        stripe = await self._as_stripe(whole)
+        with await self._lane.admit(stripe.size) as transfer:
+            return await self._put_stripe(transfer, stripe, RenewalQuorum, least)
 
     # ------------------------------------------------------------------------------------ reading
 
@@ -601,8 +623,12 @@ class ChunkClient:
             return await self._disk_cache.read(chunk_id, offset, length)
         return await self._read_stored(chunk_id, offset, length)
 
-    async def _read_stored(self, chunk_id: bytes, offset: int, length: int) -> Buffer:
-        return await self._reader_for(chunk_id).read(chunk_id, offset, length)
+    def _read_stored(self, chunk_id: bytes, offset: int, length: int) -> Awaitable[Buffer]:
+        return self._reader_for(chunk_id).read(chunk_id, offset, length)
+
+    def connect_local_servers(self) -> None:
+        """Prepare short-circuit reads, so that even the first read is one. Needs `run`."""
+        self._reader.short_circuit.connect_local_servers()
 
     def _reader_for(self, chunk_id: bytes) -> ChunkReader | StripeReader:
         return self._stripe_reader if scheme_of(chunk_id) else self._reader

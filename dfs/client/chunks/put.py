@@ -11,7 +11,6 @@ chunk over later. The acknowledging servers must be on different hosts
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
-from random import Random
 from typing import Protocol
 
 import trio
@@ -19,36 +18,23 @@ import trio
 from dfs.base.clock import Clock
 from dfs.base.gc_epochs import gc_epoch_of
 from dfs.client.chunks.reader import learn_map
-from dfs.client.chunks.relay import ChunkRelay
+from dfs.client.chunks.relay import MAX_DIRECT, RELAY_ERRORS, ChunkRelay
 from dfs.client.chunks.relay_routes import RelayRoutes
-from dfs.client.scheduler.demand import SMALL, Urgency
-from dfs.client.scheduler.transfer import GIVE_UP, ScheduledTransfer, TransferLeg
+from dfs.client.scheduler.demand import SMALL, Urgency, current_demand
+from dfs.client.scheduler.transfer import ScheduledTransfer, TransferLeg
 from dfs.cluster import chunk_replicas
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Buffer, Priority, Rpc
-from dfs.errors import (
-    Busy,
-    Corrupt,
-    DfsError,
-    DiskFull,
-    NoQuorum,
-    NotFound,
-    Outdated,
-    StaleEpoch,
-    UnknownMethod,
-    Unreachable,
-)
+from dfs.errors import Busy, DfsError, DiskFull, NoQuorum, Outdated, StaleEpoch, Unreachable
 from dfs.rpc.client import was_interrupted
 from dfs.wire.methods import chunk_rpc
 from dfs.wire.methods.chunk_rpc import (
     ChunkPullReply,
-    ChunkPullRequest,
     ChunkPutReply,
     ChunkPutRequest,
     ChunkSyncReply,
 )
 
-MAX_DIRECT = 64 << 10  # bytes up to which a relay would cost more than the copies that it saves
 BUSY_DISKS = 12.0  # seconds of silence that are tolerated if no server replies promptly
 RETRIES = 10  # after a map change, a connection reset, or a refusal by a busy server
 
@@ -74,7 +60,7 @@ class ChunkPut:
     """One put of a chunk: which servers have acknowledged it, which have failed, which is next."""
 
     __slots__ = (
-        "_has_prompt_reply", "_held", "_interrupted", "_is_running", "_pull", "_relay", "_skipped",
+        "_has_prompt_reply", "_held", "_interrupted", "_is_running", "_relay", "_skipped",
         "_transfer", "_untried", "_waited", "acks", "buffers", "chunk_id", "client", "copies",
         "durable", "errors", "gc_cycles", "hosts", "is_synced", "least", "map", "map_changed",
         "pending", "preference", "quorum", "size", "time_ns",
@@ -120,7 +106,6 @@ class ChunkPut:
         self._has_prompt_reply = False
         self._is_running = False
         self._relay: ChunkRelay | None = None
-        self._pull: ChunkPullRequest  # set with `_relay`; a repeated pull must be the same request
         self._transfer: ScheduledTransfer  # set by `run`
 
     def choose_servers(self) -> None:
@@ -131,7 +116,7 @@ class ChunkPut:
         self.copies, self.quorum = len(replicas), self.client.quorum(cluster, self.chunk_id)
         self.hosts = chunk_replicas.host_quorum(cluster, replicas, self.quorum)
 
-    async def run(self, transfer: ScheduledTransfer, routes: RelayRoutes, random: Random) -> None:
+    async def run(self, transfer: ScheduledTransfer, routes: RelayRoutes) -> None:
         """Send until W servers have the chunk, or raise. Call `choose_servers` first.
 
         `PutSender.put_ended` is called once, when this has returned and no request is left.
@@ -143,7 +128,7 @@ class ChunkPut:
             retries = 0
             while True:
                 if self.size > MAX_DIRECT:
-                    await self._offer(routes, random)
+                    await self._offer(routes)
                 self._start()
                 if await self._wait():
                     break
@@ -161,22 +146,20 @@ class ChunkPut:
             self._is_running = False
             self._report_end()
 
-    async def _offer(self, routes: RelayRoutes, random: Random) -> None:
+    async def _offer(self, routes: RelayRoutes) -> None:
         """Bring the bytes to a source, unless the direct way is better."""
         self._relay = None
-        is_urgent = self.durable and self._transfer.demand.urgency is Urgency.URGENT
-        if self._held or (is_urgent and self.size <= SMALL):
+        # Only a task that declares its urgency is syncing. Others may be copying many small files.
+        demand = current_demand()
+        is_synced_write = demand is not None and demand.urgency is Urgency.URGENT
+        if self._held or (is_synced_write and self.size <= SMALL):
             return
         servers = [*filter(self.client.has_room, self.preference)][: self.copies]
         lacking = [node for node in servers if node not in self.acks]
-        relay = ChunkRelay(routes, self._transfer, self.map, ticket=random.getrandbits(62))
+        _, reserve = self.client.put_flags or (False, 0)
+        relay = ChunkRelay(routes, self._transfer, self.map, reserve)
         if await relay.offer(self.chunk_id, self.buffers, lacking):
             self._relay = relay
-            _, reserve = self.client.put_flags or (False, 0)
-            background = self._transfer.demand.urgency is Urgency.BACKGROUND
-            self._pull = ChunkPullRequest(
-                self.chunk_id, relay.ticket, relay.source, self.durable, reserve, background
-            )
         self.choose_servers()  # On a slow link, the map may have changed in the meantime.
 
     def _start(self) -> None:
@@ -220,7 +203,7 @@ class ChunkPut:
     def _is_hopeless(self) -> bool:
         """Whether the search for stand-ins must end, although one of them has replied meanwhile."""
         age = trio.current_time() - self._transfer.began + self._waited
-        return age >= GIVE_UP and self._transfer.silent
+        return age >= self._transfer.timeout and self._transfer.silent
 
     async def _prepare_retry(self, retries: int) -> None:
         """Raise the put's error, unless another attempt can succeed."""
@@ -297,7 +280,7 @@ class ChunkPut:
         return self._transfer.send(
             self.map.address(CHUNK, node),
             chunk_rpc.PULL,
-            self._pull,
+            relay.pull_request(self.chunk_id, self.size, durable=self.durable),
             on_reply=partial(self._pull_answered, node, relay),
             epoch=self.map.epoch,
             priority=Priority.NORMAL,
@@ -339,7 +322,7 @@ class ChunkPut:
     def _pull_answered(
         self, node: int, relay: ChunkRelay, answer: tuple[ChunkPullReply, Buffer] | DfsError
     ) -> None:
-        if isinstance(answer, NotFound | Corrupt | Busy | UnknownMethod):
+        if isinstance(answer, RELAY_ERRORS):
             relay.cut(node)
             self._put_instead(node)
         elif isinstance(answer, DfsError):

@@ -1,7 +1,7 @@
 """Sending a chunk once, to a source from which its replicas pull it.
 
 `dfs.chunkserver.relay` describes the protocol. This module only moves bytes.
-The acknowledgements come from each replica, and `dfs.client.chunks.put` counts them.
+The acknowledgements come from each replica, and `put.py` or `stripe_writer.py` counts them.
 
 Bytes that move slowly do not show whether the source or the client's own link is slow. The client
 therefore sends a *trial*, a short offer without takers, to the other replicas. A full link slows
@@ -20,10 +20,12 @@ from dfs.client.scheduler.lane import MAX_SILENCE
 from dfs.client.scheduler.transfer import ScheduledTransfer, TransferLeg
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Buffer, Priority
-from dfs.errors import DfsError
+from dfs.errors import Busy, Corrupt, DfsError, NotFound, UnknownMethod
 from dfs.wire.methods import chunk_rpc
-from dfs.wire.methods.chunk_rpc import ChunkOfferRequest
+from dfs.wire.methods.chunk_rpc import ChunkOfferRequest, ChunkPullRequest
 
+MAX_DIRECT = 64 << 10  # bytes up to which a relay would cost more than the copies that it saves
+RELAY_ERRORS = NotFound, Corrupt, Busy, UnknownMethod  # of a pull, after which a put can succeed
 TRIAL = 65 << 10  # bytes; just too many for the connection that carries the control messages
 CLEARLY = 8  # how many times sooner another server must have the whole chunk
 MIN_GAIN = 1.0  # seconds that leaving a source must be able to save
@@ -59,10 +61,15 @@ class ChunkRelay:
     """The way of one chunk to its source, and from there to the other replicas."""
 
     def __init__(
-        self, routes: RelayRoutes, transfer: ScheduledTransfer, cluster: ClusterMap, ticket: int
+        self, routes: RelayRoutes, transfer: ScheduledTransfer, cluster: ClusterMap, reserve: int
     ) -> None:
-        self.ticket = ticket
+        """`reserve` is that of `chunk.put`."""
         self.source: int  # set by `offer`
+        self._size = 0  # bytes of the offer
+        # These three stay fixed, because a repeated pull must be the same request.
+        self._ticket = routes.new_ticket()
+        self._reserve = reserve
+        self._priority = int(transfer.priority)
         self._routes = routes
         self._transfer = transfer
         self._map = cluster
@@ -70,8 +77,16 @@ class ChunkRelay:
         self._supplied: dict[int, bool] = {}
         self._stalled: TransferLeg | None = None  # the offer, once it has had a trial for a stall
 
-    async def offer(self, chunk_id: bytes, buffers: Sequence[Buffer], nodes: list[int]) -> bool:
-        """Bring the chunk to one of its replicas. False means that all of them need a put."""
+    async def offer(
+        self, chunk_id: bytes, buffers: Sequence[Buffer], nodes: list[int], *, cost: int = 1
+    ) -> bool:
+        """Bring the chunk to one of its replicas. False means that all of them need a put.
+
+        The offer has as many bytes as `cost` of these puts.
+        """
+        self._size = sum(memoryview(buffer).nbytes for buffer in buffers)
+        if self._size <= MAX_DIRECT:
+            return False
         routes = self._routes
         await routes.explore(nodes)
         tried: list[int] = []
@@ -79,11 +94,15 @@ class ChunkRelay:
             self.source = source
             tried.append(source)
             takers = len(routes.takers(source, nodes))
-            request = ChunkOfferRequest(chunk_id, self.ticket, takers, stack=b"")
+            if takers <= cost:
+                break
+            routes.note_use(source, self._size)
+            request = ChunkOfferRequest(chunk_id, self._ticket, takers, stack=b"")
             if await self._send(request, buffers, nodes, tried):
+                self._transfer.note_relayed()
                 return True
             routes.forget(source)
-            if self._transfer.standstill >= MAX_SILENCE:  # Only stand-ins can still help.
+            if self._has_waited_enough():  # Only stand-ins can still help.
                 break
         return False
 
@@ -101,7 +120,7 @@ class ChunkRelay:
         leg = transfer.send(address, chunk_rpc.OFFER, request, buffers, on_reply=answers.append)
         routes.add_load(self.source, transfer.size)
         try:
-            while transfer.standstill < MAX_SILENCE or not leg.stalled:
+            while not (leg.stalled and self._has_waited_enough()):
                 await transfer.wait()
                 if answers:
                     return not isinstance(answers[0], DfsError)
@@ -121,11 +140,20 @@ class ChunkRelay:
             self._hops.clear()
             self._stalled = None
 
+    def _has_waited_enough(self) -> bool:
+        return self._transfer.standstill >= MAX_SILENCE or self._transfer.expired
+
     def supplies(self, node: int) -> bool:
         """Whether a server should pull the chunk. Only this relay's own events change that."""
         if node not in self._supplied:
             self._supplied[node] = self._routes.can_pull(self.source, node)
         return self._supplied[node]
+
+    def pull_request(self, chunk_id: bytes, size: int, *, durable: bool) -> ChunkPullRequest:
+        """Return the request with which a server stores the chunk, or one of its fragments."""
+        return ChunkPullRequest(
+            chunk_id, self._ticket, self.source, size, durable, self._reserve, self._priority
+        )
 
     def cut(self, node: int) -> None:
         """Record that a server's pull has failed, so that it needs a put."""
@@ -152,12 +180,12 @@ class ChunkRelay:
         return {
             node: hop
             for node, hop in self._hops.items()
-            if hop.latest < self._transfer.size and hop.latest_at >= recently
+            if hop.latest < self._size and hop.latest_at >= recently
         }
 
     def _seconds_left(self) -> float:
         """The time until the next server has the chunk, or 0 if that is unknown."""
-        size = self._transfer.size
+        size = self._size
         return min((hop.seconds_left(size) for hop in self._receiving().values()), default=0.0)
 
     def _challenge(self, rivals: Collection[int]) -> None:
@@ -179,7 +207,7 @@ class ChunkRelay:
         if isinstance(answer, DfsError):
             return
         seconds = trio.current_time() - began
-        needed = seconds * self._transfer.size / TRIAL
+        needed = seconds * self._size / TRIAL
         stands_still = self._stalled is not None and self._stalled.stalled
         if CLEARLY * needed < (inf if stands_still else self._seconds_left()):
             self._routes.demote(self.source, rival)

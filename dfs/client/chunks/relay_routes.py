@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from math import inf
+from random import Random
 
 import trio
 
@@ -40,6 +41,7 @@ class _Reach(Enum):
 class _RelayServer:
     reach: _Reach
     offered: int = 0  # bytes that are on their way to it
+    turn: int = 0  # the lowest goes next, so that the servers forward equally much
     next_probe: float = -inf
     awaited_until: float = -inf  # while a probe is under way
     next_trial: float = -inf
@@ -51,13 +53,15 @@ class RelayRoutes:
     """Chooses the *source* of each chunk: the replica from which the other replicas pull it."""
 
     def __init__(
-        self, rpc: Rpc, get_map: Callable[[], ClusterMap], host: str, stack: bytes
+        self, rpc: Rpc, get_map: Callable[[], ClusterMap], host: str, stack: bytes, random: Random
     ) -> None:
         """A server is local if it has this `host` in the map, or this network `stack`."""
         self.probe = ChunkOfferRequest(bytes(DIGEST_SIZE), ticket=0, takers=0, stack=stack)
         self._rpc = rpc
         self._get_map = get_map
         self._host = host
+        self._random = random
+        self._turn = 0
         self._servers: dict[int, _RelayServer] = {}
         self._probed = trio.Event()
 
@@ -76,8 +80,9 @@ class RelayRoutes:
     def choose(self, nodes: Collection[int], tried: Collection[int] = ()) -> int | None:
         """Return the best source for these replicas, or None if no source would save bytes."""
 
-        def cost(node: int) -> tuple[int, int]:
-            return -len(self.takers(node, nodes)), self._server(node).offered
+        def cost(node: int) -> tuple[int, int, int]:
+            server = self._server(node)
+            return -len(self.takers(node, nodes)), server.offered, server.turn
 
         willing = [n for n in nodes if n not in tried and not self.is_demoted(n)]
         remote = [n for n in willing if self._server(n).reach is _Reach.REMOTE]
@@ -92,6 +97,16 @@ class RelayRoutes:
         server = self._server(node)
         is_cut = trio.current_time() < server.cut_until.get(source, -inf)
         return server.reach in (_Reach.REMOTE, _Reach.UNKNOWN) and not is_cut
+
+    def new_ticket(self) -> int:
+        """Return the number that keeps an offer apart from all others of its chunk."""
+        return self._random.getrandbits(62)
+
+    def note_use(self, source: int, size: int) -> None:
+        """Postpone a server's next turn as a source. It saves up no turns while it is not used."""
+        server = self._server(source)
+        self._turn = max(self._turn, server.turn)
+        server.turn = self._turn + size
 
     def add_load(self, source: int, size: int) -> None:
         """Count the bytes of an offer against its source. `size` is negative when it ends."""

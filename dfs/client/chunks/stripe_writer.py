@@ -4,8 +4,9 @@ Every put is durable, so stripes need no barrier. A put returns once its `Stripe
 remaining requests complete in the background, and the servers rebuild what does not arrive. The
 garbage collector deletes the fragments of a failed put.
 
-Fragments go directly to their homes. No two homes get the same bytes, so a relay could save only
-the parity, which a server would then have to compute a second time.
+If it saves bytes on the client's link, the whole chunk goes to one home, which computes the parity
+again (`dfs.client.chunks.relay`). Each home then pulls its fragment from there, verifies it, and
+acknowledges it to the client. A home that cannot pull its fragment gets it directly.
 
 A stripe from a backup, a mirror or a site must keep its ID, so it cannot fall back to replicas. If
 k of its homes work, other servers *stand in* for the rest, and hand the fragments over later. Such
@@ -21,13 +22,15 @@ import trio
 from dfs.base.ids import fragment_id
 from dfs.client.chunks.put import RETRIES, PutSender, write_error
 from dfs.client.chunks.reader import learn_map
+from dfs.client.chunks.relay import RELAY_ERRORS, ChunkRelay
+from dfs.client.chunks.relay_routes import RelayRoutes
 from dfs.client.chunks.store import PreparedStripe
-from dfs.client.chunks.stripe_quorum import StripeQuorum, require_homes
+from dfs.client.chunks.stripe_quorum import StripeQuorum, require_homes, stripe_scheme
 from dfs.client.scheduler.lane import MAX_SILENCE
 from dfs.client.scheduler.transfer import REQUEST_TIMEOUT, ScheduledTransfer, TransferLeg
 from dfs.cluster import chunk_replicas
 from dfs.cluster.map import CHUNK
-from dfs.env import Buffer
+from dfs.env import Buffer, Priority
 from dfs.errors import (
     DeadlineExceeded,
     DfsError,
@@ -40,7 +43,7 @@ from dfs.errors import (
 from dfs.rpc import calls
 from dfs.rpc.client import was_interrupted
 from dfs.wire.methods import chunk_rpc, node_rpc
-from dfs.wire.methods.chunk_rpc import ChunkPutReply, ChunkPutRequest
+from dfs.wire.methods.chunk_rpc import ChunkPullReply, ChunkPutReply, ChunkPutRequest
 from dfs.wire.methods.node_rpc import NodeSpaceReply
 
 STRAGGLER_SILENCE = 4.0  # seconds without progress, if k other homes have replied promptly
@@ -48,6 +51,7 @@ PROBE_WAIT = 0.5  # seconds that writes wait to learn whether a failed server is
 MIN_ROOM = 4 << 20  # bytes that a full server must accept again before it gets fragments
 
 _PutAnswer = tuple[ChunkPutReply, Buffer] | DfsError
+_PullAnswer = tuple[ChunkPullReply, Buffer] | DfsError
 
 
 class StripeWriter:
@@ -57,7 +61,8 @@ class StripeWriter:
     sent. An outage thus costs one timeout and a few useless fragments, not that much per chunk.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, routes: RelayRoutes) -> None:
+        self._routes = routes
         self._failed: set[int] = set()
         self._full: set[int] = set()
         self._probes: dict[int, tuple[float, trio.Event]] = {}  # node -> end of the wait, reply
@@ -82,7 +87,10 @@ class StripeWriter:
             await self._check_homes(client, rule(get_map(), stripe.chunk_id), self._full)
         retries = 0
         while True:
-            attempt = _Attempt(client, transfer, stripe, rule, least, self._failed, self._full)
+            relay = None if retries else await self._offer(client, transfer, stripe)
+            attempt = _Attempt(
+                client, transfer, relay, stripe, rule, least, self._failed, self._full
+            )
             stored = False
             try:
                 if stand_ins:
@@ -105,6 +113,19 @@ class StripeWriter:
             if not outdated:
                 await trio.sleep(0.1 * retries)  # the map keeper may be fetching a newer map
             await require_homes(get_map, stripe.chunk_id)
+
+    async def _offer(
+        self, client: PutSender, transfer: ScheduledTransfer, stripe: PreparedStripe
+    ) -> ChunkRelay | None:
+        """Bring the whole chunk to a source, unless the direct way is better."""
+        cluster = client.get_map()
+        homes = chunk_replicas.replicas_of(cluster, stripe.chunk_id)
+        working = [node for node in homes if node not in self._failed and client.has_room(node)]
+        _, reserve = client.put_flags or (False, 0)
+        relay = ChunkRelay(self._routes, transfer, cluster, reserve)
+        cost = stripe_scheme(stripe.chunk_id).k
+        is_offered = await relay.offer(stripe.chunk_id, stripe.buffers, working, cost=cost)
+        return relay if is_offered else None
 
     async def _check_homes(
         self, client: PutSender, quorum: StripeQuorum, full: Collection[int] = ()
@@ -183,6 +204,7 @@ class _Attempt:
         self,
         client: PutSender,
         transfer: ScheduledTransfer,
+        relay: ChunkRelay | None,
         stripe: PreparedStripe,
         rule: type[StripeQuorum],
         least: int,
@@ -199,6 +221,7 @@ class _Attempt:
         self._failed = failed
         self._full_servers = full
         self._transfer = transfer
+        self._relay = relay
         self._pending: dict[int, TransferLeg] = {}
         self._prompt_replies = 0
 
@@ -227,7 +250,7 @@ class _Attempt:
 
     def _has_waited_enough(self) -> bool:
         """Whether to give up the silent homes, which is cheap if the chunk can be replicated."""
-        if not self._stripe.fallback_id:
+        if self._transfer.expired or not self._stripe.fallback_id:
             return self._transfer.expired
         are_stragglers = self._prompt_replies >= self.quorum.scheme.k and self._transfer.silent
         limit = STRAGGLER_SILENCE if are_stragglers else MAX_SILENCE
@@ -313,16 +336,44 @@ class _Attempt:
             epoch=self.map.epoch,
         )
 
+    def _ask_home(self, index: int) -> TransferLeg:
+        node = self.quorum.homes[index]
+        relay = self._relay
+        if relay is None or not relay.supplies(node):
+            return self._request(node, index, partial(self._answered, index))
+        chunk_id = fragment_id(self._stripe.chunk_id, index)
+        size = sum(map(len, self._stripe.fragments[index]))
+        return self._transfer.send(
+            self.map.address(CHUNK, node),
+            chunk_rpc.PULL,
+            relay.pull_request(chunk_id, size, durable=True),
+            on_reply=partial(self._pull_answered, index, relay),
+            epoch=self.map.epoch,
+            priority=Priority.NORMAL,
+        )
+
+    def _pull_answered(self, index: int, relay: ChunkRelay, answer: _PullAnswer) -> None:
+        """Record the result, or ask again after a report of progress or a failure of the relay."""
+        if isinstance(answer, RELAY_ERRORS):
+            relay.cut(self.quorum.homes[index])
+        elif isinstance(answer, DfsError) or answer[0].run is not None:
+            self._answered(index, answer)
+            return
+        try:
+            self._pending[index] = self._ask_home(index)
+        except Unreachable as e:  # our own endpoint is closing
+            self._answered(index, e)
+
     def _send(self, index: int) -> None:
         node = self.quorum.homes[index]
         try:
-            self._pending[index] = self._request(node, index, partial(self._answered, index))
+            self._pending[index] = self._ask_home(index)
         except Unreachable as e:  # our own endpoint is closing
             self._fail(index, e)
         else:  # One request keeps the whole stripe in memory.
             self._client.sent(node, self._stripe.size)
 
-    def _answered(self, index: int, answer: _PutAnswer) -> None:
+    def _answered(self, index: int, answer: _PutAnswer | _PullAnswer) -> None:
         node = self.quorum.homes[index]
         leg = self._pending.pop(index)
         self._client.sent(node, -self._stripe.size)

@@ -14,13 +14,16 @@ from dfs.env import Rpc
 MIN_WINDOW, MAX_WINDOW = 512 << 10, 32 << 20  # bytes
 MAX_BACKGROUND = 8 << 20  # bytes; the largest window of background transfers
 MIN_RUNNING = 2  # transfers of any size, so that one uses the link while another is at a disk
+MAX_RELAYED = 6  # further ones that servers pass on, and that no longer use the link
 QUEUE_DELAY = 0.25  # seconds of data that the window holds beyond what fills the link
 GAIN = 1.5  # a window that limits the rate grows by this factor in each round trip
+RELAY_GAIN = 2  # transfers that share a link end together, so the relayed bytes come in bursts
 YIELD_TIME = 1.0  # seconds after a program's transfer during which background ones still yield
 HEDGE_SHARE = 0.05  # hedged bytes for each delivered byte
 MIN_SILENCE, MAX_SILENCE = 0.2, 8.0  # seconds; the bounds of `Lane.silence_limit`
 LOSS_RECOVERY = 1.0  # seconds that TCP may pause on a full link, or on one that is not measured
 OUTAGE = 10.0  # seconds without any progress, after which no transfer stays queued
+MAX_OUTAGE = 18.0  # the same if transfers are slow; it is less than the timeout of a request
 
 
 class Lane:
@@ -38,13 +41,16 @@ class Lane:
         self.rpc: Rpc = proxy(rpc)  # The endpoint keeps its scheduler alive, not the reverse.
         self.max_express = max_express
         self.moved_at = -inf  # trio's time at which bytes last moved
+        self.failed_at = -inf  # the same for `note_failure`, unless a transfer has succeeded since
         self._patience = patience
         self._meter = TransferMeter()
         self._queued: list[dict[ScheduledTransfer, trio.Event]] = [{} for _ in Urgency]
         self._running: dict[ScheduledTransfer, Urgency] = {}  # those that occupy the window
         self._counts = [0 for _ in Urgency]  # of `_running`
         self._bytes = [0 for _ in Urgency]
+        self._relayed: dict[ScheduledTransfer, float] = {}  # a part of `_running`, and since when
         self._yield_until = -inf
+        self._outage = OUTAGE
         self._hedge_credit: float = MIN_WINDOW  # bytes
         self._last_hedge = 0  # bytes
         self._hedged_at = self._delivered_at = -inf
@@ -64,6 +70,11 @@ class Lane:
     def window(self) -> int:
         """The bytes in flight from which further transfers are queued."""
         return self.bytes_in(QUEUE_DELAY + GAIN * self._meter.latency, MIN_WINDOW, MAX_WINDOW)
+
+    @property
+    def relay_window(self) -> int:
+        """The bytes that servers must be passing on, so that the link stays busy meanwhile."""
+        return int(RELAY_GAIN * self._meter.rate * self._meter.relay_time)
 
     @property
     def patience(self) -> float:
@@ -125,7 +136,8 @@ class Lane:
             # Other processes may use the link, so this class adds no queue to it.
             window = self.bytes_in(GAIN * self._meter.latency, MIN_WINDOW, MAX_BACKGROUND)
         ahead = slice(urgency + 1)
-        return sum(self._counts[ahead]) < MIN_RUNNING or sum(self._bytes[ahead]) < window
+        relayed = len(self._relayed) if urgency is Urgency.BULK else 0
+        return sum(self._counts[ahead]) - relayed < MIN_RUNNING or sum(self._bytes[ahead]) < window
 
     def _serves_programs(self) -> bool:
         return any(self._counts[: Urgency.BACKGROUND]) or trio.current_time() < self._yield_until
@@ -139,7 +151,7 @@ class Lane:
 
     def _start(self, transfer: ScheduledTransfer) -> None:
         now = trio.current_time()
-        blocked = min(now - max(transfer.began, self.moved_at), OUTAGE)
+        blocked = min(now - max(transfer.began, self.moved_at), self._outage)
         transfer.start(now, blocked, unhindered=len(self._running) < MIN_RUNNING)
         self.occupy(transfer, now)
 
@@ -159,6 +171,7 @@ class Lane:
         if urgency is None:
             return
         now = trio.current_time()
+        self._relayed.pop(transfer, None)
         self._counts[urgency] -= 1
         self._bytes[urgency] -= transfer.size
         self._meter.add_load(-transfer.size, now)
@@ -167,21 +180,45 @@ class Lane:
         if any(self._queued):
             self._dispatch()
 
+    def note_relayed(self, transfer: ScheduledTransfer) -> None:
+        """Let the next bulk transfer use the link, while servers pass this one on.
+
+        A server forwards only whole chunks. If its link is no faster than ours, that takes several
+        times as long as the way there, and our link would be idle meanwhile.
+        """
+        if self._running.get(transfer) is Urgency.BULK and len(self._relayed) < MAX_RELAYED:
+            self._relayed[transfer] = trio.current_time()
+            self._dispatch()
+
     def note_standstill(self, seconds: float, now: float) -> None:
         """Record that a transfer has made no progress for so long.
 
         In an outage, all queued transfers start, so that they fail together and not in turns.
         """
-        if min(seconds, now - self.moved_at) >= OUTAGE:
+        if min(seconds, now - self.moved_at) >= self._outage:
+            self._dispatch(everything=True)
+
+    def note_failure(self, transfer: ScheduledTransfer) -> None:
+        """Record an outage if a transfer has failed in silence, and none has succeeded meanwhile.
+
+        A minority of the servers may still accept bytes, which hides it from `note_standstill`.
+        """
+        if transfer.wasted >= MAX_SILENCE and self._delivered_at <= transfer.began:
+            self.failed_at = trio.current_time()
             self._dispatch(everything=True)
 
     def note_success(self, transfer: ScheduledTransfer, size: int) -> None:
         """Measure a transfer, and add its share to the hedge budget."""
         self._delivered_at = now = trio.current_time()
+        self.failed_at = -inf
         self.occupy(transfer, now)
         seconds = now - transfer.began
         self._meter.delivered(size, seconds, now, unhindered=transfer.unhindered)
+        if (since := self._relayed.get(transfer)) is not None:
+            self._meter.relayed(now - since)
         self._hedge_credit += HEDGE_SHARE * size
+        # Slow disks are silent for long, and would never finish the whole queue in time.
+        self._outage = min(MAX_OUTAGE, max(OUTAGE, 4 * self._meter.duration))
 
     def pay_for_hedge(self, size: int) -> bool:
         """Take bytes from the hedge budget, unless it is used up. It saves at most one window.

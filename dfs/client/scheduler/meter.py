@@ -12,13 +12,16 @@ _TICK = 1e-4  # seconds; a virtual clock may not advance at all
 class TransferMeter:
     """The load on a link, and what the link delivers under load. Idle time does not count."""
 
-    __slots__ = ("_at", "_busy", "_bytes", "_seconds", "duration", "latency", "load", "rate")
+    __slots__ = (
+        "_at", "_busy", "_bytes", "_seconds", "duration", "latency", "load", "rate", "relay_time",
+    )  # fmt: skip
 
     def __init__(self) -> None:
         self.load = 0  # bytes in flight
         self.rate = 0.0  # bytes a second; 0 until it is measured
         self.duration = 0.0  # seconds of an average transfer
         self.latency = 0.0  # seconds of a transfer that does not wait behind others
+        self.relay_time = 0.0  # seconds in which servers pass an average transfer on
         self._at = 0.0  # when the load last changed
         self._busy = 0.0  # seconds under load since the last delivery
         self._bytes = 0.0  # a sum in which old deliveries fade
@@ -30,6 +33,10 @@ class TransferMeter:
             self._busy += now - self._at
         self._at = now
         self.load += size
+
+    def relayed(self, seconds: float) -> None:
+        """Record how long a transfer took after it had crossed the link."""
+        self.relay_time += (seconds - self.relay_time) * (_WEIGHT if self.relay_time else 1)
 
     def delivered(self, size: int, seconds: float, now: float, *, unhindered: bool) -> None:
         """Record a transfer that is still part of the load.

@@ -28,6 +28,7 @@ class TransferLane(Protocol):
     rpc: Rpc
     max_express: float
     moved_at: float
+    failed_at: float
 
     @property
     def patience(self) -> float: ...  # noqa: D102 - see the implementation
@@ -35,6 +36,7 @@ class TransferLane(Protocol):
     def silence_limit(self) -> float: ...  # noqa: D102
     def occupy(self, transfer: "ScheduledTransfer", now: float) -> None: ...  # noqa: D102
     def vacate(self, transfer: "ScheduledTransfer") -> None: ...  # noqa: D102
+    def note_relayed(self, transfer: "ScheduledTransfer") -> None: ...  # noqa: D102
     def note_standstill(self, seconds: float, now: float) -> None: ...  # noqa: D102
     def note_success(self, transfer: "ScheduledTransfer", size: int) -> None: ...  # noqa: D102
     def pay_for_hedge(self, size: int) -> bool: ...  # noqa: D102
@@ -67,8 +69,8 @@ class ScheduledTransfer:
     """
 
     __slots__ = (
-        "_changed", "_lane", "_legs", "_paid", "_polled_at", "began", "demand", "size",
-        "standstill", "unhindered",
+        "_asked_at", "_changed", "_lane", "_legs", "_paid", "_polled_at", "began", "demand", "size",
+        "standstill", "timeout", "unhindered", "wasted",
     )  # fmt: skip
 
     def __init__(self, lane: TransferLane, size: int, demand: Demand) -> None:
@@ -77,16 +79,18 @@ class ScheduledTransfer:
         self.began = trio.current_time()  # when it was queued, and then when it was admitted
         self.unhindered = False  # whether it started in a nearly empty lane
         self.standstill = 0.0  # seconds since any of its requests has made progress
+        self.timeout = GIVE_UP  # the standstill at which it fails
+        self.wasted = 0.0  # seconds of all its standstills that have outlasted a poll
         self._lane = lane
         self._legs: dict[TransferLeg, Transfer] = {}  # unanswered
         self._changed = trio.Event()
-        self._polled_at = self.began
+        self._asked_at = self._polled_at = self.began
         self._paid = 0  # bytes of the hedge budget
 
     def start(self, now: float, blocked: float, *, unhindered: bool) -> None:
         """Record the admission, after `blocked` seconds in a lane in which nothing moved."""
         self.began = self._polled_at = now
-        self.standstill = blocked
+        self.standstill = self.wasted = blocked
         self.unhindered = unhindered
 
     def __enter__(self) -> Self:
@@ -171,6 +175,8 @@ class ScheduledTransfer:
             leg.received = progress.received
             leg.stalled = leg.idle + _ROUNDING >= lane.patience
         self._polled_at = now
+        if self.standstill > MAX_POLL:
+            self.wasted += interval
         # A hung server must not take the window from the healthy ones. A hedge is tried first.
         # Before anything has moved, all servers may just be slow, and must not get more work.
         waited = min(self.standstill, now - self.began)
@@ -186,6 +192,10 @@ class ScheduledTransfer:
         leg.idle = min(leg.idle, ago)
         leg.stalled = leg.idle + _ROUNDING >= self._lane.patience
 
+    def note_relayed(self) -> None:
+        """Record that the bytes have reached a server, which passes them on."""
+        self._lane.note_relayed(self)
+
     @property
     def silent(self) -> bool:
         """Whether nothing has moved for longer than congestion explains."""
@@ -195,8 +205,14 @@ class ScheduledTransfer:
 
     @property
     def expired(self) -> bool:
-        """Whether nothing has moved for so long that the transfer must fail."""
-        return self.standstill >= GIVE_UP
+        """Whether nothing has moved for so long that the transfer must fail.
+
+        Once another transfer has proven an outage, the time in the queue counts too.
+        """
+        lane = self._lane
+        if lane.failed_at > self._asked_at and self.standstill >= lane.patience:
+            return max(self.standstill, trio.current_time() - self._asked_at) >= self.timeout
+        return self.standstill >= self.timeout
 
     def may_hedge(self, times: int = 1) -> bool:
         """Return whether the bytes may be requested or sent so many more `times`, and charge them.

@@ -71,7 +71,8 @@ OFFER = Method(
     " can get it for a `chunk.pull`. The server verifies and stores nothing. `ticket` is a random"
     " number. An offer without takers only tests the server and the link. `is_local` says that the"
     " server has the caller's network `stack` (`dfs/system/network/stack.py`). Servers of release"
-    " 0.5 or older reply with UnknownMethod. Errors: Busy.",
+    " 0.5 or older reply with UnknownMethod. With the ID of a stripe, the server splits the chunk,"
+    " and keeps each fragment for one taker. Errors: Busy, Corrupt.",
 )
 
 
@@ -79,9 +80,10 @@ class ChunkPullRequest(NamedTuple):
     chunk_id: Hash
     ticket: Count
     source: Count
+    size: Count
     durable: Flag
     reserve: Count
-    background: Flag
+    priority: Count
 
 
 class ChunkPullReply(NamedTuple):
@@ -105,14 +107,15 @@ PULL = Method(
     about="A client's `chunk.put` of the bytes that it has offered to the node with the number"
     " `source`. A reply without `run` acknowledges nothing: the pull is advancing, and the client"
     " repeats the request. `received` counts the bytes that the server has so far. Errors: those of"
-    " `chunk.put`, Busy, and NotFound if the source does not supply the bytes. With"
-    " `background`, the bytes travel at the priority of repairs.",
+    " `chunk.put`, Busy, and NotFound if the source does not supply the bytes. They are at most"
+    " `size`, and travel between the servers at `priority`, which is 1, 2 or 3.",
 )
 
 
 class ChunkTakeRequest(NamedTuple):
     chunk_id: Hash
     ticket: Count
+    size: Count
 
 
 TAKE = Method(
@@ -123,7 +126,7 @@ TAKE = Method(
     repeatable=True,
     reply_payload="the encoded chunk",
     about="Returns the bytes of an offer, or the stored chunk if the offer has ended. Errors:"
-    " NotFound, Corrupt.",
+    " Corrupt, and NotFound, also if there are more than `size` bytes.",
 )
 
 

@@ -16,6 +16,7 @@ from dfs.client.data.quotas.quota import SPACE_TIMEOUT, Quota
 from dfs.client.data.tasks import BackgroundTasks
 from dfs.client.data.writing.writebuffer import ChunkUpload
 from dfs.client.posix.attributes import fs_error
+from dfs.client.scheduler.demand import SMALL, Urgency, current_demand, transferring
 from dfs.client.scheduler.lane import Lane
 from dfs.client.session.session import Session
 from dfs.errors import DfsError, DiskFull
@@ -24,6 +25,7 @@ T = TypeVar("T")
 # Writers may be this far ahead of the link. That is what `close` and an unlock have to wait for.
 BACKLOG_TIME = 1.0  # seconds
 MIN_BACKLOG, MAX_BACKLOG = 8 << 20, 32 << 20  # bytes; the link needs a second chunk to stay busy
+MAX_OVERTAKING = 1 << 20  # bytes; see `ChunkUploader._may_overtake`
 # The seconds of `ChunkUploader.is_progressing`.
 FIRST_BYTES = 0.5  # in which even the kernel of a hung server accepts data
 MOVED_LATELY = 3.0
@@ -56,6 +58,7 @@ class ChunkUploader:
         self._started = trio.lowlevel.ParkingLot()
         self._ended = trio.lowlevel.ParkingLot()
         self._failed_at = -inf
+        self._overtaking = 0  # bytes
         session.set_chunk_renewer(self._renew)
 
     def __len__(self) -> int:
@@ -68,7 +71,28 @@ class ChunkUploader:
         if self._started:
             self._started.unpark_all()
         self.bytes += upload.length
-        self._tasks.start_soon(self._upload, upload, durable)
+        if durable and self._may_overtake(upload):
+            self._overtaking += upload.length
+            self._tasks.start_soon(self._upload_urgently, upload)
+        else:
+            self._tasks.start_soon(self._upload, upload, durable)
+
+    def _may_overtake(self, upload: ChunkUpload) -> bool:
+        """Whether to make the only chunk of a commit urgent, although no `fsync` waits for it yet.
+
+        An `fsync` often finds the commit under way, because the data's age or a change of times has
+        started it. By then, the chunk could no longer leave the queue of a bulk connection. Only a
+        few bytes overtake at a time, so that a copy of many files remains bulk data.
+        """
+        is_bulk = upload.length >= SMALL and current_demand() is None
+        return is_bulk and upload.length <= MAX_OVERTAKING and self._overtaking < MAX_OVERTAKING
+
+    async def _upload_urgently(self, upload: ChunkUpload) -> None:
+        try:
+            with transferring(Urgency.URGENT):
+                await self._upload(upload, durable=True)
+        finally:
+            self._overtaking -= upload.length
 
     async def _upload(self, upload: ChunkUpload, durable: bool) -> None:
         try:
@@ -87,7 +111,8 @@ class ChunkUploader:
         finally:
             self.bytes -= upload.length
             self._running.pop(upload).done.set()
-            self.backlog_limit = self._lane.bytes_in(BACKLOG_TIME, MIN_BACKLOG, MAX_BACKLOG)
+            ahead = self._lane.bytes_in(BACKLOG_TIME, MIN_BACKLOG, MAX_BACKLOG)
+            self.backlog_limit = min(ahead + self._lane.relay_window, MAX_BACKLOG)
             if self._ended:
                 self._ended.unpark_all()
 
