@@ -22,6 +22,7 @@ from dfs.volume import extents
 READAHEAD_MAX = 16 << 20  # bytes of one window
 BUDGET_TIME = 1.0  # seconds of the link that all windows together may take
 MIN_BUDGET = 4 << 20  # bytes, however slow the link is
+LINK_MEMORY = 30.0  # seconds after which the rate of an unused link no longer limits the budget
 GROWTH = 1.5  # bytes of window for each byte used
 UNPROVEN_READS, MAX_UNPROVEN = 4, 3 << 20  # requests, and their bytes
 SKIP_PENALTY = 8  # used bytes that each skipped byte cancels, because a window would fetch it
@@ -160,7 +161,8 @@ class ReadAhead:
         """Return how many of `wanted` bytes all runs together may have fetched and not read."""
         cache = self._cache
         wanted = min(wanted, cache.budget // 2)
-        if self._lane.rate:  # Reads from local disks are not measured.
+        # Reads from local disks are not measured, so they would never correct an old, low rate.
+        if self._lane.rate and trio.current_time() < self._lane.moved_at + LINK_MEMORY:
             wanted = self._lane.bytes_in(BUDGET_TIME, MIN_BUDGET, wanted)
         return wanted if cache.allowance.allows(3 * wanted) else cache.allowance.limit // 3
 

@@ -82,6 +82,8 @@ class FileReader:
             return b""
         dirty_end = min(offset + length, visible_end)
         dirty = file.buffer.overlapping(offset, dirty_end) if dirty_end > offset else []
+        if size > wanted and length < SMALL_READ:  # Many programs read only a large file's header.
+            wanted = length
         if (ahead or wanted > length) and offset + length < size:
             self._cache.prefetch_plan(extents.plan_read(committed, offset, wanted))
             if ahead:

@@ -6,7 +6,8 @@ from random import Random
 import pytest
 import trio
 
-from dfs.client.data.readahead import IDLE, NEAR_READS, ReadPattern
+from dfs.client.data.readahead import IDLE, LINK_MEMORY, MIN_BUDGET, NEAR_READS, ReadPattern
+from dfs.client.scheduler.scheduler import scheduler_of
 from dfs.volume import extents
 from dfs.volume.items import MAX_EXTENT
 from tests.unit.client.support import filesystem, new_leader
@@ -123,3 +124,25 @@ async def test_an_announced_range_is_read_ahead_at_once_and_only_to_its_end():
         assert sum(fetched) > MIB
         await read_in_order(fs, handle, 9 * MIB, [MIB] * 7)
     assert sum(fetched) == 8 * MIB
+
+
+@pytest.mark.parametrize(("size", "expected"), [(MIB, MIB), (64 * MIB, 64 * KIB)])
+async def test_the_first_page_fetches_a_small_file_whole_but_one_block_of_a_large_one(
+    size, expected
+):
+    async with large_file(64 * MIB) as (fs, ino, fetched):
+        await fs.setattr(ino, size=size)
+        await fs.read(await fs.open(ino), 0, PAGE)
+    assert fetched == [expected]
+
+
+async def test_a_slow_link_limits_the_budget_only_while_reads_use_it():
+    async with large_file(4 * MIB) as (fs, _, _):
+        lane = scheduler_of(fs.session.cluster.rpc, fs.session.cluster.clock).down
+        with await lane.admit(MIB) as transfer:
+            await trio.sleep(1)
+            lane.moved_at = trio.current_time()
+            transfer.succeed()
+        assert fs.files.reader.read_ahead.budget(16 * MIB) == MIN_BUDGET
+        await trio.sleep(LINK_MEMORY + 1)
+        assert fs.files.reader.read_ahead.budget(16 * MIB) == 16 * MIB
