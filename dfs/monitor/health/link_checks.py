@@ -25,6 +25,7 @@ MIN_LOSSY_INTERVALS = 5
 MIN_SLOW_INTERVALS = 4
 MIN_OUTAGES = 3
 FAST_RATE = 8 * SLOW_RATE  # TCP shares a full link more evenly than this
+CONSTANT_WAIT = 0.9  # the share of an interval
 FULL_LOSS = 0.6  # the share of small packets that a full link with a short queue can lose
 MAX_NAMES = 3
 
@@ -38,11 +39,12 @@ class _LinkEnd:
         self.overflow_in = fmean(_overflow(load.received, load.sent) for load in loads.values())
         self.overflow_out = fmean(_overflow(load.sent, load.received) for load in loads.values())
 
-    def rate_around(self, age: float) -> float:
+    def rate_around(self, age: float, *, only_sent: bool = False) -> float:
         """The highest rate at about that time. If it is unknown, the link may have been full."""
         slots = range(slot_of(age - 2 * INTERVAL), slot_of(age + 2 * INTERVAL) + 1)
         loads = filter(None, map(self._loads.get, slots))
-        return max((max(load.received, load.sent) for load in loads), default=FULL_RATE)
+        rates = (load.sent if only_sent else max(load.received, load.sent) for load in loads)
+        return max(rates, default=FULL_RATE)
 
     def had_room(self, age: float) -> bool:
         """Whether one connection was so fast then that this link cannot have made another slow."""
@@ -154,13 +156,14 @@ def _flapping(paths: Sequence[_NetworkPath]) -> str:
 def _low_rates(path: _NetworkPath) -> dict[float, float]:
     """The rate of the busier end by age, whenever it was low although data was waiting.
 
-    A busy source explains no wait while it sends quickly to other machines.
+    A busy source explains no wait while it sends quickly to other machines. What it receives only
+    delays acknowledgements, which slows the start of a transfer, but explains no constant wait.
     """
     rates = {}
     for age, share in path.report["waits"]:
         rate = path.target.rate_around(age)
         if not path.source.had_room(age):
-            rate = max(rate, path.source.rate_around(age))
+            rate = max(rate, path.source.rate_around(age, only_sent=share >= CONSTANT_WAIT))
         if rate / share < SLOW_RATE:
             rates[age] = rate / share
     return rates

@@ -58,6 +58,7 @@ class Machines:
         self.histories = {number: LinkHistory() for number in NODES}
         self.totals = {path: Counter() for path in ALL}
         self.carried = Counter()
+        self.sent = Counter()
         self.run(10)
 
     def run(self, seconds, paths=(), mbit=0, **condition):
@@ -75,10 +76,10 @@ class Machines:
                     if source == number
                 ]
                 if number == 1:
-                    self.carried[1] += self.mbit_of_node1 * MBIT * INTERVAL
+                    self.sent[1] += self.mbit_of_node1 * MBIT * INTERVAL
                     connections += self.more_of_node1()
                 by_host, clients = sort_connections(connections, *hosts, f"10.0.0.{number}")
-                interfaces = {"eth0": InterfaceBytes(self.carried[number], 0)}
+                interfaces = {"eth0": InterfaceBytes(self.carried[number], self.sent[number])}
                 history.add(self.now, by_host, interfaces, clients)
         return self
 
@@ -176,6 +177,12 @@ def test_a_good_link_is_not_named(name):
 def test_a_busy_peer_hides_a_slow_link_only_if_its_own_link_may_be_full(mbit, named):
     machines = Machines().keep_node1_busy(mbit, "10.0.0.3", sent_bytes=mbit * MBIT, busy_us=1e6)
     assert sorted(machines.run(20, [(1, 2)], **BACKLOG, mbit=5).findings()) == named
+
+
+@pytest.mark.parametrize(("busy", "named"), [(0.6, []), (1, ["node2", "node3"])])
+def test_a_peer_that_only_receives_much_explains_brief_waits_but_no_constant_one(busy, named):
+    machines = Machines().run(20, [(2, 3)], **BACKLOG | {"busy": busy}, mbit=50)
+    assert sorted(machines.findings()) == named
 
 
 @pytest.mark.parametrize("condition", [{"loss": 0.2}, BACKLOG])
