@@ -255,6 +255,7 @@ async def _serve_volume(
 ) -> None:
     """Serve an open volume, together with its background work, until it is unmounted."""
     governor = memory_governor(volume, recovery)
+    volume.chunks.connect_local_servers()
     disk_cache = None
     if cache_dir:
         directory = CacheDirectory(Path(cache_dir), cache_size)

@@ -236,6 +236,7 @@ class DescriptorClient:
         self._limit = limit
         self._files: dict[int, Descriptor] = {}  # most recently asked for last
         self._asked: dict[int, trio.Event] = {}
+        self._is_overdue = False  # whether a request has timed out, with no answer since
         self.closed = False
 
     @classmethod
@@ -277,6 +278,7 @@ class DescriptorClient:
                         self._files.pop(next(iter(self._files))).revoke()
                 asked = self._asked.pop(number, None)
                 if asked is not None:
+                    self._is_overdue = False
                     asked.set()
         except (OSError, DfsError):
             return
@@ -296,6 +298,8 @@ class DescriptorClient:
         if file is not None:
             self._files[number] = file
             return file
+        if self._is_overdue:  # The server's disk may hang, and it answers requests in order.
+            return None
         asked = self._asked.get(number)
         if asked is None and not self.closed:
             try:
@@ -306,6 +310,7 @@ class DescriptorClient:
         if asked is not None:
             with trio.move_on_after(REPLY_TIMEOUT):
                 await asked.wait()
+            self._is_overdue |= not asked.is_set()
         return self._files.get(number)
 
     def close(self) -> None:

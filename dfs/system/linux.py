@@ -15,7 +15,6 @@ _PR_SET_CHILD_SUBREAPER = 36  # <linux/prctl.h>
 _MFD_CLOEXEC = 1  # <linux/memfd.h>
 # System calls added since Linux 5.1 have the same number on x86, Arm, POWER, RISC-V and s390.
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
-_CACHESTAT = 451
 _FSOPEN, _FSCONFIG, _FSMOUNT, _FSPICK = 430, 431, 432, 433
 _FS_CLOEXEC, _FSCONFIG_CMD_CREATE = 1, 6  # <linux/mount.h>
 _FSPICK_EMPTY_PATH, _FSCONFIG_CMD_RECONFIGURE = 8, 7
@@ -23,8 +22,6 @@ _AT_FDCWD, _AT_STATX_DONT_SYNC = -100, 0x4000  # <linux/fcntl.h>
 _STATX_SIZE, _STATX_DEVICE_OFFSET = 256, 136  # <linux/stat.h>
 
 _libc = ctypes.CDLL(None, use_errno=True)
-_CachestatRange, _Cachestat = ctypes.c_uint64 * 2, ctypes.c_uint64 * 5  # <linux/mman.h>
-_PAGE_SIZE = os.sysconf("SC_PAGE_SIZE")
 
 
 def _checked(result: int) -> int:
@@ -92,18 +89,6 @@ def reconfigure(root: int) -> None:
         _syscall(_FSCONFIG, context, _FSCONFIG_CMD_RECONFIGURE, 0, 0, 0)
     finally:
         os.close(context)
-
-
-def lacks_cached_pages(fd: int, offset: int, length: int) -> bool:
-    """Whether the kernel says that a range of a file is not wholly in the page cache.
-
-    It does not say so before Linux 6.5, and may not for a file that the process cannot write.
-    """
-    counts = _Cachestat()
-    if _libc.syscall(_CACHESTAT, fd, _CachestatRange(offset, length), counts, 0):
-        return False
-    cached: int = counts[0]
-    return cached <= (offset + length - 1) // _PAGE_SIZE - offset // _PAGE_SIZE
 
 
 def _preadv_through_libc(fd: int, buffers: list[memoryview], offset: int, flags: int) -> int:

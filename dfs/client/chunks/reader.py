@@ -104,21 +104,20 @@ class ChunkReader:
             return [*replicas, *chunk_replicas.old_replicas_of(cluster, chunk_id)]
         first = len(replicas)
         random = self._random.random
-        costs = [*map(self._speeds.cost, replicas)]
+        costs = self._speeds.costs(replicas)
         too_slow = max(SLOW, CLEARLY * min(costs, default=0.0))
         may_avoid = bool(self._unresponsive or self._disks)
-
-        def cost(item: tuple[int, int]) -> tuple[bool, bool, bool, float]:
-            rank, node = item
+        keys: dict[int, tuple[bool, bool, bool, float]] = {}
+        for rank, node in enumerate((*replicas, *others)):
             is_remote = not self._host or cluster.node(node).host != self._host
             is_avoided = may_avoid and self._avoids(node)
             if rank >= first:
-                return is_avoided, True, is_remote, rank
-            seconds = costs[rank]
-            is_ordinary = is_remote or seconds > too_slow
-            return is_avoided, False, is_ordinary, seconds * (1 + random())
-
-        return [node for _, node in sorted(enumerate((*replicas, *others)), key=cost)]
+                keys[node] = is_avoided, True, is_remote, rank
+            else:
+                seconds = costs[rank]
+                is_ordinary = is_remote or seconds > too_slow
+                keys[node] = is_avoided, False, is_ordinary, seconds * (1 + random())
+        return sorted(keys, key=keys.__getitem__)
 
     def _avoids(self, node: int) -> bool:
         """Whether a server is asked last, because it or its disk has stopped answering."""
@@ -147,12 +146,14 @@ class ChunkReader:
             )
             if data is not None:
                 return data
+        # A detour replaces the whole range, so one transfer must pay for it.
+        if detour or length < 2 * MIN_PIECE:
+            return await self._read_remote(chunk_id, offset, length, detour)
         blocks = self._lane.bytes_in(PIECE_TIME, MIN_PIECE, chunks.MAX_CHUNK) // chunks.BLOCK
         piece = blocks * chunks.BLOCK
         end = offset + length
-        # A detour replaces the whole range, so one transfer must pay for it.
-        if detour or length < 2 * piece or end > chunks.MAX_CHUNK:
-            return await self._read_remote(chunk_id, offset, length, detour)
+        if length < 2 * piece or end > chunks.MAX_CHUNK:
+            return await self._read_remote(chunk_id, offset, length)
         cuts = [offset, *range(offset - offset % chunks.BLOCK + piece, end, piece), end]
         reads = [partial(self._read_remote, chunk_id, a, b - a) for a, b in pairwise(cuts)]
         return await read_pieces(reads, length)

@@ -9,7 +9,7 @@ therefore needs no revocation: a deleted chunk reads as a hole, segments are nev
 flipped bit is detected. After a mismatch the reader asks the server for the location again. If it
 is unchanged, the copy is corrupt. The reader reports it, and the caller uses another replica.
 
-`read_nowait` serves only ranges from the page cache. `read` uses a thread of the scheduler, and
+`read_nowait` serves only ranges from the page cache. Like `read`, it reads on a thread, and
 gives up if the disk hangs. Long ranges do not stay in the page cache, because callers cache them.
 
 O_DIRECT would save a copy, but its wait cannot be interrupted even by SIGKILL. With a hung disk, a
@@ -34,6 +34,7 @@ from dfs.chunks import format as chunks
 from dfs.client.chunks.local_usage import LocalReadReporter
 from dfs.client.scheduler.scheduler import scheduler_of
 from dfs.client.scheduler.speeds import SLOW
+from dfs.cluster.address import is_local
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Buffer, Priority, Rpc
 from dfs.errors import Corrupt, DeadlineExceeded, DfsError
@@ -126,7 +127,7 @@ class ShortCircuitReader:
 
     def statistics(self) -> dict[str, int]:
         """Return counters for metrics and tests."""
-        sockets = [n.socket for n in self._servers.values() if n.socket and not n.socket.closed]
+        sockets = [socket for s in self._servers.values() if (socket := s.open()) is not None]
         return {
             "local_servers": len(sockets),
             "local_files": sum(map(len, sockets)),
@@ -146,14 +147,19 @@ class ShortCircuitReader:
         if location is None or location.file.revoked:
             return None
         self._locations[chunk_id] = location
-        if not location.base or self._disks[location.node].overdue:
+        if not location.base:
             return None
         try:
-            data = _read_cached(location, offset, length)
+            start, size = _stored_range(location, offset, length)
+            read = partial(_read_cached, location.file.fd, start, size)
+            location.file.acquire()
+            stored = self._disks[location.node].run_nowait(read, location.file.release)
+            if stored is None or len(stored) < size:
+                return None
+            data = location.header.range(offset, length, stored)
         except (OSError, DfsError):  # `read` meets the same error and handles it
             return None
-        if data is not None:
-            self._count(location, length)
+        self._count(location, length)
         return data
 
     async def read(
@@ -201,7 +207,8 @@ class ShortCircuitReader:
         """Whether a local disk hangs, or is so slow that another server goes first."""
         if self.is_hung(node):
             return True
-        return self._speeds.cost(node) > SLOW and next(iter(nodes()), node) != node
+        (seconds,) = self._speeds.costs([node])
+        return seconds > SLOW and next(iter(nodes()), node) != node
 
     async def _read_on_thread(
         self, location: _Location, chunk_id: bytes, offset: int, length: int
@@ -315,6 +322,15 @@ class ShortCircuitReader:
 
     # -------------------------------------------------------------------------------------- servers
 
+    def connect_local_servers(self) -> None:
+        """Start connecting to the servers whose address shows that they are on this machine.
+
+        Otherwise the first read starts the connections, and does not wait for them.
+        """
+        for node in self._get_map().nodes:
+            if self._machine and node.chunk_addr and is_local(node.chunk_addr):
+                self._connected_server(node.number)
+
     def _connected_server(self, node: int) -> _LocalServer | None:
         """Return the server if it is connected. Otherwise start connecting in the background."""
         server = self._servers.get(node)
@@ -380,17 +396,10 @@ def _stored_range(location: _Location, offset: int, length: int) -> tuple[int, i
     return location.base + start, header.offsets[chunks.block_count(offset + length)] - start
 
 
-def _read_cached(location: _Location, offset: int, length: int) -> Buffer | None:
-    """Return verified bytes from the page cache. Otherwise return None or raise `OSError`."""
-    start, size = _stored_range(location, offset, length)
-    # With RWF_NOWAIT, newer kernels still submit the read of missing pages, and that can wait for
-    # the file's extents or for a place in the queue of the device.
-    if linux.lacks_cached_pages(location.file.fd, start, size):
-        return None
+def _read_cached(fd: int, start: int, size: int) -> Buffer:
+    """Return as much of a range as the page cache has, or raise `OSError`. Rarely blocks."""
     stored = memoryview(allocate(size))
-    if linux.preadv(location.file.fd, [stored], start, linux.RWF_NOWAIT) < size:
-        return None
-    return location.header.range(offset, length, stored)
+    return stored[: linux.preadv(fd, [stored], start, linux.RWF_NOWAIT)]
 
 
 def _read_range(location: _Location, offset: int, length: int) -> Buffer:

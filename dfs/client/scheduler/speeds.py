@@ -1,6 +1,6 @@
 """The recent read speed of each chunkserver, over the network or from its local disk."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 UNIT = 256 << 10  # bytes that are assumed to cost as much as a request itself
@@ -50,6 +50,10 @@ class ServerSpeeds:
             return None
         return pace.seconds * (1 + size / UNIT)
 
-    def cost(self, node: int) -> float:
-        """Return the seconds by which servers are ranked."""
-        return self.expected(node) or INITIAL_LATENCY
+    def costs(self, nodes: Iterable[int]) -> list[float]:
+        """Return the seconds by which these servers are ranked."""
+        now = self._monotonic()
+        return [
+            pace.seconds if pace and pace.seconds and now < pace.valid_until else INITIAL_LATENCY
+            for pace in map(self._paces.get, nodes)
+        ]

@@ -21,6 +21,7 @@ from dfs.base.clock import SystemClock
 from dfs.base.ids import Scheme, fragment_id
 from dfs.chunks import format as chunks
 from dfs.chunkserver.service import ChunkNode
+from dfs.chunkserver.short_circuit import ShortCircuitServer
 from dfs.chunkserver.store.segments import ChunkStoreOptions
 from dfs.client.chunks import short_circuit
 from dfs.client.chunks.client import ChunkClient
@@ -31,6 +32,7 @@ from dfs.cluster.map import CHUNK, ClusterMap, ClusterNode, ReplicationParams
 from dfs.disk.real import RealDisk
 from dfs.env import Env
 from dfs.errors import InvalidArgument, NotFound
+from dfs.rpc import descriptors
 from dfs.rpc.descriptors import DescriptorServer, boot_id
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.system import linux
@@ -46,6 +48,7 @@ def _patient(monkeypatch):
     """Keep the speed of this machine from deciding where a read goes."""
     monkeypatch.setattr(disk, "PATIENCE", inf)
     monkeypatch.setattr(disk, "MAX_WAIT", inf)
+    monkeypatch.setattr(disk, "INLINE_WAIT", None)
     monkeypatch.setattr(short_circuit, "SLOW", inf)
     monkeypatch.setattr(ReadRace, "claim_hedge", lambda *_: False)
 
@@ -124,6 +127,10 @@ class World:
                 await trio.sleep(0.01)
         return self.client.statistics()["local_reads"]
 
+    async def connect_local_servers(self):
+        self.client.connect_local_servers()
+        await settle(lambda: self.client.statistics()["local_servers"] == self.count)
+
     def held(self):
         """Count the client's descriptors of segments, which are the read-only ones."""
         found = 0
@@ -197,7 +204,7 @@ async def test_every_range_returns_the_written_bytes(tmp_path, kind):
                 await w.client.read(chunk_id, offset, length)
 
 
-async def test_small_reads_need_no_thread_when_the_kernel_has_the_bytes(tmp_path):
+async def test_small_reads_need_no_task_when_the_kernel_has_the_bytes(tmp_path):
     async with world(tmp_path) as w:
         data = random.Random(2).randbytes(SIZE)
         chunk_id = await w.put(data)
@@ -402,24 +409,62 @@ def test_this_machine_is_known():
     assert boot_id()
 
 
-async def test_the_event_loop_reads_only_what_the_kernel_has_cached(tmp_path, monkeypatch):
+async def test_a_hang_in_a_read_of_cached_pages_does_not_stop_the_event_loop(tmp_path, monkeypatch):
+    returned = threading.Event()
+    flags_seen = []
+
+    def hang(fd, buffers, offset, flags):
+        assert threading.current_thread() is not threading.main_thread()
+        flags_seen.append(flags)
+        returned.wait()
+        return os.preadv(fd, buffers, offset)
+
     async with world(tmp_path) as w:
         data = random.Random(2).randbytes(SIZE)
         chunk_id = await w.put(data)
         await w.opened(chunk_id)
-        for k in range(20):  # However fast the disk has been, it can hang in the next read.
-            assert await w.client.read(chunk_id, k, 100) == data[k : k + 100]
-        flags_seen = []
+        monkeypatch.setattr(linux, "preadv", hang)
+        try:
+            for wait in (0, None):  # The second call would never end if it tried the disk.
+                monkeypatch.setattr(disk, "INLINE_WAIT", wait)
+                assert w.client.read_nowait(chunk_id, 0, 100) is None
+        finally:
+            returned.set()
+        await settle(lambda: w.client.read_nowait(chunk_id, 0, 100) == data[:100])
+        assert flags_seen == [linux.RWF_NOWAIT] * 2
+        await w.stop(1)
+        await settle(lambda: w.held() == 0)
 
-        def uncached(_fd, _buffers, _offset, flags):
-            flags_seen.append(flags)
-            raise BlockingIOError
 
-        monkeypatch.setattr(linux, "preadv", uncached)
-        for kernel_says_so in (False, True):
-            monkeypatch.setattr(linux, "lacks_cached_pages", lambda *_, so=kernel_says_so: so)
-            assert w.client.read_nowait(chunk_id, 0, 100) is None
-            assert flags_seen == [linux.RWF_NOWAIT]
+async def test_a_hang_in_the_open_of_a_segment_delays_only_one_read(tmp_path, monkeypatch):
+    returned = threading.Event()
+
+    def hang(*args, open_segment=ShortCircuitServer._open):
+        returned.wait()
+        return open_segment(*args)
+
+    monkeypatch.setattr(ShortCircuitServer, "_open", hang)
+    async with world(tmp_path) as w:
+        data = random.Random(2).randbytes(SIZE)
+        chunk_id = await w.put(data)
+        await w.connect_local_servers()
+        try:
+            for wait in (0, inf):
+                monkeypatch.setattr(descriptors, "REPLY_TIMEOUT", wait)
+                with trio.fail_after(10):
+                    assert await w.client.read(chunk_id, 0, SIZE) == data
+        finally:
+            returned.set()
+        assert await w.opened(chunk_id) == 1
+
+
+async def test_a_client_that_has_connected_early_reads_its_first_bytes_directly(tmp_path):
+    async with world(tmp_path) as w:
+        data = random.Random(2).randbytes(SIZE)
+        chunk_id = await w.put(data)
+        await w.connect_local_servers()
+        assert await w.client.read(chunk_id, 0, SIZE) == data
+        assert w.client.statistics()["local_bytes"] == SIZE
 
 
 async def test_a_hung_disk_is_routed_around_and_used_again_when_it_returns(tmp_path, monkeypatch):
