@@ -143,6 +143,47 @@ async def test_slow_disks_are_not_asked_twice(copies, rate):
 
 
 @both_forms
+async def test_a_pause_of_slow_disks_does_not_bring_the_whole_queue_upon_them(copies):
+    async with stored(copies) as (cluster, chunks):
+        for disk in cluster.disks.values():
+            disk.rate = MIB // 12
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(read_all, [cluster.client()], chunks * 8)
+            await trio.sleep(50)
+            for disk in cluster.disks.values():
+                disk.occupy(8 * disk.rate)
+        assert cluster.served_bytes() / (32 * MIB) < 1.3
+
+
+async def test_a_fragment_waits_at_a_slow_disk_as_long_as_earlier_reads_are_answered():
+    async with stored(SCHEME.redundancy()) as (cluster, chunks):
+        client = cluster.client()
+        await read_all([client], chunks * 2)
+        for disk in cluster.disks.values():
+            disk.rate = MIB // 2
+        assert await read_all([client], chunks * 8) > 20
+
+
+@both_forms
+async def test_reads_fail_within_30_s_when_slow_disks_stop(copies):
+    async def fail(chunk_id):
+        with pytest.raises(NoQuorum):
+            await client.read(chunk_id, 0, MIB)
+
+    async with stored(copies) as (cluster, chunks):
+        for disk in cluster.disks.values():
+            disk.rate = MIB // 12
+        client = cluster.client()
+        await read_all([client], chunks)
+        for disk in cluster.disks.values():
+            disk.hang()
+        with trio.fail_after(30):
+            async with trio.open_nursery() as nursery:
+                for chunk_id, _ in chunks * 4:
+                    nursery.start_soon(fail, chunk_id)
+
+
+@both_forms
 @pytest.mark.parametrize("together", [True, pytest.param(False, marks=pytest.mark.mutant)])
 async def test_without_servers_even_queued_reads_fail_within_30_s(monkeypatch, copies, together):
     if not together:

@@ -19,6 +19,9 @@ from dfs.wire.methods import chunk_rpc
 from dfs.wire.methods.chunk_rpc import ChunkGetReply, ChunkGetRequest
 
 HEAD_START = 0.2  # seconds before a request that moves is hedged, or any for which k are needed
+OVERLOADED = 2.0  # seconds for a read, beyond which a server gets hedges only reluctantly
+MAX_RESTRAINT = 15.0  # seconds of silence after which a request is hedged even to such servers
+QUEUE_TIMEOUT = 600.0  # seconds for a request behind others, as long as those are being answered
 
 _GetAnswer = tuple[ChunkGetReply, Buffer] | DfsError
 
@@ -56,6 +59,7 @@ class ReadRace:
     def ask(self, cluster: ClusterMap, node: int) -> None:
         """Send the request to a server, unless its answer is still expected."""
         if node not in self.waiting:
+            is_first = self.transfer.unhindered and not self._sent
             self._sent[node] = trio.current_time()
             self.waiting[node] = self.transfer.send(
                 cluster.address(CHUNK, node),
@@ -63,7 +67,7 @@ class ReadRace:
                 self._request,
                 on_reply=partial(self._answered, node),
                 epoch=cluster.epoch,
-                timeout=GIVE_UP,
+                timeout=GIVE_UP if is_first else QUEUE_TIMEOUT,  # see `wait`
             )
 
     async def wait(self) -> None:
@@ -93,7 +97,8 @@ class ReadRace:
         """Return whether to send `cost` more requests to `others` now, and pay for them."""
         if not all(self._lags(leg, others, cost) for leg in self.waiting.values()):
             return False
-        if not self.transfer.may_hedge(cost):
+        # Near its deadline, a read must try all servers, so that it fails once and not in turns.
+        if self.transfer.standstill < MAX_RESTRAINT and not self.transfer.may_hedge(cost):
             return False
         self._hedged_at = trio.current_time()
         for node in self.waiting:
@@ -104,11 +109,15 @@ class ReadRace:
         """Whether a request has stopped moving, or the other servers are clearly faster."""
         if leg.age < HEAD_START:
             return leg.stalled and cost == 1
-        if leg.stalled:
-            return True
         size = self.transfer.size
         expected = [self._speeds.expected(node, size) for node in others]
         known = [seconds for seconds in expected if seconds is not None]
+        if leg.stalled:
+            # A disk finishes even a cancelled read, and is silent meanwhile. Among disks that are
+            # all slow, each hedge would thus cause the next.
+            fastest = min(known, default=0.0)
+            silence = max(leg.idle, self.transfer.standstill)
+            return fastest <= OVERLOADED or silence >= min(CLEARLY * fastest, MAX_RESTRAINT)
         # A request that has half of its bytes needs less time for the rest than it has had.
         return bool(known) and 2 * leg.received < size and leg.age > CLEARLY * cost * median(known)
 
