@@ -34,6 +34,7 @@ from dfs.errors import (
 )
 from dfs.rpc import calls
 from dfs.rpc.endpoint import RpcEndpoint
+from dfs.rpc.flow.slow_requests import slow_requests_of
 from dfs.rpc.grant_cache import UNKNOWN
 from dfs.wire.methods import node_rpc
 
@@ -83,11 +84,13 @@ async def answered(
     opening: contextlib.AbstractAsyncContextManager[T],
     timeout: float,
 ) -> AsyncIterator[T]:
-    """Enter `opening` within `timeout` seconds. Errors name the volume and unresponsive nodes."""
-    limit = trio.CancelScope(deadline=trio.current_time() + timeout)
+    """Enter `opening` within `timeout` seconds. Errors name the volume and unresponsive nodes.
+
+    The time in which a slow link carries the journal does not count.
+    """
     entered = False
     try:
-        with limit:
+        with slow_requests_of(cluster.rpc).move_on_after(timeout) as limit:
             async with opening as opened:
                 limit.deadline = float("inf")
                 entered = True

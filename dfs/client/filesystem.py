@@ -183,6 +183,7 @@ class FileSystem:
             await nursery.start(self.files.run)
             if not self.read_only:
                 self.session.on_flush(self._writeback.commit_all)
+                self.session.set_upload_probe(self.files.uploads.is_progressing)
                 nursery.start_soon(self.files.orphans.run, self._purge_after)
             task_status.started()
 

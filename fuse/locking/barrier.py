@@ -24,6 +24,7 @@ from dfs.fuse.cache.inodes import InodeTable, Name
 from dfs.fuse.cache.invalidator import Invalidator
 from dfs.fuse.cache.pages.stale_sizes import StaleSizes
 from dfs.fuse.processes.prober import StatProber
+from dfs.rpc.flow.slow_requests import slow_requests_of
 
 TIMEOUT = 30.0  # seconds that the kernel may take to catch up
 LONGEST_PATH = 4096  # bytes
@@ -59,7 +60,8 @@ class LockBarrier:
 
     async def cross(self, ino: int, pid: int) -> None:
         """Wait until the kernel is up to date for a lock of process `pid`; raise EIO on timeout."""
-        with trio.move_on_after(TIMEOUT):
+        # The kernel cannot drop a page while a slow link carries its data.
+        with slow_requests_of(self._fs.session.cluster.rpc).move_on_after(TIMEOUT):
             async with self._busy:  # an earlier lock may be working on sizes that this one needs
                 behind = self._sizes.behind
                 self._sizes.behind = set()

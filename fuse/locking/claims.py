@@ -7,6 +7,7 @@ special case. It ends at the latest with the kernel's last handle of one file, i
 
 import errno
 from collections.abc import Awaitable, Callable
+from math import inf
 from typing import NamedTuple
 
 import trio
@@ -21,6 +22,7 @@ from dfs.fuse.locking.barrier import TIMEOUT, kernel_path
 from dfs.fuse.locking.memory_files import SQLITE_LOCK_BYTES, DatabaseLibrary
 from dfs.fuse.locking.refusals import OPEN_ELSEWHERE, RefusalLog
 from dfs.fuse.locking.shared_memory import OPEN_ATTEMPTS, RETRY_DELAY
+from dfs.rpc.flow.slow_requests import slow_requests_of
 from dfs.volume.grants.locks import EXCLUSIVE, SHARED, LockTarget, RangeLock
 
 
@@ -196,8 +198,12 @@ class DatabaseClaims:
     async def drop_old_pages(self, ino: int) -> None:
         """Make the kernel drop the pages and attributes that are older than the view."""
         invalidator = self._cache.invalidator
-        if not (invalidator.is_current(ino) or await invalidator.write_back(ino, TIMEOUT)):
-            raise FsError(f"the kernel did not drop its pages within {TIMEOUT:g} s", errno.EIO)
+        if invalidator.is_current(ino):
+            return
+        with slow_requests_of(self._fs.session.cluster.rpc).move_on_after(TIMEOUT):
+            if await invalidator.write_back(ino, inf):
+                return
+        raise FsError(f"the kernel did not drop its pages within {TIMEOUT:g} s", errno.EIO)
 
     def refusal(
         self, anchor: int, library: DatabaseLibrary, cause: str = OPEN_ELSEWHERE

@@ -64,6 +64,7 @@ from dfs.volume.validation import validate
 from dfs.wire.methods.intent_rpc import PermitReply
 from dfs.wire.methods.session_rpc import (
     KEEP_LOCK_HISTORY,
+    STILL_SENDING,
     CommitReply,
     CommitRequest,
     FlushReply,
@@ -500,13 +501,19 @@ class VolumeService:
             )
             if not unflushed or self._clock.monotonic() >= until:
                 await term.confirm_leadership()
-                return FlushReply(call, unflushed, leader=self.replica.number)
+                is_sending = term.recall.timers.is_sending
+                sending = tuple(sid for sid, _ in unflushed if is_sending(sid, now)) or None
+                return FlushReply(call, unflushed, leader=self.replica.number, sending=sending)
             with trio.move_on_after(max(0.0, until - self._clock.monotonic())):
                 await self._reported.wait()
 
     async def flushed(self, sid: SessionId, call: int) -> tuple[()]:
-        """Serve `vol.flushed`: record that a session has completed a flush."""
-        self.replica.current_term().recall.touch(sid)
+        """Serve `vol.flushed`: record that a session has completed a flush, or is sending."""
+        recall = self.replica.current_term().recall
+        recall.touch(sid)
+        if call == STILL_SENDING:
+            recall.note_sending(sid)
+            return ()
         self._flushed[sid] = max(call, self._flushed.get(sid, 0))
         reported = self._reported
         self._reported = trio.Event()

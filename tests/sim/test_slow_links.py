@@ -7,10 +7,15 @@ import pytest
 import trio
 
 from dfs.base.ids import ROOT_INO
+from dfs.client.diagnosis import answered
+from dfs.client.registry import open_registry
+from dfs.client.session.requests.flushing import FLUSH_TIMEOUT
 from dfs.client.session.router import ATTEMPT_TIMEOUT
+from dfs.client.session.session import DEADLINE, open_session
+from dfs.client.snapshots import flush_volume
 from dfs.errors import FsError, NoQuorum
 from dfs.testing.client import scenario_links
-from dfs.testing.client.scenario_links import MBIT, PROGRAMS, LinkShape
+from dfs.testing.client.scenario_links import MBIT, PROGRAMS, SMALL_FILE, LinkShape
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.testing.simulator.seeded import run_seeded
 from tests.support.plugins.pinned import expect_violation, violates
@@ -31,7 +36,9 @@ def test_a_copy_small_files_and_a_log_share_a_link():
 @pytest.mark.full
 @pytest.mark.full_only
 def test_twenty_clients_share_two_megabits():
-    shape = LinkShape(mbit=2, programs=(PROGRAMS * 7)[:20], volumes=2, size=150_000)
+    shape = LinkShape(
+        mbit=2, programs=(PROGRAMS * 7)[:20], volumes=2, size=150_000, delay=0.05, fast_share=0.3
+    )
     assert scenario_links.run_shape(1, shape) == []
 
 
@@ -90,6 +97,82 @@ async def test_a_holder_keeps_its_session_while_the_reply_to_its_watch_crawls():
         assert fs.session.generation == 1
 
 
+@pytest.mark.full
+@pytest.mark.full_only
+async def test_a_fast_client_waits_for_a_holder_whose_link_has_collapsed():
+    async with lease_holder() as (world, fs, link):
+        await fs.setxattr(ROOT_INO, b"user.a", VALUE)
+        async with world.filesystem(world.connect("other"), "v") as other:
+            assert await other.getxattr(ROOT_INO, b"user.a") == VALUE
+            # The same again, for a client that has its session already.
+            link.set_rate(FAST)
+            with trio.fail_after(DEADLINE):
+                while not fs.session.rights(ROOT_INO).writable:
+                    await fs.mkdir(ROOT_INO, b"%f" % trio.current_time(), 0o755)
+                    await trio.sleep(0.1)
+            link.set_rate(CRAWL)
+            await fs.setxattr(ROOT_INO, b"user.b", VALUE)
+            await write_file(other, ROOT_INO, b"new", b"y")
+            assert await other.getxattr(ROOT_INO, b"user.b") == VALUE
+        assert fs.session.generation == 1
+
+
+@pytest.mark.full
+@pytest.mark.full_only
+@pytest.mark.parametrize("size", [15_000, 100_000], ids=["inline", "chunk"])
+@pytest.mark.parametrize("is_cut", [False, True])
+async def test_a_flush_waits_for_as_long_as_the_writes_of_a_mount_move(size, is_cut):
+    async def cut():
+        await trio.sleep(FLUSH_TIMEOUT + 1)
+        world.network.isolate("client")
+
+    async with (
+        lease_holder() as (world, fs, link),
+        open_registry(world.connect("operator")) as volumes,
+        trio.open_nursery() as nursery,
+    ):
+        link.set_rate(size / 15)
+        _, handle = await fs.create(ROOT_INO, b"file", 0o644)
+        await fs.write(handle, 0, Random(1).randbytes(size))
+        if is_cut:
+            nursery.start_soon(cut)
+        with trio.fail_after(DEADLINE if is_cut else 3 * DEADLINE):
+            assert len(await flush_volume(volumes, "v")) == is_cut
+
+
+@pytest.mark.full
+@pytest.mark.full_only
+async def test_a_session_opens_and_reopens_while_a_long_journal_crawls():
+    async with lease_holder() as (world, fs, link):
+        link.set_rate(FAST)
+        await fs.setxattr(ROOT_INO, b"user.a", VALUE)
+        await fs.session.commit_pending()
+        world.network.add_link(CRAWL, ["late"])
+        cluster = world.connect("late")
+        opening = open_session(cluster, fs.session.volume)
+        async with answered(cluster, "v", fs.session.volume, opening, DEADLINE) as session:
+            session.lose("a test has ended it")
+            began = trio.current_time()
+            await session.refresh()
+            assert trio.current_time() > began + DEADLINE
+            session.lose("a test has ended it")
+            await trio.sleep(1)
+            world.network.partition([machine.names() for machine in world.machines])
+            with trio.fail_after(DEADLINE + 1), pytest.raises(FsError):
+                await session.refresh()
+
+
+@pytest.mark.full
+@pytest.mark.full_only
+async def test_a_sync_after_many_small_files_waits_only_for_the_last():
+    async with lease_holder() as (_, fs, link):
+        link.set_rate(2 * SMALL_FILE)
+        for number in range(30):
+            await write_file(fs, ROOT_INO, b"f%d" % number, Random(number).randbytes(SMALL_FILE))
+        with trio.fail_after(8):
+            await fs.session.commit_pending()
+
+
 async def test_blobs_cross_a_slow_link_once_and_fail_without_a_quorum():
     async with make_whole_cluster(Random(1)) as world:
         link = world.network.add_link(20_000, ["client"])
@@ -104,8 +187,10 @@ async def test_blobs_cross_a_slow_link_once_and_fail_without_a_quorum():
             await blobs.put_many([VALUE[1:]], timeout=2)
 
 
-SEARCHED = {"fixed-timeouts": "N", "fixed-backlog": "N"}
+SEARCHED = {"fixed-timeouts": "N"}
 DIRECTED = {
+    "fixed-backlog": (test_a_sync_after_many_small_files_waits_only_for_the_last, "TooSlowError"),
+    "no-reports": (test_a_fast_client_waits_for_a_holder_whose_link_has_collapsed, "ENODATA"),
     "fixed-deadlines": (test_a_commit_outlasts_the_deadline_while_it_moves, "did not reach"),
     "no-heartbeat": (
         test_a_holder_keeps_its_session_while_the_reply_to_its_watch_crawls,

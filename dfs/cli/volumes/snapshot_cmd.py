@@ -57,7 +57,7 @@ def snapshot() -> None:
 @click.option(
     "--sync",
     is_flag=True,
-    help="First make all mounts commit their pending writes. Waits at most 10 s.",
+    help="First make all mounts commit their pending writes. Waits 10 s for a silent mount.",
 )
 @time_option(
     "--at", text="Create the snapshot from the restore point at TIME, so that it does not expire."

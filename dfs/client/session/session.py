@@ -41,6 +41,7 @@ from dfs.client.session.recovery import SessionRecovery
 from dfs.client.session.requests import closing
 from dfs.client.session.requests.flushing import FlushResponder
 from dfs.client.session.requests.open_orphans import OpenOrphans, query_open_orphans
+from dfs.client.session.requests.sending_reports import SendingReporter
 from dfs.client.session.rights import InodeRights
 from dfs.client.session.rights_query import RightsQuery
 from dfs.client.session.state import SessionState
@@ -126,7 +127,8 @@ class Session(OldSessionNames):
         self._transactions = TransactionRunner(
             state, self._follower, self._holder, self._guard, self._committer
         )
-        self._flush_responder = FlushResponder(state, self._committer)
+        self._reporter = SendingReporter(state, self._committer.stall)
+        self._flush_responder = FlushResponder(state, self._committer, self._reporter)
         self.cluster = cluster
         self.volume = volume
         self.name = name
@@ -152,10 +154,14 @@ class Session(OldSessionNames):
         The first open may raise `NotFound`, `InUse` if a live session blocks this one, or
         `FsError`: EIO if no replica answers within the deadline, ENOSPC if their disks are full.
         """
-        with slow_requests_of(self.cluster.rpc).listening(self._state.note_slow_request):
+        with slow_requests_of(self.cluster.rpc).listening(self._note_slow_request):
             await self._watcher.open()
             task_status.started()
             await self._run_tasks()
+
+    def _note_slow_request(self, method: str) -> None:
+        self._state.note_slow_request(method)
+        self._reporter.note_slow_request(method)
 
     async def _run_tasks(self) -> None:
         async with self._inodes.open_nursery() as nursery:
@@ -329,6 +335,10 @@ class Session(OldSessionNames):
     def set_space_waiter(self, fn: Callable[[], Awaitable[None]]) -> None:
         """Await `fn()` when an operation raises `Missing(FREE_SPACE)`, then run it again."""
         self._state.hooks.wait_for_space = fn
+
+    def set_upload_probe(self, fn: Callable[[], bool]) -> None:
+        """Call `fn()` during a flush, to learn whether chunks are crossing a slow link."""
+        self._state.hooks.is_uploading = fn
 
     def set_chunk_renewer(self, fn: Renew) -> None:
         """Await `fn({chunk ID: length})` when a commit is delayed; it returns the new GC epoch."""

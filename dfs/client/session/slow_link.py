@@ -18,12 +18,13 @@ from dfs.base.clock import Clock
 from dfs.client.session.router import ATTEMPT_TIMEOUT, VolumeRouter
 from dfs.client.session.view.freshness import Freshness
 from dfs.env import Priority
-from dfs.errors import DfsError
+from dfs.errors import DfsError, Fenced
 from dfs.wire.methods import session_rpc
 
 log = logging.getLogger(__name__)
 
 HEARTBEAT_AFTER = 4.0  # seconds without a confirmed reply; the leader waits for 15 s
+NO_SESSION = 0  # A heartbeat with this ID only asks whether the leader has a majority.
 
 
 class SlowLinkGrace:
@@ -77,7 +78,9 @@ class SlowLinkGrace:
 
         def answered(reply: session_rpc.HeldReply | DfsError) -> None:
             self._awaits_heartbeat = False
-            if isinstance(reply, DfsError):
+            # The leader refuses that ID to a restricted user, but first confirms its majority.
+            is_confirmed = sid == NO_SESSION and isinstance(reply, Fenced)
+            if isinstance(reply, DfsError) and not is_confirmed:
                 log.debug("heartbeat for volume %s: %s", volume.hex(), reply)
             else:
                 self._heartbeat_at = asked_at

@@ -21,13 +21,14 @@ from dfs.client.session.leases.own_oplocks import OwnOplocks
 from dfs.client.session.open_sessions import OpenSessions
 from dfs.client.session.recovery import LastCommit, SessionRecovery
 from dfs.client.session.router import VolumeRouter
-from dfs.client.session.slow_link import SlowLinkGrace
+from dfs.client.session.slow_link import NO_SESSION, SlowLinkGrace
 from dfs.client.session.view.freshness import Freshness
-from dfs.errors import DfsError, FsError, VolumeDeleted
+from dfs.errors import Busy, DfsError, FsError, VolumeDeleted
+from dfs.rpc.flow.slow_requests import slow_requests_of
 from dfs.volume import entries
 from dfs.volume.grants.evictions import EXCLUSIVE_CLIENT, PROCESS_SUFFIX, client_of, eviction_behind
 from dfs.volume.grants.leases import LeaseTable
-from dfs.wire.methods import session_rpc
+from dfs.wire.methods import session_rpc, watch_rpc
 
 if TYPE_CHECKING:
     from dfs.client.session.commit.commit_trace import CommitTrace
@@ -86,7 +87,7 @@ class SessionState:
         self.hard = deadline == inf
         self.retrier = OutageRetrier(hard=self.hard, check=self.check_may_wait)
         self.recovery = recovery
-        self.router = VolumeRouter(cluster, volume, self.end_if_evicted)
+        self.router = VolumeRouter(cluster, volume, self._note_error)
         self.hooks = SessionHooks()
         self.commit_wakeup = trio.lowlevel.ParkingLot()  # where the commit task sleeps
         self.own_leases = OwnLeases(self.hooks, self.commit_wakeup.unpark_all)
@@ -335,12 +336,19 @@ class SessionState:
         if self.is_refused:
             raise FsError(self.freshness.denied, self.freshness.denied_errno)
 
+    def _note_error(self, error: DfsError) -> None:
+        self.end_if_evicted(error)
+        if isinstance(error, Busy) and session_rpc.HOLDER_IS_SENDING in error.details:
+            # The request has waited for another client's link, as if its own reply were slow.
+            slow_requests_of(self.cluster.rpc).report(watch_rpc.TAIL.name)
+
     def note_slow_request(self, method: str) -> None:
         """React to a request of this process that is slow but moves."""
-        if not self.active or method.startswith("chunk."):
+        is_opening = self.phase is SessionPhase.OPENING
+        if not (self.active or is_opening) or method.startswith("chunk."):
             return
         self.grace.extend()
-        self.grace.keep_contact(self.volume, self.sid)
+        self.grace.keep_contact(self.volume, self.sid if self.active else NO_SESSION)
         if method == session_rpc.COMMIT.name and self.pending.in_flight is not None:
             self.pending.pace.note_delay()
             # The fast path of a sync has no deadline but the timeout of its one request.

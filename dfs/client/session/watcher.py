@@ -569,7 +569,7 @@ class _OpenRetries:
             late = now > self._give_up
             if isinstance(error, InUse) and (late or blocker_is_alive(error, self._began, now)):
                 raise error
-            if late:
+            if late and state.grace.is_over(self._give_up):
                 raise router.no_quorum(state.deadline, error) from error
 
         reply = await router.ask_until(

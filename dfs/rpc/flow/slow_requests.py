@@ -4,7 +4,12 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from weakref import WeakKeyDictionary
 
+import trio
+
 from dfs.env import Rpc
+from dfs.rpc.flow.progress import CHECK_INTERVAL
+
+MAX_PAUSE = 3600.0  # seconds; other requests may keep the link full for ever
 
 Listener = Callable[[str], None]  # gets the name of the request's method, and must not raise
 
@@ -25,8 +30,25 @@ class SlowRequests:
         finally:
             self._listeners.remove(listener)
 
+    @contextmanager
+    def move_on_after(self, seconds: float) -> Iterator[trio.CancelScope]:
+        """As `trio.move_on_after`, without counting the time in which slow requests move."""
+        counted_until = trio.current_time()
+        scope = trio.move_on_at(counted_until + seconds)
+        latest = scope.deadline + MAX_PAUSE
+
+        def pause(_method: str) -> None:
+            nonlocal counted_until
+            now = trio.current_time()
+            if scope.deadline < latest:
+                scope.deadline += min(now - counted_until, 2 * CHECK_INTERVAL)
+            counted_until = now
+
+        with scope, self.listening(pause):
+            yield scope
+
     def report(self, method: str) -> None:
-        """Call the listeners; the endpoint does this from its timer task."""
+        """Call the listeners, which may send requests."""
         for listener in self._listeners:
             listener(method)
 

@@ -6,20 +6,24 @@
     N4  All work ends.
 
 Each client runs one program: a large copy, many small files whose data travels in commits, or a
-synced log. Some clients share a volume, and read each other's files while they hold leases.
+synced log. Some clients share a volume, and read each other's files while they hold leases. The
+link may have a delay, and may be fast at first, so that all windows are open when it slows down.
 """
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from random import Random
 from unittest.mock import patch
 
 import trio
 
 from dfs.base.ids import ROOT_INO, Ino
+from dfs.client.chunks.client import ChunkClient
 from dfs.client.filesystem import FileSystem
 from dfs.client.session.commit.pace import CommitPace
+from dfs.client.session.requests.sending_reports import SendingReporter
 from dfs.client.session.slow_link import SlowLinkGrace
 from dfs.cluster.map import CHUNK
 from dfs.errors import DfsError, leaves
@@ -29,6 +33,7 @@ from dfs.testing.simulator.seeded import run_seeded
 
 NAME = "links"
 MBIT = 125_000  # bytes per second
+FAST = 1000 * MBIT
 PROGRAMS = ("copy", "unpack", "log")
 SMALL_FILE = 15_000  # bytes; under a write lease, such a file needs no chunk
 RECORD = 48 << 10
@@ -41,12 +46,14 @@ MUTANTS = {
     "fixed-deadlines": "an operation gives up although its requests move",
     "no-heartbeat": "a session is silent while a long reply arrives",
     "fixed-backlog": "a lease holder accepts more changes than its link can carry",
+    "no-reports": "a lease holder does not tell the leader that its commit moves",
 }
 _DISABLED = {
     "fixed-timeouts": (CallProgress, "update"),
     "fixed-deadlines": (SlowLinkGrace, "extend"),
     "no-heartbeat": (SlowLinkGrace, "keep_contact"),
     "fixed-backlog": (CommitPace, "start"),
+    "no-reports": (SendingReporter, "note_slow_request"),
 }
 
 
@@ -59,6 +66,8 @@ class LinkShape:
     volumes: int
     size: int  # bytes that each client writes
     disk_rate: float = 100e6  # bytes per second
+    delay: float = 0.0  # seconds that each message takes in addition
+    fast_share: float = 0.0  # of all bytes, which programs write before the rate collapses
 
 
 def shape_of(seed: int) -> LinkShape:
@@ -70,6 +79,8 @@ def shape_of(seed: int) -> LinkShape:
         volumes=random.randint(1, clients),
         size=(10 << 20) // clients,
         disk_rate=random.choice([2e6, 100e6]),
+        delay=random.choice([0, 0.02, 0.15]),
+        fast_share=random.choice([0, 0.5]),
     )
 
 
@@ -103,6 +114,7 @@ class _Scenario:
         self._files: dict[str, dict[bytes, bytes]] = {name: {} for name in self._names}
         self._written = {name: trio.Event() for name in self._names}
         self._scope = trio.CancelScope()
+        self._fast_bytes = shape.fast_share * shape.size * len(self._names)
 
     async def run(self) -> None:
         shape = self._shape
@@ -111,7 +123,10 @@ class _Scenario:
                 await world.create_volume(f"v{volume}")
             for machine in world.machines:
                 machine.disks[CHUNK].rate = shape.disk_rate
-            world.network.add_link(shape.mbit * MBIT, self._names)
+            world.chunk_client = partial(ChunkClient, machine=b"")  # Only remote clients relay.
+            self._link = world.network.add_link(FAST, self._names)
+            self._link.up.delay = self._link.down.delay = shape.delay
+            self._note_written(0)
             seconds = 60 + SLACK * len(self._names) * shape.size / (shape.mbit * MBIT)
             with self._scope, trio.move_on_after(seconds) as limit:
                 async with trio.open_nursery() as nursery:
@@ -119,6 +134,11 @@ class _Scenario:
                         nursery.start_soon(self._client, world, number)
             if limit.cancelled_caught:
                 self.violations.append(f"N4: the clients have not finished after {seconds:.0f} s")
+
+    def _note_written(self, size: int) -> None:
+        if 0 <= self._fast_bytes <= size:
+            self._link.set_rate(self._shape.mbit * MBIT)
+        self._fast_bytes -= size
 
     def _violate(self, text: str) -> None:
         self.violations.append(f"{text} (at {trio.current_time():.0f} s)")
@@ -152,7 +172,7 @@ class _Scenario:
             content = self._files[name][file] = self._random.randbytes(size)
             _, handle = await fs.create(directory.ino, file, 0o644)
             for offset in range(0, size, step):
-                await fs.write(handle, offset, content[offset : offset + step])
+                self._note_written(await fs.write(handle, offset, content[offset : offset + step]))
                 if program == "log":
                     await fs.fsync(handle)
             await fs.flush(handle)

@@ -127,7 +127,7 @@ class WholeCluster:
         self.clock = SimClock()
         self.map = own_map or whole_map(machines)
         self.chunk_node: type[ChunkNode] = ChunkNode
-        self.chunk_client: type[ChunkClient] = ChunkClient
+        self.chunk_client: Callable[..., ChunkClient] = ChunkClient
         self.wrap_folder: Callable[[TreeBuilder], TreeBuilder] = lambda folder: folder
         self.has_keyspaces = False  # Their background work would change other schedules.
         self.damaged = 0  # number of the machine whose files were damaged, 0 = none

@@ -27,6 +27,7 @@ class LinkDirection:
 
     rate: float  # bytes per second
     carried: float = 0.0  # bytes
+    delay: float = 0.0  # seconds from the last byte of a frame until its delivery
 
 
 class SimLink:
@@ -183,11 +184,16 @@ class LinkTraffic:
 
     def _deliver(self) -> None:
         self.advance()
-        arrived = [flow.frames.pop(0) for flow in self._busy if _seconds_left(flow) < _RESOLUTION]
+        arrived = [
+            (flow, flow.frames.pop(0)) for flow in self._busy if _seconds_left(flow) < _RESOLUTION
+        ]
         self.share()
-        for frame in arrived:
+        for flow, frame in arrived:
             frame.moved = frame.size
-            frame.deliver()
+            if delay := sum(way.delay for way in flow.path):
+                self._timers.at(self._advanced_at + delay, frame.deliver)
+            else:
+                frame.deliver()
 
 
 def _seconds_left(flow: SimFlow) -> float:

@@ -18,6 +18,9 @@ from dfs.wire.volume_fields import (
     audit_volume,
 )
 
+STILL_SENDING = 0  # as the `call` of `vol.flushed`
+HOLDER_IS_SENDING = "sending"  # a detail of `Busy`: the lease holder has just reported that
+
 _NONCES = ArgumentType(
     "a tuple of up to 16 nonces",
     lambda v: v.__class__ is tuple and len(v) <= 16 and all(map(ID.test, v)),
@@ -261,6 +264,7 @@ class FlushReply(NamedTuple):
     call: int
     unflushed: tuple[tuple[int, str], ...]
     leader: int
+    sending: tuple[int, ...] | None = None
 
 
 FLUSH = Method(
@@ -272,7 +276,7 @@ FLUSH = Method(
     about="Asks all sessions to commit what programs have written. `call` = 0 starts a flush, and"
     " another value waits briefly for that flush. The reply lists the writing sessions that have"
     " not confirmed yet as (sid, name), and the caller asks again. It omits those that have been"
-    " silent for 45 s.",
+    " silent for 45 s. `sending` has those whose writes are crossing a slow link.",
 )
 
 
@@ -290,7 +294,8 @@ FLUSHED = Method(
     senders=PROGRAM,
     needs=Permission.READ,
     repeatable=True,
-    about="A session confirms a flush.",
+    about="A session confirms a flush. With `call` = 0, it reports that its writes are crossing a"
+    " slow link, so that flushes and recalls wait longer.",
 )
 
 CLOSE = Method(

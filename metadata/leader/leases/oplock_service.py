@@ -17,7 +17,6 @@ from dfs.errors import InvalidArgument
 from dfs.metadata.leader.core import LeaderCore
 from dfs.metadata.leader.leases.oplock_table import OplockTable
 from dfs.metadata.leader.leases.recall import RECALL_WAIT, LeaseRecall
-from dfs.metadata.leader.leases.write_lease import lease_busy
 from dfs.volume.grants.sharing import EVERYTHING, MAX_KEYS
 from dfs.volume.items import GROUP_SIZE
 
@@ -158,5 +157,5 @@ class OplockService:
         """Wait for news. At the deadline, recall the `stuck` holders, which revokes dead ones."""
         if self._now() >= deadline:
             self._recall.recall_shared(stuck, sid)
-            raise lease_busy(next(iter(stuck), 0))
+            raise self._recall.busy_error(next(iter(stuck), 0))
         await self._recall.wait_for_change(deadline)

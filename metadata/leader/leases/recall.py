@@ -99,6 +99,16 @@ class LeaseRecall:
         """Like `touch`, for a passive watch."""
         self.timers.heartbeat(sid, self._note_contact(sid))
 
+    def note_sending(self, sid: SessionId) -> None:
+        """Record a session's report that its writes cross a slow link."""
+        has_write_lease = sid in self._table.writers
+        self.timers.note_sending(sid, self._clock.monotonic(), has_write_lease=has_write_lease)
+
+    def busy_error(self, holder: SessionId) -> Busy:
+        """The error for a request that has waited for a holder in vain."""
+        is_sending = self.timers.is_sending(holder, self._clock.monotonic())
+        return lease_busy(holder, is_sending=is_sending)
+
     def _note_contact(self, sid: SessionId) -> float:
         """Return the time. The first session to return from an outage must not evict the others."""
         now = self._clock.monotonic()
@@ -267,7 +277,7 @@ class LeaseRecall:
             if not blocker:
                 return
             if late:
-                raise lease_busy(blocker)
+                raise self.busy_error(blocker)
             await self._wait_until(deadline)
 
     async def flush_all(self, sid: SessionId, deadline: float) -> None:
@@ -305,7 +315,7 @@ class LeaseRecall:
 
     async def _wait(self, deadline: float, blocker: SessionId) -> None:
         if deadline <= self._clock.monotonic():
-            raise lease_busy(blocker)
+            raise self.busy_error(blocker)
         await self._wait_until(deadline)
 
     async def _wait_until(self, deadline: float) -> None:

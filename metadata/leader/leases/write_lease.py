@@ -33,10 +33,13 @@ from dfs.metadata.leader.commit.requests import (
 from dfs.metadata.leader.core_view import CoreView
 from dfs.volume.entries import knows_oplocks
 from dfs.volume.grants.leases import MAX_LEASES, Lease, LeaseStep, LeaseTable
+from dfs.wire.methods.session_rpc import HOLDER_IS_SENDING
 
 SESSION_TIMEOUT = 15.0  # seconds without a request after which a session's view has expired
 NO_PROGRESS = 30.0  # seconds of a recall without a commit, before the lease is revoked
 RECALL_MAX = 120.0  # seconds of a recall, whatever the holder commits
+SLOW_RECALL_MAX = 600.0  # the same for a holder whose writes cross a slow link
+SENDING_LIFETIME = 8.0  # seconds for which a report of such writes counts
 # seconds without a commit or a lock request, before another session is granted `/`
 IDLE_BEFORE_GRANT = 1.0
 BACKOFF_MIN = 1.0  # seconds after a recall until the lease is granted again
@@ -125,11 +128,10 @@ def lease_rejection(request: Commit, table: LeaseTable) -> DfsError | None:
     return next((lease_busy(holder) for holder in holders if holder != sid), None)
 
 
-def lease_busy(holder: SessionId) -> Delegated:
+def lease_busy(holder: SessionId, *, is_sending: bool = False) -> Delegated:
     """The error for a session that must wait for a lease holder."""
-    return Delegated(
-        f"session {holder} holds a lease on the volume, which is being recalled: try again"
-    )
+    text = f"session {holder} holds a lease on the volume, which is being recalled: try again"
+    return Delegated(text, HOLDER_IS_SENDING) if is_sending else Delegated(text)
 
 
 @dataclass(slots=True)
@@ -143,6 +145,7 @@ class Recall:
     roots: dict[Ino, Ino] = field(default_factory=dict)  # root -> the inode that is wanted, or 0
     sent: bool = False  # whether a reply has notified the holder of `/`
     shared: set[Ino] = field(default_factory=set)  # the roots whose leases are shared
+    is_slow: bool = False  # whether the holder has reported that its writes cross a slow link
 
 
 class LeaseTimers:
@@ -157,6 +160,7 @@ class LeaseTimers:
         "_passive",
         "_reader",
         "_recalled_at",
+        "_sending_at",
         "_subtrees_from",
         "_was_shared",
         "recalls",
@@ -169,6 +173,7 @@ class LeaseTimers:
         self._excused_at = float("-inf")  # the time of the last `restart`
         self.recalls: dict[SessionId, Recall] = {}  # by holder
         self._last_seen: dict[SessionId, float] = {}
+        self._sending_at: dict[SessionId, float] = {}
         # The passive sessions, with the time of their last request other than `vol.tail`.
         self._passive: dict[SessionId, float] = {}
         self._reader: SessionId = 0  # the passive session that began the last recall of `/`
@@ -196,6 +201,17 @@ class LeaseTimers:
         self._passive.setdefault(sid, self._last_seen.get(sid, self.since))
         self._last_seen[sid] = now
 
+    def note_sending(self, sid: SessionId, now: float, *, has_write_lease: bool) -> None:
+        """Record that the session's writes cross a slow link. A later revocation is always safe."""
+        self._sending_at[sid] = now
+        if has_write_lease and (recall := self.recalls.get(sid)) is not None:
+            recall.moved_at = now
+            recall.is_slow = True
+
+    def is_sending(self, sid: SessionId, now: float) -> bool:
+        """Whether `note_sending` was called lately."""
+        return sid in self._sending_at and now < self._sending_at[sid] + SENDING_LIFETIME
+
     def is_passive(self, sid: SessionId) -> bool:
         """Whether the session has shown in this term that it respects subtree leases."""
         return sid in self._passive
@@ -206,6 +222,7 @@ class LeaseTimers:
         """Return the sessions that were idle for `ttl` seconds, and forget closed ones."""
         self._last_seen = {sid: at for sid, at in self._last_seen.items() if sid in sessions}
         self._passive = {sid: at for sid, at in self._passive.items() if sid in sessions}
+        self._sending_at = {sid: at for sid, at in self._sending_at.items() if sid in sessions}
         return tuple(sid for sid in sessions if self.idle_time(sid, now) > ttl)
 
     def last_seen_ago(self, sid: SessionId, now: float) -> float | None:
@@ -322,5 +339,6 @@ class LeaseTimers:
             recall.progress = progress
             recall.moved_at = now
         until_timeout = SESSION_TIMEOUT - self.idle_time(holder, now)
-        until_stalled = min(recall.moved_at + NO_PROGRESS, recall.began_at + RECALL_MAX) - now
+        limit = SLOW_RECALL_MAX if recall.is_slow else RECALL_MAX
+        until_stalled = min(recall.moved_at + NO_PROGRESS, recall.began_at + limit) - now
         return min(until_timeout, until_stalled)

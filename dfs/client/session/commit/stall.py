@@ -32,6 +32,11 @@ class StallMonitor:
         self._idle = False  # `run` waits for a request
         self._wakeup = trio.lowlevel.ParkingLot()
 
+    @property
+    def awaits_result(self) -> bool:
+        """Whether a commit request has no result yet."""
+        return self._since is not None
+
     def note_request(self, now: float) -> None:
         """Record that a commit request was made at the monotonic time `now`."""
         self._since = now

@@ -11,6 +11,7 @@ import trio
 
 from dfs.client.connect import Cluster
 from dfs.client.session.commit.committer import Committer
+from dfs.client.session.requests.sending_reports import SendingReporter
 from dfs.client.session.router import ATTEMPT_TIMEOUT, VolumeRouter
 from dfs.client.session.state import SessionState
 from dfs.errors import DfsError, Fenced, InvalidArgument, UnknownMethod, VolumeDeleted
@@ -19,14 +20,22 @@ from dfs.wire.methods import session_rpc
 log = logging.getLogger(__name__)
 
 FLUSH_TIMEOUT = 10.0  # seconds that sessions have to confirm
+SLOW_FLUSH_TIMEOUT = 600.0  # the same for those whose writes cross a slow link
 LEADER_WAIT = 0.5  # seconds that the leader waits for confirmations before it replies
 CONFIRM_ATTEMPTS = 5
 
 
 async def flush_sessions(
-    cluster: Cluster, volume: bytes, *, deadline: float, patience: float = FLUSH_TIMEOUT
+    cluster: Cluster,
+    volume: bytes,
+    *,
+    deadline: float,
+    patience: float = FLUSH_TIMEOUT,
+    slow_patience: float = 0.0,
 ) -> tuple[str, ...]:
     """Commit everything written before the call; returns the names of unresponsive sessions.
+
+    Sessions have `patience` seconds, or `slow_patience` while they report that their writes move.
 
     Raises `VolumeDeleted`, `UnknownMethod` from an older leader, or `FsError` EIO at the deadline.
     """
@@ -35,7 +44,7 @@ async def flush_sessions(
     give_up = clock.monotonic() + deadline
     attempts = count(1)
     seq = 0
-    until = 0.0
+    began = 0.0
     waiting: dict[int, str] = {}
 
     def make_request() -> session_rpc.FlushRequest:
@@ -58,18 +67,24 @@ async def flush_sessions(
         unconfirmed = dict(reply.unflushed)
         if not seq:
             seq = reply.call
-            until = clock.monotonic() + patience
+            began = clock.monotonic()
             waiting = unconfirmed
-            give_up = max(give_up, until)
+            give_up = max(give_up, began + patience)
         waiting = {sid: name for sid, name in waiting.items() if sid in unconfirmed}
-        if not waiting or clock.monotonic() >= until:
+        now = clock.monotonic()
+        if now < began + slow_patience and waiting.keys() & (reply.sending or ()):
+            give_up = max(give_up, now + deadline)
+        elif not waiting or now >= began + patience:
             return tuple(waiting.values())
 
 
 class FlushResponder:
     """Answers flush requests: runs the `on_flush` hooks, commits, and confirms to the leader."""
 
-    def __init__(self, state: SessionState, committer: Committer) -> None:
+    def __init__(
+        self, state: SessionState, committer: Committer, reporter: SendingReporter
+    ) -> None:
+        self._reporter = reporter
         self._state = state
         self._committer = committer
         self._requested = 0  # the `seq` of the newest flush entry
@@ -87,15 +102,19 @@ class FlushResponder:
             while self._requested == done:
                 await self._wakeup.park()
             done = self._requested
-            try:
-                for step in self._state.hooks.flush_steps:
-                    await step()
-                await self._committer.commit_pending()
-                await self._confirm(done)
-            except DfsError as e:
-                log.warning(
-                    "volume %s was not flushed on this client: %s", self._state.volume.hex(), e
-                )
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._reporter.report_uploads)
+                await self._flush(done)
+                nursery.cancel_scope.cancel()
+
+    async def _flush(self, seq: int) -> None:
+        try:
+            for step in self._state.hooks.flush_steps:
+                await step()
+            await self._committer.commit_pending()
+            await self._confirm(seq)
+        except DfsError as e:
+            log.warning("volume %s was not flushed on this client: %s", self._state.volume.hex(), e)
 
     async def _confirm(self, seq: int) -> None:
         state = self._state

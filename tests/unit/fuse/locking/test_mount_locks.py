@@ -12,8 +12,9 @@ from dfs.client.data.filelocks import LockSpec
 from dfs.errors import FsError
 from dfs.fuse.cache.inodes import InodeTable
 from dfs.fuse.cache.pages.stale_sizes import StaleSizes
-from dfs.fuse.locking.barrier import LockBarrier
+from dfs.fuse.locking.barrier import TIMEOUT, LockBarrier
 from dfs.fuse.locking.mount_locks import KernelLock, MountLocks
+from dfs.rpc.flow.slow_requests import slow_requests_of
 from dfs.volume import items
 from tests.unit.client.support import filesystem, new_leader, write_file
 
@@ -56,6 +57,20 @@ async def changed_file():
             kernel.asked.append("granted")
 
         yield fs, take, kernel, ino
+
+
+async def test_the_timeout_of_the_barrier_pauses_while_a_slow_read_moves():
+    async def read_slowly():
+        for _ in range(40):
+            await trio.sleep(1)
+            slow_requests_of(fs.session.cluster.rpc).report("chunk.get")
+
+    async with changed_file() as (fs, take, _, _), trio.open_nursery() as nursery:
+        began = trio.current_time()
+        nursery.start_soon(read_slowly)
+        with pytest.raises(FsError, match="did not drop"):
+            await take(1)
+        assert trio.current_time() - began == pytest.approx(40 + TIMEOUT, abs=1)
 
 
 async def test_no_lock_is_granted_before_the_kernel_has_caught_up():

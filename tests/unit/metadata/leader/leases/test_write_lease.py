@@ -232,6 +232,18 @@ def test_a_holder_with_heartbeats_but_no_progress_is_revoked():
     assert now == 1120.0
 
 
+@pytest.mark.parametrize(("has_write_lease", "limit"), [(True, 600), (False, 30)])
+def test_reports_of_slow_writes_prolong_only_a_writers_recall_and_not_for_ever(
+    has_write_lease, limit
+):
+    timers = LeaseTimers(now=0.0)
+    timers.begin_recall(WHOLE, progress=7, now=0.0)
+    for now in range(limit + 1):
+        timers.touch(sid=1, now=now)
+        timers.note_sending(sid=1, now=now, has_write_lease=has_write_lease)
+        assert (timers.revoke_delay(holder=1, progress=7, now=now) > 0) == (now < limit)
+
+
 def test_repeated_recalls_increase_the_grant_backoff():
     timers = LeaseTimers(now=0.0)
     now, kept = 100.0, []
