@@ -34,6 +34,7 @@ import os
 import select
 from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import ExitStack
+from contextvars import copy_context
 from functools import partial
 from time import perf_counter
 
@@ -114,6 +115,7 @@ class RequestLoop:
         self._listener: trio.lowlevel.Task | None = None  # None: the next free worker listens
         self._asleep = False  # the listener waits for a request
         self._idle_workers: list[trio.lowlevel.Task] = []
+        self._context = copy_context()
         self._workers = 0
         self._idle_event: trio.Event | None = None  # wakes `wait_idle`
         self._cancel_scopes: dict[int, trio.CancelScope] = {}  # interruptible requests by ID
@@ -261,11 +263,15 @@ class RequestLoop:
     # ------------------------------------------------------------------ workers
 
     def _start_worker(self, *, beyond_limit: bool = False) -> None:
+        """Start a listener, without the context variables of the handler that is about to block.
+
+        The worker would otherwise apply them, such as the urgency of an fsync, to all its requests.
+        """
         if self._stopped or self._nursery is None:
             return
         if beyond_limit or self._workers < self._limit or self._awaits_peer():
             self._workers += 1
-            self._nursery.start_soon(self._work)
+            self._context.run(self._nursery.start_soon, self._work)
         elif not self._relieving:
             self._relieving = True
             self._nursery.start_soon(self._relieve)

@@ -15,6 +15,7 @@ import pytest
 import trio
 from pyfuse3 import FUSEError
 
+from dfs.client.scheduler.demand import Urgency, current_demand, transferring
 from dfs.errors import ConfigError
 from dfs.fuse import protocol as wire
 from dfs.fuse.kernel.loop import STREAK, RequestLoop
@@ -121,6 +122,27 @@ async def test_requests_are_answered_until_the_end(kernel, caplog):
             " extensions=0) failed"
         ]
         k.socket.shutdown(socket.SHUT_WR)  # which ends `serve`
+
+
+async def test_a_new_worker_does_not_inherit_the_context_of_a_waiting_handler(kernel, monkeypatch):
+    async def handle(self, head, body, echo=Kernel.handle):
+        inherited.append(current_demand())
+        with transferring(Urgency.URGENT):
+            return await echo(self, head, body)
+
+    inherited = []
+    monkeypatch.setattr(Kernel, "handle", handle)
+    k = kernel()
+    k.gates[b"a"] = trio.Event()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(k.loop.serve)
+        k.ask(2, b"a")
+        k.ask(3, b"b")
+        await k.answers(2)
+        k.gates[b"a"].set()
+        await k.answers(1)
+        k.loop.stop()
+    assert inherited == [None, None]
 
 
 async def test_waiting_requests_block_no_others_up_to_a_limit(kernel):
