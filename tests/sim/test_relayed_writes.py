@@ -32,9 +32,9 @@ WRITER = Grants(b"writer", volumes={b"v" * 16: ("v", True)})
 
 
 @asynccontextmanager
-async def scene(rate=FAST, *, nodes=3, host="", node_class=NodeWithoutCatchUp):
+async def scene(rate=FAST, *, nodes=3, host="", node_class=NodeWithoutCatchUp, **options):
     random, clock = Random(1), SimClock()
-    async with SimNetwork(random, clock) as network, trio.open_nursery() as nursery:
+    async with SimNetwork(random, clock, **options) as network, trio.open_nursery() as nursery:
         cluster = ChunkCluster(random, network, clock, nursery, nodes, node_class=node_class)
         await cluster.start_all()
         yield Scene(cluster, rate, host)
@@ -106,6 +106,20 @@ async def test_one_bad_member_does_not_hold_up_the_quorum(fault):
         assert await s.copy(3) < 1
         assert s.times_sent() < (2.5 if fault == "cut from peers" else 1.5)
         s.cluster.disks[1].resume()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("slow", ["n1", "client"])
+async def test_latency_does_not_hide_whose_link_has_become_slow(slow):
+    async with scene(5 * FAST, delay=(0.01, 0.02)) as s:
+        await s.copy(3)
+        await s.copy(3)
+        s.network.add_link(600_000, [slow])
+        seconds = [await s.copy(1, 4 << 20) for _ in range(3)]
+        if slow == "client":
+            assert s.times_sent() < 1.25
+        else:
+            assert 1 < max(seconds) < 3
 
 
 @pytest.mark.full

@@ -6,6 +6,9 @@ The acknowledgements come from each replica, and `put.py` or `stripe_writer.py` 
 Bytes that move slowly do not show whether the source or the client's own link is slow. The client
 therefore sends a *trial*, a short offer without takers, to the other replicas. A full link slows
 the trial down as well. The client leaves the source only if the trial is clearly faster.
+
+Latency dominates a short trial, which thus exposes only a very slow source. A long trial would be
+costly on a full link, so it goes only to a server whose last offer was clearly faster.
 """
 
 from collections.abc import Collection, Sequence
@@ -27,7 +30,9 @@ from dfs.wire.methods.chunk_rpc import ChunkOfferRequest, ChunkPullRequest
 MAX_DIRECT = 64 << 10  # bytes up to which a relay would cost more than the copies that it saves
 RELAY_ERRORS = NotFound, Corrupt, Busy, UnknownMethod  # of a pull, after which a put can succeed
 TRIAL = 65 << 10  # bytes; just too many for the connection that carries the control messages
+LONG_TRIAL = 2.0  # seconds of data at the rate of the source
 CLEARLY = 8  # how many times sooner another server must have the whole chunk
+LONG_MARGIN = 3  # the same after a long trial, which is more exact
 MIN_GAIN = 1.0  # seconds that leaving a source must be able to save
 MIN_SAMPLE = 0.4  # seconds over which a rate is measured
 STALE_AFTER = 1.0  # seconds without a report, after which a pull must be waiting for its disk
@@ -119,11 +124,15 @@ class ChunkRelay:
         address = self._map.address(CHUNK, self.source)
         leg = transfer.send(address, chunk_rpc.OFFER, request, buffers, on_reply=answers.append)
         routes.add_load(self.source, transfer.size)
+        began = trio.current_time()
         try:
             while not (leg.stalled and self._has_waited_enough()):
                 await transfer.wait()
                 if answers:
-                    return not isinstance(answers[0], DfsError)
+                    is_accepted = not isinstance(answers[0], DfsError)
+                    if is_accepted and (seconds := trio.current_time() - began):
+                        routes.note_rate(self.source, self._size / seconds)
+                    return is_accepted
                 if routes.is_demoted(self.source):
                     break
                 self.note_progress(self.source, leg.sent)
@@ -131,7 +140,7 @@ class ChunkRelay:
                 if leg.stalled and self._stalled is None:
                     self._stalled = leg
                     self._send_trials(rivals)
-                else:
+                elif not self._send_long_trial(rivals):
                     self._challenge(rivals)
             return False
         finally:
@@ -192,24 +201,34 @@ class ChunkRelay:
         if self._seconds_left() > MIN_GAIN and self._routes.claim_trial(self.source):
             self._send_trials(rivals)
 
-    def _send_trials(self, rivals: Collection[int]) -> None:
+    def _send_long_trial(self, rivals: Collection[int]) -> bool:
+        if (seconds := self._seconds_left()) <= MIN_GAIN:
+            return False
+        rate = (self._size - self._hops[self.source].latest) / seconds
+        if (rival := self._routes.claim_faster(rivals, CLEARLY * rate)) is None:
+            return False
+        self._send_trials([rival], max(TRIAL, min(int(LONG_TRIAL * rate), self._size)))
+        return True
+
+    def _send_trials(self, rivals: Collection[int], size: int = TRIAL) -> None:
         for node in rivals:
             self._transfer.send(
                 self._map.address(CHUNK, node),
                 chunk_rpc.OFFER,
                 self._routes.probe,
-                bytes(TRIAL),
-                on_reply=partial(self._judge, node, trio.current_time()),
+                bytes(size),
+                on_reply=partial(self._judge, node, size, trio.current_time()),
                 priority=Priority.NORMAL,
             )
 
-    def _judge(self, rival: int, began: float, answer: OfferAnswer) -> None:
+    def _judge(self, rival: int, size: int, began: float, answer: OfferAnswer) -> None:
         if isinstance(answer, DfsError):
             return
         seconds = trio.current_time() - began
-        needed = seconds * self._size / TRIAL
+        needed = seconds * self._size / size
+        margin = CLEARLY if size == TRIAL else LONG_MARGIN
         stands_still = self._stalled is not None and self._stalled.stalled
-        if CLEARLY * needed < (inf if stands_still else self._seconds_left()):
+        if margin * needed < (inf if stands_still else self._seconds_left()):
             self._routes.demote(self.source, rival)
         else:
             self._routes.confirm(self.source, seconds)

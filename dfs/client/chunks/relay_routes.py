@@ -42,6 +42,7 @@ class _RelayServer:
     reach: _Reach
     offered: int = 0  # bytes that are on their way to it
     turn: int = 0  # the lowest goes next, so that the servers forward equally much
+    rate: float = 0.0  # bytes a second of its last offer, or 0 once that has led to a trial
     next_probe: float = -inf
     awaited_until: float = -inf  # while a probe is under way
     next_trial: float = -inf
@@ -129,6 +130,17 @@ class RelayRoutes:
     def cut(self, source: int, node: int) -> None:
         """Record that a server could not pull from the source."""
         self._server(node).cut_until[source] = trio.current_time() + MEMORY
+
+    def note_rate(self, source: int, rate: float) -> None:
+        """Record the bytes a second at which an offer has reached its source."""
+        self._server(source).rate = rate
+
+    def claim_faster(self, rivals: Collection[int], rate: float) -> int | None:
+        """Return a server whose last offer has exceeded this rate. All their rates count once."""
+        faster = [node for node in rivals if self._server(node).rate > rate]
+        for node in faster:
+            self._server(node).rate = 0.0
+        return faster[0] if faster else None
 
     def claim_trial(self, source: int) -> bool:
         """Whether the caller may compare the source with other servers now."""
