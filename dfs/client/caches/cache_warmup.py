@@ -7,7 +7,7 @@ from functools import partial
 
 import trio
 
-from dfs.client.data.cache import LARGE
+from dfs.client.data.cache import SMALL
 from dfs.client.diskcache.cache import DiskCache
 from dfs.client.filesystem import FileSystem
 from dfs.client.paths import walk
@@ -91,12 +91,20 @@ async def _ranges_of_file(fs: FileSystem, attr: Attr) -> AsyncGenerator[ChunkRan
 
 
 def _ranges_of(found: Iterable[extents.Extent]) -> list[ChunkRange]:
-    """Return one range for each chunk, widened to the parts in which mounts read."""
-    bounds: dict[bytes, tuple[int, int]] = {}
+    """Return the blocks that mounts read for these extents, with adjacent ones in one range."""
+    bounds: dict[bytes, list[tuple[int, int]]] = {}
     for extent in found:
         if extent.data is None:
-            start = extent.chunk_offset // LARGE * LARGE
-            end = -(-(extent.chunk_offset + extent.length) // LARGE) * LARGE
-            low, high = bounds.get(extent.chunk_id, (start, end))
-            bounds[extent.chunk_id] = min(low, start), min(max(high, end), extent.chunk_length)
-    return [(chunk_id, start, end - start) for chunk_id, (start, end) in bounds.items()]
+            start = extent.chunk_offset // SMALL * SMALL
+            end = -(-(extent.chunk_offset + extent.length) // SMALL) * SMALL
+            bounds.setdefault(extent.chunk_id, []).append((start, min(end, extent.chunk_length)))
+    ranges: list[ChunkRange] = []
+    for chunk_id, spans in bounds.items():
+        low, high = min(spans)
+        for start, end in sorted(spans):
+            if start > high:
+                ranges.append((chunk_id, low, high - low))
+                low = start
+            high = max(high, end)
+        ranges.append((chunk_id, low, high - low))
+    return ranges
