@@ -1,7 +1,7 @@
 """The requests of one read to several servers, and the decision to send another."""
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from math import inf
 from statistics import median
@@ -38,7 +38,12 @@ class FragmentDetour(NamedTuple):
 
 
 class ReadRace:
-    """Sends one request to servers, collects their answers, and records how they performed."""
+    """Sends one request to servers, collects their answers, and records how they performed.
+
+    Silence alone does not tell one hung disk from disks that have all become slow. In the second
+    case, hedges would multiply the queues, because a disk finishes even a cancelled read. A server
+    therefore gets one hedge at a time, a *probe*, until it has proven to be faster.
+    """
 
     def __init__(
         self,
@@ -53,6 +58,7 @@ class ReadRace:
         self._request = request
         self._sent: dict[int, float] = {}  # the time of the request to each node
         self._hedged_at = -inf  # the time of the latest hedge
+        self._probes: dict[int, float] = {}  # this read's part of `ServerSpeeds.probed_at`
         self._speeds = speeds
         self._unresponsive = unresponsive
 
@@ -84,6 +90,7 @@ class ReadRace:
     def _answered(self, node: int, answer: _GetAnswer) -> None:
         del self.waiting[node]
         self.answers.append((node, answer))
+        self._end_probe(node, self._sent[node])
         if not isinstance(answer, DfsError):
             served = ServedRead(self._sent[node], trio.current_time())
             self._speeds.last_served[node] = served
@@ -93,14 +100,37 @@ class ReadRace:
             return
         self._unresponsive.answered(CHUNK, node)
 
+    def accepts_hedge(self, node: int) -> bool:
+        """Whether a server may be asked in addition to those that have not answered."""
+        if node not in self._speeds.probed_at or self.transfer.standstill >= MAX_RESTRAINT:
+            return True
+        # The proof is a whole read within the second half of the delay.
+        delay = min(leg.idle if leg.stalled else leg.age for leg in self.waiting.values())
+        served = self._speeds.last_served.get(node)
+        return served is not None and trio.current_time() - served.sent <= delay / 2
+
+    def begin_probes(self, nodes: Iterable[int]) -> None:
+        """Record that these servers are about to get a hedge."""
+        for node in nodes:
+            if node not in self._speeds.probed_at:
+                self._speeds.probed_at[node] = self._probes[node] = trio.current_time()
+
+    def _end_probe(self, node: int, begun_by: float) -> None:
+        if self._speeds.probed_at.get(node, inf) <= begun_by:
+            del self._speeds.probed_at[node]
+
     def claim_hedge(self, others: Sequence[int], cost: int = 1) -> bool:
         """Return whether to send `cost` more requests to `others` now, and pay for them."""
         if not all(self._lags(leg, others, cost) for leg in self.waiting.values()):
+            return False
+        accepting = [*filter(self.accepts_hedge, others)]
+        if len(accepting) < min(cost, len(others)):
             return False
         # Near its deadline, a read must try all servers, so that it fails once and not in turns.
         if self.transfer.standstill < MAX_RESTRAINT and not self.transfer.may_hedge(cost):
             return False
         self._hedged_at = trio.current_time()
+        self.begin_probes(accepting[:cost])
         for node in self.waiting:
             self._unresponsive.failed(CHUNK, node)  # until it answers
         return True
@@ -123,6 +153,8 @@ class ReadRace:
 
     def cancel_losers(self) -> None:
         """Withdraw the unanswered requests."""
+        for node, began in self._probes.items():
+            self._end_probe(node, began)
         for node, leg in self.waiting.items():
             # A hedge that wins so clearly has found spare capacity on the link.
             if leg.age > CLEARLY * (trio.current_time() - self._hedged_at):

@@ -30,6 +30,7 @@ class ServerSpeeds:
         self._monotonic = monotonic
         self._paces: dict[int, _Pace] = {}
         self.last_served: dict[int, ServedRead] = {}  # over the network
+        self.probed_at: dict[int, float] = {}  # trio's time of each open probe; see `ReadRace`
 
     def note(self, node: int, size: int, seconds: float) -> None:
         """Record that a read of `size` bytes took so long."""
