@@ -140,7 +140,9 @@ class ChunkClient:
             machine=this_machine() if machine is None else machine,
         )
         unresponsive = unresponsive_nodes_of(rpc, clock)
-        self._stripe_reader = StripeReader(self._reader, get_map, unresponsive, offload)
+        self._stripe_reader = StripeReader(
+            self._reader, get_map, unresponsive, offload, hedges=self._reader.takes_detours
+        )
         self._next_fallback_warning = 0.0
         self._disk_cache: DiskCache | None = None
         # Prepared chunks that are not put yet. The callers of `prepare` keep them alive.

@@ -26,6 +26,7 @@ import trio
 
 from dfs.base.clock import Clock
 from dfs.base.ids import WHOLE, index_of
+from dfs.base.overrides import has_parameter
 from dfs.chunks import format as chunks
 from dfs.client.chunks.read_race import FragmentDetour, ReadRace
 from dfs.client.chunks.short_circuit import ShortCircuitReader
@@ -92,6 +93,11 @@ class ChunkReader:
         self._typical_chunk = chunks.MAX_CHUNK  # bytes to expect when a whole chunk is requested
         self._unresponsive = unresponsive_nodes_of(rpc, clock)
         self._reads = self._bytes = self._hedges = self._corrupt = 0
+
+    @property
+    def takes_detours(self) -> bool:
+        """COMPAT(0.5): false for a program's `reader_class` whose methods lack that argument."""
+        return has_parameter(self.read, "detour") and has_parameter(self.fetch, "detour")
 
     def order(self, chunk_id: bytes, *, everywhere: bool = False) -> list[int]:
         """Return all servers that may have the chunk, in the order in which to ask them.
@@ -167,7 +173,8 @@ class ChunkReader:
         async def plain(answer: Buffer) -> Buffer:
             return await self._verified(answer, chunk_id, offset, length)
 
-        data = await self.fetch(chunk_id, first, count, plain, detour=detour)
+        fetch = partial(self.fetch, detour=detour) if detour else self.fetch  # see `takes_detours`
+        data = await fetch(chunk_id, first, count, plain)
         self._bytes += length
         return data
 

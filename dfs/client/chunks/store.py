@@ -2,7 +2,7 @@
 
 import contextlib
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from itertools import accumulate
 from typing import Protocol
 
@@ -10,6 +10,7 @@ import trio
 
 from dfs.base.codec import Buffer
 from dfs.base.ids import Scheme
+from dfs.base.overrides import has_parameter
 from dfs.chunks.fragments import split
 from dfs.env import Buffers
 from dfs.errors import InvalidArgument
@@ -122,8 +123,8 @@ class ChunkStore(Protocol):
         Unlike `renew`, this works while a host is down. Raises the errors of a read or a put.
         """
 
-    async def sync(self, ids: Iterable[bytes] | None = None) -> None:
-        """Make these chunks, or all that were put so far, durable on W servers."""
+    async def sync(self) -> None:
+        """Make all chunks put so far durable on W servers. See also `sync_chunks`."""
 
     async def read(self, chunk_id: bytes, offset: int, length: int) -> Buffer:
         """Verified bytes of a chunk."""
@@ -133,6 +134,15 @@ class ChunkStore(Protocol):
 
     def statistics(self) -> dict[str, int]:
         """Return counters for metrics and tests."""
+
+
+def sync_chunks(store: ChunkStore, ids: Sequence[bytes]) -> Awaitable[None]:
+    """Make at least these chunks durable, and no others if the store's `sync` takes `ids`.
+
+    COMPAT(0.5): a program's own store, or its override of `sync`, takes no arguments.
+    """
+    sync: Callable[..., Awaitable[None]] = store.sync
+    return sync(ids=ids) if has_parameter(sync, "ids") else sync()
 
 
 @contextlib.contextmanager

@@ -121,18 +121,18 @@ class StripeReader:
         again = index in search.errors
         try:
             if search.direct and index == search.index and not again:
-                search.plain = await search.direct(detour)
+                search.plain = await (search.direct(detour) if detour else search.direct())
             else:
                 chunk_id = fragment_id(search.stripe_id, index)
                 rows = search.rows
                 first = first_block(search.scheme, rows_of(chunk_id), index) + rows.start
-                search.known[index] = await self._reader.fetch(
+                fetch = partial(self._reader.fetch, detour=detour) if detour else self._reader.fetch
+                search.known[index] = await fetch(
                     chunk_id,
                     first,
                     len(rows),
                     lambda answer: self._offload(FragmentRows, answer, chunk_id, rows),
                     everywhere=again,
-                    detour=detour,
                 )
         except InvalidArgument as e:
             search.invalid = e
@@ -157,7 +157,7 @@ class _Search:
         stripe_id: bytes,
         rows: range,
         index: int | None = None,
-        direct: Callable[[FragmentDetour | None], Awaitable[Buffer]] | None = None,
+        direct: Callable[..., Awaitable[Buffer]] | None = None,
     ) -> None:
         self.stripe_id = stripe_id
         self.scheme = stripe_scheme(stripe_id)

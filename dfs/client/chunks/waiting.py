@@ -6,7 +6,7 @@ from functools import partial
 import trio
 
 from dfs.base.codec import Buffer
-from dfs.client.chunks.store import ChunkStore, PreparedChunk
+from dfs.client.chunks.store import ChunkStore, PreparedChunk, sync_chunks
 from dfs.client.hard.outages import OutageRetrier
 from dfs.env import Buffers
 
@@ -50,7 +50,10 @@ class WaitingChunkStore:
 
     async def sync(self, ids: Iterable[bytes] | None = None) -> None:
         """Wait until the chunks are durable."""
-        await self._call(partial(self.inner.sync, None if ids is None else [*ids]))
+        if ids is None:
+            await self._call(self.inner.sync)
+        else:
+            await self._call(partial(sync_chunks, self.inner, [*ids]))
 
     async def read(self, chunk_id: bytes, offset: int, length: int) -> Buffer:
         """Wait for the bytes, as long as an unreachable server may have them."""

@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 import trio
 
-from dfs.client.chunks.store import ChunkStore, PreparedChunk
+from dfs.client.chunks.store import ChunkStore, PreparedChunk, sync_chunks
 from dfs.client.data.tasks import BackgroundTasks
 from dfs.client.session.session import Session
 from dfs.errors import DfsError
@@ -127,7 +127,7 @@ class InlineSpiller:
         if failures:
             raise failures[0]
         if not single:
-            await self._chunks.sync([chunk.chunk_id for _, chunk, _ in stored])
+            await sync_chunks(self._chunks, [chunk.chunk_id for _, chunk, _ in stored])
         for runs, chunk, gc_epoch in stored:  # one by one: the files may be in different leases
             ino = int.from_bytes(runs[0][0].key[:8])
             # An oplock usually lapses while its batch waits, and `transact` requests it again.

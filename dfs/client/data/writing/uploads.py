@@ -10,7 +10,7 @@ import trio
 
 from dfs.base.disk_limits import LAST_WRITES_SHARE
 from dfs.client.chunks.renewal import renew_chunks
-from dfs.client.chunks.store import ChunkStore, PreparedChunk
+from dfs.client.chunks.store import ChunkStore, PreparedChunk, sync_chunks
 from dfs.client.chunks.waiting import without_waiting
 from dfs.client.data.quotas.quota import SPACE_TIMEOUT, Quota
 from dfs.client.data.tasks import BackgroundTasks
@@ -185,6 +185,6 @@ class ChunkUploader:
         for upload in uploads:
             if upload.error is not None:
                 raise upload.error
-        sync = partial(self._chunks.sync, [upload.chunk_id for upload in uploads])
+        sync = partial(sync_chunks, self._chunks, [upload.chunk_id for upload in uploads])
         await self._retry_for_space(sync)  # It may put chunks again.
         return min(upload.gc_epoch for upload in uploads)
