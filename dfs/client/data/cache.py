@@ -120,8 +120,14 @@ class ChunkCache:
         end = offset + length
         if small and (direct := self._read_nowait(chunk_id, offset, end, chunk_length)):
             return direct
+        parts = self.prefetch(chunk_id, offset, length, chunk_length)
+        return await self.collect(parts, offset, length)
+
+    async def collect(self, parts: Iterable[CachedPart], offset: int, length: int) -> Pieces:
+        """Like `read`, from the result of `prefetch`, which stays valid after an eviction."""
+        end = offset + length
         pieces: Pieces = []
-        for part in self.prefetch(chunk_id, offset, length, chunk_length):
+        for part in parts:
             if part.data is None:
                 self._misses += 1
                 if part.demand is not None:

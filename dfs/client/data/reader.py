@@ -6,7 +6,7 @@ from operator import attrgetter
 from typing import Final
 
 from dfs.base.codec import Buffer
-from dfs.client.data.cache import LARGE, ChunkCache, join
+from dfs.client.data.cache import LARGE, CachedPart, ChunkCache, join
 from dfs.client.data.contents import find_extents, scan_extents
 from dfs.client.data.handles import FileHandle
 from dfs.client.data.openfile import OpenFile
@@ -209,19 +209,27 @@ class FileReader:
         self, plan: Sequence[extents.Piece], *, small: bool = False
     ) -> list[memoryview]:
         """Return the bytes of a read plan as views, in order."""
-        if len(plan) > 1:  # start all fetches before waiting for the first
-            self._cache.prefetch_plan(plan)
+        cache = self._cache
+        held: dict[int, list[CachedPart]] = {}  # by position in the plan
+        if len(plan) > 1:
+            # All fetches start before the first wait, during which the cache may evict any part.
+            cache.prefetch_plan(plan)
+            held = {
+                i: cache.prefetch(p.chunk_id, p.chunk_offset, p.length, p.chunk_length)
+                for i, p in enumerate(plan)
+                if p.kind == extents.CHUNK
+            }
         found: list[memoryview] = []
-        for piece in plan:
+        for i, piece in enumerate(plan):
             if piece.kind == extents.CHUNK:
+                span = piece.chunk_offset, piece.length
                 try:
-                    found += await self._cache.read(
-                        piece.chunk_id,
-                        piece.chunk_offset,
-                        piece.length,
-                        piece.chunk_length,
-                        small=small,
-                    )
+                    if held:
+                        found += await cache.collect(held[i], *span)
+                    else:
+                        found += await cache.read(
+                            piece.chunk_id, *span, piece.chunk_length, small=small
+                        )
                 except DfsError as e:
                     what = f"chunk {piece.chunk_id.hex()}"
                     raise self._session.unreadable(what, e) from e

@@ -146,3 +146,9 @@ async def test_a_slow_link_limits_the_budget_only_while_reads_use_it():
         assert fs.files.reader.read_ahead.budget(16 * MIB) == MIN_BUDGET
         await trio.sleep(LINK_MEMORY + 1)
         assert fs.files.reader.read_ahead.budget(16 * MIB) == 16 * MIB
+
+
+async def test_a_read_that_exceeds_the_cache_fetches_its_bytes_once():
+    async with large_file(32 * MIB, cache_bytes=4 * MIB) as (fs, ino, fetched):
+        await read_in_order(fs, await fs.open(ino), 0, [32 * MIB])
+    assert sum(fetched) == 32 * MIB
