@@ -6,7 +6,8 @@ therefore small, and only as many are in flight as the line delivers in about a 
 is then a sign of progress, and a server is given up only when that progress stops.
 
 A request asks for 128 KiB to 1 MiB. It times out only after `STALL_TIMEOUT` without a reply from
-its server or to any earlier request. That server is then skipped until it answers a ping.
+its server or to any earlier request. That server is then skipped until it answers a ping. The time
+in which a crowded line delivers parts of replies does not count.
 """
 
 import contextlib
@@ -21,6 +22,7 @@ from dfs.env import Buffer, Priority
 from dfs.errors import DeadlineExceeded, DfsError, Unreachable
 from dfs.rpc import calls
 from dfs.rpc.client import was_interrupted
+from dfs.rpc.flow.slow_requests import slow_requests_of
 from dfs.wire.method import Method, ReplyT, RequestT, by_name
 from dfs.wire.methods import node_rpc
 
@@ -135,7 +137,7 @@ class PeerLine:
         if address not in self._silent:
             sent = trio.current_time()
             epoch = self.peer.get_map().epoch
-            with trio.move_on_at(sent + STALL_TIMEOUT) as scope:
+            with slow_requests_of(self.peer.rpc).move_on_after(STALL_TIMEOUT) as scope:
                 self._running[scope] = address
                 try:
                     result, data = await calls.call(
@@ -154,6 +156,7 @@ class PeerLine:
                     raise
                 finally:
                     del self._running[scope]
+            if not scope.cancelled_caught:
                 self.window.measured(len(data), trio.current_time() - sent)
                 self._count(len(data))
                 return result, data

@@ -122,6 +122,17 @@ async def test_a_line_that_suddenly_becomes_slow_repeats_nothing():
 
 
 @full
+async def test_a_reply_may_take_longer_than_the_timeout_while_it_arrives():
+    data = Random(1).randbytes(line.MIN_REQUEST)
+    async with make_sites(Random(1), {"a": 1, "b": 1}) as (a, b):
+        await write(a, f=data)
+        a.world.network.add_link(len(data) / (1.5 * line.STALL_TIMEOUT), ["from b worker"])
+        await a.add(b, MIRROR)
+        await sent(a, MIRROR, 4 * line.STALL_TIMEOUT)
+        assert await b.files() == {"f": data}
+
+
+@full
 async def test_a_long_fetch_does_not_hide_the_progress_of_the_other_direction():
     async with copying({"f": Random(1).randbytes(4 * MIB)}, SITE) as (a, b, slow):
         await slow.carried(MIB // 4)
