@@ -96,7 +96,7 @@ async def sample_links(history: LinkHistory, keeper: MapKeeper, daemon: DaemonKe
             connections = await trio.to_thread.run_sync(read_connections)
             paths, clients = sort_connections(connections, hosts, machines, own_host)
             history.add(trio.current_time(), paths, read_interfaces(), clients)
-        except OSError as e:
+        except (OSError, RuntimeError) as e:  # The latter means that no thread could start.
             log.log(level, "cannot read the TCP counters, so bad links may go unnoticed: %s", e)
             level = logging.DEBUG
         await trio.sleep(round_to_beat(INTERVAL))

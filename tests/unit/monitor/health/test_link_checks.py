@@ -7,15 +7,17 @@ from itertools import permutations
 from random import Random
 
 import pytest
+import trio
 
 from dfs.admin.membership.spec import local_nodes
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.daemon.links.history import INTERVAL, WINDOW, LinkHistory
-from dfs.daemon.links.sampler import machines_by_host, ports_by_host, sort_connections
+from dfs.daemon.links.sampler import machines_by_host, ports_by_host, sample_links, sort_connections
 from dfs.monitor.health.link_checks import check_links
 from dfs.monitor.observation import ClusterObservation
 from dfs.rpc.resolver import resolve_host
 from dfs.system.network.tcp_table import InterfaceBytes, TcpConnection, TcpInfo
+from dfs.testing.clusters.fixed_map import FixedMapKeeper
 
 NODES = range(1, 5)
 MBIT = 125_000  # bytes per second
@@ -272,3 +274,16 @@ def test_cut_links_and_older_releases_are_not_judged():
 
 def test_a_cluster_on_loopback_has_no_links():
     assert not ports_by_host(ClusterMap.create(bytes(16), local_nodes(3, 3, 7400)))
+
+
+@pytest.mark.parametrize(
+    "error", [OSError("Protocol not supported"), RuntimeError("can't start new thread")]
+)
+async def test_a_daemon_that_cannot_read_the_counters_warns_once(error, monkeypatch, caplog):
+    async def fail(_function):
+        raise error
+
+    monkeypatch.setattr(trio.to_thread, "run_sync", fail)
+    with trio.move_on_after(5 * INTERVAL):
+        await sample_links(LinkHistory(), FixedMapKeeper(lambda: MAP), (1, METADATA))
+    assert [record.levelname for record in caplog.records].count("WARNING") == 1
