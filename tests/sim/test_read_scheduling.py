@@ -28,9 +28,9 @@ def _without_workers(monkeypatch):
 
 
 @asynccontextmanager
-async def stored(copies):
-    """Yield three servers, and their chunks of 1 MiB as (ID, data)."""
-    async with stripe_cluster(SCHEME, 3, seed=1) as cluster:
+async def stored(copies, servers=3):
+    """Yield a cluster, and its chunks of 1 MiB as (ID, data)."""
+    async with stripe_cluster(SCHEME, servers, seed=1) as cluster:
         writer = cluster.client("writer", copies=copies)
         datas = [cluster.random.randbytes(MIB) for _ in range(4)]
         chunks = [(await writer.put(data, durable=True), data) for data in datas]
@@ -155,13 +155,48 @@ async def test_a_pause_of_slow_disks_does_not_bring_the_whole_queue_upon_them(co
         assert cluster.served_bytes() / (32 * MIB) < 1.3
 
 
+async def slow_down(copies, servers):
+    """Let all disks become slow under a full window. Return their bytes for each byte read."""
+    async with stored(copies, servers) as (cluster, chunks):
+        client = cluster.client()
+        await read_all([client], chunks * 2)
+        before = cluster.served_bytes()
+        for disk in cluster.disks.values():
+            disk.rate = MIB // 2
+        await read_all([client], chunks * 8)
+        await trio.sleep(100)  # The disks finish the cancelled reads.
+        return (cluster.served_bytes() - before) / (32 * MIB)
+
+
+@both_forms
+@pytest.mark.parametrize("servers", [3, 5])
+async def test_disks_that_all_become_slow_get_few_hedges_and_fail_no_read(copies, servers):
+    assert await slow_down(copies, servers) < 1.5
+
+
+@pytest.mark.mutant
+async def test_without_probes_hedges_flood_disks_that_all_become_slow(monkeypatch):
+    monkeypatch.setattr(ReadRace, "accepts_hedge", lambda *_: True)
+    assert await slow_down(SCHEME.redundancy(), 3) > 2
+
+
+@pytest.mark.parametrize("healthy", [1, 2, 3])
+async def test_an_open_probe_of_a_second_hung_disk_delays_no_other_read(healthy):
+    async with stored(3) as (cluster, chunks):
+        client = cluster.client()
+        await read_all([client], chunks * 2)
+        for node in cluster.disks.keys() - {healthy}:
+            cluster.disks[node].hang()
+        assert await read_all([client], chunks * 8) < 5
+
+
 async def test_a_fragment_waits_at_a_slow_disk_as_long_as_earlier_reads_are_answered():
     async with stored(SCHEME.redundancy()) as (cluster, chunks):
         client = cluster.client()
         await read_all([client], chunks * 2)
         for disk in cluster.disks.values():
             disk.rate = MIB // 2
-        assert await read_all([client], chunks * 8) > 20
+        assert await read_all([client], chunks * 12) > 25
 
 
 @both_forms

@@ -238,12 +238,16 @@ class ChunkReader:
         answers = race.answers
         waiting = race.waiting
 
-        def ask() -> None:
-            race.ask(self._get_map(), candidates.popleft())
+        def ask(node: int) -> None:
+            candidates.remove(node)
+            race.ask(self._get_map(), node)
+
+        def find_spare() -> int | None:
+            return next(filter(race.accepts_hedge, candidates), None)
 
         epoch = self._get_map().epoch
         asked_again = detoured = False
-        ask()
+        ask(candidates[0])
         while True:
             while answers:
                 node, answer = answers.popleft()
@@ -269,8 +273,11 @@ class ChunkReader:
                     if not (candidates or waiting or answers or asked_again):
                         asked_again = True
                         candidates += self._possible_recipients(chunk_id, failures)
-                    if candidates:
-                        ask()
+                    if candidates and not waiting:
+                        ask(candidates[0])
+                    elif (spare := find_spare()) is not None:
+                        race.begin_probes([spare])
+                        ask(spare)
             if not waiting:
                 raise self._give_up(chunk_id, failures)
             if race.transfer.expired:
@@ -279,9 +286,9 @@ class ChunkReader:
             await race.wait()
             if answers:
                 continue
-            if candidates and race.claim_hedge([candidates[0]]):
+            if (spare := find_spare()) is not None and race.claim_hedge([spare]):
                 self._hedges += 1
-                ask()
+                ask(spare)
             elif detour and not detoured and race.claim_hedge(detour.nodes, detour.cost):
                 self._hedges += 1
                 detour.take(race.transfer.standstill)
