@@ -33,7 +33,7 @@ from dfs.base.ids import WHOLE, index_of
 from dfs.chunks import format as chunks
 from dfs.client.chunks.local_usage import LocalReadReporter
 from dfs.client.scheduler.scheduler import scheduler_of
-from dfs.client.scheduler.speeds import SLOW
+from dfs.client.scheduler.speeds import SLOW, pace_of
 from dfs.cluster.address import is_local
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Buffer, Priority, Rpc
@@ -104,6 +104,7 @@ class ShortCircuitReader:
         scheduler = scheduler_of(rpc, clock)
         self._disks = scheduler.disks
         self._speeds = scheduler.speeds
+        self._last_pace: dict[int, float] = {}  # of the latest read from each node's disk
         self._usage = LocalReadReporter(rpc, get_map)
         self._nursery: trio.Nursery | None = None
         self._servers: dict[int, _LocalServer] = {}
@@ -207,6 +208,9 @@ class ShortCircuitReader:
         """Whether a local disk hangs, or is so slow that another server goes first."""
         if self.is_hung(node):
             return True
+        # The speed also covers the server's replies, of which the first waits for a connection.
+        if self._last_pace.get(node, 0.0) <= SLOW:
+            return False
         (seconds,) = self._speeds.costs([node])
         return seconds > SLOW and next(iter(nodes()), node) != node
 
@@ -228,6 +232,7 @@ class ShortCircuitReader:
             location.file.release()
             if seconds:  # also for a read that was given up
                 self._speeds.note(location.node, length, seconds)
+                self._last_pace[location.node] = pace_of(length, seconds)
 
         location.file.acquire()
         data = await self._disks[location.node].run(read, length, release)

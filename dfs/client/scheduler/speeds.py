@@ -11,6 +11,11 @@ MEMORY = 30.0  # seconds after which a server that was not asked is unknown agai
 _WEIGHT = 0.2  # of a new read in the average
 
 
+def pace_of(size: int, seconds: float) -> float:
+    """Return the seconds for a unit, given a read of `size` bytes."""
+    return seconds / (1 + size / UNIT)
+
+
 class _Pace(NamedTuple):
     seconds: float  # for a unit
     valid_until: float
@@ -34,7 +39,7 @@ class ServerSpeeds:
 
     def note(self, node: int, size: int, seconds: float) -> None:
         """Record that a read of `size` bytes took so long."""
-        pace = seconds / (1 + size / UNIT)
+        pace = pace_of(size, seconds)
         if (old := self.expected(node)) is not None:
             pace = old + (pace - old) * _WEIGHT
         self._paces[node] = _Pace(pace, self._monotonic() + MEMORY)

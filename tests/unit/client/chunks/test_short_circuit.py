@@ -514,6 +514,19 @@ async def test_a_slow_disk_gives_way_to_a_faster_replica(tmp_path, monkeypatch):
         assert w.client.statistics()["local_reads"] == before + 1
 
 
+async def test_a_slow_reply_of_its_server_does_not_count_against_a_disk(tmp_path, monkeypatch):
+    monkeypatch.setattr(short_circuit, "SLOW", 1000)
+    async with world(tmp_path, 2, host="h") as w:
+        data = random.Random(2).randbytes(SIZE)
+        chunk_id = await w.put(data)
+        before = await w.opened(chunk_id)
+        scheduler = scheduler_of(w.client.rpc, w.clock)
+        (node,) = scheduler.disks
+        scheduler.speeds.note(node, 0, seconds=100_000)
+        assert await w.client.read(chunk_id, 0, SIZE) == data
+        assert w.client.statistics()["local_reads"] == before + 1
+
+
 async def test_on_a_kernel_without_rwf_dontcache(tmp_path, monkeypatch):
     monkeypatch.setattr(linux, "RWF_DONTCACHE", 1 << 30)  # No kernel knows this flag.
     async with world(tmp_path) as w:
