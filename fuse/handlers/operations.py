@@ -50,6 +50,7 @@ from dfs.fuse.handlers.idle_commits import IdleCommits
 from dfs.fuse.handlers.overdraft import OverdraftLimit
 from dfs.fuse.handlers.privileges import CAP_FSETID, PrivilegeDropper, has_capability
 from dfs.fuse.handlers.readdir import DirectoryReader
+from dfs.fuse.handlers.repeated_reads import RepeatedReads
 from dfs.fuse.handlers.wrapper import fuse_handler
 from dfs.fuse.handlers.xattrs import MountXattrs
 from dfs.fuse.killed_callers import KilledCallers
@@ -162,6 +163,7 @@ class Operations(binding.Operations):
             fs, cache.invalidator, self._capable, self._groups_of, xattrs=self.xattrs
         )
         self._overdraft = OverdraftLimit(fs, cache.invalidator, cache.is_mappable)
+        self._repeated_reads = RepeatedReads(fs, cache.open_inodes.inode)
         self._time_ns = fs.session.cluster.clock.time_ns
         self.history_access = HistoryAccess(fs, cache.inodes, self._credentials, self._shown)
 
@@ -964,7 +966,8 @@ class Operations(binding.Operations):
             await self._direct_reads.before_read(fh)
         if self._overdraft.is_reached:
             await self._overdraft.before_read(fh, offset, size)
-        data = await self._fs.read(fh, offset, size)
+        reader = self._fs if direct else self._repeated_reads
+        data = await reader.read(fh, offset, size)
         if len(data) < size and not direct:
             ino = self.cache.open_inodes.inode(fh)
             wanted = range(offset, offset + size)
