@@ -65,7 +65,8 @@ from dfs.system.vfs.mountinfo import fuse_connection, has_block_device, mounts_a
 log = logging.getLogger(__name__)
 
 # This is also the size of the kernel's requests, which cost less if they are large. But the kernel
-# asks for up to twice as much beyond a program's last read.
+# asks for up to twice as much beyond a program's last read. A single read of more than 256 pages
+# gets windows of 1 MiB instead, even with a lower value.
 READ_AHEAD_KB = 768
 MAX_BACKGROUND, CONGESTION = 64, 48  # numbers of background requests; see `tune`
 DIRTY_PERCENT = 10  # of memory that may wait in the writeback cache; the kernel's default here is 1
