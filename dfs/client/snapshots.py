@@ -22,7 +22,7 @@ from dfs.client import states
 from dfs.client.cluster.agreed_time import date_now
 from dfs.client.registry import PENDING, RECEIVED, ROOT, SEALED_KEY, Registry, VolumeInfo, begin
 from dfs.client.session.requests.checkpoints import ForcedCheckpoint, force_checkpoint
-from dfs.client.session.requests.flushing import SLOW_FLUSH_TIMEOUT, flush_sessions
+from dfs.client.session.requests.flushing import flush_sessions
 from dfs.client.session.view.fixed import FixedSession
 from dfs.client.states import State
 from dfs.client.volumes import links
@@ -117,10 +117,7 @@ async def flush_volume(volumes: Registry, volume: str) -> tuple[str, ...]:
     info = await volumes.find(volume)
     try:
         return await flush_sessions(
-            volumes.cluster,
-            info.volume_id,
-            deadline=volumes.session.deadline,
-            slow_patience=SLOW_FLUSH_TIMEOUT,
+            volumes.cluster, info.volume_id, deadline=volumes.session.deadline
         )
     except UnknownMethod as e:
         raise UnknownMethod(_OLD) from e

@@ -32,7 +32,8 @@ from dfs.wire.geo_report import GeoReport
 
 T = TypeVar("T")
 LINGER = 30.0  # seconds for which an unused session stays open; each open recalls the lease on `/`
-FLUSH_TIMEOUT = 1.0  # seconds that mounts have to commit; also how long a flush counts
+FLUSH_TIMEOUT = 5.0  # seconds that mounts have to commit, or to report that their writes move
+FLUSH_INTERVAL = 1.0  # seconds for which a flush counts
 
 
 class SiteRole(VolumeRole):
@@ -148,7 +149,7 @@ class _SessionVolume:
 
     async def flush_mounts(self) -> None:
         session = await self._open()
-        if not session.is_only_writer and trio.current_time() > self._flushed_at + FLUSH_TIMEOUT:
+        if not session.is_only_writer and trio.current_time() > self._flushed_at + FLUSH_INTERVAL:
             await flush_sessions(
                 session.cluster, session.volume, deadline=session.deadline, patience=FLUSH_TIMEOUT
             )

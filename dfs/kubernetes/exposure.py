@@ -18,6 +18,7 @@ from dfs.monitor.replicas import best_replicas
 from dfs.monitor.volumes import VolumeTracker
 
 TIMEOUT = 60.0  # seconds
+SLOW_PATIENCE = TIMEOUT / 2  # for a flush over a slow link; the rest is left to name its client
 
 
 class EvictionExposure(NamedTuple):
@@ -46,7 +47,9 @@ async def find_exposure(cluster: Cluster, *, flush: bool) -> EvictionExposure:
     ]
     for volume in exposed:
         if flush and volume.clients:
-            silent = await flush_sessions(cluster, bytes.fromhex(volume.id), deadline=TIMEOUT)
+            silent = await flush_sessions(
+                cluster, bytes.fromhex(volume.id), deadline=TIMEOUT, slow_patience=SLOW_PATIENCE
+            )
             if silent:
                 text = f"volume {volume.name} may have uncommitted writes of {', '.join(silent)}"
                 return EvictionExposure(obstacle=text)

@@ -31,7 +31,7 @@ async def flush_sessions(
     *,
     deadline: float,
     patience: float = FLUSH_TIMEOUT,
-    slow_patience: float = 0.0,
+    slow_patience: float = SLOW_FLUSH_TIMEOUT,
 ) -> tuple[str, ...]:
     """Commit everything written before the call; returns the names of unresponsive sessions.
 
