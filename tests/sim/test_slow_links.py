@@ -1,12 +1,14 @@
 """A slow link makes clients wait. It fails none of their calls, and ends none of their sessions."""
 
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
+from functools import partial
 from random import Random
 
 import pytest
 import trio
 
 from dfs.base.ids import ROOT_INO
+from dfs.client.check.clients import fence_host
 from dfs.client.diagnosis import answered
 from dfs.client.registry import open_registry
 from dfs.client.session.requests.flushing import FLUSH_TIMEOUT
@@ -14,6 +16,8 @@ from dfs.client.session.router import ATTEMPT_TIMEOUT
 from dfs.client.session.session import DEADLINE, open_session
 from dfs.client.snapshots import flush_volume
 from dfs.errors import FsError, NoQuorum
+from dfs.metadata.leader.leases.write_lease import SESSION_TIMEOUT
+from dfs.metadata.leader.view.thin_feed import FOLLOWED_BYTES
 from dfs.testing.client import scenario_links
 from dfs.testing.client.scenario_links import MBIT, PROGRAMS, SMALL_FILE, LinkShape
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
@@ -49,12 +53,12 @@ def test_soak(seed):
 
 
 @asynccontextmanager
-async def lease_holder():
+async def lease_holder(**options):
     """Yield a cluster, a file system that has the write lease, and its link, which crawls."""
     async with make_whole_cluster(Random(1)) as world:
         await world.create_volume("v")
         link = world.network.add_link(FAST, ["client"])
-        async with world.filesystem(world.connect("client"), "v") as fs:
+        async with world.filesystem(world.connect("client"), "v", **options) as fs:
             for number in range(8):
                 await write_file(fs, ROOT_INO, b"%d" % number, b"x")
             await trio.sleep(2)
@@ -115,6 +119,74 @@ async def test_a_fast_client_waits_for_a_holder_whose_link_has_collapsed():
             await write_file(other, ROOT_INO, b"new", b"y")
             assert await other.getxattr(ROOT_INO, b"user.b") == VALUE
         assert fs.session.generation == 1
+
+
+@pytest.mark.full
+@pytest.mark.full_only
+@pytest.mark.parametrize("is_evicted", [False, True], ids=["cut", "evicted"])
+async def test_reports_do_not_delay_the_end_of_a_holder(is_evicted):
+    async def end_holder():
+        await trio.sleep(DEADLINE + 5)
+        assert fs.session.generation == 1
+        limit.deadline = trio.current_time() + SESSION_TIMEOUT + 2
+        if is_evicted:
+            await fence_host(world.connect("operator"), fs.session.volume, "slow", timeout=DEADLINE)
+        else:
+            world.network.isolate("client")
+
+    written = 0
+    last_commit = pytest.RaisesExc(FsError, match="fenced off")
+    with pytest.RaisesGroup(last_commit, flatten_subgroups=True) if is_evicted else nullcontext():
+        async with (
+            lease_holder(name="mount /mnt on slow (process 1, since noon)") as (world, fs, link),
+            trio.open_nursery() as nursery,
+        ):
+            link.set_rate(CRAWL / 2)
+            await fs.setxattr(ROOT_INO, b"user.a", VALUE)
+            nursery.start_soon(end_holder)
+            with trio.fail_after(3 * DEADLINE) as limit:
+                async with world.filesystem(world.connect("other"), "v") as other:
+                    written = await write_file(other, ROOT_INO, b"new", b"y")
+    assert written
+
+
+@pytest.mark.full
+@pytest.mark.full_only
+@pytest.mark.parametrize(("mode", "files"), [("ro", 25), ("rw", 25), ("ro", 60)])
+async def test_a_holder_that_lags_behind_the_journal_makes_way_for_a_fast_writer(mode, files):
+    async with make_whole_cluster(Random(1)) as world:
+        await world.create_volume("v")
+        link = world.network.add_link(FAST, ["slow"])
+        async with (
+            world.filesystem(world.connect("fast"), "v") as fast,
+            world.filesystem(world.connect("slow"), "v", mode=mode) as slow,
+        ):
+            leased = (await fast.mkdir(ROOT_INO, b"leased", 0o755)).ino
+            busy = (await fast.mkdir(ROOT_INO, b"busy", 0o755)).ino
+            await write_file(fast, leased, b"file", b"x")
+            await slow.session.refresh()
+            for number in range(60):
+                last = await write_file(fast, busy, b"%d" % number, bytes(3000))
+                if mode == "rw":
+                    await write_file(slow, leased, b"%d" % number, b"x")
+                else:
+                    await read_file(slow, (await slow.lookup(leased, b"file")).ino)
+                await trio.sleep(0.1)
+            await trio.sleep(2)
+            await read_file(slow, last)  # The changes of its author now arrive in full.
+            link.set_rate(2 * MBIT / 20)
+            carried = link.down.carried
+            for number in range(files):
+                await write_file(fast, busy, b"f%d" % number, Random(number).randbytes(SMALL_FILE))
+            await fast.sync()
+            await trio.sleep(1)
+            with trio.fail_after(SESSION_TIMEOUT):
+                new = await write_file(fast, leased, b"new", b"y")
+            assert await read_file(slow, new) == b"y"
+            assert slow.session.generation == 1
+            link.set_rate(FAST)
+            await trio.sleep(1)
+            assert link.down.carried - carried < FOLLOWED_BYTES
 
 
 @pytest.mark.full
@@ -189,6 +261,10 @@ async def test_blobs_cross_a_slow_link_once_and_fail_without_a_quorum():
 
 SEARCHED = {"fixed-timeouts": "N"}
 DIRECTED = {
+    "lagging-holder": (
+        partial(test_a_holder_that_lags_behind_the_journal_makes_way_for_a_fast_writer, "ro", 25),
+        "TooSlowError",
+    ),
     "fixed-backlog": (test_a_sync_after_many_small_files_waits_only_for_the_last, "TooSlowError"),
     "no-reports": (test_a_fast_client_waits_for_a_holder_whose_link_has_collapsed, "ENODATA"),
     "fixed-deadlines": (test_a_commit_outlasts_the_deadline_while_it_moves, "did not reach"),

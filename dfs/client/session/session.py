@@ -32,6 +32,7 @@ from dfs.client.session.hooks import (
     Renew,
 )
 from dfs.client.session.inode_allocator import InodeAllocator, InodeNumbersPending
+from dfs.client.session.leases.lag import JournalLag
 from dfs.client.session.leases.lease_guard import LeaseGuard
 from dfs.client.session.leases.lease_holder import LeaseHolder
 from dfs.client.session.locking.lock_client import LockClient
@@ -128,6 +129,7 @@ class Session(OldSessionNames):
             state, self._follower, self._holder, self._guard, self._committer
         )
         self._reporter = SendingReporter(state, self._committer.stall)
+        self._lag = JournalLag(state, self._follower.omissions, self._reporter)
         self._flush_responder = FlushResponder(state, self._committer, self._reporter)
         self.cluster = cluster
         self.volume = volume
@@ -162,6 +164,7 @@ class Session(OldSessionNames):
     def _note_slow_request(self, method: str) -> None:
         self._state.note_slow_request(method)
         self._reporter.note_slow_request(method)
+        self._lag.note_slow_request(method)
 
     async def _run_tasks(self) -> None:
         async with self._inodes.open_nursery() as nursery:

@@ -23,6 +23,7 @@ from dfs.base.ids import ROOT_INO, Ino
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.filesystem import FileSystem
 from dfs.client.session.commit.pace import CommitPace
+from dfs.client.session.leases.lag import JournalLag
 from dfs.client.session.requests.sending_reports import SendingReporter
 from dfs.client.session.slow_link import SlowLinkGrace
 from dfs.cluster.map import CHUNK
@@ -47,6 +48,7 @@ MUTANTS = {
     "no-heartbeat": "a session is silent while a long reply arrives",
     "fixed-backlog": "a lease holder accepts more changes than its link can carry",
     "no-reports": "a lease holder does not tell the leader that its commit moves",
+    "lagging-holder": "a session keeps its leases although no recall can reach it",
 }
 _DISABLED = {
     "fixed-timeouts": (CallProgress, "update"),
@@ -54,6 +56,7 @@ _DISABLED = {
     "no-heartbeat": (SlowLinkGrace, "keep_contact"),
     "fixed-backlog": (CommitPace, "start"),
     "no-reports": (SendingReporter, "note_slow_request"),
+    "lagging-holder": (JournalLag, "note_slow_request"),
 }
 
 

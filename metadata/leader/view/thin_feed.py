@@ -6,7 +6,7 @@ for any session that has asked for thin entries.
 A DATA entry has one *part* for each session that committed in it, which is the part's *author*. A
 part is (author, request number, results, effects). Its thin form names the changed items, but omits
 most of their values. A session that fetches an omitted part *follows* its author from then on, and
-gets that author's parts in full.
+gets that author's parts in full, up to a limit in each reply.
 """
 
 from collections import OrderedDict
@@ -23,6 +23,8 @@ from dfs.wire.methods.watch_rpc import FullPart
 
 CACHE_BYTES = 1 << 20  # of thin entries
 PARTS_BYTES = 512 << 10  # that end a reply; a slow link must carry it within the timeout
+# Bytes of followed entries in one reply. Its recalls and commit results arrive only with them.
+FOLLOWED_BYTES = 512 << 10
 PER_ENTRY = 600  # bytes of memory besides the encoded entry
 
 ReadEntries = Callable[[int, int], tuple[Numbered, ...] | None]  # `VolumeReplica.entries_after`
@@ -71,8 +73,13 @@ class ThinFeed:
             found.append((have, entry.encoded))
         if (rest := read(have, upto)) is None:
             return None
+        followed_bytes = 0
         for seq, full in rest:
             entry = self._cache.get(seq) or self._add(seq, full)
+            if entry.authors & follows:
+                followed_bytes += len(full)
+                if followed_bytes > FOLLOWED_BYTES:
+                    follows = set()
             if not (wanted := _wanted(entry, sid, follows)):
                 found.append((seq, entry.encoded))
             else:

@@ -1,7 +1,8 @@
 """Telling the leader that a session's writes are on their way over a slow link.
 
 The leader sees nothing of a commit until its last byte, and nothing of chunks. Without these
-reports, a flush and a recall could not tell a slow session from one that hangs.
+reports, a flush and a recall could not tell a slow session from one that hangs. A session also
+reports while it lags behind the journal, which brings those requests (`../leases/lag.py`).
 """
 
 import logging
@@ -33,16 +34,17 @@ class SendingReporter:
     def note_slow_request(self, method: str) -> None:
         """Report a commit that is slow but moves."""
         if method == session_rpc.COMMIT.name and self._stall.awaits_result:
-            self._report()
+            self.report()
 
     async def report_uploads(self) -> None:
         """Report slow uploads of chunks until cancelled."""
         while True:
             await trio.sleep(POLL)
             if self._state.hooks.is_uploading():
-                self._report()
+                self.report()
 
-    def _report(self) -> None:
+    def report(self) -> None:
+        """Send a report, unless one was sent lately."""
         state = self._state
         now = state.clock.monotonic()
         # A commit that full disks refuse is resent for ever, and no client should wait for that.

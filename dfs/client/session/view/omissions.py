@@ -37,7 +37,7 @@ class Omissions:
         self._state = state
         self._switch_tree = switch_tree
         self._now = state.clock.monotonic
-        self._ask_at = self._fetched_at = float("-inf")
+        self._ask_at = self._fetched_at = self._lagged_at = float("-inf")
         self._ahead = 0  # parts that the last fetch could request beyond the needed ones
         self._fetching = trio.Lock()  # Concurrent readers usually lack the same parts.
 
@@ -61,6 +61,13 @@ class Omissions:
             )
         except DfsError as e:
             self._log_refusal(e)
+
+    def note_lag(self) -> None:
+        """Ask for thin entries early, or each further reply would repeat the late ones in full."""
+        now = self._now()
+        if now > self._lagged_at + FOLLOW_SECONDS:
+            self._ask_at = self._lagged_at = now
+            self.note_full_part()
 
     def _log_refusal(self, reply: object) -> None:
         if isinstance(reply, DfsError):
