@@ -36,7 +36,7 @@ from dfs.cluster.map import CHUNK
 from dfs.daemon.arrivals import ArrivalLog
 from dfs.daemon.gc_cycle import GcCycleKeeper
 from dfs.daemon.health import Health
-from dfs.env import Answer, Env, Handler, RequestContext
+from dfs.env import Answer, Env, Handler, Priority, RequestContext
 from dfs.errors import Busy, Corrupt, DiskFull, InvalidArgument, NotFound, StoreFailed
 from dfs.rpc import calls
 from dfs.rpc.mapkeeper import MapKeeper, stale_epoch_error
@@ -103,6 +103,7 @@ class ChunkHandlers:
     hand_over: HandOver
     health: Health
     served_bytes: int = 0  # by `chunk.get`
+    program_bytes: int = 0  # read and written, except by background work
     _checks: dict[bytes, _PendingCheck] = field(default_factory=dict)
 
     def table(self) -> dict[str, Handler]:
@@ -152,6 +153,8 @@ class ChunkHandlers:
             return ChunkPutReply(stored_new=False, run=self.run_id, cycle=cycle), b""
         if ctx.grants is not None:
             self.accounts.check(ctx.grants, chunk_id, len(data))
+        if ctx.priority != Priority.BACKGROUND:
+            self.program_bytes += len(data)
         new = False
         if store.has(chunk_id):
             await self._drop_if_corrupt(chunk_id)
@@ -275,7 +278,10 @@ class ChunkHandlers:
         except Corrupt as e:
             await self.repair.handle_corrupt(chunk_id, str(e))
             raise
-        self.served_bytes += sum(map(len, buffers))
+        size = sum(map(len, buffers))
+        self.served_bytes += size
+        if ctx.priority != Priority.BACKGROUND:
+            self.program_bytes += size
         return ChunkGetReply(plain_length=plain, stamp=entry.stamp if entry else 0), buffers
 
     def _locate(

@@ -318,7 +318,9 @@ class ChunkNode:
     def _get_space(
         self, ctx: RequestContext, _request: tuple[()], _data: memoryview
     ) -> Answer[node_rpc.NodeSpaceReply]:
-        return node_rpc.NodeSpaceReply(space=status_for(ctx.grants, self._status.space())), b""
+        space = self._status.space()
+        space["program_bytes"] = self.chunk_handlers.program_bytes + self.foreground.local_bytes
+        return node_rpc.NodeSpaceReply(space=status_for(ctx.grants, space)), b""
 
     def _compact(
         self, _ctx: RequestContext, request: gc_rpc.GcCompactRequest, _data: memoryview

@@ -18,8 +18,10 @@ from dfs.base.codec import Buffer
 from dfs.base.formatting import printable
 from dfs.client.backup.format import Change, StreamHead, StreamWriter
 from dfs.client.backup.lost_nodes import SkippedKeys, SurvivingDiff
+from dfs.client.backup.yielding import BackupPacer
 from dfs.client.history.tree_paths import TreePaths
 from dfs.client.scheduler.demand import Urgency, transferring
+from dfs.client.scheduler.scheduler import scheduler_of
 from dfs.client.session.view.fixed import FixedSession
 from dfs.errors import Corrupt, DfsError, FsError, NoQuorum, NotFound
 from dfs.volume import items
@@ -140,6 +142,8 @@ class StreamSender:
         writer = StreamWriter()
         sink = self._sink
         sent = self.sent
+        cluster = self._there.cluster
+        pacer = BackupPacer(scheduler_of(cluster.rpc, cluster.clock).down, cluster.get_map)
         await sink.write(writer.head(head))
         full = False  # the part: whatever comes next is in another one
         async for piece in ahead:
@@ -168,6 +172,7 @@ class StreamSender:
                 sent.chunks += 1
                 sent.size += piece.length
                 self._progress(piece.length)
+                await pacer.pace(len(piece.encoded))
                 continue
             await sink.write(writer.items(piece))
             sent.items += len(piece)

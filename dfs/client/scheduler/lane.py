@@ -1,5 +1,7 @@
 """The queue, the window and the hedge budget of one direction of a client's link."""
 
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from functools import partial
 from math import inf
 from weakref import proxy
@@ -19,6 +21,7 @@ QUEUE_DELAY = 0.25  # seconds of data that the window holds beyond what fills th
 GAIN = 1.5  # a window that limits the rate grows by this factor in each round trip
 RELAY_GAIN = 2  # transfers that share a link end together, so the relayed bytes come in bursts
 YIELD_TIME = 1.0  # seconds after a program's transfer during which background ones still yield
+DRAIN_POLL = 0.05  # seconds between two looks of `Lane.pausing_background`
 HEDGE_SHARE = 0.05  # hedged bytes for each delivered byte
 MIN_SILENCE, MAX_SILENCE = 0.2, 8.0  # seconds; the bounds of `Lane.silence_limit`
 LOSS_RECOVERY = 1.0  # seconds that TCP may pause on a full link, or on one that is not measured
@@ -50,6 +53,7 @@ class Lane:
         self._bytes = [0 for _ in Urgency]
         self._relayed: dict[ScheduledTransfer, float] = {}  # a part of `_running`, and since when
         self._yield_until = -inf
+        self._pauses = 0  # tasks that are `pausing_background`
         self._outage = OUTAGE
         self._hedge_credit: float = MIN_WINDOW  # bytes
         self._last_hedge = 0  # bytes
@@ -120,6 +124,20 @@ class Lane:
             demand.on_promotion.remove(move_up)
         return transfer
 
+    @asynccontextmanager
+    async def pausing_background(self) -> AsyncIterator[None]:
+        """Let the running background transfers end, and keep the others queued during the block."""
+        self._pauses += 1
+        try:
+            while self._counts[Urgency.BACKGROUND]:  # noqa: ASYNC110 - spares `vacate` an event
+                await trio.sleep(DRAIN_POLL)
+            yield
+        finally:
+            self._pauses -= 1
+            for transfer in self._queued[Urgency.BACKGROUND]:
+                transfer.began = trio.current_time()  # The pause is no standstill of its servers.
+            self._dispatch()
+
     def _move_up(self, transfer: ScheduledTransfer, old: Urgency) -> None:
         if (admitted := self._queued[old].pop(transfer, None)) is not None:
             self._queued[Urgency.URGENT][transfer] = admitted
@@ -127,6 +145,8 @@ class Lane:
 
     def _has_room(self, urgency: Urgency) -> bool:
         """Whether another transfer of a class may start. Less urgent ones never hold it up."""
+        if self._pauses and urgency is Urgency.BACKGROUND:
+            return False
         if not self._counts[urgency]:  # No class starves.
             return True
         window = self.window

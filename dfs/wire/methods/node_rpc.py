@@ -94,7 +94,9 @@ SPACE = Method(
     "All daemons return disk_total, disk_free, disk_room, disk_level, disk_limits, disk_path and"
     " compacting. Chunkservers add used. Metadata nodes add time_ns, refused, journals_full, and"
     " the garbage collector's gives_back, searched, freed_in and reclaimable; see"
-    " `dfs.client.capacity`.",
+    " `dfs.client.capacity`.\n"
+    "Only here, chunkservers also return program_bytes: the bytes that programs have read and"
+    " written since the daemon started. Backups use it to yield.",
 )
 
 

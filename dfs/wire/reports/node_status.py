@@ -25,6 +25,7 @@ class NodeSpace(TypedDict, total=False):
     disk_limits: tuple[float, float, float, int, float]  # the fields of `DiskLimits`
     used: int
     compacting: bool
+    program_bytes: int  # that programs have read and written on a chunkserver; only in `node.space`
 
     # Metadata nodes
     time_ns: int

@@ -1,0 +1,122 @@
+"""Makes a backup yield to the programs that it slows down, in whichever process they run.
+
+The backup cannot see whether it shares a full link or disk with programs, so it tries that out.
+Chunkservers count the bytes of programs. If programs were busy during a *turn* of the backup, the
+backup pauses briefly. If that makes them clearly faster, it extends the pause, and pauses again
+after the next turn. Otherwise its trials become rare. Every turn moves data, so it never starves.
+"""
+
+from collections.abc import Callable
+from functools import partial
+from math import inf
+from typing import NamedTuple
+
+import trio
+
+from dfs.client.scheduler.lane import Lane
+from dfs.cluster.map import ClusterMap
+from dfs.env import Buffer
+from dfs.errors import DfsError
+from dfs.rpc import calls
+from dfs.wire.methods import node_rpc
+
+TURN_BYTES = 4 << 20  # A turn has at least so many bytes, and so many seconds.
+TURN_TIME = 1.0
+PAUSES = 8  # after one turn, each half as long as the turn
+MAX_PAUSE = 15.0  # seconds; a process that was suspended must not yield for as long
+BUSY_SHARE = 0.05  # of the backup's rate; programs that move less get no trial
+# A pause helps if programs gain these shares of their own rate and of the backup's rate.
+CLEAR_GAIN, TAKEN_OVER = 0.2, 0.5
+MIN_SPACING, MAX_SPACING = 4, 64  # turns without a trial, after one that has not helped
+REPLY_WAIT = 2.0  # seconds for which the backup waits for the counters
+TIMEOUT = 20.0  # seconds; longer, so that a congested link opens no circuit breaker
+
+
+class _CounterReading(NamedTuple):
+    time: float
+    counters: dict[str, int]  # by address; late replies are added
+
+    def rate_since(self, earlier: "_CounterReading") -> float:
+        """The bytes a second of programs. A restart resets a server's counter."""
+        known = self.counters.keys() & earlier.counters.keys()
+        size = sum(max(0, self.counters[address] - earlier.counters[address]) for address in known)
+        return size / (self.time - earlier.time)
+
+
+class BackupPacer:
+    """Pauses the task that writes a stream, together with the background reads of its `lane`."""
+
+    def __init__(self, lane: Lane, get_map: Callable[[], ClusterMap]) -> None:
+        self._lane = lane
+        self._get_map = get_map
+        self._start = _CounterReading(trio.current_time(), {})  # of this turn
+        self._bytes = 0  # of this turn
+        self._free_turns = 0  # until the next trial
+        self._spacing = MIN_SPACING
+        self._latest: dict[str, int] = {}  # the counters of the latest reading
+
+    async def pace(self, size: int) -> None:
+        """Count the bytes of a chunk, and yield if they end a turn."""
+        self._bytes += size
+        seconds = trio.current_time() - self._start.time
+        if self._bytes < TURN_BYTES or seconds < TURN_TIME:
+            return
+        own_rate = min(self._bytes / seconds, self._lane.rate or inf)  # Some bytes were prefetched.
+        end = await self._read_counters()
+        if self._free_turns:
+            self._free_turns -= 1
+        elif end.rate_since(self._start) > BUSY_SHARE * own_rate:
+            async with self._lane.pausing_background():
+                end = await self._pause(own_rate)
+        self._start = end
+        self._bytes = 0
+
+    async def _pause(self, own_rate: float) -> _CounterReading:
+        """Wait while that helps the programs, and return the last reading."""
+        before = await self._read_counters()
+        turn = before.time - self._start.time
+        hindered = before.rate_since(self._start)
+        faster = hindered + max(CLEAR_GAIN * hindered, TAKEN_OVER * own_rate)
+        helpful = 0
+        while helpful < PAUSES:
+            await trio.sleep(min(turn / 2, MAX_PAUSE))
+            after = await self._read_counters()
+            if after.rate_since(before) < faster:
+                break
+            helpful += 1
+            before = after
+        if helpful > 1:  # A single one may be a burst of the programs.
+            self._spacing = MIN_SPACING
+        else:
+            self._free_turns = self._spacing
+            self._spacing = min(4 * self._spacing, MAX_SPACING)
+        return after
+
+    async def _read_counters(self) -> _CounterReading:
+        """Ask all chunkservers, but wait only for those that had a counter the last time."""
+        reading = _CounterReading(trio.current_time(), {})
+        addresses = [node.chunk_addr for node in self._get_map().nodes if node.chunk_addr]
+        awaited = self._latest.keys() & addresses
+        self._latest = reading.counters
+        complete = trio.Event()
+
+        def answered(
+            address: str, answer: tuple[node_rpc.NodeSpaceReply, Buffer] | DfsError
+        ) -> None:
+            if not isinstance(answer, DfsError):
+                reply, _ = answer
+                if "program_bytes" in reply.space:  # COMPAT(0.5): older servers lack it.
+                    reading.counters[address] = reply.space["program_bytes"]
+            awaited.discard(address)
+            if not awaited:
+                complete.set()
+
+        for address in addresses:
+            on_reply = partial(answered, address)
+            calls.call_with_callback(
+                self._lane.rpc, address, node_rpc.SPACE, (), timeout=TIMEOUT, on_reply=on_reply
+            )
+        if awaited:
+            with trio.move_on_after(REPLY_WAIT):
+                await complete.wait()
+        return reading
