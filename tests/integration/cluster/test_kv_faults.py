@@ -20,6 +20,7 @@ from dfs.errors import DiskFull, InvalidArgument
 from dfs.metadata.kv.replica import partition_of_row, row_of
 from dfs.metadata.store import manifest
 from dfs.metadata.store.tables.table import open_table
+from dfs.metadata.sync.workers import RECHECK_DELAY
 from tests.support.clusters.localcluster import LocalCluster, free_ports, wait_gone
 from tests.support.waiting import wait_until
 from tests.support.workloads.kvload import Load
@@ -81,7 +82,7 @@ def wait_healthy(cluster):
     )
 
 
-def converged(cluster, load):
+def converged(cluster, load, timeout=CONVERGENCE_TIMEOUT):
     """Wait until all replicas of every key are equal. Returns the elapsed seconds."""
     began = time.monotonic()
     keys = [*load.carts, *load.own, *load.cold]
@@ -94,7 +95,7 @@ def converged(cluster, load):
 
     wait_until(
         equal,
-        CONVERGENCE_TIMEOUT,
+        timeout,
         f"equal replicas; {len(cluster.differing(keys))} of {len(keys)} differ",
     )
     return time.monotonic() - began
@@ -121,7 +122,10 @@ def test_each_node_in_turn_is_killed_and_returns(five):
             five.up(victim)
             load.wait_for_acks(20)
     load.check(level="quorum")
-    print(f"  replicas are equal after {converged(five, load):.1f} s")
+    # A coordinator can die before it has sent a write to the last replica, or stored a hint. Only
+    # anti-entropy delivers that write, and its first run skips it as too young.
+    seconds = converged(five, load, CONVERGENCE_TIMEOUT + RECHECK_DELAY)
+    print(f"  replicas are equal after {seconds:.1f} s")
     load.check()
 
 
