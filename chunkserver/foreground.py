@@ -31,15 +31,18 @@ class ForegroundLoad:
     def watch(self, handlers: dict[str, Handler]) -> dict[str, Handler]:
         """Return handlers that also note the requests of programs, and serve `node.read`."""
         watched = {
-            name: self._watched(handlers[name]) for name in handlers if name in _DATA_METHODS
+            name: self._watched(name, handlers[name]) for name in handlers if name in _DATA_METHODS
         }
         return handlers | watched | dict([calls.serve(node_rpc.READ, self._count_local_reads)])
 
-    def _watched(self, handler: Handler) -> Handler:
+    def _watched(self, name: str, handler: Handler) -> Handler:
+        is_pull = name == chunk_rpc.PULL.name  # Its own priority is not that of its bytes.
+
         def handle(
             ctx: RequestContext, request: WireTuple, data: memoryview
         ) -> Reply | Deferred[WireTuple] | Awaitable[Reply]:
-            if ctx.priority != _BACKGROUND:
+            priority = chunk_rpc.PULL.request.decode(request).priority if is_pull else ctx.priority
+            if priority != _BACKGROUND:
                 self._last_request = self._clock.monotonic()
             return handler(ctx, request, data)
 

@@ -14,10 +14,13 @@ own request. The server that supplied the bytes has no part in any check or ackn
 A pull runs in a task of its own, so it finishes even if the client has left with its quorum. While
 it advances, its request is answered with the progress, and the client asks again. While it does
 not, the request stays unanswered, so that a hung disk looks the same as it does for a put.
+
+A source that sends slowly also delays the pulls that wait for the buffers of its takers. A client
+that needs a pull for its quorum therefore limits the wait for the network, and then uses a put.
 """
 
 import traceback
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 import trio
@@ -70,6 +73,8 @@ class _PullKey(NamedTuple):
 class _RunningPull:
     size: int = 0  # once all bytes are here
     transfer: Transfer | None = None  # while the bytes arrive
+    link_wait: float = 0.0  # seconds for which its client has waited for the network
+    obtaining: trio.CancelScope = field(default_factory=trio.CancelScope)  # never covers the put
     result: ChunkPullReply | Exception | None = None
     ended: trio.Event = field(default_factory=trio.Event)
     delivered: trio.Event = field(default_factory=trio.Event)
@@ -136,7 +141,7 @@ class RelayHandlers:
             raise InvalidArgument(
                 f"no pull has {request.size} bytes at priority {request.priority}"
             )
-        key = _PullKey(ctx.identity, ctx.epoch, request)
+        key = _PullKey(ctx.identity, ctx.epoch, request._replace(link_timeout=0))
         pull = self._pulls.get(key) or self._start(ctx, key)
         while pull.result is None:
             ahead = self._ahead_of(pull)
@@ -147,11 +152,24 @@ class RelayHandlers:
             if pull.result is None and (bytes_arrive or disk_advances):
                 transfer = pull.transfer
                 received = pull.size if transfer is None else transfer.progress().received
+                self._limit_link_wait(pull, request, received)
                 return ChunkPullReply(received), b""
         pull.delivered.set()
         if isinstance(pull.result, Exception):
             raise pull.result
         return pull.result, b""
+
+    def _limit_link_wait(
+        self, pull: _RunningPull, request: ChunkPullRequest, received: int
+    ) -> None:
+        """End a pull at its `link_timeout`. The more bytes it has, the longer it may go on."""
+        disk_holds_buffers = len(self._storing) >= self._receiving
+        if pull.size or (pull.transfer is None and disk_holds_buffers):  # A put would wait too.
+            return
+        pull.link_wait += REPORT_INTERVAL
+        missing = 1 - received / max(request.size, 1)
+        if 0 < request.link_timeout <= missing * pull.link_wait:
+            pull.obtaining.cancel()
 
     def _ahead_of(self, pull: _RunningPull) -> _RunningPull | None:
         """The pull that has waited longest for the disk, unless that is `pull` itself."""
@@ -180,14 +198,7 @@ class RelayHandlers:
         self, ctx: RequestContext, request: ChunkPullRequest, pull: _RunningPull
     ) -> ChunkPullReply:
         if request.source != self._peers.number:
-            buffers = self._buffers[request.priority]
-            charge = max(request.size, MIN_CHARGE)
-            share = ConnectionShare(charge)
-            await buffers.acquire(share, charge)
-            try:
-                return await self._put_for(ctx, request, pull, await self._receive(request, pull))
-            finally:
-                buffers.release(share, charge)
+            return await self._take_and_put(ctx, request, pull)
         key = OfferKey(request.chunk_id, request.ticket)
         data = self.offers.hold(key)
         if data is None:
@@ -197,6 +208,21 @@ class RelayHandlers:
         finally:
             self.offers.release(key)
 
+    async def _take_and_put(
+        self, ctx: RequestContext, request: ChunkPullRequest, pull: _RunningPull
+    ) -> ChunkPullReply:
+        buffers = self._buffers[request.priority]
+        share = ConnectionShare(max(request.size, MIN_CHARGE))
+        try:
+            with pull.obtaining:
+                await buffers.acquire(share, share.limit)
+                data = await self._receive(request, pull)
+            if pull.obtaining.cancelled_caught:
+                raise self._unavailable(request, "the bytes arrive too slowly")
+            return await self._put_for(ctx, request, pull, data)
+        finally:
+            buffers.release(share, share.used)
+
     async def _put_for(
         self, ctx: RequestContext, request: ChunkPullRequest, pull: _RunningPull, data: Buffer
     ) -> ChunkPullReply:
@@ -204,6 +230,7 @@ class RelayHandlers:
         put = ChunkPutRequest(
             request.chunk_id, request.durable, stamp=0, copy=False, reserve=request.reserve
         )
+        ctx = replace(ctx, priority=request.priority)
         pull.size = len(data)
         self._storing.append(pull)
         began = trio.current_time()
@@ -245,6 +272,9 @@ class RelayHandlers:
         self._receiving += 1
         try:
             return await answers.receive()
+        except trio.Cancelled:
+            pull.transfer.cancel()
+            raise
         finally:
             self._receiving -= 1
             pull.transfer = None

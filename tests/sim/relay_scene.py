@@ -8,6 +8,7 @@ import trio
 from dfs.chunkserver.service import ChunkNode
 from dfs.client.chunks.client import ChunkClient
 from dfs.cluster.map import CHUNK
+from dfs.errors import NoQuorum
 from dfs.rpc import calls
 from dfs.wire.methods import chunk_rpc
 from dfs.wire.methods.chunk_rpc import ChunkOfferRequest, ChunkPullRequest
@@ -84,6 +85,23 @@ class Scene:
 
             store.sync = sync
 
+    async def time_outage_after_slow_syncs(self, size, working):
+        """Return the seconds until a queue of puts has failed on a lane that expects slow disks."""
+
+        async def fail():
+            with pytest.raises(NoQuorum):
+                await self.put(size)
+
+        self.slow_syncs(5, self.cluster.nodes)
+        await self.put(size, durable=True)
+        for number in sorted(self.cluster.nodes)[working:]:
+            self.break_node(number, "silent")
+        began = trio.current_time()
+        async with trio.open_nursery() as nursery:
+            for _ in range(10):
+                nursery.start_soon(fail)
+        return trio.current_time() - began
+
     async def call(self, number, method, request, data=b"", epoch=0):
         address = self.cluster.map.address(CHUNK, number)
         rpc = self.client.rpc
@@ -94,5 +112,12 @@ class Scene:
         """Offer bytes to server 1, and return the request that pulls them."""
         await self.call(1, chunk_rpc.OFFER, ChunkOfferRequest(chunk_id, 7, 3, b""), data)
         return ChunkPullRequest(
-            chunk_id, ticket=7, source=1, size=len(data), durable=False, reserve=0, priority=2
+            chunk_id,
+            ticket=7,
+            source=1,
+            size=len(data),
+            durable=False,
+            reserve=0,
+            priority=2,
+            link_timeout=0,
         )

@@ -1,6 +1,7 @@
 """Erasure-coded puts of a client behind a link. All times are virtual."""
 
 from contextlib import asynccontextmanager
+from random import Random
 
 import pytest
 import trio
@@ -142,6 +143,47 @@ async def test_a_stripe_and_its_fallback_fail_within_30_s_without_a_quorum(fault
         for disk in s.cluster.disks.values():
             disk.resume()
     assert trio.current_time() - began < 30
+
+
+async def test_the_fallback_of_a_queued_stripe_gets_no_new_timeout():
+    async with scene() as s:
+        assert await s.time_outage_after_slow_syncs(MIN_STRIPE, working=1) < 30
+
+
+async def test_a_source_that_sends_slowly_is_replaced_by_puts():
+    async with scene() as s:
+        for number in s.cluster.nodes:
+            s.network.add_link(FAST, [f"n{number}"]).up.rate = 20_000
+        assert await s.copy(1, MIN_STRIPE) < 10
+        assert await fewest_fragments(s) >= 5
+
+
+@pytest.mark.parametrize("seed", range(4))
+async def test_cancellations_and_a_new_map_in_mid_relay_lose_and_leak_nothing(seed):
+    async def put(size, seconds):
+        with trio.move_on_after(seconds):
+            await s.put(size)
+            sizes[s.ids[-1]] = size
+
+    random = Random(seed)
+    sizes = {}
+    async with scene(7) as s:
+        for number in s.cluster.nodes:
+            s.network.add_link(FAST / 5, [f"n{number}"])
+        async with trio.open_nursery() as nursery:
+            for size in (MIN_STRIPE, MIN_STRIPE // 3) * 2:
+                nursery.start_soon(put, size, random.uniform(0, 2))
+                nursery.start_soon(put, size, 30)
+            await trio.sleep(random.uniform(0, 1.5))
+            s.cluster.reweigh(random.randint(1, 7), 0.0)
+        assert len(sizes) >= 4
+        await s.client.sync([*sizes])
+        await trio.sleep(offers.LIFETIME + 5)
+        assert s.client.statistics()["in_flight"] == 0
+        assert not any(node.relay.offers.bytes for node in s.cluster.nodes.values())
+        await cut_power(s.cluster)
+        for chunk_id, size in sizes.items():
+            assert len(await s.client.read(chunk_id, 0, size)) == size
 
 
 @with_mutant

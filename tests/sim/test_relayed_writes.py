@@ -131,6 +131,26 @@ async def test_a_source_that_sends_slowly_is_replaced_by_puts():
 
 
 @pytest.mark.full
+async def test_a_slow_replica_that_the_quorum_does_not_need_gets_no_put():
+    async with scene(10 * FAST, delay=(0.0001, 0.0002)) as s:
+        s.network.add_link(10_000, ["n3"])
+        await s.copy(1)
+        await trio.sleep(40)
+        assert s.copies() == {3}
+        assert s.times_sent() < 1.05
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("urgency", [Urgency.BULK, Urgency.BACKGROUND])
+async def test_repairs_yield_only_to_the_pulls_of_programs(urgency):
+    async with scene() as s:
+        with transferring(urgency):
+            await s.copy(1)
+        active = {node.foreground.is_active() for node in s.cluster.nodes.values()}
+        assert active == {urgency is Urgency.BULK}
+
+
+@pytest.mark.full
 async def test_dropped_connections_are_replaced():
     async with scene() as s:
         await s.copy(3)
@@ -215,6 +235,12 @@ async def test_queued_puts_fail_together_although_a_minority_takes_their_bytes(n
         for disk in s.cluster.disks.values():
             disk.resume()
     assert trio.current_time() - began < 30
+
+
+@pytest.mark.full
+async def test_queued_puts_fail_within_30_s_also_after_slow_transfers():
+    async with scene() as s:
+        assert await s.time_outage_after_slow_syncs(SIZE, working=0) < 30
 
 
 @pytest.mark.full

@@ -269,7 +269,7 @@ class ChunkClient:
         self, prepared: PreparedChunk, *, durable: bool = False, least: int = 0
     ) -> int:
         """Like `put`, for a prepared chunk. Returns its GC epoch; see `ChunkStore.put_prepared`."""
-        wasted = 0.0
+        failed = None
         if scheme_of(prepared.chunk_id):
             received = not isinstance(prepared, PreparedStripe)
             stripe = await self._as_stripe(prepared)
@@ -284,11 +284,11 @@ class ChunkClient:
                 if must_wait or transfer.expired or not stripe.fallback_id:
                     raise
                 self._fall_back(stripe, e)
-                wasted = transfer.wasted
+                failed = transfer
         put = ChunkPut(
             self, prepared.chunk_id, prepared.buffers, durable=durable, least=gc_cycle_of(least)
         )
-        await self._send(put, wasted)
+        await self._send(put, failed)
         gc_epoch = put.fix_gc_epoch()
         self._prepared.pop(prepared.chunk_id, None)
         self._puts += 1
@@ -383,15 +383,16 @@ class ChunkClient:
             elif trio.current_time() - since >= self._lane.patience:
                 self._stalled |= self._above_allowance()
 
-    async def _send(self, put: ChunkPut, wasted: float = 0.0) -> None:
+    async def _send(self, put: ChunkPut, failed: ScheduledTransfer | None = None) -> None:
         """Wait for the window and for memory, and send until W servers have the chunk.
 
-        The seconds that its stripe has `wasted` on silent servers shorten the timeout, so that both
-        attempts together fail as soon as one would. The put then does not queue again either.
+        `failed` is the transfer of the stripe that the put replaces. If silent servers have held
+        that up, the put does not queue again.
         """
-        with await self._lane.admit(put.size, is_hedge=wasted > 0) as transfer:
-            transfer.timeout = max(transfer.timeout - wasted, MAX_SILENCE)
-            transfer.wasted += wasted
+        is_late = failed is not None and (failed.wasted > 0 or failed.in_outage)
+        with await self._lane.admit(put.size, is_hedge=is_late) as transfer:
+            if failed is not None:
+                transfer.take_over(failed, min_timeout=MAX_SILENCE)
             if self._above_allowance():
                 await self._wait_for_slow_servers(transfer)
             while self._in_flight and self._in_flight + put.size > IN_FLIGHT:

@@ -280,7 +280,9 @@ class ChunkPut:
         return self._transfer.send(
             self.map.address(CHUNK, node),
             chunk_rpc.PULL,
-            relay.pull_request(self.chunk_id, self.size, durable=self.durable),
+            relay.pull_request(
+                self.chunk_id, self.size, durable=self.durable, needed=self._is_running
+            ),
             on_reply=partial(self._pull_answered, node, relay),
             epoch=self.map.epoch,
             priority=Priority.NORMAL,

@@ -14,10 +14,11 @@ costly on a full link, so it goes only to a server whose last offer was clearly 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
-from math import inf
+from math import ceil, inf
 
 import trio
 
+from dfs.chunks.header import MAX_CHUNK
 from dfs.client.chunks.relay_routes import OfferAnswer, RelayRoutes
 from dfs.client.scheduler.lane import MAX_SILENCE
 from dfs.client.scheduler.transfer import ScheduledTransfer, TransferLeg
@@ -35,6 +36,7 @@ CLEARLY = 8  # how many times sooner another server must have the whole chunk
 LONG_MARGIN = 3  # the same after a long trial, which is more exact
 MIN_GAIN = 1.0  # seconds that leaving a source must be able to save
 MIN_SAMPLE = 0.4  # seconds over which a rate is measured
+MIN_LINK_TIMEOUT = 2  # seconds that any pull may wait for the links between the servers
 STALE_AFTER = 1.0  # seconds without a report, after which a pull must be waiting for its disk
 
 
@@ -71,6 +73,7 @@ class ChunkRelay:
         """`reserve` is that of `chunk.put`."""
         self.source: int  # set by `offer`
         self._size = 0  # bytes of the offer
+        self._link_timeout = MIN_LINK_TIMEOUT
         # These three stay fixed, because a repeated pull must be the same request.
         self._ticket = routes.new_ticket()
         self._reserve = reserve
@@ -131,7 +134,7 @@ class ChunkRelay:
                 if answers:
                     is_accepted = not isinstance(answers[0], DfsError)
                     if is_accepted and (seconds := trio.current_time() - began):
-                        routes.note_rate(self.source, self._size / seconds)
+                        self._note_rate(self._size / seconds)
                     return is_accepted
                 if routes.is_demoted(self.source):
                     break
@@ -149,6 +152,11 @@ class ChunkRelay:
             self._hops.clear()
             self._stalled = None
 
+    def _note_rate(self, rate: float) -> None:
+        """A put would be about as fast as the offer. Even a small pull waits behind full chunks."""
+        self._routes.note_rate(self.source, rate)
+        self._link_timeout = max(MIN_LINK_TIMEOUT, ceil(CLEARLY * MAX_CHUNK / rate))
+
     def _has_waited_enough(self) -> bool:
         return self._transfer.standstill >= MAX_SILENCE or self._transfer.expired
 
@@ -158,10 +166,22 @@ class ChunkRelay:
             self._supplied[node] = self._routes.can_pull(self.source, node)
         return self._supplied[node]
 
-    def pull_request(self, chunk_id: bytes, size: int, *, durable: bool) -> ChunkPullRequest:
-        """Return the request with which a server stores the chunk, or one of its fragments."""
+    def pull_request(
+        self, chunk_id: bytes, size: int, *, durable: bool, needed: bool
+    ) -> ChunkPullRequest:
+        """Return the request with which a server stores the chunk, or one of its fragments.
+
+        Only a pull that is `needed` for the quorum gives way to a put if it is slow.
+        """
         return ChunkPullRequest(
-            chunk_id, self._ticket, self.source, size, durable, self._reserve, self._priority
+            chunk_id,
+            self._ticket,
+            self.source,
+            size,
+            durable,
+            self._reserve,
+            self._priority,
+            link_timeout=self._link_timeout if needed else 0,
         )
 
     def cut(self, node: int) -> None:

@@ -343,10 +343,11 @@ class _Attempt:
             return self._request(node, index, partial(self._answered, index))
         chunk_id = fragment_id(self._stripe.chunk_id, index)
         size = sum(map(len, self._stripe.fragments[index]))
+        needed = not self.quorum.is_met(self.gc_cycles)
         return self._transfer.send(
             self.map.address(CHUNK, node),
             chunk_rpc.PULL,
-            relay.pull_request(chunk_id, size, durable=True),
+            relay.pull_request(chunk_id, size, durable=True, needed=needed),
             on_reply=partial(self._pull_answered, index, relay),
             epoch=self.map.epoch,
             priority=Priority.NORMAL,

@@ -93,6 +93,12 @@ class ScheduledTransfer:
         self.standstill = self.wasted = blocked
         self.unhindered = unhindered
 
+    def take_over(self, failed: "ScheduledTransfer", min_timeout: float) -> None:
+        """Continue a failed transfer, so that both together fail as soon as one would."""
+        self._asked_at = failed._asked_at
+        self.timeout = max(self.timeout - failed.wasted, min_timeout)
+        self.wasted += failed.wasted
+
     def __enter__(self) -> Self:
         return self
 
@@ -204,13 +210,17 @@ class ScheduledTransfer:
         return seconds + _ROUNDING >= self._lane.silence_limit
 
     @property
+    def in_outage(self) -> bool:
+        """Whether another transfer has proven an outage since this one was queued."""
+        return self._lane.failed_at > self._asked_at
+
+    @property
     def expired(self) -> bool:
         """Whether nothing has moved for so long that the transfer must fail.
 
         Once another transfer has proven an outage, the time in the queue counts too.
         """
-        lane = self._lane
-        if lane.failed_at > self._asked_at and self.standstill >= lane.patience:
+        if self.in_outage and self.standstill >= self._lane.patience:
             return max(self.standstill, trio.current_time() - self._asked_at) >= self.timeout
         return self.standstill >= self.timeout
 

@@ -84,6 +84,7 @@ class ChunkPullRequest(NamedTuple):
     durable: Flag
     reserve: Count
     priority: Count
+    link_timeout: Count
 
 
 class ChunkPullReply(NamedTuple):
@@ -108,7 +109,9 @@ PULL = Method(
     " `source`. A reply without `run` acknowledges nothing: the pull is advancing, and the client"
     " repeats the request. `received` counts the bytes that the server has so far. Errors: those of"
     " `chunk.put`, Busy, and NotFound if the source does not supply the bytes. They are at most"
-    " `size`, and travel between the servers at `priority`, which is 1, 2 or 3.",
+    " `size`, and travel between the servers at `priority`, which is 1, 2 or 3. Unless"
+    " `link_timeout` is 0, the pull fails with NotFound once it has waited so many seconds for the"
+    " network. Only this field may differ in a repeated request.",
 )
 
 

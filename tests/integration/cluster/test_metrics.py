@@ -10,7 +10,10 @@ import pytest
 import trio
 from prometheus_client.parser import text_string_to_metric_families
 
+from dfs.chunks import format as chunk_format
 from dfs.monitor.load import LoadMeter
+from dfs.rpc import calls
+from dfs.wire.methods import chunk_rpc
 from tests.support.waiting import wait_until
 
 
@@ -130,3 +133,35 @@ def test_real_daemons_report_their_load(shared_cluster, monkeypatch):
     assert round(sum(load.read_bytes * load.interval for load in loads)) >= sent >= len(data)
     timed = {name for load in loads for name, x in load.latencies.items() if x.mean > 0 < x.p99}
     assert timed >= {"vol.commit", "kv.put", "chunk.put", "chunk.get", "fsync"}
+
+
+@pytest.mark.full
+def test_a_relayed_write_counts_as_a_put_on_each_replica(shared_cluster):
+    chunk_id, buffers = chunk_format.encode(b"relayed", bytes(16))
+
+    async def relay(cluster):
+        call = partial(calls.call, cluster.rpc, timeout=60)
+        meter = LoadMeter(cluster)
+        await meter.read()
+        nodes = cluster.get_map().nodes
+        source = nodes[0]
+        offer = chunk_rpc.ChunkOfferRequest(chunk_id, ticket=7, takers=len(nodes), stack=b"")
+        await call(source.chunk_addr, chunk_rpc.OFFER, offer, buffers)
+        pull = chunk_rpc.ChunkPullRequest(
+            chunk_id,
+            offer.ticket,
+            source.number,
+            size=sum(map(len, buffers)),
+            durable=False,
+            reserve=0,
+            priority=2,
+            link_timeout=0,
+        )
+        for node in nodes:
+            reply = chunk_rpc.ChunkPullReply(received=0)
+            while reply.run is None:
+                reply, _ = await call(node.chunk_addr, chunk_rpc.PULL, pull)
+        return await meter.read()
+
+    puts = [load.latencies.get("chunk.put") for load in shared_cluster.ask(relay)]
+    assert sum(latency is not None and latency.mean > 0 for latency in puts) == 3
