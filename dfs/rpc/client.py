@@ -66,6 +66,7 @@ QUEUE_LIMIT = 64 << 20  # bytes in the send queue before requests are held back
 BACKLOG_LIMIT = 256 << 20  # bytes held back before requests are refused with `Busy`
 ACK_TIMEOUT = 1.0  # seconds without a TCP acknowledgement before a connection may be aborted
 _GREETING_ROUND_TRIPS = 2  # for TLS and for HELLO
+_OPEN = ConnectionState.OPEN  # An enum member is slow to look up.
 _MAX_DEADLINE = 0xFFFFFFFF  # milliseconds that fit into a frame
 _JIFFIES = 0.01  # seconds; the resolution of the kernel's figure
 _BACKOFF = (0.05, 1.0)  # seconds: first and longest pause after a failed connect
@@ -282,8 +283,10 @@ class Link:
                 refused = Unreachable(f"{self.address} was not contacted: {why}")
                 pending.timer = self._timers.at(now, self._fail, pending, refused)
             return
+        # A GOODBYE closes the connection some scheduler passes before the link's task has ended.
         if (
             channel is not None
+            and channel.connection.state is _OPEN
             and not self._backlog
             and channel.connection.queue.size < QUEUE_LIMIT
         ):
@@ -345,7 +348,7 @@ class Link:
 
     def _drain_backlog(self) -> None:
         channel = self._channel
-        if channel is None:
+        if channel is None or channel.connection.state is not _OPEN:
             return
         backlog = self._backlog
         queue = channel.connection.queue
@@ -473,7 +476,7 @@ class Link:
             self._watch.check()
         if not pending.end and connection.queue.withdraw(pending.stream):
             self._timers.soon(self._progress)
-        elif self.bulk and connection.state is ConnectionState.OPEN:
+        elif self.bulk and connection.state is _OPEN:
             connection.send(CAST, 0, encode_value((CANCEL, (pending.stream,))))
             channel.wake()
 
@@ -516,7 +519,7 @@ class Link:
             self._running = False
             self._channel = None
             self._last_error = why
-            self._fail_all(keep_backlog=_REPLACED in why.details)
+            self._fail_all(keep_backlog=_REPLACED in why.details or RECONNECT in why.details)
         if (RECONNECT in why.details or self._backlog) and not self._running:
             self._running = True
             self._nursery.start_soon(self._run)

@@ -1,13 +1,17 @@
-"""Requests that are sent while the real endpoint shuts down."""
+"""Requests that are sent while the real endpoint or one of its connections shuts down."""
 
 import random
 
 import pytest
 import trio
 
+from dfs.auth.authority import CertificateAuthority
 from dfs.base.clock import SystemClock
 from dfs.errors import Unreachable
+from dfs.rpc.client import was_interrupted
 from dfs.rpc.endpoint import RpcEndpoint
+from tests.support.waiting import wait_until_async
+from tests.unit.rpc.support import ID, make_credential, serving
 
 NOWHERE = "tcp://127.0.0.1:1"
 
@@ -78,3 +82,25 @@ async def test_a_client_disconnect_is_not_logged(caplog):
                 await trio.sleep(0.01)
         nursery.cancel_scope.cancel()
     assert not caplog.records
+
+
+@pytest.mark.realtime
+@pytest.mark.usefixtures("elsewhere")
+async def test_a_request_after_a_goodbye_waits_for_the_next_connection(tmp_path):
+    """A rotation of credentials ends connections. Only the requests under way may notice that."""
+    credential = make_credential(CertificateAuthority.create(ID), tmp_path / "node")
+    answers = []
+    steps = 50
+    async with serving(credential) as (server, address, client, _):
+        endpoint = await client(credential)
+        await endpoint.call(address, "ping", timeout=60)
+        (listener,) = server._servers
+        (connection,) = listener._certified
+        connection.request_reconnect()
+        for _ in range(steps):
+            await trio.lowlevel.checkpoint()
+            endpoint.request(address, "ping", timeout=60, on_reply=answers.append)
+        await wait_until_async(lambda: len(answers) == steps, 60)
+    errors = [answer for answer in answers if isinstance(answer, Exception)]
+    assert len(errors) < steps
+    assert all(map(was_interrupted, errors))
