@@ -1,6 +1,6 @@
-"""Tells the kernel's permission checks from calls of `stat`, which both arrive as GETATTR.
+"""Tells whether a GETATTR serves a permission check, and whether a LOOKUP is for a new name.
 
-The request does not say which it is, but the kernel stack of the waiting caller does. Reading it
+The request does not say what it serves, but the kernel stack of the waiting caller does. Reading it
 needs CAP_SYS_ADMIN, and a caller in the PID namespace of this process or below it.
 """
 
@@ -53,6 +53,27 @@ def is_permission_check(thread: int) -> bool | None:
         if b" fuse_permission+" in stack:
             return True
         if b" fuse_getattr+" in stack:
+            break
+        os.sched_yield()
+    return False
+
+
+def is_making_name(thread: int) -> bool:
+    """Whether a thread's LOOKUP is certainly for the new name of mkdir, mknod, symlink or link.
+
+    The kernel passes an ESTALE from that lookup to the program. It retries these calls only after
+    an ESTALE from the walk to the parent, or from the request that makes the name.
+    """
+    if not _stacks_are_readable():
+        return False
+    for _ in range(LOOKS):
+        try:
+            stack = _read_stack(thread)
+        except OSError:  # The caller is hidden.
+            return False
+        if b"filename_create" in stack:
+            return b"parentat" not in stack and b"link_path_walk" not in stack
+        if b"request_wait_answer" in stack:
             break
         os.sched_yield()
     return False

@@ -9,9 +9,10 @@ for the directory first, and the kernel sends none between the two lookups of a 
 therefore *suspect* if it finds an inode that has left a name which the calling thread may still
 hold: the name of the thread's previous lookup, or one that the kernel had cached under a lease.
 
-A suspect lookup gets ESTALE, which is right for every system call, because the kernel starts the
-call again. It does so only once. If the call may already be a retry, a lookup that is certainly the
-second of a rename gets ENOENT instead. The kernel then sends RENAME, which the leader decides.
+A suspect lookup gets ESTALE, so that the kernel starts the call again. It does so only once. If the
+call may already be a retry, a lookup that is certainly the second of a rename gets ENOENT instead.
+The kernel then sends RENAME, which the leader decides. The kernel never retries the lookup of a
+name that a call such as mkdir(2) is about to make, so that lookup gets its ordinary answer.
 
 A *place* is (directory, name). The *rival* of a suspect lookup is the other place at which the
 thread may hold the same inode.
@@ -29,6 +30,7 @@ from dfs.fuse.binding import FUSEError
 from dfs.fuse.cache.inodes import InodeTable, Name
 from dfs.fuse.cache.invalidator import Invalidator
 from dfs.fuse.cache.pages.stale_sizes import StaleSizes
+from dfs.fuse.cache.permission_checks import is_making_name
 from dfs.fuse.cache.validity import CacheValidity
 from dfs.volume.items import entry_key
 
@@ -132,7 +134,7 @@ class RenameRaces:
             linked = await self._find(rival)
             if linked is not None and linked.ino == attr.ino:
                 return None
-        if (walk := self._walks.get(thread)) is None:
+        if (walk := self._walks.get(thread)) is None or is_making_name(thread):
             return None
         directory = place[0]
         if walk.refused == attr.ino and self._is_checked(directory, since=inf):

@@ -39,6 +39,7 @@ from dfs.fuse.cache.coherence import KernelCache
 from dfs.fuse.cache.failed_lookups import LOOKUP_FAILURES
 from dfs.fuse.cache.inodes import Name
 from dfs.fuse.cache.pages.kept_pages import is_delivery
+from dfs.fuse.cache.permission_checks import is_making_name
 from dfs.fuse.cache.validity import SHORT, ListingCache
 from dfs.fuse.callers import FuseCaller, groups_of
 from dfs.fuse.credentials import CallerCredentials, credentials_of
@@ -351,6 +352,10 @@ class Operations(binding.Operations):
                 may_race = attr is None or attr.ino != settled
         except LOOKUP_FAILURES as e:
             if isinstance(e, FsError):
+                if e.errno == errno.ESTALE and is_making_name(ctx.pid):
+                    # The directory was replaced, but the kernel would not retry. If it is also
+                    # gone, the request that makes the name gets an ESTALE that does cause a retry.
+                    raise FUSEError(errno.ENOENT) from None
                 self._note_estale(e, ctx)
             return self._failed_entry(parent, name, ctx, e)
         if attr is None:

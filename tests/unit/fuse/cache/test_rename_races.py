@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from dfs.fuse.binding import FUSEError
+from dfs.fuse.cache import permission_checks
 from tests.unit.client.support import filesystem, new_leader, write_file
 from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers
 
@@ -134,6 +135,31 @@ async def test_a_later_call_finds_the_file_under_its_new_name():
         assert await kernel.stat(OLD) == ino
         await other.rename(*OLD, *NEW)
         assert await kernel.stat(NEW) == ino
+
+
+@pytest.mark.parametrize(
+    ("stack", "is_retried"),
+    [
+        (b"fuse_lookup filename_create", False),
+        (b"fuse_lookup link_path_walk path_parentat filename_create", True),
+        (b"fuse_lookup do_renameat2", True),
+    ],
+)
+async def test_only_a_lookup_that_the_kernel_retries_gets_estale(monkeypatch, stack, is_retried):
+    stacks = iter([b"", b"request_wait_answer " + stack])  # At first, the caller still runs.
+    async with two_clients() as (kernel, other):
+        ino = await write_file(other, *OLD, b"")
+        await kernel.stat(OLD)
+        await other.rename(*OLD, *NEW)
+        await kernel.session.refresh()
+        monkeypatch.setattr(permission_checks, "_stacks_are_readable", lambda: True)
+        monkeypatch.setattr(permission_checks, "_read_stack", lambda _thread: next(stacks))
+        if is_retried:
+            with pytest.raises(FUSEError) as caught:
+                await kernel.find(NEW)
+            assert caught.value.errno == errno.ESTALE
+        else:
+            assert await kernel.find(NEW) == ino
 
 
 async def test_a_rename_starts_again_if_its_old_name_was_cached_under_a_lease_that_has_ended():
