@@ -56,6 +56,7 @@ from dfs.mounts.local_waits import entered_under_load
 from dfs.mounts.mount_options import find_conflict, parse_cache_size
 from dfs.mounts.mount_outcome import UNFINISHED, MountOutcome
 from dfs.rpc.traffic import mount_client_name
+from dfs.system.file_limit import raise_file_limit
 from dfs.system.interrupt import is_interrupt
 from dfs.system.log_level import allow_log_level_changes
 from dfs.system.logs import start_logging
@@ -354,6 +355,7 @@ def main(argv: list[str] | None = None, handoff: SupervisorHandoff | None = None
         ready = _detach()
     start_logging("debug" if arguments.verbose else "info", arguments.log)
     allow_log_level_changes()
+    raise_file_limit()
     tune_allocator()
     prepare_for_budget()
     timeslice.set_timeslice(timeslice.SHORT)

@@ -14,7 +14,6 @@ import contextlib
 import faulthandler
 import logging
 import os
-import resource
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -68,6 +67,7 @@ from dfs.rpc import calls
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.rpc.grant_cache import GrantCache
 from dfs.rpc.mapkeeper import MapKeeper
+from dfs.system.file_limit import raise_file_limit
 from dfs.system.interrupt import is_interrupt
 from dfs.system.log_level import allow_log_level_changes
 from dfs.system.logs import start_logging
@@ -164,7 +164,7 @@ def _run(role: str, make: MakeService, args: argparse.Namespace) -> None:
         credential = find_credential(args.data)
         check_address(address, insecure=args.insecure_listen_any or credential is not None)
         metrics = metrics_address(args.metrics) if args.metrics else None
-        _raise_file_limit()
+        raise_file_limit()
         tune_allocator()
         timeslice.set_timeslice(timeslice.SHORT)
         service = _Daemon(
@@ -515,9 +515,3 @@ def choose_trust(args: argparse.Namespace, credential: Credential | None = None)
     owner = args.data.stat().st_uid  # this user can change the data anyway
     os.environ[VARIABLE] = f"{users},{owner}"
     return LocalTrust.of_environment()
-
-
-def _raise_file_limit() -> None:
-    """Raise the limit of open files to the maximum, for segments, tables and connections."""
-    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))

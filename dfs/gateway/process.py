@@ -2,7 +2,6 @@
 
 import contextlib
 import logging
-import resource
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from pathlib import Path
@@ -20,6 +19,7 @@ from dfs.gateway.metrics import SummedMetrics
 from dfs.gateway.settings import ListenSettings
 from dfs.gateway.workers import WorkerGroup
 from dfs.system import systemd
+from dfs.system.file_limit import raise_file_limit
 from dfs.system.memory import allocator, python_gc
 from dfs.system.shutdown_phase import ShutdownPhase, current_phase
 
@@ -87,7 +87,6 @@ async def accepting_requests(
 
 
 def _tune_process() -> None:
-    _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
+    raise_file_limit()
     allocator.tune_allocator()
     python_gc.freeze_startup_objects()

@@ -134,6 +134,7 @@ def run_async(fn: Callable[[*Args], Awaitable[T]], *args: *Args) -> T:
 
     import trio
 
+    from dfs.system.file_limit import raise_file_limit
     from dfs.system.memory.allocator import trim_heap_periodically
 
     level = os.environ.get("DFS_LOG", "critical").upper()
@@ -142,6 +143,7 @@ def run_async(fn: Callable[[*Args], Awaitable[T]], *args: *Args) -> T:
             f"DFS_LOG={level.lower()} is not a log level: use debug, info, warning or error"
         )
     logging.basicConfig(level=level)
+    raise_file_limit()
     received: list[int] = []
     scopes: list[trio.CancelScope] = []
 
