@@ -52,6 +52,7 @@ from dfs.errors import (
 )
 from dfs.rpc import calls
 from dfs.rpc.cluster_keys import ANY_REPLICA
+from dfs.rpc.flow.slow_requests import slow_requests_of
 from dfs.rpc.transport import REFUSED
 from dfs.rpc.unresponsive import unresponsive_nodes_of
 from dfs.system.forkguard import ForkGuard
@@ -73,7 +74,7 @@ _KvRequestT = TypeVar("_KvRequestT", KvGetRequest, KvPutRequest, KvScanRequest, 
 MAX_KEY = 1024  # bytes
 MAX_VALUE = 1 << 20
 BLIND = b""  # a context that has seen nothing
-TIMEOUT = 10.0  # seconds for a whole operation
+TIMEOUT = 10.0  # seconds for a whole operation, unless a slow link carries its data
 ATTEMPT_TIMEOUT = 1.5  # seconds to wait for the first coordinator before asking another
 SEARCH_AFTER = 2  # unresponsive nodes after which a call suspects a network partition
 SPLIT_MEMORY = 30.0  # seconds for which the nodes that answered such a call then come first
@@ -220,7 +221,7 @@ class KV:
     def __init__(
         self, cluster: Cluster, *, space: int = USER_SPACE, timeout: float = TIMEOUT, zone: str = ""
     ) -> None:
-        """Use the connections of `cluster`. Every call returns or raises within `timeout` s.
+        """Use the connections of `cluster`. A call ends within `timeout` s, unless data moves.
 
         `zone` is as in `dfs.connect`, but does not default to the environment.
         """
@@ -230,6 +231,7 @@ class KV:
         self._zone = ClientZone(cluster, zone)
         self._timeout = timeout
         self._silence = unresponsive_nodes_of(cluster.rpc, cluster.clock)
+        self._slow_requests = slow_requests_of(cluster.rpc)
         self._split_until = -math.inf  # monotonic seconds
         self._epoch = -1  # of the map from which `_orders` was computed
         self._orders: dict[int, tuple[int, ...]] = {}  # partition -> coordinators, replicas first
@@ -414,9 +416,12 @@ class KV:
         and would then supersede later writes.
         """
         if context is None:
+            reports = self._slow_requests.reports
             # The write replaces what is read, so it needs no read repair, which full disks refuse.
             current = await self._read(key, {**options, "eventual": True}, deadline)
             seen = current.context
+            if self._slow_requests.reports != reports:  # The link has used up the time.
+                deadline = self._deadline()
         else:
             seen = unseal(key, as_bytes(context, "context"))
         call_id = self._cluster.random.getrandbits(128).to_bytes(16, "big")

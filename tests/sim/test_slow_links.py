@@ -10,6 +10,7 @@ import trio
 from dfs.base.ids import ROOT_INO
 from dfs.client.check.clients import fence_host
 from dfs.client.diagnosis import answered
+from dfs.client.keys.store import open_store
 from dfs.client.registry import open_registry
 from dfs.client.session.requests.flushing import FLUSH_TIMEOUT
 from dfs.client.session.router import ATTEMPT_TIMEOUT
@@ -257,6 +258,26 @@ async def test_blobs_cross_a_slow_link_once_and_fail_without_a_quorum():
             machine.crash()
         with trio.fail_after(6), pytest.raises(NoQuorum):
             await blobs.put_many([VALUE[1:]], timeout=2)
+
+
+@pytest.mark.full
+@pytest.mark.full_only
+@pytest.mark.parametrize("key", [b"plain", b"strict/key"])
+async def test_a_large_value_is_replaced_over_a_slow_link_and_fails_without_a_quorum(key):
+    old, new = (Random(seed).randbytes(1_000_000) for seed in (1, 2))
+    async with make_whole_cluster(Random(1), keyspaces=True) as world:
+        link = world.network.add_link(FAST, ["client"])
+        async with open_store(world.connect("client")) as keys:
+            await keys.create_keyspace(b"strict/", "strict")
+            await keys.put(key, old)
+            link.set_rate(0.4 * MBIT)
+            await keys.put(key, new)
+            assert (await keys.get(key)).values == (new,)
+            for machine in world.machines[1:]:
+                for name in machine.names():
+                    world.network.isolate(name)
+            with trio.fail_after(DEADLINE), pytest.raises(NoQuorum):
+                await keys.put(key, b"small")
 
 
 SEARCHED = {"fixed-timeouts": "N"}

@@ -91,8 +91,9 @@ async def connect(
     """Connect to the key-value store for the duration of a `with` block.
 
     `cluster` selects the cluster in the same way as for `open_volume`. `timeout` limits each
-    call, in seconds. The client prefers the nodes of `zone`, and `local-quorum` refers to it. The
-    default is `DFS_ZONE`, or else the zone of the nodes on this machine.
+    call, in seconds, unless a slow link is carrying its data. The client prefers the nodes of
+    `zone`, and `local-quorum` refers to it. The default is `DFS_ZONE`, or else the zone of the
+    nodes on this machine.
 
     Raises `ConfigError` for an unusable file or an unknown zone, and `Unreachable` if no node
     replies.

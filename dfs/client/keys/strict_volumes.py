@@ -34,6 +34,7 @@ from dfs.errors import (
     caused_by,
     leaves,
 )
+from dfs.rpc.flow.slow_requests import slow_requests_of
 
 MAX_SESSIONS = 32
 _UNCERTAIN = (NoQuorum, DeadlineExceeded, Unreachable, Fenced)
@@ -132,7 +133,7 @@ class StrictVolumes:
         try:
             # A session's deadline applies to each step, and the opening has its own.
             async with self._pool.use(keyspace.id, partial(self._open, keyspace)) as keys:
-                with trio.move_on_after(self._timeout) as waiting:
+                with slow_requests_of(self._cluster.rpc).move_on_after(self._timeout) as waiting:
                     yield keys
         except FsError as e:
             raise _as_key_error(keyspace, e) from e

@@ -19,6 +19,7 @@ class SlowRequests:
 
     def __init__(self) -> None:
         self.are_possible = False  # whether the endpoint has connected to another machine
+        self.reports = 0  # the number of calls of `report`
         self._listeners: list[Listener] = []
 
     @contextmanager
@@ -49,6 +50,7 @@ class SlowRequests:
 
     def report(self, method: str) -> None:
         """Call the listeners, which may send requests."""
+        self.reports += 1
         for listener in self._listeners:
             listener(method)
 
