@@ -184,8 +184,14 @@ class FileSystem:
             if not self.read_only:
                 self.session.on_flush(self._writeback.commit_all)
                 self.session.set_upload_probe(self.files.uploads.is_progressing)
+                self.session.set_written_files_source(self._written_files)
                 nursery.start_soon(self.files.orphans.run, self._purge_after)
             task_status.started()
+
+    def _written_files(self) -> set[int]:
+        """The dirty files, and those for which the kernel may have dirty pages."""
+        writable = {handle.ino for handle in self.handles.files() if handle.writable}
+        return writable.union(self.files.dirty.files)
 
     def report_unfinished(self) -> None:
         """Log the changes that are not durable as lost, because the session is about to be closed.

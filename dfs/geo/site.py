@@ -1,6 +1,6 @@
 """The role of an active-active site, which runs a `SiteReplica` on a real cluster."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import cached_property, partial
 from math import inf
 from typing import TypeVar
@@ -11,12 +11,14 @@ from dfs.client.cluster.agreed_time import TimeTracker
 from dfs.client.data.file_table import FileTable
 from dfs.client.data.orphans import OrphanPurger
 from dfs.client.registry import SEALED_KEY
-from dfs.client.session.requests.flushing import flush_sessions
+from dfs.client.session.leases.lag import MAX_LAG
 from dfs.client.session.session import Session
 from dfs.geo.converted_chunks import read_converted
 from dfs.geo.fetch import PeerStorage, TreeFetcher
+from dfs.geo.local_writes import LocalWrites
 from dfs.geo.merge.applier import Contended
 from dfs.geo.merge.editor import EditContext, merge_namespace
+from dfs.geo.merge.receipts import TURN_KEY
 from dfs.geo.merge.records import CONFLICT_KEYS, VersionVector
 from dfs.geo.merge.replica import BINDINGS, CAPTURED, SHARED, SiteReplica
 from dfs.geo.merge.state import SharedState, SiteActor
@@ -32,8 +34,7 @@ from dfs.wire.geo_report import GeoReport
 
 T = TypeVar("T")
 LINGER = 30.0  # seconds for which an unused session stays open; each open recalls the lease on `/`
-FLUSH_TIMEOUT = 5.0  # seconds that mounts have to commit, or to report that their writes move
-FLUSH_INTERVAL = 1.0  # seconds for which a flush counts
+FLUSH_TIMEOUT = MAX_LAG + 2  # seconds; a mount that the flush has not reached reports by then
 
 
 class SiteRole(VolumeRole):
@@ -120,7 +121,8 @@ class _SessionVolume:
         self._site = site
         self._held: list[int] = []
         self._orphans: OrphanPurger | None = None
-        self._used_at = self._flushed_at = -inf
+        self._writes = LocalWrites(FLUSH_TIMEOUT)
+        self._used_at = -inf
 
     async def _open(self) -> Session:
         session = await self._session.open()
@@ -147,13 +149,27 @@ class _SessionVolume:
         )
         return await self._session.transact(lambda txn: op(txn, ctx), give_up)
 
-    async def flush_mounts(self) -> None:
+    async def overwrite(self, inos: Collection[int], op: Callable[[Txn, EditContext], T]) -> T:
         session = await self._open()
-        if not session.is_only_writer and trio.current_time() > self._flushed_at + FLUSH_INTERVAL:
-            await flush_sessions(
-                session.cluster, session.volume, deadline=session.deadline, patience=FLUSH_TIMEOUT
-            )
-            self._flushed_at = trio.current_time()
+        writes = self._writes
+
+        def checked(txn: Txn, ctx: EditContext) -> tuple[T] | None:
+            writes.require_unwritten(inos)
+            # An operation runs again after the recall of a subtree. For the lease on `/`, its
+            # commit would wait at the leader, past this check. An idle write takes that wait.
+            if session.rights().leased_elsewhere:
+                _write_nothing(txn)
+                return None
+            return (op(txn, ctx),)
+
+        async def commit() -> T:
+            while True:  # Each recall lengthens the time until the lease is granted again.
+                if done := await self.transact(checked):
+                    return done[0]
+
+        await writes.flush(session)
+        writes.require_unwritten(inos)
+        return await writes.track_during(session, commit)
 
     def hold_open(self, ino: int) -> None:
         self._held.append(ino)
@@ -170,3 +186,11 @@ class _SessionVolume:
             await self._session.close()
         elif not session.rights().leased_elsewhere and await orphans.scan():
             await orphans.purge()
+
+
+def _write_nothing(txn: Txn) -> None:
+    """Make a transaction count as a write, without changing the volume."""
+    if (turn := txn.get(TURN_KEY)) is None:
+        txn.delete(TURN_KEY)
+    else:
+        txn.put(TURN_KEY, turn)

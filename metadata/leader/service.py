@@ -71,6 +71,7 @@ from dfs.wire.methods.session_rpc import (
     HeldReply,
     OpenReply,
     SucceedReply,
+    WritingRequest,
 )
 from dfs.wire.methods.volume_rpc import EvictReply, MarkReply, WritingSession, WroteReply
 from dfs.wire.volume_fields import SeqReply
@@ -101,6 +102,7 @@ class VolumeService:
         self._nursery = nursery
         self._backlog = 0  # bytes of effects in commits without an outcome
         self._flushed: dict[SessionId, int] = {}  # the newest flush that each session completed
+        self._writing: dict[SessionId, WritingRequest] = {}  # the newest one of each session
         self._reported = trio.Event()  # set when a session completes a flush
         self.watches = WatchService(replica, clock)
         self.leases = LeaseService(replica, clock)
@@ -502,8 +504,16 @@ class VolumeService:
             if not unflushed or self._clock.monotonic() >= until:
                 await term.confirm_leadership()
                 is_sending = term.recall.timers.is_sending
-                sending = tuple(sid for sid, _ in unflushed if is_sending(sid, now)) or None
-                return FlushReply(call, unflushed, leader=self.replica.number, sending=sending)
+                sending = tuple(sid for sid, _ in unflushed if is_sending(sid, now))
+                listed = (self._writing.get(sid) for sid, _ in unflushed)
+                writing = tuple((w.sid, w.inodes) for w in listed if w and w.call >= call)
+                return FlushReply(
+                    call,
+                    unflushed,
+                    leader=self.replica.number,
+                    sending=sending or None,
+                    writing=writing or None,
+                )
             with trio.move_on_after(max(0.0, until - self._clock.monotonic())):
                 await self._reported.wait()
 
@@ -518,6 +528,14 @@ class VolumeService:
         reported = self._reported
         self._reported = trio.Event()
         reported.set()
+        return ()
+
+    async def writing(self, request: WritingRequest) -> tuple[()]:
+        """Serve `vol.writing`: record the files that a session has yet to flush."""
+        sessions = self.replica.current_term().core.sessions
+        if request.call >= self._writing.get(request.sid, request).call:
+            known = self._writing | {request.sid: request}
+            self._writing = {sid: known[sid] for sid in known if sid in sessions}
         return ()
 
     async def close(self, sids: tuple[SessionId, ...]) -> tuple[()]:

@@ -32,6 +32,7 @@ class SessionHooks:
         self.closed: list[OnClosed] = []  # Session.on_closed
         self.flush_steps: list[Callable[[], Awaitable[None]]] = []  # Session.on_flush
         self.is_uploading: Callable[[], bool] = bool  # Session.set_upload_probe
+        self.written_files: Callable[[], Collection[int]] = tuple  # set_written_files_source
         self.lease_recall: OnRecall | None = None  # Session.on_lease_recall
         self.before_commit: BeforeCommit | None = None  # Session.before_commit
         self.reintegrate: Reintegrate | None = None  # Session.set_reintegrator

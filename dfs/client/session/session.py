@@ -343,6 +343,10 @@ class Session(OldSessionNames):
         """Call `fn()` during a flush, to learn whether chunks are crossing a slow link."""
         self._state.hooks.is_uploading = fn
 
+    def set_written_files_source(self, fn: Callable[[], Collection[int]]) -> None:
+        """Call `fn()` during a slow flush, for the inodes that may have uncommitted writes."""
+        self._state.hooks.written_files = fn
+
     def set_chunk_renewer(self, fn: Renew) -> None:
         """Await `fn({chunk ID: length})` when a commit is delayed; it returns the new GC epoch."""
         self._state.hooks.renew_chunks = fn

@@ -5,7 +5,7 @@
 changes. An *orphan* is an inode without a name.
 """
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from enum import IntEnum, auto
 from functools import partial
 from itertools import islice
@@ -51,7 +51,7 @@ _UNREADABLE = (
 
 
 class Contended(Busy):
-    """A transaction keeps conflicting with those of local programs. It had no effect."""
+    """A transaction conflicts with the work of local programs. It had no effect."""
 
 
 class LiveVolume(Protocol):
@@ -66,8 +66,8 @@ class LiveVolume(Protocol):
         """Commit an operation. Raises `Contended`, and the errors of `Session.transact`."""
         ...
 
-    async def flush_mounts(self) -> None:
-        """Ask the mounts to commit their buffered writes, so that the editor sees them."""
+    async def overwrite(self, inos: Collection[int], op: Callable[[Txn, EditContext], T]) -> T:
+        """`transact` after the mounts' buffered writes to these files, or raise `Contended`."""
         ...
 
     def hold_open(self, ino: int) -> None:
@@ -99,9 +99,9 @@ class ChangeApplier:
     for the next cycle. If more extents of a file change than a transaction holds, all its extents
     are written to an orphan, which then replaces the file as a rename would.
 
-    A mount may have buffered writes to a file that is about to be updated. The worker first asks
-    all mounts to commit, and waits up to a second. Later writes land on the new content, as between
-    two mounts.
+    A mount may have buffered writes to a file that is about to be updated. The update then waits
+    for them (`dfs.geo.local_writes`). Writes that begin in the last moment before the update land
+    on the new content, as between two mounts.
     """
 
     def __init__(
@@ -382,17 +382,22 @@ class ChangeApplier:
             return volume.receipts
 
         bound = ((bindings[u.file_id], u.file) for u in updates if u.file_id in bindings)
-        if any(b.kind == REG and b.version != (file and file.version) for b, file in bound):
-            await self._volume.flush_mounts()
-        for ino, binding in (await self._transact(edit)).items():
+        outdated = [b.ino for b, f in bound if b.kind == REG and b.version != (f and f.version)]
+        for ino, binding in (await self._transact(edit, outdated)).items():
             self._receipts[ino] = binding.encode() if binding else b""
             if binding is not None:
                 self._new_inos[binding.file_id] = ino
 
-    async def _transact(self, op: Callable[[Txn, EditContext], T]) -> T:
-        self._turn, result = await self._volume.transact(
-            lambda txn, ctx: (self._turn.advance(txn, self._token), op(txn, ctx))
-        )
+    async def _transact(
+        self, op: Callable[[Txn, EditContext], T], overwritten: Collection[int] = ()
+    ) -> T:
+        def in_turn(txn: Txn, ctx: EditContext) -> tuple[ApplyTurn, T]:
+            return self._turn.advance(txn, self._token), op(txn, ctx)
+
+        if overwritten:
+            self._turn, result = await self._volume.overwrite(overwritten, in_turn)
+        else:
+            self._turn, result = await self._volume.transact(in_turn)
         return result
 
 

@@ -5,7 +5,7 @@ what happens in between.
 """
 
 import types
-from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Generator, Iterable, Mapping, Sequence
 from itertools import count
 from typing import Any, NamedTuple, TypeVar
 
@@ -142,8 +142,12 @@ class MemoryVolume:
                 return result
         raise Contended("two conflicts")
 
-    async def flush_mounts(self) -> None:
+    async def overwrite(self, inos: Collection[int], op: Callable[[Txn, EditContext], T]) -> T:
         """The programs buffer nothing."""
+        return await self.transact(op)
+
+    async def flush_mounts(self) -> None:
+        """COMPAT(0.5): its merge calls this in place of `overwrite`."""
 
     def hold_open(self, ino: int) -> None:
         """Nothing purges orphans."""

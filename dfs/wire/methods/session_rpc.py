@@ -10,6 +10,7 @@ from dfs.wire.message_format import NO_FIELDS, WireTuple
 from dfs.wire.method import NODE, OPERATOR, PROGRAM, Method, Permission
 from dfs.wire.volume_fields import (
     Entries,
+    Inodes,
     Label,
     SeqReply,
     SessionRequest,
@@ -19,6 +20,7 @@ from dfs.wire.volume_fields import (
 )
 
 STILL_SENDING = 0  # as the `call` of `vol.flushed`
+ANY_INODE = 0  # in `vol.writing`, in place of too many inodes
 HOLDER_IS_SENDING = "sending"  # a detail of `Busy`: the lease holder has just reported that
 
 _NONCES = ArgumentType(
@@ -265,6 +267,7 @@ class FlushReply(NamedTuple):
     unflushed: tuple[tuple[int, str], ...]
     leader: int
     sending: tuple[int, ...] | None = None
+    writing: tuple[tuple[int, tuple[int, ...]], ...] | None = None
 
 
 FLUSH = Method(
@@ -276,7 +279,8 @@ FLUSH = Method(
     about="Asks all sessions to commit what programs have written. `call` = 0 starts a flush, and"
     " another value waits briefly for that flush. The reply lists the writing sessions that have"
     " not confirmed yet as (sid, name), and the caller asks again. It omits those that have been"
-    " silent for 45 s. `sending` has those whose writes are crossing a slow link.",
+    " silent for 45 s. `sending` has those whose writes are crossing a slow link, and `writing`"
+    " has (sid, inodes) for those that have answered with `vol.writing`.",
 )
 
 
@@ -296,6 +300,26 @@ FLUSHED = Method(
     repeatable=True,
     about="A session confirms a flush. With `call` = 0, it reports that its writes are crossing a"
     " slow link, so that flushes and recalls wait longer.",
+)
+
+
+class WritingRequest(NamedTuple):
+    volume: Id
+    sid: Count
+    call: Count
+    inodes: Inodes
+    hops: Count | None = None
+
+
+WRITING = Method(
+    "vol.writing",
+    WritingRequest,
+    NO_FIELDS,
+    senders=PROGRAM,
+    needs=Permission.READ,
+    repeatable=True,
+    about="A session that cannot confirm a flush at once lists the files that may have uncommitted"
+    " writes. The inode 0 stands for any file.",
 )
 
 CLOSE = Method(

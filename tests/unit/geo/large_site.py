@@ -94,8 +94,8 @@ class LargeSite:
         await self._write((key, view.changed(key)) for key in view.changed_until(1))
         return result
 
-    async def flush_mounts(self):
-        pass
+    async def overwrite(self, inos, op):
+        return await self.transact(op)
 
     def hold_open(self, ino):
         pass

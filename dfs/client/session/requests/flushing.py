@@ -5,6 +5,7 @@ client reads the entry as the closing of no session, and is reported as unrespon
 """
 
 import logging
+from collections.abc import Callable, Sequence
 from itertools import count
 
 import trio
@@ -32,10 +33,13 @@ async def flush_sessions(
     deadline: float,
     patience: float = FLUSH_TIMEOUT,
     slow_patience: float = SLOW_FLUSH_TIMEOUT,
+    on_writing: Callable[[Sequence[int]], None] | None = None,
 ) -> tuple[str, ...]:
     """Commit everything written before the call; returns the names of unresponsive sessions.
 
     Sessions have `patience` seconds, or `slow_patience` while they report that their writes move.
+    With `on_writing`, the call does not wait for a slow session that lists the inodes which it is
+    writing, but passes them to that function.
 
     Raises `VolumeDeleted`, `UnknownMethod` from an older leader, or `FsError` EIO at the deadline.
     """
@@ -65,6 +69,10 @@ async def flush_sessions(
             attempts=attempts,
         )
         unconfirmed = dict(reply.unflushed)
+        if on_writing is not None:
+            for sid, inodes in reply.writing or ():
+                on_writing(inodes)
+                del unconfirmed[sid]
         if not seq:
             seq = reply.call
             began = clock.monotonic()
@@ -103,7 +111,7 @@ class FlushResponder:
                 await self._wakeup.park()
             done = self._requested
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._reporter.report_uploads)
+                nursery.start_soon(self._reporter.report_flush, lambda: self._requested)
                 await self._flush(done)
                 nursery.cancel_scope.cancel()
 

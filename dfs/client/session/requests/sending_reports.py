@@ -6,12 +6,13 @@ reports while it lags behind the journal, which brings those requests (`../lease
 """
 
 import logging
+from collections.abc import Callable
 from math import inf
 
 import trio
 
 from dfs.client.session.commit.stall import StallMonitor
-from dfs.client.session.router import ATTEMPT_TIMEOUT
+from dfs.client.session.router import ATTEMPT_TIMEOUT, VolumeRouter
 from dfs.client.session.state import SessionState
 from dfs.env import Priority
 from dfs.errors import DfsError
@@ -20,7 +21,8 @@ from dfs.wire.methods import session_rpc
 log = logging.getLogger(__name__)
 
 INTERVAL = 3.0  # seconds between two reports
-POLL = 1.0  # seconds between two looks at the uploads
+POLL = 0.25  # seconds between two looks at a flush; the leader waits twice as long for an answer
+MAX_LISTED = 1024  # inodes in one `vol.writing`
 
 
 class SendingReporter:
@@ -36,12 +38,37 @@ class SendingReporter:
         if method == session_rpc.COMMIT.name and self._stall.awaits_result:
             self.report()
 
-    async def report_uploads(self) -> None:
-        """Report slow uploads of chunks until cancelled."""
+    async def report_flush(self, newest_flush: Callable[[], int]) -> None:
+        """Until cancelled, report slow uploads, and list the written files for each new flush."""
+        answered = 0
         while True:
             await trio.sleep(POLL)
             if self._state.hooks.is_uploading():
                 self.report()
+            if answered != newest_flush():
+                answered = newest_flush()
+                self._list_written_files(answered)
+
+    def _list_written_files(self, flush: int) -> None:
+        state = self._state
+        if not state.active:
+            return
+        inodes = tuple(state.hooks.written_files())
+        if len(inodes) > MAX_LISTED:
+            inodes = (session_rpc.ANY_INODE,)
+        # COMPAT(0.5): its refusal would make the session's own router forget the leader.
+        router = VolumeRouter(state.cluster, state.volume)
+        router.note_leader(state.router.leader)
+        try:
+            router.ask_with_callback(
+                session_rpc.WRITING,
+                session_rpc.WritingRequest(state.volume, state.sid, flush, inodes),
+                timeout=ATTEMPT_TIMEOUT,
+                then=self._log_failure,
+                priority=Priority.HEARTBEAT,
+            )
+        except DfsError as e:
+            self._log_failure(e)
 
     def report(self) -> None:
         """Send a report, unless one was sent lately."""
