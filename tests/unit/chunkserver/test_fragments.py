@@ -306,8 +306,9 @@ async def test_a_new_disk_is_not_ready_if_its_sources_have_only_answered_in_turn
             await cluster.start(3)
         assert not await cluster.misplaced(ids)
 
-        await cluster.plant([0])
-        await cluster.plant([1])
+        home = None
+        while home != 2:  # Only the peer that stays up can show the lone fragment.
+            home = cluster.home(fragment_id(await cluster.plant([0]), 0))
         cluster.crash(3)
         await node.catch_up.run_once()
         assert node.catch_up.unobtainable
