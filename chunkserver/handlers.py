@@ -17,6 +17,7 @@ set only for a restricted user, whose writes are charged to an account (`account
 import contextlib
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from math import inf
 
 import trio
 
@@ -58,6 +59,7 @@ from dfs.wire.methods.chunk_rpc import (
     ChunkProgressReply,
     ChunkPutReply,
     ChunkPutRequest,
+    ChunkQueueReply,
     ChunkReportReply,
     ChunkReportRequest,
     ChunkReuseRequest,
@@ -75,6 +77,7 @@ LIST_LIMIT = 10_000
 LOCATE_LIMIT = 1000
 REUSE_LIMIT = 16
 CHECKS = 3  # of one copy before a write gives up
+QUEUED = 1.0  # seconds; a quicker request says nothing about the disk's queue
 MAX_CLOCK_SKEW = 3600 * 10**9  # ns; a stamp further in the future comes from a broken clock
 
 
@@ -104,6 +107,8 @@ class ChunkHandlers:
     health: Health
     served_bytes: int = 0  # by `chunk.get`
     program_bytes: int = 0  # read and written, except by background work
+    _queued_from: float = -inf  # the times that `chunk.queue` reports
+    _queued_until: float = -inf
     _checks: dict[bytes, _PendingCheck] = field(default_factory=dict)
 
     def table(self) -> dict[str, Handler]:
@@ -123,6 +128,7 @@ class ChunkHandlers:
                 calls.serve(chunk_rpc.DELETE, self.keeper.guard(self._delete, many, role=CHUNK)),
                 calls.serve(chunk_rpc.SYNC, self._sync),
                 calls.serve(chunk_rpc.GET, self._get),
+                calls.serve(chunk_rpc.QUEUE, self._describe_queue),
                 calls.serve(chunk_rpc.LOCATE, self._locate),
                 calls.serve(chunk_rpc.REPORT, self._report),
                 calls.serve(chunk_rpc.LIST, self._list),
@@ -153,8 +159,7 @@ class ChunkHandlers:
             return ChunkPutReply(stored_new=False, run=self.run_id, cycle=cycle), b""
         if ctx.grants is not None:
             self.accounts.check(ctx.grants, chunk_id, len(data))
-        if ctx.priority != Priority.BACKGROUND:
-            self.program_bytes += len(data)
+        arrived = self.env.clock.monotonic()
         new = False
         if store.has(chunk_id):
             await self._drop_if_corrupt(chunk_id)
@@ -180,6 +185,7 @@ class ChunkHandlers:
         if chunk_id in store.quarantine.ids:
             await store.sync()
             await store.release_quarantine(chunk_id)
+        self._note_finished(ctx, len(data), arrived)
         return ChunkPutReply(stored_new=new, run=self.run_id, cycle=cycle), b""
 
     async def _verify(
@@ -270,6 +276,7 @@ class ChunkHandlers:
         chunk_id = request.chunk_id
         partition = _partition(chunk_id)
         entry = self.store.index.get(chunk_id)
+        arrived = self.env.clock.monotonic()
         try:
             plain, buffers = await self.store.read(chunk_id, request.first_block, request.blocks)
         except NotFound:
@@ -280,9 +287,23 @@ class ChunkHandlers:
             raise
         size = sum(map(len, buffers))
         self.served_bytes += size
+        self._note_finished(ctx, size, arrived)
+        return ChunkGetReply(plain_length=plain, stamp=entry.stamp if entry else 0), buffers
+
+    def _note_finished(self, ctx: RequestContext, size: int, arrived: float) -> None:
+        """Count a get or put at its end, because only that shows how fast the disk serves it."""
         if ctx.priority != Priority.BACKGROUND:
             self.program_bytes += size
-        return ChunkGetReply(plain_length=plain, stamp=entry.stamp if entry else 0), buffers
+        now = self.env.clock.monotonic()
+        if now - arrived > QUEUED:
+            self._queued_from = arrived
+            self._queued_until = now
+
+    def _describe_queue(
+        self, _ctx: RequestContext, _request: tuple[()], _data: memoryview
+    ) -> Answer[ChunkQueueReply]:
+        now = self.env.clock.monotonic()
+        return ChunkQueueReply(now - self._queued_from, now - self._queued_until), b""
 
     def _locate(
         self, _ctx: RequestContext, request: ChunkLocateRequest, _data: memoryview

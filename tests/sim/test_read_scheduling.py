@@ -1,13 +1,15 @@
 """Reads of replicas and stripes through slow links and disks, and past hung servers."""
 
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from math import inf
 
 import pytest
 import trio
 
 from dfs.base.ids import Scheme
 from dfs.client.chunks.read_race import ReadRace
-from dfs.client.scheduler import lane
+from dfs.client.scheduler import lane, server_queue
 from dfs.client.scheduler.transfer import ScheduledTransfer
 from dfs.daemon.workers import Worker
 from dfs.errors import NoQuorum
@@ -197,6 +199,91 @@ async def test_a_fragment_waits_at_a_slow_disk_as_long_as_earlier_reads_are_answ
         for disk in cluster.disks.values():
             disk.rate = MIB // 2
         assert await read_all([client], chunks * 12) > 25
+
+
+@asynccontextmanager
+async def crowded(copies, rate):
+    """Yield a cluster whose disks have just become slow, its chunks, and twenty clients."""
+    async with stored(copies) as (cluster, chunks):
+        clients = [cluster.client(f"reader{i}") for i in range(20)]
+        await read_all(clients, chunks[:1])
+        for disk in cluster.disks.values():
+            disk.rate = rate
+        yield cluster, chunks, clients
+
+
+async def fail_to_read(client, chunk_id):
+    with pytest.raises(NoQuorum):
+        await client.read(chunk_id, 0, MIB)
+
+
+@pytest.mark.parametrize("copies", [1, 3, SCHEME.redundancy()])
+async def test_a_read_waits_behind_those_of_other_clients(copies):
+    async with (
+        crowded(copies, MIB // 4) as (cluster, chunks, clients),
+        trio.open_nursery() as crowd,
+    ):
+        crowd.start_soon(read_all, clients, chunks[:2])
+        await trio.sleep(1)
+        assert await read_all([cluster.client("late")], chunks[:1]) > 30
+
+
+@both_forms
+async def test_a_read_behind_other_clients_fails_within_30_s_when_the_disks_stop(copies):
+    async def read_and_hang(read, *wanted):
+        found = await read(*wanted)
+        if trio.current_time() > stop_at:  # `SimDisk.hang` would spare the queued reads.
+            await trio.sleep_forever()
+        return found
+
+    async def read_or_fail(client):
+        with suppress(NoQuorum):
+            await client.read(chunk_id, 0, MIB)
+
+    async with crowded(copies, MIB // 8) as (cluster, [(chunk_id, _), *_], clients):
+        stop_at = trio.current_time() + 20
+        for node in cluster.nodes.values():
+            node.store.read = partial(read_and_hang, node.store.read)
+        with trio.fail_at(stop_at + 30):
+            async with trio.open_nursery() as nursery:
+                for client in clients:
+                    nursery.start_soon(read_or_fail, client)
+                await trio.sleep(1)
+                await fail_to_read(cluster.client("late"), chunk_id)
+                assert trio.current_time() > stop_at + 15
+
+
+@pytest.mark.parametrize("in_order", [True, pytest.param(False, marks=pytest.mark.mutant)])
+async def test_later_reads_of_others_do_not_keep_a_hung_read_alive(monkeypatch, in_order):
+    if not in_order:
+        monkeypatch.setattr(server_queue, "TRAVEL_TIME", inf)
+
+    async def read_slowly(read, chunk_id, *blocks):
+        await trio.sleep(inf if chunk_id == hung else 1.5)
+        return await read(chunk_id, *blocks)
+
+    async def keep_reading(node):
+        while True:
+            await cluster.call(node, "chunk.get", healthy, 0, 1)
+
+    async with stored(3) as (cluster, chunks), trio.open_nursery() as nursery:
+        (hung, _), (healthy, _), *_ = chunks
+        for number, node in cluster.nodes.items():
+            node.store.read = partial(read_slowly, node.store.read)
+            nursery.start_soon(keep_reading, number)
+        with trio.move_on_after(30) as limit:
+            await fail_to_read(cluster.client(), hung)
+        assert limit.cancelled_caught != in_order
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_slow_link_does_not_delay_the_hedge_around_a_silent_server():
+    async with stored(3) as (cluster, [(chunk_id, data), *_]):
+        cluster.network.add_link(MIB // 12, ["client"])  # 3 s for each read
+        cluster.network.isolate("n1")
+        client = cluster.client()
+        for _ in range(30):  # The client tries that server again every 30 s.
+            assert await read_all([client], [(chunk_id, data[: MIB // 4])]) < 3 + 5
 
 
 @both_forms

@@ -9,17 +9,19 @@ from typing import NamedTuple
 
 import trio
 
+from dfs.client.scheduler.lane import MAX_SILENCE
+from dfs.client.scheduler.server_queue import ServerQueueWatch
 from dfs.client.scheduler.speeds import CLEARLY, ServedRead, ServerSpeeds
-from dfs.client.scheduler.transfer import GIVE_UP, ScheduledTransfer, TransferLeg
+from dfs.client.scheduler.transfer import ScheduledTransfer, TransferLeg
 from dfs.cluster.map import CHUNK, ClusterMap
-from dfs.env import Buffer
+from dfs.env import Buffer, Rpc
 from dfs.errors import DfsError, NotFound, StaleEpoch
 from dfs.rpc.unresponsive import UnresponsiveNodes
 from dfs.wire.methods import chunk_rpc
 from dfs.wire.methods.chunk_rpc import ChunkGetReply, ChunkGetRequest
 
 HEAD_START = 0.2  # seconds before a request that moves is hedged, or any for which k are needed
-OVERLOADED = 2.0  # seconds for a read, beyond which a server gets hedges only reluctantly
+OVERLOADED = 2.0  # seconds at the disk, beyond which a server gets hedges only reluctantly
 MAX_RESTRAINT = 15.0  # seconds of silence after which a request is hedged even to such servers
 QUEUE_TIMEOUT = 600.0  # seconds for a request behind others, as long as those are being answered
 
@@ -47,6 +49,7 @@ class ReadRace:
 
     def __init__(
         self,
+        rpc: Rpc,
         transfer: ScheduledTransfer,
         request: ChunkGetRequest,
         speeds: ServerSpeeds,
@@ -55,7 +58,10 @@ class ReadRace:
         self.transfer = transfer
         self.waiting: dict[int, TransferLeg] = {}  # by node
         self.answers: deque[tuple[int, _GetAnswer]] = deque()
+        self._rpc = rpc
         self._request = request
+        self._addresses: dict[int, str] = {}
+        self._queues: dict[int, ServerQueueWatch] = {}  # of the `waiting`, after a long silence
         self._sent: dict[int, float] = {}  # the time of the request to each node
         self._hedged_at = -inf  # the time of the latest hedge
         self._probes: dict[int, float] = {}  # this read's part of `ServerSpeeds.probed_at`
@@ -65,15 +71,15 @@ class ReadRace:
     def ask(self, cluster: ClusterMap, node: int) -> None:
         """Send the request to a server, unless its answer is still expected."""
         if node not in self.waiting:
-            is_first = self.transfer.unhindered and not self._sent
+            self._addresses[node] = address = cluster.address(CHUNK, node)
             self._sent[node] = trio.current_time()
             self.waiting[node] = self.transfer.send(
-                cluster.address(CHUNK, node),
+                address,
                 chunk_rpc.GET,
                 self._request,
                 on_reply=partial(self._answered, node),
                 epoch=cluster.epoch,
-                timeout=GIVE_UP if is_first else QUEUE_TIMEOUT,  # see `wait`
+                timeout=QUEUE_TIMEOUT,  # see `wait`
             )
 
     async def wait(self) -> None:
@@ -86,13 +92,29 @@ class ReadRace:
             served = self._speeds.last_served.get(node)
             if served is not None and served.sent <= self._sent[node] < served.answered:
                 self.transfer.note_progress(leg, trio.current_time() - served.answered)
+        # Only now, so that a hedge to an idle server comes before a long wait at a busy one.
+        if self.transfer.standstill > MAX_SILENCE:
+            self._watch_queues()
+
+    def _watch_queues(self) -> None:
+        """Count the earlier requests of other clients too."""
+        for node, leg in self.waiting.items():
+            if node not in self._queues:
+                address = self._addresses[node]
+                self._queues[node] = ServerQueueWatch(self._rpc, address, self._sent[node])
+            queue = self._queues[node]
+            self.transfer.note_progress(leg, trio.current_time() - queue.moved_at)
+            queue.inquire()
 
     def _answered(self, node: int, answer: _GetAnswer) -> None:
-        del self.waiting[node]
+        leg = self.waiting.pop(node)
+        if node in self._queues:
+            self._queues.pop(node).close()
         self.answers.append((node, answer))
         self._end_probe(node, self._sent[node])
         if not isinstance(answer, DfsError):
-            served = ServedRead(self._sent[node], trio.current_time())
+            link_share = leg.on_link / leg.age if leg.age else 0.0
+            served = ServedRead(self._sent[node], trio.current_time(), link_share)
             self._speeds.last_served[node] = served
             self._speeds.note(node, self.transfer.size, served.answered - served.sent)
         elif not isinstance(answer, NotFound | StaleEpoch):
@@ -140,7 +162,8 @@ class ReadRace:
         if leg.age < HEAD_START:
             return leg.stalled and cost == 1
         size = self.transfer.size
-        expected = [self._speeds.expected(node, size) for node in others]
+        estimate = self._speeds.expected_at_disk if leg.stalled else self._speeds.expected
+        expected = [estimate(node, size) for node in others]
         known = [seconds for seconds in expected if seconds is not None]
         if leg.stalled:
             # A disk finishes even a cancelled read, and is silent meanwhile. Among disks that are
@@ -153,11 +176,15 @@ class ReadRace:
 
     def cancel_losers(self) -> None:
         """Withdraw the unanswered requests."""
+        for queue in self._queues.values():
+            queue.close()
         for node, began in self._probes.items():
             self._end_probe(node, began)
         for node, leg in self.waiting.items():
             # A hedge that wins so clearly has found spare capacity on the link.
             if leg.age > CLEARLY * (trio.current_time() - self._hedged_at):
                 self.transfer.refund_hedges()
+            if self.transfer.expired:
+                self._unresponsive.failed(CHUNK, node)
             self._speeds.note_loser(node, self.transfer.size, leg.age)
             leg.cancel()

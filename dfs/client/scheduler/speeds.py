@@ -26,6 +26,7 @@ class ServedRead(NamedTuple):
 
     sent: float
     answered: float
+    link_share: float = 0.0  # of that time, in which bytes were moving
 
 
 class ServerSpeeds:
@@ -55,6 +56,12 @@ class ServerSpeeds:
         if pace is None or pace.valid_until <= self._monotonic():
             return None
         return pace.seconds * (1 + size / UNIT)
+
+    def expected_at_disk(self, node: int, size: int) -> float | None:
+        """Like `expected`, but without the time on the link."""
+        seconds = self.expected(node, size)
+        served = self.last_served.get(node)
+        return seconds * (1 - served.link_share) if seconds and served else seconds
 
     def costs(self, nodes: Iterable[int]) -> list[float]:
         """Return the seconds by which these servers are ranked."""

@@ -46,11 +46,12 @@ class TransferLane(Protocol):
 class TransferLeg:
     """One request of a transfer. `ScheduledTransfer.wait` updates its fields."""
 
-    __slots__ = ("_open_legs", "age", "idle", "received", "sent", "stalled")
+    __slots__ = ("_open_legs", "age", "idle", "on_link", "received", "sent", "stalled")
 
     def __init__(self, open_legs: "dict[TransferLeg, Transfer]") -> None:
         self.age = 0.0  # seconds for which it has been watched
         self.idle = 0.0  # seconds since its bytes, or those ahead of them, have moved
+        self.on_link = 0.0  # the part of `age` in which they were moving
         self.sent = 0  # bytes of it that the server's host has acknowledged
         self.received = 0  # bytes of its reply
         self.stalled = False  # whether `idle` has reached the lane's patience
@@ -177,6 +178,7 @@ class ScheduledTransfer:
                 lane.moved_at = now
             leg.age += interval
             leg.idle = min(progress.silence, leg.idle + interval)
+            leg.on_link += max(0.0, interval - progress.silence)
             leg.sent = progress.sent
             leg.received = progress.received
             leg.stalled = leg.idle + _ROUNDING >= lane.patience

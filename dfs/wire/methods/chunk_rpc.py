@@ -222,6 +222,24 @@ GET = Method(
 )
 
 
+class ChunkQueueReply(NamedTuple):
+    arrived_ago: float
+    finished_ago: float
+
+
+QUEUE = Method(
+    "chunk.queue",
+    NO_FIELDS,
+    ChunkQueueReply,
+    senders=ANYBODY,
+    needs=Permission.NOTHING,
+    repeatable=True,
+    about="Returns how many seconds ago the latest successful get or put that took over a second"
+    " arrived and finished. Both are infinite if there was none. A waiting reader uses this to"
+    " tell a long queue from a hung disk. Older daemons reply with UnknownMethod.",
+)
+
+
 class ChunkDoorReply(NamedTuple):
     run: int
     machine: bytes
