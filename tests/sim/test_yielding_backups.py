@@ -10,6 +10,7 @@ from dfs.base.ids import ROOT_INO
 from dfs.client.backup import yielding
 from dfs.client.scheduler.demand import Urgency, transferring
 from dfs.client.scheduler.scheduler import scheduler_of
+from dfs.cluster.map import CHUNK
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from tests.unit.client.backup.streams import chunks_of, send
 
@@ -20,10 +21,11 @@ RATE = 250_000
 
 
 class BackupScene:
-    """A volume, and a program that reads one chunk again and again."""
+    """A volume, and a program that reads one chunk again and again, or writes new ones."""
 
     def __init__(self, world):
         self.world = world
+        self.random = Random(2)
         self.program = chunks_of(world.connect("program"), {"salt": bytes(16)})
 
     async def fill(self):
@@ -42,12 +44,17 @@ class BackupScene:
             await self.program.read(self.chunk_id, 0, SIZE)
             await trio.sleep(pause)
 
-    async def share_of_backup(self, pause=0):
+    async def write(self, pause):
+        while True:
+            await self.program.put(self.random.randbytes(SIZE), durable=True)
+            await trio.sleep(pause)
+
+    async def share_of_backup(self, pause=0, *, writes=False):
         """Send the volume beside the program, and return the share of the link that this took."""
         began = trio.current_time()
         async with trio.open_nursery() as nursery:
             for _ in range(2):
-                nursery.start_soon(self.read, pause)
+                nursery.start_soon(self.write if writes else self.read, pause)
             await send(self.world, "v")
             nursery.cancel_scope.cancel()
         return FILES * SIZE / RATE / (trio.current_time() - began)
@@ -68,16 +75,20 @@ def small_turns(monkeypatch):
     monkeypatch.setattr(yielding, "TURN_BYTES", SIZE)
 
 
-async def test_a_backup_leaves_most_of_a_shared_link_to_a_program():
+@pytest.mark.parametrize("silent_server", [False, True])
+async def test_a_backup_leaves_most_of_a_shared_link_to_a_program(silent_server):
     async with scene(["sender", "program"]) as s:
+        if silent_server:
+            _, chunkserver = s.world.machines[0].names()
+            s.world.network.isolate(chunkserver)
         assert 0.07 < await s.share_of_backup() < 0.25
 
 
-async def test_a_silent_server_does_not_hold_up_the_turns():
-    async with scene(["sender", "program"]) as s:
-        _, chunkserver = s.world.machines[0].names()
-        s.world.network.isolate(chunkserver)
-        assert await s.share_of_backup() > 0.07
+async def test_a_backup_leaves_most_of_the_disks_to_a_writer():
+    async with scene() as s:
+        for machine in s.world.machines:
+            machine.disks[CHUNK].rate = RATE / len(s.world.machines)
+        assert 0.04 < await s.share_of_backup(writes=True) < 0.25
 
 
 async def test_a_backup_fills_the_link_of_an_idle_program():
@@ -85,10 +96,10 @@ async def test_a_backup_fills_the_link_of_an_idle_program():
         assert await s.share_of_backup(pause=1000) > 0.93
 
 
-async def test_a_backup_does_not_keep_pausing_for_a_program_on_another_link():
-    """The first trials weigh much in so short a backup, and the program's bursts prolong some."""
+@pytest.mark.parametrize("writes", [False, True])
+async def test_a_backup_hardly_pauses_for_a_program_on_another_link(writes):
     async with scene(["sender"], ["program"]) as s:
-        assert await s.share_of_backup() > 0.5
+        assert await s.share_of_backup(writes=writes) > 0.8
 
 
 async def test_a_backup_shares_the_link_if_servers_do_not_count(monkeypatch):

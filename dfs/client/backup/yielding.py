@@ -2,11 +2,15 @@
 
 The backup cannot see whether it shares a full link or disk with programs, so it tries that out.
 Chunkservers count the bytes of programs. If programs were busy during a *turn* of the backup, the
-backup pauses briefly. If that makes them clearly faster, it extends the pause, and pauses again
-after the next turn. Otherwise its trials become rare. Every turn moves data, so it never starves.
+backup pauses briefly. While that makes them clearly faster, it pauses after each turn, for longer
+and longer. Otherwise its trials become rare. Every turn moves data, so it never starves.
+
+The counters advance by whole chunks, and programs stall now and then. One turn or pause therefore
+proves little, and the backup compares the sums of the recent ones.
 """
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from math import inf
 from typing import NamedTuple
@@ -22,11 +26,12 @@ from dfs.wire.methods import node_rpc
 
 TURN_BYTES = 4 << 20  # A turn has at least so many bytes, and so many seconds.
 TURN_TIME = 1.0
-PAUSES = 8  # after one turn, each half as long as the turn
+MAX_PAUSES = 8  # after one turn, each half as long as the turn
 MAX_PAUSE = 15.0  # seconds; a process that was suspended must not yield for as long
 BUSY_SHARE = 0.05  # of the backup's rate; programs that move less get no trial
 # A pause helps if programs gain these shares of their own rate and of the backup's rate.
 CLEAR_GAIN, TAKEN_OVER = 0.2, 0.5
+FADING = 0.8  # the share of its weight that a measurement keeps with each turn
 MIN_SPACING, MAX_SPACING = 4, 64  # turns without a trial, after one that has not helped
 REPLY_WAIT = 2.0  # seconds for which the backup waits for the counters
 TIMEOUT = 20.0  # seconds; longer, so that a congested link opens no circuit breaker
@@ -36,11 +41,30 @@ class _CounterReading(NamedTuple):
     time: float
     counters: dict[str, int]  # by address; late replies are added
 
-    def rate_since(self, earlier: "_CounterReading") -> float:
-        """The bytes a second of programs. A restart resets a server's counter."""
+    def bytes_since(self, earlier: "_CounterReading") -> int:
+        """The bytes of programs. A restart resets a server's counter."""
         known = self.counters.keys() & earlier.counters.keys()
-        size = sum(max(0, self.counters[address] - earlier.counters[address]) for address in known)
-        return size / (self.time - earlier.time)
+        return sum(max(0, self.counters[address] - earlier.counters[address]) for address in known)
+
+
+@dataclass(slots=True)
+class _ProgramTraffic:
+    """What programs have moved in several periods."""
+
+    size: float = 0.0
+    seconds: float = 0.0
+
+    @property
+    def rate(self) -> float:
+        return self.size / self.seconds
+
+    def add(self, start: _CounterReading, end: _CounterReading) -> None:
+        self.size += end.bytes_since(start)
+        self.seconds += end.time - start.time
+
+    def fade(self) -> None:
+        self.size *= FADING
+        self.seconds *= FADING
 
 
 class BackupPacer:
@@ -53,6 +77,9 @@ class BackupPacer:
         self._bytes = 0  # of this turn
         self._free_turns = 0  # until the next trial
         self._spacing = MIN_SPACING
+        self._pauses = 1  # at most, in the next trial
+        self._in_turns = _ProgramTraffic()  # only those before a pause, so that both are as recent
+        self._in_pauses = _ProgramTraffic()
         self._latest: dict[str, int] = {}  # the counters of the latest reading
 
     async def pace(self, size: int) -> None:
@@ -63,9 +90,11 @@ class BackupPacer:
             return
         own_rate = min(self._bytes / seconds, self._lane.rate or inf)  # Some bytes were prefetched.
         end = await self._read_counters()
+        self._in_turns.fade()
+        self._in_pauses.fade()
         if self._free_turns:
             self._free_turns -= 1
-        elif end.rate_since(self._start) > BUSY_SHARE * own_rate:
+        elif end.bytes_since(self._start) / seconds > BUSY_SHARE * own_rate:
             async with self._lane.pausing_background():
                 end = await self._pause(own_rate)
         self._start = end
@@ -75,21 +104,25 @@ class BackupPacer:
         """Wait while that helps the programs, and return the last reading."""
         before = await self._read_counters()
         turn = before.time - self._start.time
-        hindered = before.rate_since(self._start)
+        self._in_turns.add(self._start, before)
+        hindered = self._in_turns.rate
         faster = hindered + max(CLEAR_GAIN * hindered, TAKEN_OVER * own_rate)
-        helpful = 0
-        while helpful < PAUSES:
+        for _ in range(self._pauses):
             await trio.sleep(min(turn / 2, MAX_PAUSE))
             after = await self._read_counters()
-            if after.rate_since(before) < faster:
-                break
-            helpful += 1
+            self._in_pauses.add(before, after)
+            if self._in_pauses.rate < (hindered + faster) / 2:
+                self._pauses = 1
+                self._free_turns = self._spacing
+                self._spacing = min(4 * self._spacing, MAX_SPACING)
+                return after
             before = after
-        if helpful > 1:  # A single one may be a burst of the programs.
+        if self._in_pauses.rate < faster:  # An unclear result needs another short trial.
+            self._pauses = 1
+            return after
+        if self._pauses > 1:  # A single one may be a burst of the programs.
             self._spacing = MIN_SPACING
-        else:
-            self._free_turns = self._spacing
-            self._spacing = min(4 * self._spacing, MAX_SPACING)
+        self._pauses = min(2 * self._pauses, MAX_PAUSES)
         return after
 
     async def _read_counters(self) -> _CounterReading:
