@@ -14,18 +14,23 @@ import time
 from pathlib import Path
 from types import SimpleNamespace
 
+import trio
+from trio.testing import MockClock
+
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from dfs.client.posix.attributes import Attr
 from dfs.fuse.cache.coherence import KernelCache
+from dfs.fuse.callers import Requester
 from dfs.fuse.handlers.operations import Operations
 from dfs.fuse.kernel.replies import FORMS
-from dfs.volume import items
 from dfs.volume.items import DIR, REG, Inode
+from tests.unit.client.support import filesystem, new_leader
+from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator
 
 RUNS = 7
 ENTRIES = 256  # of the directory that readdir reads
-CTX = SimpleNamespace(uid=0, gid=0, pid=1, umask=0o022)
+CTX = Requester(0, 0, os.getpid(), 0o022)
 
 
 def drive(coroutine):
@@ -40,37 +45,21 @@ def drive(coroutine):
 class FakeFileSystem:
     """Answers at once; every method costs a call and nothing else."""
 
-    def __init__(self):
-        clock = SimpleNamespace(time_ns=time.time_ns, monotonic=time.monotonic)
-        self.session = SimpleNamespace(
-            on_change=lambda fn: None,
-            on_fenced=lambda fn: None,
-            cluster=SimpleNamespace(clock=clock),
-            exclusive=False,
-            lease_remaining=0.0,
-            fresh=True,
-            leased_elsewhere=False,
-            view_is_current=True,
-            read=self.privileges,
-        )
-        self.files = SimpleNamespace(
-            add_listener=lambda listener: None,
-            is_open=lambda ino: False,
-            writeback=SimpleNamespace(start_predicted_commits=lambda: None),
-        )
-        self.namespace = SimpleNamespace(
-            cookie=lambda name: items.name_hash(b"salt" * 4, name), salt=b"salt" * 4
-        )
+    def __init__(self, real, attr, handle, directory):
+        """`real` has the session, the open file and the directory that the adapter consults."""
+        self._real = real
         now = time.time_ns()
         make = lambda ino, kind: Attr(
             ino, Inode(kind, 0o644, 1, 2, 0, 1234, 1, now, now, now, now, 1)
         )
-        self.attr = make(1 << 40, REG)
+        self.attr = attr
+        self.handle = handle
+        self.directory = directory
         self.top = make(1, DIR)
         self.entries = [
             (
                 b"entry%04d" % i,
-                items.name_hash(b"salt" * 4, b"entry%04d" % i),
+                real.namespace.cookie(b"entry%04d" % i),
                 make((1 << 41) + i, REG),
             )
             for i in range(ENTRIES)
@@ -78,8 +67,9 @@ class FakeFileSystem:
         self.entries.sort(key=lambda e: e[1])
         self.data = bytes(131_072)
 
-    async def privileges(self, find):
-        return False, False
+    def __getattr__(self, name):
+        value = vars(self)[name] = getattr(self._real, name)
+        return value
 
     async def lookup(self, parent, name):
         return self.top if name in (b".", b"..") else self.attr
@@ -94,7 +84,7 @@ class FakeFileSystem:
         return self.attr
 
     async def create(self, *args, **kw):
-        return self.attr, 7
+        return self.attr, self.handle
 
     async def mkdir(self, *args, **kw):
         return self.attr
@@ -103,12 +93,12 @@ class FakeFileSystem:
         return None
 
     async def open(self, ino, **kw):
-        return 7
+        return self.handle
 
     async def read(self, handle, offset, length):
         return self.data
 
-    async def write(self, handle, offset, data, cached=False):
+    async def write(self, handle, offset, data, **kw):
         return len(data)
 
     async def flush(self, handle):
@@ -118,7 +108,7 @@ class FakeFileSystem:
         return None
 
     async def opendir(self, ino):
-        return 8
+        return self.directory
 
     async def releasedir(self, handle):
         return None
@@ -130,23 +120,19 @@ class FakeFileSystem:
         return None
 
 
-class NullInvalidator:
+class NullInvalidator(RecordingInvalidator):
     """An invalidator with nothing to do."""
-
-    def prune(self, inos):
-        pass
 
     def queue_inode(self, *what):
         pass
 
-    queue_entry = forget = queue_inode
-
-    def expire(self, names):
-        pass
+    queue_entry = queue_all_entries = expire = expire_attributes = queue_inode
 
 
 def cases(on, fs):
     """Map each name to (handler call, the file system's part of it, units per call)."""
+    ino = fs.attr.ino
+    handle = fs.handle
     flags = os.O_RDWR
     fields = SimpleNamespace(
         update_mode=True, update_uid=False, update_gid=False, update_size=False, update_atime=False,
@@ -155,27 +141,28 @@ def cases(on, fs):
     wanted = SimpleNamespace(st_mode=0o100644)
     piece = bytes(4096)
     fh = drive(on.opendir(1, CTX))
+    drive(on.open(ino, flags, CTX))
 
     async def listing():
         await fs.readdir(fh, 2, 256)
 
     return {
         "lookup": (lambda: on.lookup(1, b"some-name.txt", CTX), lambda: fs.lookup(1, b"n"), 1),
-        "getattr": (lambda: on.getattr(1 << 40, CTX), lambda: fs.getattr(1), 1),
+        "getattr": (lambda: on.getattr(ino, CTX), lambda: fs.getattr(1), 1),
         "setattr": (
-            lambda: on.setattr(1 << 40, wanted, fields, None, CTX),
+            lambda: on.setattr(ino, wanted, fields, None, CTX),
             lambda: fs.setattr(1),
             1,
         ),
         "create": (lambda: on.create(1, b"new", 0o644, flags, CTX), lambda: fs.create(1, b"n"), 1),
         "mkdir": (lambda: on.mkdir(1, b"new", 0o755, CTX), lambda: fs.mkdir(1, b"n"), 1),
         "unlink": (lambda: on.unlink(1, b"uncached", CTX), lambda: fs.unlink(1, b"n"), 1),
-        "open": (lambda: on.open(1 << 40, flags, CTX), lambda: fs.open(1), 1),
-        "read": (lambda: on.read(7, 0, 131_072), lambda: fs.read(7, 0, 1), 1),
-        "write": (lambda: on.write(7, 0, piece), lambda: fs.write(7, 0, piece), 1),
-        "flush": (lambda: on.flush(7), lambda: fs.flush(7), 1),
-        "release": (lambda: on.release(7), lambda: fs.release(7), 1),
-        "forget": (lambda: on.forget([(1 << 40, 1)]), lambda: fs.flush(7), 1),
+        "open": (lambda: on.open(ino, flags, CTX), lambda: fs.open(1), 1),
+        "read": (lambda: on.read(handle, 0, 131_072), lambda: fs.read(handle, 0, 1), 1),
+        "write": (lambda: on.write(handle, 0, piece), lambda: fs.write(handle, 0, piece), 1),
+        "flush": (lambda: on.flush(handle), lambda: fs.flush(handle), 1),
+        "release": (lambda: on.release(handle), lambda: fs.release(handle), 1),
+        "forget": (lambda: on.forget([(ino, 1)]), lambda: fs.flush(handle), 1),
         "readdir": (lambda: on.readdir(fh, 2, None), listing, ENTRIES),
     }
 
@@ -196,9 +183,19 @@ def main():
     parser.add_argument("--rounds", type=int, default=5000)
     parser.add_argument("names", nargs="*")
     arguments = parser.parse_args()
-    fs = FakeFileSystem()
+    # The virtual clock stands still during the calls, so no lease expires.
+    trio.run(run, arguments, clock=MockClock(autojump_threshold=0))
+
+
+async def run(arguments):
+    async with filesystem(new_leader()) as real:
+        attr, handle = await real.create(1, b"file", 0o644)
+        measure(FakeFileSystem(real, attr, handle, await real.opendir(1)), arguments)
+
+
+def measure(fs, arguments):
     # the reply of a listing needs a request of the kernel's
-    forms = FORMS._replace(add_entry=lambda *_: True)
+    forms = FORMS._replace(add_entry=lambda *_: True, add_name=None)
     on = Operations(fs, KernelCache(fs, NullInvalidator()), forms)
     print(f"{'handler':10} {'total':>8} {'own':>8}  us")
     for name, (handler, bare, units) in cases(on, fs).items():
