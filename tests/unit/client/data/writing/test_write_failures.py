@@ -251,7 +251,13 @@ def test_no_other_module_assigns_the_failure_state():
             source = path.read_text()
             if mentions_field.search(source):
                 found.update(assignments(source))
-    of_other_classes = {"fetch.error", "fetched.error", "request.error", "upload.error"}
+    of_other_classes = {
+        "fetched.error",
+        "part.error",
+        "request.error",
+        "resend.error",
+        "upload.error",
+    }
     assert found == of_other_classes
 
 
