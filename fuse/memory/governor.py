@@ -90,7 +90,15 @@ def _add_pools(share: MemoryShare, volume: Volume, handoff: HandoffLog, cache: K
     dirty = fs.files.dirty
     data = fs.files.cache
     nodes = fs.session.nodes
-    writes = share.add(MemoryPool(WRITE_WEIGHT, lambda: dirty.size, handoff.shrink))
+
+    def written() -> int:  # Both count the same buffers, until those are overwritten.
+        return max(dirty.size, volume.chunks.unsynced_bytes)
+
+    def shrink_writes(limit: int) -> None:
+        handoff.shrink(limit)
+        volume.chunks.shrink(limit)
+
+    writes = share.add(MemoryPool(WRITE_WEIGHT, written, shrink_writes))
     dirty.allowance = volume.chunks.allowance = handoff.allowance = writes
     data.allowance = share.add(MemoryPool(READ_WEIGHT, lambda: data.used, data.shrink))
     nodes.allowance = share.add(MemoryPool(1, lambda: nodes.used, fs.session.shrink_nodes))

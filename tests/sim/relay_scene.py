@@ -87,13 +87,27 @@ class Scene:
 
     async def time_outage_after_slow_syncs(self, size, working):
         """Return the seconds until a queue of puts has failed on a lane that expects slow disks."""
+        self.slow_syncs(5, self.cluster.nodes)
+        await self.put(size, durable=True)
+        return await self._time_outage(size, working)
 
+    async def time_outage_on_slow_link(self, size):
+        """The same at 2 Mbit/s, while one server takes the bytes. The client must then recover."""
+        await self.cluster.nursery.start(self.client.run)
+        self.link.up.rate = 250_000
+        await self.copy(1, size)
+        seconds = await self._time_outage(size, working=1)
+        self.network.heal()
+        await self.copy(1)
+        await trio.sleep(10)
+        assert self.client.statistics()["in_flight"] == 0
+        return seconds
+
+    async def _time_outage(self, size, working):
         async def fail():
             with pytest.raises(NoQuorum):
                 await self.put(size)
 
-        self.slow_syncs(5, self.cluster.nodes)
-        await self.put(size, durable=True)
         for number in sorted(self.cluster.nodes)[working:]:
             self.break_node(number, "silent")
         began = trio.current_time()

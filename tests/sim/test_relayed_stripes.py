@@ -199,3 +199,8 @@ async def test_a_report_of_progress_stores_no_fragment(mutant, monkeypatch):
         await s.put(MIN_STRIPE)
         await cut_power(s.cluster)
         assert (await fewest_fragments(s) < 5) == mutant
+
+
+async def test_puts_fail_within_30_s_while_a_minority_fills_a_slow_link():
+    async with scene() as s:
+        assert await s.time_outage_on_slow_link(MIN_STRIPE) < 30

@@ -18,7 +18,8 @@ from dfs.chunkserver import offers
 from dfs.chunkserver.relay import RelayHandlers
 from dfs.client.chunks.client import KEEP_TIME, ChunkClient
 from dfs.client.chunks.put import ChunkPut
-from dfs.client.scheduler.demand import Urgency, transferring
+from dfs.client.chunks.quorum_watch import QuorumWatch
+from dfs.client.scheduler.demand import Urgency, as_one_call, transferring
 from dfs.cluster.chunk_replicas import replicas_of
 from dfs.errors import Corrupt, DfsError, Forbidden, InvalidArgument, NoQuorum, NotFound, StaleEpoch
 from dfs.testing.clusters.chunk_cluster import SALT, ChunkCluster, SimClock
@@ -268,6 +269,20 @@ async def test_a_chunk_that_no_barrier_names_is_not_kept_for_good():
 
 
 @pytest.mark.full
+async def test_chunks_that_no_barrier_names_stay_within_the_allowance():
+    async with scene() as s:
+        await s.cluster.nursery.start(s.client.run)
+        s.client.allowance.limit = 25_000
+        for _ in range(7):
+            await s.put(10_000)
+            assert s.client.unsynced_bytes <= 25_000
+        assert s.client.unsynced_bytes
+        s.client.shrink(5000)
+        await trio.sleep(1)
+        assert not s.client.unsynced_bytes
+
+
+@pytest.mark.full
 async def test_the_last_copy_completes_after_the_client_has_left():
     async with scene() as s:
         data = s.cluster.random.randbytes(SIZE)
@@ -428,3 +443,42 @@ async def test_a_second_sync_proves_nothing_after_a_restart(mutant, monkeypatch)
         s.slow_syncs(12, s.cluster.nodes)  # The barrier ends before it learns the new run IDs.
         await s.client.sync()
         assert (min(s.copies()) < 2) == mutant
+
+
+@pytest.mark.full
+async def test_the_attempts_of_one_call_share_the_wait_for_hung_disks():
+    async with scene() as s:
+        await s.cluster.nursery.start(s.client.run)
+        for number in (2, 3):
+            s.break_node(number, "hung disk")
+        began = trio.current_time()
+        with as_one_call():
+            for _ in range(3):
+                with pytest.raises(NoQuorum):
+                    await s.put(1000, durable=True)
+        for disk in s.cluster.disks.values():
+            disk.resume()
+        await s.put(1000, durable=True)
+    assert trio.current_time() - began < 30
+
+
+@pytest.mark.full
+async def test_puts_fail_within_30_s_while_a_minority_fills_a_slow_link():
+    async with scene() as s:
+        assert await s.time_outage_on_slow_link(1 << 20) < 30
+
+
+@pytest.mark.full
+@with_mutant
+async def test_a_long_put_goes_on_while_a_quorum_answers(mutant, monkeypatch):
+    if mutant:
+        monkeypatch.setattr(QuorumWatch, "_is_quorum", lambda *_: False)
+    async with scene(8000, nodes=5) as s:
+        await s.cluster.nursery.start(s.client.run)
+        for number in (1, 2, 3):
+            s.break_node(number, "dead")
+        if mutant:
+            with pytest.raises(NoQuorum):
+                await s.put()
+        else:
+            assert await s.copy(1) > 30

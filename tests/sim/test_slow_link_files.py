@@ -22,6 +22,7 @@ pytestmark = pytest.mark.full
 
 MIB = 1 << 20
 MBIT = 125_000  # bytes a second
+DATA = Random(1).randbytes(100_000)
 
 
 @contextlib.asynccontextmanager
@@ -155,3 +156,44 @@ async def test_the_timeout_of_syncfs_runs_only_while_no_data_moves():
         with trio.fail_after(5.1), move_on_unless_uploading(5, fs.files.uploads):
             await fs.sync()
         assert fs.files.dirty.size
+
+
+async def write_in_outage(world, fs):
+    _, handle = await fs.create(ROOT_INO, b"f", 0o644)
+    for machine in world.machines[1:]:
+        _, chunkserver = machine.names()
+        world.network.isolate(chunkserver)
+    await fs.write(handle, 0, DATA)
+    return handle
+
+
+async def test_calls_behind_a_failing_commit_fail_within_30_s_and_keep_the_data():
+    async def fail(call):
+        with trio.fail_after(30), pytest.raises(FsError):
+            await call(handle)
+
+    async with behind_link(100 * MBIT) as (world, fs):
+        handle = await write_in_outage(world, fs)
+        fs.files.dirty.allowance.limit = len(DATA)
+        write = partial(fs.write, offset=len(DATA), data=DATA)
+        async with trio.open_nursery() as nursery:
+            for pause in (1.5, 15, 20):
+                await trio.sleep(pause)
+                for call in (fs.fsync, write, fs.flush, fs.fsync):
+                    nursery.start_soon(fail, call)
+        world.network.heal()
+        await fs.fsync(handle)
+        assert not fs.files.dirty.size
+        assert await fs.read(handle, 0, MIB) == DATA
+
+
+@pytest.mark.parametrize(("seconds", "deadline"), [(19, 30), (24, 30), (45, 30), (45, inf)])
+async def test_an_fsync_after_the_recovery_gets_no_stale_error(seconds, deadline):
+    async with behind_link(100 * MBIT, deadline) as (world, fs):
+        handle = await write_in_outage(world, fs)
+        await trio.sleep(10)
+        await fs.write(handle, 4 * MIB, bytes(4 * MIB))  # The running commit lacks this upload.
+        await trio.sleep(seconds - 10)
+        world.network.heal()
+        await fs.fsync(handle)
+        assert not fs.files.dirty.size

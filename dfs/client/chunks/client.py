@@ -33,6 +33,7 @@ from dfs.base.ids import Redundancy, redundancy_for, scheme_in, scheme_of, with_
 from dfs.chunks import format as chunks
 from dfs.client.chunks.barrier import ChunkBarrier
 from dfs.client.chunks.put import ChunkPut
+from dfs.client.chunks.quorum_watch import QuorumWatch
 from dfs.client.chunks.reader import ChunkReader
 from dfs.client.chunks.relay_routes import RelayRoutes
 from dfs.client.chunks.store import PreparedChunk, PreparedStripe
@@ -151,7 +152,7 @@ class ChunkClient:
         self._unsynced_bytes = 0
         self._in_flight = 0
         self._backlog: dict[int, int] = {}  # node -> bytes sent to it and not answered
-        self.allowance = MemoryAllowance()  # for the backlog of each server
+        self.allowance = MemoryAllowance()  # for unsynced chunks, and each server's backlog
         self._stalled: set[int] = set()  # nodes above the allowance that have stopped replying
         self._unwritten = 0  # bytes of puts that are being sent and lack their quorum
         self._short_of_memory: list[ScheduledTransfer] = []
@@ -162,6 +163,7 @@ class ChunkClient:
             host = host or os.environ.get(MACHINE_NAME_VARIABLE, "")
         self._routes = RelayRoutes(rpc, get_map, host, stack, random)
         self._stripe_writer = StripeWriter(self._routes)
+        self.quorum_watch = QuorumWatch(rpc, get_map)
         self._resending: dict[ChunkPut, _Resend] = {}
         self._nursery: trio.Nursery | None = None
         self._syncing_in_background = False
@@ -193,10 +195,11 @@ class ChunkClient:
         return self._disk_cache
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Host the background barriers and the short-circuit connections until cancelled."""
+        """Host background barriers, short-circuit connections and probes until cancelled."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             nursery.start_soon(self._reader.short_circuit.run)
+            await nursery.start(self.quorum_watch.run)
             task_status.started()
 
     def quorum(self, cluster: ClusterMap, chunk_id: bytes = b"") -> int:
@@ -269,6 +272,13 @@ class ChunkClient:
         self, prepared: PreparedChunk, *, durable: bool = False, least: int = 0
     ) -> int:
         """Like `put`, for a prepared chunk. Returns its GC epoch; see `ChunkStore.put_prepared`."""
+        chunk_id = prepared.chunk_id
+        if scheme := scheme_of(chunk_id):  # A stripe needs no fewer servers than its fallback.
+            chunk_id = with_copies(chunk_id, scheme.copies)
+        write = partial(self._store_prepared, prepared, durable, least)
+        return await self.quorum_watch.limit(chunk_id, write)
+
+    async def _store_prepared(self, prepared: PreparedChunk, durable: bool, least: int) -> int:
         failed = None
         if scheme_of(prepared.chunk_id):
             received = not isinstance(prepared, PreparedStripe)
@@ -434,14 +444,26 @@ class ChunkClient:
             self._watches_age = False
 
     async def _limit_unsynced(self) -> None:
-        """Start a barrier when many buffers are kept, and wait for it when there are too many."""
-        if self._unsynced_bytes < KEEP:
+        """Start a barrier when many buffers are kept, and wait for it when there are too many.
+
+        The allowance applies too, because no limit on dirty data covers overwritten chunks.
+        """
+        self.shrink(KEEP - 1)
+        if self._unsynced_bytes >= 2 * KEEP or not self.allowance.allows(self._unsynced_bytes):
+            await self._sync(self._unsynced)
+
+    @property
+    def unsynced_bytes(self) -> int:
+        """The size of the chunks that stay in memory until a barrier."""
+        return self._unsynced_bytes
+
+    def shrink(self, limit: int) -> None:
+        """Start a barrier in the background if `unsynced_bytes` exceeds `limit`."""
+        if self._unsynced_bytes <= limit:
             return
         if self._nursery is not None and not self._syncing_in_background:
             self._syncing_in_background = True
             self._nursery.start_soon(self._sync_in_background)
-        if self._unsynced_bytes >= 2 * KEEP:
-            await self._sync(self._unsynced)
 
     async def _sync_in_background(self) -> None:
         try:
@@ -462,8 +484,10 @@ class ChunkClient:
 
     async def _sync(self, ids: Iterable[bytes]) -> None:
         puts = [self._unsynced[chunk_id] for chunk_id in ids if chunk_id in self._unsynced]
-        if not puts:
-            return
+        if puts:
+            await self.quorum_watch.limit(puts[0].chunk_id, partial(self._make_durable, puts))
+
+    async def _make_durable(self, puts: list[ChunkPut]) -> None:
         self._syncs += 1
         barrier = ChunkBarrier(puts, self.provers)
         await barrier.run(self._lane, self.get_map())

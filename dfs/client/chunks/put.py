@@ -17,6 +17,7 @@ import trio
 
 from dfs.base.clock import Clock
 from dfs.base.gc_epochs import gc_epoch_of
+from dfs.client.chunks.quorum_watch import QuorumWatch
 from dfs.client.chunks.reader import learn_map
 from dfs.client.chunks.relay import MAX_DIRECT, RELAY_ERRORS, ChunkRelay
 from dfs.client.chunks.relay_routes import RelayRoutes
@@ -45,6 +46,7 @@ class PutSender(Protocol):
     rpc: Rpc
     get_map: Callable[[], ClusterMap]
     clock: Clock
+    quorum_watch: QuorumWatch
 
     def quorum(self, cluster: ClusterMap, chunk_id: bytes) -> int: ...  # noqa: D102 - see the implementation
     def has_room(self, node: int) -> bool: ...  # noqa: D102 - see the implementation
@@ -333,6 +335,7 @@ class ChunkPut:
             reply, _ = answer
             if reply.run is None:
                 relay.note_progress(node, reply.received)
+                self.client.quorum_watch.note_progress(node)
                 self._ask(node)
             else:
                 self._record_ack(node, reply.run, reply.cycle)

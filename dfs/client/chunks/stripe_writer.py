@@ -360,6 +360,8 @@ class _Attempt:
         elif isinstance(answer, DfsError) or answer[0].run is not None:
             self._answered(index, answer)
             return
+        else:
+            self._client.quorum_watch.note_progress(self.quorum.homes[index])
         try:
             self._pending[index] = self._ask_home(index)
         except Unreachable as e:  # our own endpoint is closing

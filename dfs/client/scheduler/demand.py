@@ -1,9 +1,11 @@
-"""The urgency of transfers, which a task declares for everything that it reads and puts."""
+"""What a task declares for all its transfers: their urgency, and since when a call waits."""
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from enum import IntEnum
+
+import trio
 
 SMALL = 256 << 10  # bytes up to which a transfer is urgent, unless its task declares otherwise
 
@@ -44,6 +46,7 @@ class Demand:
 
 
 _current: ContextVar[Demand | None] = ContextVar("demand", default=None)
+_call_began: ContextVar[float | None] = ContextVar("call_began", default=None)
 
 
 def current_demand() -> Demand | None:
@@ -59,3 +62,20 @@ def demand_for(size: int) -> Demand:
 def transferring(urgency: Urgency) -> AbstractContextManager[None]:
     """Give this urgency to the transfers of a block, and of the tasks that it starts."""
     return Demand(urgency).applied()
+
+
+def call_began() -> float:
+    """Return trio's time at the start of the outermost `as_one_call`, or else the current one."""
+    began = _call_began.get()
+    return trio.current_time() if began is None else began
+
+
+@contextmanager
+def as_one_call() -> Iterator[None]:
+    """Let the writes of a block, and of the tasks that it starts, share one wait for a quorum."""
+    outer = _call_began.get()
+    _call_began.set(call_began())
+    try:
+        yield
+    finally:
+        _call_began.set(outer)

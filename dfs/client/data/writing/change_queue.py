@@ -18,6 +18,7 @@ import trio
 from dfs.client.data.file_table import FileTable
 from dfs.client.data.openfile import OpenFile
 from dfs.client.data.tasks import BackgroundTasks, Work
+from dfs.client.scheduler.demand import as_one_call
 
 T = TypeVar("T")
 
@@ -38,15 +39,16 @@ class ChangeQueues:
     async def run(self, file: OpenFile, change: Work[T]) -> T:
         """Queue a change, and return its result or raise its error."""
         file.queued += 1
-        try:
-            if file.turn.value:
-                file.turn.acquire_nowait()
-            else:
-                await file.turn.acquire()
-        except trio.Cancelled:
-            self._leave(file)
-            raise
-        return await self._tasks.run_for_caller(change, partial(self._end_turn, file))
+        with as_one_call():  # The changes ahead of this one may wait for the same outage.
+            try:
+                if file.turn.value:
+                    file.turn.acquire_nowait()
+                else:
+                    await file.turn.acquire()
+            except trio.Cancelled:
+                self._leave(file)
+                raise
+            return await self._tasks.run_for_caller(change, partial(self._end_turn, file))
 
     def _end_turn(self, file: OpenFile) -> None:
         file.turn.release()

@@ -16,16 +16,17 @@ from dfs.client.data.quotas.quota import SPACE_TIMEOUT, Quota
 from dfs.client.data.tasks import BackgroundTasks
 from dfs.client.data.writing.writebuffer import ChunkUpload
 from dfs.client.posix.attributes import fs_error
-from dfs.client.scheduler.demand import SMALL, Urgency, current_demand, transferring
+from dfs.client.scheduler.demand import SMALL, Urgency, call_began, current_demand, transferring
 from dfs.client.scheduler.lane import Lane
 from dfs.client.session.session import Session
-from dfs.errors import DfsError, DiskFull
+from dfs.errors import DfsError, DiskFull, NoQuorum
 
 T = TypeVar("T")
 # Writers may be this far ahead of the link. That is what `close` and an unlock have to wait for.
 BACKLOG_TIME = 1.0  # seconds
 MIN_BACKLOG, MAX_BACKLOG = 8 << 20, 32 << 20  # bytes; the link needs a second chunk to stay busy
 MAX_OVERTAKING = 1 << 20  # bytes; see `ChunkUploader._may_overtake`
+SAME_ATTEMPT = 1.0  # seconds by which an upload may precede a call and still count as its attempt
 # The seconds of `ChunkUploader.is_progressing`.
 FIRST_BYTES = 0.5  # in which even the kernel of a hung server accepts data
 MOVED_LATELY = 3.0
@@ -37,6 +38,7 @@ RENEW = (
 
 class _RunningUpload(NamedTuple):
     began: float
+    called: float  # when the call began that has started it
     done: trio.Event
 
 
@@ -67,7 +69,7 @@ class ChunkUploader:
     def start(self, upload: ChunkUpload, *, durable: bool = False) -> None:
         """Start an upload. A failure is kept in `upload.error` for the commit that needs it."""
         upload.error = None
-        self._running[upload] = _RunningUpload(trio.current_time(), trio.Event())
+        self._running[upload] = _RunningUpload(trio.current_time(), call_began(), trio.Event())
         if self._started:
             self._started.unpark_all()
         self.bytes += upload.length
@@ -179,12 +181,23 @@ class ChunkUploader:
             old = upload.gc_epoch < least or upload.generation != self._session.generation
             if (upload.error is not None or old) and upload not in self._running:
                 self.start(upload)
+        since = call_began() - SAME_ATTEMPT
+        earlier = [u for u in uploads if u in self._running and self._running[u].called < since]
+        for upload in earlier:
+            await self._wait_for(upload)
+            if isinstance(upload.error, NoQuorum):  # Its outage may have ended before this call.
+                self.start(upload)
         for upload in uploads:
-            if (running := self._running.get(upload)) is not None:
-                await running.done.wait()
+            await self._wait_for(upload)
+            if isinstance(upload.error, NoQuorum):  # Younger uploads would fail only later.
+                raise upload.error
         for upload in uploads:
             if upload.error is not None:
                 raise upload.error
         sync = partial(sync_chunks, self._chunks, [upload.chunk_id for upload in uploads])
         await self._retry_for_space(sync)  # It may put chunks again.
         return min(upload.gc_epoch for upload in uploads)
+
+    async def _wait_for(self, upload: ChunkUpload) -> None:
+        if (running := self._running.get(upload)) is not None:
+            await running.done.wait()

@@ -30,7 +30,7 @@ from dfs.client.data.writing.uploads import ChunkUploader
 from dfs.client.data.writing.write_failures import WriteFate
 from dfs.client.data.writing.writebuffer import WINDOW
 from dfs.client.posix.attributes import MAX_SIZE, fs_error, get_inode
-from dfs.client.scheduler.demand import Urgency, transferring
+from dfs.client.scheduler.demand import Urgency, as_one_call, transferring
 from dfs.client.session.session import Session
 from dfs.errors import FsError
 from dfs.volume.items import inode_key
@@ -253,7 +253,8 @@ class WriteBack:
         dirty.leave_reserve(file)
         lacks_memory = dirty.over_limit or not dirty.allowance.allows(dirty.size + coming)
         if lacks_memory or (paced and dirty.outruns_link):
-            await self._commit_below_limit(file)
+            with as_one_call():
+                await self._commit_below_limit(file)
         backlog = self._uploads.backlog_limit if paced else MAX_DIRTY
         await self._uploads.wait_below(min(backlog, MAX_DIRTY, dirty.allowance.limit))
 
@@ -357,10 +358,11 @@ class WriteBack:
             except FsError as e:
                 failures[file.ino] = e
 
-        while due := [f for f in self._dirty.files.values() if f.ino not in failures]:
-            async with trio.open_nursery() as nursery:
-                for file in due[:PARALLEL]:
-                    nursery.start_soon(flush, file)
+        with as_one_call():
+            while due := [f for f in self._dirty.files.values() if f.ino not in failures]:
+                async with trio.open_nursery() as nursery:
+                    for file in due[:PARALLEL]:
+                        nursery.start_soon(flush, file)
         for error in failures.values():
             raise error
 
@@ -385,9 +387,10 @@ class WriteBack:
         if len(left) == 1:
             await work()
             return failures
-        async with trio.open_nursery() as nursery:
-            for _ in range(min(PARALLEL, len(left))):
-                nursery.start_soon(work)
+        with as_one_call():
+            async with trio.open_nursery() as nursery:
+                for _ in range(min(PARALLEL, len(left))):
+                    nursery.start_soon(work)
         return failures
 
     def start_predicted_commits(self) -> None:
