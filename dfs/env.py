@@ -192,6 +192,7 @@ class RequestContext:
     priority: int
     grants: Grants | None = None  # set if the caller is a user with restricted access
     identity: str = ""  # of the caller, if known: `str` of a `PeerIdentity`, or "uid N"
+    knows_format_6: bool = True  # COMPAT(0.5): see `dfs.wire.older_callers`
 
 
 # Another node's reply to the same request, which a handler passes on unchanged.

@@ -66,6 +66,7 @@ from dfs.wire.arguments import CallerRole
 from dfs.wire.connection import CANCEL, RECONNECT, Connection, ConnectionState, Event, encode_value
 from dfs.wire.frame import ERROR, REPLY, REQUEST
 from dfs.wire.message_format import WireTuple
+from dfs.wire.older_callers import knows_format_6
 
 if TYPE_CHECKING:
     from dfs.auth.audit import AuditLog
@@ -208,9 +209,9 @@ class _ServerConnection:
     """One accepted connection."""
 
     __slots__ = (
-        "_channel", "_charge", "_closed", "_drained", "_grants", "_identity", "_is_node", "_peer",
-        "_permitted", "_revoked", "_senders", "_server", "_share", "_tasks", "_traffic",
-        "_unwanted", "_workers",
+        "_channel", "_charge", "_closed", "_drained", "_grants", "_identity", "_is_node",
+        "_knows_format_6", "_peer", "_permitted", "_revoked", "_senders", "_server", "_share",
+        "_tasks", "_traffic", "_unwanted", "_workers",
     )  # fmt: skip
 
     def __init__(
@@ -224,6 +225,7 @@ class _ServerConnection:
         self._permitted: set[str] = set()  # the methods that these roles have allowed so far
         self._grants: Grants | None = None  # further restricts a user
         self._identity = ""  # the authenticated identity, if any
+        self._knows_format_6 = False  # until the greeting
         self._is_node = False  # whether the peer has the certificate of a node
         self._revoked = ""  # why the peer's access was revoked
         self._share = ConnectionShare(CONNECTION_LIMIT)
@@ -255,6 +257,7 @@ class _ServerConnection:
                 name = peer.name if peer else "?"
                 self._traffic = stack.enter_context(server.traffic.connected(name, self._peer))
                 self._traffic.release = peer.release if peer else ""
+                self._knows_format_6 = knows_format_6(self._traffic.release)
                 self._peer = f"{name}@{self._peer}"
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(channel.send_loop)
@@ -495,7 +498,9 @@ class _ServerConnection:
             served[0] += 1
             grants = self._grants  # The previous handler may have changed roles and grants.
             deadline = now + milliseconds / 1000 if milliseconds else float("inf")
-            context = RequestContext(self._peer, epoch, deadline, priority, grants, self._identity)
+            context = RequestContext(
+                self._peer, epoch, deadline, priority, grants, self._identity, self._knows_format_6
+            )
             if method not in self._permitted and not self._roles_permit(method):
                 self._refuse(wants_reply, stream, priority, method, self._forbidden(method))
                 continue

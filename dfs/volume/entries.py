@@ -17,6 +17,7 @@ acceptors, the log files and the clients. It is a tuple that starts with
     WATCH       (..., (), -6)                      sets the parameter "watched"
     GRANTS      (..., (), -7, ((ino, flock, start, end, kind), ...))   locks were granted while a
                 client was absent (`metadata/leader/locking/absences.py`)
+    FORMAT      (..., (), -8, allowed)             sets the parameter "format_6"
     GENESIS     (..., params, version, members)    entry 1 of every journal; params: str -> value
     CHECKPOINT  (..., covered_seq, root, control)  the tree `root` holds all up to covered_seq;
                 control: the leader's control state, so that a failover reads no tree. If its
@@ -26,7 +27,7 @@ acceptors, the log files and the clients. It is a tuple that starts with
                 (..., epoch, 0, closed or 0, (sid, step, roots))   subtree leases of sid change
                 (`dfs.volume.grants.leases`); closed: the predecessor whose leases sid inherits
 
-The entries from MARK to GRANTS, and a succession, are encoded as CLOSE, so that older releases can
+The entries from MARK to FORMAT, and a succession, are encoded as CLOSE, so that older releases can
 read them. The lease epoch grows with each grant, return, revocation and close of a holder.
 `stamp_ns` is the leader's wall clock, adjusted to increase strictly along the journal.
 """
@@ -57,6 +58,8 @@ SURVEY_BODY = ((), -4)
 HOST_FENCED = -5  # likewise marks that the fence of a host is set or lifted
 WATCH_BODY = ((), -6)
 GRANTED = -7  # likewise marks a GRANTS entry
+FORMAT_SET = -8  # likewise marks a FORMAT entry
+FORMAT_6: Final = "format_6"  # the parameter that allows paged chunks and patch nodes
 # Turns a session's ID into that of its placeholder, which no client uses. Real IDs have 39 bits.
 PLACEHOLDER_BIT = 1 << 39
 GrantFields = tuple[int, bool, int, int, int]  # one lock of a GRANTS entry
@@ -73,7 +76,7 @@ OWNER_SEPARATOR = "\x1f"  # between the name of a session and its user, in the j
 DATA_PARTS = 0
 GENESIS_PARAMS = 0
 SESSION_SID, SESSION_NAME = 0, 3
-CLOSE_SIDS, MARK_CYCLE = 0, 1
+CLOSE_SIDS, MARK_CYCLE, FORMAT_ALLOWED = 0, 1, 2
 CHECKPOINT_COVERED, CHECKPOINT_ROOT, CHECKPOINT_CONTROL = range(3)
 DELEGATION_EPOCH, DELEGATION_HOLDER, DELEGATION_CLOSED, DELEGATION_SUBTREES = range(4)
 CONTROL_PARAMS, CONTROL_SESSIONS = 1, 2  # in the control state of a CHECKPOINT
@@ -100,6 +103,7 @@ class JournalParams(TypedDict, total=False):
     round: int  # the GC cycle
     timeline: int
     watched: bool
+    format_6: bool
     exclusive_client: bytes
     evicted: tuple[tuple[bytes, tuple[SessionId, ...]], ...]  # `grants/evictions.py`
     fenced_hosts: tuple[tuple[str, int, bool, tuple[SessionId, ...]], ...]  # `HostFence`
@@ -163,6 +167,14 @@ def flushes(entry: JournalEntry) -> bool:
 def surveys(entry: JournalEntry) -> bool:
     """Whether the entry asks sessions to describe their locks."""
     return entry.kind == CLOSE and entry.body == SURVEY_BODY
+
+
+def sets_format_6(entry: JournalEntry) -> bool | None:
+    """The value that an entry gives to `FORMAT_6`, or None if it says nothing about it."""
+    kind, _, body = entry
+    if kind == CHECKPOINT:
+        return bool(body[CHECKPOINT_CONTROL][CONTROL_PARAMS].get(FORMAT_6))
+    return bool(body[FORMAT_ALLOWED]) if marked(entry) == FORMAT_SET else None
 
 
 def rolls_back(entry: JournalEntry, seq: int) -> bool:

@@ -191,7 +191,7 @@ KEYSPACE = "keyspace"  # the parameter with the ID of the strict keyspace that o
 # The parameters that dfs itself records, with their types.
 _INTERNAL: dict[str, type] = {
     **dict.fromkeys(("salt", "secret", "root", "receiving", KEYSPACE), bytes),
-    **dict.fromkeys(("chunk_size", "created", "n", "w", "foreign"), int),
+    **dict.fromkeys(("chunk_size", "created", "n", "w", "foreign", "format_6"), int),
     **dict.fromkeys(("class", "name", "copy_of", "pending"), str),
     **dict.fromkeys(("csi", "received"), dict),
     **dict.fromkeys((retention.EXPIRED_EARLY, retention.THINNED), tuple),

@@ -128,6 +128,11 @@ class LeaderCore:
         self._control: deque[Request] = deque()
         self._flight: InFlightBatch | None = None
 
+    @property
+    def allows_format_6(self) -> bool:
+        """Whether a checkpoint may store patch nodes. It can change in both directions."""
+        return bool(self.params.get(entries.FORMAT_6))
+
     # -------------------------------------------------------------------------- chosen entries
 
     def apply_entry(self, seq: int, entry: bytes) -> Answers:
@@ -222,6 +227,8 @@ class LeaderCore:
             self.absences.apply_grants(seq, body[2])
         elif kind == entries.CLOSE and body == entries.WATCH_BODY:
             self.params = {**self.params, WATCHED: True}
+        elif kind == entries.CLOSE and body[1:2] == (entries.FORMAT_SET,):
+            self.params = {**self.params, entries.FORMAT_6: body[entries.FORMAT_ALLOWED]}
         elif kind == entries.CLOSE:
             # The body is (sids,), or (sids, SUCCEEDED, successor).
             self._close_sessions(body[0], *body[2:])

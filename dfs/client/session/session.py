@@ -367,6 +367,11 @@ class Session(OldSessionNames):
         return self._state.params
 
     @property
+    def allows_format_6(self) -> bool:
+        """Whether new chunks of the volume may be paged. It can change in both directions."""
+        return self._state.allows_format_6
+
+    @property
     def view(self) -> View:
         """The volume as this session knows it."""
         return self._feed.view

@@ -114,6 +114,7 @@ class SessionState:
         self.sid: SessionId = 0
         self.params: dict[str, Any] = {}
         self.view: View  # one object for all generations; `JournalFollower` advances it
+        self.allows_format_6 = False  # `JournalFollower` keeps it at the view
         self.nonce = b""  # identifies the open request, and so the session
         self.last_commits: dict[bytes, LastCommit] = {}  # of ended sessions, by nonce
         self.leases_known = False  # False while the view has skipped changes of `lease_table`
@@ -152,6 +153,7 @@ class SessionState:
         rolled_back = self.generation > 0 and timeline_of(params) != timeline_of(self.params)
         self.params = params
         self.view = view
+        self.allows_format_6 = bool(params.get(entries.FORMAT_6))
         self.note_gc_cycle(params.get("round", 0))
         self.open_sessions.forget()
         self.lease_table.restore(0, {}, 0, 0)

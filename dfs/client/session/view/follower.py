@@ -241,6 +241,8 @@ class JournalFollower:
         if entry.kind == entries.CHECKPOINT:  # A jump to it may have skipped the last MARK.
             params = entry.body[entries.CHECKPOINT_CONTROL][entries.CONTROL_PARAMS]
             state.note_gc_cycle(params.get("round", 0))
+        if (allowed := entries.sets_format_6(entry)) is not None:
+            state.allows_format_6 = allowed
         if ended := entries.closed(entry):
             if state.sid in ended:
                 state.lose("the volume's leader closed it")
