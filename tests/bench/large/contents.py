@@ -102,20 +102,24 @@ def nodes_of(row, salt, level):
 async def plant(contents, cluster_file):
     async with reached(cluster_file) as cluster:
         info = await open_volume_by_name(cluster, VOLUME)
-        salt = info.params["salt"]
-        row, level = contents.planted_items(salt), 0
-        while level == 0 or len(row) > 1:
-            above, batch = [], []
-            for last, blob in nodes_of(row, salt, level):
-                if len(batch) == 256:
-                    await cluster.blobs.put_many(batch, timeout=300)
-                    batch = []
-                above.append((last, node.node_id(blob)))
-                batch.append(blob)
-            await cluster.blobs.put_many(batch, timeout=300)
-            row, level = above, level + 1
-        async with open_session(cluster, info.volume_id, mode="rwx") as session:
-            await replace_tree(session, row[0][1])
+        await replace_items(cluster, info, contents.planted_items(info.params["salt"]))
+
+
+async def replace_items(cluster, info, row):
+    """Give a volume the tree of these items, which are in key order."""
+    level = 0
+    while level == 0 or len(row) > 1:
+        above, batch = [], []
+        for last, blob in nodes_of(row, info.params["salt"], level):
+            if len(batch) == 256:
+                await cluster.blobs.put_many(batch, timeout=300)
+                batch = []
+            above.append((last, node.node_id(blob)))
+            batch.append(blob)
+        await cluster.blobs.put_many(batch, timeout=300)
+        row, level = above, level + 1
+    async with open_session(cluster, info.volume_id, mode="rwx") as session:
+        await replace_tree(session, row[0][1])
 
 
 async def create(contents, cluster_file):

@@ -43,6 +43,8 @@ RESULT = r"\| readdir_1k \|.*\d"
         (f"versions.py . {ONE}", RESULT),
         ("tails.py --seconds 1 --writers 2", r"killed.*\d"),
         ("sustained.py --periods 1 --seconds 2 --size 1", r"\| 1 \| \d"),
+        ("large_database.py --periods 1 --seconds 2 --scale 1", r"restored copy took \d"),
+        ("aged_file.py --gib 1 --seed-mib 16 --pages 100", r"1 GiB, overwrite \| \d"),
         ("backup.py --mib 4 --files 10", r"receive.*\d"),
         ("sites.py --files 100 --changes 1 --idle 1 --mib 4", r"\| mirror \|.*MiB/s \| \d"),
     ],

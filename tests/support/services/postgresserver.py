@@ -27,10 +27,11 @@ AS_POSTGRES = {"user": "postgres", "group": "postgres", "extra_groups": []}
 class Postgres:
     """One server, its data directory, and clients of it; all as the user postgres."""
 
-    def __init__(self, base, data, *options, port=5432):
+    def __init__(self, base, data, *options, port=5432, timeout=None):
         """`base` holds the log and the socket, which is named after the port. Options go to the
-        server.
+        server. `timeout` replaces the time limits of the start and of programs, for a large database.
         """
+        self.timeout = timeout
         self.base, self.data, self.options = base, data, options
         self.server = None
         self.env = {"PATH": os.defpath, "PGHOST": str(base), "PGPORT": str(port)}
@@ -45,7 +46,7 @@ class Postgres:
             env=self.env,
             capture_output=True,
             text=True,
-            timeout=timeout,
+            timeout=self.timeout or timeout,
             check=False,
             **kw,
         )
@@ -77,7 +78,7 @@ class Postgres:
             )
         while self.run("pg_isready", "-q", check=False).returncode:
             assert self.server.poll() is None, self.log()
-            assert time.monotonic() < began + 120, self.log()
+            assert time.monotonic() < began + (self.timeout or 120), self.log()
             time.sleep(0.1)
         return time.monotonic() - began
 
