@@ -24,7 +24,7 @@ import trio
 from dfs.auth.grants import Grants
 from dfs.base.gc_epochs import CYCLE_BASE, gc_epoch_of
 from dfs.base.hashing import DIGEST_SIZE, PARTITIONS, partition_of
-from dfs.base.ids import WHOLE, index_of, scheme_of
+from dfs.base.ids import WHOLE, index_of, is_paged, scheme_of
 from dfs.chunks import format as chunks
 from dfs.chunkserver.accounts import UserAccounts
 from dfs.chunkserver.replication.catchup import CatchUp
@@ -71,6 +71,7 @@ from dfs.wire.methods.chunk_rpc import (
     ChunkTouchReply,
     ChunkTouchRequest,
 )
+from dfs.wire.older_callers import refusal_of_older_caller
 
 INLINE = 72 << 10  # bytes (a block and its header) that are verified without a thread
 LIST_LIMIT = 10_000
@@ -272,13 +273,20 @@ class ChunkHandlers:
     async def _get(
         self, ctx: RequestContext, request: ChunkGetRequest, _data: memoryview
     ) -> Answer[ChunkGetReply]:
-        """Return the header and a range of blocks of a chunk."""
+        """Return the header and a range of blocks of a chunk, or an excerpt."""
         chunk_id = request.chunk_id
+        if not ctx.knows_format_6 and is_paged(chunk_id):
+            # COMPAT(0.5): this is the only error that ends an older client's search at once.
+            raise InvalidArgument(str(refusal_of_older_caller(f"chunk {chunk_id.hex()[:16]}")))
         partition = _partition(chunk_id)
         entry = self.store.index.get(chunk_id)
         arrived = self.env.clock.monotonic()
         try:
-            plain, buffers = await self.store.read(chunk_id, request.first_block, request.blocks)
+            if request.length:
+                read = self.store.read_range(chunk_id, request.offset or 0, request.length)
+            else:
+                read = self.store.read(chunk_id, request.first_block, request.blocks)
+            plain, buffers = await read
         except NotFound:
             self._check_epoch(ctx, partition)
             raise

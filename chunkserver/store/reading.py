@@ -1,8 +1,10 @@
-"""Blocking reads of whole chunks or block ranges from a segment file."""
+"""Blocking reads of whole chunks, blocks or pages from a segment file."""
 
 from collections.abc import Sequence
 
+from dfs.base.ids import is_paged
 from dfs.chunks import format as chunks
+from dfs.chunks.excerpts import read_excerpt
 from dfs.chunkserver.store.index import ChunkEntry
 from dfs.chunkserver.store.records import SegmentRecord
 from dfs.env import Buffer, DiskFile
@@ -29,6 +31,18 @@ def read_chunk(file: DiskFile, entry: ChunkEntry, first: int, count: int) -> lis
     start = header.offsets[first]
     end = header.offsets[last]
     return [head, file.pread(end - start, entry.offset + header.size + start)]
+
+
+def read_range(
+    file: DiskFile, entry: ChunkEntry, chunk_id: bytes, offset: int, length: int
+) -> list[Buffer]:
+    """Return what `dfs.chunks.format.decode_range` needs for a plain range; blocking."""
+    if is_paged(chunk_id):
+        excerpt = read_excerpt(file.pread, entry.offset, chunk_id, entry.plain, offset, length)
+        if excerpt is not None:
+            return [excerpt]
+    first = offset // chunks.BLOCK
+    return read_chunk(file, entry, first, chunks.block_count(offset + length) - first)
 
 
 def read_verified(

@@ -24,6 +24,7 @@ and a *mark* (`punch_marks.py`) stands in for the record until there is room.
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import NamedTuple
 
 import trio
@@ -37,7 +38,7 @@ from dfs.chunkserver.store.ledger import SegmentLedger, SegmentUsage
 from dfs.chunkserver.store.open_segments import OpenSegment, RecentSegments
 from dfs.chunkserver.store.punch_marks import PunchMarks
 from dfs.chunkserver.store.quarantine import Quarantine
-from dfs.chunkserver.store.reading import read_chunk, read_verified
+from dfs.chunkserver.store.reading import read_chunk, read_range, read_verified
 from dfs.chunkserver.store.records import DROP, PUT, TOMBSTONE, TOUCH, SegmentRecord
 from dfs.chunkserver.store.recovery import (
     StoreRecovery,
@@ -72,6 +73,7 @@ class ChunkStoreOptions:
         return DiskLimits(self.near, self.backfill, self.full, self.reserve)
 
 
+_ChunkRead = Callable[[DiskFile, ChunkEntry], list[Buffer]]
 RemovalCheck = Callable[[bytes, ChunkEntry | None], bool]  # runs under the append lock
 
 
@@ -621,13 +623,23 @@ class SegmentStore:
         The client verifies the data. Raises `NotFound`, or `Corrupt` if the header is malformed or
         the disk cannot be read. Raises `Busy` if the segment cannot be opened.
         """
+        return await self._read(chunk_id, lambda file, entry: read_chunk(file, entry, first, count))
+
+    async def read_range(
+        self, chunk_id: bytes, offset: int, length: int
+    ) -> tuple[int, list[Buffer]]:
+        """Like `read`, for a range of plain bytes; see `reading.read_range`."""
+        read = partial(read_range, chunk_id=chunk_id, offset=offset, length=length)
+        return await self._read(chunk_id, read)
+
+    async def _read(self, chunk_id: bytes, read: _ChunkRead) -> tuple[int, list[Buffer]]:
         while True:
             entry = self.index.get(chunk_id)
             if entry is None:
                 raise NotFound(f"chunk {chunk_id.hex()[:16]} is not on this chunkserver")
             with self._segments[entry.segment] as segment:
                 try:
-                    found = await self._disk.run(_read_from, segment, entry, first, count)
+                    found = await self._disk.run(_read_from, segment, entry, read)
                 except (Corrupt, StoreFailed) as e:
                     if entry.same_record(self.index.get(chunk_id)):
                         raise Corrupt(f"chunk {chunk_id.hex()[:16]} cannot be read: {e}") from e
@@ -659,8 +671,8 @@ class SegmentStore:
         }
 
 
-def _read_from(segment: OpenSegment, entry: ChunkEntry, first: int, count: int) -> list[Buffer]:
-    return read_chunk(segment.open_file(), entry, first, count)
+def _read_from(segment: OpenSegment, entry: ChunkEntry, read: _ChunkRead) -> list[Buffer]:
+    return read(segment.open_file(), entry)
 
 
 def _examine(segment: OpenSegment, chunk_id: bytes, entry: ChunkEntry) -> tuple[bytes, bool]:

@@ -11,6 +11,8 @@
 - An erasure-coded chunk is a *stripe* of k+m *fragments* (`dfs.chunks.fragments`). Their IDs are
   `23 bytes of digest | "\\0code" | rows | k | m | index`. Extents name the stripe, with the index
   255, and chunkservers store the fragments. `rows` tells a reader which fragment has a block.
+- A *paged* chunk (`dfs.chunks.pages`) has `"\\0paging"` in place of `"\\0copies"`, also with the
+  factor 0 for the cluster's default. A paged stripe has `"\\0page"` in place of `"\\0code"`.
 
 The *redundancy class* of an ID says how the chunk is stored. It is an integer, also in messages:
 0 for the cluster's default, 1 to 15 for that many copies, or the three bytes `k | m | index`.
@@ -43,6 +45,10 @@ WHOLE = 255  # in place of a fragment index: the whole chunk
 MIN_STRIPE = 1 << 20  # plain bytes; shorter chunks have too few blocks to fill the fragments evenly
 _CODED = b"\0code"
 _CODED_HASHED = 23  # bytes of the ID before `_CODED`
+_PAGED_COPIES = b"\0paging"
+_PAGED_CODED = b"\0page"
+_COPIES_MARKS = _COPIES, _PAGED_COPIES
+_CODED_MARKS = _CODED, _PAGED_CODED
 _MAX_BLOCKS = 64  # of a chunk
 USER_SPACE, CLUSTER_SPACE = 0, 1  # KV namespaces: for programs, and for the cluster itself
 
@@ -64,9 +70,21 @@ def prefix_of(ino: Ino) -> SessionId:
     return ino >> COUNTER_BITS
 
 
+def is_paged(chunk_id: bytes) -> bool:
+    """Whether the ID is that of a paged chunk, stripe or fragment."""
+    if chunk_id[_HASHED:-1] == _PAGED_COPIES:
+        return chunk_id[-1] <= MAX_COPIES
+    return chunk_id[_CODED_HASHED:-4] == _PAGED_CODED and redundancy_of(chunk_id) != 0
+
+
+def as_paged(digest: bytes) -> bytes:
+    """The ID of a paged chunk with this digest. `with_copies` and `with_scheme` keep it paged."""
+    return digest[:_HASHED] + _PAGED_COPIES + b"\0"
+
+
 def copies_of(chunk_id: bytes) -> int:
     """The replication factor in a chunk ID; 0 means the cluster's default."""
-    if chunk_id[_HASHED:-1] != _COPIES or chunk_id[-1] > MAX_COPIES:
+    if chunk_id[_HASHED:-1] not in _COPIES_MARKS or chunk_id[-1] > MAX_COPIES:
         return 0
     return chunk_id[-1]
 
@@ -76,7 +94,8 @@ def with_copies(digest: bytes, copies: int) -> bytes:
     if not copies:
         return digest
     number = bytes((copies,))
-    return blake3(digest + number).digest()[:_HASHED] + _COPIES + number
+    mark = _PAGED_COPIES if is_paged(digest) else _COPIES
+    return blake3(digest + number).digest()[:_HASHED] + mark + number
 
 
 class Scheme(NamedTuple):
@@ -124,7 +143,7 @@ class Scheme(NamedTuple):
 
 def redundancy_of(chunk_id: bytes) -> Redundancy:
     """The redundancy class in a chunk ID."""
-    if chunk_id[_CODED_HASHED:-4] != _CODED:
+    if chunk_id[_CODED_HASHED:-4] not in _CODED_MARKS:
         return copies_of(chunk_id)
     redundancy = int.from_bytes(chunk_id[-3:])
     scheme = scheme_in(redundancy)
@@ -164,7 +183,7 @@ def expansion_of(setting: Redundancy) -> float:
 
 def scheme_of(chunk_id: bytes) -> Scheme | None:
     """The scheme of a stripe or a fragment, or None for a replicated chunk."""
-    if chunk_id[_CODED_HASHED:-4] != _CODED:
+    if chunk_id[_CODED_HASHED:-4] not in _CODED_MARKS:
         return None
     return scheme_in(redundancy_of(chunk_id))
 
@@ -181,7 +200,8 @@ def rows_of(chunk_id: bytes) -> int:
 
 def with_scheme(digest: bytes, scheme: Scheme, rows: int) -> bytes:
     """The ID of the stripe whose header has this digest."""
-    return digest[:_CODED_HASHED] + _CODED + bytes((rows, *scheme, WHOLE))
+    mark = _PAGED_CODED if is_paged(digest) else _CODED
+    return digest[:_CODED_HASHED] + mark + bytes((rows, *scheme, WHOLE))
 
 
 def fragment_id(chunk_id: bytes, index: int) -> bytes:

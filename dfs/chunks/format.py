@@ -11,7 +11,7 @@ how an ID carries a replication factor, and `dfs.chunks.fragments` how a chunk i
 The header is big-endian, and is followed by the stored blocks:
 
     magic     4   b"DFSC"
-    version   u8  1, or 2: the blocks are sealed (`dfs.chunks.sealing`)
+    version   u8  1, or 2: the blocks are sealed (`dfs.chunks.sealing`); 5 and 6 are paged
     flags     u8  0
     reserved  u16 0
     length    u32 plain bytes, 1..4 MiB
@@ -21,6 +21,9 @@ The header is big-endian, and is followed by the stored blocks:
 
 An encrypted (*sealed*) chunk can thus be verified without the key, but its ID depends on
 compression. All functions work on views, and never copy raw chunk data except to decompress.
+
+A *paged* chunk can also be read in pages of 8 KiB. `dfs.chunks.pages` describes its blocks, the
+rest of its header, and its ID, which depends on compression too. A long read copies its data once.
 """
 
 from collections.abc import Iterator, Sequence
@@ -29,8 +32,10 @@ from typing import TYPE_CHECKING
 from blake3 import blake3
 from zstandard import ZstdCompressor, ZstdDecompressor
 
-from dfs.base.ids import WHOLE, index_of, scheme_of
-from dfs.chunks import fragments
+from dfs.base.ids import WHOLE, index_of, is_paged, scheme_of
+from dfs.chunks import fragments, pages
+from dfs.chunks.compression import pays
+from dfs.chunks.excerpts import EXCERPT_MAGIC, decode_excerpt
 from dfs.chunks.header import (
     BLOCK,
     COMPRESSED,
@@ -41,6 +46,7 @@ from dfs.chunks.header import (
     MAGIC,
     MAX_CHUNK,
     OVERHEAD,
+    PAGED,
     PER_BLOCK,
     SALT_SIZE,
     SEALED,
@@ -53,6 +59,7 @@ from dfs.chunks.header import (
     make_id,
     read_header,
 )
+from dfs.chunks.pages import PAGE
 from dfs.errors import Corrupt, InvalidArgument
 
 if TYPE_CHECKING:
@@ -67,6 +74,7 @@ __all__ = [
     "MAX_CHUNK",
     "MAX_ENCODED",
     "OVERHEAD",
+    "PAGE",
     "PER_BLOCK",
     "SALT_SIZE",
     "SEALED",
@@ -80,12 +88,23 @@ __all__ = [
     "header_size",
     "make_id",
     "read_header",
+    "read_unit",
     "verify",
 ]
 
 LEVEL = 1  # zstd level: the one that keeps up with a network
 MAX_INCOMPRESSIBLE = 4  # incompressible blocks after which the rest of a chunk is stored raw
-MAX_ENCODED = MAX_CHUNK + header_size(MAX_CHUNK) + block_count(MAX_CHUNK) * OVERHEAD
+MAX_ENCODED = (  # a sealed, paged chunk
+    MAX_CHUNK
+    + header_size(MAX_CHUNK)
+    + pages.index_size(block_count(MAX_CHUNK))
+    + pages.page_count(MAX_CHUNK) * (pages.PER_PAGE + OVERHEAD)
+)
+
+
+def read_unit(chunk_id: bytes) -> int:
+    """The plain bytes that are fetched and verified together: a page or a block."""
+    return PAGE if is_paged(chunk_id) else BLOCK
 
 
 # --------------------------------------------------------------------------------------- encoding
@@ -112,17 +131,13 @@ def _blocks(pieces: Sequence[Buffer]) -> Iterator[list[memoryview]]:
         yield block
 
 
-def _pays(stored: int, plain: int) -> bool:
-    """Whether compression saves at least an eighth, so that readers gain by it."""
-    return stored * 8 <= plain * 7
-
-
 def encode(
     data: Buffer | Sequence[Buffer],
     salt: bytes,
     *,
     compress: bool = True,
     sealer: "Sealer | None" = None,
+    paged: bool = False,
 ) -> tuple[bytes, list[Buffer]]:
     """Encode plain data, 1 byte to 4 MiB, into `(chunk id, buffers)`; buffers[0] is the header.
 
@@ -137,6 +152,8 @@ def encode(
     if len(salt) != SALT_SIZE:
         raise InvalidArgument(f"a chunk salt has {SALT_SIZE} bytes, not {len(salt)}")
     compressor = ZstdCompressor(level=LEVEL) if compress else None
+    if paged:
+        return _encode_paged(pieces, length, salt, compressor, sealer)
     if sealer is not None:
         return _encode_sealed(pieces, length, salt, compressor, sealer)
     failures = 0
@@ -154,7 +171,7 @@ def encode(
         digests += hasher.digest()
         if compressor is not None:
             packed = compressor.compress(block[0] if len(block) == 1 else b"".join(block))
-            if _pays(len(packed), size):
+            if pays(len(packed), size):
                 stored += LENGTH.pack(len(packed) | COMPRESSED)
                 out.append(packed)
                 squeezed = True
@@ -187,7 +204,7 @@ def _encode_sealed(
         flag = 0
         if compressor is not None:
             packed = compressor.compress(block)
-            if _pays(len(packed), len(block)):
+            if pays(len(packed), len(block)):
                 block = packed
                 flag = COMPRESSED
             else:
@@ -201,6 +218,35 @@ def _encode_sealed(
     fixed = FIXED.pack(MAGIC, SEALED, 0, 0, length, salt)
     out[0] = b"".join((fixed, stored, digests))
     return make_id(salt, length, bytes(digests)), out
+
+
+def _encode_paged(
+    pieces: Sequence[Buffer],
+    length: int,
+    salt: bytes,
+    compressor: ZstdCompressor | None,
+    sealer: "Sealer | None",
+) -> tuple[bytes, list[Buffer]]:
+    stored = bytearray()
+    digests = bytearray()
+    tables = bytearray()
+    out: list[Buffer] = []
+    failures = 0
+    for i, parts in enumerate(_blocks(pieces)):
+        block = parts[0] if len(parts) == 1 else memoryview(b"".join(parts))
+        table, body, is_compressed = pages.encode_block(i, block, compressor, sealer)
+        failures += not is_compressed
+        if failures >= MAX_INCOMPRESSIBLE:
+            compressor = None
+        stored += LENGTH.pack((len(table) + len(body)) | (COMPRESSED if is_compressed else 0))
+        hasher = blake3(table)
+        tables += hasher.digest()
+        digests += hasher.update(body).digest()
+        out += table, body
+    fixed = FIXED.pack(MAGIC, (SEALED if sealer else VERSION) + PAGED, 0, 0, length, salt)
+    page_index = pages.make_index(tables, stored + digests)
+    header = b"".join((fixed, stored, digests, page_index))
+    return pages.make_paged_id(fixed, page_index[len(tables) :]), [header, *out]
 
 
 # --------------------------------------------------------------------------------------- decoding
@@ -246,11 +292,14 @@ def decode(encoded: Buffer, chunk_id: bytes, sealer: "Sealer | None" = None) -> 
 def decode_range(
     answer: Buffer, chunk_id: bytes, offset: int, length: int, sealer: "Sealer | None" = None
 ) -> Buffer:
-    """Verified plain bytes `[offset, offset + length)` from a header followed by their blocks.
+    """Verified plain bytes `[offset, offset + length)` from a server's answer.
 
-    `answer` holds the header and exactly the blocks that cover the range.  A range in raw blocks
-    is a view of `answer`.  Raises `Corrupt`, or `InvalidArgument` when the range leaves the chunk.
+    `answer` is the range's excerpt (`dfs.chunks.excerpts`), or the header and exactly the blocks
+    that cover the range. The result may be a view of it. Raises `Corrupt`, or `InvalidArgument`
+    when the range leaves the chunk.
     """
+    if answer[: len(EXCERPT_MAGIC)] == EXCERPT_MAGIC:
+        return decode_excerpt(answer, chunk_id, offset, length, sealer)
     header = ChunkHeader.parse(answer)
     header.verify_id(chunk_id)
     header.check_range(offset, length)

@@ -8,7 +8,7 @@ after compression and encryption, so no function here needs a key.
 A fragment is this big-endian header, followed by its own blocks:
 
     magic     4   b"DFSC"
-    version   u8  3, or 4: the data blocks are sealed (encrypted)
+    version   u8  3, or 4: the data blocks are sealed (encrypted); 7 and 8 are their paged forms
     index     u8  of this fragment; the only byte in which the headers of a stripe differ
     k, m      u8 each
     length    u32 plain bytes of the whole chunk
@@ -17,7 +17,8 @@ A fragment is this big-endian header, followed by its own blocks:
     digest    32  for each data block of the whole chunk: BLAKE3 of the stored block
     digest    32  for each parity block, fragment by fragment
 
-A parity block is as long as the longest data block of its row.
+A parity block is as long as the longest data block of its row. The header of a paged fragment ends
+with a page index, from which `dfs.chunks.pages` derives the digest in the ID.
 
 The stripe's ID contains the BLAKE3 of the header with the index 255. Every fragment can therefore
 be verified alone, and fragments of two differently compressed encodings never mix. The ID does not
@@ -30,7 +31,7 @@ from blake3 import blake3
 
 from dfs.base.ids import WHOLE, Scheme, fragment_id, index_of, with_scheme
 from dfs.chunks import reed_solomon
-from dfs.chunks.header import Buffer, ChunkHeader, FragmentHeader, with_index
+from dfs.chunks.header import Buffer, ChunkHeader, FragmentHeader, stripe_digest, with_index
 from dfs.errors import Corrupt
 
 
@@ -55,7 +56,7 @@ def split(encoded: Sequence[Buffer], scheme: Scheme) -> tuple[bytes, list[list[B
     head = header.pack(digests, scheme)
     data = _cut(body, [sum(sizes[i * rows : (i + 1) * rows]) for i in range(scheme.k)])
     fragments = [[with_index(head, i), *own] for i, own in enumerate([*data, *parity])]
-    return with_scheme(blake3(head).digest(), scheme, rows), fragments
+    return with_scheme(stripe_digest(head), scheme, rows), fragments
 
 
 def _cut(buffers: Iterable[Buffer], sizes: Iterable[int]) -> Iterator[list[Buffer]]:

@@ -6,7 +6,8 @@ content, and determines the block's own AES-256-GCM key. As a result:
 - no key encrypts two different contents, which GCM requires;
 - equal blocks at the same position in a volume's chunks encrypt equally, and are deduplicated.
 
-Access to the disks reveals that equality and each block's length, but not the content.
+Access to the disks reveals that equality and each block's length, but not the content. In a paged
+chunk, all of this applies to each page instead.
 """
 
 import struct

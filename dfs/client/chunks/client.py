@@ -222,7 +222,9 @@ class ChunkClient:
         await self.put_prepared(prepared, durable=durable)
         return prepared.chunk_id
 
-    async def prepare(self, data: Buffer | Sequence[Buffer]) -> PreparedChunk:
+    async def prepare(
+        self, data: Buffer | Sequence[Buffer], *, paged: bool = False
+    ) -> PreparedChunk:
         """Hash and encode a chunk; see `dfs.client.chunks.store.ChunkStore.prepare`.
 
         Does not yield up to 64 KiB.  Raises `InvalidArgument` for a size outside the limits.
@@ -231,9 +233,9 @@ class ChunkClient:
         length = sum([len(p) for p in pieces])
         redundancy = redundancy_for(self._copies(), length)
         if length <= INLINE:
-            pieces, chunk_id, buffers = self._encode(pieces)
+            pieces, chunk_id, buffers = self._encode(pieces, paged)
         else:
-            pieces, chunk_id, buffers = await self.offload(partial(self._encode, pieces))
+            pieces, chunk_id, buffers = await self.offload(partial(self._encode, pieces, paged))
         if scheme := scheme_in(redundancy):
             fallback_id = with_copies(chunk_id, scheme.copies)
             stripe: PreparedStripe = await self.offload(
@@ -258,13 +260,15 @@ class ChunkClient:
             return stripe
         return PreparedChunk(with_copies(header.chunk_id, redundancy), (encoded,), ())
 
-    def _encode(self, pieces: list[Buffer]) -> tuple[list[Buffer], bytes, list[Buffer]]:
+    def _encode(
+        self, pieces: list[Buffer], paged: bool
+    ) -> tuple[list[Buffer], bytes, list[Buffer]]:
         """Return the pieces to keep, the chunk ID and the encoded buffers. May run on a thread."""
         if len(pieces) > 1 and sum([len(p) for p in pieces]) < SHORT * len(pieces):
             # Otherwise hundreds of small buffers would be handled once for each server.
             pieces = [b"".join([_underlying_bytes(p) for p in pieces])]
         chunk_id, buffers = chunks.encode(
-            pieces, self._salt, compress=self._compress, sealer=self._sealer
+            pieces, self._salt, compress=self._compress, sealer=self._sealer, paged=paged
         )
         return pieces, chunk_id, buffers
 

@@ -25,9 +25,10 @@ from typing import TYPE_CHECKING, TypeVar
 import trio
 
 from dfs.base.clock import Clock
-from dfs.base.ids import WHOLE, index_of
+from dfs.base.ids import WHOLE, index_of, is_paged
 from dfs.base.overrides import has_parameter
 from dfs.chunks import format as chunks
+from dfs.chunks.excerpts import MAX_EXCERPT
 from dfs.client.chunks.read_race import FragmentDetour, ReadRace
 from dfs.client.chunks.short_circuit import ShortCircuitReader
 from dfs.client.scheduler.demand import demand_for
@@ -173,8 +174,14 @@ class ChunkReader:
         async def plain(answer: Buffer) -> Buffer:
             return await self._verified(answer, chunk_id, offset, length)
 
-        fetch = partial(self.fetch, detour=detour) if detour else self.fetch  # see `takes_detours`
-        data = await fetch(chunk_id, first, count, plain)
+        if length <= MAX_EXCERPT and is_paged(chunk_id):
+            request = ChunkGetRequest(chunk_id, first, count, offset, length)
+            size = max(length, chunks.PAGE)
+            data = await self._fetch(request, size, plain, detour=detour)
+        elif detour:  # see `takes_detours`
+            data = await self.fetch(chunk_id, first, count, plain, detour=detour)
+        else:
+            data = await self.fetch(chunk_id, first, count, plain)
         self._bytes += length
         return data
 
@@ -205,7 +212,21 @@ class ChunkReader:
         """
         request = ChunkGetRequest(chunk_id, first_block=first, blocks=count)
         most = chunks.MAX_CHUNK if count < 0 else min(count * chunks.BLOCK, chunks.MAX_CHUNK)
-        size = self._typical_chunk if count < 0 else most
+        return await self._fetch(request, most, verified, everywhere=everywhere, detour=detour)
+
+    async def _fetch(
+        self,
+        request: ChunkGetRequest,
+        most: int,
+        verified: Callable[[Buffer], Awaitable[T]],
+        *,
+        everywhere: bool = False,
+        detour: FragmentDetour | None = None,
+    ) -> T:
+        """Like `fetch`, for a request of up to `most` bytes."""
+        chunk_id = request.chunk_id
+        is_whole = request.blocks < 0
+        size = self._typical_chunk if is_whole else most
         order = partial(self.order, chunk_id, everywhere=everywhere)
         is_hedge = detour is not None and detour.is_hedge
         with await self._lane.admit(size, demand_for(most), is_hedge=is_hedge) as transfer:
@@ -218,7 +239,7 @@ class ChunkReader:
                 race.cancel_losers()
             delivered = min(most, reply.plain_length)
             transfer.succeed(delivered)
-        if count < 0:
+        if is_whole:
             self._typical_chunk = max(delivered, chunks.BLOCK, self._typical_chunk * 3 // 4)
         self._reads += 1
         return data

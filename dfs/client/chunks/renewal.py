@@ -1,12 +1,16 @@
 """Renewing existing chunks, so that the garbage collector keeps them for a new commit."""
 
-from collections.abc import Mapping
+from collections.abc import Awaitable, Mapping
+from functools import partial
+from typing import TypeVar
 
 from dfs.base.clock import Clock
-from dfs.base.codec import Buffer
 from dfs.base.ids import scheme_of
-from dfs.client.chunks.store import ChunkStore, PreparedChunk
+from dfs.client.chunks.store import ChunkStore, prepare_again
+from dfs.client.chunks.waiting import WaitingChunkStore
 from dfs.errors import DfsError
+
+T = TypeVar("T")
 
 
 async def renew_chunks(
@@ -25,10 +29,15 @@ async def renew_chunks(
     """
     if not chunks:
         return 0
+    again = (
+        store.prepare_again
+        if isinstance(store, WaitingChunkStore)
+        else partial(prepare_again, store)
+    )
 
-    async def read(chunk_id: bytes) -> Buffer | None:
+    async def unless_lost(chunk_id: bytes, read: Awaitable[T]) -> T | None:
         try:
-            return await store.read(chunk_id, 0, chunks[chunk_id])
+            return await read
         except DfsError as e:
             if lost is None:
                 raise
@@ -37,18 +46,15 @@ async def renew_chunks(
 
     began = clock.elapsed_ns()
     gc_epochs = await store.renew(chunks, least=least)
-    for i, chunk_id in enumerate(chunks):
+    for i, (chunk_id, length) in enumerate(chunks.items()):
         if gc_epochs[i] >= max(least, 0):
             continue
         if scheme_of(chunk_id):
             try:
                 gc_epochs[i] = await store.keep_stripe(chunk_id, least=least)
             except DfsError:
-                if lost is None or await read(chunk_id) is not None:
+                if lost is None or await unless_lost(chunk_id, store.read(chunk_id, 0, length)):
                     raise  # A stripe that only cannot be written is not lost.
-        elif (data := await read(chunk_id)) is not None:
-            prepared = await store.prepare(data)
-            if prepared.chunk_id != chunk_id:  # the volume's redundancy class has changed
-                prepared = PreparedChunk(chunk_id, prepared.buffers, prepared.pieces)
+        elif prepared := await unless_lost(chunk_id, again(chunk_id, length)):
             gc_epochs[i] = await store.put_prepared(prepared, durable=True, least=least)
     return min(gc_epochs) or began

@@ -4,12 +4,12 @@ import contextlib
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from itertools import accumulate
-from typing import Protocol
+from typing import Protocol, runtime_checkable
 
 import trio
 
 from dfs.base.codec import Buffer
-from dfs.base.ids import Scheme
+from dfs.base.ids import Scheme, is_paged
 from dfs.base.overrides import has_parameter
 from dfs.chunks.fragments import split
 from dfs.env import Buffers
@@ -134,6 +134,37 @@ class ChunkStore(Protocol):
 
     def statistics(self) -> dict[str, int]:
         """Return counters for metrics and tests."""
+
+
+def prepare_chunk(store: ChunkStore, data: Buffers, *, paged: bool) -> Awaitable[PreparedChunk]:
+    """Like `ChunkStore.prepare`. `paged` suits data that is read at random (`dfs.chunks.pages`).
+
+    The caller must know that the volume may have paged chunks.
+
+    COMPAT(0.5): a program's own store, or its override of `prepare`, knows only the other form.
+    """
+    prepare: Callable[..., Awaitable[PreparedChunk]] = store.prepare
+    return prepare(data, paged=True) if paged and has_parameter(prepare, "paged") else prepare(data)
+
+
+@runtime_checkable
+class EncodedChunkSource(Protocol):
+    """A store that also returns chunks as they are stored. COMPAT(0.5): `ChunkStore` need not."""
+
+    async def read_encoded(self, chunk_id: bytes) -> Buffer:
+        """Return a verified, whole chunk with its header."""
+
+
+async def prepare_again(store: ChunkStore, chunk_id: bytes, length: int) -> PreparedChunk:
+    """Read a replicated chunk, so that it can be put under the same ID. Raises as `read`."""
+    if is_paged(chunk_id) and isinstance(store, EncodedChunkSource):
+        # Encoding the plain data anew could compress it differently, which changes this ID.
+        return PreparedChunk(chunk_id, [await store.read_encoded(chunk_id)], ())
+    data = await store.read(chunk_id, 0, length)
+    prepared = await prepare_chunk(store, data, paged=is_paged(chunk_id))
+    if prepared.chunk_id != chunk_id:  # the volume's redundancy class has changed
+        return PreparedChunk(chunk_id, prepared.buffers, prepared.pieces)
+    return prepared
 
 
 def sync_chunks(store: ChunkStore, ids: Sequence[bytes]) -> Awaitable[None]:

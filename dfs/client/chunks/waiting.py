@@ -6,7 +6,13 @@ from functools import partial
 import trio
 
 from dfs.base.codec import Buffer
-from dfs.client.chunks.store import ChunkStore, PreparedChunk, sync_chunks
+from dfs.client.chunks.store import (
+    ChunkStore,
+    PreparedChunk,
+    prepare_again,
+    prepare_chunk,
+    sync_chunks,
+)
 from dfs.client.hard.outages import OutageRetrier
 from dfs.env import Buffers
 
@@ -29,9 +35,13 @@ class WaitingChunkStore:
         """See `ChunkStore`."""
         await self.inner.run(task_status=task_status)
 
-    async def prepare(self, data: Buffers) -> PreparedChunk:
-        """See `ChunkStore`."""
-        return await self.inner.prepare(data)
+    async def prepare(self, data: Buffers, *, paged: bool = False) -> PreparedChunk:
+        """See `prepare_chunk`."""
+        return await prepare_chunk(self.inner, data, paged=paged)
+
+    async def prepare_again(self, chunk_id: bytes, length: int) -> PreparedChunk:
+        """See `dfs.client.chunks.store.prepare_again`, and wait like `read`."""
+        return await self._call(partial(prepare_again, self.inner, chunk_id, length))
 
     async def put_prepared(
         self, prepared: PreparedChunk, *, durable: bool = False, least: int = 0

@@ -126,7 +126,7 @@ class DiskCache:
     async def _look_up(self, chunk_id: bytes, offset: int, length: int) -> bytes | None:
         def look_up() -> bytes | None:
             name = self._format.name(chunk_id)
-            span = self._format.span(offset, length)
+            span = self._format.span(offset, length, chunk_id)
             return self._format.decode(chunk_id, offset, length, self.directory.read(name, *span))
 
         try:

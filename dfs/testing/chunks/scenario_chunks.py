@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
+from dfs.base.ids import is_paged
 from dfs.chunks import format as chunks
 from dfs.chunkserver.handlers import ChunkHandlers
 from dfs.chunkserver.service import ChunkNode
@@ -104,6 +105,8 @@ class _FewerAcks(ChunkClient):
 
 class _TrustingReader(ChunkReader):
     async def _verified(self, answer: Buffer, chunk_id: bytes, offset: int, length: int) -> Any:
+        if is_paged(chunk_id):
+            return await super()._verified(answer, chunk_id, offset, length)
         header = chunks.ChunkHeader.parse(answer)
         skip = header.size + offset % chunks.BLOCK
         return bytes(answer[skip : skip + length])
@@ -227,7 +230,9 @@ class _Scenario:
                 if what < 0.65:
                     data = self.data()
                     durable = random.random() < 0.2
-                    chunk_id = await client.put(data, durable=durable)
+                    prepared = await client.prepare(data, paged=random.random() < 0.5)
+                    await client.put_prepared(prepared, durable=durable)
+                    chunk_id = prepared.chunk_id
                     if durable:
                         self.ack({chunk_id: data})
                     else:

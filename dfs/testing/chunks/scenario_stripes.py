@@ -124,7 +124,7 @@ class _StripeScenario:
 
     async def write(self) -> None:
         data = self.random.randbytes(self.random.choice((1, 3000, 3000, 140_000)) + 8)
-        _, encoded = chunks.encode(data, SALT)
+        _, encoded = chunks.encode(data, SALT, paged=self.random.random() < 0.5)
         stripe_id, _ = fragments.split(encoded, self.scheme)
         with suppress(DfsError):  # it leaves an aborted write
             await self.client.put_prepared(PreparedChunk(stripe_id, encoded, ()), durable=True)

@@ -7,6 +7,7 @@ import trio
 
 from dfs.base.clock import Clock, SystemClock
 from dfs.base.hashing import digest
+from dfs.base.ids import as_paged
 from dfs.client.chunks.store import PreparedChunk
 from dfs.env import Buffer
 from dfs.errors import DfsError, DiskFull, NotFound, Unreachable
@@ -53,13 +54,16 @@ class FakeChunks:
         await self.put_prepared(prepared, durable=durable)
         return prepared.chunk_id
 
-    async def prepare(self, data: Buffer | Sequence[Buffer]) -> PreparedChunk:
+    async def prepare(
+        self, data: Buffer | Sequence[Buffer], *, paged: bool = False
+    ) -> PreparedChunk:
         """Compute a chunk's ID. This client can read the chunk before it is stored."""
         parts = [data] if isinstance(data, (bytes, bytearray, memoryview)) else data
         plain = b"".join(parts)
         if not 0 < len(plain) <= 4 << 20:
             raise DfsError(f"chunk of {len(plain)} bytes")
-        prepared = PreparedChunk(digest(plain), [plain], [plain])
+        chunk_id = as_paged(digest(b"paged" + plain)) if paged else digest(plain)
+        prepared = PreparedChunk(chunk_id, [plain], [plain])
         self._prepared[prepared.chunk_id] = prepared
         return prepared
 

@@ -202,6 +202,8 @@ class ChunkGetRequest(NamedTuple):
     chunk_id: Hash
     first_block: Count
     blocks: Integer
+    offset: Count | None = None
+    length: Count | None = None
 
 
 class ChunkGetReply(NamedTuple):
@@ -217,8 +219,11 @@ GET = Method(
     needs=Permission.NOTHING,
     repeatable=True,
     timed=True,
-    reply_payload="the header with those stored blocks",
-    about="`blocks` = -1 reads to the end of the chunk. Errors: NotFound, Corrupt.",
+    reply_payload="the header with those stored blocks, or an excerpt",
+    about="`blocks` = -1 reads to the end of the chunk. A `length` above 0 asks for the plain bytes"
+    " from `offset` instead, which may come as an excerpt (`dfs/chunks/excerpts.py`). Callers send"
+    " these two fields only for paged chunks, which no older server has. Errors: NotFound, Corrupt,"
+    " and InvalidArgument if a client of release 0.5 or older asks for a paged chunk.",
 )
 
 
