@@ -10,6 +10,7 @@ The number is stored in the file `boot`, which the gossip also uses.
 """
 
 import logging
+from collections.abc import Awaitable, Callable
 
 import trio
 
@@ -36,8 +37,19 @@ class ChunkserverSuperseded(ConfigError):
 class ChunkBoot:
     """The boot number of this process, and the task that keeps it registered."""
 
-    def __init__(self, env: Env, node: ClusterNode, keeper: MapKeeper, boot: int) -> None:
-        """`boot` is the result of `next_boot`, and is already durable."""
+    def __init__(
+        self,
+        env: Env,
+        node: ClusterNode,
+        keeper: MapKeeper,
+        boot: int,
+        adopt_format: Callable[[int], Awaitable[None]] | None = None,
+    ) -> None:
+        """`boot` is the result of `next_boot`, and is already durable.
+
+        `adopt_format` receives the cluster's format from the replies.
+        """
+        self._adopt_format = adopt_format
         self._env = env
         self._node = node
         self._keeper = keeper
@@ -107,9 +119,10 @@ class ChunkBoot:
                 timeout=TIMEOUT,
                 priority=Priority.HIGH,
             )
-        except ConfigError:  # this server was removed from the cluster
+            seen.append((reply.boot, reply.nonce, node.name))
+            if reply.format and self._adopt_format:
+                await self._adopt_format(reply.format)
+        except ConfigError:  # This server was removed from the cluster, or its release is too old.
             raise
         except DfsError as e:
-            log.debug("node %s did not record the boot number: %s", node.name, e)
-        else:
-            seen.append((reply.boot, reply.nonce, node.name))
+            log.debug("the registration with node %s is incomplete: %s", node.name, e)

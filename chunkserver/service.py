@@ -12,6 +12,7 @@ from dfs.auth.user_status import status_for
 from dfs.chunkserver.accounts import UserAccounts
 from dfs.chunkserver.boot import ChunkBoot
 from dfs.chunkserver.foreground import ForegroundLoad
+from dfs.chunkserver.format_lock import ChunkFormatLock
 from dfs.chunkserver.handlers import ChunkHandlers
 from dfs.chunkserver.metrics import measure
 from dfs.chunkserver.presence import ChunkPresence
@@ -42,7 +43,7 @@ from dfs.env import Answer, Env, Handler, Priority, RequestContext
 from dfs.errors import DfsError, StoreFailed
 from dfs.rpc import calls
 from dfs.rpc.mapkeeper import MapKeeper
-from dfs.wire.methods import chunk_rpc, gc_rpc, map_rpc, node_rpc
+from dfs.wire.methods import chunk_rpc, gc_rpc, map_rpc, node_rpc, reg_rpc
 from dfs.wire.reports.node_status import NodeStatus
 
 log = logging.getLogger(__name__)
@@ -82,6 +83,7 @@ class ChunkNode:
         self.cycles = GcCycleKeeper(env.disk, lambda: self.store.disk_watch.level())
         self.short_circuit = ShortCircuitServer(env, self.run_id)
         self.foreground = ForegroundLoad(env.clock, env.rpc)
+        self._format = ChunkFormatLock(env.disk)
         self.metrics_address = ""
         self.presence: ChunkPresence | None = None
 
@@ -180,6 +182,7 @@ class ChunkNode:
             calls.serve(node_rpc.STATUS, self._get_status),
             calls.serve(node_rpc.SPACE, self._get_space),
             calls.serve(gc_rpc.COMPACT, self._compact),
+            calls.serve(reg_rpc.FORMAT, self._format.on_survey),
         ]
         return {
             **dict(own),
@@ -241,7 +244,7 @@ class ChunkNode:
         env = self._env
         keeper = self._keeper
         number = await env.disk.run(next_boot, env.disk)
-        boot = ChunkBoot(env, keeper().node(self._number), keeper, number)
+        boot = ChunkBoot(env, keeper().node(self._number), keeper, number, self._format.adopt)
         while await boot.register():
             pass
         self.presence = ChunkPresence(

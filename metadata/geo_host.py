@@ -17,6 +17,7 @@ from dfs.errors import DfsError, NotFound
 from dfs.metadata.leader.routing import VolumeDispatcher
 from dfs.rpc import calls
 from dfs.rpc.cluster_keys import read_or_stale
+from dfs.rpc.hedging import first_answer
 from dfs.wire.geo_report import IN_USE_KEY, MIRROR, SOURCE, EncodedGeoReport, GeoReport
 from dfs.wire.methods import geo_rpc
 
@@ -32,9 +33,19 @@ class GeoHost(JobHost):
     name = "geo"
 
     def __init__(
-        self, env: Env, number: int, volumes: VolumeDispatcher, get_map: Callable[[], ClusterMap]
+        self,
+        env: Env,
+        number: int,
+        volumes: VolumeDispatcher,
+        get_map: Callable[[], ClusterMap],
+        is_upgraded: Callable[[], bool] = bool,
     ) -> None:
+        """`is_upgraded` says whether this cluster accepts format 6."""
         super().__init__(env, CHECK)
+        self._is_upgraded = is_upgraded
+        # The volumes that must not get format 6, from this node's process and from the cluster's.
+        self._reported_held: tuple[bytes, ...] | None = None
+        self._held_back: frozenset[bytes] | None = None
         self._number = number
         self._volumes = volumes
         self._get_map = get_map
@@ -51,6 +62,7 @@ class GeoHost(JobHost):
             await self._host(JOB, CHECK, DOUBTS)
         finally:
             self._reports = {}
+            self._reported_held = None
             if self._env.clock.monotonic() > began + REPORT_LIFETIME:
                 self.failures = 0
         return 0
@@ -65,6 +77,7 @@ class GeoHost(JobHost):
         except DfsError as e:
             self.progress = f"waiting for a quorum: {e}"
             return False
+        self._held_back = await self._ask_held_back() if in_use else frozenset()
         if not in_use:
             self.progress = "no volume has mirrors or sites"
             self._interval = CHECK_UNUSED
@@ -75,8 +88,28 @@ class GeoHost(JobHost):
         self.progress = f"replicating {count(len(self._reports), 'volume')}"
         return True
 
+    def peers_accept_format_6(self, volume: bytes) -> bool | None:
+        """Whether no mirror or site of the volume needs the old format; None if that is unknown."""
+        return None if self._held_back is None else volume not in self._held_back
+
+    async def _ask_held_back(self) -> frozenset[bytes] | None:
+        if not self._is_upgraded():
+            return None
+        cluster_map = self._get_map()
+
+        async def ask(node: int) -> frozenset[bytes]:
+            address = cluster_map.address(METADATA, node)
+            reply, _ = await calls.call(self._env.rpc, address, geo_rpc.HELD, (), timeout=CHECK)
+            return frozenset(reply.volumes)
+
+        found = await first_answer(cluster_map.volume_replicas(SYSTEM_VOLUME), ask, {})
+        if found is None:
+            return None
+        _node, volumes = found
+        return volumes
+
     def handlers(self) -> dict[str, Handler]:
-        """`geo.report`, `geo.status` and `geo.wake`."""
+        """The methods `geo.*`."""
         clock = self._env.clock
 
         def report(
@@ -85,7 +118,16 @@ class GeoHost(JobHost):
             self._reports = request.reports
             self._ahead = request.ahead
             self._reported_at = clock.monotonic()
-            return geo_rpc.GeoReportReply(elapsed_ns=clock.elapsed_ns()), b""
+            self._reported_held = request.held_back
+            return geo_rpc.GeoReportReply(clock.elapsed_ns(), self._is_upgraded() or None), b""
+
+        def held(
+            _ctx: RequestContext, _request: tuple[()], _data: memoryview
+        ) -> Answer[geo_rpc.GeoHeldReply]:
+            is_stale = clock.monotonic() > self._reported_at + REPORT_LIFETIME
+            if self._reported_held is None or is_stale:
+                raise NotFound("this node does not run geo-replication")
+            return geo_rpc.GeoHeldReply(self._reported_held), b""
 
         def status(
             _ctx: RequestContext, request: geo_rpc.GeoStatusRequest, _data: memoryview
@@ -104,6 +146,7 @@ class GeoHost(JobHost):
             [
                 calls.serve(geo_rpc.REPORT, report),
                 calls.serve(geo_rpc.STATUS, status),
+                calls.serve(geo_rpc.HELD, held),
                 calls.serve(geo_rpc.WAKE, wake),
             ]
         )

@@ -39,6 +39,7 @@ from dfs.metadata.kv.keyspaces.sweep import KeyspaceSweep
 from dfs.metadata.kv.replica import Reply, Request
 from dfs.metadata.kv.service import KvService
 from dfs.metadata.leader.checkpoints.checkpoint import process_builder
+from dfs.metadata.leader.clients.format_gate import FormatPermit, unknown_permit
 from dfs.metadata.leader.routing import TreeBuilder, VolumeDispatcher
 from dfs.metadata.loops import life_loops, loops
 from dfs.metadata.maps.boot import BootGuard
@@ -117,6 +118,7 @@ class MetadataNode:
         ring: int = RING_SIZE,
         hosts_jobs: bool = False,
         index_bytes: int = DEFAULTS.index_bytes,
+        format_permit: FormatPermit = unknown_permit,
     ) -> None:
         """Nothing is opened before `run`.
 
@@ -124,7 +126,9 @@ class MetadataNode:
         bytes set aside for work on a full disk. `ring` is the size of a new intent log. Only a node
         that `hosts_jobs` starts the processes for geo-replication, the health log and erasure
         conversion, and negotiates the format of KV entries. `index_bytes` is that of `LsmOptions`.
+        A node that does not negotiate takes the format of volumes from `format_permit`.
         """
+        self._format_permit = self._negotiated_permit if hosts_jobs else format_permit
         self._index_bytes = index_bytes
         self._hosts_jobs = hosts_jobs
         self.serves_keyspaces = hosts_jobs  # A simulation that needs them sets it before `run`.
@@ -204,6 +208,7 @@ class MetadataNode:
             env, self._number, self._get_map, journals, client, store,
             builder=builder, is_up=self.is_up, disk_fault=lambda: self.health.disk_fault,
             is_short_of_space=lambda: self._disk_watch.level() >= DiskLevel.BACKFILL,
+            format_permit=self._format_permit,
         )  # fmt: skip
         self.witness = witness = Witness(
             env, self._number, self._get_map, journals, homes, self._ring
@@ -213,7 +218,9 @@ class MetadataNode:
         self.collector = collector = Collector(
             env, homes, self._get_map, collect, holds=journals.forks.descriptions
         )
-        self.geo = GeoHost(env, self._number, homes, self._get_map)
+        self.geo = GeoHost(
+            env, self._number, homes, self._get_map, lambda: kv.format.allows_format_6
+        )
         self.workers = (*loops(env.clock, store, journals, homes), scrub, collector)
         summing = WorkerProcesses(1)  # Checkpoints and GC cycles never wait for it.
         sums = self._sums_service(client, summing)
@@ -266,6 +273,7 @@ class MetadataNode:
                 calls.serve(map_rpc.GET, self._map_get),
                 calls.serve(node_rpc.STATUS, self._status),
                 calls.serve(node_rpc.SPACE, self._space),
+                calls.serve(node_rpc.FORMAT, self._format),
                 calls.serve(node_rpc.SURVEY, survey.on_space),
                 calls.serve(lsm_rpc.REPORT, self._lsm),
                 calls.serve(gc_rpc.COMPACT, self._compact),
@@ -506,6 +514,14 @@ class MetadataNode:
             role=METADATA, number=self._number, node_id=node_id, map_epoch=node_map.epoch
         )
         return reply, b""
+
+    def _format(
+        self, _ctx: RequestContext, _request: tuple[()], _data: memoryview
+    ) -> Answer[node_rpc.NodeFormatReply]:
+        return node_rpc.NodeFormatReply(self.kv.format.in_use), b""
+
+    def _negotiated_permit(self, volume: bytes) -> bool | None:
+        return self.kv.format.allows_format_6 and self.geo.peers_accept_format_6(volume)
 
     def _map_get(
         self, _ctx: RequestContext, _request: map_rpc.MapGetRequest, _data: memoryview

@@ -6,12 +6,13 @@ data.
 """
 
 import json
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 
 from dfs.cluster.forks import GUIDE
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap, ClusterNode
 from dfs.disk.real import RealDisk
+from dfs.env import Disk
 from dfs.errors import ConfigError, DfsError, WrongVersion
 
 MARKER = "MARKER"
@@ -27,6 +28,7 @@ _EMPTY_CHUNKSERVER = (
     ' "Replacing a failed disk" in docs/disks.md'
 )
 FORMAT = 1
+PAGED_FORMAT = 2  # of a chunkserver that may have paged chunks
 DIRECTORIES = {METADATA: "metadata", CHUNK: "chunks"}  # role -> name in a node's directory
 # Names that do not count as data: the file system's own, and those of an interrupted format.
 _NO_DATA = {"lost+found", "map", *(f"{name}.tmp" for name in ("map", MARKER))}
@@ -41,7 +43,7 @@ class DirectoryMarker:
     node_id: str  # hex
     number: int
     role: str
-    format: int = FORMAT
+    format: int = field(default=FORMAT, compare=False)
 
     @classmethod
     def of(cls, cluster_id: bytes, node: ClusterNode, role: str) -> "DirectoryMarker":
@@ -65,10 +67,10 @@ def read_marker(directory: Path, role: str) -> DirectoryMarker:
         marker = DirectoryMarker(**json.loads(text))
     except (ValueError, TypeError) as e:
         raise ConfigError(f"{path} is damaged ({e}): restore it, do not format over data") from e
-    if marker.format != FORMAT:
+    if marker.format not in (FORMAT, PAGED_FORMAT):
         raise ConfigError(
-            f"{directory} has format {marker.format}, but this program reads format {FORMAT}:"
-            " upgrade dfs"
+            f"{directory} has format {marker.format}, but this program reads formats up to"
+            f" {PAGED_FORMAT}: upgrade dfs"
         )
     if marker.role != role:
         raise ConfigError(f"{directory} is a data directory for {marker.role}, not for {role}")
@@ -111,8 +113,19 @@ def format_directory(directory: Path, marker: DirectoryMarker, first_map: bytes 
     directory.chmod(0o700)
     if first_map:
         RealDisk(directory).write_atomic("map", first_map)
-    RealDisk(directory).write_atomic(MARKER, json.dumps(asdict(marker), indent=1).encode() + b"\n")
+    _write_marker(RealDisk(directory), marker)
     return True
+
+
+def lock_out_older_releases(disk: Disk) -> None:
+    """Durably make releases before 0.6 refuse a chunkserver's directory."""
+    marker = read_marker(Path(disk.path()), CHUNK)
+    if marker.format < PAGED_FORMAT:
+        _write_marker(disk, replace(marker, format=PAGED_FORMAT))
+
+
+def _write_marker(disk: Disk, marker: DirectoryMarker) -> None:
+    disk.write_atomic(MARKER, json.dumps(asdict(marker), indent=1).encode() + b"\n")
 
 
 def has_data(directory: Path) -> bool:

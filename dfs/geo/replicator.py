@@ -251,6 +251,7 @@ class VolumeReplicator:
                 report.progress[name] = row
         for name in report.progress.keys() - {report.site, *report.roles()}:
             del report.progress[name]
+        report.learn_upgrades(offer)
 
     async def _adopt_policy(self, offer: GeoReport) -> None:
         store = self._store

@@ -137,22 +137,34 @@ class GeoWorker:
     async def _publish(self) -> None:
         cluster = self._cluster
         ahead: int | None = None  # by how much the node's clock is at least ahead
+        is_upgraded = False  # whether this cluster accepts format 6
         while True:
             reports = {}
             for volume_id, served in self._served.items():
                 if (report := served.report).progress and ahead is not None:
                     now = cluster.clock.elapsed_ns()
                     report.progress[report.site] = report.own._replace(at=now)
+                    if is_upgraded:
+                        report.upgraded |= {report.site}
                     reports[volume_id] = report.encode()
             try:
-                request = GeoReportRequest(reports, ahead or 0)
+                request = GeoReportRequest(
+                    reports, ahead or 0, self._held_back() if is_upgraded else None
+                )
                 reply, _ = await calls.call(
                     cluster.rpc, self._address, geo_rpc.REPORT, request, timeout=10
                 )
                 ahead = reply.elapsed_ns - cluster.clock.elapsed_ns()
+                is_upgraded = bool(reply.upgraded)
             except DfsError as e:
                 log.info("cannot report to the node: %s", e)
             await trio.sleep(PUBLISH)
+
+    def _held_back(self) -> tuple[bytes, ...] | None:
+        """COMPAT(0.5): the volumes that must not get format 6; None before the registry is read."""
+        if not self._served:
+            return None
+        return tuple(v for v, served in self._served.items() if not served.report.all_upgraded)
 
 
 def _first_report(links: VolumeLinks, last: GeoReport) -> GeoReport:

@@ -59,7 +59,7 @@ HOST_FENCED = -5  # likewise marks that the fence of a host is set or lifted
 WATCH_BODY = ((), -6)
 GRANTED = -7  # likewise marks a GRANTS entry
 FORMAT_SET = -8  # likewise marks a FORMAT entry
-FORMAT_6: Final = "format_6"  # the parameter that allows paged chunks and patch nodes
+FORMAT_6: Final = "format_6"  # the parameter that allows paged chunks
 # Turns a session's ID into that of its placeholder, which no client uses. Real IDs have 39 bits.
 PLACEHOLDER_BIT = 1 << 39
 GrantFields = tuple[int, bool, int, int, int]  # one lock of a GRANTS entry

@@ -51,6 +51,7 @@ class EncodedGeoReport(TypedDict):
     fetched_bytes: dict[str, int]
     newest: dict[str, int]
     actors: NotRequired[int]  # COMPAT(0.3)
+    upgraded: NotRequired[tuple[str, ...]]  # COMPAT(0.5)
 
 
 @dataclass(slots=True)
@@ -73,6 +74,8 @@ class GeoReport:
     fetched_bytes: dict[str, int] = field(default_factory=dict)
     newest: dict[str, int] = field(default_factory=dict)  # the wall clock of the last change
     actors: int = 0  # items in the version vector
+    # The sites and mirrors whose clusters are known to accept format 6. Peers pass the names on.
+    upgraded: frozenset[str] = frozenset()
 
     @property
     def own(self) -> SiteProgress:
@@ -99,6 +102,21 @@ class GeoReport:
                     found[other] = role
         return found
 
+    def learn_upgrades(self, offer: "GeoReport") -> None:
+        """Take over what a peer knows about `upgraded`, after its progress.
+
+        A cluster never switches back, but another one can take its name. A linked peer is therefore
+        believed only about itself and about those to which this site has no link.
+        """
+        hearsay = offer.upgraded - {self.site, *self.own.links}
+        known = (self.upgraded - {offer.site}) | (offer.upgraded & {offer.site}) | hearsay
+        self.upgraded = known & {self.site, *self.roles()}
+
+    @property
+    def all_upgraded(self) -> bool:
+        """Whether every cluster that the volume's chunks can reach is known to accept format 6."""
+        return bool(self.progress) and self.upgraded >= {self.site, *self.roles()}
+
     def encode(self) -> EncodedGeoReport:
         """The form for `geo.report`."""
         return {
@@ -119,6 +137,7 @@ class GeoReport:
             "fetched_bytes": self.fetched_bytes,
             "newest": self.newest,
             "actors": self.actors,
+            "upgraded": tuple(sorted(self.upgraded)),
         }
 
     @classmethod
@@ -146,4 +165,5 @@ class GeoReport:
             fetched_bytes=value["fetched_bytes"],
             newest=value["newest"],
             actors=value.get("actors", 0),
+            upgraded=frozenset(value.get("upgraded", ())),
         )

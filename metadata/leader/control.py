@@ -38,6 +38,7 @@ from dfs.metadata.leader.commit.requests import (
     Replay,
     Request,
     Rollback,
+    SetFormat,
     Succeed,
     Survey,
 )
@@ -106,6 +107,8 @@ def plan(core: CoreView, request: Request) -> ControlPlan | None:
         return ControlPlan(
             (), entries.CLOSE, None if WATCHED in core.params else entries.WATCH_BODY
         )
+    if isinstance(request, SetFormat):
+        return ControlPlan((), entries.CLOSE, ((), entries.FORMAT_SET, request.allowed))
     if isinstance(request, NoteAbsence | NoteGrants):
         return _plan_lock_history(core, request)
     if isinstance(request, Survey):

@@ -130,7 +130,7 @@ class LeaderCore:
 
     @property
     def allows_format_6(self) -> bool:
-        """Whether a checkpoint may store patch nodes. It can change in both directions."""
+        """Whether clients may write paged chunks; see `clients/format_gate.py`."""
         return bool(self.params.get(entries.FORMAT_6))
 
     # -------------------------------------------------------------------------- chosen entries

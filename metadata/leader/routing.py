@@ -15,6 +15,7 @@ from dfs.errors import UnknownMethod
 from dfs.metadata.journal.host import MAX_DELETED, JournalHost
 from dfs.metadata.leader.checkpoints.checkpoint import TreeBuilder, inline_builder
 from dfs.metadata.leader.clients.foreign import UnusedSessionIds
+from dfs.metadata.leader.clients.format_gate import FormatPermit, unknown_permit
 from dfs.metadata.leader.clients.session_owners import RelayedContext, RestrictedUser
 from dfs.metadata.leader.clients.sessionids import MAX_SESSION_IDS, SessionIds
 from dfs.metadata.leader.commit.users import UserRestrictions
@@ -67,6 +68,7 @@ class VolumeDispatcher:
         is_up: Callable[[NodeNumber], bool] = lambda number: True,
         is_short_of_space: Callable[[], bool] = lambda: False,
         disk_fault: Callable[[], str] = lambda: "",
+        format_permit: FormatPermit = unknown_permit,
     ) -> None:
         """`builder` builds checkpoints, by default in this process; `is_up` is gossip's view.
 
@@ -81,8 +83,9 @@ class VolumeDispatcher:
         self.fitness = fitness = LeaderFitness(env.clock.monotonic, disk_fault)
         step_down = LeaderStepDown(env, journals, failover, fitness)
         volumes = LocalVolumes(
-            env, number, get_map, journals, builder, is_up, is_short_of_space, fitness, step_down
-        )
+            env, number, get_map, journals, builder, is_up, is_short_of_space, fitness, step_down,
+            format_permit,
+        )  # fmt: skip
         prevote = LeaderPreVote(env, journals, volumes, failover, fitness)
         self._volumes = volumes
         self._forwarder = RequestForwarder(env, number, get_map, volumes, failover)

@@ -29,6 +29,7 @@ from dfs.metadata.leader.clients.exclusion import (
     Excluded,
     in_use,
 )
+from dfs.metadata.leader.clients.format_gate import FormatPermit, VolumeFormatGate, unknown_permit
 from dfs.metadata.leader.commit.batches import CommitOutcome, CommitResults
 from dfs.metadata.leader.commit.requests import (
     EFFECTS_PER_YIELD,
@@ -94,7 +95,12 @@ class VolumeService:
     """
 
     def __init__(
-        self, replica: VolumeReplica, checkpoints: Checkpointer, clock: Clock, nursery: trio.Nursery
+        self,
+        replica: VolumeReplica,
+        checkpoints: Checkpointer,
+        clock: Clock,
+        nursery: trio.Nursery,
+        format_permit: FormatPermit = unknown_permit,
     ) -> None:
         self.replica = replica
         self._checkpoints = checkpoints
@@ -108,6 +114,7 @@ class VolumeService:
         self.leases = LeaseService(replica, clock)
         self.locks = LockService(replica, clock, self._close_for)
         self.clients = ClientService(replica, clock)
+        self.format_gate = VolumeFormatGate(replica.volume, format_permit)
         # A resent open that arrives after the close would create a session without a client.
         self._closed_nonces: deque[bytes] = deque(maxlen=CLOSED_NONCES)
         self._expiry_check_at = 0.0  # when to check for expired sessions
@@ -144,6 +151,7 @@ class VolumeService:
             term.locks.retain(term.core.sessions)
             term.locks.history.note_gap()
         outcomes = tuple([await _succeed(term, sid, old, request) for old in request.before])
+        self.format_gate.note(term, sid, knows_format_6=request.knows_format_6)
         core = term.core
         flushed = True
         if sid not in core.leases.writers:  # Two successors would wait for each other.
@@ -592,6 +600,7 @@ class VolumeService:
             term.history_keeper.tidy()
             if _expired(term, now):
                 self._nursery.start_soon(self._expire, term)
+        self.format_gate.review(term)
         self._checkpoints.tick(now)
 
     def next_tick(self) -> float:

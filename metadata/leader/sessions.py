@@ -57,6 +57,7 @@ class SessionRecord:
     predecessors: dict[bytes, Outcome] = field(default_factory=dict)  # by nonce, oldest first
     commits: int = 0  # transactions that this leader has seen; only for monitoring
     owner: str | None = None  # a user's name, "" for an operator, or None if it was not recorded
+    knows_format_6: bool | None = None  # only in this leader's memory; see `clients/format_gate.py`
 
     def __post_init__(self) -> None:
         if _OWNER in self.name:

@@ -29,10 +29,12 @@ import trio
 
 from dfs.base.codec import pack, unpack
 from dfs.cluster.forks import GUIDE
+from dfs.cluster.formats import PAGED
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap, ClusterNode
 from dfs.env import Answer, Env, Handler, Priority, Reply, RequestContext
 from dfs.errors import Busy, ConfigError, Corrupt, DfsError, Forbidden
 from dfs.metadata.journal.host import JournalHost
+from dfs.metadata.kv.format_switch import stored_format
 from dfs.metadata.maps.lineage import ORIGIN, DirectoryLineage
 from dfs.metadata.store.engine import Store
 from dfs.rpc import calls
@@ -319,6 +321,12 @@ class BootGuard:
         current = self._keeper()
         if banned(current, node_id):
             raise _removed(request.number, node_id)
+        in_use = stored_format(self._store)
+        if in_use >= PAGED and not ctx.knows_format_6:  # COMPAT(0.5)
+            raise ConfigError(
+                f"the cluster stores data in the format of release 0.6, but"
+                f" {current.name_of(request.number)} runs an older release: upgrade dfs there"
+            )
         if role == METADATA and self.rule_outdated(ctx.epoch, current.epoch):
             raise stale_epoch_error(current, ctx.epoch, current.epoch)
         if node_id == self._node.node_id and role == METADATA:
@@ -337,7 +345,8 @@ class BootGuard:
                 await self._store.batch([(key, pack((FORMAT, *seen)))], essential=True)
             else:
                 await self._store.sync()
-        return node_rpc.NodeBootReply(*seen), b""
+        # COMPAT(0.5): its daemons expect two fields, and run only in an earlier format.
+        return node_rpc.NodeBootReply(*seen, format=in_use if in_use >= PAGED else None), b""
 
     # ------------------------------------------------------------------------------------ gate
 

@@ -372,12 +372,13 @@ def lsm(cluster_path: str | None, as_json: bool, node: str) -> None:
 @cluster_option
 @json_option
 def upgrade(cluster_path: str | None, as_json: bool) -> None:
-    """Switch an upgraded cluster to the newest format of entries.
+    """Switch an upgraded cluster to the newest format of keys and volumes.
 
     Ordered keyspaces and request IDs need this format. In it, a deleted counter cannot return with
-    its old total, and the time to live of an increment can bring a counter's expiry forward. All
-    metadata nodes must be running this release, and cannot be downgraded afterwards. A new cluster
-    uses the format from the start.
+    its old total, and the time to live of an increment can bring a counter's expiry forward.
+    Databases get cheaper reads and overwrites, but older clients cannot read what is written in
+    that way. All metadata nodes and chunkservers must be running this release, and cannot be
+    downgraded afterwards. A new cluster uses the format from the start.
     """
     from dfs.admin.kv_format import upgrade_format
     from dfs.client.diagnosis import reached

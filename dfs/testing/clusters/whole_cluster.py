@@ -74,7 +74,14 @@ class WholeClusterMachine:
             if role == METADATA:
                 blobs = BlobClient(endpoint, world.get_map, world.clock)
                 folder = world.wrap_folder(inline_builder(blobs))
-                service = MetadataNode(env, self.number, world.get_map, builder=folder, ring=RING)
+                service = MetadataNode(
+                    env,
+                    self.number,
+                    world.get_map,
+                    builder=folder,
+                    ring=RING,
+                    format_permit=lambda _: world.permits_format_6,
+                )
                 service.serves_keyspaces = world.has_keyspaces
             else:
                 options = ChunkStoreOptions(
@@ -123,6 +130,7 @@ class WholeCluster:
     ) -> None:
         self.random = random
         self.network = network
+        self.permits_format_6: bool | None = None  # the `FormatPermit` of all volumes
         self.nursery = nursery
         self.clock = SimClock()
         self.map = own_map or whole_map(machines)

@@ -353,6 +353,7 @@ class SimEndpoint:
         self.clock = clock
         self.closed = False
         self.grants: Grants | None = None  # set if the endpoint stands for a user
+        self.knows_format_6 = True  # False if it stands for a release before 0.6
         self._pending: dict[int, _Pending] = {}
         self._connections: dict[tuple[str, SimEndpoint, TrafficClass], SimConnection] = {}
         self._unanswered: dict[int, _Pending] = {}  # delivered over a link, even if given up
@@ -642,6 +643,7 @@ class SimEndpoint:
         context = RequestContext(
             source.name, epoch, self.clock.monotonic() + left, priority, grants
         )
+        context.knows_format_6 = source.knows_format_6
         try:
             if method in CHECKS:
                 CHECKS[method](args)

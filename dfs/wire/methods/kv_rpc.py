@@ -212,6 +212,7 @@ DEFINE = Method(
 
 class KvUpgradeReply(NamedTuple):
     format: int
+    obstacles: tuple[str, ...] | None = None
 
 
 UPGRADE = Method(
@@ -221,6 +222,7 @@ UPGRADE = Method(
     senders=OPERATOR,
     repeatable=True,
     audit=lambda _: {},
-    about="Switches all nodes to the newest register format. Errors: ConfigError (a metadata node"
+    about="Switches all nodes to the newest format. `obstacles` name the chunkservers that"
+    " prevent the step to format 4. Errors: ConfigError (a metadata node"
     " is down or runs an older release).",
 )

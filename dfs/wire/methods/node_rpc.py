@@ -328,6 +328,7 @@ class NodeBootRequest(NamedTuple):
 class NodeBootReply(NamedTuple):
     boot: int
     nonce: bytes
+    format: int | None = None
 
 
 BOOT = Method(
@@ -336,8 +337,25 @@ BOOT = Method(
     NodeBootReply,
     senders=NODE,
     repeatable=True,
-    about="Durably records a node's boot counter, and returns the highest one seen. Errors:"
-    " ConfigError (the node ID was removed).",
+    about="Durably records a node's boot counter, and returns the highest one seen. `format` is"
+    " the cluster's, from 4 on. Errors: ConfigError (the node ID was removed, or the caller's"
+    " release does not know that format).",
+)
+
+
+class NodeFormatReply(NamedTuple):
+    in_use: int
+
+
+FORMAT = Method(
+    "node.format",
+    NO_FIELDS,
+    NodeFormatReply,
+    senders=PROGRAM,
+    needs=Permission.NOTHING,
+    repeatable=True,
+    about="Returns the cluster's format (`dfs.cluster.formats`), as far as this metadata node knows"
+    " it. Older nodes reply with UnknownMethod.",
 )
 
 

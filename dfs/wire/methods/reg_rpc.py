@@ -50,7 +50,7 @@ FORMAT = Method(
     repeatable=True,
     about="The receiver adopts the sender's register format if that is newer. It returns the format"
     " that it writes, the newest that it knew when its store was created, and the newest that it"
-    " knows. Older nodes reply with UnknownMethod.",
+    " knows. Chunkservers serve it too. Older nodes reply with UnknownMethod.",
 )
 
 PeerRequest = (

@@ -71,6 +71,7 @@ class Open(Request):
     name: str
     before: tuple[bytes, ...] = ()  # nonces of the sessions that this one will `Succeed`
     since: int = 0  # the entry at which the client was first admitted; 0 for a new client
+    knows_format_6: bool | None = None  # see `../clients/format_gate.py`
 
 
 @dataclass(slots=True, eq=False)
@@ -172,6 +173,13 @@ class Flush(Request):
     """Asks all sessions to commit their buffered writes: `vol.flush`."""
 
     __slots__ = ()
+
+
+@dataclass(slots=True, eq=False)
+class SetFormat(Request):
+    """Allows or pauses the writing of format 6; see `../clients/format_gate.py`."""
+
+    allowed: bool
 
 
 class NoteWatch(Request):

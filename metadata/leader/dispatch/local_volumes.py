@@ -13,6 +13,7 @@ from dfs.metadata.journal.host import JournalHost
 from dfs.metadata.journal.schedule import VolumeSchedule
 from dfs.metadata.leader.checkpoints.checkpoint import TreeBuilder
 from dfs.metadata.leader.checkpoints.checkpointer import TURNS, Checkpointer
+from dfs.metadata.leader.clients.format_gate import FormatPermit, unknown_permit
 from dfs.metadata.leader.commit.replay import rpc_sealer
 from dfs.metadata.leader.dispatch.fitness import LeaderFitness
 from dfs.metadata.leader.dispatch.leader_route import LeaderRoute
@@ -42,6 +43,7 @@ class LocalVolumes:
         is_short_of_space: Callable[[], bool],
         fitness: LeaderFitness,
         step_down: LeaderStepDown,
+        format_permit: FormatPermit = unknown_permit,
     ) -> None:
         self.services: dict[bytes, VolumeService] = {}
         self.routes: dict[bytes, LeaderRoute] = {}  # of the same volumes
@@ -56,6 +58,7 @@ class LocalVolumes:
         self._is_short_of_space = is_short_of_space
         self._fitness = fitness
         self._step_down = step_down
+        self._format_permit = format_permit
         self._seal = rpc_sealer(env.rpc, get_map)
         self._support = ReplicaSupport(env.rpc, number, get_map)
         self._ticks = VolumeSchedule(journals)
@@ -142,7 +145,7 @@ class LocalVolumes:
                 self._support,
             )
             checkpoints = Checkpointer(replica, clock, nursery, self._builder, self._turns)
-            service = VolumeService(replica, checkpoints, clock, nursery)
+            service = VolumeService(replica, checkpoints, clock, nursery, self._format_permit)
             self.services[volume] = service
             self.routes[volume] = LeaderRoute()
         return service

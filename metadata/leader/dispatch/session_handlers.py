@@ -6,6 +6,7 @@ from dfs.env import Answer, Deferred, Handler, HandlerResult, RequestContext
 from dfs.errors import DfsError
 from dfs.metadata.leader.clients import session_owners
 from dfs.metadata.leader.clients.foreign import UnusedSessionIds
+from dfs.metadata.leader.clients.format_gate import client_knows_format_6
 from dfs.metadata.leader.clients.session_owners import label_for, user_of
 from dfs.metadata.leader.commit.requests import Open
 from dfs.metadata.leader.commit.users import UserRestrictions
@@ -69,7 +70,9 @@ class SessionHandlers:
     ) -> Answer[OpenReply]:
         async def local(service: VolumeService, request: OpenRequest) -> OpenReply:
             sid = await self._free_ids.mint(service.replica)
-            return await service.open(Open(sid, request.mode, request.nonce, request.name))
+            knows = client_knows_format_6(ctx, request.hops)
+            opening = Open(sid, request.mode, request.nonce, request.name, knows_format_6=knows)
+            return await service.open(opening)
 
         request = request._replace(name=_label(ctx, request))
         return await self._router.serve(ctx, session_rpc.OPEN, request, local)
@@ -79,7 +82,9 @@ class SessionHandlers:
     ) -> Answer[OpenReply]:
         async def local(service: VolumeService, request: TakeRequest) -> OpenReply:
             sid = await self._free_ids.mint(service.replica)
-            return await service.open(Open(sid, EXCLUSIVE, request.nonce, request.name), force=True)
+            knows = client_knows_format_6(ctx, request.hops)
+            opening = Open(sid, EXCLUSIVE, request.nonce, request.name, knows_format_6=knows)
+            return await service.open(opening, force=True)
 
         request = request._replace(name=_label(ctx, request))
         return await self._router.serve(ctx, session_rpc.TAKE, request, local)
@@ -111,7 +116,8 @@ class SessionHandlers:
         if (user := user_of(ctx, request.volume)) is not None:
             core = service.replica.current_term().core
             before = session_owners.own_predecessors(user, core, before)
-        opening = Open(sid, request.mode, request.nonce, request.name, before, since)
+        knows = client_knows_format_6(ctx, request.hops)
+        opening = Open(sid, request.mode, request.nonce, request.name, before, since, knows)
         return await service.recover_session(opening)
 
     def _commit(

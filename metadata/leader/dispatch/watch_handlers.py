@@ -2,6 +2,7 @@
 
 from dfs.env import Answer, Env, Handler, HandlerResult, RequestContext
 from dfs.metadata.journal.host import JournalHost
+from dfs.metadata.leader.clients.format_gate import client_knows_format_6
 from dfs.metadata.leader.dispatch.forwarding import FORWARD_TIMEOUT
 from dfs.metadata.leader.dispatch.local_volumes import LocalVolumes
 from dfs.metadata.leader.dispatch.serving import LeaderRouter
@@ -65,6 +66,7 @@ class WatchHandlers:
         waits = self._watch_time(ctx, request.wait)
 
         async def local(service: VolumeService, request: WatchRequest) -> WatchReply:
+            _note_release(ctx, service, request)
             wait = self._groups.join(waits)
             return await service.watches.watch(request.sid, request.have, wait)
 
@@ -76,6 +78,7 @@ class WatchHandlers:
         waits = self._watch_time(ctx, request.wait)
 
         async def local(service: VolumeService, request: FollowRequest) -> WatchReply:
+            _note_release(ctx, service, request)
             wait = self._groups.join(waits)
             return await service.watches.watch(request.sid, request.have, wait, request.held)
 
@@ -87,6 +90,7 @@ class WatchHandlers:
         waits = self._watch_time(ctx, request.wait)
 
         async def local(service: VolumeService, request: TailRequest) -> TailReply:
+            _note_release(ctx, service, request)
             wait = self._groups.join(waits)
             return await service.watches.tail(
                 request.sid, request.have, wait, request.held, request.echo, request.needs
@@ -146,3 +150,10 @@ class WatchHandlers:
     ) -> Answer[WatchedReply]:
         services = self._volumes.services.values()
         return WatchedReply(any(s.replica.retention.keeps_old_trees for s in services)), b""
+
+
+def _note_release(
+    ctx: RequestContext, service: VolumeService, request: WatchRequest | FollowRequest | TailRequest
+) -> None:
+    knows = client_knows_format_6(ctx, request.hops)
+    service.format_gate.note(service.replica.current_term(), request.sid, knows_format_6=knows)

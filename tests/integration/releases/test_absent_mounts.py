@@ -52,7 +52,7 @@ def test_only_a_rival_under_an_older_leader_fences_an_absent_mount(released_with
 
     with contextlib.ExitStack() as stack:
         stack.callback(cluster.destroy)
-        cluster.init().up()
+        cluster.upgraded_from(released_with_fences)
         (node,) = cluster.nodes
         holders = [mount_with_lease(cluster, where) for where in (innocent, contested)]
         supervisor = mount_with_lease(cluster, database, "--exclusive", "--survive", "--hard")

@@ -13,10 +13,10 @@ pytestmark = [pytest.mark.mount, pytest.mark.slow]
 
 
 @pytest.fixture
-def cluster(tmp_path):
+def cluster(released_with_sites, tmp_path):
     versions = Versions(tmp_path)
     try:
-        yield versions.init().up()
+        yield versions.upgraded_from(released_with_sites)
     finally:
         versions.destroy()
 

@@ -38,7 +38,7 @@ def test_the_format_of_keys_changes_only_after_the_last_node(released_with_sites
                     keys.put(key, node.encode())
                     assert keys.get(key, level="all").values == (node.encode(),)
         assert "run `dfs kv upgrade`" in cluster.dfs("kv", "create", "n/", check=False).stderr
-        assert "uses format 3" in cluster.dfs("kv", "upgrade").stdout
+        assert "uses format 4" in cluster.dfs("kv", "upgrade").stdout
         cluster.dfs("kv", "put", "k1", "new client")
         cluster.dfs("kv", "create", "n/", "--type", "counter")
         cluster.tree = released_with_sites
@@ -83,7 +83,7 @@ def test_counters_of_release_04_keep_their_values_in_format_3(released_with_keys
                     keys.delete(name + b"-gone", level="all")
             cluster.tree = ROOT
             before = keys.get(b"n/0")
-            assert kv(ROOT, "upgrade") == "the key-value store uses format 3"
+            assert kv(ROOT, "upgrade") == "the key-value store uses format 4"
             for _ in range(2):
                 assert kv(ROOT, "increment", "n/0", "--by", "5", "--request-id", "a") == "3005"
             keys.delete(b"n/0", context=before.context)

@@ -21,10 +21,10 @@ DIRECTORIES = ("tmp", "new")
 
 
 @pytest.fixture
-def cluster(tmp_path):
+def cluster(released_with_sites, tmp_path):
     versions = Versions(tmp_path)
     try:
-        yield versions.init().up()
+        yield versions.upgraded_from(released_with_sites)
     finally:
         versions.destroy()
 

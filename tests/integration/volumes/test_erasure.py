@@ -257,7 +257,7 @@ def test_releases_work_until_a_volume_is_erasure_coded(tmp_path, released, relea
     c = Versions(tmp_path)
     create = "volume", "create", "--erasure", "2+1", "coded"
     try:
-        c.init().up()
+        c.upgraded_from(released_with_survive)
         c.exchange("node3", released_with_survive)
         c.tree = ROOT
         c.dfs("volume", "create", "v")

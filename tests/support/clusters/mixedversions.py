@@ -17,6 +17,14 @@ class Versions(LocalCluster):
         self.env["PYTHONPATH"] = str(self.tree)
         return super().dfs(*args, cwd=self.tree, **kw)
 
+    def upgraded_from(self, tree):
+        """Create the cluster with a release and run it with this one, so that it can go back."""
+        self.tree = tree
+        self.init().up()
+        self.down()
+        self.tree = ROOT
+        return self.up()
+
     def exchange(self, node, tree):
         """Stop a node with the version that runs and start it with another."""
         self.down(node)

@@ -188,7 +188,7 @@ def test_format_refuses_a_directory_with_data(tmp_path, cluster):
         (None, "not a dfs data directory"),
         ("", "damaged"),
         ("{}", "damaged"),
-        ('{"cluster_id":"","node_id":"","number":1,"role":"chunk","format":2}', "upgrade"),
+        ('{"cluster_id":"","node_id":"","number":1,"role":"chunk","format":3}', "upgrade"),
     ],
 )
 def test_markers_that_are_refused(tmp_path, text, message):

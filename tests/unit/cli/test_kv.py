@@ -194,7 +194,7 @@ LSM = {
 
 def test_upgrade_prints_the_format_or_names_an_older_node(cluster):
     cluster.answers["kv.upgrade"] = (NEWEST,)
-    assert json.loads(run("kv", "upgrade", "--json").stdout) == {"format": 3}
+    assert json.loads(run("kv", "upgrade", "--json").stdout) == {"format": 4}
     for answer in ((NEWEST - 1,), UnknownMethod("kv.upgrade")):
         cluster.answers["kv.upgrade"] = answer
         refused = run("kv", "upgrade", fails=ConfigError)

@@ -3,7 +3,8 @@
 import pytest
 import trio
 
-from dfs.errors import ConfigError
+from dfs.cluster.formats import ORDERED, PAGED
+from dfs.errors import ConfigError, DiskFull
 from dfs.metadata.kv.replica import row_of
 from dfs.metadata.kv.service import KvService
 from dfs.metadata.kv.versions import MAX_SIBLINGS, MAX_VALUE, decode_context
@@ -25,6 +26,63 @@ async def written_formats(world):
     return found
 
 
+async def start_chunkservers(world, last=None):
+    """Return the formats that each server has heard. `last` replaces the last one's handlers."""
+    heard = {node.number: set() for node in world.map.nodes}
+
+    async def serve(node, task_status):
+        def survey(_ctx, args, _data):
+            heard[node.number].update(args)
+            return (*args, PAGED, PAGED), b""
+
+        is_replaced = last is not None and node is world.map.nodes[-1]
+        endpoint = world.network.endpoint(f"c{node.number}")
+        handlers = last if is_replaced else {"reg.format": survey}
+        await endpoint.serve(node.chunk_addr, handlers, started=task_status.started)
+
+    for node in world.map.nodes:
+        await world.nursery.start(serve, node)
+    return heard
+
+
+def allowing_format_6(world):
+    return [kv.format.allows_format_6 for kv in world.kvs.values()]
+
+
+async def test_a_new_cluster_takes_format_6_when_its_chunkservers_have_started():
+    async with running() as world:
+        await written_formats(world)
+        assert not any(allowing_format_6(world))
+        heard = await start_chunkservers(world)
+        await written_formats(world)
+        await restart(world, 0)
+        assert all(allowing_format_6(world))
+        assert all(PAGED in formats for formats in heard.values())
+
+
+async def test_an_older_chunkserver_prevents_format_6_and_no_other_is_locked():
+    async with running() as world:
+        heard = await start_chunkservers(world, last={})
+        reply = await world.call(0, "kv.upgrade")
+        assert reply == (ORDERED, ("chunkserver n2 runs an older release",))
+        assert not any(allowing_format_6(world))
+        assert not any(PAGED in formats for formats in heard.values())
+
+
+async def test_a_chunkserver_that_cannot_mark_its_directory_prevents_format_6():
+    def survey(_ctx, args, _data):
+        if args == (PAGED,):
+            raise DiskFull("no space")
+        return (ORDERED, PAGED, PAGED), b""
+
+    async with running() as world:
+        await start_chunkservers(world, last={"reg.format": survey})
+        number, (obstacle,) = await world.call(0, "kv.upgrade")
+        assert number == ORDERED
+        assert "no space" in obstacle
+        assert not any(allowing_format_6(world))
+
+
 async def test_a_new_cluster_switches_by_itself_and_remembers_it():
     async with running() as world:
         assert await written_formats(world) == [2, 2, 2]
@@ -40,7 +98,8 @@ async def test_an_upgraded_cluster_waits_for_the_operator_and_for_all_nodes():
         with pytest.raises(ConfigError, match="n2 does not answer"):
             await world.call(0, "kv.upgrade")
         await restart(world, 2)
-        assert await world.call(0, "kv.upgrade") == (3,)
+        await start_chunkservers(world)
+        assert await world.call(0, "kv.upgrade") == (4,)
         assert await written_formats(world) == [2, 2, 2]
 
 

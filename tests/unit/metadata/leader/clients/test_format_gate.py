@@ -1,0 +1,83 @@
+"""A volume gets format 6 only while its clusters and its clients can read it."""
+
+import contextlib
+from random import Random
+
+import trio
+
+from dfs.client.registry import create_volume
+from dfs.client.session.requests.checkpoints import force_checkpoint
+from dfs.client.session.session import open_session
+from dfs.metadata.leader.clients.exclusion import COLLECTOR_SESSION
+from dfs.metadata.leader.service import EXPIRY_LOOK
+from dfs.testing.clusters.whole_cluster import make_whole_cluster
+
+REVIEW = EXPIRY_LOOK + 3  # seconds after which the leader has looked at an idle volume
+
+
+class Stage:
+    def __init__(self, world, volume):
+        self.world = world
+        self.volume = volume
+
+    def session(self, name, *, older=False, mode="rw"):
+        cluster = self.world.connect(name)
+        cluster.rpc.knows_format_6 = not older
+        return open_session(cluster, self.volume, name=name, mode=mode)
+
+    async def fail_over(self, session):
+        await force_checkpoint(session.cluster, self.volume)
+        leader = session.statistics()["owner"]
+        next(m for m in self.world.machines if m.number == leader).crash()
+        await trio.sleep(2 * REVIEW)
+        assert session.statistics()["owner"] != leader
+
+
+@contextlib.asynccontextmanager
+async def staged(permit):
+    async with make_whole_cluster(Random(1)) as world:
+        info = await create_volume(world.connect("operator"), "v")
+        world.permits_format_6 = permit
+        yield Stage(world, info.volume_id)
+
+
+async def test_an_open_session_follows_the_permit_and_an_unknown_one_changes_nothing():
+    async with staged(False) as stage, stage.session("new") as new:
+        for permit, allowed in ((None, False), (True, True), (None, True), (False, False)):
+            stage.world.permits_format_6 = permit
+            await trio.sleep(REVIEW)
+            assert new.allows_format_6 == allowed
+
+
+async def test_an_older_session_pauses_the_format_even_across_a_failover():
+    async with staged(True) as stage, stage.session("new") as new:
+        await trio.sleep(0.5)
+        assert new.allows_format_6
+        async with stage.session("old", older=True, mode="ro"):
+            await trio.sleep(0.5)
+            assert not new.allows_format_6
+            seq = new.view.seq
+            await stage.fail_over(new)
+            assert not new.allows_format_6
+            assert new.view.seq <= seq + 2  # Only the mark and the checkpoint have followed.
+        await trio.sleep(REVIEW)
+        assert new.allows_format_6
+
+
+async def test_the_format_outlasts_a_checkpoint_and_a_failover():
+    async with staged(True) as stage, stage.session("new") as new:
+        stage.world.permits_format_6 = None
+        await stage.fail_over(new)
+        async with stage.session("later") as later:
+            assert new.allows_format_6
+            assert later.allows_format_6
+
+
+async def test_readers_and_housekeeping_do_not_begin_the_format():
+    async with (
+        staged(True) as stage,
+        stage.session("reader", mode="ro") as reader,
+        stage.session(COLLECTOR_SESSION),
+    ):
+        await trio.sleep(REVIEW)
+        assert not reader.allows_format_6
