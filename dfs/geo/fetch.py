@@ -19,6 +19,7 @@ import trio
 
 from dfs.base.codec import Buffer
 from dfs.base.ids import redundancy_of
+from dfs.client.backup.known_chunks import KnownChunks
 from dfs.client.backup.sending import chunk_of
 from dfs.client.chunks.store import PreparedChunk
 from dfs.client.data.replication import admit_class
@@ -77,6 +78,10 @@ class TreeFetcher:
         self._why_full = why_full
         self._known_bytes = 0  # of the last batch's chunks that this cluster already had
         self._reached = b""  # the last key of an interrupted pass
+        # The chunks of the batches that the current fetch has saved. The copy keeps them from GC,
+        # so the many later batches that share them in an aged file need not ask for them again.
+        self._saved = KnownChunks()
+        self._saved_root = b""  # of the copy that refers to them
 
     async def fetch(
         self, peer: PeerStorage, root: bytes, base: str, wanted: ItemFilter | None = None
@@ -99,6 +104,12 @@ class TreeFetcher:
                 f"data is missing ({e}). That is normal when the other side has deleted it during"
                 " a long transfer; if this error stays, run `dfs fsck --lost` on both sides"
             ) from e
+        finally:
+            self._forget_saved()  # The next fetch may remove their extents.
+
+    def _forget_saved(self) -> None:
+        self._saved.close()
+        self._saved = KnownChunks()
 
     async def _pass(self, peer: PeerStorage, root: bytes, wanted: ItemFilter | None) -> None:
         """Copy the differences from the key `_reached` to the end of the tree."""
@@ -110,6 +121,8 @@ class TreeFetcher:
         """Copy the next differences. Returns the last key, or b"" at the end of the tree."""
         store = self._store
         copy_root = self._store.root(self.name)
+        if copy_root != self._saved_root:
+            self._forget_saved()
         copy = store.open(copy_root)
         last = b""
         needed: dict[bytes, int] = {}  # chunk ID -> length
@@ -127,8 +140,9 @@ class TreeFetcher:
             if value is not None and key[8] == items.EXTENT:
                 if chunk := chunk_of(value):  # (ID, length), or None for inline data
                     await admit_class(store.volumes.cluster, redundancy_of(chunk[0]))
-                    chunk_bytes += chunk[1] - needed.get(chunk[0], 0)
-                    needed[chunk[0]], keys[chunk[0]] = chunk[1], key
+                    if chunk[0] not in self._saved:
+                        chunk_bytes += chunk[1] - needed.get(chunk[0], 0)
+                        needed[chunk[0]], keys[chunk[0]] = chunk[1], key
                 elif why := self._why_full():  # Tree nodes are accepted even by full disks.
                     raise DiskFull(why)
             elif value is not None and key == items.COPIES_KEY:
@@ -145,6 +159,8 @@ class TreeFetcher:
             self._known_bytes = chunk_bytes - sum(needed[c] for c in lacking)
             new_root, nodes = await copy.build()
             await store.save({self.name: new_root}, nodes, fresh)
+            self._saved.update(needed)
+            self._saved_root = new_root
             self.failing = False
             self._progressed()
         return last

@@ -185,6 +185,7 @@ class PolicySnapshots:
                 alive=found.renew,
                 progress=self._progress.done,
                 skip_unreadable=True,
+                follows_partial=bool(backup.lost),
             )
             self._progress.expect(found.head.size)
             await sender.run(replace(found.head, after=after, part=backup.part_count + 1))

@@ -3,11 +3,18 @@
 One task walks the difference in key order and starts fetching the chunks. Another task writes the
 results in the same order. At most `PREFETCH_CHUNKS` pieces are queued between them, so memory use
 is bounded and a slow consumer slows the sender.
+
+A stream has each chunk once, even if it is resumed. An increment also leaves out the chunks of its
+base. The changed extents name most of those, but a copy can share chunks with any unchanged file.
+Searching the whole base for them would make a small increment of a large volume expensive. The
+sender therefore reads `BASE_ALLOWANCE` bytes of the base's items, and one more for each byte of the
+chunks that it is about to send. What it sends needlessly is thus smaller than the base's tree.
 """
 
+import logging
 import os
-from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import closing
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Protocol
@@ -17,6 +24,7 @@ import trio
 from dfs.base.codec import Buffer
 from dfs.base.formatting import printable
 from dfs.client.backup.format import Change, StreamHead, StreamWriter
+from dfs.client.backup.known_chunks import KnownChunks
 from dfs.client.backup.lost_nodes import SkippedKeys, SurvivingDiff
 from dfs.client.backup.yielding import BackupPacer
 from dfs.client.history.tree_paths import TreePaths
@@ -31,13 +39,16 @@ from dfs.volume.trees.node import Missing
 from dfs.volume.trees.paged_diff import changes
 from dfs.volume.trees.tree import EMPTY, Difference
 
+log = logging.getLogger(__name__)
+
 BATCH_ITEMS = 1024  # items looked at in one go
 ITEMS = 800  # in one frame, which becomes a transaction
 ITEM_BYTES = 256 << 10
 CHUNK_BYTES = 32 << 20  # before the items that name them
 PREFETCH_CHUNKS = 8  # chunks that are fetched while others are written
 MAX_UNAVAILABLE = 64  # chunks in a row that a sender may skip although they are not lost
-MAX_REMEMBERED = 100_000  # ids of chunks that are remembered: they are not sent again
+BASE_ALLOWANCE = 8 << 20  # bytes of the base's items that even a small increment searches
+MAX_REMEMBERED = 100_000  # COMPAT(0.5): unused
 
 
 class EncodedChunkSource(Protocol):
@@ -103,12 +114,14 @@ class StreamSender:
         alive: Callable[[], Awaitable[None]],
         progress: Callable[[int], None] = lambda _: None,
         skip_unreadable: bool = False,
+        follows_partial: bool = False,
     ) -> None:
         """`there` reads the trees of the volume.
 
         `alive` is awaited after each frame of items. `progress` receives each amount of file data.
         With `skip_unreadable`, the stream lacks the chunks that cannot be read. It also lacks the
         items of lost tree nodes: a part then begins after a later key than the previous one had.
+        `follows_partial` means that the base, or the stream before `head.after`, has such gaps.
         """
         self.sent = SendResult()
         self.unreadable: list[tuple[bytes, bytes]] = []  # the key and chunk ID of each such extent
@@ -120,8 +133,13 @@ class StreamSender:
         self._chunks = chunks
         self._sink = sink
         self._alive = alive
+        self._alive_turn = trio.Lock()
         self._progress = progress
-        self._known = OrderedDict[bytes, None]()  # chunks that the receiver has, the latest last
+        self._follows_partial = follows_partial
+        self._known = KnownChunks()
+        # The last key of the base that was searched for chunks; None when that search has ended.
+        self._searched: bytes | None = None if follows_partial else b""
+        self._search_budget = BASE_ALLOWANCE
 
     async def run(self, head: StreamHead) -> SendResult:
         """Send everything after the key `head.after`. Errors of reads and writes propagate."""
@@ -188,8 +206,13 @@ class StreamSender:
             last_key, _ = piece[-1]
             head = replace(head, after=last_key)
             full = sink.full
-            await self._alive()
+            await self._keep_alive()
         await sink.write(writer.end(last=True))
+
+    async def _keep_alive(self) -> None:
+        """Both tasks call this, and two renewals of one pin must not overlap."""
+        async with self._alive_turn:
+            await self._alive()
 
     async def _skip(self, head: StreamHead, piece: _Fetched, error: DfsError) -> None:
         """Leave a chunk out, unless that is not wanted or the whole cluster seems to be down."""
@@ -204,7 +227,7 @@ class StreamSender:
         self, head: StreamHead, pieces: "trio.MemorySendChannel[_Piece]", nursery: trio.Nursery
     ) -> None:
         """Send all pieces into the channel in order. An error is sent as the last piece."""
-        async with pieces:
+        with pieces, closing(self._known):
             try:
                 after = head.after
                 old = head.base or EMPTY
@@ -212,12 +235,16 @@ class StreamSender:
                 read: _ReadDifferences = partial(differences, self._there, old, new)
                 if self._skip_unreadable:
                     read = partial(SurvivingDiff(self._there, old, new).next, limit=BATCH_ITEMS)
+                if after and not self._follows_partial:
+                    await self._recall_sent(read, after)
                 while found := await read(after):
                     if isinstance(found, SkippedKeys):
                         await pieces.send(found)
                         after = found.last
                         continue
-                    for wanted, changed in self._grouped(found):
+                    unknown = await self._unknown_chunks(old, found)
+                    self._known.update(unknown)
+                    for wanted, changed in _grouped(found, unknown):
                         for chunk_id, length, ino in wanted:
                             fetched = _Fetched(chunk_id, length, ino, trio.Event())
                             nursery.start_soon(self._fetch, fetched)
@@ -235,44 +262,49 @@ class StreamSender:
             fetched.error = e
         fetched.done.set()
 
-    def _grouped(
-        self, found: Sequence[Difference]
-    ) -> Iterator[tuple[list[tuple[bytes, int, int]], list[Change]]]:
-        """Yield the chunks (ID, length, inode) and the items of each frame."""
-        wanted: list[tuple[bytes, int, int]] = []
-        changed: list[Change] = []
-        size = waiting = 0
-        for key, old, new in found:
-            if key[TYPE_BYTE] == items.EXTENT:
-                old_chunk = None if old is None else chunk_of(old)
-                if old_chunk is not None:
-                    chunk_id, _ = old_chunk
-                    self._remember(chunk_id)
-                new_chunk = None if new is None else chunk_of(new)
-                if new_chunk is not None:
-                    chunk_id, length = new_chunk
-                    if chunk_id not in self._known:
-                        ino, _, _ = items.split_key(key)
-                        wanted.append((chunk_id, length, ino))
-                        waiting += length
-                    self._remember(chunk_id)
-            changed.append((key, new))
-            size += len(key) + len(new or b"")
-            if len(changed) == ITEMS or size >= ITEM_BYTES or waiting >= CHUNK_BYTES:
-                yield wanted, changed
-                wanted = []
-                changed = []
-                size = 0
-                waiting = 0
-        if changed:
-            yield wanted, changed
+    async def _recall_sent(self, read: _ReadDifferences, last: bytes) -> None:
+        """Note the chunks of the items up to `last`, which an interrupted stream has delivered."""
+        after = b""
+        while after < last and (found := await read(after)):
+            if isinstance(found, SkippedKeys):
+                after = found.last
+                continue
+            self._known.update(_chunk_lengths((key, old) for key, old, _ in found))
+            self._known.update(_chunk_lengths((key, new) for key, _, new in found if key <= last))
+            after, _, _ = found[-1]
+            await self._keep_alive()
 
-    def _remember(self, chunk_id: bytes) -> None:
-        known = self._known
-        known.pop(chunk_id, None)
-        known[chunk_id] = None
-        if len(known) > MAX_REMEMBERED:
-            known.popitem(last=False)  # A dict would step over all its deleted slots.
+    async def _unknown_chunks(self, base: bytes, found: Sequence[Difference]) -> set[bytes]:
+        """Return the chunks that must be sent for these differences."""
+        self._known.update(_chunk_lengths((key, old) for key, old, _ in found))
+        unknown = set()
+        for chunk_id, length in _chunk_lengths((key, new) for key, _, new in found).items():
+            if chunk_id in self._known:
+                continue
+            self._search_budget += length
+            if not await self._search_base(base, chunk_id):
+                unknown.add(chunk_id)
+        return unknown
+
+    async def _search_base(self, base: bytes, chunk_id: bytes) -> bool:
+        """Note further chunks of the base, within the budget, until this one is among them."""
+        while self._searched is not None and self._search_budget > 0:
+            try:
+                found = await differences(self._there, EMPTY, base, self._searched)
+            except FsError as e:  # The stream itself may not need the unreadable node.
+                log.warning("the increment may repeat some chunks of its base: %s", e)
+                found = []
+            if not found:
+                self._searched = None
+                break
+            self._searched, _, _ = found[-1]
+            self._search_budget -= sum(len(key) + len(value or b"") for key, _, value in found)
+            chunks = _chunk_lengths((key, value) for key, _, value in found)
+            self._known.update(chunks)
+            if chunk_id in chunks:
+                return True
+            await self._keep_alive()
+        return False
 
     async def _unreadable(self, head: StreamHead, ino: int, error: DfsError) -> DfsError:
         """Return the error for an unreadable chunk. A partial state must not pass as a backup."""
@@ -290,6 +322,39 @@ class StreamSender:
             " such files",
             *error.details,
         )
+
+
+def _grouped(
+    found: Sequence[Difference], unsent: set[bytes]
+) -> Iterator[tuple[list[tuple[bytes, int, int]], list[Change]]]:
+    """Yield the chunks (ID, length, inode) and the items of each frame. Empties `unsent`."""
+    wanted: list[tuple[bytes, int, int]] = []
+    changed: list[Change] = []
+    size = waiting = 0
+    for key, _, new in found:
+        if unsent and key[TYPE_BYTE] == items.EXTENT and new and (chunk := chunk_of(new)):
+            chunk_id, length = chunk
+            if chunk_id in unsent:
+                unsent.remove(chunk_id)
+                ino, _, _ = items.split_key(key)
+                wanted.append((chunk_id, length, ino))
+                waiting += length
+        changed.append((key, new))
+        size += len(key) + len(new or b"")
+        if len(changed) == ITEMS or size >= ITEM_BYTES or waiting >= CHUNK_BYTES:
+            yield wanted, changed
+            wanted = []
+            changed = []
+            size = 0
+            waiting = 0
+    if changed:
+        yield wanted, changed
+
+
+def _chunk_lengths(changed: Iterable[Change]) -> dict[bytes, int]:
+    """Return the plain length of each chunk to which these items refer, by its ID."""
+    extents = (value for key, value in changed if key[TYPE_BYTE] == items.EXTENT and value)
+    return dict(filter(None, map(chunk_of, extents)))
 
 
 async def differences(
