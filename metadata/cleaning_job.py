@@ -1,6 +1,8 @@
-"""The process that frees the dead space of a volume whose own writers have not done so."""
+"""The process that cleans and defragments a volume whose own writers have not done so."""
 
 import logging
+
+import trio
 
 from dfs.client.connect import Cluster, ClusterRef, connect
 from dfs.client.opening import list_volumes, open_volume
@@ -8,6 +10,7 @@ from dfs.client.registry import SEALED_KEY
 from dfs.client.session.session import open_session
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import DfsError
+from dfs.metadata.gc.dead_pages import may_rewrite
 from dfs.metadata.leader.clients.exclusion import YIELDING_SESSION
 from dfs.metadata.recode_job import require_yielding_sessions
 from dfs.rpc import calls
@@ -17,6 +20,7 @@ log = logging.getLogger(__name__)
 
 TIMEOUT = 30.0  # seconds for a request
 PROBE_TIMEOUT = 2.0  # seconds for which a session that gives way tries to open
+DEFRAGMENTING = 120.0  # seconds at most, since other volumes wait for their cleaning
 
 
 async def clean(map_bytes: bytes, number: int, volume: bytes) -> None:
@@ -29,7 +33,8 @@ async def clean(map_bytes: bytes, number: int, volume: bytes) -> None:
 
 async def clean_volume(cluster: Cluster, volume: bytes) -> None:
     """Clean one volume. Raises `InUse` if it has an exclusive writer, which does that itself."""
-    for info in await list_volumes(cluster, timeout=TIMEOUT):
+    volumes = await list_volumes(cluster, timeout=TIMEOUT)
+    for info in volumes:
         if info.volume_id != volume or SEALED_KEY in info.params:
             continue
         await require_yielding_sessions(cluster, volume)
@@ -38,7 +43,15 @@ async def clean_volume(cluster: Cluster, volume: bytes) -> None:
         async with open_volume(
             cluster, info.name, timeout=TIMEOUT, watch=False, session_name=YIELDING_SESSION
         ) as opened:
+            # The volume may have received a stream since the collector named it.
+            if not may_rewrite(info, opened.fs.session.view.root):
+                return
             await opened.fs.files.cleaner.clean(takes_leases=True)
+            salt = info.params.get("salt")
+            # Each clone would get its own copy of the windows that they share.
+            if sum(other.params.get("salt") == salt for other in volumes) == 1:
+                with trio.move_on_after(DEFRAGMENTING):
+                    await opened.fs.files.defragmenter.defragment()
         await _request_gc(cluster)
 
 

@@ -89,6 +89,7 @@ async def filesystem_of(
                     await fs.shut_down()
                 raise
             await fs.shut_down()
+            await fs.files.drainer.finish()
             if not fs.stores_inline and fs.chunk_store.encrypts:
                 await fs.files.cleaner.finish()
         except trio.Cancelled:

@@ -74,6 +74,7 @@ class RootCounter:
             while root not in self.unreadable and (names := counts.queued(COUNT, root, AT_ONCE)):
                 if budget.spent:
                     return False
+                read_before = self.read_bytes
                 try:
                     children, found = await self._read_children(root, names)
                 except Unreadable as e:
@@ -84,6 +85,7 @@ class RootCounter:
                     self._timeout, self.unreadable[root] = e, _unreadable(root, e)
                 else:
                     counts.dequeue(COUNT, names)
+                    counts.add_tree_bytes(family, self.read_bytes - read_before)
                     counts.ref_chunks(found, family)
                     counts.enqueue(COUNT, root, family, counts.ref_nodes(children))
                     budget.step()
@@ -105,10 +107,12 @@ class RootCounter:
                 counts.add_garbage(Garbage(NODE, n, AT_REPLICAS, family, 0, 0) for n in dead)
                 counted = set(dead) - counts.dequeue(COUNT, dead)
                 names = [name for name in names if name in counted]
+                read_before = self.read_bytes
                 try:
                     children, gone = await self._read_children(root, names)
                 except NoQuorum as e:
                     raise _unreadable(root, e) from e
+                counts.add_tree_bytes(family, read_before - self.read_bytes)
                 chunks = counts.unref_chunks(gone)
                 counts.add_garbage(
                     Garbage(CHUNK, r.chunk_id, AT_REPLICAS, family, 0, r.size) for r in chunks

@@ -208,7 +208,9 @@ class GcCycle:
         if COUNTING not in report.unfinished:
             await self._limits.count(roots.volumes, self._blocked, self._budget())
         families = self._counts.families()
-        due = dead_pages.candidates(volumes, roots.heads, earlier_heads, families, number)
+        due = dead_pages.candidates(
+            volumes, roots.heads, earlier_heads, families, self._counts.tree_bytes, number
+        )
         if due and not self._dry:
             await dead_pages.request_cleaning(self._cluster, due)
         await self._enforce_user_limits(volumes, marks, roots)

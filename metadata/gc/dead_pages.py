@@ -1,11 +1,11 @@
-"""Names the volumes that can have much dead space to the nodes that keep their sums.
+"""Names the volumes that may need cleaning to the nodes that keep their sums.
 
 The collector sees only whether a chunk is in use, and not how much of it. It does know which
 volumes have changed and are large enough to matter, so that no other node has to poll them.
 """
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 import trio
 
@@ -17,6 +17,7 @@ from dfs.cluster.map import METADATA
 from dfs.env import Priority
 from dfs.errors import DfsError
 from dfs.rpc import calls
+from dfs.volume import ageing
 from dfs.volume.dead_space import ALLOWANCE
 from dfs.wire.methods import sums_rpc
 from dfs.wire.volume_fields import ReplicaRequest
@@ -33,22 +34,28 @@ def candidates(
     heads: Mapping[bytes, tuple[bytes, bytes]],
     earlier_heads: Mapping[bytes, tuple[bytes, bytes]],
     families: Mapping[bytes, int],
+    tree_bytes: Callable[[bytes], int],
     cycle: int,
 ) -> list[bytes]:
-    """Select the volumes. `heads` and `families` are as in `RefCounts`."""
+    """Select the volumes. `heads`, `families` and `tree_bytes` are as in `RefCounts`."""
     found = []
     for info in volumes:
         volume = info.volume_id
-        params = info.params
-        if info.state != CREATED or SEALED_KEY in params or is_mirror(volume, params):
-            continue
         root, _ = heads.get(volume, (b"", b""))
-        if root == ReceiveRecord.of(params).root:  # The next stream would take it for changed.
-            continue
         is_due = heads.get(volume) != earlier_heads.get(volume) or cycle % REPEAT == 0
-        if is_due and families.get(params.get("salt", b""), 0) > ALLOWANCE:
-            found.append(volume)
+        if is_due and may_rewrite(info, root):
+            family = info.params.get("salt", b"")
+            if families.get(family, 0) > ALLOWANCE or tree_bytes(family) > ageing.MAX_STRAY:
+                found.append(volume)
     return found
+
+
+def may_rewrite(info: VolumeInfo, root: bytes) -> bool:
+    """Whether the cluster may change the extents of a volume whose newest tree is `root`."""
+    params = info.params
+    if info.state != CREATED or SEALED_KEY in params or is_mirror(info.volume_id, params):
+        return False
+    return root != ReceiveRecord.of(params).root  # The next stream would take it for changed.
 
 
 async def request_cleaning(cluster: Cluster, volumes: Sequence[bytes]) -> None:

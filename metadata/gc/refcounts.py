@@ -31,6 +31,7 @@ _CHECKSUM = "-checksum"  # ends the name of the file with the BLAKE3 digest of t
 
 NO_ORPHANS = "no orphans in "  # a volume, by its id in hex: begins the name of a note
 OVER = "over "  # a quota: the same
+_TREE_BYTES = "tree bytes of "  # a family, by its salt in hex: the same
 _SCHEMA = """
 CREATE TABLE node (id BLOB PRIMARY KEY, n INTEGER NOT NULL) WITHOUT ROWID;
 CREATE TABLE chunk (id BLOB PRIMARY KEY, n INTEGER NOT NULL, size INTEGER NOT NULL,
@@ -318,6 +319,16 @@ class RefCounts:
     def families(self) -> dict[bytes, int]:
         """The uncompressed chunk bytes that each family references."""
         return dict(self._db.execute("SELECT id, size FROM family"))
+
+    def tree_bytes(self, family: bytes) -> int:
+        """The approximate bytes of a family's tree nodes, which include its inline data."""
+        return self.note(_TREE_BYTES + family.hex())
+
+    def add_tree_bytes(self, family: bytes, more: int) -> None:
+        """Count nodes that have become live, or with a negative number dead."""
+        name = _TREE_BYTES + family.hex()
+        self.put_note(name, self.note(name) + more)
+        self._db.execute("DELETE FROM note WHERE name = ? AND value <= 0", (name,))
 
     # -- garbage
 

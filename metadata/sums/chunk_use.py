@@ -33,9 +33,10 @@ class ChunkUse:
     def count(self, leaf: LeafSummary, sign: int) -> None:
         """Add a leaf, or with `sign` -1 remove it. Call `flush` after the last one."""
         self._inline += sign * leaf.inline
-        for prefix, length, used in leaf.chunks:
-            _, before = self._changes.get(prefix, (0, 0))
-            self._changes[prefix] = length, before + sign * used
+        for *_, chunks in leaf.windows:
+            for prefix, length, used, _ in chunks:
+                _, before = self._changes.get(prefix, (0, 0))
+                self._changes[prefix] = length, before + sign * used
         if len(self._changes) > BATCH:
             self.flush()
 

@@ -10,13 +10,16 @@ import trio
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.env import Answer, Env, Handler, RequestContext
 from dfs.errors import Busy, DfsError, InUse, InvalidArgument, VolumeDeleted, VolumeNotFound
+from dfs.metadata.sums.spare_room import spare_room
 from dfs.metadata.sums.stores import SumsStore
 from dfs.metadata.sums.table import SummedTree
 from dfs.rpc import calls
+from dfs.volume import ageing
 from dfs.volume.directory_quotas import MAX_SUMS, MAX_SUMS_WAIT
 from dfs.volume.entries import JOURNALED
+from dfs.volume.items import MAX_EXTENT
 from dfs.wire.methods import sums_rpc, volume_rpc
-from dfs.wire.methods.sums_rpc import SumsReply, SumsRequest, WastefulReply
+from dfs.wire.methods.sums_rpc import AgedReply, SumsReply, SumsRequest, WastefulReply
 from dfs.wire.methods.volume_rpc import MarkRequest
 from dfs.wire.volume_fields import ReplicaRequest
 
@@ -28,6 +31,9 @@ UNUSED = 7 * 24 * 3600.0  # seconds without a request after which a table is del
 MAX_REST = 5.0  # seconds; otherwise a volume rests for as long as its last update took
 RETRY = 2.0  # seconds after a failed update
 MARK_TIMEOUT = 10.0  # seconds for one `vol.mark`, which waits only briefly for the tree
+MAX_AGED = 4096  # windows in one pass of defragmentation
+# Seconds between two such passes. The collector first has to count what the history has gained.
+AGED_REST = 300.0
 
 CleanVolume = Callable[[bytes], Awaitable[None]]  # see `dfs.metadata.cleaning_job`
 
@@ -41,7 +47,9 @@ class _KeptVolume:
     current_at: float = -inf  # the table has everything that was committed before
     wanted_at: float = -inf  # what requests need `current_at` to be
     error: DfsError | None = None  # of the last update
-    cleans: bool = False  # the collector has asked for it, and the dead space may be too large
+    cleans: bool = False  # the collector has asked for it, and work may be left
+    next_aged_pass: float = -inf  # no client gets aged windows before
+    next_aged_job: float = -inf  # aged windows alone start no job before
     wanted: trio.Event = field(default_factory=trio.Event)
     updated: trio.Event = field(default_factory=trio.Event)
 
@@ -75,11 +83,12 @@ class SumsService:
             self._keep(volume)
 
     def handlers(self) -> dict[str, Handler]:
-        """`sums.get`, `sums.wasteful` and `sums.clean`."""
+        """`sums.get`, `sums.wasteful`, `sums.aged` and `sums.clean`."""
         return dict(
             [
                 calls.serve(sums_rpc.GET, self._get),
                 calls.serve(sums_rpc.WASTEFUL, self._wasteful),
+                calls.serve(sums_rpc.AGED, self._aged),
                 calls.serve(sums_rpc.CLEAN, self._on_clean),
             ]
         )
@@ -118,9 +127,38 @@ class SumsService:
         kept = self._keep(volume)
         if not await self._await_update(kept, 0.0, MAX_SUMS_WAIT):
             return WastefulReply(space=None, prefixes=()), b""
-        space = await self._store.space(volume)
-        chunks = await self._store.wasteful(volume) if space.excess else []
-        return WastefulReply(space, prefixes=tuple(chunks)), b""
+        if await self._needs_cleaning(volume):
+            return await self._store.cleaning_plan(volume), b""
+        return WastefulReply(await self._store.space(volume), prefixes=()), b""
+
+    async def _needs_cleaning(self, volume: bytes) -> bool:
+        if (await self._store.space(volume)).excess:
+            return True
+        return (await self._store.window_totals(volume)).stray > ageing.MAX_STRAY
+
+    async def _aged(
+        self, _ctx: RequestContext, request: ReplicaRequest, _data: memoryview
+    ) -> Answer[AgedReply]:
+        kept = self._keep(request.volume)
+        if not await self._await_update(kept, INTERVAL, MAX_SUMS_WAIT):
+            return AgedReply(windows=(), some_wait=True), b""
+        reply = await self._find_aged(request.volume, kept)
+        if reply.windows:
+            if self._now() < kept.next_aged_pass:  # Another client has just got the same room.
+                return AgedReply(windows=(), some_wait=True), b""
+            kept.next_aged_pass = self._now() + AGED_REST
+        return reply, b""
+
+    async def _find_aged(self, volume: bytes, kept: _KeptVolume) -> AgedReply:
+        totals = await self._store.window_totals(volume)
+        if not totals.cold:
+            return AgedReply(windows=(), some_wait=totals.warm > 0)
+        if self._now() < kept.next_aged_pass:
+            return AgedReply(windows=(), some_wait=True)
+        room = await spare_room(self._env, self._get_map(), volume)
+        limit = min(room // MAX_EXTENT, MAX_AGED)
+        windows = await self._store.aged(volume, limit) if limit else ()
+        return AgedReply(tuple(windows), some_wait=totals.warm > 0 or len(windows) == limit)
 
     async def _on_clean(
         self, _ctx: RequestContext, request: ReplicaRequest, _data: memoryview
@@ -170,16 +208,27 @@ class SumsService:
         """Clean a volume once. After a failure, a later update of its table tries again."""
         kept.cleans = False
         try:
-            if self._clean is not None and (await self._store.space(volume)).excess:
+            if self._clean is not None and await self._needs_job(volume, kept):
                 async with self._one_cleaning:
                     await self._clean(volume)
         except DfsError as e:
             level = logging.DEBUG if isinstance(e, InUse) else logging.INFO
-            log.log(level, "the dead space of volume %s is not freed now: %s", volume.hex(), e)
+            log.log(level, "volume %s is not cleaned now: %s", volume.hex(), e)
             kept.cleans = True
             await trio.sleep(INTERVAL / 2)
         finally:
             self._cleaning.discard(volume)
+
+    async def _needs_job(self, volume: bytes, kept: _KeptVolume) -> bool:
+        """Decide whether to start the job now, and set `kept.cleans` if it may be needed later."""
+        aged = AgedReply(windows=(), some_wait=True)
+        if self._now() >= kept.next_aged_job:
+            aged = await self._find_aged(volume, kept)
+        kept.cleans |= aged.some_wait
+        if aged.windows:  # The job may be refused or leave them, and each attempt costs a process.
+            kept.next_aged_job = self._now() + AGED_REST
+            return True
+        return await self._needs_cleaning(volume)
 
     def _is_due(self, volume: bytes, kept: _KeptVolume) -> bool:
         """Clients ask the first replica, so the others update their tables only on request."""

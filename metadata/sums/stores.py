@@ -13,13 +13,16 @@ from dfs.env import Processes
 from dfs.metadata.leader.checkpoints.checkpoint import worker_blobs
 from dfs.metadata.sums.summary import Sums
 from dfs.metadata.sums.table import SummedTree, SumsTable, opened_table, remove_table
+from dfs.metadata.sums.window_use import WindowTotals
 from dfs.rpc.blobs import BlobClient
 from dfs.volume.dead_space import DataSpace
+from dfs.wire.methods.sums_rpc import WASTEFUL, WastefulReply
 
 JOB = "dfs.metadata.sums.stores:advance_in_worker"
-WASTEFUL_JOB = "dfs.metadata.sums.stores:wasteful_in_worker"
-SUFFIX = ".sums2"  # the number is the format; a table is only a cache, so it is never converted
-OLD_SUFFIX = ".sums1"  # COMPAT(0.4)
+PLAN_JOB = "dfs.metadata.sums.stores:plan_in_worker"
+AGED_JOB = "dfs.metadata.sums.stores:aged_in_worker"
+SUFFIX = ".sums3"  # the number is the format; a table is only a cache, so it is never converted
+OLD_SUFFIX = ".sums[12]"  # COMPAT(0.5): a pattern
 TURN = 2.0  # seconds of reading one volume's tree, after which other volumes get their turn
 TIMEOUT = 30.0  # seconds for a request for tree nodes
 
@@ -45,8 +48,16 @@ class SumsStore(Protocol):
         """See `SumsTable.space`."""
         ...
 
-    async def wasteful(self, volume: bytes) -> list[bytes]:
-        """See `SumsTable.wasteful`."""
+    async def window_totals(self, volume: bytes) -> WindowTotals:
+        """See `WindowUse.totals`."""
+        ...
+
+    async def cleaning_plan(self, volume: bytes) -> WastefulReply:
+        """See `SumsTable.cleaning_plan`. The volume must have a table."""
+        ...
+
+    async def aged(self, volume: bytes, limit: int) -> Sequence[tuple[int, int]]:
+        """See `WindowUse.aged`."""
         ...
 
     async def remove(self, volume: bytes) -> None:
@@ -69,7 +80,7 @@ class SumsOnDisk:
         return str(self._directory / f"{volume.hex()}{SUFFIX}")
 
     def volumes(self) -> list[bytes]:
-        """See `SumsStore.volumes`. The tables of the previous format are deleted."""
+        """See `SumsStore.volumes`. The tables of earlier formats are deleted."""
         name = "[0-9a-f]" * 32
         old = [*self._directory.glob(name + OLD_SUFFIX)]
         for path in old:
@@ -92,9 +103,17 @@ class SumsOnDisk:
         """See `SumsStore.space`."""
         return await trio.to_thread.run_sync(_space, self._path(volume), limiter=self._thread)
 
-    async def wasteful(self, volume: bytes) -> list[bytes]:
-        """See `SumsStore.wasteful`. It sorts many rows, so it does not use the thread of reads."""
-        return list(await self._processes.run(WASTEFUL_JOB, self._path(volume)))
+    async def window_totals(self, volume: bytes) -> WindowTotals:
+        """See `SumsStore.window_totals`."""
+        return await trio.to_thread.run_sync(_totals, self._path(volume), limiter=self._thread)
+
+    async def cleaning_plan(self, volume: bytes) -> WastefulReply:
+        """See `SumsStore.cleaning_plan`. It sorts many rows, so it avoids the thread of reads."""
+        return WASTEFUL.reply.decode(await self._processes.run(PLAN_JOB, self._path(volume)))
+
+    async def aged(self, volume: bytes, limit: int) -> Sequence[tuple[int, int]]:
+        """See `SumsStore.aged`."""
+        return list(await self._processes.run(AGED_JOB, self._path(volume), limit))
 
     async def remove(self, volume: bytes) -> None:
         """See `SumsStore.remove`."""
@@ -115,10 +134,23 @@ def _space(path: str) -> DataSpace:
         return table.space()
 
 
-def wasteful_in_worker(path: str) -> list[bytes]:
-    """The job of `SumsOnDisk.wasteful`."""
+def _totals(path: str) -> WindowTotals:
+    if not Path(path).exists():
+        return WindowTotals()
     with opened_table(path) as table:
-        return table.wasteful()
+        return table.windows().totals()
+
+
+def plan_in_worker(path: str) -> WastefulReply:
+    """The job of `SumsOnDisk.cleaning_plan`."""
+    with opened_table(path) as table:
+        return table.cleaning_plan()
+
+
+def aged_in_worker(path: str, limit: int) -> list[tuple[int, int]]:
+    """The job of `SumsOnDisk.aged`."""
+    with opened_table(path) as table:
+        return table.windows().aged(limit)
 
 
 def _confirm(path: str, tree: SummedTree) -> bool:
@@ -162,9 +194,17 @@ class SumsInMemory:
         """See `SumsStore.space`."""
         return self._tables[volume].space() if volume in self._tables else DataSpace()
 
-    async def wasteful(self, volume: bytes) -> list[bytes]:
-        """See `SumsStore.wasteful`."""
-        return self._tables[volume].wasteful() if volume in self._tables else []
+    async def window_totals(self, volume: bytes) -> WindowTotals:
+        """See `SumsStore.window_totals`."""
+        return self._tables[volume].windows().totals() if volume in self._tables else WindowTotals()
+
+    async def cleaning_plan(self, volume: bytes) -> WastefulReply:
+        """See `SumsStore.cleaning_plan`."""
+        return self._tables[volume].cleaning_plan()
+
+    async def aged(self, volume: bytes, limit: int) -> Sequence[tuple[int, int]]:
+        """See `SumsStore.aged`."""
+        return self._tables[volume].windows().aged(limit) if volume in self._tables else []
 
     async def remove(self, volume: bytes) -> None:
         """See `SumsStore.remove`."""

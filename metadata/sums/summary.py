@@ -4,13 +4,14 @@ The attributes of an inode can continue in the next leaf, so the parts at the bo
 added up separately. `dfs.volume.held` defines held bytes and extra bytes.
 """
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Sequence
 from itertools import groupby
 from typing import NamedTuple
 
 from dfs.base.ids import ROOT_INO
 from dfs.volume import held, holes, items
+from dfs.volume.ageing import SHORT_EXTENT, SMALL_FILE
 from dfs.volume.dead_space import ID_PREFIX
 from dfs.volume.items import IN_CHUNK
 from dfs.volume.trees.node import TreeNode
@@ -18,6 +19,7 @@ from dfs.volume.trees.node import TreeNode
 # A client can write any number into an item, so sizes are capped at these limits.
 LARGEST = (1 << 63) - 1  # the largest integer in SQLite
 MAX_CHUNK = 1 << 26  # bytes of a chunk
+_LAST_WINDOW = items.MAX_OFFSET // items.MAX_EXTENT
 _INO_SIZE = 8  # A key begins with the inode number. The next byte is the kind of the item.
 NO_DIRECTORY = LARGEST  # stands for the directory of orphans
 
@@ -38,17 +40,38 @@ def plus(a: Sums, b: Sequence[int], sign: int = 1) -> Sums:
 
 
 class InodePart(NamedTuple):
-    """What some items say about the extra bytes of an inode. The parts of all leaves add up."""
+    """What some items say about an inode. The parts of all leaves add up."""
 
     home: int = 0  # the directory in which they count; 0 without the INODE item
     size: int = 0
     attributes: int = 0
     reserved_end: int = 0
+    head: int = 0  # inline bytes at offsets that a small file has too
+
+    @property
+    def stray(self) -> int:
+        """The stray bytes among those of `head`."""
+        return self.head if self.size > SMALL_FILE else 0
 
     @property
     def extra(self) -> int:
         """See `held.extra_bytes`."""
         return held.extra_bytes(self.size, self.attributes, self.reserved_end)
+
+
+class WindowPart(NamedTuple):
+    """The extents of one window in one leaf; see `dfs.volume.ageing`.
+
+    A seam between two leaves is not counted.
+    """
+
+    ino: int
+    number: int
+    stray: int  # bytes
+    seams: int = 0
+    joinable: int = 0  # bytes of the extents at those seams
+    # (prefix of the ID, length, bytes that the extents use, number of extents)
+    chunks: Sequence[tuple[bytes, int, int, int]] = ()
 
 
 class LeafSummary(NamedTuple):
@@ -57,7 +80,7 @@ class LeafSummary(NamedTuple):
     contents: Sequence[Sequence[int]]  # (directory, *Sums) of what is directly in a directory
     directories: Sequence[tuple[int, int]]  # (directory, parent)
     borders: Sequence[Sequence[int]]  # (inode, *InodePart) if its items may be in other leaves too
-    chunks: Sequence[tuple[bytes, int, int]]  # (prefix of the ID, length, bytes that extents use)
+    windows: Sequence[WindowPart]  # plain tuples after decoding
     inline: int  # bytes
 
 
@@ -65,7 +88,7 @@ class _Summarizer:
     def __init__(self) -> None:
         self.contents: dict[int, Sums] = defaultdict(lambda: NOTHING)
         self.directories: list[tuple[int, int]] = []
-        self.chunks: Counter[tuple[bytes, int]] = Counter()
+        self.windows: list[WindowPart] = []
         self.inline = 0
 
     def add(self, directory: int, sums: Sums) -> None:
@@ -88,14 +111,39 @@ class _Summarizer:
         home = ino if is_directory else parent
         return home, size
 
-    def add_extent(self, value: bytes) -> None:
-        extent = items.decode_extent(value)
-        if extent[IN_CHUNK] == 1:
-            length, _, chunk_id, _, chunk_length = extent
-            self.chunks[chunk_id[:ID_PREFIX], min(chunk_length, MAX_CHUNK)] += length
-        else:
-            length, _, _ = extent
-            self.inline += length
+    def add_window(self, ino: int, number: int, found: Sequence[tuple[int, bytes]]) -> int:
+        """Count the (offset, value) of a window's extents, and return their `InodePart.head`."""
+        chunks: dict[tuple[bytes, int], tuple[int, int]] = {}
+        head = stray = seams = joinable = 0
+        window_end = (number + 1) * items.MAX_EXTENT
+        run_end = counted_end = -1
+        for offset, value in found:
+            extent = items.decode_extent(value)
+            if extent[IN_CHUNK] == 1:
+                length, _, chunk_id, _, chunk_length = extent
+                chunk = chunk_id[:ID_PREFIX], min(chunk_length, MAX_CHUNK)
+                used, count = chunks.get(chunk, (0, 0))
+                chunks[chunk] = used + length, count + 1
+            else:
+                length, _, _ = extent
+                if offset + length <= SMALL_FILE:
+                    head += length
+                else:
+                    stray += length
+            end = offset + length
+            if length < SHORT_EXTENT and end <= window_end:
+                if offset == run_end:
+                    seams += 1
+                    joinable += end - counted_end
+                    counted_end = end
+                else:
+                    counted_end = offset
+                run_end = end
+        self.inline += head + stray
+        if (chunks or stray) and number <= _LAST_WINDOW:
+            uses = [(*chunk, *use) for chunk, use in chunks.items()]
+            self.windows.append(WindowPart(ino, number, stray, seams, joinable, uses))
+        return head
 
 
 def summarize(leaf: TreeNode) -> LeafSummary:
@@ -108,23 +156,28 @@ def summarize(leaf: TreeNode) -> LeafSummary:
         ino = int.from_bytes(prefix)
         if not ROOT_INO <= ino < NO_DIRECTORY:
             continue
-        home = size = attributes = reserved_end = 0
+        home = size = attributes = reserved_end = head = 0
+        windows: dict[int, list[tuple[int, bytes]]] = defaultdict(list)
         for key, value in group:
             kind = key[_INO_SIZE]
             if kind == items.INODE:
                 home, size = found.add_inode(ino, value)
             elif kind == items.EXTENT:
-                found.add_extent(value)
+                offset = int.from_bytes(key[items.GROUP_SIZE :])
+                windows[offset // items.MAX_EXTENT].append((offset, value))
             elif kind == items.XATTR and key[items.GROUP_SIZE :] == held.RESERVED:
                 reserved_end = held.decode_reserved(value)
             elif kind == items.XATTR:
                 attributes += held.attribute_bytes(key, value)
+        for number, in_window in windows.items():
+            head += found.add_window(ino, number, in_window)
         # All items of an inode are in this leaf if its INODE item is, and another inode follows.
         if home and prefix != last:
             if attributes or reserved_end:
                 found.add(home, (0, 0, 0, held.extra_bytes(size, attributes, reserved_end)))
-        elif home or attributes or reserved_end:
-            borders.append((ino, *InodePart(home, size, attributes, reserved_end)))
+            if head and size > SMALL_FILE:
+                found.windows.append(WindowPart(ino, number=0, stray=head))
+        elif home or attributes or reserved_end or head:
+            borders.append((ino, *InodePart(home, size, attributes, reserved_end, head)))
     contents = [(ino, *(min(n, LARGEST) for n in sums)) for ino, sums in found.contents.items()]
-    chunks = [(*chunk, used) for chunk, used in found.chunks.items()]
-    return LeafSummary(contents, found.directories, borders, chunks, found.inline)
+    return LeafSummary(contents, found.directories, borders, found.windows, found.inline)

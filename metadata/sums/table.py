@@ -7,7 +7,7 @@ directory and each old or new ancestor once, so a moved directory costs the same
 
 The *sums* of a directory are (file sizes, files, directories, held bytes) of everything below it.
 `dfs.volume.held` defines held and extra bytes. The database has these tables, and those of
-`chunk_use.py`:
+`chunk_use.py` and `window_use.py`:
 
 - `node` has the *summary* of each tree node, by its hash (`name`). That is a `LeafSummary` at level
   0, and the hashes of the children above. `counted` is 1 if the sums include the node.
@@ -26,7 +26,7 @@ from typing import Any, NamedTuple
 from dfs.base.codec import pack, unpack
 from dfs.base.ids import ROOT_INO
 from dfs.errors import Corrupt, StoreFailed
-from dfs.metadata.sums import chunk_use
+from dfs.metadata.sums import chunk_use, window_use
 from dfs.metadata.sums.chunk_use import ChunkUse
 from dfs.metadata.sums.summary import (
     LARGEST,
@@ -35,13 +35,16 @@ from dfs.metadata.sums.summary import (
     InodePart,
     LeafSummary,
     Sums,
+    WindowPart,
     plus,
     summarize,
 )
+from dfs.metadata.sums.window_use import WindowUse
 from dfs.system.sqlite import open_database
 from dfs.volume.dead_space import DataSpace
 from dfs.volume.held import WHOLE_VOLUME
 from dfs.volume.trees.node import TreeNode, decode
+from dfs.wire.methods.sums_rpc import WastefulReply
 
 BATCH_NODES = 256  # tree nodes in memory, for each level
 _SCHEMA = """
@@ -74,7 +77,7 @@ class SumsTable:
         """Open or create the database. Raises `sqlite3.Error`."""
         self._db = open_database(path)
         try:
-            self._db.executescript(_SCHEMA + chunk_use.SCHEMA)
+            self._db.executescript(_SCHEMA + chunk_use.SCHEMA + window_use.SCHEMA)
         except sqlite3.Error:
             self._db.close()
             raise
@@ -106,6 +109,21 @@ class SumsTable:
     def wasteful(self) -> list[bytes]:
         """Return the prefixes of the chunks that should be cleaned now."""
         return ChunkUse(self._db).wasteful()
+
+    def cleaning_plan(self) -> WastefulReply:
+        """Return the chunks that should be cleaned now, and the places to visit."""
+        with self._db:
+            self._db.execute("BEGIN")  # An update may commit between two queries.
+            windows = self.windows()
+            prefixes = self.wasteful()
+            places = windows.places_of_chunks(prefixes) if prefixes else []
+            stray = windows.stray_places()
+            return WastefulReply(self.space(), tuple(prefixes), tuple(places), tuple(stray))
+
+    def windows(self) -> WindowUse:
+        """Return the windows of the summed tree."""
+        head = self._head()
+        return WindowUse(self._db, head.time if head else 0)
 
     def confirm(self, tree: SummedTree) -> bool:
         """Record the newer entry and time if the table has this tree; return whether it has."""
@@ -176,9 +194,7 @@ class SumsTable:
                 root_level, _ = self._node(root)
                 levels[root_level][root] += sign
         for level in range(max(levels, default=-1), -1, -1):
-            for name, sign in levels.pop(level, Counter()).items():
-                if not sign:  # both trees have it
-                    continue
+            for name, sign in _side_by_side(levels.pop(level, Counter())):
                 _, summary = self._node(name)
                 if sign < 0:
                     self._db.execute("DELETE FROM node WHERE id = ?", (name,))
@@ -198,6 +214,7 @@ class SumsTable:
         parents: dict[int, int] = {}  # of the directories in changed leaves; 0: removed
         borders: dict[int, list[int]] = defaultdict(lambda: [*InodePart()])  # their changes
         chunks = ChunkUse(self._db)
+        windows = WindowUse(self._db, to.time)
         for sign, leaf in self._changed_leaves(head.root if head else b"", to.root):
             for parent, *sums in leaf.contents:
                 added[parent] = plus(added[parent], sums, sign)
@@ -207,22 +224,29 @@ class SumsTable:
             for ino, *part in leaf.borders:
                 borders[ino] = [a + sign * b for a, b in zip(borders[ino], part, strict=True)]
             chunks.count(leaf, sign)
+            for window in leaf.windows:
+                windows.count(WindowPart(*window), sign)
         chunks.flush()
         for ino, change in borders.items():
             if any(change):
-                self._change_border(ino, change, added)
+                self._change_border(ino, change, added, windows)
+        windows.flush()
         self._propagate(added, parents)
         self._db.execute("DELETE FROM node WHERE counted = 0")  # of trees that were given up
         self._db.execute("INSERT OR REPLACE INTO head VALUES (1, ?, ?, ?)", to)
 
-    def _change_border(self, ino: int, change: Sequence[int], added: dict[int, Sums]) -> None:
-        """Count the extra bytes of an inode whose items may span leaves, from all its parts."""
+    def _change_border(
+        self, ino: int, change: Sequence[int], added: dict[int, Sums], windows: WindowUse
+    ) -> None:
+        """Count the extra and stray bytes of an inode whose items may span leaves."""
         row = self._db.execute("SELECT part FROM border WHERE ino = ?", (ino,)).fetchone()
         old = InodePart(*unpack(row[0])) if row else InodePart()
         new = InodePart(*(a + b for a, b in zip(old, change, strict=True)))
         for sign, whole in ((-1, old), (1, new)):
             if whole.home and whole.extra:
                 added[whole.home] = plus(added[whole.home], (0, 0, 0, whole.extra), sign)
+            if whole.stray:
+                windows.count(WindowPart(ino, number=0, stray=whole.stray), sign)
         if any(new):
             self._db.execute("INSERT OR REPLACE INTO border VALUES (?, ?)", (ino, pack(tuple(new))))
         else:
@@ -280,6 +304,18 @@ class SumsTable:
     def _head(self) -> SummedTree | None:
         row = self._db.execute("SELECT root, seq, time FROM head").fetchone()
         return SummedTree(*row) if row else None
+
+
+def _side_by_side(signs: Counter[bytes]) -> list[tuple[bytes, int]]:
+    """Order the nodes of only one tree so that both trees advance at the same pace.
+
+    Most of a leaf then cancels out against its new version in memory, and costs no row a write.
+    """
+    ranked = []
+    for sign in (-1, 1):
+        names = [name for name in signs if signs[name] * sign > 0]
+        ranked += [(position / len(names), name) for position, name in enumerate(names)]
+    return [(name, signs[name]) for _, name in sorted(ranked)]
 
 
 @contextlib.contextmanager

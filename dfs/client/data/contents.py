@@ -1,7 +1,7 @@
 """Operations on the contents of files, as pure functions on a transaction."""
 
 import errno
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 from dfs.client.data.writing.writebuffer import ChunkUpload, DirtySegment
@@ -19,6 +19,7 @@ from dfs.client.posix.privileges import drop_capabilities
 from dfs.errors import FsError
 from dfs.volume import effects as fx
 from dfs.volume import extents, held, holes, items
+from dfs.volume.ageing import SMALL_FILE
 from dfs.volume.items import DIR, REG, Inode
 from dfs.volume.overlay import Item
 from dfs.volume.trees import tree
@@ -115,9 +116,18 @@ class FileContents:
     """The operations that change a file's extents, and with them its inode and the volume's usage.
 
     `clear_privileges`: a change of contents also clears set-ID bits and file capabilities.
+    `on_stray` gets the (inode, offset, length) of inline data in files that are not small, from
+    each attempt of a transaction.
     """
 
-    def __init__(self, namespace: Namespace, *, clear_privileges: bool) -> None:
+    def __init__(
+        self,
+        namespace: Namespace,
+        *,
+        clear_privileges: bool,
+        on_stray: Callable[[int, int, int], None] = lambda _ino, _offset, _length: None,
+    ) -> None:
+        self._on_stray = on_stray
         self._namespace = namespace
         self._clear_privileges = clear_privileges
 
@@ -170,20 +180,28 @@ class FileContents:
             elif start >= inode.size and (not all_inline or end - start >= INLINE):
                 old = []  # an append that will not be merged needs no lookup
             elif _replace_pages(txn, ino, run):
+                self._report_stray(ino, size, run)
                 continue
             else:
                 old = _find_touched(txn, ino, start, end + 1)
             if gaps and inode.dataver:
                 data += sum([e.length for e in run]) - extents.shared(run, old)
+            joined = merge_inline(old, run) if old and all_inline else run
+            self._report_stray(ino, size, joined)
             if old:
-                joined = merge_inline(old, run) if all_inline else run
                 txn.extend(extents.plan_write(ino, old, joined))
             else:
                 _put_extents(txn, ino, run)
         self._changed(txn, ino, inode, size, now, data, admitted=True)
-        if inode.dataver:
-            self._namespace.discarded(written - data)
+        if inode.dataver:  # An append counts too, so that its mount cleans after earlier writers.
+            self._namespace.discarded(written - data or 1)
         return size, fragmented
+
+    def _report_stray(self, ino: int, size: int, new: Sequence[extents.Extent]) -> None:
+        if size > SMALL_FILE:
+            for extent in new:
+                if extent.data is not None:
+                    self._on_stray(ino, extent.offset, extent.length)
 
     def truncate(
         self, txn: Txn, ino: int, size: int, now: int, counted: DataCount | None = None
@@ -327,8 +345,10 @@ class FileContents:
         end = start + length
         parts = [e.part(max(e.offset, start), min(e.end, end)) for e in found if e.offset < end]
         _punch(txn, ino, old, at, at + length)
-        txn.extend([e._replace(offset=e.offset - start + at).put(ino) for e in parts])
+        parts = [e._replace(offset=e.offset - start + at) for e in parts]
+        txn.extend([e.put(ino) for e in parts])
         size = max(inode.size, at + length)
+        self._report_stray(ino, size, parts)
         copied = sum([e.length for e in parts])
         replaced = extents.shared([extents.Extent(at, length, None)], old)
         self._changed(txn, ino, inode, size, now, copied - replaced)
@@ -369,6 +389,8 @@ class FileContents:
             changes.append((items.F_MTIME, fx.LAST, now))
         if size != inode.size:
             changes.append((items.F_SIZE, fx.SET, size))
+            if 0 < inode.size <= SMALL_FILE < size:
+                self._on_stray(ino, 0, inode.size)
         growth = size - inode.size
         if inode.flags or growth != data:  # Otherwise the file has no holes, before or after.
             gaps = holes.known(inode.flags, inode.dataver) + growth - data

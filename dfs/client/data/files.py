@@ -23,6 +23,10 @@ from dfs.client.data.quotas.quota import Quota
 from dfs.client.data.reader import FileReader
 from dfs.client.data.rewriting.cleaning import ChunkCleaner
 from dfs.client.data.rewriting.compaction import Compactor
+from dfs.client.data.rewriting.defragmenting import Defragmenter
+from dfs.client.data.rewriting.draining import InlineDrainer
+from dfs.client.data.rewriting.moving import ExtentMover
+from dfs.client.data.stray_extents import StrayExtents
 from dfs.client.data.tasks import BackgroundTasks
 from dfs.client.data.truncation import Truncator
 from dfs.client.data.writing.change_queue import ChangeQueues
@@ -83,21 +87,37 @@ class Files:
         self.table = table = FileTable(session)
         self.is_open = table.is_open
         self.orphans = orphans = OrphanPurger(session, namespace, table)
-        self.contents = contents = FileContents(namespace, clear_privileges=clear_privileges)
+        strays = StrayExtents()
+        self.contents = contents = FileContents(
+            namespace, clear_privileges=clear_privileges, on_stray=strays.add
+        )
         self.cache = ChunkCache(chunks, tasks, cache_bytes)
         scheduler = scheduler_of(session.cluster.rpc, session.cluster.clock)
         self.reader = FileReader(session, self.cache, scheduler.down)
-        self._compactor = Compactor(session, chunks, self.reader, contents, table, tasks)
-        self.cleaner = ChunkCleaner(session, chunks, self.reader, table, tasks)
+        self._mover = mover = ExtentMover(session, chunks, self.reader, contents, table)
+        self._compactor = Compactor(session, mover, contents, table, tasks)
+        self.drainer = InlineDrainer(session, mover, strays)
+        self.cleaner = ChunkCleaner(session, mover, tasks)
+        self.defragmenter = Defragmenter(session, self._compactor, self.cleaner, tasks)
         namespace.discarded = self.cleaner.note_discarded
-        self._spiller = InlineSpiller(session, chunks, tasks)
+        self._spiller = InlineSpiller(session, chunks, strays, tasks)
         self.uploads = uploads = ChunkUploader(session, chunks, quota, tasks, scheduler.up)
         self.dirty = dirty = DirtyFiles(session.cluster.clock, table, quota, recorder, uploads)
         self.errors = errors = WriteErrors(session, table, dirty, handles)
         self.zeros = ZeroChunk(session, chunks, uploads)
         queues = ChangeQueues(table, tasks)
         self.commits = commits = FileCommitter(
-            session, contents, quota, table, dirty, uploads, errors, self._compactor, queues
+            session,
+            contents,
+            quota,
+            table,
+            dirty,
+            uploads,
+            errors,
+            self._compactor,
+            self.defragmenter,
+            strays,
+            queues,
         )
         self.predictor = SyncPredictor(times_follow=kernel_times)
         self.writeback = WriteBack(
@@ -117,6 +137,7 @@ class Files:
             self.tasks.attach(nursery)
             self._session.before_commit(self._spiller.before_commit)
             nursery.start_soon(self.table.run_orphan_checks)
+            nursery.start_soon(self.drainer.run)
             task_status.started()
             await self.writeback.run()
 
@@ -128,7 +149,7 @@ class Files:
             "uncommitted": self.dirty.size,
             "uploading": len(self.uploads),
             "commits": self.commits.count,
-            "compacted": self._compactor.extents_saved,
+            "compacted": self._mover.extents_saved,
             "cleaned": self.cleaner.bytes_copied,
             "spilled": self._spiller.bytes,
             "cache": self.cache.statistics(),

@@ -17,7 +17,7 @@ class OpenFile(OldFailureNames):
 
     __slots__ = (
         "_turn",
-        "append_rest", "append_start", "appender", "buffer", "cached_extents", "commit_count",
+        "append_rest", "append_start", "appender", "buffer", "cached_extents",
         "dirty_since", "expected_writes", "failures", "handles", "ino", "mtime", "orphan",
         "previous_writes", "queued", "quotas", "removed_elsewhere", "replaced_path", "reserved",
         "rewritten", "size", "sync_count", "truncating_to", "unnamed", "writes", "written",
@@ -41,7 +41,6 @@ class OpenFile(OldFailureNames):
         self.mtime = 0  # of the newest uncommitted write
         self.dirty_since = 0.0
         self.written = 0  # bytes since the last commit, including those that were overwritten
-        self.commit_count = 0
         self.failures = WriteFailures()
         self.truncating_to = -1  # the size that a running truncation sets; -1: none is running
         self.reserved = 0  # bytes of quota for uncommitted growth

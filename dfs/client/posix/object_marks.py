@@ -45,8 +45,13 @@ def is_marked(txn: Txn, ino: int, originals: Mapping[bytes, bytes] | None = None
 def mark_converted(txn: Txn, ino: int, originals: Mapping[bytes, bytes]) -> None:
     """Add a mark for the file's extents if the record applied before their conversion."""
     if is_marked(txn, ino, originals):
-        name = _further_name(content_mark(txn, ino))
-        txn.put(items.xattr_key(ino, name), items.encode_xattr(b""))
+        add_mark(txn, ino)
+
+
+def add_mark(txn: Txn, ino: int) -> None:
+    """Declare that the record applies to the file's present extents."""
+    name = _further_name(content_mark(txn, ino))
+    txn.put(items.xattr_key(ino, name), items.encode_xattr(b""))
 
 
 def xattr_value(txn: Txn, ino: int, name: bytes) -> bytes:

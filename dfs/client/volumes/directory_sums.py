@@ -72,12 +72,16 @@ class SumsReader:
         held = dict(zip(inos, reply.held, strict=True))
         return SumsAnswer(*state, sums, held, reply.space)
 
-    async def read_wasteful(self) -> tuple[DataSpace, Sequence[bytes]]:
-        """Return the current space, and the prefixes of the chunks to clean. Raises as `read`."""
+    async def read_wasteful(self) -> tuple[DataSpace, sums_rpc.WastefulReply]:
+        """Return the current space, and what is to be cleaned. Raises as `read`."""
         reply = await self._call(sums_rpc.WASTEFUL, ReplicaRequest(self._volume), 2 * MAX_SUMS_WAIT)
         if reply.space is None:
             raise Busy("the metadata node is still counting")
-        return reply.space, reply.prefixes
+        return reply.space, reply
+
+    async def read_aged(self) -> sums_rpc.AgedReply:
+        """Return the windows to defragment. Raises as `read`."""
+        return await self._call(sums_rpc.AGED, ReplicaRequest(self._volume), 2 * MAX_SUMS_WAIT)
 
     async def _call(
         self, method: Method[RequestT, ReplyT], request: RequestT, wait: float

@@ -1,7 +1,8 @@
-"""The methods for the sums below directories, and for the dead space of a volume."""
+"""The methods for the sums below directories, and for the parts of a volume to rewrite."""
 
 from typing import Annotated, NamedTuple
 
+from dfs.volume.ageing import FilePlace
 from dfs.volume.dead_space import DataSpace
 from dfs.wire.arguments import many
 from dfs.wire.fields import COUNT, Id, Seconds
@@ -47,6 +48,9 @@ GET = Method(
 class WastefulReply(NamedTuple):
     space: DataSpace | None
     prefixes: tuple[bytes, ...]
+    # COMPAT(0.5): its nodes never send these.
+    places: tuple[FilePlace, ...] | None = None
+    stray: tuple[FilePlace, ...] | None = None
 
 
 WASTEFUL = Method(
@@ -57,7 +61,26 @@ WASTEFUL = Method(
     needs=Permission.READ,
     repeatable=True,
     about="Updates the table like `sums.get`, and returns the ID prefixes of the chunks that"
-    " should be cleaned. None means that the update has not finished in time.",
+    " should be cleaned. None means that the update has not finished in time. `places` have"
+    " the extents of those chunks, and `stray` the inline data that should move into chunks. Each"
+    " is a `dfs.volume.ageing.FilePlace`.",
+)
+
+
+class AgedReply(NamedTuple):
+    windows: tuple[tuple[int, int], ...]
+    some_wait: bool
+
+
+AGED = Method(
+    "sums.aged",
+    ReplicaRequest,
+    AgedReply,
+    senders=PROGRAM,
+    needs=Permission.READ,
+    repeatable=True,
+    about="Returns the (inode, window) pairs that should be [defragmented](rewriting.md) now."
+    " `some_wait` says that others may become due without further writes.",
 )
 
 CLEAN = Method(
@@ -66,6 +89,6 @@ CLEAN = Method(
     NO_FIELDS,
     senders=NODE,
     repeatable=True,
-    about="Makes this node update the table of a volume in the background, and free its dead space"
-    " if that is due.",
+    about="Makes this node update the table of a volume in the background, and clean or defragment"
+    " the volume if that is due.",
 )

@@ -13,8 +13,9 @@ import pytest
 
 from dfs.base.ids import ROOT_INO
 from dfs.errors import Corrupt, StoreFailed
+from dfs.metadata.sums import window_use
 from dfs.metadata.sums.table import SummedTree, SumsTable, opened_table
-from dfs.volume import extents, held, items
+from dfs.volume import ageing, extents, held, items
 from dfs.volume.items import DIR, REG, Inode
 from dfs.volume.trees import tree
 from dfs.volume.trees.node import decode
@@ -43,8 +44,9 @@ class Trees:
         self.fetched += len(names)
         return {name: self.blobs[name] for name in names}
 
-    async def advance(self, table, *, patient=True):
-        return await table.advance(SummedTree(self.root, 1, 0), self.fetch, lambda: patient)
+    async def advance(self, table, *, patient=True, seconds=0):
+        to = SummedTree(self.root, 1, seconds * 10**9)
+        return await table.advance(to, self.fetch, lambda: patient)
 
     def above(self, ino):
         while ino != ROOT_INO:
@@ -172,9 +174,60 @@ async def test_the_emptiest_chunks_are_named_until_enough_dead_space_is_gone(tab
     await trees.advance(table)
     assert table.space().dead == 20 * size - sum(range(110, 130))
     assert table.wasteful() == [bytes([n]) * 16 for n in range(10, 25)]
+    assert table.cleaning_plan().places == ((9, 10, 24),)
     trees.edit([(extent(n, 1)[0], None) for n in range(10, 25)])
     await trees.advance(table)
     assert (table.space().in_chunks, table.wasteful()) == (15 * size, [])
+
+
+@pytest.mark.parametrize("seed", range(2))
+async def test_stray_bytes_are_exact_wherever_the_leaves_end(table, monkeypatch, seed):
+    monkeypatch.setattr(ageing, "MAX_STRAY", 0)
+    monkeypatch.setattr(window_use, "BATCH", 5)
+    random, trees, stray = Random(seed), Trees(), {}
+    offsets = 0, 4096, 8192, 12288, 16384, 5 * items.MAX_EXTENT
+    for _ in range(8):
+        for ino in random.sample(range(10, 30), 6):
+            size = random.choice([ageing.SMALL_FILE, 1 << 30])
+            used = [at for at in offsets if at < size and random.random() < 0.6]
+            page = items.encode_inline(bytes(4096))
+            trees.change({ino: Inode(REG, 0, size=size, parent=ROOT_INO)})
+            trees.edit(
+                [(items.extent_key(ino, at), page if at in used else None) for at in offsets]
+            )
+            stray[ino] = used if size > ageing.SMALL_FILE else []
+        await trees.advance(table)
+        windows = [(ino, at // items.MAX_EXTENT) for ino, used in stray.items() for at in used]
+        assert table.windows().totals().stray == 4096 * len(windows)
+        assert set(table.cleaning_plan().stray) == {(ino, n, n) for ino, n in windows}
+
+
+def patched_window(ino, pages, base, patches):
+    """The items of a first window in which `pages` pages come from the chunk `patches`."""
+    whole = extents.in_chunk(0, items.MAX_EXTENT, base * 32, 0, items.MAX_EXTENT)
+    step, found = items.MAX_EXTENT // pages, []
+    for n in range(pages):
+        found.append(extents.in_chunk(n * step, 8192, patches * 32, n * 8192, pages * 8192))
+        found.append(whole.part(n * step + 8192, (n + 1) * step))
+    return [extent.put(ino)[1:] for extent in found]
+
+
+async def test_aged_windows_are_named_when_they_are_cold_unless_they_are_copies(table):
+    trees = Trees()
+    trees.edit(patched_window(10, 128, b"a", b"b"))
+    trees.edit(patched_window(11, 32, b"c", b"d"))  # too few overwrites
+    trees.edit(patched_window(12, 128, b"e", b"f") + patched_window(13, 128, b"e", b"f"))
+    trees.edit(patched_window(14, 256, b"e", b"g"))  # a copy with overwrites of its own
+    await trees.advance(table)
+    assert table.windows().aged(9) == []
+    trees.edit(patched_window(15, 128, b"h", b"i"))
+    await trees.advance(table, seconds=window_use.COLD)
+    assert table.windows().aged(9) == [(14, 0), (10, 0)]
+    await trees.advance(table, seconds=window_use.COLD + window_use.QUIET)
+    assert sorted(table.windows().aged(9)) == [(10, 0), (14, 0), (15, 0)]
+    await Trees().advance(table)
+    assert table.windows().totals() == (0, 0, 0)
+    assert table.windows().places_of_chunks([b"a" * 16]) == []
 
 
 def test_a_damaged_file_is_removed(tmp_path):

@@ -10,24 +10,22 @@ compacts one window at a time, because files that are written together become du
 """
 
 import logging
-from collections.abc import Iterable
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager
 from functools import partial
-from itertools import accumulate
 from operator import methodcaller
 
 import trio
 
-from dfs.client.chunks.store import ChunkStore
 from dfs.client.data.contents import FileContents, crowded_windows, find_extents, overlapping
 from dfs.client.data.file_table import FileTable
 from dfs.client.data.openfile import OpenFile
-from dfs.client.data.reader import FileReader
+from dfs.client.data.rewriting.moving import ExtentMover, Run, runs_of, span
 from dfs.client.data.tasks import BackgroundTasks
 from dfs.client.posix.attributes import get_inode
-from dfs.client.scheduler.demand import Urgency, transferring
 from dfs.client.session.session import Session
 from dfs.errors import DfsError
-from dfs.volume import extents
+from dfs.volume import ageing, extents
 from dfs.volume.items import MAX_EXTENT, extent_key
 from dfs.volume.trees.tree import Missing
 from dfs.volume.view import Txn
@@ -39,16 +37,13 @@ SESSION_IDLE = 0.1  # seconds without a sync or commit before a window is compac
 SESSION_IDLE_TIMEOUT = 3.0  # seconds after which it is compacted anyway
 FILE_IDLE = 2.0  # seconds without a new write before a bulk-written file is compacted
 FILE_IDLE_TIMEOUT = 10.0  # seconds after which it is compacted anyway
-MAX_INLINE = 256 << 10  # bytes of a waiting window that may stay in the metadata
 RECHECK = 32  # further extents after which a waiting window is examined again
 MAX_WAITING = 16384  # waiting windows that are remembered; the others are examined more often
 MAX_SCHEDULED = 65536  # windows of a file in the queue; the others wait for their next write
 STRIDE = 128 << 10  # bytes of a file whose extents are fetched at a time
 # Extents of this size are not merged. A window of such extents and the gaps between them still
 # stays below `contents.FRAGMENTED`.
-LARGE = 512 << 10
-
-_Run = list[extents.Extent]  # neighbours that become one extent
+LARGE = ageing.SHORT_EXTENT
 
 
 class Compactor:
@@ -57,15 +52,13 @@ class Compactor:
     def __init__(
         self,
         session: Session,
-        chunks: ChunkStore,
-        reader: FileReader,
+        mover: ExtentMover,
         contents: FileContents,
         table: FileTable,
         tasks: BackgroundTasks,
     ) -> None:
         self._session = session
-        self._chunks = chunks
-        self._reader = reader
+        self._mover = mover
         self._contents = contents
         self._table = table
         self._tasks = tasks
@@ -74,7 +67,6 @@ class Compactor:
         self._clock = session.cluster.clock
         self._scheduled: dict[int, set[int]] = {}  # inode -> numbers of windows
         self._recheck_at: dict[tuple[int, int], int] = {}  # (inode, window) -> number of extents
-        self.extents_saved = 0
 
     def schedule(self, file: OpenFile, written: Iterable[tuple[int, int]], *, bulk: bool) -> None:
         """Schedule the compaction of the windows that some (start, end) ranges touch.
@@ -118,18 +110,36 @@ class Compactor:
         if not await self._plan(ino, window):
             await trio.lowlevel.checkpoint()
             return
+        async with self._turn():
+            for run in await self._plan(ino, window):
+                await self._mover.join(ino, [run])
+
+    async def join_aged(self, ino: int, window: int) -> int:
+        """Rewrite a window if it is aged, and return the bytes copied. Raises `DfsError`."""
+        if self._session.rights(ino).leased_elsewhere:
+            return 0
+        async with self._turn():
+            runs = [run for run in runs_of(await self._find(ino, window)) if len(run) > 1]
+            seams = sum(len(run) - 1 for run in runs)
+            if not ageing.is_aged(seams, sum(map(span, runs))):
+                return 0
+            self._recheck_at.pop((ino, window), None)
+            return await self._mover.join(ino, runs)
+
+    @asynccontextmanager
+    async def _turn(self) -> AsyncIterator[None]:
+        """Wait until a window may be rewritten, and rest afterwards."""
         await self._wait_session_idle()
         async with self._one_window:
             began = trio.current_time()
-            for runs in await self._plan(ino, window):
-                await self._rewrite(ino, runs)
+            yield
             # Leave resources to foreground work: pause in proportion to the time used.
             waiting = self._one_window.statistics().tasks_waiting
             took = trio.current_time() - began
             await trio.sleep(took * REST_FACTOR / (1 + waiting))
 
-    async def _plan(self, ino: int, window: int) -> list[list[_Run]]:
-        """Return the runs of each chunk that should be written for a window now."""
+    async def _plan(self, ino: int, window: int) -> list[Run]:
+        """Return the runs of a window that should each become a chunk now."""
         start = window * MAX_EXTENT
         end = (window + 1) * MAX_EXTENT
         many = self._recheck_at.get((ino, window), extents.FRAGMENTED)
@@ -137,21 +147,24 @@ class Compactor:
         if not await self._session.read(lambda txn: crowded_windows(txn, ino, start, end, many)):
             return []
         self._recheck_at.pop((ino, window), None)
-        found = await self._session.read(partial(_cached_small_extents, ino, start, end))
-        if found is None:
-            await self._fetch_tree(ino, start, end)
-            found = await self._session.read(partial(_small_extents, ino, start, end))
+        found = await self._find(ino, window)
         if not extents.is_lightly_patched(found):
             gap = extents.SMALL_GAP if self._contents.may_fill_holes else 0
             ranges = extents.plan_compact(found, gap=gap)
-            return [[overlapping(found, at, at + n)] for at, n in ranges]
-        inline = [e for e in found if e.data is not None]
-        if sum(e.length for e in inline) > MAX_INLINE:
-            return [[[e] for e in inline]]
+            return [overlapping(found, at, at + n) for at, n in ranges]
         if len(self._recheck_at) >= MAX_WAITING:
             self._recheck_at.clear()
         self._recheck_at[ino, window] = len(found) + RECHECK
         return []
+
+    async def _find(self, ino: int, window: int) -> list[extents.Extent]:
+        start = window * MAX_EXTENT
+        end = (window + 1) * MAX_EXTENT
+        found = await self._session.read(partial(_cached_small_extents, ino, start, end))
+        if found is None:
+            await self._fetch_tree(ino, start, end)
+            found = await self._session.read(partial(_small_extents, ino, start, end))
+        return found
 
     async def _fetch_tree(self, ino: int, start: int, end: int) -> None:
         """Fetch the tree nodes with the extents of a range, a few at a time.
@@ -178,36 +191,6 @@ class Compactor:
                 return
             if trio.current_time() >= deadline:
                 return
-
-    async def _rewrite(self, ino: int, runs: list[_Run]) -> None:
-        """Copy the runs into one chunk, and replace each by a single extent."""
-        ranges = [(run[0].offset, run[-1].end - run[0].offset) for run in runs]
-        seen = [extent for run in runs for extent in run]
-        plan = [piece for at, n in ranges for piece in extents.plan_read(seen, at, n)]
-        with transferring(Urgency.BACKGROUND):
-            pieces = await self._reader.fetch(plan)
-        began = self._clock.elapsed_ns()
-        least = self._session.min_gc_epoch
-        chunk = await self._chunks.prepare(pieces)
-        with transferring(Urgency.BACKGROUND):
-            gc_epoch = await self._chunks.put_prepared(chunk, durable=True, least=least)
-        *places, size = accumulate((n for _, n in ranges), initial=0)
-        new = [
-            extents.in_chunk(at, n, chunk.chunk_id, place, size)
-            for (at, n), place in zip(ranges, places, strict=True)
-        ]
-        if self._session.rights(ino).leased_elsewhere:  # Its new writer compacts it.
-            return
-
-        def op(txn: Txn) -> int:
-            if self._contents.replace(txn, ino, seen, new):
-                return len(seen) - len(new)
-            return self._contents.replace_unchanged(txn, ino, seen, new)
-
-        saved = await self._session.transact(op, oldest=gc_epoch or began)
-        self.extents_saved += saved
-        if (file := self._table.files.get(ino)) is not None:
-            file.cached_extents = None
 
 
 def _small_extents(ino: int, start: int, end: int, txn: Txn) -> list[extents.Extent]:

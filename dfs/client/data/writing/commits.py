@@ -34,6 +34,8 @@ from dfs.client.data.file_table import FileTable
 from dfs.client.data.openfile import OpenFile, append_offset
 from dfs.client.data.quotas.quota import Quota
 from dfs.client.data.rewriting.compaction import Compactor
+from dfs.client.data.rewriting.defragmenting import Defragmenter
+from dfs.client.data.stray_extents import StrayExtents
 from dfs.client.data.tasks import WaitingCaller
 from dfs.client.data.writing.change_queue import ChangeQueues
 from dfs.client.data.writing.dirty import DirtyFiles
@@ -62,6 +64,9 @@ INLINE_LEASED = 16 << 10  # inline limit under the write lease, where commits sh
 INLINE_SYNCED = 96 << 10
 LOG_SYNCS = 2  # fsyncs after which a file counts as such
 SCAN_EVERY = 32  # under the write lease, one commit in so many checks for fragmentation
+# Its multiples select those commits. They have no period, so files that are written in turn, or are
+# opened for each write, all get their share.
+_GOLDEN_RATIO = (1 + 5**0.5) / 2
 APPEND_REST_TIMEOUT = 0.25  # seconds that a commit waits for the rest of a split append
 APPEND_LOCK_TIMEOUT = 2.0  # seconds
 UNKNOWN_APPEND = "the outcome of an append is unknown"
@@ -94,6 +99,8 @@ class FileCommitter:
         uploads: ChunkUploader,
         errors: WriteErrors,
         compactor: Compactor,
+        defragmenter: Defragmenter,
+        strays: StrayExtents,
         queues: ChangeQueues,
     ) -> None:
         self.count = 0  # of successful commits
@@ -107,6 +114,8 @@ class FileCommitter:
         self._uploads = uploads
         self._errors = errors
         self._compactor = compactor
+        self._defragmenter = defragmenter
+        self._strays = strays
         self._queues = queues
         self._clock = session.cluster.clock
 
@@ -130,6 +139,7 @@ class FileCommitter:
             or file.queued
             or file.append_rest is not None
             or not self._inline
+            or not self._strays.admits(file)
             or (buffer.size > INLINE_LEASED and not self._is_log_write(file))
             or buffer.has_uploads
         ):
@@ -217,7 +227,7 @@ class FileCommitter:
                 if file.append_rest is not None:
                     await _wait_for_whole_append(file)
                 position = self._dirty.recorder.position(file.ino)
-                segments, oldest = await self._store_chunks(file.ino, buffer)
+                segments, oldest = await self._store_chunks(file, buffer)
                 try:
                     last, done = await self._commit_extents(
                         file, buffer, segments, oldest, position, then
@@ -257,13 +267,16 @@ class FileCommitter:
         segments, oldest = await self._upload(buffer)
         return extents_of(segments), oldest
 
-    async def _store_chunks(self, ino: int, buffer: WriteBuffer) -> tuple[list[DirtySegment], int]:
+    async def _store_chunks(
+        self, file: OpenFile, buffer: WriteBuffer
+    ) -> tuple[list[DirtySegment], int]:
         """Make the buffered data durable on the chunkservers, unless it can be stored inline.
 
         Returns the segments to commit and the oldest GC epoch of their chunks, 0 without chunks.
         """
-        limit = INLINE_LEASED if self._session.rights(ino).writable else INLINE
-        if self._inline and buffer.size <= limit and not buffer.has_uploads:
+        limit = INLINE_LEASED if self._session.rights(file.ino).writable else INLINE
+        may_inline = self._inline and self._strays.admits(file)
+        if may_inline and buffer.size <= limit and not buffer.has_uploads:
             return buffer.segments(), 0
         return await self._upload(buffer)
 
@@ -353,8 +366,7 @@ class FileCommitter:
         if leased and buffer.size > INLINE_LEASED:
             new = split_inline(new, INLINE_LEASED)
         before = [s for s in segments if s.start < start][-1:] if segments[0].start < start else []
-        file.commit_count += 1
-        scan = not leased or file.commit_count % SCAN_EVERY == 0
+        scan = not leased or (self.count + 1) * _GOLDEN_RATIO % 1 < 1 / SCAN_EVERY
         lookup = ScatteredLookup(ino) if len(new) > 1 else None
 
         def op(txn: Txn) -> _Result:
@@ -489,6 +501,8 @@ class FileCommitter:
         if file.replaced_path:
             why = "the version of another site has replaced the open file; open it again"
             self._errors.record(file.ino, why, self._errors.report.add(file.replaced_path, why))
+        if done[0].start < file.size or done[-1].end < size:  # The old size may be unknown.
+            self._defragmenter.note_overwritten(sum([s.length for s in done]))
         self.count += 1
         file.cached_extents = None
         file.size = size

@@ -9,7 +9,8 @@ tree. Files do not share a chunk, because a surviving file would keep the data o
 
 Writes that arrive during the upload stay inline in the batch. The next spill includes them, usually
 before a checkpoint does. A spill never changes contents. It skips extents that were overwritten
-during the upload. If the chunkservers fail or are slow, the batch is sent unchanged.
+during the upload. If the chunkservers fail or are slow, the batch is sent unchanged. What
+stays inline is left to `dfs.client.data.rewriting.draining`.
 """
 
 import logging
@@ -20,7 +21,8 @@ from typing import NamedTuple
 
 import trio
 
-from dfs.client.chunks.store import ChunkStore, PreparedChunk, sync_chunks
+from dfs.client.chunks.store import ChunkStore, PreparedChunk, prepare_chunk, sync_chunks
+from dfs.client.data.stray_extents import StrayExtents
 from dfs.client.data.tasks import BackgroundTasks
 from dfs.client.session.session import Session
 from dfs.errors import DfsError
@@ -51,10 +53,13 @@ _Run = list[_Piece]  # adjacent extents of one file
 class InlineSpiller:
     """Spills the inline extents of one session, which calls `before_commit`."""
 
-    def __init__(self, session: Session, chunks: ChunkStore, tasks: BackgroundTasks) -> None:
+    def __init__(
+        self, session: Session, chunks: ChunkStore, strays: StrayExtents, tasks: BackgroundTasks
+    ) -> None:
         self.bytes = 0  # spilled so far
         self._session = session
         self._chunks = chunks
+        self._strays = strays
         self._tasks = tasks
         self._clock = session.cluster.clock
         self._not_before = float("-inf")
@@ -115,7 +120,8 @@ class InlineSpiller:
 
         async def store(runs: list[_Run]) -> None:
             try:
-                chunk = await self._chunks.prepare([piece.data for run in runs for piece in run])
+                data = [piece.data for run in runs for piece in run]
+                chunk = await prepare_chunk(self._chunks, data, paged=session.allows_format_6)
                 gc_epoch = await self._chunks.put_prepared(chunk, durable=single, least=least)
                 stored.append((runs, chunk, gc_epoch or began))
             except DfsError as e:
@@ -134,7 +140,10 @@ class InlineSpiller:
             local = session.rights(ino).writable or session.oplocks.may_acquire(ino)
             if session.generation == generation and local:
                 replace = partial(_replace, runs=runs, chunk=chunk)
-                self.bytes += await session.transact(replace, oldest=gc_epoch)
+                for part in await session.transact(replace, oldest=gc_epoch):
+                    self.bytes += _length(part)
+                    end = part[0].start + _length(part)
+                    self._strays.remove_spilled(ino, [piece.start for piece in part], end)
 
 
 def _plan_chunks(runs: list[_Run]) -> list[list[_Run]]:
@@ -153,9 +162,10 @@ def _plan_chunks(runs: list[_Run]) -> list[list[_Run]]:
     return chunks
 
 
-def _replace(txn: Txn, runs: list[_Run], chunk: PreparedChunk) -> int:
-    """Replace the unchanged parts of a file's runs by the chunk. Returns the bytes replaced."""
-    at = spilled = 0
+def _replace(txn: Txn, runs: list[_Run], chunk: PreparedChunk) -> list[_Run]:
+    """Replace the unchanged parts of a file's runs by the chunk, and return them."""
+    spilled = []
+    at = 0
     for run in runs:
         for part in _unchanged(txn, run):
             length = _length(part)
@@ -164,7 +174,7 @@ def _replace(txn: Txn, runs: list[_Run], chunk: PreparedChunk) -> int:
             if len(part) > 1:
                 txn.delete_range(part[0].key, part[-1].key + b"\0")
             txn.put(part[0].key, extent)
-            spilled += length
+            spilled.append(part)
         at += _length(run)
     return spilled
 

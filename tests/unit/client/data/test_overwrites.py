@@ -5,7 +5,7 @@ from random import Random
 import pytest
 import trio
 
-from dfs.client.data import cache
+from dfs.client.data import cache, stray_extents
 from dfs.client.data.contents import scan_extents
 from dfs.client.data.rewriting import compaction
 from dfs.testing.client.fake_chunks import FakeChunks
@@ -69,13 +69,14 @@ async def test_an_eager_compaction_is_detected(monkeypatch):
 
 
 @pytest.mark.full
-async def test_inline_overwrites_leave_the_metadata_without_a_rewrite_of_their_window():
+async def test_inline_overwrites_leave_the_metadata_without_a_rewrite_of_their_window(monkeypatch):
+    monkeypatch.setattr(stray_extents, "LIMIT", 256 << 10)
     leader = new_leader()
     async with filesystem(leader) as fs:
         image = await Image().create(fs, 1)
         await image.overwrite(syncs=190, writes=1, pause=1, page=4096)
         inline = sum(len(e.data or b"") for e in await image.extents())
-        assert inline <= compaction.MAX_INLINE + compaction.RECHECK * 4096
+        assert inline <= stray_extents.LIMIT
         assert sum(map(len, leader.chunks.stored.values())) <= len(image.content) + 190 * 4096
         await image.check(fs)
 

@@ -11,7 +11,7 @@ import random
 import pytest
 import trio
 
-from dfs.client.data import contents, files
+from dfs.client.data import contents, files, stray_extents
 from dfs.client.data.contents import (
     crowded_windows,
     find_extents,
@@ -19,12 +19,19 @@ from dfs.client.data.contents import (
     overlapping,
     scan_extents,
 )
-from dfs.client.data.rewriting import compaction
+from dfs.client.data.rewriting import compaction, moving
 from dfs.volume import extents, items
 from tests.support.plugins.pinned import violates
 from tests.unit.client.support import filesystem, new_leader, read_file
 
 PAGE = 4096
+
+
+@pytest.fixture(autouse=True)
+def no_draining(monkeypatch):
+    """Draining would join the inline extents before their windows are crowded."""
+    monkeypatch.setattr(stray_extents, "LIMIT", 1 << 40)
+    monkeypatch.setattr(stray_extents, "CEILING", 1 << 40)
 
 
 @pytest.mark.full
@@ -122,7 +129,7 @@ async def test_compaction_only_briefly_delays_a_writer_that_syncs_constantly():
 
 @pytest.mark.full
 async def test_files_that_are_written_together_are_compacted_one_after_the_other(monkeypatch):
-    rewrite, running, most, done = compaction.Compactor._rewrite, 0, 0, set()
+    rewrite, running, most, done = moving.ExtentMover.join, 0, 0, set()
 
     async def watched(self, ino, *args):
         nonlocal running, most
@@ -133,7 +140,7 @@ async def test_files_that_are_written_together_are_compacted_one_after_the_other
         running -= 1
         return await rewrite(self, ino, *args)
 
-    monkeypatch.setattr(compaction.Compactor, "_rewrite", watched)
+    monkeypatch.setattr(moving.ExtentMover, "join", watched)
     leader = new_leader()
     async with filesystem(leader) as fs:
         made = [await fs.create(1, b"%d" % n, 0o644) for n in range(4)]

@@ -1,0 +1,254 @@
+"""Stray bytes leave the metadata, and aged files become sequential, with or without a writer."""
+
+from random import Random
+
+import pytest
+import trio
+
+from dfs.client.data import stray_extents
+from dfs.client.data.contents import scan_extents
+from dfs.client.data.rewriting import cleaning, draining
+from dfs.client.fsck import fsck
+from dfs.client.registry import open_registry
+from dfs.client.snapshots import clone_volume, create_snapshot, list_snapshots
+from dfs.errors import NoQuorum
+from dfs.metadata.cleaning_job import clean_volume
+from dfs.metadata.gc.cycle import GcCycle
+from dfs.metadata.gc.refcounts import RefCounts
+from dfs.metadata.sums import service
+from dfs.metadata.sums.service import SumsService
+from dfs.metadata.sums.table import SumsTable
+from dfs.volume import ageing
+from tests.sim.quota_cluster import quota_cluster
+from tests.sim.space_support import leave_dead_pages, shrink_allowance, sums
+from tests.support.plugins.pinned import violates
+from tests.support.plugins.tiers import tiered
+
+PAGE = 4096
+LIMIT = 8 * PAGE
+
+
+class Tables:
+    """Files that are opened for each write, and what they must contain."""
+
+    async def create(self, client, count, size, seed=1):
+        self.random, self.contents = Random(seed), {}
+        for n in range(count):
+            data = self.random.randbytes(size)
+            await client.write_bytes(f"table{n}", data)
+            self.contents[(await client.stat(f"table{n}")).ino] = bytearray(data)
+        return self
+
+    async def write(self, fs, ino, pieces, *, sync=False):
+        handle = await fs.open(ino, writable=True)
+        for at, length in pieces:
+            self.contents[ino][at : at + length] = data = self.random.randbytes(length)
+            await fs.write(handle, at, data)
+        if sync:
+            await fs.fsync(handle)
+        await fs.release(handle)
+
+    async def scatter(self, fs, writes):
+        random = self.random
+        for _ in range(writes):
+            ino = random.choice([*self.contents])
+            size = len(self.contents[ino])
+            at = random.choice([size, random.randrange(size), random.randrange(0, size, PAGE)])
+            length = random.choice([10, 700, PAGE, PAGE])
+            await self.write(fs, ino, [(at, length)], sync=random.random() < 0.3)
+            await trio.sleep(random.choice([0, 0.002, 0.05]))
+
+    async def age(self, fs):
+        for ino, content in self.contents.items():
+            pages = [(at, 8 * PAGE) for at in range(0, len(content), 32 * PAGE)]
+            slivers = [(at + n * PAGE, 9) for at, _ in pages for n in (12, 20)]
+            await self.write(fs, ino, pages + slivers, sync=True)
+
+    async def extents(self, fs):
+        return await fs.session.read(
+            lambda txn: [e for ino in self.contents for e in scan_extents(txn, ino, 0, 1 << 30)]
+        )
+
+    async def inline(self, fs):
+        return sum(len(e.data or b"") for e in await self.extents(fs))
+
+    async def check(self, cluster):
+        """Compare the contents through a new client, and return the extents."""
+        assert not (await fsck(cluster.operator, "v")).problems
+        async with cluster.client("reader", mode="ro") as reader:
+            for n, content in enumerate(self.contents.values()):
+                is_intact = await reader.read_bytes(f"table{n}") == content
+                assert is_intact
+            return await self.extents(reader.fs)
+
+
+@pytest.fixture
+def jobs(monkeypatch):
+    """The volumes for which a node has started its job. A simulated node has no processes."""
+    started, start = [], SumsService.start
+
+    async def record(volume):
+        started.append(volume)
+
+    def start_with_job(self, nursery):
+        self._clean = record
+        start(self, nursery)
+
+    monkeypatch.setattr(SumsService, "start", start_with_job)
+    return started
+
+
+@pytest.fixture
+def room(monkeypatch):
+    """Its only element is the spare room, which no collector reports in these tests."""
+    size = [1 << 30]
+
+    async def spare_room(*_):
+        return size[0]
+
+    monkeypatch.setattr(service, "spare_room", spare_room)
+    return size
+
+
+async def collect(cluster):
+    counts = RefCounts(":memory:")
+    await GcCycle(cluster.operator, counts).run()
+    counts.close()
+
+
+@pytest.mark.parametrize("seed", tiered(range(18), 1, 6))
+async def test_a_writer_bounds_the_inline_bytes_of_all_its_files(monkeypatch, seed):
+    monkeypatch.setattr(stray_extents, "LIMIT", LIMIT)
+    options = [{"mode": "rwx"}, {"delegate": False}, {}][seed % 3]
+    async with quota_cluster(seed) as cluster:
+        async with cluster.client(**options) as client:
+            tables = await Tables().create(client, 8, 5 * PAGE, seed)
+            await tables.scatter(client.fs, 60)
+            if seed % 2:
+                cluster.first_replica().crash()
+                await cluster.first_replica().start()
+            await tables.scatter(client.fs, 60)
+            await trio.sleep(3)
+            assert await tables.inline(client.fs) <= LIMIT
+        await tables.check(cluster)
+
+
+@pytest.mark.full
+async def test_without_draining_the_inline_bytes_stay(monkeypatch):
+    monkeypatch.setattr(stray_extents.StrayExtents, "add", lambda *_: None)
+    with violates("<= LIMIT"):
+        await test_a_writer_bounds_the_inline_bytes_of_all_its_files(monkeypatch, 0)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("seed", range(3))
+async def test_draining_never_undoes_the_writes_of_another_client(monkeypatch, seed):
+    monkeypatch.setattr(stray_extents, "LIMIT", 0)
+    monkeypatch.setattr(draining, "SETTLE", 0.001)
+    async with quota_cluster(seed) as cluster:
+        async with cluster.client(delegate=False) as x, cluster.client("y", delegate=False) as y:
+            tables = await Tables().create(x, 1, 5 * PAGE, seed)
+            for client in (x, y) * 40:
+                await tables.scatter(client.fs, 1)
+        await tables.check(cluster)
+
+
+@pytest.mark.full
+async def test_a_writer_that_outruns_draining_uploads_its_own_chunks(monkeypatch):
+    async def fail(*_, **_options):
+        raise NoQuorum("no progress")
+
+    monkeypatch.setattr(stray_extents, "LIMIT", PAGE)
+    monkeypatch.setattr(stray_extents, "CEILING", LIMIT)
+    async with quota_cluster() as cluster, cluster.client(mode="rwx") as client:
+        tables = await Tables().create(client, 8, 5 * PAGE)
+        with monkeypatch.context() as patch:
+            patch.setattr(draining.ExtentMover, "move", fail)
+            await tables.scatter(client.fs, 80)
+            assert PAGE < await tables.inline(client.fs) <= LIMIT + PAGE
+        await trio.sleep(draining.RETRY_DELAY + 2)
+        assert await tables.inline(client.fs) <= PAGE
+
+
+@pytest.mark.full
+async def test_a_session_drains_when_it_ends_including_files_that_were_small():
+    async with quota_cluster() as cluster:
+        async with cluster.client(mode="rwx") as client:
+            tables = await Tables().create(client, 4, PAGE)
+            for ino in tables.contents:
+                for n in range(1, 5):
+                    await tables.write(client.fs, ino, [(n * PAGE, PAGE)])
+        assert [e.data for e in await tables.check(cluster)] == [None] * 4
+
+
+@pytest.mark.full
+async def test_the_cluster_moves_what_writers_have_left_but_no_small_files(monkeypatch, jobs):
+    monkeypatch.setattr(ageing, "MAX_STRAY", LIMIT)
+    monkeypatch.setattr(draining, "LEFT_BEHIND", 1 << 40)
+    async with quota_cluster() as cluster:
+        async with cluster.client() as client:
+            await client.write_bytes("small", b"stays")
+            tables = await Tables().create(client, 8, 5 * PAGE)
+            await tables.scatter(client.fs, 60)
+        await collect(cluster)
+        await trio.sleep(5)
+        assert jobs == [cluster.volume]
+        await clean_volume(cluster.world.connect("cleaner"), cluster.volume)
+        assert (await sums(cluster)).space.inline == len(b"stays")
+        await tables.check(cluster)
+
+
+@pytest.mark.full
+async def test_a_client_cleans_with_a_node_that_names_no_places(monkeypatch):
+    shrink_allowance(monkeypatch)
+    plan = SumsTable.cleaning_plan
+    monkeypatch.setattr(cleaning, "FIRST_MARGIN", 1 << 40)
+    monkeypatch.setattr(
+        SumsTable, "cleaning_plan", lambda table: plan(table)._replace(places=None, stray=None)
+    )
+    async with quota_cluster() as cluster, cluster.client() as client:
+        await leave_dead_pages(client.fs)
+        assert (await sums(cluster)).space.excess
+        await client.fs.files.cleaner.clean()
+        assert not (await sums(cluster)).space.excess
+
+
+@pytest.mark.full
+async def test_a_writer_defragments_once_when_there_is_room(room):
+    async with quota_cluster() as cluster, cluster.client(mode="rwx") as client:
+        fs, size = client.fs, 2 << 20
+        tables = await Tables().create(client, 1, size)
+        await tables.age(fs)
+        before = await client.stat("table0")
+        room[0] = 0
+        await trio.sleep(200)
+        assert len(await tables.extents(fs)) > 90
+        room[0] = 1 << 30
+        await trio.sleep(70)
+        assert len(await tables.check(cluster)) == 1
+        assert fs.files.defragmenter.bytes_copied == size
+        after = await client.stat("table0")
+        assert (after.mtime, after.ctime) == (before.mtime, before.ctime)
+        await sums(cluster)
+        assert not await fs.files.defragmenter.defragment()
+
+
+@pytest.mark.full
+@pytest.mark.usefixtures("room")
+@pytest.mark.parametrize("has_clone", [False, True])
+async def test_the_cluster_defragments_a_volume_without_clones(monkeypatch, jobs, has_clone):
+    monkeypatch.setattr("dfs.metadata.gc.dead_pages.ALLOWANCE", 0)
+    async with quota_cluster() as cluster, open_registry(cluster.operator) as volumes:
+        async with cluster.client() as client:
+            tables = await Tables().create(client, 1, 1 << 20)
+            await tables.age(client.fs)
+        await create_snapshot(volumes, "v", "aged")
+        if has_clone:
+            await clone_volume(volumes, "v", "clone", *await list_snapshots(volumes, "v"))
+        await collect(cluster)
+        await trio.sleep(30)
+        assert not jobs
+        await trio.sleep(40)
+        assert cluster.volume in jobs
+        await clean_volume(cluster.world.connect("cleaner"), cluster.volume)
+        assert len(await tables.check(cluster)) == (48 if has_clone else 1)
