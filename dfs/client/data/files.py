@@ -87,7 +87,7 @@ class Files:
         self.table = table = FileTable(session)
         self.is_open = table.is_open
         self.orphans = orphans = OrphanPurger(session, namespace, table)
-        strays = StrayExtents()
+        strays = StrayExtents(self._schedule_draining)
         self.contents = contents = FileContents(
             namespace, clear_privileges=clear_privileges, on_stray=strays.add
         )
@@ -96,7 +96,7 @@ class Files:
         self.reader = FileReader(session, self.cache, scheduler.down)
         self._mover = mover = ExtentMover(session, chunks, self.reader, contents, table)
         self._compactor = Compactor(session, mover, contents, table, tasks)
-        self.drainer = InlineDrainer(session, mover, strays)
+        self.drainer = InlineDrainer(session, mover, strays, tasks)
         self.cleaner = ChunkCleaner(session, mover, tasks)
         self.defragmenter = Defragmenter(session, self._compactor, self.cleaner, tasks)
         namespace.discarded = self.cleaner.note_discarded
@@ -127,6 +127,9 @@ class Files:
             session, contents, quota, orphans, table, dirty, commits, queues, errors, kernel_times
         )
 
+    def _schedule_draining(self) -> None:
+        self.drainer.schedule()
+
     def add_listener(self, listener: DataListener) -> None:
         """Register a mount's cache, which is created after the file system."""
         self.table.listeners.append(listener)
@@ -137,7 +140,6 @@ class Files:
             self.tasks.attach(nursery)
             self._session.before_commit(self._spiller.before_commit)
             nursery.start_soon(self.table.run_orphan_checks)
-            nursery.start_soon(self.drainer.run)
             task_status.started()
             await self.writeback.run()
 

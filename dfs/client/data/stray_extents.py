@@ -5,9 +5,7 @@ the process. `dfs.client.data.rewriting.draining` works it off.
 """
 
 from collections import defaultdict
-from collections.abc import Iterable
-
-import trio
+from collections.abc import Callable, Iterable
 
 from dfs.client.data.openfile import OpenFile
 from dfs.volume.ageing import SMALL_FILE
@@ -29,9 +27,10 @@ def weight(lengths: Lengths) -> int:
 class StrayExtents:
     """An extent is *young* until `settle` is called, and again after it is overwritten."""
 
-    def __init__(self) -> None:
+    def __init__(self, on_excess: Callable[[], None]) -> None:
+        """`add` calls `on_excess` whenever it leaves more than `LIMIT` bytes."""
         self.size = 0  # bytes
-        self._waiting = trio.lowlevel.ParkingLot()
+        self._on_excess = on_excess
         self._young: dict[tuple[int, int], int] = {}  # (inode, offset) -> length
         self._settled: dict[tuple[int, int], int] = {}
 
@@ -45,12 +44,7 @@ class StrayExtents:
         self.size += length - before
         self._young[key] = length
         if self.size > LIMIT:
-            self._waiting.unpark_all()
-
-    async def wait_for_excess(self) -> None:
-        """Return when the list has more than `LIMIT` bytes."""
-        while self.size <= LIMIT:
-            await self._waiting.park()
+            self._on_excess()
 
     def admits(self, file: OpenFile) -> bool:
         """Whether the buffered writes of a file may become inline extents."""

@@ -12,6 +12,7 @@ import trio
 from dfs.client.data import stray_extents
 from dfs.client.data.rewriting.moving import ExtentMover, is_inline
 from dfs.client.data.stray_extents import Lengths, StrayExtents, weight
+from dfs.client.data.tasks import BackgroundTasks
 from dfs.client.session.session import Session
 from dfs.errors import DfsError
 from dfs.volume.ageing import KeyRange
@@ -29,10 +30,14 @@ FINISH_TIMEOUT = 3.0  # seconds
 class InlineDrainer:
     """Works off the list of one session."""
 
-    def __init__(self, session: Session, mover: ExtentMover, strays: StrayExtents) -> None:
+    def __init__(
+        self, session: Session, mover: ExtentMover, strays: StrayExtents, tasks: BackgroundTasks
+    ) -> None:
         self._strays = strays
         self._session = session
         self._mover = mover
+        self._tasks = tasks
+        self._is_scheduled = False
         self._draining = trio.Lock()
 
     async def finish(self) -> None:
@@ -48,10 +53,14 @@ class InlineDrainer:
             except DfsError as e:
                 log.info("small writes stay in the metadata until the volume is cleaned: %s", e)
 
-    async def run(self) -> None:
-        """Drain until cancelled."""
-        while True:
-            await self._strays.wait_for_excess()
+    def schedule(self) -> None:
+        """Drain in the background until the list is within its limit."""
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._tasks.start_soon(self._run)
+
+    async def _run(self) -> None:
+        while self._strays.size > stray_extents.LIMIT:
             self._strays.settle()
             await trio.sleep(SETTLE)
             try:
@@ -60,6 +69,7 @@ class InlineDrainer:
             except DfsError as e:
                 log.info("small writes stay in the metadata for %g s: %s", RETRY_DELAY, e)
                 await trio.sleep(RETRY_DELAY)
+        self._is_scheduled = False
 
     async def _drain(self, keep: int) -> None:
         """Move settled extents until at most `keep` bytes of them are left. Raises `DfsError`."""
