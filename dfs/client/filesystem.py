@@ -870,7 +870,7 @@ class FileSystem:
             await self.locks.descriptor_closed(h, owner)
         h.end_append()
         try:
-            if not self._commits.commit_nowait(h.file):
+            if not self._commits.commit_nowait(h.file, finished=not self.durable_close):
                 await self._writeback.flush(h.file)
             if self.durable_close and h.writable:
                 await self._sync_session()

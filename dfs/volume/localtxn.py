@@ -19,10 +19,11 @@ class LocalTxn(Txn):
 
     A change of None is a deletion. `size` is the bytes written. A patch may raise `Missing`.
     `seen` has the values that `get` found in the view, which reveal conflicts after a lost lease.
-    An operation may set `on_applied`, which runs only if the changes reach the view.
+    An operation may set `on_applied`, which runs only if the changes reach the view. It sets
+    `is_staged` if its inline data should be replaced by a chunk before it reaches the journal.
     """
 
-    __slots__ = ("changes", "on_applied", "ranges", "seen", "size")
+    __slots__ = ("changes", "is_staged", "on_applied", "ranges", "seen", "size")
 
     def __init__(self, view: View) -> None:
         """Begin on the view's current state, which must not change until the operation ends."""
@@ -31,6 +32,7 @@ class LocalTxn(Txn):
         self.ranges: list[tuple[bytes, bytes]] = []
         self.seen: dict[bytes, bytes | None] = {}
         self.size = 0
+        self.is_staged = False
         self.tally = None
         self.on_applied: Callable[[], None] | None = None
 

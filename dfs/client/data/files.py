@@ -33,6 +33,7 @@ from dfs.client.data.writing.change_queue import ChangeQueues
 from dfs.client.data.writing.commits import FileCommitter
 from dfs.client.data.writing.dirty import DirtyFiles
 from dfs.client.data.writing.spill import InlineSpiller
+from dfs.client.data.writing.staging import FileStager
 from dfs.client.data.writing.sync_prediction import SyncPredictor
 from dfs.client.data.writing.uploads import ChunkUploader
 from dfs.client.data.writing.write_errors import WriteErrors
@@ -105,6 +106,7 @@ class Files:
         self.dirty = dirty = DirtyFiles(session.cluster.clock, table, quota, recorder, uploads)
         self.errors = errors = WriteErrors(session, table, dirty, handles)
         self.zeros = ZeroChunk(session, chunks, uploads)
+        stager = FileStager(session, quota, uploads, strays, tasks)
         queues = ChangeQueues(table, tasks)
         self.commits = commits = FileCommitter(
             session,
@@ -113,6 +115,7 @@ class Files:
             table,
             dirty,
             uploads,
+            stager,
             errors,
             self._compactor,
             self.defragmenter,
@@ -195,7 +198,8 @@ class Files:
         `purge=False` leaves that to the client that unlinked the file.
         """
         try:
-            if file.buffer and not file.orphan and not self.commits.commit_nowait(file):
+            has_writes = file.buffer and not file.orphan
+            if has_writes and not self.commits.commit_nowait(file, finished=True):
                 await self.commits.commit(file)
         except FsError as e:
             log.warning("data of inode %x is not committed yet: %s", file.ino, e)

@@ -2,6 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 
+from dfs.client.session.commit.staged_batch import StagedBatch
 from dfs.client.session.commit.stranded import HeldLock, ReintegrationResult
 
 OnChange = Callable[[Sequence[bytes] | None], None]
@@ -10,6 +11,7 @@ OnClosed = Callable[[Sequence[int]], None]
 OnRecall = Callable[[Callable[[], None]], None]
 Renew = Callable[[Mapping[bytes, int]], Awaitable[int]]
 BeforeCommit = Callable[[Collection[bytes]], Awaitable[None]]
+StoreStaged = Callable[[StagedBatch], Awaitable[None]]
 Reintegrate = Callable[[], Awaitable[ReintegrationResult]]
 
 DIRECTORY_SUMS = b"sums"  # in `Missing.hashes`: the operation waits for `SessionHooks.read_sums`
@@ -35,6 +37,7 @@ class SessionHooks:
         self.written_files: Callable[[], Collection[int]] = tuple  # set_written_files_source
         self.lease_recall: OnRecall | None = None  # Session.on_lease_recall
         self.before_commit: BeforeCommit | None = None  # Session.before_commit
+        self.store_staged: StoreStaged | None = None  # Session.set_staged_writer
         self.reintegrate: Reintegrate | None = None  # Session.set_reintegrator
         self.holds_locks: Callable[[], bool] = bool  # LockClient
         self.strand_locks: Callable[[], list[HeldLock]] = list  # LockClient

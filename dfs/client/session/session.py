@@ -30,6 +30,7 @@ from dfs.client.session.hooks import (
     OnRecall,
     Reintegrate,
     Renew,
+    StoreStaged,
 )
 from dfs.client.session.inode_allocator import InodeAllocator, InodeNumbersPending
 from dfs.client.session.leases.lag import JournalLag
@@ -326,6 +327,10 @@ class Session(OldSessionNames):
     def before_commit(self, fn: BeforeCommit) -> None:
         """Await `fn(keys)` briefly before keys that witnesses hold are sent to the journal."""
         self._state.hooks.before_commit = fn
+
+    def set_staged_writer(self, fn: StoreStaged) -> None:
+        """Await `fn(batch)` before a batch with staged data is closed. It must not take long."""
+        self._state.hooks.store_staged = fn
 
     def set_reintegrator(self, fn: Reintegrate) -> None:
         """Await `fn()` for `stranded` before each attempt to open the next session."""
@@ -706,6 +711,14 @@ class Session(OldSessionNames):
     def intent_log_has_room(self) -> bool:
         """Whether a `sync` of much inline data can be expected to bypass the journal."""
         return self._committer.intents.has_room
+
+    def may_stage(self, size: int) -> bool:
+        """Whether an operation may add so many bytes of staged data; see `LocalTxn.is_staged`."""
+        return self._pending.may_stage(size)
+
+    def note_upload(self, size: int, seconds: float) -> None:
+        """Record that the link has carried a chunk of this size, for `may_stage`."""
+        self._pending.pace.note_upload(size, seconds)
 
     def is_syncing(self) -> bool:
         """Whether all local changes are on their way to witnesses, so that no sync must start."""

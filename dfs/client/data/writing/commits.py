@@ -39,6 +39,7 @@ from dfs.client.data.stray_extents import StrayExtents
 from dfs.client.data.tasks import WaitingCaller
 from dfs.client.data.writing.change_queue import ChangeQueues
 from dfs.client.data.writing.dirty import DirtyFiles
+from dfs.client.data.writing.staging import FileStager
 from dfs.client.data.writing.uploads import ChunkUploader
 from dfs.client.data.writing.write_errors import WriteErrors
 from dfs.client.data.writing.write_failures import CommitInDoubt, WriteFate
@@ -97,6 +98,7 @@ class FileCommitter:
         table: FileTable,
         dirty: DirtyFiles,
         uploads: ChunkUploader,
+        stager: FileStager,
         errors: WriteErrors,
         compactor: Compactor,
         defragmenter: Defragmenter,
@@ -112,6 +114,7 @@ class FileCommitter:
         self._table = table
         self._dirty = dirty
         self._uploads = uploads
+        self._stager = stager
         self._errors = errors
         self._compactor = compactor
         self._defragmenter = defragmenter
@@ -123,15 +126,19 @@ class FileCommitter:
         """Store all data in chunks, as encryption requires: metadata nodes can read inline data."""
         self._inline = False
 
-    def commit_nowait(self, file: OpenFile, *, syncing: bool = False) -> bool:
+    def commit_nowait(
+        self, file: OpenFile, *, syncing: bool = False, finished: bool = False
+    ) -> bool:
         """Fast path of `commit`, for inline data under the write lease. False: use `commit`.
 
         The commit is local; see `dfs.client.session.commit.write_lease` for what a crash leaves of
-        it. `syncing`: the caller syncs the session in the same step.
+        it. `syncing`: the caller syncs the session in the same step. `finished`: the program has
+        probably written the whole file, which may therefore be staged.
         """
         buffer = file.buffer
         if not buffer.size:
             return file.truncating_to < 0
+        staged = finished and buffer.size > INLINE_LEASED and self._stager.admits(file)
         if (
             not self._session.rights(file.ino).writable
             or file.failures.in_doubt is not None
@@ -140,7 +147,7 @@ class FileCommitter:
             or file.append_rest is not None
             or not self._inline
             or not self._strays.admits(file)
-            or (buffer.size > INLINE_LEASED and not self._is_log_write(file))
+            or (buffer.size > INLINE_LEASED and not (staged or self._is_log_write(file)))
             or buffer.has_uploads
         ):
             return False
@@ -148,6 +155,8 @@ class FileCommitter:
         position = self._dirty.recorder.position(file.ino)
         try:
             op = self._make_operation(file, buffer, segments, position, leased=True)
+            if staged:
+                op = partial(_run_both, op, _mark_staged)
             done = self._session.transact_nowait(op, settling=syncing)
         except FsError:
             return False  # `commit` meets the same error and handles it
@@ -172,11 +181,11 @@ class FileCommitter:
             and self._session.intent_log_has_room
         )
 
-    async def commit_inode(self, ino: int) -> None:
+    async def commit_inode(self, ino: int, *, finished: bool = False) -> None:
         """Commit the inode's writes, if any, so that they cannot undo the change that follows."""
         if file := self._dirty.files.get(ino):
             file.end_append()
-            if not self.commit_nowait(file):
+            if not self.commit_nowait(file, finished=finished):
                 await self.commit(file)
 
     async def commit_and_change(self, ino: int, change: Callable[[Txn], T]) -> T:
@@ -195,7 +204,7 @@ class FileCommitter:
             return await self.commit_in_turn(file, then)
 
         if file is None or self._session.rights(ino).writable:
-            await self.commit_inode(ino)
+            await self.commit_inode(ino, finished=True)
         else:
             file.end_append()
             if await self._queues.run(file, partial(commit_both, file)):
@@ -254,13 +263,17 @@ class FileCommitter:
         self._dirty.recorder.data_committed(file.ino, position)
         return True
 
-    def _cached_version(self, ino: int) -> int:
-        """The version of a file's content in the view, or -1, which matches no version."""
+    def _cached_inode(self, ino: int) -> items.Inode | None:
         try:
             value = self._session.view.get(items.inode_key(ino))
         except Missing:
-            return -1
-        return -1 if value is None else items.Inode.decode(value).dataver
+            return None
+        return None if value is None else items.Inode.decode(value)
+
+    def _cached_version(self, ino: int) -> int:
+        """The version of a file's content in the view, or -1, which matches no version."""
+        inode = self._cached_inode(ino)
+        return -1 if inode is None else inode.dataver
 
     async def store(self, buffer: WriteBuffer) -> tuple[list[extents.Extent], int]:
         """Store a buffer in chunks; returns its extents and their oldest GC epoch."""
@@ -278,20 +291,32 @@ class FileCommitter:
         may_inline = self._inline and self._strays.admits(file)
         if may_inline and buffer.size <= limit and not buffer.has_uploads:
             return buffer.segments(), 0
-        return await self._upload(buffer)
+        size = 0 if buffer.has_uploads else buffer.size
+        began = self._clock.monotonic()
+        stored = await self._upload(buffer, in_place=self._overwrites(file.ino, buffer))
+        self._stager.note_upload(size, self._clock.monotonic() - began)
+        return stored
 
-    async def _upload(self, buffer: WriteBuffer) -> tuple[list[DirtySegment], int]:
-        self._start_uploads(buffer)
+    def _overwrites(self, ino: int, buffer: WriteBuffer) -> bool:
+        """Whether writes begin within the committed file. Without a cached inode, it is not new."""
+        inode = self._cached_inode(ino)
+        return inode is None or (bool(buffer) and buffer.start < inode.size)
+
+    async def _upload(
+        self, buffer: WriteBuffer, *, in_place: bool = False
+    ) -> tuple[list[DirtySegment], int]:
+        self._start_uploads(buffer, in_place=in_place)
         # Commit the buffer as it is now, even if parts are overwritten during the upload. The
         # result is then a state that the file really had, and a busy file still makes progress.
         segments = buffer.segments()
         uploads = dict.fromkeys(s.source for s in segments if isinstance(s.source, ChunkUpload))
         return segments, await self._uploads.wait_durable(list(uploads))
 
-    def _start_uploads(self, buffer: WriteBuffer) -> None:
+    def _start_uploads(self, buffer: WriteBuffer, *, in_place: bool = False) -> None:
         first = not buffer.has_uploads
         uploads = buffer.pack()
         for upload in uploads:
+            upload.in_place = in_place
             # The put of a single chunk also syncs it, which saves the round trip of a barrier.
             self._uploads.start(upload, durable=first and len(uploads) == 1)
 
@@ -521,6 +546,11 @@ def _run_both(first: Callable[[Txn], _Result], then: _Then, txn: Txn) -> _Result
     result = first(txn)
     then(txn)
     return result
+
+
+def _mark_staged(txn: Txn) -> None:
+    if isinstance(txn, LocalTxn):
+        txn.is_staged = True
 
 
 async def _wait_for_whole_append(file: OpenFile) -> None:

@@ -10,7 +10,7 @@ import trio
 
 from dfs.base.disk_limits import LAST_WRITES_SHARE
 from dfs.client.chunks.renewal import renew_chunks
-from dfs.client.chunks.store import ChunkStore, PreparedChunk, sync_chunks
+from dfs.client.chunks.store import ChunkStore, PreparedChunk, prepare_chunk, sync_chunks
 from dfs.client.chunks.waiting import without_waiting
 from dfs.client.data.quotas.quota import SPACE_TIMEOUT, Quota
 from dfs.client.data.tasks import BackgroundTasks
@@ -100,7 +100,9 @@ class ChunkUploader:
         try:
             began = self._clock.elapsed_ns()
             upload.generation = self._session.generation
-            prepared = await self._chunks.prepare(upload.pieces)
+            prepared = await prepare_chunk(
+                self._chunks, upload.pieces, paged=self._is_paged(upload)
+            )
             upload.share_memory(prepared)
             upload.gc_epoch = await self.put(prepared, durable=durable) or began
             upload.chunk_id = prepared.chunk_id
@@ -117,6 +119,11 @@ class ChunkUploader:
             self.backlog_limit = min(ahead + self._lane.relay_window, MAX_BACKLOG)
             if self._ended:
                 self._ended.unpark_all()
+
+    def _is_paged(self, upload: ChunkUpload) -> bool:
+        """Whether the data will probably be read at random, as that of a database is."""
+        session = self._session
+        return (upload.in_place or session.exclusive) and session.allows_format_6
 
     async def put(self, prepared: PreparedChunk, *, durable: bool) -> int:
         """Put a chunk and return its GC epoch. Retries while space is being freed."""

@@ -23,12 +23,15 @@ WINDOW = 4 << 20  # aligned part of a file that is uploaded as one chunk
 class ChunkUpload:
     """The data of one chunk upload, and its result: `chunk_id` on success, otherwise `error`."""
 
-    __slots__ = ("chunk_id", "error", "gc_epoch", "generation", "length", "pieces", "starts")
+    __slots__ = (
+        "chunk_id", "error", "gc_epoch", "generation", "in_place", "length", "pieces", "starts",
+    )  # fmt: skip
 
     def __init__(self, pieces: Sequence[Buffer]) -> None:
         self.pieces = [memoryview(p) for p in pieces]
         self.starts = [0, *accumulate(map(len, self.pieces))]
         self.length = self.starts.pop()
+        self.in_place = False  # it overwrites parts of a file
         self.chunk_id = b""
         self.error: BaseException | None = None
         self.gc_epoch = 0  # as `ChunkStore.put_prepared` returns it

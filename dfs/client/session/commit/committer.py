@@ -24,6 +24,7 @@ import trio
 from dfs.base.gc_epochs import CYCLE_BASE
 from dfs.client.session.commit.commit_trace import CommitTrace
 from dfs.client.session.commit.intents import IntentSender
+from dfs.client.session.commit.staged_batch import StagedBatch
 from dfs.client.session.commit.stall import STALLED, StallMonitor
 from dfs.client.session.commit.submission import Submission, select_for_request
 from dfs.client.session.commit.write_lease import LINGER, LeaseBatch, WriteLeaseKind
@@ -263,6 +264,7 @@ class Committer:
             or pending.in_flight is not None
             or not state.active
             or not pending.batches
+            or pending.batches[0] is pending.staged
         ):
             return False
         if pending.lease_kind is WriteLeaseKind.SUBTREES:
@@ -377,6 +379,9 @@ class Committer:
         state = self._state
         pending = self._pending
         generation = self._state.generation
+        await self._store_staged()
+        if not state.is_current(generation):
+            return
         gate = pending.cut(state.view)
         try:
             while (
@@ -407,8 +412,22 @@ class Committer:
         if self._may_linger() and before_commit is not None:
             batch = pending.batches[0]
             if batch.witnessed and not (batch.effects or batch.waiters):
+                await self._store_staged()  # Otherwise both hooks would upload that data.
                 with trio.move_on_after(BEFORE_COMMIT_TIMEOUT):
                     await before_commit(batch.keys)
+        if pending.batches and pending.batches[0] is pending.staged:
+            await self._store_staged()
+
+    async def _store_staged(self) -> None:
+        """Have the staged data of the open batch replaced, before the caller closes that batch."""
+        state = self._state
+        batch = self._pending.staged
+        if batch is None or state.hooks.store_staged is None:
+            return
+        began = self._clock.monotonic()
+        await state.hooks.store_staged(StagedBatch(self._pending, batch, state.view, self._clock))
+        batch.upload_seconds += self._clock.monotonic() - began
+        self._pending.end_staging(state.view, batch)
 
     def _may_linger(self) -> bool:
         pending = self._pending
@@ -483,7 +502,7 @@ class Committer:
     def _note_pace(self, batch: LeaseBatch) -> None:
         pending = self._pending
         if pending.pace.limit < inf:
-            pending.pace.note_commit(batch.size, self._clock.monotonic())
+            pending.pace.note_commit(batch.size, self._clock.monotonic(), batch.upload_seconds)
             pending.notify_change()
 
     def _batch_request(self, batch: LeaseBatch) -> CommitRequest:

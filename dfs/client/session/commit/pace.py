@@ -36,10 +36,16 @@ class CommitPace:
         """Record that the link delays the batch in flight. A slow leader needs large batches."""
         self._is_delayed = True
 
-    def note_commit(self, size: int, now: float) -> None:
-        """Adapt to the time that a batch of `size` bytes has taken."""
+    def note_upload(self, size: int, seconds: float) -> None:
+        """Grow after the upload of a file, or files above the limit could never be staged."""
+        share = BACKLOG_SECONDS / max(seconds, BACKLOG_SECONDS / _GROWTH)
+        self.limit = max(self.limit, size * share)
+
+    def note_commit(self, size: int, now: float, upload_seconds: float = 0.0) -> None:
+        """Adapt to the time that a batch of `size` bytes has taken, with that of its uploads."""
         self.limit = max(self.limit, _GROWTH * size)
-        if self._is_delayed and now > self.sent_at:
-            carried = size * BACKLOG_SECONDS / (now - self.sent_at)
+        seconds = upload_seconds + (now - self.sent_at if self._is_delayed else 0.0)
+        if seconds > 0:
+            carried = size * BACKLOG_SECONDS / seconds
             self.limit = max(MIN_BACKLOG, min(self.limit, carried))
         self._is_delayed = False

@@ -12,6 +12,9 @@ witnesses has it. A leader that replays intents writes entries that may end with
 
 Under subtree leases, validated commits and returns of leases come between the batches (`cut`). No
 batch or intent spans such a point, because other sessions may change the same items after it.
+
+A batch with *staged* file data (`dfs.client.data.writing.staging`) stays open until that data has
+been replaced. If such a batch is full, operations wait instead of beginning the next one.
 """
 
 from collections import deque
@@ -65,6 +68,9 @@ MAX_PENDING = 8 << 20  # bytes in all batches above which operations wait
 # Every batch must fit into one commit. These are the sizes from which an operation is measured
 # exactly, and from which it starts a new batch.
 MEASURED, LARGE = 32 << 10, 128 << 10
+# Above this size, copying a file into a batch costs more than waiting for its upload.
+MAX_STAGED_FILE = 512 << 10
+LARGE_STAGED = MAX_STAGED_FILE + LARGE  # takes the place of `LARGE` in a batch with staged data
 ACTIVITY_WINDOW = 0.25  # seconds for which committed batches count as this session's current work
 PER_ITEM = 48  # estimated bytes of a range, or of an item without its value
 
@@ -87,8 +93,8 @@ class LeaseBatch:
 
     __slots__ = (
         "charges", "effects", "keys", "last_op", "number", "oldest", "ranges", "ready",
-        "repeated_until", "request", "seq", "since", "size", "sums", "tallies", "waiters",
-        "witnessed",
+        "repeated_until", "request", "seq", "since", "size", "sums", "tallies", "upload_seconds",
+        "waiters", "witnessed",
     )  # fmt: skip
 
     def __init__(self, number: int, since: float, seq: int = 0) -> None:
@@ -105,11 +111,18 @@ class LeaseBatch:
         self.repeated_until = number  # the last batch that shares an intent with this one
         self.effects: tuple[Effect, ...] = ()  # set by `close`
         self.size = 0
+        self.upload_seconds = 0.0  # that its staged data has taken
         self.witnessed = False  # some of its operations were sent in an intent
         self.ready = False  # it is large enough to be sent without further delay
         self.oldest = 0  # the lowest GC epoch of the chunks that it references, or 0
         self.waiters: list[ResultWaiter[bool] | ResultCallback[bool]] = []  # until it is journaled
         self.request: CommitRequest  # once it is sent
+
+    @property
+    def is_full(self) -> bool:
+        """Whether it has reached the limits of a batch that waits for a spill or for uploads."""
+        count = len(self.keys) + len(self.ranges)
+        return self.size >= READY_BYTES * 3 // 2 or count >= MAX_ITEMS
 
     def close(self, view: View) -> None:
         """Capture the current values of its keys; later operations go into another batch."""
@@ -148,8 +161,8 @@ class WriteLease:
         "_changed", "_charges", "_committed", "_last_batch", "_last_op_with_chunk", "_open",
         "added_usage", "batches", "committed_batches", "epoch", "gate", "in_flight",
         "last_durable", "last_journaled", "last_op", "last_sent", "lease_kind", "pace",
-        "pending_bytes", "recorder", "slack", "sync_waiters", "volatile", "volatile_bytes",
-        "volatile_oldest",
+        "pending_bytes", "recorder", "slack", "staged", "sync_waiters", "volatile",
+        "volatile_bytes", "volatile_oldest",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -173,6 +186,7 @@ class WriteLease:
         self.volatile_oldest = 0  # a lower bound for the GC epochs of their chunks, or 0
         self._last_op_with_chunk = 0
         self._open: LeaseBatch | None = None  # the last batch, while it accepts operations
+        self.staged: LeaseBatch | None = None  # the same, while it has staged data
         self._last_batch = 0
         self._changed = trio.lowlevel.ParkingLot()
         self.recorder = ChangeRecorder()
@@ -180,7 +194,14 @@ class WriteLease:
     @property
     def backlogged(self) -> bool:
         """Whether so much is pending that new operations must wait."""
+        if self.staged is not None and self.staged.is_full:
+            return True
         return self.pending_bytes > MAX_PENDING or self.pending_bytes > self.pace.limit
+
+    def may_stage(self, size: int) -> bool:
+        """Whether the link and the open batch could carry so much more data if its upload fails."""
+        fits = self._open is None or self._open.size < READY_BYTES
+        return fits and self.pending_bytes + size <= min(MAX_PENDING, self.pace.limit)
 
     @property
     def partial(self) -> bool:
@@ -244,7 +265,7 @@ class WriteLease:
         self.added_usage = (0, 0)
         self.pending_bytes = self.volatile_bytes = self.volatile_oldest = 0
         self._last_op_with_chunk = 0
-        self._open = self.in_flight = None
+        self._open = self.staged = self.in_flight = None
         if error is not None:
             self.recorder.batches_lost()
         self.end()
@@ -279,8 +300,10 @@ class WriteLease:
         if view.gaps:
             view.prepare_local([*changes, *(start for start, _ in ranges)], txn.seen)
         size = PER_ITEM * (len(changes) + len(ranges)) + txn.size
-        if size >= MEASURED and commitsize.check(txn.final_effects()) >= LARGE:
-            self._close(view)
+        if size >= MEASURED:
+            large = LARGE_STAGED if txn.is_staged or self.staged is not None else LARGE
+            if commitsize.check(txn.final_effects()) >= large:
+                self._close(view)
         batch = self._open
         if batch is None:
             self._last_batch += 1
@@ -319,6 +342,11 @@ class WriteLease:
         if txn.on_applied is not None:
             txn.on_applied()
         self.recorder.operation_applied(batch.number, changes, ranges, oldest)
+        if txn.is_staged or self.staged is not None:
+            self.staged = batch
+            if batch.size >= min(READY_BYTES, self.pace.limit / 2) or self.backlogged:
+                batch.ready = True
+            return
         if 2 * batch.size >= self.pace.limit:
             batch.ready = True
             self._close(view)
@@ -330,7 +358,7 @@ class WriteLease:
         count = len(batch.keys) + len(batch.ranges)
         if batch.size >= READY_BYTES or count >= READY_ITEMS:
             batch.ready = True
-            if batch.size >= READY_BYTES * 3 // 2 or count >= MAX_ITEMS:
+            if batch.is_full:
                 self._close(view)
 
     def due(self, now: float) -> float:
@@ -346,7 +374,15 @@ class WriteLease:
     def _close(self, view: View) -> None:
         if self._open is not None:
             self._open.close(view)
-            self._open = None
+            self._open = self.staged = None
+
+    def end_staging(self, view: View, batch: LeaseBatch) -> None:
+        """Let a batch be sent, whether or not its staged data was replaced."""
+        if batch is self.staged:
+            self.staged = None
+            if batch.is_full:
+                self._close(view)
+                self._changed.unpark_all()
 
     def cut(self, view: View) -> int:
         """Reserve the next number for a request that follows all operations so far.
@@ -403,7 +439,7 @@ class WriteLease:
                 tally.journaled(seq)
             view.confirm_local(seq, batch.keys, batch.ranges, batch.number)
             if batch is self._open:
-                self._open = None
+                self._open = self.staged = None
             self.in_flight = None
             self.committed_batches += 1
             self._committed.append(batch)
