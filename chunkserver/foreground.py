@@ -11,7 +11,7 @@ from dfs.wire.message_format import WireTuple
 from dfs.wire.methods import chunk_rpc, node_rpc
 
 LINGER = 5.0  # seconds after a request for which programs count as active
-_DATA_METHODS = (chunk_rpc.PUT.name, chunk_rpc.PULL.name, chunk_rpc.GET.name)
+_DATA_METHODS = (chunk_rpc.PUT.name, chunk_rpc.PULL.name, chunk_rpc.GET.name, chunk_rpc.GATHER.name)
 _BACKGROUND = int(Priority.BACKGROUND)
 
 

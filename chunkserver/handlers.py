@@ -27,6 +27,7 @@ from dfs.base.hashing import DIGEST_SIZE, PARTITIONS, partition_of
 from dfs.base.ids import WHOLE, index_of, is_paged, scheme_of
 from dfs.chunks import format as chunks
 from dfs.chunkserver.accounts import UserAccounts
+from dfs.chunkserver.gathering import gather
 from dfs.chunkserver.replication.catchup import CatchUp
 from dfs.chunkserver.replication.handover import HandOver
 from dfs.chunkserver.replication.peers import ChunkPeers
@@ -37,7 +38,7 @@ from dfs.cluster.map import CHUNK
 from dfs.daemon.arrivals import ArrivalLog
 from dfs.daemon.gc_cycle import GcCycleKeeper
 from dfs.daemon.health import Health
-from dfs.env import Answer, Env, Handler, Priority, RequestContext
+from dfs.env import Answer, Buffer, Env, Handler, Priority, RequestContext
 from dfs.errors import Busy, Corrupt, DiskFull, InvalidArgument, NotFound, StoreFailed
 from dfs.rpc import calls
 from dfs.rpc.mapkeeper import MapKeeper, stale_epoch_error
@@ -50,6 +51,8 @@ from dfs.wire.methods.chunk_rpc import (
     ChunkDeleteRequest,
     ChunkFenceReply,
     ChunkFenceRequest,
+    ChunkGatherReply,
+    ChunkGatherRequest,
     ChunkGetReply,
     ChunkGetRequest,
     ChunkListReply,
@@ -106,7 +109,7 @@ class ChunkHandlers:
     catch_up: CatchUp
     hand_over: HandOver
     health: Health
-    served_bytes: int = 0  # by `chunk.get`
+    served_bytes: int = 0  # by `chunk.get` and `chunk.gather`
     program_bytes: int = 0  # read and written, except by background work
     _queued_from: float = -inf  # the times that `chunk.queue` reports
     _queued_until: float = -inf
@@ -129,6 +132,7 @@ class ChunkHandlers:
                 calls.serve(chunk_rpc.DELETE, self.keeper.guard(self._delete, many, role=CHUNK)),
                 calls.serve(chunk_rpc.SYNC, self._sync),
                 calls.serve(chunk_rpc.GET, self._get),
+                calls.serve(chunk_rpc.GATHER, self._gather),
                 calls.serve(chunk_rpc.QUEUE, self._describe_queue),
                 calls.serve(chunk_rpc.LOCATE, self._locate),
                 calls.serve(chunk_rpc.REPORT, self._report),
@@ -297,6 +301,30 @@ class ChunkHandlers:
         self.served_bytes += size
         self._note_finished(ctx, size, arrived)
         return ChunkGetReply(plain_length=plain, stamp=entry.stamp if entry else 0), buffers
+
+    async def _gather(
+        self, ctx: RequestContext, request: ChunkGatherRequest, _data: memoryview
+    ) -> Answer[ChunkGatherReply]:
+        """Return many ranges. The client learns from a `chunk.get` why one is unavailable."""
+        arrived = self.env.clock.monotonic()
+        answers = await gather(self.store, self.env.clock, request.ranges)
+        sizes = []
+        buffers: list[Buffer] = []
+        corrupt: dict[bytes, Corrupt] = {}
+        for (chunk_id, _, _), answer in zip(request.ranges, answers, strict=False):
+            if isinstance(answer, list):
+                sizes.append(sum(map(len, answer)))
+                buffers += answer
+            else:
+                sizes.append(0)
+                if isinstance(answer, Corrupt):
+                    corrupt[chunk_id] = answer
+        for chunk_id, error in corrupt.items():
+            await self.repair.handle_corrupt(chunk_id, str(error))
+        payload = b"".join(buffers)
+        self.served_bytes += len(payload)
+        self._note_finished(ctx, len(payload), arrived)
+        return ChunkGatherReply(tuple(sizes)), payload
 
     def _note_finished(self, ctx: RequestContext, size: int, arrived: float) -> None:
         """Count a get or put at its end, because only that shows how fast the disk serves it."""

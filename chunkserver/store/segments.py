@@ -22,9 +22,10 @@ and a *mark* (`punch_marks.py`) stands in for the record until there is room.
 """
 
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import starmap
 from typing import NamedTuple
 
 import trio
@@ -49,7 +50,7 @@ from dfs.chunkserver.store.segmentfiles import SegmentFiles, create_segment_file
 from dfs.chunkserver.store.writes import PendingRecord, resolve_write
 from dfs.disk.groupsync import GroupSync
 from dfs.env import Buffer, DiskFile, Env
-from dfs.errors import Busy, Corrupt, DiskFull, NotFound, StoreFailed
+from dfs.errors import Busy, Corrupt, DfsError, DiskFull, NotFound, StoreFailed
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +73,8 @@ class ChunkStoreOptions:
         """The thresholds for disk usage."""
         return DiskLimits(self.near, self.backfill, self.full, self.reserve)
 
+
+SEGMENTS_OF_READ = 32  # that one `read_ranges` keeps open
 
 _ChunkRead = Callable[[DiskFile, ChunkEntry], list[Buffer]]
 RemovalCheck = Callable[[bytes, ChunkEntry | None], bool]  # runs under the append lock
@@ -631,6 +634,42 @@ class SegmentStore:
         """Like `read`, for a range of plain bytes; see `reading.read_range`."""
         read = partial(read_range, chunk_id=chunk_id, offset=offset, length=length)
         return await self._read(chunk_id, read)
+
+    async def read_ranges(
+        self, ranges: Sequence[tuple[bytes, int, int]]
+    ) -> list[list[Buffer] | DfsError]:
+        """Read (chunk ID, offset, length) ranges on one thread, and return each result or error.
+
+        The result ends before the range that would keep too many segments open. A chunk that moves
+        meanwhile counts as absent, because the read may have met a hole.
+        """
+        entries: dict[bytes, ChunkEntry] = {}
+        numbers: set[int] = set()
+        for count, (chunk_id, _, _) in enumerate(ranges):
+            if chunk_id not in entries and (known := self.index.get(chunk_id)) is not None:
+                if len(numbers) == SEGMENTS_OF_READ and known.segment not in numbers:
+                    ranges = ranges[:count]
+                    break
+                entries[chunk_id] = known
+                numbers.add(known.segment)
+        absent = NotFound("the chunk is not on this chunkserver")
+
+        def read(chunk_id: bytes, offset: int, length: int) -> list[Buffer] | DfsError:
+            if (entry := entries.get(chunk_id)) is None:
+                return absent
+            try:
+                file = segments[entry.segment].open_file()
+                return read_range(file, entry, chunk_id, offset, length)
+            except (Corrupt, StoreFailed) as e:
+                return Corrupt(f"chunk {chunk_id.hex()[:16]} cannot be read: {e}")
+            except DfsError as e:
+                return e
+
+        with ExitStack() as stack:
+            segments = {n: stack.enter_context(self._segments[n]) for n in numbers}
+            found = await self._disk.run(lambda: [*starmap(read, ranges)])
+        moved = {i for i, entry in entries.items() if not entry.same_record(self.index.get(i))}
+        return [absent if i in moved else x for (i, _, _), x in zip(ranges, found, strict=True)]
 
     async def _read(self, chunk_id: bytes, read: _ChunkRead) -> tuple[int, list[Buffer]]:
         while True:

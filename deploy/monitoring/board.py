@@ -187,7 +187,7 @@ ROWS = {
         latency(
             "Chunk latency",
             "Without the transfer over the network.",
-            "chunk.put|chunk.get|chunk.sync",
+            "chunk.put|chunk.get|chunk.gather|chunk.sync",
         ),
         latency("Key-value latency", "Including the wait for a quorum.", "kv.get|kv.put"),
     ],

@@ -7,6 +7,7 @@ from functools import partial
 
 import trio
 
+from dfs.client.chunks.ranges import ChunkRange
 from dfs.client.data.cache import SMALL
 from dfs.client.diskcache.cache import DiskCache
 from dfs.client.filesystem import FileSystem
@@ -18,8 +19,6 @@ from dfs.volume.items import extent_key
 from dfs.volume.view import Txn
 
 PAGE = 1024  # extents that are looked up at once
-
-ChunkRange = tuple[bytes, int, int]  # chunk ID, offset, length
 
 
 @dataclass(slots=True)

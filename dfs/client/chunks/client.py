@@ -32,8 +32,10 @@ from dfs.base.gc_epochs import gc_cycle_of
 from dfs.base.ids import Redundancy, redundancy_for, scheme_in, scheme_of, with_copies
 from dfs.chunks import format as chunks
 from dfs.client.chunks.barrier import ChunkBarrier
+from dfs.client.chunks.batch_reader import BatchReader
 from dfs.client.chunks.put import ChunkPut
 from dfs.client.chunks.quorum_watch import QuorumWatch
+from dfs.client.chunks.ranges import ChunkRange, Deliver, read_each
 from dfs.client.chunks.reader import ChunkReader
 from dfs.client.chunks.relay_routes import RelayRoutes
 from dfs.client.chunks.store import PreparedChunk, PreparedStripe
@@ -144,6 +146,7 @@ class ChunkClient:
         self._stripe_reader = StripeReader(
             self._reader, get_map, unresponsive, offload, hedges=self._reader.takes_detours
         )
+        self._batches = BatchReader(rpc, get_map, clock, self._reader, self._read_stored)
         self._next_fallback_warning = 0.0
         self._disk_cache: DiskCache | None = None
         # Prepared chunks that are not put yet. The callers of `prepare` keep them alive.
@@ -189,7 +192,7 @@ class ChunkClient:
         self._sealer = self._reader.sealer = self._reader.short_circuit.sealer = sealer
 
     def use_disk_cache(self, directory: CacheDirectory) -> DiskCache:
-        """Serve `read`, and nothing else, through a disk cache. Call this after `encrypt`."""
+        """Serve only `read` and `read_many` through a disk cache. Call this after `encrypt`."""
         cache_format = CacheFormat(self._salt, self._sealer)
         self._disk_cache = DiskCache(directory, cache_format, self._read_stored, self.allowance)
         return self._disk_cache
@@ -653,6 +656,24 @@ class ChunkClient:
         if self._disk_cache is not None:
             return await self._disk_cache.read(chunk_id, offset, length)
         return await self._read_stored(chunk_id, offset, length)
+
+    async def read_many(self, ranges: Sequence[ChunkRange], deliver: Deliver) -> None:
+        """`read` many short ranges with few requests; see `ReadRanges`."""
+        # COMPAT(0.5): a program's own way of reading must see every range.
+        if type(self).read is not ChunkClient.read or self.reader_class is not ChunkReader:
+            await read_each(self.read, ranges, deliver)
+            return
+        stored: list[ChunkRange] = []
+        unsent: list[ChunkRange] = []
+        for wanted in ranges:
+            chunk_id, _, _ = wanted
+            (unsent if chunk_id in self._prepared else stored).append(wanted)
+        if unsent:
+            await read_each(self.read, unsent, deliver)
+        if self._disk_cache is not None:
+            await self._disk_cache.read_many(stored, deliver, self._batches.read_many)
+        else:
+            await self._batches.read_many(stored, deliver)
 
     def _read_stored(self, chunk_id: bytes, offset: int, length: int) -> Awaitable[Buffer]:
         return self._reader_for(chunk_id).read(chunk_id, offset, length)

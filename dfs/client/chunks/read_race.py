@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from math import inf
 from statistics import median
-from typing import NamedTuple
+from typing import Generic, NamedTuple
 
 import trio
 
@@ -17,15 +17,12 @@ from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Buffer, Rpc
 from dfs.errors import DfsError, NotFound, StaleEpoch
 from dfs.rpc.unresponsive import UnresponsiveNodes
-from dfs.wire.methods import chunk_rpc
-from dfs.wire.methods.chunk_rpc import ChunkGetReply, ChunkGetRequest
+from dfs.wire.method import Method, ReplyT, RequestT
 
 HEAD_START = 0.2  # seconds before a request that moves is hedged, or any for which k are needed
 OVERLOADED = 2.0  # seconds at the disk, beyond which a server gets hedges only reluctantly
 MAX_RESTRAINT = 15.0  # seconds of silence after which a request is hedged even to such servers
 QUEUE_TIMEOUT = 600.0  # seconds for a request behind others, as long as those are being answered
-
-_GetAnswer = tuple[ChunkGetReply, Buffer] | DfsError
 
 
 class FragmentDetour(NamedTuple):
@@ -39,7 +36,7 @@ class FragmentDetour(NamedTuple):
     on_wide_search: Callable[[], None]  # all servers are asked, since the detour did not help
 
 
-class ReadRace:
+class ReadRace(Generic[RequestT, ReplyT]):
     """Sends one request to servers, collects their answers, and records how they performed.
 
     Silence alone does not tell one hung disk from disks that have all become slow. In the second
@@ -51,14 +48,16 @@ class ReadRace:
         self,
         rpc: Rpc,
         transfer: ScheduledTransfer,
-        request: ChunkGetRequest,
+        method: Method[RequestT, ReplyT],
+        request: RequestT,
         speeds: ServerSpeeds,
         unresponsive: UnresponsiveNodes,
     ) -> None:
         self.transfer = transfer
         self.waiting: dict[int, TransferLeg] = {}  # by node
-        self.answers: deque[tuple[int, _GetAnswer]] = deque()
+        self.answers: deque[tuple[int, tuple[ReplyT, Buffer] | DfsError]] = deque()
         self._rpc = rpc
+        self._method = method
         self._request = request
         self._addresses: dict[int, str] = {}
         self._queues: dict[int, ServerQueueWatch] = {}  # of the `waiting`, after a long silence
@@ -75,7 +74,7 @@ class ReadRace:
             self._sent[node] = trio.current_time()
             self.waiting[node] = self.transfer.send(
                 address,
-                chunk_rpc.GET,
+                self._method,
                 self._request,
                 on_reply=partial(self._answered, node),
                 epoch=cluster.epoch,
@@ -106,7 +105,7 @@ class ReadRace:
             self.transfer.note_progress(leg, trio.current_time() - queue.moved_at)
             queue.inquire()
 
-    def _answered(self, node: int, answer: _GetAnswer) -> None:
+    def _answered(self, node: int, answer: tuple[ReplyT, Buffer] | DfsError) -> None:
         leg = self.waiting.pop(node)
         if node in self._queues:
             self._queues.pop(node).close()

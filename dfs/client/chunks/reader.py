@@ -17,6 +17,7 @@ a search, so the reader asks them once more before it gives up.
 
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
+from contextvars import ContextVar
 from functools import partial
 from itertools import pairwise
 from random import Random
@@ -62,6 +63,9 @@ PIECE_TIME = 0.125  # seconds of the link that one request asks for
 MIN_PIECE = 256 << 10  # bytes
 RESENDS = 3  # to one server after broken connections, which a congested link causes repeatedly
 WIDE_SEARCH = 10.0  # seconds of silence after which a fragment is looked for beyond its homes
+
+# Set in a task whose reads take the place of a batch: the seconds that the batch waited in vain.
+replaced_standstill: ContextVar[float | None] = ContextVar("replaced_standstill", default=None)
 
 
 class ChunkReader:
@@ -117,7 +121,7 @@ class ChunkReader:
         keys: dict[int, tuple[bool, bool, bool, float]] = {}
         for rank, node in enumerate((*replicas, *others)):
             is_remote = not self._host or cluster.node(node).host != self._host
-            is_avoided = may_avoid and self._avoids(node)
+            is_avoided = may_avoid and self.avoids(node)
             if rank >= first:
                 keys[node] = is_avoided, True, is_remote, rank
             else:
@@ -126,7 +130,7 @@ class ChunkReader:
                 keys[node] = is_avoided, False, is_ordinary, seconds * (1 + random())
         return sorted(keys, key=keys.__getitem__)
 
-    def _avoids(self, node: int) -> bool:
+    def avoids(self, node: int) -> bool:
         """Whether a server is asked last, because it or its disk has stopped answering."""
         return self._unresponsive.avoids(CHUNK, node) or self.short_circuit.is_hung(node)
 
@@ -228,11 +232,16 @@ class ChunkReader:
         is_whole = request.blocks < 0
         size = self._typical_chunk if is_whole else most
         order = partial(self.order, chunk_id, everywhere=everywhere)
-        is_hedge = detour is not None and detour.is_hedge
+        inherited = replaced_standstill.get()
+        is_hedge = inherited is not None or (detour is not None and detour.is_hedge)
         with await self._lane.admit(size, demand_for(most), is_hedge=is_hedge) as transfer:
             if detour:
                 transfer.standstill += detour.standstill
-            race = ReadRace(self._rpc, transfer, request, self._speeds, self._unresponsive)
+            if inherited:
+                transfer.standstill = max(transfer.standstill, inherited)
+            race = ReadRace(
+                self._rpc, transfer, chunk_rpc.GET, request, self._speeds, self._unresponsive
+            )
             try:
                 reply, data = await self._search(race, chunk_id, order, verified, detour)
             finally:
@@ -246,7 +255,7 @@ class ChunkReader:
 
     async def _search(
         self,
-        race: ReadRace,
+        race: ReadRace[ChunkGetRequest, ChunkGetReply],
         chunk_id: bytes,
         order: Callable[[], list[int]],
         verified: Callable[[Buffer], Awaitable[T]],
@@ -285,8 +294,7 @@ class ChunkReader:
                         candidates.append(node)
                     failures[node] = e
                     if isinstance(e, Corrupt):
-                        self._corrupt += 1
-                        self._report(node, chunk_id)
+                        self.report_corrupt(node, chunk_id)
                     learn_map(self._get_map, e)
                     if not candidates and self._get_map().epoch > epoch:
                         epoch = self._get_map().epoch
@@ -341,10 +349,24 @@ class ChunkReader:
                 self._report(node, chunk_id)  # No server may know of this loss.
         return _failure(self._get_map(), chunk_id, failures)
 
+    def report_corrupt(self, node: int, chunk_id: bytes) -> None:
+        """Count a bad reply, and ask its server to verify the copy."""
+        self._corrupt += 1
+        self._report(node, chunk_id)
+
     def _report(self, node: int, chunk_id: bytes) -> None:
         address = self._get_map().address(CHUNK, node)
         report = ChunkReportRequest(chunk_id)
         calls.notify(self._rpc, address, chunk_rpc.REPORT, report, priority=Priority.NORMAL)
+
+    def count_read(self, size: int) -> None:
+        """Add a batch of `size` bytes to the `statistics`."""
+        self._reads += 1
+        self._bytes += size
+
+    def count_hedge(self) -> None:
+        """Add the hedge of a batch to the `statistics`."""
+        self._hedges += 1
 
     def statistics(self) -> dict[str, int]:
         """Return counters for metrics and tests."""

@@ -1,11 +1,12 @@
 """The chunk store of a hard session, which waits while chunkservers are unreachable."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import partial
 
 import trio
 
 from dfs.base.codec import Buffer
+from dfs.client.chunks.ranges import ChunkRange, Deliver, batched_reads_of, read_each
 from dfs.client.chunks.store import (
     ChunkStore,
     PreparedChunk,
@@ -15,6 +16,7 @@ from dfs.client.chunks.store import (
 )
 from dfs.client.hard.outages import OutageRetrier
 from dfs.env import Buffers
+from dfs.errors import DfsError, FsError
 
 
 class WaitingChunkStore:
@@ -68,6 +70,24 @@ class WaitingChunkStore:
     async def read(self, chunk_id: bytes, offset: int, length: int) -> Buffer:
         """Wait for the bytes, as long as an unreachable server may have them."""
         return await self._call(partial(self.inner.read, chunk_id, offset, length))
+
+    async def read_many(self, ranges: Sequence[ChunkRange], deliver: Deliver) -> None:
+        """See `ReadRanges`. A range whose first attempt has failed goes on like a `read`."""
+        undelivered = dict.fromkeys(ranges)
+
+        def attempted(wanted: ChunkRange, result: Buffer | DfsError) -> None:
+            del undelivered[wanted]
+            if isinstance(result, DfsError):
+                nursery.start_soon(read_each, self.read, [wanted], deliver)
+            else:
+                deliver(wanted, result)
+
+        async with trio.open_nursery() as nursery:
+            try:
+                await self._call(partial(batched_reads_of(self.inner), ranges, attempted))
+            except FsError as e:  # The session has stopped waiting.
+                for wanted in undelivered:
+                    deliver(wanted, e)
 
     def read_nowait(self, chunk_id: bytes, offset: int, length: int) -> Buffer | None:
         """See `ChunkStore`."""

@@ -1,15 +1,18 @@
 """A bounded cache of verified parts of chunks.
 
-Chunks are immutable, so the cache needs no invalidation. It fetches exactly the 64 KiB blocks that
-are wanted and absent. A *part* is a series of blocks that were fetched together, within one aligned
-MiB of a chunk. Concurrent readers of a part share one fetch, which runs in a background task so
-that it survives the reader that started it. Adjacent parts are fetched at once, because the
-overhead of a fetch exceeds the cost of a part's bytes.
+Chunks are immutable, so the cache needs no invalidation. It fetches the *units* that are wanted and
+absent, which are the pages of a paged chunk and the blocks of any other. A *part* is a series of
+units that were fetched together, within one aligned MiB of a chunk. Concurrent readers of a part
+share one fetch, which runs in a background task so that it survives the reader that started it.
+
+The overhead of a request exceeds the cost of a part's bytes. Adjacent parts are therefore fetched
+at once, and the short ranges of a read plan share their requests. An aged window of a file thus
+costs one range of its original chunk, and one batch with the pages that were overwritten since.
 """
 
-from bisect import insort
+from bisect import bisect_right, insort
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from operator import attrgetter
 from typing import Protocol, TypedDict
 
@@ -17,6 +20,8 @@ import trio
 
 from dfs.base.allowance import MemoryAllowance
 from dfs.base.codec import Buffer
+from dfs.chunks.format import PAGE, read_unit
+from dfs.client.chunks.ranges import ChunkRange, batched_reads_of
 from dfs.client.data.tasks import BackgroundTasks
 from dfs.client.hard.outages import OUTAGE_ERRORS
 from dfs.client.scheduler.demand import Demand, Urgency, current_demand
@@ -25,13 +30,15 @@ from dfs.volume import extents
 
 LARGE, SMALL = 1 << 20, 64 << 10  # bytes of the largest part, and of a block
 MAX_FETCH_PARTS = 4  # the most parts in one fetch
-READ_ONCE = 32  # blocks that are remembered as read but not cached
+MAX_BATCHED = 256 << 10  # bytes of the longest range that shares a request
+MIN_BATCH = 4  # ranges; fewer are read singly, which can bypass a local server
+READ_ONCE = 32  # units that are remembered as read but not cached
 BUDGET = 64 << 20
 
-Key = tuple[bytes, int]  # (chunk ID, number of a MiB or of a block)
+Key = tuple[bytes, int]  # (chunk ID, number of a MiB or offset of a unit)
 Pieces = list[memoryview]
 
-_start_of = attrgetter("start")
+_end_of = attrgetter("end")
 _place_of = attrgetter("chunk_id", "chunk_offset")
 
 
@@ -56,7 +63,7 @@ class PartPins:
 
 
 class CachedPart:
-    """The bytes [start, end) of a chunk. Once `done` is set, it has `data` or an `error`."""
+    """The bytes [start, end) of a chunk. Its fetch ends with `data` or an `error`."""
 
     __slots__ = ("chunk_id", "data", "demand", "done", "end", "error", "pins", "start")
 
@@ -66,7 +73,7 @@ class CachedPart:
         self.end = end
         self.pins = PartPins(end - start)
         self.demand = current_demand()  # of its fetch
-        self.done = trio.Event()
+        self.done: trio.Event | None = None  # created by the first reader that has to wait
         self.data: memoryview | None = None
         self.error: DfsError | None = None
 
@@ -110,6 +117,17 @@ class ChunkCache:
             "fetching": self._fetching,
         }
 
+    def peek(self, piece: extents.Piece) -> memoryview | None:
+        """Return the bytes of a piece if one cached part has them all."""
+        offset = piece.chunk_offset
+        end = offset + piece.length
+        part = self._first_from(piece.chunk_id, offset)
+        if part is None or part.data is None or offset < part.start or part.end < end:
+            return None
+        self._hits += 1
+        self._parts[part] = self._parts.pop(part)
+        return part.data[offset - part.start : end - part.start]
+
     async def read(
         self, chunk_id: bytes, offset: int, length: int, chunk_length: int, *, small: bool = False
     ) -> Pieces:
@@ -118,9 +136,19 @@ class ChunkCache:
         `small`: the read is short and random. Raises the `DfsError` of a failed fetch.
         """
         end = offset + length
-        if small and (direct := self._read_nowait(chunk_id, offset, end, chunk_length)):
-            return direct
-        parts = self.prefetch(chunk_id, offset, length, chunk_length)
+        unit = read_unit(chunk_id)
+        start, stop = _rounded(unit, offset, end, chunk_length)
+        if small:
+            if direct := self._read_nowait(chunk_id, offset, end, start, stop):
+                return direct
+            # Readers rarely want the same pages at the same time, so a shared task does not pay.
+            if unit == PAGE and self._is_vacant(chunk_id, start, stop):
+                self._misses += 1
+                data = memoryview(await self._chunks.read(chunk_id, start, stop - start))
+                if self._is_vacant(chunk_id, start, stop):
+                    self._fill(self._begin(chunk_id, start, stop), data)
+                return [data[offset - start : end - start]]
+        parts = self._prefetch_units(chunk_id, start, stop)
         return await self.collect(parts, offset, length)
 
     async def collect(self, parts: Iterable[CachedPart], offset: int, length: int) -> Pieces:
@@ -128,10 +156,12 @@ class ChunkCache:
         end = offset + length
         pieces: Pieces = []
         for part in parts:
-            if part.data is None:
+            if part.data is None and part.error is None:
                 self._misses += 1
                 if part.demand is not None:
                     _hurry(part.demand)
+                if part.done is None:
+                    part.done = trio.Event()
                 await part.done.wait()
             else:
                 self._hits += 1
@@ -145,41 +175,58 @@ class ChunkCache:
         self, chunk_id: bytes, offset: int, length: int, chunk_length: int
     ) -> list[CachedPart]:
         """Return the parts of a range in order, and start fetching the absent ones."""
-        at = offset - offset % SMALL
-        end = min(-(-(offset + length) // SMALL) * SMALL, chunk_length)
-        found: list[CachedPart] = []
+        start, stop = _rounded(read_unit(chunk_id), offset, offset + length, chunk_length)
+        return self._prefetch_units(chunk_id, start, stop)
+
+    def _prefetch_units(self, chunk_id: bytes, start: int, stop: int) -> list[CachedPart]:
         fetches: list[list[CachedPart]] = []
+        parts = self._claim(chunk_id, start, stop, fetches)
+        for adjacent in fetches:
+            self._tasks.start_soon(self._fetch, adjacent)
+        return parts
+
+    def prefetch_plan(self, plan: Iterable[extents.Piece]) -> list[CachedPart]:
+        """`prefetch` a read plan with few requests."""
+        fetches: list[list[CachedPart]] = []
+        parts: list[CachedPart] = []
+        for first, end in _runs(plan):
+            unit = read_unit(first.chunk_id)
+            start, stop = _rounded(unit, first.chunk_offset, end, first.chunk_length)
+            parts += self._claim(first.chunk_id, start, stop, fetches)
+        short: dict[ChunkRange, list[CachedPart]] = {}
+        for adjacent in fetches:
+            start = adjacent[0].start
+            if (length := adjacent[-1].end - start) <= MAX_BATCHED:
+                short[adjacent[0].chunk_id, start, length] = adjacent
+            else:
+                self._tasks.start_soon(self._fetch, adjacent)
+        if len(short) >= MIN_BATCH:
+            self._tasks.start_soon(self._fetch_batch, short)
+        else:
+            for adjacent in short.values():
+                self._tasks.start_soon(self._fetch, adjacent)
+        return parts
+
+    def _claim(
+        self, chunk_id: bytes, at: int, end: int, fetches: list[list[CachedPart]]
+    ) -> list[CachedPart]:
+        """Return the parts of whole units in order, and add the new ones to `fetches`."""
+        found: list[CachedPart] = []
+        adjacent: list[CachedPart] = []
         while at < end:
             part = self._first_from(chunk_id, at)
             if part is None or part.start > at:
                 gap_end = (at // LARGE + 1) * LARGE if part is None else part.start
                 part = self._begin(chunk_id, at, min(end, gap_end))
-                if not fetches or fetches[-1][-1].end < at or len(fetches[-1]) == MAX_FETCH_PARTS:
-                    fetches.append([])
-                fetches[-1].append(part)
+                if not adjacent or adjacent[-1].end < at or len(adjacent) == MAX_FETCH_PARTS:
+                    adjacent = []
+                    fetches.append(adjacent)
+                adjacent.append(part)
             elif part.data is not None:
                 self._parts[part] = self._parts.pop(part)
             found.append(part)
             at = part.end
-        for adjacent in fetches:
-            self._tasks.start_soon(self._fetch, adjacent)
         return found
-
-    def prefetch_plan(self, plan: Iterable[extents.Piece]) -> list[CachedPart]:
-        """`prefetch` a read plan. Pieces in adjacent blocks of a chunk share a fetch."""
-        joined: list[extents.Piece] = []
-        for piece in sorted([p for p in plan if p.kind == extents.CHUNK], key=_place_of):
-            if joined and _adjoins(last := joined[-1], piece):
-                length = piece.chunk_offset + piece.length - last.chunk_offset
-                joined[-1] = last._replace(length=max(length, last.length))
-            else:
-                joined.append(piece)
-        parts: list[CachedPart] = []
-        for piece in joined:
-            parts += self.prefetch(
-                piece.chunk_id, piece.chunk_offset, piece.length, piece.chunk_length
-            )
-        return parts
 
     def pin(self, parts: Iterable[CachedPart]) -> list[PartPins]:
         """Keep these parts until `unpin`, as long as any others can be evicted instead."""
@@ -199,41 +246,50 @@ class ChunkCache:
 
     def _first_from(self, chunk_id: bytes, offset: int) -> CachedPart | None:
         """Return the part that has this offset, or else the next one in the same MiB."""
-        for part in self._by_place.get((chunk_id, offset // LARGE), ()):
-            if part.end > offset:
-                return part
-        return None
+        parts = self._by_place.get((chunk_id, offset // LARGE))
+        if parts is None or parts[-1].end <= offset:
+            return None
+        return parts[bisect_right(parts, offset, key=_end_of)]
 
-    def _read_nowait(self, chunk_id: bytes, offset: int, end: int, chunk_length: int) -> Pieces:
-        """Read absent blocks directly if that needs no wait, which is cheaper than starting a task.
+    def _is_vacant(self, chunk_id: bytes, start: int, end: int) -> bool:
+        """Whether a range can become one new part."""
+        part = self._first_from(chunk_id, start)
+        return end <= ((start // LARGE + 1) * LARGE if part is None else part.start)
 
-        Such a block is cached only when it is read again soon. A random reader rarely returns to a
-        block, and filling new memory for each one costs more than reading some of them twice.
+    def _read_nowait(self, chunk_id: bytes, offset: int, end: int, at: int, stop: int) -> Pieces:
+        """Read absent units directly if that needs no wait, which is cheaper than starting a task.
+
+        They are cached only when they are read again soon. A random reader rarely returns to a
+        unit, and filling new memory for each one costs more than reading some of them twice.
+        [at, stop) is the wanted range [offset, end) in whole units.
         """
         pieces: Pieces = []
-        for at in range(offset - offset % SMALL, end, SMALL):
+        while at < stop:
             part = self._first_from(chunk_id, at)
             if part is not None and part.start <= at:
                 if part.data is None:
                     return []
                 self._parts[part] = self._parts.pop(part)
-                block = part.data[at - part.start : at - part.start + SMALL]
+                until = part.end
+                units = part.data[at - part.start :]
             else:
-                data = self._chunks.read_nowait(chunk_id, at, min(SMALL, chunk_length - at))
+                until = min(stop, (at // LARGE + 1) * LARGE if part is None else part.start)
+                data = self._chunks.read_nowait(chunk_id, at, until - at)
                 if data is None:
                     return []
-                block = memoryview(data)
-                if (key := (chunk_id, at // SMALL)) in self._read_once:
-                    self._fill(self._begin(chunk_id, at, at + len(block)), block)
+                units = memoryview(data)
+                if (chunk_id, at) in self._read_once:
+                    self._fill(self._begin(chunk_id, at, until), units)
                 else:
-                    self._read_once.append(key)
-            pieces.append(block[max(0, offset - at) : end - at])
+                    self._read_once.append((chunk_id, at))
+            pieces.append(units[max(0, offset - at) : end - at])
+            at = until
         self._hits += 1
         return pieces
 
     def _begin(self, chunk_id: bytes, start: int, end: int) -> CachedPart:
         part = CachedPart(chunk_id, start, end)
-        insort(self._by_place.setdefault((chunk_id, start // LARGE), []), part, key=_start_of)
+        insort(self._by_place.setdefault((chunk_id, start // LARGE), []), part, key=_end_of)
         self._fetching += 1
         return part
 
@@ -242,28 +298,46 @@ class ChunkCache:
         try:
             data = await self._chunks.read(adjacent[0].chunk_id, start, adjacent[-1].end - start)
         except DfsError as e:
-            if len(adjacent) == 1 or isinstance(e, OUTAGE_ERRORS):
-                self._fail(adjacent, e)
-            else:  # The parts may still be readable one by one.
-                for part in adjacent:
-                    self._tasks.start_soon(self._fetch, [part])
+            self._finish(adjacent, e)
         except BaseException:  # Waiting readers must fail, and not continue without data.
             self._fail(adjacent, DfsError("the client has shut down"))
             raise
         else:
+            self._finish(adjacent, data)
+
+    async def _fetch_batch(self, unfinished: dict[ChunkRange, list[CachedPart]]) -> None:
+        def deliver(wanted: ChunkRange, result: Buffer | DfsError) -> None:
+            self._finish(unfinished.pop(wanted), result)
+
+        try:
+            await batched_reads_of(self._chunks)([*unfinished], deliver)
+        finally:
+            for adjacent in unfinished.values():
+                self._fail(adjacent, DfsError("the client has shut down"))
+
+    def _finish(self, adjacent: list[CachedPart], result: Buffer | DfsError) -> None:
+        if not isinstance(result, DfsError):
+            start = adjacent[0].start
             for part in adjacent:
-                self._fill(part, memoryview(data)[part.start - start : part.end - start])
+                self._fill(part, memoryview(result)[part.start - start : part.end - start])
+        elif len(adjacent) == 1 or isinstance(result, OUTAGE_ERRORS):
+            self._fail(adjacent, result)
+        else:  # The parts may still be readable one by one.
+            for part in adjacent:
+                self._tasks.start_soon(self._fetch, [part])
 
     def _fail(self, parts: list[CachedPart], error: DfsError) -> None:
         for part in parts:
             part.error = error
-            part.done.set()
+            if part.done is not None:
+                part.done.set()
             self._fetching -= 1
             self._forget(part)
 
     def _fill(self, part: CachedPart, data: memoryview) -> None:
         part.data = data
-        part.done.set()
+        if part.done is not None:
+            part.done.set()
         self._fetching -= 1
         self._parts[part] = None
         self.used += part.end - part.start
@@ -294,10 +368,40 @@ def _hurry(fetch: Demand) -> None:
         fetch.promote()
 
 
-def _adjoins(first: extents.Piece, second: extents.Piece) -> bool:
-    """Whether two pieces are in one chunk, with no whole block between them."""
-    next_block = -(-(first.chunk_offset + first.length) // SMALL) * SMALL
-    return first.chunk_id == second.chunk_id and second.chunk_offset < next_block + SMALL
+def _rounded(unit: int, start: int, end: int, chunk_length: int) -> tuple[int, int]:
+    """Widen a range of a chunk to whole units."""
+    return start - start % unit, min(end + -end % unit, chunk_length)
+
+
+def _runs(plan: Iterable[extents.Piece]) -> Iterator[tuple[extents.Piece, int]]:
+    """Yield the first piece and the end of each range of a chunk that is best fetched whole."""
+    pieces = sorted([p for p in plan if p.kind == extents.CHUNK], key=_place_of)
+    if not pieces:
+        return
+    first = last = pieces[0]
+    end = first.chunk_offset
+    for piece in pieces:
+        if piece.chunk_id != last.chunk_id or not _continues(last, end, piece):
+            yield first, end
+            first = piece
+            end = 0
+        last = piece
+        end = max(end, piece.chunk_offset + piece.length)
+    yield first, end
+
+
+def _continues(last: extents.Piece, end: int, piece: extents.Piece) -> bool:
+    """Whether a piece belongs to the range of its chunk that has `last` and reaches to `end`.
+
+    The remnants of an overwritten extent lie as far apart in their chunk as in the file. Only their
+    gaps are bridged, because any other gap may hold data that no reader of this place wants. A
+    long range is fetched in whole blocks, so a shorter gap costs less than another range would.
+    """
+    are_remnants = piece.offset - last.offset == piece.chunk_offset - last.chunk_offset
+    if are_remnants and piece.chunk_offset - end < SMALL:
+        return True
+    unit = read_unit(piece.chunk_id)
+    return piece.chunk_offset < end + -end % unit + unit  # No whole unit lies between them.
 
 
 def join(pieces: Iterable[Buffer], length: int) -> Buffer:

@@ -1,7 +1,9 @@
 """Reading files: committed extents, overlaid with uncommitted writes, and read-ahead."""
 
 from bisect import bisect_left, bisect_right
+from collections import deque
 from collections.abc import Sequence
+from functools import partial
 from operator import attrgetter
 from typing import Final
 
@@ -10,7 +12,7 @@ from dfs.client.data.cache import LARGE, CachedPart, ChunkCache, join
 from dfs.client.data.contents import find_extents, scan_extents
 from dfs.client.data.handles import FileHandle
 from dfs.client.data.openfile import OpenFile
-from dfs.client.data.readahead import ReadAhead, ReadPattern
+from dfs.client.data.readahead import SLACK, ReadAhead, ReadPattern
 from dfs.client.data.writing.change_queue import wait_for_changes
 from dfs.client.posix.attributes import get_fields, get_inode
 from dfs.client.scheduler.lane import Lane
@@ -22,14 +24,14 @@ from dfs.volume.localtxn import LocalTxn
 from dfs.volume.view import Missing, Txn
 
 LOOKAHEAD = 32 << 20  # bytes beyond a read whose extents are looked up with it
-RANDOM_LOOKAHEAD = 32  # extents beyond a random read that are looked up with it
+RANDOM_LOOKAHEAD = 32  # the most extents of those bytes
 MAX_CACHED_SIZE = 2 << 30  # all extents of a file are cached if it has at most this many bytes
 MAX_CACHED = 1024  # and, judging by the part seen so far, at most this many extents
 NO_SEARCH = 16  # so few extents are used without a binary search
 SMALL_READ = 128 << 10  # a random read up to this size may bypass the cache
 
 _offset = attrgetter("offset")
-# Positions in `OpenFile.cached_extents`.
+_KnownExtents = tuple[int, int, list[extents.Extent]]  # (start, end, all extents in between)
 _START: Final = 0
 _END: Final = 1
 
@@ -70,7 +72,7 @@ class FileReader:
             file,
             offset,
             offset + length,
-            reach=ahead.stop if ahead else offset + wanted,
+            reach=max(offset + wanted, ahead.stop if ahead else 0),
             random_access=not pattern.sequential_reads,
         )
         if file.truncating_to >= 0:  # It has begun during the lookup.
@@ -151,27 +153,11 @@ class FileReader:
             or start < cached[_START]
             or min(reach, max(end, file.size)) > cached[_END]
         ):
-            ino = file.ino
-            if file.rewritten:  # it may change again before the next read, like a database
-                file.rewritten = False
-                first = start
-                stop = reach
-                limit = MAX_CACHED
-            else:
-                first, stop, limit = self._choose_lookup(
-                    file, start, end, random_access=random_access
-                )
-
-            def op(txn: Txn) -> tuple[int, list[extents.Extent], int]:
-                size = get_inode(txn, ino).size
-                if not limit:
-                    return size, scan_extents(txn, ino, first, stop), stop
-                return size, *scan_ahead(txn, ino, first, end, stop, limit)
-
-            file.size, found, stop = await self._session.read(op)
-            if stop == end:
-                return file.size, found
-            file.cached_extents = cached = (first, stop, found)
+            look_up = partial(_look_up, file, start, reach, random_access)
+            file.size, cached = await self._session.read(look_up)
+            file.rewritten = False
+            if cached[_END] > end:
+                file.cached_extents = cached
         _, _, found = cached
         if len(found) <= NO_SEARCH:
             return file.size, found
@@ -179,65 +165,39 @@ class FileReader:
         j = bisect_left(found, reach, lo=i, key=_offset)
         return file.size, found[i:j]
 
-    def _choose_lookup(
-        self, file: OpenFile, start: int, end: int, *, random_access: bool
-    ) -> tuple[int, int, int]:
-        """Return (start, end, limit) for the next lookup of extents; a limit of 0 means all.
-
-        In a file with few extents, each cache miss makes the range four times wider, until it
-        covers the file. In a file with many, a random reader gets only what it asks for, because it
-        would rarely use the rest.
-        """
-        cached = file.cached_extents
-        if cached is None:
-            return start, end + LOOKAHEAD, RANDOM_LOOKAHEAD if random_access else 0
-        cached_start, cached_end, found = cached
-        width = cached_end - cached_start
-        # This extrapolates from the extents in the cached range to the whole file.
-        has_many_extents = len(found) * file.size > MAX_CACHED * width
-        if not 0 <= file.size <= MAX_CACHED_SIZE or has_many_extents:
-            if random_access:
-                return start, end, RANDOM_LOOKAHEAD
-            return start, end + LOOKAHEAD, 0
-        width *= 4
-        aligned_start = start // width * width
-        aligned_end = -(-end // width) * width  # rounded up
-        limit = MAX_CACHED if random_access else 0
-        return aligned_start, max(aligned_end, end + LOOKAHEAD), limit
-
     async def fetch(
         self, plan: Sequence[extents.Piece], *, small: bool = False
     ) -> list[memoryview]:
-        """Return the bytes of a read plan as views, in order."""
+        """Return the bytes of a read plan as views, in order. Small pieces share requests."""
         cache = self._cache
-        held: dict[int, list[CachedPart]] = {}  # by position in the plan
-        if len(plan) > 1:
-            # All fetches start before the first wait, during which the cache may evict any part.
-            cache.prefetch_plan(plan)
-            held = {
-                i: cache.prefetch(p.chunk_id, p.chunk_offset, p.length, p.chunk_length)
-                for i, p in enumerate(plan)
-                if p.kind == extents.CHUNK
-            }
-        found: list[memoryview] = []
-        for i, piece in enumerate(plan):
-            if piece.kind == extents.CHUNK:
+        try:
+            if len(plan) == 1 and (piece := plan[0]).kind == extents.CHUNK:
                 span = piece.chunk_offset, piece.length
-                try:
-                    if held:
-                        found += await cache.collect(held[i], *span)
-                    else:
-                        found += await cache.read(
-                            piece.chunk_id, *span, piece.chunk_length, small=small
-                        )
-                except DfsError as e:
-                    what = f"chunk {piece.chunk_id.hex()}"
-                    raise self._session.unreadable(what, e) from e
-            elif piece.kind == extents.INLINE:
-                found.append(memoryview(piece.data))
-            else:
-                found.append(memoryview(bytes(piece.length)))
+                return await cache.read(piece.chunk_id, *span, piece.chunk_length, small=small)
+            at_hand = [
+                cache.peek(p) if p.kind == extents.CHUNK else _without_chunk(p) for p in plan
+            ]
+            absent = [p for p, data in zip(plan, at_hand, strict=True) if data is None]
+            held: deque[list[CachedPart]] = deque()
+            # All fetches start before the first wait, during which the cache may evict any part.
+            if absent:
+                cache.prefetch_plan(absent)
+            for p in absent:
+                held.append(cache.prefetch(p.chunk_id, p.chunk_offset, p.length, p.chunk_length))
+            found: list[memoryview] = []
+            for piece, data in zip(plan, at_hand, strict=True):
+                if data is None:
+                    found += await cache.collect(held.popleft(), piece.chunk_offset, piece.length)
+                else:
+                    found.append(data)
+        except DfsError as e:
+            raise self._session.unreadable(f"chunk {piece.chunk_id.hex()}", e) from e
         return found
+
+
+def _without_chunk(piece: extents.Piece) -> memoryview:
+    """Return the bytes of inline data or of a hole."""
+    return memoryview(piece.data if piece.kind == extents.INLINE else bytes(piece.length))
 
 
 def _visible_end(file: OpenFile, hides_appends: bool) -> int:
@@ -245,6 +205,63 @@ def _visible_end(file: OpenFile, hides_appends: bool) -> int:
     if hides_appends and file.append_start >= 0:
         return file.place_appended(0)
     return file.buffer.end
+
+
+def _look_up(
+    file: OpenFile, start: int, end: int, random_access: bool, txn: Txn
+) -> tuple[int, _KnownExtents]:
+    """Return the file's size, the extents of a range, and those that the next reads may need.
+
+    The surplus is limited in extents and not only in bytes, so a lookup costs about the same
+    however large and fragmented the file is.
+    """
+    ino = file.ino
+    size = get_inode(txn, ino).size
+    known = file.cached_extents
+    stop = end + LOOKAHEAD
+    if file.rewritten:  # It may change again before the next read, like a database.
+        stop = end
+    elif known is not None and random_access:
+        if (wider := _widen(txn, ino, size, known, start, end)) is not None:
+            return size, wider
+        stop = end
+    elif known is not None and known[_START] <= start < known[_END] < end:
+        return size, _advance(txn, ino, known, start, end)
+    found, stop = scan_ahead(txn, ino, start, end, stop, RANDOM_LOOKAHEAD)
+    return size, (start, stop, found)
+
+
+def _widen(
+    txn: Txn, ino: int, size: int, known: _KnownExtents, start: int, end: int
+) -> _KnownExtents | None:
+    """Look up four times as much as is `known`, so that a few misses cover the whole file.
+
+    Returns None for a file with many extents, of which a random reader would rarely use any again.
+    """
+    known_start, known_end, found = known
+    width = known_end - known_start
+    if size > MAX_CACHED_SIZE or len(found) * size > MAX_CACHED * width:
+        return None
+    width *= 4
+    first = start // width * width
+    stop = max(-(-end // width) * width, end + LOOKAHEAD)
+    found, stop = scan_ahead(txn, ino, first, first, stop, MAX_CACHED)
+    if stop < end:  # This part is more fragmented than the known one.
+        first = start
+        found, stop = scan_ahead(txn, ino, start, end, end + LOOKAHEAD, RANDOM_LOOKAHEAD)
+    return first, stop, found
+
+
+def _advance(txn: Txn, ino: int, known: _KnownExtents, start: int, end: int) -> _KnownExtents:
+    """Move the known range along with a sequential reader, which thus decodes each extent once."""
+    first, seam, found = known
+    first = max(first, start - SLACK)
+    kept = found[max(bisect_right(found, first, key=_offset) - 1, 0) :]
+    more, stop = scan_ahead(txn, ino, seam, end, end + LOOKAHEAD, RANDOM_LOOKAHEAD)
+    # A rewrite that keeps the contents may have merged extents across the seam meanwhile.
+    if more and more[0].offset < seam and (across := more.pop(0)).end > seam:
+        kept.append(across.part(seam, across.end))
+    return first, stop, kept + more
 
 
 def scan_ahead(

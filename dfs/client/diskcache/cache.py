@@ -6,8 +6,9 @@ One task writes what was fetched, and data is left uncached when that task falls
 
 import logging
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
+from itertools import starmap
 from typing import NamedTuple
 from weakref import WeakValueDictionary
 
@@ -15,13 +16,15 @@ import trio
 
 from dfs.base.allowance import MemoryAllowance
 from dfs.chunks.format import Buffer
+from dfs.client.chunks.ranges import ChunkRange, Deliver, ReadRanges
 from dfs.client.diskcache.blocks import CacheFormat
 from dfs.client.diskcache.directory import CacheDirectory
-from dfs.errors import ConfigError, Corrupt
+from dfs.errors import ConfigError, Corrupt, DfsError
 
 log = logging.getLogger(__name__)
 
 READERS = 8  # threads
+LOOKUP_RANGES = 32  # of one lookup
 TIMEOUT = 3.0  # seconds for a lookup, and for the last writes at shutdown
 BYPASS = 30.0  # seconds without lookups after a timeout
 BACKLOG = 32 << 20  # bytes that wait to be written
@@ -85,15 +88,47 @@ class DiskCache:
 
     async def read(self, chunk_id: bytes, offset: int, length: int) -> Buffer:
         """Return a verified range of a chunk. Raises only what `fetch` raises."""
-        if offset >= 0 and length > 0 and not self._is_bypassed():
-            with trio.move_on_after(TIMEOUT) as lookup:
-                if (cached := await self._look_up(chunk_id, offset, length)) is not None:
-                    self._hit_bytes += length
-                    return cached
-            if lookup.cancelled_caught:
-                self._bypass_until = trio.current_time() + BYPASS
-                self._note_failure(f"a read took more than {TIMEOUT:g} s")
+        (cached,) = await self._find([(chunk_id, offset, length)])
+        if cached is not None:
+            return cached
         data = await self._fetch(chunk_id, offset, length)
+        self._keep(chunk_id, offset, length, data)
+        return data
+
+    async def read_many(
+        self, ranges: Sequence[ChunkRange], deliver: Deliver, fetch_many: ReadRanges
+    ) -> None:
+        """Deliver the cached ranges, and get the others with one call of `fetch_many`."""
+
+        def fetched(wanted: ChunkRange, result: Buffer | DfsError) -> None:
+            if not isinstance(result, DfsError):
+                self._keep(*wanted, result)
+            deliver(wanted, result)
+
+        absent = []
+        for at in range(0, len(ranges), LOOKUP_RANGES):
+            some = ranges[at : at + LOOKUP_RANGES]
+            for wanted, cached in zip(some, await self._find(some), strict=True):
+                if cached is None:
+                    absent.append(wanted)
+                else:
+                    deliver(wanted, cached)
+        await fetch_many(absent, fetched)
+
+    async def _find(self, ranges: Sequence[ChunkRange]) -> list[bytes | None]:
+        """`_look_up` for a reader, which does not wait for a slow disk."""
+        are_valid = all(offset >= 0 and length > 0 for _, offset, length in ranges)
+        if are_valid and not self._is_bypassed():
+            with trio.move_on_after(TIMEOUT):
+                found = await self._look_up(ranges)
+                self._hit_bytes += sum(len(data) for data in found if data)
+                return found
+            self._bypass_until = trio.current_time() + BYPASS
+            self._note_failure(f"a read took more than {TIMEOUT:g} s")
+        return [None] * len(ranges)
+
+    def _keep(self, chunk_id: bytes, offset: int, length: int, data: Buffer) -> None:
+        """Queue a fetched range for the disk, unless too much is queued."""
         self._miss_bytes += length
         backlog = self._backlog + length
         if self._backlog and (backlog > BACKLOG or not self._allowance.allows(backlog)):
@@ -102,7 +137,6 @@ class DiskCache:
             self._fills.append(_Fill(chunk_id, offset, data))
             self._backlog = backlog
             self._changed.unpark_all()
-        return data
 
     async def load(self, chunk_id: bytes, offset: int, length: int) -> bool:
         """Ensure that a range is cached, and return whether it had to be fetched.
@@ -110,7 +144,8 @@ class DiskCache:
         Unlike `read`, this waits for the disk, and raises `ConfigError` if the write fails.
         """
         async with self._loading.setdefault((chunk_id, offset), trio.Lock()):  # files share chunks
-            if await self._look_up(chunk_id, offset, length) is not None:
+            (cached,) = await self._look_up([(chunk_id, offset, length)])
+            if cached is not None:
                 return False
             data = await self._fetch(chunk_id, offset, length)
             await self._write([_Fill(chunk_id, offset, data)])
@@ -123,21 +158,27 @@ class DiskCache:
             self._bypass_until = None
         return self._bypass_until is not None
 
-    async def _look_up(self, chunk_id: bytes, offset: int, length: int) -> bytes | None:
-        def look_up() -> bytes | None:
-            name = self._format.name(chunk_id)
-            span = self._format.span(offset, length, chunk_id)
-            return self._format.decode(chunk_id, offset, length, self.directory.read(name, *span))
+    async def _look_up(self, ranges: Sequence[ChunkRange]) -> list[bytes | None]:
+        errors: list[Corrupt | OSError] = []
 
-        try:
-            return await trio.to_thread.run_sync(
-                look_up, abandon_on_cancel=True, limiter=self._readers
-            )
-        except Corrupt:
-            self._corrupt += 1
-        except OSError as e:
-            self._note_failure(e)
-        return None
+        def look_up(chunk_id: bytes, offset: int, length: int) -> bytes | None:
+            span = self._format.span(offset, length, chunk_id)
+            try:
+                slots = self.directory.read(self._format.name(chunk_id), *span)
+                return self._format.decode(chunk_id, offset, length, slots)
+            except (Corrupt, OSError) as e:
+                errors.append(e)
+                return None
+
+        found = await trio.to_thread.run_sync(
+            lambda: [*starmap(look_up, ranges)], abandon_on_cancel=True, limiter=self._readers
+        )
+        for error in errors:
+            if isinstance(error, Corrupt):
+                self._corrupt += 1
+            else:
+                self._note_failure(error)
+        return found
 
     async def _fill_forever(self) -> None:
         while True:  # the first round has no data, and applies the size limit

@@ -63,6 +63,10 @@ LIMITS = {
     "volume.grants.coverage:CACHED": (1, 8),
     "volume.trees.nodecache:NodeCache.budget": (256 * KIB, 1024 * KIB),
     # Windows and backlogs
+    "chunkserver.gathering:FIRST_RANGES": (1, 2),
+    "chunkserver.store.segments:SEGMENTS_OF_READ": (1, 2),
+    "client.chunks.batch_reader:MAX_RANGES": (1, 4),
+    "client.data.cache:MIN_BATCH": (1, 2),
     "client.chunks.client:KEEP": (16 * KIB, 256 * KIB),
     "client.data.rewriting.compaction:MAX_SCHEDULED": (1, 2),
     "client.data.writing.dirty:MAX_DIRTY": (256 * KIB, 1024 * KIB),

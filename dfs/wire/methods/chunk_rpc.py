@@ -2,7 +2,7 @@
 
 from typing import Annotated, NamedTuple
 
-from dfs.wire.arguments import many
+from dfs.wire.arguments import ArgumentType, many
 from dfs.wire.fields import HASH, INT, Bytes, Count, Flag, Hash, Integer
 from dfs.wire.message_format import ALWAYS_SENT, NO_FIELDS
 from dfs.wire.method import ANYBODY, NODE, OPERATOR, PROGRAM, Method, Permission
@@ -224,6 +224,40 @@ GET = Method(
     " from `offset` instead, which may come as an excerpt (`dfs/chunks/excerpts.py`). Callers send"
     " these two fields only for paged chunks, which no older server has. Errors: NotFound, Corrupt,"
     " and InvalidArgument if a client of release 0.5 or older asks for a paged chunk.",
+)
+
+
+def _is_range(value: object) -> bool:
+    if type(value) is not tuple or tuple(map(type, value)) != (bytes, int, int):
+        return False
+    chunk_id, offset, length = value
+    return bool(HASH.test(chunk_id) and offset >= 0 and length > 0)
+
+
+_RANGES = many("(chunk id, offset, length)", ArgumentType("a range of a chunk", _is_range))
+
+
+class ChunkGatherRequest(NamedTuple):
+    ranges: Annotated[tuple[tuple[bytes, int, int], ...], _RANGES]
+
+
+class ChunkGatherReply(NamedTuple):
+    sizes: tuple[int, ...]
+
+
+GATHER = Method(
+    "chunk.gather",
+    ChunkGatherRequest,
+    ChunkGatherReply,
+    senders=ANYBODY,
+    needs=Permission.NOTHING,
+    repeatable=True,
+    timed=True,
+    reply_payload="the payloads of `chunk.get` for the ranges, one after another",
+    about="Reads ranges of the plain bytes of chunks and data fragments. `sizes` has the bytes of"
+    " each range's payload, or 0 if the server cannot read it. The server stops after about 4 MiB"
+    " or 50 ms, but answers at least one range, and the client asks again for the rest. Servers of"
+    " release 0.5 or older reply with UnknownMethod.",
 )
 
 

@@ -55,6 +55,25 @@ def test_a_read_fills_the_cache_and_repairs_damage(cache):
     assert read(cache, b"a")["hit_bytes"] == 2 * BLOCK
 
 
+def test_a_batch_fetches_and_stores_only_what_the_cache_lacks(cache):
+    ranges = [(name, 0, BLOCK) for name in (b"a", b"b", b"lost")]
+    lost, found = NotFound("lost"), {}
+
+    async def fetch_many(absent, deliver):
+        assert absent == ranges[1:]
+        deliver(ranges[1], DATA)
+        deliver(ranges[2], lost)
+
+    async def main():
+        async with cache.filling():
+            await cache.load(*ranges[0])
+            await cache.read_many(ranges, found.__setitem__, fetch_many)
+        assert not await cache.load(*ranges[1])
+
+    trio.run(main)
+    assert [found[wanted] for wanted in ranges] == [DATA, DATA, lost]
+
+
 def test_concurrent_loads_of_a_shared_chunk_fetch_it_once(cache):
     fetched = []
 
