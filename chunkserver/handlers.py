@@ -26,6 +26,7 @@ from dfs.base.gc_epochs import CYCLE_BASE, gc_epoch_of
 from dfs.base.hashing import DIGEST_SIZE, PARTITIONS, partition_of
 from dfs.base.ids import WHOLE, index_of, is_paged, scheme_of
 from dfs.chunks import format as chunks
+from dfs.chunkserver import older_clients
 from dfs.chunkserver.accounts import UserAccounts
 from dfs.chunkserver.gathering import gather
 from dfs.chunkserver.replication.catchup import CatchUp
@@ -224,6 +225,8 @@ class ChunkHandlers:
         if len(ids := request.chunk_ids) > REUSE_LIMIT:
             raise InvalidArgument(f"{len(ids)} chunks exceed the limit of {REUSE_LIMIT}")
         self._check_disk()
+        if not ctx.knows_format_6:
+            older_clients.check_renewal(ids)
         if not any(map(self.store.has, ids)):  # New data need not wait for the disk's sync.
             return ChunkTouchReply((False,) * len(ids), self.cycles.now), b""
         for chunk_id in filter(self.store.has, ids):
@@ -239,6 +242,8 @@ class ChunkHandlers:
         self._check_disk()
         for chunk_id in ids:
             self._check_write(ctx, chunk_id)
+        if not ctx.knows_format_6:
+            older_clients.check_renewal(ids)
         if request.stamps is not None:
             if len(request.stamps) != len(ids):
                 raise InvalidArgument(f"{len(request.stamps)} GC epochs for {len(ids)} chunks")
@@ -280,8 +285,7 @@ class ChunkHandlers:
         """Return the header and a range of blocks of a chunk, or an excerpt."""
         chunk_id = request.chunk_id
         if not ctx.knows_format_6 and is_paged(chunk_id):
-            # COMPAT(0.5): this is the only error that ends an older client's search at once.
-            raise InvalidArgument(str(refusal_of_older_caller(f"chunk {chunk_id.hex()[:16]}")))
+            raise refusal_of_older_caller(f"chunk {chunk_id.hex()[:16]}")
         partition = _partition(chunk_id)
         entry = self.store.index.get(chunk_id)
         arrived = self.env.clock.monotonic()
@@ -342,18 +346,22 @@ class ChunkHandlers:
         return ChunkQueueReply(now - self._queued_from, now - self._queued_until), b""
 
     def _locate(
-        self, _ctx: RequestContext, request: ChunkLocateRequest, _data: memoryview
+        self, ctx: RequestContext, request: ChunkLocateRequest, _data: memoryview
     ) -> Answer[ChunkLocateReply]:
         """Return the positions of chunks, for short-circuit reads."""
+        if not ctx.knows_format_6:
+            older_clients.check_search(request.chunk_ids[:LOCATE_LIMIT], self.store.has)
         found = map(self.store.index.get, request.chunk_ids[:LOCATE_LIMIT])
         places = tuple((e.segment, e.offset, e.stored, e.plain) if e else None for e in found)
         return ChunkLocateReply(run=self.run_id, places=places), b""
 
     async def _report(
-        self, _ctx: RequestContext, request: ChunkReportRequest, _data: memoryview
+        self, ctx: RequestContext, request: ChunkReportRequest, _data: memoryview
     ) -> Answer[ChunkReportReply]:
         """Verify a chunk that a reader has reported. Concurrent reports share one verification."""
         chunk_id = request.chunk_id
+        if not ctx.knows_format_6:
+            older_clients.check_search((chunk_id,), self.store.has)
         self._check_storable(chunk_id)
         while (check := self._checks.get(chunk_id)) is not None:
             await check.done.wait()
@@ -370,10 +378,12 @@ class ChunkHandlers:
         return ChunkReportReply(action=check.found), b""
 
     def _list(
-        self, _ctx: RequestContext, request: ChunkListRequest, _data: memoryview
+        self, ctx: RequestContext, request: ChunkListRequest, _data: memoryview
     ) -> Answer[ChunkListReply]:
         last_partition = request.last_partition or 0  # 0 lists all partitions
         page = self.store.index.after(request.after_id, _page_size(request.limit), last_partition)
+        if not ctx.knows_format_6:
+            older_clients.check_listing((chunk_id for chunk_id, _ in page), self.health)
         return ChunkListReply(chunks=tuple((i, e.plain, e.stored, e.stamp) for i, e in page)), b""
 
     def _summary(

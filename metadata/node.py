@@ -14,6 +14,7 @@ import trio
 
 from dfs.auth.user_status import status_for
 from dfs.base.disk_limits import DiskLevel, DiskLimits, DiskWatch
+from dfs.base.ids import SYSTEM_VOLUME
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.daemon import credential_rollout
 from dfs.daemon.gc_cycle import GcCycleKeeper
@@ -518,7 +519,9 @@ class MetadataNode:
     def _format(
         self, _ctx: RequestContext, _request: tuple[()], _data: memoryview
     ) -> Answer[node_rpc.NodeFormatReply]:
-        return node_rpc.NodeFormatReply(self.kv.format.in_use), b""
+        # The system volume has no mirrors or sites, so only this cluster can refuse its permit.
+        is_refused = self._format_permit(SYSTEM_VOLUME) is False
+        return node_rpc.NodeFormatReply(accepts_format_6=not is_refused), b""
 
     def _negotiated_permit(self, volume: bytes) -> bool | None:
         return self.kv.format.allows_format_6 and self.geo.peers_accept_format_6(volume)

@@ -142,6 +142,7 @@ class Cluster:
         self.clock = clock
         self.random = random
         self.is_here = is_here
+        self.accepts_format_6 = False  # until `require_format_6` has learned it
         self._seeds = seeds
         self._set_map = set_map
 

@@ -18,11 +18,10 @@ from typing import NamedTuple
 import trio
 
 from dfs.base.codec import Buffer
-from dfs.base.ids import redundancy_of
 from dfs.client.backup.known_chunks import KnownChunks
 from dfs.client.backup.sending import chunk_of
 from dfs.client.chunks.store import PreparedChunk
-from dfs.client.data.replication import admit_class
+from dfs.client.data.replication import admit_chunk, admit_class
 from dfs.client.scheduler.demand import Urgency, transferring
 from dfs.errors import DfsError, DiskFull, NotFound
 from dfs.geo.peer_reader import PeerReader
@@ -139,7 +138,7 @@ class TreeFetcher:
             # Byte 8 of a key is the type of its item. A value of None removes the item.
             if value is not None and key[8] == items.EXTENT:
                 if chunk := chunk_of(value):  # (ID, length), or None for inline data
-                    await admit_class(store.volumes.cluster, redundancy_of(chunk[0]))
+                    await admit_chunk(store.volumes.cluster, chunk[0])
                     if chunk[0] not in self._saved:
                         chunk_bytes += chunk[1] - needed.get(chunk[0], 0)
                         needed[chunk[0]], keys[chunk[0]] = chunk[1], key

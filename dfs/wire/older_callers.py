@@ -1,6 +1,6 @@
 """COMPAT(0.5): keeps data of format 6 from callers that would take it for corrupt."""
 
-from dfs.errors import ConfigError
+from dfs.errors import InvalidArgument
 
 _BEFORE_FORMAT_6 = ("0.3.", "0.4.", "0.5.")
 
@@ -10,6 +10,10 @@ def knows_format_6(release: str) -> bool:
     return bool(release) and not release.startswith(_BEFORE_FORMAT_6)
 
 
-def refusal_of_older_caller(what: str) -> ConfigError:
-    """The error for a caller that cannot read `what`. No release takes it for a loss of data."""
-    return ConfigError(f"{what} has the format of release 0.6: upgrade dfs on this client")
+def refusal_of_older_caller(what: str) -> InvalidArgument:
+    """The error for a caller that cannot read `what`.
+
+    Only this class ends an older client's search at once. It would take others for a loss, or for
+    an outage that a hard mount waits out.
+    """
+    return InvalidArgument(f"{what} has the format of release 0.6: upgrade dfs on this client")

@@ -7,7 +7,7 @@ keys and without white space. The fields in `_OPTIONAL` are left out while they 
 
 A writer would drop the fields that it does not know, so a field that must not be lost needs a new
 version. Version 2 is that of the policy and the catalog of a whole cluster, whose `volume` is "*".
-Version 3 is that of a catalog with a partial backup.
+Version 3 is that of a catalog with a partial backup, and version 4 of one with paged chunks.
 """
 
 import json
@@ -24,10 +24,17 @@ if TYPE_CHECKING:
 
 
 T = TypeVar("T")
-VERSION, CLUSTER_VERSION, PARTIAL_VERSION = 1, 2, 3
+VERSION, CLUSTER_VERSION, PARTIAL_VERSION, PAGED_VERSION = 1, 2, 3, 4
 ALL_VOLUMES = "*"
 CHECK_EVERY = 30 * 86400  # seconds, by default
-_OPTIONAL = {"volumes": (), "lost": (), "check_every": CHECK_EVERY, "checked": 0, "damage": ""}
+_OPTIONAL = {
+    "volumes": (),
+    "lost": (),
+    "paged": False,
+    "check_every": CHECK_EVERY,
+    "checked": 0,
+    "damage": "",
+}
 
 
 def encode(kind: str, value: "DataclassInstance") -> bytes:
@@ -50,7 +57,7 @@ def decode(kind: str, cls: type[T], data: bytes, name: str) -> T:
         intact = envelope.get("blake3") == _checksum(envelope.get("content"))
         # Intact content determines its version. Damaged content does not, so with any supported
         # version it is reported as corrupt below.
-        if envelope["version"] not in ((known,) if intact else range(1, PARTIAL_VERSION + 1)):
+        if envelope["version"] not in ((known,) if intact else range(1, PAGED_VERSION + 1)):
             raise WrongVersion(
                 f"{name} has format version {envelope['version']!r:.20}, but this program reads"
                 f" version {known}: upgrade dfs on this machine"
@@ -69,7 +76,10 @@ def _version_of(content: object) -> int:
     if content.get("volume") == ALL_VOLUMES:
         return CLUSTER_VERSION
     backups = [backup for chain in content.get("chains", ()) for backup in chain]
-    partial = any("lost" in backup for backup in (*backups, content.get("pending") or ()))
+    backups.append(content.get("pending") or ())
+    if any("paged" in backup for backup in backups):  # Release 0.5 would mark it as damaged.
+        return PAGED_VERSION
+    partial = any("lost" in backup for backup in backups)
     return PARTIAL_VERSION if partial else VERSION
 
 

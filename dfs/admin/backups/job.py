@@ -65,8 +65,9 @@ class StorePart(Protocol):
         *,
         spare: bytes = b"",
         lost: Sequence[str] = (),
+        paged: bool = False,
     ) -> None:
-        """`lost` has further extents that could not be read, as in `StoredBackup`."""
+        """`lost` and `paged` add to the fields of `StoredBackup`."""
         ...
 
 
@@ -362,13 +363,20 @@ class _Job:
         checkpoint_at = trio.current_time()
 
         async def store(
-            part: bytes, items: int, last: bool, /, *, spare: bytes = b"", lost: Sequence[str] = ()
+            part: bytes,
+            items: int,
+            last: bool,
+            /,
+            *,
+            spare: bytes = b"",
+            lost: Sequence[str] = (),
+            paged: bool = False,
         ) -> None:
             nonlocal backup, checkpoint_at
             self.lost.update(lost)
             listed = tuple(dict.fromkeys((*backup.lost, *lost)))[: MAX_LOST + 1]
             backup = await append_part(self.writer, backup, part, spare)
-            backup = replace(backup, items=items, lost=listed)
+            backup = replace(backup, items=items, lost=listed, paged=backup.paged or paged)
             if not last and trio.current_time() >= checkpoint_at:
                 await self.writer.commit(replace(self.catalog, pending=backup))
                 checkpoint_at = trio.current_time() + CHECKPOINT_INTERVAL

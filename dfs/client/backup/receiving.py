@@ -18,12 +18,11 @@ from typing import NamedTuple
 import trio
 
 from dfs.base.codec import pack, unpack
-from dfs.base.ids import redundancy_of
 from dfs.chunks.format import ChunkHeader
 from dfs.client.backup.format import Change, PartEnd, StreamChunk, StreamHead, StreamReader, effect
 from dfs.client.backup.incoming import IncomingChunks
 from dfs.client.backup.sending import chunk_uses, inline_size
-from dfs.client.data.replication import admit_class
+from dfs.client.data.replication import admit_chunk
 from dfs.client.session.requests.checkpoints import force_checkpoint
 from dfs.client.session.session import Session
 from dfs.client.volumes.settings import VolumeSettings, read_settings
@@ -158,7 +157,7 @@ class StreamReceiver:
         while True:
             frame = await self._reader.next()
             if isinstance(frame, StreamChunk):
-                await admit_class(self._session.cluster, redundancy_of(frame.chunk_id))
+                await admit_chunk(self._session.cluster, frame.chunk_id)
                 done = trio.Event()
                 puts.append(done)
                 await cap.acquire_on_behalf_of(done)

@@ -10,8 +10,9 @@ replication factor.
 
 from collections.abc import Sequence
 
-from dfs.base.ids import MAX_COPIES, Redundancy, Scheme, scheme_in
+from dfs.base.ids import MAX_COPIES, Redundancy, Scheme, is_paged, redundancy_of, scheme_in
 from dfs.client.capacity import chunkservers
+from dfs.client.cluster.format_check import require_format_6
 from dfs.client.connect import Cluster
 from dfs.client.session.session import Session
 from dfs.cluster.chunk_replicas import usable_servers
@@ -76,6 +77,13 @@ async def prepare_erasure(cluster: Cluster, scheme: Scheme) -> Redundancy:
 
     await enable_scheme(cluster, scheme)  # Our map may still have a scheme that was disabled.
     return scheme.redundancy()
+
+
+async def admit_chunk(cluster: Cluster, chunk_id: bytes) -> None:
+    """`admit_class` for one chunk. Raises `ConfigError` if the cluster's format is too old."""
+    if is_paged(chunk_id):
+        await require_format_6(cluster)
+    await admit_class(cluster, redundancy_of(chunk_id))
 
 
 async def admit_class(cluster: Cluster, redundancy: Redundancy) -> None:

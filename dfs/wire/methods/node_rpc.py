@@ -344,7 +344,7 @@ BOOT = Method(
 
 
 class NodeFormatReply(NamedTuple):
-    in_use: int
+    accepts_format_6: bool
 
 
 FORMAT = Method(
@@ -354,8 +354,8 @@ FORMAT = Method(
     senders=PROGRAM,
     needs=Permission.NOTHING,
     repeatable=True,
-    about="Returns the cluster's format (`dfs.cluster.formats`), as far as this metadata node knows"
-    " it. Older nodes reply with UnknownMethod.",
+    about="Says whether the cluster may store paged chunks, as far as this metadata node"
+    " knows. Older nodes reply with UnknownMethod.",
 )
 
 

@@ -1,11 +1,16 @@
 """Nothing has format 6 before `dfs kv upgrade`, and release 0.5 does no harm afterwards."""
 
 import contextlib
+import json
+from random import Random
 
 import pytest
 
+from dfs.base.ids import is_paged
 from dfs.client.registry import open_volume_by_name
 from dfs.client.session.session import open_session
+from dfs.rpc import calls
+from dfs.wire.methods import chunk_rpc
 from tests.support.clusters.geoclusters import LoopbackSite
 from tests.support.clusters.mixedversions import ROOT, Versions
 from tests.support.waiting import wait_until
@@ -13,10 +18,21 @@ from tests.support.waiting import wait_until
 pytestmark = pytest.mark.full
 
 WAIT = 120  # seconds
+OLD, BEFORE, AFTER = (Random(seed).randbytes(2 << 20) for seed in range(3))
+UPGRADE = "has the format of release 0.6: upgrade dfs on this client"
 
 
 class UpgradedSite(LoopbackSite, Versions):
     """A cluster that can change its release."""
+
+    @contextlib.contextmanager
+    def using(self, tree):
+        """Run the block's commands, and the daemons that they start, with another release."""
+        before, self.tree = self.tree, tree
+        try:
+            yield
+        finally:
+            self.tree = before
 
 
 @contextlib.contextmanager
@@ -40,6 +56,108 @@ def allows_format_6(cluster, volume):
             return session.allows_format_6
 
     return cluster.ask(ask)
+
+
+def write_as_database(cluster, volume, name, data):
+    with cluster.mounted(volume, "--exclusive") as where:
+        (where / name).write_bytes(data)
+
+
+def paged_chunks(cluster):
+    """The paged chunks and fragments of all chunkservers, as (node, ID)."""
+
+    async def ask(connected):
+        found = set()
+        for node in connected.get_map().nodes:
+            request = chunk_rpc.ChunkListRequest(after_id=b"", limit=1000)
+            reply, _ = await calls.call(
+                connected.rpc, node.chunk_addr, chunk_rpc.LIST, request, timeout=WAIT
+            )
+            found |= {(node.name, chunk_id) for chunk_id, *_ in reply.chunks if is_paged(chunk_id)}
+        return found
+
+    return cluster.ask(ask)
+
+
+def why_it_exits(cluster, role, tree):
+    """Restart a daemon of node3 with a release that must not run, and then with this one."""
+    cluster.kill("node3", [role])
+    logged = len(cluster.log("node3", role))
+    with cluster.using(tree):
+        assert cluster.dfs("cluster", "up", "--dir", cluster.dir, "node3", check=False).returncode
+    reason = cluster.log("node3", role)[logged:]
+    cluster.up("node3")
+    return reason
+
+
+def check_older_clients(cluster, tree, base):
+    stored = paged_chunks(cluster)
+    cluster.dfs("backup", "add", "plain", "--to", base / "backups")
+    cluster.dfs("backup", "run")
+    with cluster.using(tree):
+        for volume in ("plain", "coded"):
+            assert UPGRADE in cluster.dfs("cat", f"{volume}:/after", check=False).stderr
+        assert cluster.dfs("cat", "plain:/before", text=False).stdout == BEFORE
+        cluster.dfs("fsck", "--repair", "plain")
+        assert UPGRADE in cluster.dfs("fsck", "--repair", "coded", check=False).stdout
+        assert "upgrade dfs" in cluster.refused("backup", "check", "plain")
+    assert paged_chunks(cluster) >= stored
+
+
+def check_older_daemons(cluster, tree):
+    assert "upgrade this node" in why_it_exits(cluster, "metadata", tree)
+    assert "has format 2" in why_it_exits(cluster, "chunkserver", tree)
+    # A directory that was formatted after the switch has the first format until its first start.
+    marker = cluster.dir / "node3/chunks/MARKER"
+    marker.write_text(json.dumps(json.loads(marker.read_text()) | {"format": 1}))
+    assert "node3 runs an older release" in why_it_exits(cluster, "chunkserver", tree)
+    assert json.loads(marker.read_text())["format"] == 2
+
+
+@pytest.mark.mount
+@pytest.mark.full_only
+def test_a_cluster_of_release_05_gets_format_6_at_the_command(
+    seoul, released_with_fences, tmp_path
+):
+    old, stream = released_with_fences, tmp_path / "stream"
+    seoul.dfs("volume", "create", "sent")
+    wait_until(lambda: allows_format_6(seoul, "sent"), WAIT, seoul.logs)
+    write_as_database(seoul, "sent", "after", AFTER)
+    seoul.dfs("send", "sent", "-o", stream)
+    with created_by(old, tmp_path, nodes=3) as cluster:
+        cluster.dfs("volume", "create", "plain")
+        cluster.dfs("volume", "create", "coded", "--erasure", "2+1")
+        write_as_database(cluster, "plain", "old", OLD)
+        for node in ("node1", "node2"):
+            cluster.exchange(node, ROOT)
+        for role, obstacle in (("metadata", "node3"), ("chunkserver", "chunkserver node3")):
+            assert f"because {obstacle} runs an older release" in cluster.refused("kv", "upgrade")
+            cluster.kill("node3", [role])
+            cluster.up("node3")
+
+        write_as_database(cluster, "plain", "before", BEFORE)
+        assert "run `dfs kv upgrade`" in cluster.refused("receive", "sent", "-i", stream)
+        assert not paged_chunks(cluster)
+        for tree in (old, ROOT):  # The refused commands have left the way back open.
+            cluster.exchange("node1", tree)
+
+        with cluster.using(old), cluster.mounted("plain"), cluster.using(ROOT):
+            cluster.dfs("kv", "upgrade")
+            wait_until(lambda: allows_format_6(cluster, "coded"), WAIT, cluster.logs)
+            assert not allows_format_6(cluster, "plain")
+        wait_until(lambda: allows_format_6(cluster, "plain"), WAIT, cluster.logs)
+        for volume in ("plain", "coded"):
+            write_as_database(cluster, volume, "after", AFTER)
+        assert paged_chunks(cluster)
+        cluster.dfs("receive", "sent", "-i", stream)
+
+        check_older_clients(cluster, old, tmp_path)
+        check_older_daemons(cluster, old)
+        assert cluster.read("plain") == {"old": OLD, "before": BEFORE, "after": AFTER}
+        assert cluster.read("coded") == cluster.read("sent") == {"after": AFTER}
+        for volume in ("plain", "coded"):
+            cluster.assert_sound(volume)
+        assert not any(" is bad" in cluster.log(node, "chunkserver") for node in cluster.nodes)
 
 
 @pytest.mark.full_only

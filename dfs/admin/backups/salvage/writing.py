@@ -17,7 +17,6 @@ from dfs.admin.backups.catalog import UNKNOWN_ROOT, Chain, StoredBackup
 from dfs.admin.backups.contents import ByteProgress
 from dfs.admin.backups.salvage.reading import ChainRemains, DamagedParts, PartPlace, read_remains
 from dfs.admin.backups.salvage.state import FileLoss, SalvagedState
-from dfs.base.ids import redundancy_of
 from dfs.chunks.header import SALT_SIZE
 from dfs.client.backup.following import SETTINGS_KEY
 from dfs.client.backup.format import StreamChunk, StreamHead
@@ -28,7 +27,7 @@ from dfs.client.backup.sending import ITEM_BYTES, ITEMS, chunk_uses
 from dfs.client.backup.stores import ObjectStore
 from dfs.client.backup.target import MakeChunks, create_with
 from dfs.client.chunks.client import ChunkClient
-from dfs.client.data.replication import admit_class
+from dfs.client.data.replication import admit_chunk
 from dfs.client.registry import CHUNK_SIZE, Registry
 from dfs.client.session.session import Session
 from dfs.errors import Corrupt, DfsError
@@ -140,7 +139,7 @@ async def _store_chunks(
     landing = IncomingChunks(session, chunks)
 
     async def put(chunk: StreamChunk) -> None:
-        await admit_class(session.cluster, redundancy_of(chunk.chunk_id))
+        await admit_chunk(session.cluster, chunk.chunk_id)
         await landing.put(chunk)
         landing.mark_referenced([chunk.chunk_id])
         needed.discard(chunk.chunk_id)

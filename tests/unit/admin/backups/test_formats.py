@@ -46,6 +46,14 @@ async def test_the_golden_target_is_readable():
     assert found == [(False, False, ""), (True, False, ""), (False, True, "")]
 
 
+def test_a_catalog_with_paged_chunks_has_version_4():
+    catalog = replace(CATALOG, pending=replace(CATALOG.pending, paged=True))
+    data = (GOLDEN.with_name("backups-v4") / "catalog.json").read_bytes()
+    assert b'"version": 4' in data
+    assert documents.encode("catalog", catalog) == data
+    assert documents.decode("catalog", BackupCatalog, data, "it") == catalog
+
+
 def test_a_catalog_with_a_partial_backup_has_version_3():
     catalog = replace(CATALOG, chains=((FULL, replace(NEXT, lost=("0102:0304",))),))
     data = (GOLDEN_V3 / "catalog.json").read_bytes()
