@@ -85,6 +85,7 @@ def trace(seed: int, *, mutant: str | None = None) -> MountsTrace:
 async def _main(seed: int, random: Random, found: MountsTrace) -> None:
     delay = random.choice(((0.0005, 0.002), (0.001, 0.01)))
     async with make_whole_cluster(random, network_class=TrippingNetwork, delay=delay) as world:
+        world.permits_format_6 = seed % 3 == 1
         await world.create_volume(VOLUME)
         cancel_rate = random.choice((0.005, 0.03, 0.15))
         stage = MountsStage(world, found.history, found.mechanisms, found.events, cancel_rate)

@@ -126,6 +126,7 @@ class _small_checkpoints:  # noqa: N801 - reads as a verb where it is used
 async def _main(seed: int, mutant: str | None, history: _History) -> None:
     random = Random(seed)
     async with make_whole_cluster(random) as world:
+        world.permits_format_6 = seed % 3 == 1
         _mutate(world, mutant)
         turns = seed % 2 == 0
         await world.create_volume(VOLUME)

@@ -96,6 +96,7 @@ def trace(seed: int, *, mutant: str | None = None, scheme: Scheme | None = None)
 async def _main(seed: int, history: CollectTrace, scheme: Scheme | None) -> None:
     random = Random(seed)
     async with make_whole_cluster(random, machines=4, schemes=[scheme] if scheme else []) as world:
+        world.permits_format_6 = seed % 3 == 1
         policy = random.choice(("none", "10s:1m 1m:10m"))
         await create_volume(
             world.connect("operator"), VOLUME, {"history": policy, "erasure": scheme}

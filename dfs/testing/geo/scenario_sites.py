@@ -96,13 +96,15 @@ def trace(seed: int, *, mutant: str | None = None) -> SitesTrace:
         mock.patch.object(fetch, "BATCH_ITEMS", random.choice([3, 1000])),
         mock.patch.object(mirror, "MAX_COMMIT", random.choice([1000, 1 << 20])),
     ):
-        run_seeded(_main, random, found, seed=seed)
+        run_seeded(_main, seed, random, found, seed=seed)
     return found
 
 
-async def _main(random: Random, found: SitesTrace) -> None:
+async def _main(seed: int, random: Random, found: SitesTrace) -> None:
     async with make_sites(random, {"a": random.choice([1, 3]), "b": 1, "c": 1, "m": 1}) as clusters:
         a, b, c, copy = clusters
+        for cluster in clusters:
+            cluster.world.permits_format_6 = seed % 3 == 1
         await a.add(b, SITE)
         await a.operate(control.set_policy, [f"{LOG}=union"])
         await b.add(c, SITE)
