@@ -92,6 +92,7 @@ def why_it_exits(cluster, role, tree):
 
 def check_older_clients(cluster, tree, base):
     stored = paged_chunks(cluster)
+    (base / "backups").mkdir()
     cluster.dfs("backup", "add", "plain", "--to", base / "backups")
     cluster.dfs("backup", "run")
     with cluster.using(tree):
