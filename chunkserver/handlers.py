@@ -39,7 +39,7 @@ from dfs.cluster.map import CHUNK
 from dfs.daemon.arrivals import ArrivalLog
 from dfs.daemon.gc_cycle import GcCycleKeeper
 from dfs.daemon.health import Health
-from dfs.env import Answer, Buffer, Env, Handler, Priority, RequestContext
+from dfs.env import Answer, Buffer, Deferred, Env, Handler, HandlerResult, Priority, RequestContext
 from dfs.errors import Busy, Corrupt, DiskFull, InvalidArgument, NotFound, StoreFailed
 from dfs.rpc import calls
 from dfs.rpc.mapkeeper import MapKeeper, stale_epoch_error
@@ -132,8 +132,8 @@ class ChunkHandlers:
                 calls.serve(chunk_rpc.REUSE, self.keeper.guard(self._reuse, many, role=CHUNK)),
                 calls.serve(chunk_rpc.DELETE, self.keeper.guard(self._delete, many, role=CHUNK)),
                 calls.serve(chunk_rpc.SYNC, self._sync),
-                calls.serve(chunk_rpc.GET, self._get),
                 calls.serve(chunk_rpc.GATHER, self._gather),
+                calls.serve(chunk_rpc.GET, self._begin_get),
                 calls.serve(chunk_rpc.QUEUE, self._describe_queue),
                 calls.serve(chunk_rpc.LOCATE, self._locate),
                 calls.serve(chunk_rpc.REPORT, self._report),
@@ -278,6 +278,29 @@ class ChunkHandlers:
         self._check_disk()
         await self.store.sync()
         return ChunkSyncReply(run=self.run_id), b""
+
+    def _begin_get(
+        self, ctx: RequestContext, request: ChunkGetRequest, data: memoryview
+    ) -> HandlerResult[ChunkGetReply]:
+        """Answer a random read without a task or a thread if possible; `_get` does the rest."""
+        if request.length:
+            offset = request.offset or 0
+            length = request.length
+        else:
+            offset = request.first_block * chunks.BLOCK
+            length = request.blocks * chunks.BLOCK
+        found = None
+        if 0 < length <= chunks.BLOCK and ctx.knows_format_6:
+            found = self.store.read_range_nowait(request.chunk_id, offset, length)
+        if found is None:
+            return self._get(ctx, request, data)
+        entry, buffers = found
+        size = sum(map(len, buffers))
+        self.served_bytes += size
+        self._note_finished(ctx, size, self.env.clock.monotonic())
+        reply: Deferred[ChunkGetReply] = Deferred()  # A plain answer would miss the latency metric.
+        reply.answer((ChunkGetReply(plain_length=entry.plain, stamp=entry.stamp), buffers))
+        return reply
 
     async def _get(
         self, ctx: RequestContext, request: ChunkGetRequest, _data: memoryview

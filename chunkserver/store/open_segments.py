@@ -132,6 +132,11 @@ class OpenSegment:
             self.close()
         self._recent.trim()
 
+    @property
+    def is_open(self) -> bool:
+        """Whether `open_file` returns at once."""
+        return self._file is not None
+
     def open_file(self) -> DiskFile:
         """Return the open file. Except for the newest segment, this may block or raise `Busy`."""
         if self._file is None:

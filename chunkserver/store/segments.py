@@ -37,6 +37,7 @@ from dfs.chunkserver.store import records
 from dfs.chunkserver.store.index import ChunkEntry, ChunkIndex
 from dfs.chunkserver.store.ledger import SegmentLedger, SegmentUsage
 from dfs.chunkserver.store.open_segments import OpenSegment, RecentSegments
+from dfs.chunkserver.store.polled_reads import PolledFile, PolledReads
 from dfs.chunkserver.store.punch_marks import PunchMarks
 from dfs.chunkserver.store.quarantine import Quarantine
 from dfs.chunkserver.store.reading import read_chunk, read_range, read_verified
@@ -107,6 +108,7 @@ class SegmentStore:
     ) -> None:
         """Use `open`."""
         self._disk = env.disk
+        self._polled = PolledReads(env.disk)
         self._random = env.random
         self.options = options
         self._ledger = ledger
@@ -670,6 +672,21 @@ class SegmentStore:
             found = await self._disk.run(lambda: [*starmap(read, ranges)])
         moved = {i for i, entry in entries.items() if not entry.same_record(self.index.get(i))}
         return [absent if i in moved else x for (i, _, _), x in zip(ranges, found, strict=True)]
+
+    def read_range_nowait(
+        self, chunk_id: bytes, offset: int, length: int
+    ) -> tuple[ChunkEntry, list[Buffer]] | None:
+        """Return a chunk's entry and a short range if that needs no thread, and otherwise None."""
+        if not self._polled.are_possible or (entry := self.index.get(chunk_id)) is None:
+            return None
+        with self._segments[entry.segment] as segment:
+            if not segment.is_open:
+                return None
+            file = PolledFile(self._polled, segment.open_file())
+            try:
+                return entry, read_range(file, entry, chunk_id, offset, length)
+            except (OSError, Corrupt):  # `read_range` meets any lasting error again, and raises it.
+                return None
 
     async def _read(self, chunk_id: bytes, read: _ChunkRead) -> tuple[int, list[Buffer]]:
         while True:

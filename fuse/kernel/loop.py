@@ -12,8 +12,10 @@ limit, to avoid deadlock. The limit is also lifted while requests wait for anoth
 they could otherwise keep the workers from all other directories, and during the outage of a hard
 mount, because a killed program cannot exit before its FLUSH is read.
 
-Nothing else runs between a read and the handler's first wait, so all workers share one buffer.
+No other task runs between a read and the handler's first wait, so all workers share one buffer.
 While the listener waits for a request, it also receives the cluster's replies (`current_poller`).
+It does the same inside a READ that fetches a page, until the next request arrives. A lone random
+read thus needs no second worker and no scheduler pass.
 
 Two kinds of requests occupy no worker:
 
@@ -67,6 +69,7 @@ STREAK = 16  # requests taken in a row before other tasks get a turn
 REPLAY_WAIT = 2.0  # seconds that new requests wait for those that another process had read
 _JOIN = 4096  # replies up to this size are copied behind their header, which is cheaper
 _GONE = (errno.ENOENT, errno.ENODEV, errno.ECONNABORTED)  # the reply is no longer awaited
+_READ = int(Opcode.READ)
 _HEADER = wire.OUT.size
 _pack_header = wire.OUT.pack
 
@@ -338,8 +341,14 @@ class RequestLoop:
                 begin = self._callback_handlers.get(opcode)
                 if begin is None or not self._defer(begin, handler, head, view[start:size]):
                     serving = self._serve(handler, head, view[start:size], perf_counter())
+                    if opcode == _READ:
+                        self._poller.lent_fd = self.device
                     # Unlike `send`, `next` needs no exception to report that no wait was needed.
-                    if (wait := next(serving.__await__(), None)) is not None:
+                    try:
+                        wait = next(serving.__await__(), None)
+                    finally:
+                        self._poller.lent_fd = None
+                    if wait is not None:
                         self._hand_over_listener(opcode)
                         await resume(serving, wait)
             else:

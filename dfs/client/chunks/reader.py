@@ -50,6 +50,7 @@ from dfs.rpc import calls
 from dfs.rpc.client import was_interrupted
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.rpc.unresponsive import unresponsive_nodes_of
+from dfs.system.scheduling.poller import current_poller
 from dfs.system.scheduling.threads import Offload
 from dfs.wire.methods import chunk_rpc
 from dfs.wire.methods.chunk_rpc import ChunkGetReply, ChunkGetRequest, ChunkReportRequest
@@ -62,6 +63,7 @@ T = TypeVar("T")
 PIECE_TIME = 0.125  # seconds of the link that one request asks for
 MIN_PIECE = 256 << 10  # bytes
 RESENDS = 3  # to one server after broken connections, which a congested link causes repeatedly
+_SPREAD = slice(2, 22)  # bytes of any ID that are random, and do not select the partition
 WIDE_SEARCH = 10.0  # seconds of silence after which a fragment is looked for beyond its homes
 
 # Set in a task whose reads take the place of a batch: the seconds that the batch waited in vain.
@@ -115,6 +117,9 @@ class ChunkReader:
             return [*replicas, *chunk_replicas.old_replicas_of(cluster, chunk_id)]
         first = len(replicas)
         random = self._random.random
+        # The reads of a paged chunk go to the same replica while the speeds are similar. Its header
+        # and pages then come from one disk, and occupy one page cache.
+        dice = chunk_id[_SPREAD] if is_paged(chunk_id) else b""
         costs = self._speeds.costs(replicas)
         too_slow = max(SLOW, CLEARLY * min(costs, default=0.0))
         may_avoid = bool(self._unresponsive or self._disks)
@@ -127,7 +132,8 @@ class ChunkReader:
             else:
                 seconds = costs[rank]
                 is_ordinary = is_remote or seconds > too_slow
-                keys[node] = is_avoided, False, is_ordinary, seconds * (1 + random())
+                spread = dice[rank] / 256 if rank < len(dice) else random()
+                keys[node] = is_avoided, False, is_ordinary, seconds * (1 + spread)
         return sorted(keys, key=keys.__getitem__)
 
     def avoids(self, node: int) -> bool:
@@ -278,6 +284,8 @@ class ChunkReader:
         epoch = self._get_map().epoch
         asked_again = detoured = False
         ask(candidates[0])
+        if race.transfer.size <= chunks.PAGE:
+            current_poller().lead_briefly(lambda: bool(answers))
         while True:
             while answers:
                 node, answer = answers.popleft()
