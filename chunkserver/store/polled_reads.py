@@ -1,6 +1,6 @@
 """Small reads in the event loop, for which a thread would cost more than a fast disk does.
 
-The loop asks the page cache with RWF_NOWAIT. After a miss it has the kernel start the read, and
+The loop has the kernel start the read, and asks the page cache with RWF_NOWAIT. After a miss it
 polls for about as long as the way to a thread and back would take. If the data has not arrived by
 then, a thread takes over the read in progress. Polling then backs off exponentially, so a slow disk
 wastes almost no CPU time.
@@ -36,14 +36,15 @@ class PolledReads:
 
     def pread(self, fd: int, length: int, offset: int) -> bytes:
         """Return exactly these bytes. Raises `OSError` if a thread must read them."""
+        # This starts a read of exactly the missing pages. A miss of RWF_NOWAIT starts none on some
+        # kernels, and on others it may read far ahead.
+        os.posix_fadvise(fd, offset, length, os.POSIX_FADV_WILLNEED)
         into = memoryview(bytearray(length))
         if _read_cached(fd, into, offset):
             return bytes(into)
         if self._skips:
             self._skips -= 1
             raise BlockingIOError
-        # Not every kernel starts the read for RWF_NOWAIT.
-        os.posix_fadvise(fd, offset, length, os.POSIX_FADV_WILLNEED)
         deadline = perf_counter() + POLL_SECONDS
         while not _read_cached(fd, into, offset):
             if perf_counter() > deadline:

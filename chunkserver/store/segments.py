@@ -628,7 +628,7 @@ class SegmentStore:
         The client verifies the data. Raises `NotFound`, or `Corrupt` if the header is malformed or
         the disk cannot be read. Raises `Busy` if the segment cannot be opened.
         """
-        return await self._read(chunk_id, lambda file, entry: read_chunk(file, entry, first, count))
+        return await self._read(chunk_id, partial(read_chunk, first=first, count=count))
 
     async def read_range(
         self, chunk_id: bytes, offset: int, length: int

@@ -138,12 +138,12 @@ class ChunkHeader:
             raise Corrupt(f"chunk header is truncated after {len(view)} bytes")
         stored = struct.unpack_from(f">{count}I", view, FIXED_SIZE)
         last = length - (count - 1) * BLOCK
-        for i, value in enumerate(stored):
-            plain = BLOCK if i < count - 1 else last
+        # Raw blocks all have the same length, which is checked only once.
+        for value, plain in (*dict.fromkeys(stored[:-1], BLOCK).items(), (stored[-1], last)):
             size = (value & ~COMPRESSED) - overhead * -(-plain // unit)
             # A compressed block must be shorter than its plain bytes, and any other equally long.
             if not 0 < size < plain if value & COMPRESSED else size != plain:
-                raise Corrupt(f"block {i} of a chunk has the impossible stored length {size}")
+                raise Corrupt(f"a block of a chunk has the impossible stored length {size}")
         if not whole:
             return FragmentHeader(view, stored)
         start = FIXED_SIZE + 4 * count
@@ -186,7 +186,8 @@ class ChunkHeader:
 
     def verify_id(self, chunk_id: bytes) -> None:
         """Raise `Corrupt` unless this is the header of that chunk."""
-        if with_copies(self.chunk_id, copies_of(chunk_id)) != chunk_id:
+        digest = self.chunk_id
+        if digest != chunk_id and with_copies(digest, copies_of(chunk_id)) != chunk_id:
             raise Corrupt(f"the header of chunk {chunk_id.hex()[:16]} does not match its id")
 
     def block_length(self, i: int) -> int:

@@ -11,7 +11,7 @@ from collections import Counter
 from itertools import chain
 
 from dfs.base.hashing import PARTITIONS, partition_of
-from dfs.base.ids import WHOLE, Redundancy, index_in, redundancy_of, scheme_in
+from dfs.base.ids import WHOLE, Redundancy, index_in, redundancy_of, scheme_in, scheme_of
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.cluster.node import Row
 
@@ -96,6 +96,6 @@ def preference(m: ClusterMap, chunk_id: bytes) -> tuple[Row, Row]:
     """The replicas of a chunk, and its fallback servers in order of preference."""
     first = replicas_of(m, chunk_id)
     others = m.preference(CHUNK, partition_of(chunk_id))
-    if scheme_in(redundancy_of(chunk_id)):
+    if scheme_of(chunk_id):
         others = tuple(dict.fromkeys((*old_replicas_of(m, chunk_id), *others)))
     return first, tuple(number for number in others if number not in first)

@@ -21,6 +21,7 @@ BUDGETS = {
     "append": Budget(calls=303, switches=6.55, messages=4.22),
     "overwrite": Budget(calls=414, switches=7.12, messages=4.36),
     "random_read": Budget(calls=224, switches=5.91, messages=2.01),
+    "page_read": Budget(calls=230, switches=3.95, messages=2.01),
     "create": Budget(calls=513, switches=0.43, messages=0.12),
     "shared_create": Budget(calls=963, switches=2.55, messages=2.23),
     "maildir": Budget(calls=1919, switches=8.64, messages=6.28),

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, TypeVar
 import trio
 
 from dfs.base.clock import Clock
-from dfs.base.ids import WHOLE, index_of, is_paged
+from dfs.base.ids import WHOLE, index_of, is_paged, scheme_of
 from dfs.base.overrides import has_parameter
 from dfs.chunks import format as chunks
 from dfs.chunks.excerpts import MAX_EXCERPT
@@ -113,7 +113,7 @@ class ChunkReader:
         """
         cluster = self._get_map()
         replicas, others = chunk_replicas.preference(cluster, chunk_id)
-        if replicas and not everywhere and index_of(chunk_id) != WHOLE:
+        if replicas and not everywhere and scheme_of(chunk_id) and index_of(chunk_id) != WHOLE:
             return [*replicas, *chunk_replicas.old_replicas_of(cluster, chunk_id)]
         first = len(replicas)
         random = self._random.random
@@ -180,10 +180,7 @@ class ChunkReader:
     ) -> Buffer:
         first = offset // chunks.BLOCK
         count = chunks.block_count(offset + length) - first
-
-        async def plain(answer: Buffer) -> Buffer:
-            return await self._verified(answer, chunk_id, offset, length)
-
+        plain = partial(self._verified, chunk_id=chunk_id, offset=offset, length=length)
         if length <= MAX_EXCERPT and is_paged(chunk_id):
             request = ChunkGetRequest(chunk_id, first, count, offset, length)
             size = max(length, chunks.PAGE)

@@ -53,7 +53,9 @@ async def renew_chunks(
             try:
                 gc_epochs[i] = await store.keep_stripe(chunk_id, least=least)
             except DfsError:
-                if lost is None or await unless_lost(chunk_id, store.read(chunk_id, 0, length)):
+                if lost is None:
+                    raise
+                if await unless_lost(chunk_id, store.read(chunk_id, 0, length)) is not None:
                     raise  # A stripe that only cannot be written is not lost.
         elif prepared := await unless_lost(chunk_id, again(chunk_id, length)):
             gc_epochs[i] = await store.put_prepared(prepared, durable=True, least=least)

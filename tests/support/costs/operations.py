@@ -15,12 +15,14 @@ import trio
 
 from dfs.client.keys.store import open_store
 from dfs.client.paths import write_path
+from dfs.client.registry import create_volume
 from dfs.metadata.intents.ring import RING_SIZE
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.testing.clusters import whole_cluster
 from dfs.testing.clusters.chunk_cluster import SimClock
 from dfs.testing.simulator.network import SimNetwork
 from dfs.testing.simulator.seeded import run_seeded
+from dfs.volume.entries import FORMAT_6
 from tests.support.costs.counting import Costs
 from tests.support.costs.model_kernel import model_mount
 
@@ -58,9 +60,9 @@ class Scene:
         self.bytes = Random(1).randbytes
         self._mounts = 0
 
-    async def mount(self, **options):
+    async def mount(self, volume="v", **options):
         self._mounts += 1
-        mount = model_mount(self.world, f"client{self._mounts}", "v", **options)
+        mount = model_mount(self.world, f"client{self._mounts}", volume, **options)
         return await self.stack.enter_async_context(mount)
 
     async def create_file(self, kernel, path, *, sync=False):
@@ -103,8 +105,8 @@ async def append(scene):
     await scene.measure(operation, await kernel.create("log", os.O_WRONLY | os.O_APPEND))
 
 
-async def _open_large_file(scene, content, flags):
-    kernel = await scene.mount(cache_bytes=CACHE)
+async def _open_large_file(scene, content, flags, **options):
+    kernel = await scene.mount(cache_bytes=CACHE, **options)
     await write_path(kernel.fs, b"large", content)
     await kernel.fs.session.sync()
     return await kernel.open("large", flags)
@@ -122,7 +124,7 @@ async def overwrite(scene):
     await scene.measure(operation, file)
 
 
-async def random_read(scene):
+async def random_read(scene, **options):
     """Read 4 KiB of a large file from a chunkserver on another machine."""
     random = Random(1)
     content = scene.bytes(LARGE_FILE)
@@ -131,7 +133,13 @@ async def random_read(scene):
         offset = random.randrange(0, LARGE_FILE, PAGE)
         assert await file.read(offset, PAGE) == content[offset : offset + PAGE]
 
-    await scene.measure(operation, await _open_large_file(scene, content, os.O_RDONLY))
+    await scene.measure(operation, await _open_large_file(scene, content, os.O_RDONLY, **options))
+
+
+async def page_read(scene):
+    """The same on an exclusive mount, which writes paged chunks."""
+    await create_volume(scene.world.connect("creator"), "paged", {FORMAT_6: True})
+    await random_read(scene, volume="paged", mode="rwx")
 
 
 async def create(scene, mounts=1):
@@ -249,6 +257,7 @@ OPERATIONS = {
         append,
         overwrite,
         random_read,
+        page_read,
         create,
         shared_create,
         maildir,

@@ -25,7 +25,6 @@ class PageCache:
 
     def __init__(self):
         self.outcomes = []
-        self.polled = 0  # reads
 
     def preadv(self, fd, buffers, offset, flags):
         assert flags == linux.RWF_NOWAIT
@@ -35,15 +34,11 @@ class PageCache:
             return 1
         raise OSError(code, os.strerror(code))
 
-    def advise(self, *_):
-        self.polled += 1
-
 
 @pytest.fixture
 def cache(monkeypatch):
     cache = PageCache()
     monkeypatch.setattr(linux, "preadv", cache.preadv)
-    monkeypatch.setattr(os, "posix_fadvise", cache.advise)
     return cache
 
 
@@ -79,12 +74,14 @@ async def test_a_fast_disk_is_polled_and_errors_are_left_to_a_thread(tmp_path, c
 async def test_a_slow_disk_is_rarely_polled_despite_cache_hits(tmp_path, cache, monkeypatch):
     monkeypatch.setattr(polled_reads, "POLL_SECONDS", -1)
     async with stored(RealDisk(tmp_path)) as is_read:
+        polled = 0
         for _ in range(300):
             cache.outcomes = [errno.EAGAIN] * 2
             assert not is_read()
+            polled += not cache.outcomes
             cache.outcomes = []
             assert is_read()
-        assert 5 < cache.polled < 15
+        assert 5 < polled < 15
 
 
 @pytest.mark.usefixtures("cache")
