@@ -12,6 +12,9 @@ so a lock is held until the batch is in the store's log, but not until the sync.
 garbage collector take the same lock, and spare blobs that were put since it made its decision.
 
 A blob of a sloppy quorum is stored like any other, and also has a hint (`blob_hints.py`).
+
+The row of a node with many extents can point to a patch (`patches/format.py`). Callers always put
+and get whole blobs.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -24,6 +27,8 @@ from dfs.env import Answer, Buffer, Handler, RequestContext
 from dfs.errors import Busy, Corrupt, InvalidArgument
 from dfs.metadata.blob_hints import BlobHint, BlobHints
 from dfs.metadata.digests import BLOBS, Op, PartitionDigests, partition_of_row
+from dfs.metadata.patches.batch import BlobRowBatch
+from dfs.metadata.patches.format import BLOB_PREFIX, expand
 from dfs.metadata.store.engine import Store
 from dfs.metadata.store.options import MAX_VALUE
 from dfs.rpc import calls
@@ -40,9 +45,10 @@ from dfs.wire.methods.blob_rpc import (
     BlobsRequest,
 )
 
-PREFIX = b"b"  # of the keys in the store: PREFIX + hash
+PREFIX = BLOB_PREFIX  # of the keys in the store: PREFIX + hash
 MAX_ERRORS = 100  # texts kept
 BATCH = 128 << 10  # bytes checked or written to the store at once: commits wait meanwhile
+DELETE_BATCH = 64  # blobs deleted at once, for the same reason
 REPLY = 48 << 20  # bytes of data in one answer
 MAX_HINTS = 1_000_000  # bounds their index in memory
 LIST_LIMIT = 1000  # names in one answer; their blobs are read to find them
@@ -58,8 +64,13 @@ class BlobService:
         *,
         run: int = 0,
         known_round: Callable[[], int] = lambda: 0,
+        may_patch: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`run` is a random ID of this start of the node; `known_round` returns the GC cycle."""
+        """`run` is a random ID of this start of the node; `known_round` returns the GC cycle.
+
+        `may_patch` is true once no release without patches can open the store, and stays true.
+        """
+        self.may_patch = may_patch
         self._arrivals = ArrivalLog(run, known_round, self._stored)
         self._store = store
         self._digests = digests
@@ -70,6 +81,7 @@ class BlobService:
         self.corrupt = 0  # bad copies met so far
         self.puts = 0
         self.held = 0  # puts of blobs that were here already
+        self.patches = 0  # blobs that were stored as patches
         self.gets = 0
 
     def handlers(self) -> dict[str, Handler]:
@@ -93,11 +105,14 @@ class BlobService:
         if blob_hash in self._bad:
             return None
         try:
-            data = self._store.get(PREFIX + blob_hash)
+            stored = self._store.get(PREFIX + blob_hash)
+            if stored is None:
+                return None
+            data = expand(self._store.get, blob_hash, stored)
         except Corrupt as e:
             self._report(f"blob {blob_hash.hex()[:16]}: {e}")
             return None
-        if data is not None and digest(data) != blob_hash:
+        if data is None or digest(data) != blob_hash:
             self._bad[blob_hash] = None
             self._report(f"blob {blob_hash.hex()[:16]}: stored bytes do not match the hash")
             return None
@@ -171,9 +186,13 @@ class BlobService:
             await self._write_now(blobs)
 
     async def _write_now(self, blobs: Sequence[tuple[bytes, bytes | None]]) -> None:
-        ops: list[Op] = [(PREFIX + blob_hash, data) for blob_hash, data in blobs]
-        ops += self._digest_ops(ops)
+        rows = BlobRowBatch(self._store, may_patch=self.may_patch())
+        for blob_hash, data in dict(blobs).items():
+            rows.change(blob_hash, data)
+        ops = rows.operations()
+        ops += self._digest_ops([(PREFIX + blob_hash, data) for blob_hash, data in blobs])
         await self._batch(ops)
+        self.patches += rows.patches
         for blob_hash, _ in blobs:
             self._bad.pop(blob_hash, None)
 
@@ -231,6 +250,13 @@ class BlobService:
 
         `before` is the number of a GC cycle.
         """
+        young: list[bytes] = []
+        for start in range(0, len(hashes), DELETE_BATCH):
+            young += await self._collect(hashes[start : start + DELETE_BATCH], before)
+        await self._store.sync()
+        return young
+
+    async def _collect(self, hashes: Sequence[bytes], before: int) -> list[bytes]:
         async with self._writing:
             young = [h for h in hashes if not self._arrivals.old(h, before)]
             kept = frozenset(young)
@@ -238,8 +264,15 @@ class BlobService:
                 [(h, None) for h in hashes if h not in kept and self._holds(PREFIX + h)]
             )
             await self.hints.remove(h for h in hashes if h not in kept)
-        await self._store.sync()
         return young
+
+    async def drop_orphans(self, keys: Sequence[bytes]) -> None:
+        """Delete those of these patches and bases that no blob needs. Raises `Corrupt`."""
+        async with self._writing:
+            rows = BlobRowBatch(self._store, may_patch=False)
+            for key in keys:
+                rows.drop_if_orphaned(key)
+            await self._batch(rows.operations())
 
     async def remove_bad(self) -> int:
         """Remove the bad copies met so far from the store; returns how many."""

@@ -31,6 +31,7 @@ from blake3 import blake3
 
 from dfs.base.hashing import PARTITION_SHIFT, PARTITIONS
 from dfs.errors import Corrupt
+from dfs.metadata.patches.format import place_of
 
 Op = tuple[bytes, bytes | None]  # for the store; None: delete
 Change = tuple[int, int, bytes, bytes | None, bytes | None]  # table, partition, row, old, new value
@@ -359,7 +360,7 @@ def recompute(
     while more:
         rows, more = rows_of(snapshot, table, partition, after)
         for row, value in rows:
-            if table == BLOBS and blake3(value).digest() != row[1:]:
+            if table == BLOBS and not _is_copy(row[1:], value):
                 continue  # a bad copy counts as absent, and is about to be
             sums[bucket_of(row)] += element(row, value_digest(table, row, value))
         if rows:
@@ -368,6 +369,11 @@ def recompute(
     stored = _sums(snapshot.scan(bucket_row(table, partition, 0)[:-1], b"", BUCKETS))
     errors = {b: (sums[b] - stored[b]) & _MASK for b in range(BUCKETS)}
     return {bucket: error for bucket, error in errors.items() if error}
+
+
+def _is_copy(name: bytes, stored: bytes) -> bool:
+    """Whether a row has its blob or points to a patch, which `sync/patch_repair.py` verifies."""
+    return blake3(stored).digest() == name or place_of(name, stored) is not None
 
 
 def _sums(rows: Sequence[tuple[bytes, bytes]]) -> list[int]:

@@ -8,7 +8,7 @@ from bisect import insort
 from collections.abc import Iterable
 
 OVERHEAD = 120  # bytes of a dict slot, two object headers and a place in the key list
-_FEW = 32  # new keys that are cheaper to insert than a pass that compares all keys
+_FEW = 256  # new keys that are cheaper to insert than a pass that compares all keys
 _EXPIRY = 90  # bytes of the pair and the number of a value that expires
 
 Value = bytes | None | tuple[bytes, int]  # None: deleted; with seconds since the epoch: expires

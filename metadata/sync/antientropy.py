@@ -31,6 +31,7 @@ from dfs.metadata.digests import (
     value_digest,
 )
 from dfs.metadata.kv import horizon, versions
+from dfs.metadata.patches.format import expand
 from dfs.metadata.sync.exchange import (
     BATCH_BYTES,
     BATCH_ITEMS,
@@ -293,6 +294,8 @@ class AntiEntropy:
         size = 0
         for taken, row in enumerate(rows):
             value = self.view.get(row)
+            if value is not None and table == BLOBS:
+                value = expand(self.view.get, row[1:], value)
             if value is None or self.holds_back(table, row, value, now):
                 continue
             size += len(value)

@@ -108,11 +108,12 @@ class Synchroniser:
         admit_move: Callable[[int], None],
         known_round: Callable[[], int] = lambda: 0,
         is_clearing: Callable[[int], bool] = lambda _: False,
+        may_patch: Callable[[], bool] = lambda: False,
     ) -> None:
         """`alive` is gossip's view of a peer, and `known_round` returns the GC cycle.
 
         `admit_move(bytes)` raises `DiskFull` if that much data from peers cannot be accepted.
-        `is_clearing` is that of `KvReplica`.
+        `is_clearing` is that of `KvReplica`, and `may_patch` that of `BlobService`.
         """
         self._env = env
         self.me = me
@@ -125,7 +126,11 @@ class Synchroniser:
         self._marked = False  # a new map made partitions wait, which is not durable yet
         self.digests = PartitionDigests(store)
         self.blobs = BlobService(
-            store, self.digests, run=env.random.getrandbits(62), known_round=known_round
+            store,
+            self.digests,
+            run=env.random.getrandbits(62),
+            known_round=known_round,
+            may_patch=may_patch,
         )
         self.pull_first = PullFirst(store)
         self.hints = HintStore(me, get_map, store, lambda: env.disk.usage()[0] // DISK_SHARE, alive)

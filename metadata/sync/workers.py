@@ -28,6 +28,7 @@ from dfs.env import Env
 from dfs.errors import Corrupt, DeadlineExceeded, DfsError, DiskFull, Unreachable
 from dfs.metadata.digests import BLOBS, REGISTERS, TABLES, OrderedRows
 from dfs.metadata.store.engine import Store
+from dfs.metadata.sync import patch_repair
 from dfs.metadata.sync.antientropy import members
 from dfs.metadata.sync.exchange import ExchangeResult
 from dfs.metadata.sync.pull import pull_partition
@@ -75,6 +76,8 @@ class SyncWorker(Worker):
         where = table, partition
         was_damaged = where in damaged
         try:
+            if table == BLOBS:
+                await patch_repair.remove_unreadable(self.sync, partition, self._rest)
             steps = rebuild(snapshots, *where, damaged=was_damaged, prepared=prepared)
             return await self.sync.run(steps, self._rest)
         except DfsError:
@@ -335,6 +338,7 @@ class DigestCheck(SyncWorker):
             self._finished = sync.now()
             self._table = 0
             await self._save()
+            await patch_repair.drop_orphans(sync, self._rest)
         drift = sync.digests.drift
         self.progress = f"{drift} sums found wrong since the start"
         if drift:
@@ -430,6 +434,7 @@ class StorageRepair(SyncWorker):
             losses = sync.store.lost()
             if not losses:
                 break
+            patch_repair.note_losses(sync, losses)
             steps = repair_lost(
                 sync.antientropy,
                 sync.pull_first,

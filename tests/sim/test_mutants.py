@@ -345,6 +345,8 @@ PINS = {
         "unjudged": (0, "C6:"),
         "for_ever": (3, "C6:"),
         "half_counted": (3, "C4:"),
+        "base_freed": (2, "C4:"),
+        "base_kept": (2, "C6:"),
     },
     "sync": {
         "notall": (51, "deleted values are back"),

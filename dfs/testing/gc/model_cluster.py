@@ -22,6 +22,7 @@ from dfs.daemon.gc_cycle import GcCycleKeeper
 from dfs.env import Buffer, Buffers, Endpoint, Env, Handler, Processes, RequestContext
 from dfs.errors import DeadlineExceeded, DfsError, Unreachable
 from dfs.metadata.blobs import PREFIX, BlobService
+from dfs.metadata.patches.format import place_of
 from dfs.rpc.mapkeeper import await_reply, stale_epoch_error
 from dfs.testing.clusters.fixed_map import FixedMapKeeper
 from dfs.testing.gc.fast_loop import Event, Loop, Task, at_once, sleep
@@ -99,6 +100,7 @@ class SweepServer:
                 cast("Store", self.rows),
                 run=cluster.random.getrandbits(62),
                 known_round=lambda: self.rounds.now,
+                may_patch=lambda: cluster.begun >= self.number,  # The nodes switch one by one.
             )
             self.handlers = self.blobs.handlers()
         self.handlers |= self.rounds.handlers()
@@ -117,12 +119,21 @@ class SweepServer:
         """Return the IDs of the stored chunks or blobs."""
         if self.role == CHUNK:
             return iter(self.chunks.store.index)
-        return (row[1:] for row in self.rows.rows)
+        return (row[1:] for row in self.rows.rows if row.startswith(PREFIX))
+
+    def unneeded_rows(self) -> list[bytes]:
+        """Return the keys of the patches and bases that no stored blob uses."""
+        keys = set(self.rows.rows)
+        for name in self.names():
+            keys.remove(PREFIX + name)
+            if place := place_of(name, self.rows.rows[PREFIX + name]):
+                keys -= {place.key(name), place.base_key}
+        return sorted(keys)
 
     def holds(self, name: bytes) -> bool:
         if self.role == CHUNK:
             return self.chunks.store.has(name)
-        return PREFIX + name in self.rows.rows
+        return self.blobs.get(name) is not None
 
 
 class SweepNetwork:
@@ -367,7 +378,12 @@ class SweepCluster:
                     entries = node.store.index.page(partition, b"", len(node.store.index))
                     await server.hand_over._hand_over(partition, 0, entries, 0)
         up = [server for server in self.metadata if server.up]
-        rows = {row: data for server in up for row, data in server.rows.rows.items()}
+        rows = {
+            PREFIX + name: blob
+            for server in up
+            for name in server.names()
+            if (blob := server.blobs.get(name)) is not None
+        }
         for server in up:
             lacking = [
                 item

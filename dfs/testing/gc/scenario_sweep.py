@@ -50,6 +50,9 @@ from dfs.metadata.gc.cycle import GcCycle
 from dfs.metadata.gc.refcounts import RefCounts
 from dfs.metadata.leader import core
 from dfs.metadata.leader.checkpoints import checkpointer
+from dfs.metadata.patches import batch, selection
+from dfs.metadata.patches.batch import BlobRowBatch
+from dfs.metadata.patches.format import SERIES_SIZE
 from dfs.rpc import hedging
 from dfs.testing.gc import fast_loop
 from dfs.testing.gc.fast_loop import Loop, Task, sleep
@@ -75,6 +78,8 @@ MUTANTS = {
     "unjudged": "new chunks on a server are never checked for references",
     "for_ever": "a tree that was counted once is never given up",
     "half_counted": "a cycle deletes although it ran out of time while it counted",
+    "base_freed": "the base of patches is deleted with the first of them",
+    "base_kept": "the base of patches is never deleted",
 }
 _WAIT = (  # modules whose coroutines run in `fast_loop`
     *(hedging, blobs, checkpointer, chunkclient, collecting, dedup, groupsync, checkpoints, put),
@@ -87,6 +92,11 @@ _PATIENT = [  # older clients, which wait for each server until it answers or ti
     (touch, "REPLY_TIMEOUT", inf), (touch, "GRACE", inf),
 ]  # fmt: skip
 _SHORT = [(budget, "MILLISECONDS", 0), (counting, "AT_ONCE", 2), (collecting, "PAGE", 4)]
+_PATCHED = [  # The model's tree nodes are tiny. With few series, they still share their bases.
+    (selection, "MIN_BYTES", 0),
+    (selection, "EXTENT_SHARE", 0),
+    (batch, "series_of", lambda node: node.level.to_bytes(SERIES_SIZE)),
+]
 
 
 class SweepWorld:
@@ -326,6 +336,11 @@ class SweepWorld:
             for name in server.names()
             if name not in needed[server.role] and name not in passing
         ]
+        self.found += [
+            f"C6: row {key.hex()} is at node {server.number}, and no tree node needs it"
+            for server in cluster.metadata
+            for key in server.unneeded_rows()
+        ]
 
     async def finish_deletions(self, program: SweepProgram) -> None:
         """Finish the volume deletions that were interrupted before the name was removed."""
@@ -348,13 +363,15 @@ def run(seed: int, *, mutant: str | None = None) -> list[str]:
 def play(seed: int, *, mutant: str | None = None) -> SweepWorld:
     """Run one seed and return the final world.
 
-    Odd seeds use the `_PATIENT` clients, and every fifth seed uses `_SHORT` cycles.
+    Odd seeds use the `_PATIENT` clients, and every fifth seed uses `_SHORT` cycles. Two of three
+    seeds store tree nodes as patches.
     """
     changes = [
         (agreed_time, "read_time", _own_time),
         *_broken(mutant),
         *(_PATIENT if seed % 2 else ()),
         *(_SHORT if seed % 5 == 3 else ()),
+        *(_PATCHED if seed % 3 else ()),
     ]
     with _replaced(changes), fast_loop.replacing(_WAIT):
         world = SweepWorld(seed)
@@ -402,6 +419,8 @@ def _broken(mutant: str | None) -> list[tuple[Any, str, Any]]:
         "unjudged": [(GcCycle, "_check_new_objects", _doing_nothing)],
         "for_ever": [(RootCounter, "begin_release", lambda *_: None)],
         "half_counted": [(GcCycle, "_await_count", lambda _: None)],
+        "base_freed": [(BlobRowBatch, "_is_needed", lambda *_: False)],
+        "base_kept": [(BlobRowBatch, "_is_needed", lambda *_: True)],
     }
     return changes[mutant] if mutant else []
 

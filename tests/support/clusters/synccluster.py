@@ -34,6 +34,7 @@ class Node:
     def __init__(self, cluster, number):
         self.cluster = cluster
         self.number = number
+        self.may_patch = False
         random = Random(number)
         self.disk = SimDisk(random, sync_delay=0.001)
         self.scope = trio.CancelScope()
@@ -54,6 +55,7 @@ class Node:
             is_clearing=lambda partition: self.registers.is_clearing(partition),
             alive=lambda n: n not in cluster.down,
             admit_move=lambda size: self.admit_move(size),
+            may_patch=lambda: self.may_patch,
         )
         self.sync.load()
         self.registers = registers = KvReplica(

@@ -1,0 +1,1 @@
+"""Stores the versions of a tree node as patches of a shared base."""
