@@ -185,17 +185,19 @@ class Bookkeeper:
         children = defaultdict[Presence, Counter[bytes]](Counter)
         chunks = defaultdict[Presence, Counter[bytes]](Counter)
         sizes: dict[bytes, int] = {}
+        leaves = defaultdict[PresenceChange, list[TreeNode]](list)
         for name, change in changes.items():
-            if nodes[name].level:
-                counts = children
-                targets = nodes[name].values
+            node = nodes[name]
+            if node.level:
+                children[change.new].update(node.values)
+                children[change.old].subtract(node.values)
             else:
-                found = [*references(nodes[name])]
-                sizes |= {one.chunk_id: min(one.size, MAX_CHUNK) for one in found}
-                counts = chunks
-                targets = [one.chunk_id for one in found]
-            counts[change.new].update(targets)
-            counts[change.old].subtract(targets)
+                leaves[change].append(node)
+        for change, alike in leaves.items():
+            for found in references(*alike):
+                sizes[found.chunk_id] = min(found.size, MAX_CHUNK)
+                chunks[change.new][found.chunk_id] += found.extents
+                chunks[change.old][found.chunk_id] -= found.extents
         ledger.refer_to_nodes(children)
         changed = ledger.refer(CHUNK, chunks)
         retained = self._passed_to_history(CHUNK, changed)

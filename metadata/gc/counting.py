@@ -27,7 +27,7 @@ from dfs.metadata.gc.refcounts import (
     RefCounts,
     Reference,
 )
-from dfs.volume.items import EXTENT, decode_extent
+from dfs.volume.items import EXTENT, IN_CHUNK, decode_extent
 from dfs.volume.trees.node import TreeNode, decode
 
 AT_ONCE = 256  # nodes in memory, besides the names of their children
@@ -146,7 +146,7 @@ class RootCounter:
     ) -> tuple[Counter[bytes], list[Reference]]:
         """Return the nodes and chunks that these nodes reference."""
         children: Counter[bytes] = Counter()
-        found: list[Reference] = []
+        leaves: list[TreeNode] = []
         try:
             blobs = await self._fetch(names)
             for name in names:
@@ -156,7 +156,8 @@ class RootCounter:
                 if node.level:
                     children.update(node.values)
                 else:
-                    found += references(node)
+                    leaves.append(node)
+            found = [*references(*leaves)]
         except (NotFound, Corrupt) as e:
             raise _unreadable(root, e) from e
         return children, found
@@ -166,10 +167,23 @@ def _unreadable(root: bytes, why: DfsError) -> Unreadable:
     return Unreadable(f"tree {root.hex()[:16]} cannot be read: {why}")
 
 
-def references(leaf: TreeNode) -> Iterator[Reference]:
-    """Yield one reference for each extent of a leaf that points to a chunk."""
-    for key, value in zip(leaf.keys, leaf.values, strict=True):
-        if key[8] == EXTENT:
+def references(*leaves: TreeNode) -> Iterator[Reference]:
+    """Yield one reference for each chunk to which the extents of these leaves point.
+
+    The extents of an aged file share few chunks, so this saves most of the database's work.
+    """
+    first: dict[bytes, tuple[int, bytes]] = {}  # chunk -> its size, and the key of an extent
+    uses: list[bytes] = []
+    for leaf in leaves:
+        for key, value in zip(leaf.keys, leaf.values, strict=True):
+            if key[8] != EXTENT:
+                continue
             extent = decode_extent(value)
-            if extent[1]:
-                yield Reference(extent[2], extent[4], int.from_bytes(key[:8], "big"))
+            if extent[IN_CHUNK] == 1:
+                _, _, chunk_id, _, size = extent
+                uses.append(chunk_id)
+                if chunk_id not in first:
+                    first[chunk_id] = size, key
+    for chunk_id, extents in Counter(uses).items():
+        size, key = first[chunk_id]
+        yield Reference(chunk_id, size, int.from_bytes(key[:8], "big"), extents)

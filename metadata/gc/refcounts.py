@@ -68,11 +68,12 @@ CREATE TRIGGER garbage_removed AFTER DELETE ON waiting BEGIN
 
 
 class Reference(NamedTuple):
-    """One extent's reference to a chunk."""
+    """The references of some extents to one chunk."""
 
     chunk_id: bytes
     size: int  # plain bytes of the chunk
-    ino: int
+    ino: int  # of one of them
+    extents: int = 1
 
 
 class Garbage(NamedTuple):
@@ -191,14 +192,16 @@ class RefCounts:
     def ref_chunks(self, found: Iterable[Reference], family: bytes) -> None:
         """Count references to chunks."""
         self._db.executemany(
-            "INSERT INTO chunk VALUES (?, 1, ?, ?, ?) ON CONFLICT (id) DO UPDATE SET n = n + 1",
-            [(r.chunk_id[:SHORT], r.size, r.ino, family) for r in found],
+            "INSERT INTO chunk VALUES (?, ?, ?, ?, ?)"
+            " ON CONFLICT (id) DO UPDATE SET n = n + excluded.n",
+            [(r.chunk_id[:SHORT], r.extents, r.size, r.ino, family) for r in found],
         )
 
     def unref_chunks(self, gone: Sequence[Reference]) -> list[Reference]:
         """Remove references to chunks, and return one for each chunk that has none left."""
         self._db.executemany(
-            "UPDATE chunk SET n = n - 1 WHERE id = ?", [(r.chunk_id[:SHORT],) for r in gone]
+            "UPDATE chunk SET n = n - ? WHERE id = ?",
+            [(r.extents, r.chunk_id[:SHORT]) for r in gone],
         )
         each = {r.chunk_id: r for r in gone}
         return [each[name] for name in self._dead("chunk", each)]
