@@ -180,6 +180,7 @@ class MetadataNode:
             env, self._number, self._get_map, store, write=self._write_kv_rows, alive=self.is_up,
             admit_move=self._disk_watch.check_move, known_round=lambda: rounds.now,
             is_clearing=lambda partition: self.kv.registers.is_clearing(partition),
+            may_patch=lambda: self.kv.format.allows_format_6,
         )  # fmt: skip
         sync.load()
         self._discard = Discard(env, sync, lambda: self.kv.keyspaces.catalog())
