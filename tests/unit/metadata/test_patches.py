@@ -14,7 +14,9 @@ from dfs.metadata.blobs import BlobService
 from dfs.metadata.patches.batch import BlobRowBatch
 from dfs.metadata.patches.format import BASE, PREFIX, PatchPlace, expand, place_of, read_base
 from dfs.metadata.store.engine import Store
+from dfs.testing.clusters.metadata_cluster import MetadataCluster
 from dfs.testing.simulator.disk import SimDisk
+from dfs.testing.simulator.network import SimNetwork
 from dfs.testing.simulator.processes import SimProcesses
 from dfs.volume import items
 from dfs.volume.trees.node import MAGIC, encode
@@ -24,11 +26,11 @@ from tests.support.workloads.aged_trees import PAGE, AgedTree
 GOLDEN = Path(__file__).parents[2] / "data" / "tree-patches-1.bin"
 
 
-async def new_service(*, may_patch=True):
+async def new_service():
     random = Random(1)
     env = Env(SystemClock(), SimDisk(random), None, SimProcesses(random), random)
     store = await Store.open(env)
-    return store, BlobService(store, may_patch=lambda: may_patch)
+    return store, BlobService(store, may_patch=lambda: True)
 
 
 def versions(count, *, seed=1, ino=9, extents=60, more=()):
@@ -68,9 +70,19 @@ async def test_scattered_pages_cost_a_fraction_of_their_leaves_for_good(mib, fil
 
 
 async def test_nothing_is_patched_before_the_upgrade_is_complete():
-    store, blobs = await new_service(may_patch=False)
-    await blobs.put(leaves := versions(3))
-    assert dict(store.iterate()) == {b"b" + digest(leaf): leaf for leaf in leaves}
+    old, new = versions(2)
+    async with trio.open_nursery() as nursery:
+        network = SimNetwork(Random(1), SystemClock())
+        nursery.start_soon(network.run)
+        cluster = MetadataCluster(1, network, nursery)
+        await cluster.start()
+        node = cluster.nodes[1].node
+        await node.blobs.put([old])
+        assert node.store.scan(b"b") == [(b"b" + digest(old), old)]
+        node.kv.format.allows_format_6 = True
+        await node.blobs.put([new])
+        assert place_in(node.store, digest(new))
+        nursery.cancel_scope.cancel()
 
 
 async def test_other_blobs_are_stored_whole():
