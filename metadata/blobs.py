@@ -76,6 +76,7 @@ class BlobService:
         self._digests = digests
         self._writing = trio.Lock()
         self._bad: dict[bytes, None] = {}  # answered as absent until removed or put again
+        self._deleting: set[bytes] = set()  # answered as absent too; see `_write_now`
         self.hints = BlobHints(store)
         self.errors: list[str] = []
         self.corrupt = 0  # bad copies met so far
@@ -102,7 +103,7 @@ class BlobService:
     def get(self, blob_hash: bytes) -> bytes | None:
         """The verified blob, or None when it is absent or its copy here is bad."""
         self.gets += 1
-        if blob_hash in self._bad:
+        if blob_hash in self._bad or blob_hash in self._deleting:
             return None
         try:
             stored = self._store.get(PREFIX + blob_hash)
@@ -191,7 +192,14 @@ class BlobService:
             rows.change(blob_hash, data)
         ops = rows.operations()
         ops += self._digest_ops([(PREFIX + blob_hash, data) for blob_hash, data in blobs])
-        await self._batch(ops)
+        # The store may flush before it applies the batch. A put that found one of the deleted blobs
+        # meanwhile would be acknowledged without a write, and the blob would then disappear. The
+        # blobs therefore count as absent from now on, so that such a put queues for the lock.
+        self._deleting = {blob_hash for blob_hash, data in blobs if data is None}
+        try:
+            await self._batch(ops)
+        finally:
+            self._deleting = set()
         self.patches += rows.patches
         for blob_hash, _ in blobs:
             self._bad.pop(blob_hash, None)

@@ -354,3 +354,21 @@ async def test_the_newest_errors_are_kept_up_to_the_limit():
     await call(blobs, "blob.get", (hashes,))
     assert len(blobs.errors) == module.MAX_ERRORS
     assert hashes[-1].hex()[:16] in blobs.errors[-1]
+
+
+async def test_a_put_survives_a_deletion_that_waits_for_the_store(monkeypatch):
+    store = await Store.open(make_env())
+    blobs = BlobService(store)
+    (name,) = await blobs.put([b"needed again"])
+    batch = store.batch
+
+    async def after_a_flush(ops, **options):
+        await trio.sleep(1)
+        await batch(ops, **options)
+
+    monkeypatch.setattr(store, "batch", after_a_flush)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(blobs.collect, [name], 5)
+        await wait_all_tasks_blocked()
+        await blobs.put([b"needed again"])
+    assert blobs.get(name) == b"needed again"
