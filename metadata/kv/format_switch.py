@@ -75,7 +75,7 @@ class RegisterFormatSwitch:
             )
         elif self.in_use < PAGED and self._created_with < PAGED:
             log.info("volumes keep their format until you run `dfs kv upgrade`")
-        while stored_format(self._store) < NEWEST:
+        while not self.allows_format_6:
             try:
                 await self._adopt(self.in_use)
                 found, failed = await self._survey(METADATA, self.in_use)
@@ -134,7 +134,9 @@ class RegisterFormatSwitch:
         require_known(number)
         self.in_use = number = max(self.in_use, number)
         state = pack((number, self._created_with))
-        if self._store.get(ROW) != state:
+        # A cancelled request may have written the row without waiting for its sync.
+        is_unconfirmed = number >= PAGED and not self.allows_format_6
+        if is_unconfirmed or self._store.get(ROW) != state:
             await self._store.batch([(ROW, state)])
             self.allows_format_6 |= number >= PAGED
 

@@ -91,7 +91,7 @@ def test_a_user_without_grants_cannot_learn_about_other_users():
         if may(Grants(b"k1"), name, *([b"?"] * len(method.takes)))
     }
     assert free == {
-        "ping", "map.get", "node.status", "node.space", "node.survey", "gc.wanted",
+        "ping", "map.get", "node.status", "node.space", "node.survey", "node.format", "gc.wanted",
         "auth.volumes", "auth.ticket", "kv.keyspaces",  # These answer by the grants.
         "blob.get", "chunk.door", "chunk.gather", "chunk.get", "chunk.queue", "chunk.report",
     }  # fmt: skip
