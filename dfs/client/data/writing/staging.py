@@ -34,7 +34,7 @@ from dfs.client.session.commit.staged_batch import StagedBatch
 from dfs.client.session.commit.write_lease import MAX_STAGED_FILE
 from dfs.client.session.session import Session
 from dfs.errors import DfsError
-from dfs.volume import items
+from dfs.volume import extents, items
 from dfs.volume.ageing import SMALL_FILE
 from dfs.volume.effects import TYPE_BYTE
 from dfs.volume.view import Txn, View
@@ -56,15 +56,12 @@ class _StagedFile:
         self.pieces: list[bytes] = []
         self.length = 0
         while (key := items.extent_key(ino, self.length)) in keys and (value := view.changed(key)):
-            extent = items.decode_extent(value)
-            if extent[items.IN_CHUNK] != 0:
-                break
-            length, _, data = extent
-            if self.length + length > items.MAX_EXTENT:
+            (extent,) = extents.decode([(key, value)])
+            if extent.data is None or extent.end > items.MAX_EXTENT:
                 break
             self.found[key] = value
-            self.pieces.append(data)
-            self.length += length
+            self.pieces.append(extent.data)
+            self.length = extent.end
 
     def replace(self, txn: Txn, chunk_id: bytes) -> bool:
         """Refer to the chunk instead, unless one of the extents has changed."""
