@@ -148,7 +148,7 @@ def prepare_chunk(store: ChunkStore, data: Buffers, *, paged: bool) -> Awaitable
 
 
 @runtime_checkable
-class EncodedChunkSource(Protocol):
+class _ReadsEncoded(Protocol):
     """A store that also returns chunks as they are stored. COMPAT(0.5): `ChunkStore` need not."""
 
     async def read_encoded(self, chunk_id: bytes) -> Buffer:
@@ -157,7 +157,7 @@ class EncodedChunkSource(Protocol):
 
 async def prepare_again(store: ChunkStore, chunk_id: bytes, length: int) -> PreparedChunk:
     """Read a replicated chunk, so that it can be put under the same ID. Raises as `read`."""
-    if is_paged(chunk_id) and isinstance(store, EncodedChunkSource):
+    if is_paged(chunk_id) and isinstance(store, _ReadsEncoded):
         # Encoding the plain data anew could compress it differently, which changes this ID.
         return PreparedChunk(chunk_id, [await store.read_encoded(chunk_id)], ())
     data = await store.read(chunk_id, 0, length)

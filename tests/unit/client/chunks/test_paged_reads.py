@@ -6,24 +6,26 @@ from random import Random
 import pytest
 import trio
 
-from dfs.base.ids import MIN_STRIPE, as_paged, is_paged, scheme_of
+from dfs.base.ids import MIN_STRIPE, Scheme, as_paged, is_paged, scheme_of
 from dfs.chunks.format import BLOCK, PAGE
+from dfs.chunkserver.store.open_segments import segment_name
 from dfs.client.chunks.renewal import renew_chunks
 from dfs.client.chunks.store import prepare_chunk
 from dfs.client.diskcache.blocks import CacheFormat
+from dfs.client.scheduler.scheduler import scheduler_of
 from dfs.cluster.chunk_replicas import replicas_of
 from dfs.errors import InvalidArgument
 from dfs.testing.chunks.stripe_cluster import stripe_cluster
 from tests.unit.chunks.fragment_samples import SEALER
-from tests.unit.client.chunks.test_stripe_client import SCHEME, connect
 
+SCHEME = Scheme(k=4, m=2)
 DATA = bytes(BLOCK) + Random(1).randbytes(MIN_STRIPE)
 
 
 @asynccontextmanager
 async def written(size):
     async with stripe_cluster(SCHEME, 6, per_host=2) as cluster:
-        client = connect(cluster)
+        client = cluster.client(copies=SCHEME.redundancy())
         client.encrypt(SEALER)
         prepared = await prepare_chunk(client, DATA[:size], paged=True)
         await client.put_prepared(prepared, durable=True)
@@ -52,12 +54,25 @@ async def test_a_page_costs_a_page_and_survives_the_loss_of_two_servers(size):
         assert await client.read(chunk_id, 1, size - 1) == DATA[1:size]
 
 
+async def test_a_damaged_page_is_read_from_another_replica_and_repaired():
+    async with written(2 * BLOCK) as (cluster, client, chunk_id):
+        intact, *damaged = replicas_of(cluster.map, chunk_id)
+        for number in damaged:
+            entry = cluster.nodes[number].store.index.get(chunk_id)
+            cluster.disks[number].flip(segment_name(entry.segment), entry.offset + entry.stored - 1)
+        scheduler_of(client.rpc, cluster.clock).speeds.note(intact, PAGE, 1.0)  # It is asked last.
+        assert await client.read(chunk_id, 2 * BLOCK - 9, 9) == DATA[2 * BLOCK - 9 : 2 * BLOCK]
+        assert client.statistics()["corrupt"] == 2
+        await trio.sleep(10)
+        assert await cluster.holders(chunk_id) == sorted([intact, *damaged])
+
+
 async def test_a_client_that_would_encode_a_chunk_differently_renews_it():
     async with written(BLOCK) as (cluster, _, chunk_id):
         stores = [cluster.nodes[number].store for number in replicas_of(cluster.map, chunk_id)]
         for store in stores[1:]:
             await store.drop([chunk_id])
-        await renew_chunks(connect(cluster, "keyless"), cluster.clock, {chunk_id: BLOCK})
+        await renew_chunks(cluster.client("keyless"), cluster.clock, {chunk_id: BLOCK})
         assert sum(store.has(chunk_id) for store in stores) >= 2
 
 
