@@ -16,7 +16,7 @@ from dfs.env import Buffer
 from dfs.errors import DfsError
 
 TIME_LIMIT = 0.05  # seconds; half of the shortest silence after which a client hedges
-FIRST_RANGES = 16  # that are read before the pace of the disk is known
+FIRST_BYTES = 128 << 10  # that are read before the pace of the disk is known
 GROWTH = 16  # the largest factor by which a step extends a reply; its start may have been cached
 
 
@@ -29,7 +29,7 @@ async def gather(
     ranges = ranges[: bisect_right(totals, MAX_CHUNK) or 1]
     began = clock.monotonic()
     answers: list[list[Buffer] | DfsError] = []
-    count = FIRST_RANGES
+    count = bisect_right(totals, FIRST_BYTES) or 1
     while count > 0 and len(answers) < len(ranges):
         answers += await store.read_ranges(ranges[len(answers) : len(answers) + count])
         spent = max(clock.monotonic() - began, TIME_LIMIT / GROWTH)

@@ -8,7 +8,8 @@ import pytest
 import trio
 
 from dfs.base.ids import Scheme, stored_ids
-from dfs.chunks.format import read_unit
+from dfs.chunks.format import PAGE, read_unit
+from dfs.chunks.sealing import Sealer
 from dfs.chunkserver import gathering
 from dfs.chunkserver.handlers import ChunkHandlers
 from dfs.client.chunks import batch_reader
@@ -33,10 +34,12 @@ def _without_workers(monkeypatch):
 
 
 @asynccontextmanager
-async def stored(copies=3, servers=3, seed=1):
+async def stored(copies=3, servers=3, seed=1, sealer=None):
     """Yield a cluster, and the bytes of 2 MiB of ranges in three paged chunks and another."""
     async with stripe_cluster(SCHEME, servers, seed=seed) as cluster:
         writer = cluster.client("writer", copies=copies)
+        if sealer:
+            writer.encrypt(sealer)
         wanted = {}
         for paged in (True, True, True, False):
             data = cluster.random.randbytes(MIB)
@@ -85,6 +88,17 @@ async def test_a_corrupt_copy_is_reported_and_never_delivered(copies):
             await read_all(cluster.client(f"reader{number}"), wanted)
         await trio.sleep(1)
         assert any(chunk_id in node.store.quarantine.ids for node in cluster.nodes.values())
+
+
+@pytest.mark.full
+@both_forms
+async def test_encrypted_ranges_share_requests(copies):
+    sealer = Sealer(bytes(32))
+    async with stored(copies, sealer=sealer) as (cluster, wanted):
+        client = cluster.client()
+        client.encrypt(sealer)
+        await read_all(client, wanted)
+        assert client.statistics()["reads"] <= 12
 
 
 @pytest.mark.full
@@ -181,7 +195,7 @@ async def test_slow_disks_are_not_asked_twice(copies):
         for _ in range(8):
             await read_all(client, wanted)
         await trio.sleep(30)
-        assert cluster.served_bytes() < 1.4 * 16 * MIB
+        assert cluster.served_bytes() < 1.35 * 16 * MIB  # Proofs alone add 8 %.
 
 
 @pytest.mark.full
@@ -189,7 +203,7 @@ async def test_a_slow_disk_answers_with_the_first_ranges():
     async with stored() as (cluster, wanted):
         cluster.disks[1].rate = MIB
         (sizes,) = await cluster.call(1, "chunk.gather", tuple(wanted))
-        assert len(sizes) == gathering.FIRST_RANGES
+        assert len(sizes) == gathering.FIRST_BYTES // PAGE
 
 
 @pytest.mark.full

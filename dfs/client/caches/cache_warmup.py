@@ -7,12 +7,12 @@ from functools import partial
 
 import trio
 
-from dfs.client.chunks.ranges import ChunkRange
 from dfs.client.data.cache import SMALL
 from dfs.client.diskcache.cache import DiskCache
 from dfs.client.filesystem import FileSystem
 from dfs.client.paths import walk
 from dfs.client.posix.attributes import Attr
+from dfs.client.scheduler.ranges import ChunkRange
 from dfs.errors import ConfigError, DfsError, FsError
 from dfs.volume import extents
 from dfs.volume.items import extent_key

@@ -19,10 +19,10 @@ import trio
 from dfs.base.clock import Clock
 from dfs.base.ids import fragment_id, rows_of, scheme_of
 from dfs.chunks import format as chunks
-from dfs.client.chunks.ranges import ChunkRange, Deliver, ReadRange, read_each
 from dfs.client.chunks.read_race import MAX_RESTRAINT, ReadRace
 from dfs.client.chunks.reader import MIN_PIECE, PIECE_TIME, ChunkReader, replaced_standstill
 from dfs.client.scheduler.demand import demand_for
+from dfs.client.scheduler.ranges import ChunkRange, Deliver, ReadRange, read_each
 from dfs.client.scheduler.scheduler import scheduler_of
 from dfs.cluster.chunk_replicas import replicas_of
 from dfs.cluster.map import CHUNK, ClusterMap
@@ -179,10 +179,10 @@ class BatchReader:
             served = len(reply.sizes) or len(ranges)  # An empty reply must not be asked for again.
             if lacking := [r for r in ranges[:served] if r in call.pending]:
                 self._start(call, lacking, _Attempt(tried))
-            # The disk is slow, so the rest is spread over more of its threads, or over more disks.
-            middle = (served + len(ranges)) // 2
-            for half in filter(None, (ranges[served:middle], ranges[middle:])):
-                self._start(call, half, _Attempt(attempt.tried))
+            # The disk is slow, so a long rest is spread over more of its threads, or more disks.
+            middle = max(2 * served, (served + len(ranges)) // 2)
+            for rest in filter(None, (ranges[served:middle], ranges[middle:])):
+                self._start(call, rest, _Attempt(attempt.tried))
 
     def _hedge(
         self, call: _Gathering, ranges: list[ChunkRange], tried: frozenset[int], race: _BatchRace

@@ -35,7 +35,6 @@ from dfs.client.chunks.barrier import ChunkBarrier
 from dfs.client.chunks.batch_reader import BatchReader
 from dfs.client.chunks.put import ChunkPut
 from dfs.client.chunks.quorum_watch import QuorumWatch
-from dfs.client.chunks.ranges import ChunkRange, Deliver, read_each
 from dfs.client.chunks.reader import ChunkReader
 from dfs.client.chunks.relay_routes import RelayRoutes
 from dfs.client.chunks.store import PreparedChunk, PreparedStripe
@@ -49,6 +48,7 @@ from dfs.client.diskcache.cache import DiskCache
 from dfs.client.diskcache.directory import CacheDirectory
 from dfs.client.scheduler.demand import SMALL
 from dfs.client.scheduler.lane import MAX_SILENCE, Lane
+from dfs.client.scheduler.ranges import ChunkRange, Deliver, read_each
 from dfs.client.scheduler.scheduler import scheduler_of
 from dfs.client.scheduler.transfer import ScheduledTransfer
 from dfs.cluster import chunk_replicas

@@ -6,7 +6,6 @@ from functools import partial
 import trio
 
 from dfs.base.codec import Buffer
-from dfs.client.chunks.ranges import ChunkRange, Deliver, batched_reads_of, read_each
 from dfs.client.chunks.store import (
     ChunkStore,
     PreparedChunk,
@@ -15,6 +14,7 @@ from dfs.client.chunks.store import (
     sync_chunks,
 )
 from dfs.client.hard.outages import OutageRetrier
+from dfs.client.scheduler.ranges import ChunkRange, Deliver, batched_reads_of, read_each
 from dfs.env import Buffers
 from dfs.errors import DfsError, FsError
 

@@ -21,10 +21,10 @@ import trio
 from dfs.base.allowance import MemoryAllowance
 from dfs.base.codec import Buffer
 from dfs.chunks.format import PAGE, read_unit
-from dfs.client.chunks.ranges import ChunkRange, batched_reads_of
 from dfs.client.data.tasks import BackgroundTasks
 from dfs.client.hard.outages import OUTAGE_ERRORS
 from dfs.client.scheduler.demand import Demand, Urgency, current_demand
+from dfs.client.scheduler.ranges import ChunkRange, batched_reads_of
 from dfs.errors import DfsError
 from dfs.volume import extents
 
@@ -117,16 +117,16 @@ class ChunkCache:
             "fetching": self._fetching,
         }
 
-    def peek(self, piece: extents.Piece) -> memoryview | None:
-        """Return the bytes of a piece if one cached part has them all."""
+    def find(self, piece: extents.Piece) -> CachedPart | None:
+        """Return the one part that has a whole piece, or that is being fetched for it, if any."""
         offset = piece.chunk_offset
-        end = offset + piece.length
         part = self._first_from(piece.chunk_id, offset)
-        if part is None or part.data is None or offset < part.start or part.end < end:
+        if part is None or offset < part.start or part.end < offset + piece.length:
             return None
-        self._hits += 1
-        self._parts[part] = self._parts.pop(part)
-        return part.data[offset - part.start : end - part.start]
+        if part.data is not None:
+            self._hits += 1
+            self._parts[part] = self._parts.pop(part)
+        return part
 
     async def read(
         self, chunk_id: bytes, offset: int, length: int, chunk_length: int, *, small: bool = False

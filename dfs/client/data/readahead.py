@@ -8,8 +8,10 @@ A request of the kernel does not prove a use, because the kernel reads ahead too
 1 MiB, it asks for up to 2.5. The last `UNPROVEN_READS` requests of a run therefore earn nothing.
 """
 
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Sequence
+from operator import attrgetter
 from typing import NamedTuple
 
 import trio
@@ -146,8 +148,9 @@ class ReadAhead:
         at = max(planned.start, stream.steps[-1].end if stream.steps else 0)
         while at < planned.stop and self.budget(cache.pinned + 1) > cache.pinned:
             end = min(planned.stop, (at // planned.step + 1) * planned.step)
+            first = max(bisect_right(committed, at, key=attrgetter("offset")) - 1, 0)
             with transferring(Urgency.BULK):
-                parts = cache.prefetch_plan(extents.plan_read(committed, at, end - at))
+                parts = cache.prefetch_plan(extents.plan_read(committed[first:], at, end - at))
             stream.steps.append(_Step(end, cache.pin(parts)))
             at = end
 

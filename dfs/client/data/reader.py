@@ -1,7 +1,6 @@
 """Reading files: committed extents, overlaid with uncommitted writes, and read-ahead."""
 
 from bisect import bisect_left, bisect_right
-from collections import deque
 from collections.abc import Sequence
 from functools import partial
 from operator import attrgetter
@@ -87,7 +86,8 @@ class FileReader:
         if size > wanted and length < SMALL_READ:  # Many programs read only a large file's header.
             wanted = length
         if (ahead or wanted > length) and offset + length < size:
-            self._cache.prefetch_plan(extents.plan_read(committed, offset, wanted))
+            if not ahead or ahead.start <= pattern.next_read:  # No earlier window has this read.
+                self._cache.prefetch_plan(extents.plan_read(committed, offset, wanted))
             if ahead:
                 self.read_ahead.start(pattern, ahead, committed)
         plan = extents.plan_read(committed, offset, length)
@@ -154,7 +154,8 @@ class FileReader:
             or min(reach, max(end, file.size)) > cached[_END]
         ):
             look_up = partial(_look_up, file, start, reach, random_access)
-            file.size, cached = await self._session.read(look_up)
+            file.size, known = await self._session.read(look_up)
+            cached = known
             file.rewritten = False
             if cached[_END] > end:
                 file.cached_extents = cached
@@ -174,22 +175,23 @@ class FileReader:
             if len(plan) == 1 and (piece := plan[0]).kind == extents.CHUNK:
                 span = piece.chunk_offset, piece.length
                 return await cache.read(piece.chunk_id, *span, piece.chunk_length, small=small)
-            at_hand = [
-                cache.peek(p) if p.kind == extents.CHUNK else _without_chunk(p) for p in plan
-            ]
-            absent = [p for p, data in zip(plan, at_hand, strict=True) if data is None]
-            held: deque[list[CachedPart]] = deque()
             # All fetches start before the first wait, during which the cache may evict any part.
-            if absent:
+            parts = {p: cache.find(p) for p in plan if p.kind == extents.CHUNK}
+            held: dict[extents.Piece, list[CachedPart]] = {}
+            if absent := [p for p, part in parts.items() if part is None]:
                 cache.prefetch_plan(absent)
-            for p in absent:
-                held.append(cache.prefetch(p.chunk_id, p.chunk_offset, p.length, p.chunk_length))
+                for p in absent:
+                    held[p] = cache.prefetch(p.chunk_id, p.chunk_offset, p.length, p.chunk_length)
             found: list[memoryview] = []
-            for piece, data in zip(plan, at_hand, strict=True):
-                if data is None:
-                    found += await cache.collect(held.popleft(), piece.chunk_offset, piece.length)
+            for piece in plan:
+                if piece.kind != extents.CHUNK:
+                    found.append(_without_chunk(piece))
+                elif (part := parts[piece]) is not None and part.data is not None:
+                    start = piece.chunk_offset - part.start
+                    found.append(part.data[start : start + piece.length])
                 else:
-                    found.append(data)
+                    awaited = held[piece] if part is None else [part]
+                    found += await cache.collect(awaited, piece.chunk_offset, piece.length)
         except DfsError as e:
             raise self._session.unreadable(f"chunk {piece.chunk_id.hex()}", e) from e
         return found

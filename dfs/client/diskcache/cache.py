@@ -16,9 +16,9 @@ import trio
 
 from dfs.base.allowance import MemoryAllowance
 from dfs.chunks.format import Buffer
-from dfs.client.chunks.ranges import ChunkRange, Deliver, ReadRanges
 from dfs.client.diskcache.blocks import CacheFormat
 from dfs.client.diskcache.directory import CacheDirectory
+from dfs.client.scheduler.ranges import ChunkRange, Deliver, ReadRanges
 from dfs.errors import ConfigError, Corrupt, DfsError
 
 log = logging.getLogger(__name__)

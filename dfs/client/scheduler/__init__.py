@@ -4,6 +4,7 @@ A task declares how urgent its transfers are (`demand`). Each direction of the l
 which admits transfers into a window that follows the measured rate (`meter`). An admitted
 `transfer` sends requests and watches their progress, and its caller chooses the servers. Local
 reads queue at their `disk` instead, and `speeds` compares local disks with remote servers.
+Many short `ranges` can share one transfer.
 
 Time without progress has these effects, and time with progress has none:
 

@@ -63,7 +63,7 @@ LIMITS = {
     "volume.grants.coverage:CACHED": (1, 8),
     "volume.trees.nodecache:NodeCache.budget": (256 * KIB, 1024 * KIB),
     # Windows and backlogs
-    "chunkserver.gathering:FIRST_RANGES": (1, 2),
+    "chunkserver.gathering:FIRST_BYTES": (8 * KIB, 16 * KIB),
     "chunkserver.store.segments:SEGMENTS_OF_READ": (1, 2),
     "client.chunks.batch_reader:MAX_RANGES": (1, 4),
     "client.data.cache:MIN_BATCH": (1, 2),
