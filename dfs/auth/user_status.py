@@ -18,6 +18,7 @@ _USER_STATUS_FIELDS = frozenset(
         "commit",
         "time_ns",
         "used",
+        "program_bytes",  # a sum over all clients, which the user's `dfs send` needs to yield
         "reclaimable",
         "gives_back",
         "searched",

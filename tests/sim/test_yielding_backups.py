@@ -6,6 +6,8 @@ from random import Random
 import pytest
 import trio
 
+from dfs.auth.grants import Grants
+from dfs.auth.user_status import status_for
 from dfs.base.ids import ROOT_INO
 from dfs.client.backup import yielding
 from dfs.client.scheduler.demand import Urgency, transferring
@@ -81,6 +83,15 @@ async def test_a_backup_leaves_most_of_a_shared_link_to_a_program(silent_server)
         if silent_server:
             _, chunkserver = s.world.machines[0].names()
             s.world.network.isolate(chunkserver)
+        assert 0.07 < await s.share_of_backup() < 0.25
+
+
+async def test_the_backup_of_a_restricted_user_yields_too(monkeypatch):
+    def for_a_user(_grants, status):
+        return status_for(Grants(b"key"), status)
+
+    monkeypatch.setattr("dfs.chunkserver.service.status_for", for_a_user)
+    async with scene(["sender", "program"]) as s:
         assert 0.07 < await s.share_of_backup() < 0.25
 
 
