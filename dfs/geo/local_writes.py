@@ -1,90 +1,173 @@
 """Keeps another site's versions out of the files that local mounts are writing.
 
 The merge sees only committed writes. A buffered write would land on top of the arriving version,
-and replace it without a conflict copy. The worker therefore flushes the mounts first.
+and replace it without a conflict copy. An update therefore has three steps:
 
-Waiting for a slow mount would not help, because programs begin further writes meanwhile, on any
-mount. Such a mount instead lists the files that it is writing, and only those wait for a later
-cycle. Whenever the worker does have to wait, for an answer or for a lease, it asks again.
+1. The worker *announces* the files in the volume (`dfs.client.data.writing.site_updates`).
+2. It sends a flush through the journal, and awaits the answer of every writing session (the
+   *barrier*). A session commits its buffered writes, or lists the files that it is still writing.
+   From that flush on, it commits a *veto* before it buffers a write to a clean, announced file.
+3. The update commits only if its files are neither listed nor vetoed, and if every writing session
+   has answered. The leader validates both the vetoes and the sessions.
+
+A write from before the flush is thus committed or listed, and a later one has a veto. If the update
+commits before that veto, the mount shows the new version before it accepts the write. No delay of
+any step changes this.
+
+The leader closes an unresponsive session, as it does for a lease. That client's reintegration then
+finds the changed file. Its next session answers no flush until it has the buffered writes.
 """
 
-from collections.abc import Awaitable, Callable, Collection
-from math import inf
-from typing import TypeVar
+from collections.abc import Collection
+from functools import partial
 
 import trio
 
-from dfs.client.session.requests.flushing import flush_sessions
+from dfs.client.data.writing.site_updates import (
+    ANNOUNCEMENT_RANGE,
+    UpdateAnnouncement,
+    announcement_key,
+    stored_inode,
+)
+from dfs.client.session.requests.flushing import LEADER_WAIT
+from dfs.client.session.router import ATTEMPT_TIMEOUT, VolumeRouter
 from dfs.client.session.session import Session
-from dfs.errors import DfsError, leaves
+from dfs.errors import InvalidArgument, UnknownMethod, VolumeDeleted
 from dfs.geo.merge.applier import Contended
-from dfs.wire.methods.session_rpc import ANY_INODE
+from dfs.volume import items
+from dfs.volume.view import Txn
+from dfs.wire.method import Method
+from dfs.wire.methods import session_rpc
+from dfs.wire.methods.session_rpc import ANY_INODE, FlushReply, FlushRequest
 
-T = TypeVar("T")
-FLUSH_INTERVAL = 1.0  # seconds for which the answers to a flush count
+MAX_BARRIERS = 4  # in a row, for the sessions that have opened during the previous one
+QUICK_BARRIER = 1.0  # seconds
+
+
+async def give_up() -> None:
+    """The `turn` of the worker's transactions, which do not compete with local programs."""
+    raise Contended("local programs keep changing these files")
 
 
 class LocalWrites:
-    """The files that had uncommitted writes a moment ago."""
+    """The announcements of one turn, and the sessions' answers to them."""
 
     def __init__(self, patience: float) -> None:
-        """Mounts have `patience` seconds to answer, or to report that their link is slow."""
+        """Sessions have `patience` seconds to answer."""
+        self.problems: list[str] = []  # why no file is overwritten in the rest of the turn
         self._patience = patience
-        self._inodes: set[int] = set()
-        self._flushed_at = -inf
+        self._announced: dict[int, UpdateAnnouncement] = {}
+        self._answered: frozenset[int] = frozenset()  # sessions, since the last announcement
+        self._listed: set[int] = set()  # inodes
 
-    def require_unwritten(self, inodes: Collection[int]) -> None:
-        """Raise `Contended` if a mount is writing one of these files."""
-        if ANY_INODE in self._inodes or not self._inodes.isdisjoint(inodes):
-            raise Contended("local programs are writing these files")
+    async def prepare(self, session: Session, inos: Collection[int]) -> None:
+        """Take the first two steps, unless that is done. Raises `Contended`."""
+        self._require_unlisted(inos)
+        if not self._announced.keys() >= {*inos}:
+            self._answered = frozenset()
+            if session.is_only_writer:
+                return
+            announce = partial(_announce, inos, session.sid)
+            self._announced = await session.transact(announce, turn=give_up)
+        for attempt in range(MAX_BARRIERS):
+            if self._have_all_answered(session):
+                return
+            began = trio.current_time()
+            answered = await self._barrier(session)
+            # COMPAT(0.5): its mounts do not veto, so their answers should at least be recent.
+            if attempt or trio.current_time() < began + QUICK_BARRIER:
+                self._answered |= answered
+            self._require_unlisted(inos)
+        if not self._have_all_answered(session):
+            self._listed.add(ANY_INODE)
 
-    async def flush(self, session: Session) -> None:
-        """Make the mounts commit or list their writes, unless they have just done so."""
-        began = trio.current_time()
-        if began <= self._flushed_at + FLUSH_INTERVAL:
-            return
-        self._inodes.clear()
-        if session.is_only_writer:
-            return
-        await flush_sessions(
-            session.cluster,
-            session.volume,
-            deadline=session.deadline,
-            patience=self._patience,
-            on_writing=self._inodes.update,
+    def admit(self, session: Session, txn: Txn, inos: Collection[int]) -> None:
+        """Make `txn` the third step, and use up the announcements. Raises `Contended`."""
+        txn.reads(items.COMPANY_KEY)
+        if not self._have_all_answered(session):
+            raise Contended("a new session may be writing these files")
+        for ino in inos:
+            if (announced := self._announced.get(ino)) is not None:
+                if _is_vetoed(txn, ino, announced):
+                    raise Contended("local programs have begun to write these files")
+                txn.delete(announcement_key(ino))
+
+    def note_updated(self, inos: Collection[int]) -> None:
+        """Record that the transaction of `admit` has committed."""
+        for ino in inos:
+            self._announced.pop(ino, None)
+
+    async def withdraw(self, session: Session) -> None:
+        """Remove the announcements of the files that wait for a later turn."""
+        if self._announced:
+            self._announced = await session.transact(partial(_announce, (), session.sid))
+
+    def _require_unlisted(self, inos: Collection[int]) -> None:
+        if ANY_INODE in self._listed or not self._listed.isdisjoint(inos):
+            raise Contended("local programs may be writing these files")
+
+    def _have_all_answered(self, session: Session) -> bool:
+        writers = session.other_writers
+        return writers is not None and writers <= self._answered
+
+    async def _barrier(self, session: Session) -> frozenset[int]:
+        """Flush the sessions, and return those that have answered or ended."""
+        asked = session.other_writers or frozenset()  # A later session may not get this flush.
+        waiting = asked - self._answered
+        router = VolumeRouter(session.cluster, session.volume)
+        deadline = trio.current_time() + self._patience
+        call = 0
+        while waiting:
+            reply = await _poll(router, FlushRequest(session.volume, call), session.deadline)
+            call = reply.call
+            silent = dict(reply.unflushed)
+            for sid, inodes in reply.writing or ():
+                self._listed.update(inodes)
+                del silent[sid]
+            waiting = waiting.intersection(silent)
+            if waiting and trio.current_time() > deadline:
+                self._listed.add(ANY_INODE)
+                self.problems = [
+                    f"files are not updated, because the client {silent[sid]} does not commit its"
+                    " writes: check its log, and upgrade, stop or evict it"
+                    for sid in sorted(waiting)
+                ]
+                break
+        return asked - waiting
+
+
+async def _poll(router: VolumeRouter, request: FlushRequest, deadline: float) -> FlushReply:
+    async def ask(method: Method[FlushRequest, FlushReply]) -> FlushReply:
+        return await router.ask_until(
+            method,
+            lambda: request,
+            timeout=2 * ATTEMPT_TIMEOUT,
+            waits=LEADER_WAIT,
+            final=(InvalidArgument, UnknownMethod, VolumeDeleted),
+            deadline=deadline,
         )
-        if trio.current_time() > began + FLUSH_INTERVAL:
-            await self._ask_again(session)
-        self._flushed_at = trio.current_time()
 
-    async def track_during(self, session: Session, work: Callable[[], Awaitable[T]]) -> T:
-        """Await `work()`, and meanwhile add the files that programs begin to write."""
+    try:
+        return await ask(session_rpc.BARRIER)
+    except UnknownMethod:  # COMPAT(0.5): its leader omits unresponsive sessions, and closes none.
+        return await ask(session_rpc.FLUSH)
 
-        async def track() -> None:
-            while True:
-                await trio.sleep(FLUSH_INTERVAL)
-                if not session.is_only_writer:
-                    await self._ask_again(session)
 
-        try:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(track)
-                result = await work()
-                nursery.cancel_scope.cancel()
-        except ExceptionGroup as group:
-            first, *others = leaves(group)
-            if all(isinstance(error, DfsError) for error in others):
-                raise first from first.__cause__
-            raise
-        return result
+def _announce(inos: Collection[int], sid: int, txn: Txn) -> dict[int, UpdateAnnouncement]:
+    """Replace all announcements, also those that a killed worker has left."""
+    txn.delete_range(*ANNOUNCEMENT_RANGE)
+    announced = {}
+    for ino in inos:
+        if (inode := stored_inode(txn, ino)) is not None:
+            announced[ino] = UpdateAnnouncement(inode.ctime, inode.dataver, sid)
+            txn.put(announcement_key(ino), announced[ino].encode())
+    return announced
 
-    async def _ask_again(self, session: Session) -> None:
-        """Flush without waiting for a late mount, which would outdate the other answers again."""
-        await flush_sessions(
-            session.cluster,
-            session.volume,
-            deadline=session.deadline,
-            patience=FLUSH_INTERVAL,
-            slow_patience=0,
-            on_writing=self._inodes.update,
-        )
+
+def _is_vetoed(txn: Txn, ino: int, announced: UpdateAnnouncement) -> bool:
+    if txn.get(announcement_key(ino)) != announced.encode():  # A second worker has replaced it.
+        return True
+    inode = stored_inode(txn, ino)
+    if inode is None or inode.dataver != announced.dataver:
+        return False  # The editor itself spares committed changes, and applies the rest.
+    return inode.ctime != announced.ctime

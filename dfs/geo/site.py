@@ -11,14 +11,11 @@ from dfs.client.cluster.agreed_time import TimeTracker
 from dfs.client.data.file_table import FileTable
 from dfs.client.data.orphans import OrphanPurger
 from dfs.client.registry import SEALED_KEY
-from dfs.client.session.leases.lag import MAX_LAG
 from dfs.client.session.session import Session
 from dfs.geo.converted_chunks import read_converted
 from dfs.geo.fetch import PeerStorage, TreeFetcher
-from dfs.geo.local_writes import LocalWrites
-from dfs.geo.merge.applier import Contended
+from dfs.geo.local_writes import LocalWrites, give_up
 from dfs.geo.merge.editor import EditContext, merge_namespace
-from dfs.geo.merge.receipts import TURN_KEY
 from dfs.geo.merge.records import CONFLICT_KEYS, VersionVector
 from dfs.geo.merge.replica import BINDINGS, CAPTURED, SHARED, SiteReplica
 from dfs.geo.merge.state import SharedState, SiteActor
@@ -34,7 +31,7 @@ from dfs.wire.geo_report import GeoReport
 
 T = TypeVar("T")
 LINGER = 30.0  # seconds for which an unused session stays open; each open recalls the lease on `/`
-FLUSH_TIMEOUT = MAX_LAG + 2  # seconds; a mount that the flush has not reached reports by then
+FLUSH_TIMEOUT = 20.0  # seconds; the leader has closed an unresponsive session by then
 
 
 class SiteRole(VolumeRole):
@@ -89,11 +86,12 @@ class SiteRole(VolumeRole):
             self._merged[offer.report.site] = offer.report.shared
             await self._report_state()
         self.problems = []
-        self._volume.chunks.begin_turn()
+        self._volume.begin_turn()
         if await replica.has_work():
             report.pending = await replica.bindings.count_pending()
             token = self._store.volumes.cluster.random.randbytes(8)
             self.problems = await replica.apply(self._volume, token)
+            self.problems += await self._volume.end_turn()
             await self._capture()
         report.pending = await replica.bindings.count_pending()
         await self._volume.rest()
@@ -141,9 +139,6 @@ class _SessionVolume:
                 txn.reads(items.COMPANY_KEY)
             return session.has_peers
 
-        async def give_up() -> None:
-            raise Contended("local programs keep changing these files")
-
         ctx = EditContext(
             self._site, session.cluster.clock.time_ns(), session.mint_ino, may_be_open
         )
@@ -151,25 +146,25 @@ class _SessionVolume:
 
     async def overwrite(self, inos: Collection[int], op: Callable[[Txn, EditContext], T]) -> T:
         session = await self._open()
-        writes = self._writes
 
-        def checked(txn: Txn, ctx: EditContext) -> tuple[T] | None:
-            writes.require_unwritten(inos)
-            # An operation runs again after the recall of a subtree. For the lease on `/`, its
-            # commit would wait at the leader, past this check. An idle write takes that wait.
-            if session.rights().leased_elsewhere:
-                _write_nothing(txn)
-                return None
-            return (op(txn, ctx),)
+        def admitted(txn: Txn, ctx: EditContext) -> T:
+            self._writes.admit(session, txn, inos)
+            return op(txn, ctx)
 
-        async def commit() -> T:
-            while True:  # Each recall lengthens the time until the lease is granted again.
-                if done := await self.transact(checked):
-                    return done[0]
+        await self._writes.prepare(session, inos)
+        result = await self.transact(admitted)
+        self._writes.note_updated(inos)
+        return result
 
-        await writes.flush(session)
-        writes.require_unwritten(inos)
-        return await writes.track_during(session, commit)
+    def begin_turn(self) -> None:
+        self.chunks.begin_turn()
+        self._writes = LocalWrites(FLUSH_TIMEOUT)
+
+    async def end_turn(self) -> list[str]:
+        """Describe the clients that have held up the turn."""
+        if (session := self._session.current) is not None:
+            await self._writes.withdraw(session)
+        return self._writes.problems
 
     def hold_open(self, ino: int) -> None:
         self._held.append(ino)
@@ -186,11 +181,3 @@ class _SessionVolume:
             await self._session.close()
         elif not session.rights().leased_elsewhere and await orphans.scan():
             await orphans.purge()
-
-
-def _write_nothing(txn: Txn) -> None:
-    """Make a transaction count as a write, without changing the volume."""
-    if (turn := txn.get(TURN_KEY)) is None:
-        txn.delete(TURN_KEY)
-    else:
-        txn.put(TURN_KEY, turn)

@@ -165,7 +165,7 @@ LEASES_KEY = _head.pack(ADMIN_INO, LEASES)
 COPIES_KEY = _head.pack(ADMIN_INO, COPIES)
 SECRET_KEY = _head.pack(ADMIN_INO, SECRET)
 DIRECTORY_QUOTAS_KEY = _head.pack(ADMIN_INO, DIRECTORY_QUOTAS)
-# The prefix of the items of `dfs.geo.merge.receipts`, which belong to no file.
+# The prefix of the items of `dfs.geo.merge.receipts` and `dfs.geo.local_writes`. No file has them.
 SITE_KEYS = _head.pack(REGISTRY_INO, XATTR) + b"dfs.site."
 
 

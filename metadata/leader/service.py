@@ -483,7 +483,22 @@ class VolumeService:
             leader=self.replica.number,
         )
 
-    async def flush(self, call: int) -> FlushReply:
+    async def barrier(self, call: int) -> FlushReply:
+        """Serve `vol.barrier`: a flush that every writer either answers or does not survive."""
+        term = self.replica.current_term()
+        now = self._clock.monotonic()
+        silent = tuple(
+            session
+            for session in deletion.client_sessions(term.core.sessions.values())
+            if session.writes and self._flushed.get(session.sid, 0) < call
+            if term.recall.timers.idle_time(session.sid, now) > SESSION_TIMEOUT
+        )
+        for session in silent:
+            term.recall.expect_return(session.sid)
+        await self._close_for(term, silent, "an update from another site")
+        return await self.flush(call, max_silence=inf)
+
+    async def flush(self, call: int, max_silence: float = FLUSH_SILENCE) -> FlushReply:
         """Serve `vol.flush`: ask all sessions to commit their buffered writes, or wait for them.
 
         `call` is 0 to begin a flush, or else the sequence number of the FLUSH entry that began it.
@@ -499,7 +514,7 @@ class VolumeService:
                 (s.sid, s.name)
                 for s in deletion.client_sessions(term.core.sessions.values())
                 if s.writes and self._flushed.get(s.sid, 0) < call
-                if idle_time(s.sid, now) <= FLUSH_SILENCE
+                if idle_time(s.sid, now) <= max_silence
             )
             if not unflushed or self._clock.monotonic() >= until:
                 await term.confirm_leadership()

@@ -27,7 +27,7 @@ class HelperSessions(SessionRecovery):
     def __init__(self, lost: Session, stranded: StrandedChanges, router: VolumeRouter) -> None:
         self.sids = [stranded.sid]  # of the lost session, and of each attempt
         self.nonce = b""  # of the newest session
-        # If this is set, the newest session stays open for a successor.
+        # If this is set, the newest session stays open for a successor, even without locks.
         self.keeps_locks = bool(stranded.locks) or lost.exclusive
         # The lost session's last commit, if the leader still had that session and so its locks.
         self.lost_commit: LastCommit = ()
@@ -38,6 +38,11 @@ class HelperSessions(SessionRecovery):
         self._opening: Session | None = None  # Its open request may have reached the leader.
         self._has_locks = True  # whether the newest session, at first the lost one, has got them
         self._holders = [stranded.sid]  # the sessions that had the locks until their end
+
+    @property
+    def lacks_writes(self) -> bool:
+        """The buffered writes wait for the client's next session."""
+        return True
 
     def before_open(self, nonce: bytes) -> None:
         """See `SessionRecovery`."""

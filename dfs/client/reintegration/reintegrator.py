@@ -196,6 +196,9 @@ class Reintegration:
         )
         await replay.apply(session)
         self._files.orphans.expect_own(self._deleted)
+        if self._errors.uncommitted():
+            # Between two sessions, a site could overwrite the files that were just checked.
+            self._sessions.keeps_locks = True
         log.info("the session was replaced without a loss of changes or locks")
 
     async def _retake_locks(self, session: Session) -> bool:

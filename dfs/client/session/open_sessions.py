@@ -65,6 +65,10 @@ class OpenSessions:
         """Whether `sid` is known to be the only session open for writing."""
         return self._known and self._writers == {sid}
 
+    def other_writers(self, sid: SessionId) -> frozenset[SessionId] | None:
+        """The sessions besides `sid` that are open for writing, or None if they are unknown."""
+        return frozenset(self._writers - {sid}) if self._known else None
+
     def has_peers(self, sid: SessionId) -> bool:
         """Whether another session may keep unlinked files open, which older clients cannot."""
         return not self._known or not self._reporters <= {sid}

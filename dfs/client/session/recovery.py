@@ -26,6 +26,11 @@ class SessionRecovery:
     since = 0
     resumes = False  # whether the first session already replaces one that this process has lost
 
+    @property
+    def lacks_writes(self) -> bool:
+        """Whether a predecessor may have buffered writes that a flush would not commit."""
+        return not self.recovered
+
     def session_name(self, what: str, now: int) -> str:
         """The name of the client's sessions; see `make_session_name`."""
         return self.client_name or make_session_name(what, now)

@@ -535,6 +535,16 @@ class Session(OldSessionNames):
         return state.active and state.open_sessions.is_only_writer(state.sid)
 
     @property
+    def other_writers(self) -> frozenset[ids.SessionId] | None:
+        """The other sessions that the view shows open for writing, or None if they are unknown."""
+        return self._state.open_sessions.other_writers(self._state.sid)
+
+    @property
+    def newest_flush(self) -> int:
+        """The journal entry of the newest `flush_sessions` that has reached this client, or 0."""
+        return self._flush_responder.requested
+
+    @property
     def has_peers(self) -> bool:
         """Whether another session, which may be read-only, could have files open."""
         return self._state.open_sessions.has_peers(self._state.sid)

@@ -100,8 +100,7 @@ class ChangeApplier:
     are written to an orphan, which then replaces the file as a rename would.
 
     A mount may have buffered writes to a file that is about to be updated. The update then waits
-    for them (`dfs.geo.local_writes`). Writes that begin in the last moment before the update land
-    on the new content, as between two mounts.
+    for them (`dfs.geo.local_writes`).
     """
 
     def __init__(
@@ -382,8 +381,8 @@ class ChangeApplier:
             return volume.receipts
 
         bound = ((bindings[u.file_id], u.file) for u in updates if u.file_id in bindings)
-        outdated = [b.ino for b, f in bound if b.kind == REG and b.version != (f and f.version)]
-        for ino, binding in (await self._transact(edit, outdated)).items():
+        outdated = {b.ino for b, f in bound if b.kind == REG and b.version != (f and f.version)}
+        for ino, binding in (await self._transact(edit, sorted(outdated))).items():
             self._receipts[ino] = binding.encode() if binding else b""
             if binding is not None:
                 self._new_inos[binding.file_id] = ino

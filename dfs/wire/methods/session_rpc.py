@@ -283,6 +283,17 @@ FLUSH = Method(
     " has (sid, inodes) for those that have answered with `vol.writing`.",
 )
 
+BARRIER = Method(
+    "vol.barrier",
+    FlushRequest,
+    FlushReply,
+    senders=OPERATOR,
+    repeatable=True,
+    about="Like `vol.flush`, but omits no open session. The leader instead closes those that have"
+    " not confirmed and have been silent for 15 s. A site sends this before it overwrites files."
+    " Older daemons reply with UnknownMethod.",
+)
+
 
 class FlushedRequest(NamedTuple):
     volume: Id

@@ -57,6 +57,7 @@ class SessionHandlers:
                 route(session_rpc.SYNC, lambda s, _: s.sync()),
                 route(session_rpc.HELD, lambda s, r: s.open_orphans(r.sid, r.seq)),
                 route(session_rpc.FLUSH, lambda s, r: s.flush(r.call), waits=MAX_WATCH),
+                route(session_rpc.BARRIER, lambda s, r: s.barrier(r.call), waits=MAX_WATCH),
                 route(session_rpc.FLUSHED, lambda s, r: s.flushed(r.sid, r.call)),
                 route(session_rpc.WRITING, lambda s, r: s.writing(r)),
                 route(session_rpc.CLOSE, lambda s, r: s.close((r.sid,))),

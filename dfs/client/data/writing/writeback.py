@@ -25,6 +25,7 @@ from dfs.client.data.quotas.quota import NO_ROOM, Quota
 from dfs.client.data.tasks import BackgroundTasks
 from dfs.client.data.writing.commits import INLINE_LEASED, FileCommitter
 from dfs.client.data.writing.dirty import MAX_DIRTY, SMALL_WRITER, DirtyFiles
+from dfs.client.data.writing.site_updates import SiteUpdates
 from dfs.client.data.writing.sync_prediction import SyncPredictor
 from dfs.client.data.writing.uploads import ChunkUploader
 from dfs.client.data.writing.write_failures import WriteFate
@@ -68,6 +69,7 @@ class WriteBack:
         self._uploads = uploads
         self._commits = commits
         self._predictor = predictor
+        self._site_updates = SiteUpdates(session)
         self._tasks = BackgroundTasks()
         self._stalled: set[int] = set()  # inodes whose commits `_try_commits` no longer waits for
         self._committing: set[int] = set()  # inodes whose commits `_try_commits` has started
@@ -110,7 +112,9 @@ class WriteBack:
             if self._quota.limited:
                 admit = self._admit_cached if cached else self.admit
                 growth = await admit(file, offset, offset + length)
-            if not 0 <= file.append_start < offset + length:  # An append may have come in between.
+            if not file.buffer.size and self._site_updates.needs_veto(file.ino):
+                await self._site_updates.veto(file.ino)
+            elif not 0 <= file.append_start < offset + length:  # An append may have come meanwhile.
                 break
         check()
         self._buffer(file, offset, data, growth)
@@ -141,6 +145,9 @@ class WriteBack:
         admitted_at = -1
         growth = 0
         while True:  # the end of the file may move during each wait
+            if not file.buffer.size and self._site_updates.needs_veto(file.ino):
+                await self._site_updates.veto(file.ino)
+                continue
             if (end := _known_end(file)) < 0:
                 file.size = (await self._session.read(lambda txn: get_inode(txn, file.ino))).size
                 continue

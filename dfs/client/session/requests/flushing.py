@@ -5,7 +5,6 @@ client reads the entry as the closing of no session, and is reported as unrespon
 """
 
 import logging
-from collections.abc import Callable, Sequence
 from itertools import count
 
 import trio
@@ -24,6 +23,7 @@ FLUSH_TIMEOUT = 10.0  # seconds that sessions have to confirm
 SLOW_FLUSH_TIMEOUT = 600.0  # the same for those whose writes cross a slow link
 LEADER_WAIT = 0.5  # seconds that the leader waits for confirmations before it replies
 CONFIRM_ATTEMPTS = 5
+RECOVERY_POLL = 0.1  # seconds
 
 
 async def flush_sessions(
@@ -33,13 +33,10 @@ async def flush_sessions(
     deadline: float,
     patience: float = FLUSH_TIMEOUT,
     slow_patience: float = SLOW_FLUSH_TIMEOUT,
-    on_writing: Callable[[Sequence[int]], None] | None = None,
 ) -> tuple[str, ...]:
     """Commit everything written before the call; returns the names of unresponsive sessions.
 
     Sessions have `patience` seconds, or `slow_patience` while they report that their writes move.
-    With `on_writing`, the call does not wait for a slow session that lists the inodes which it is
-    writing, but passes them to that function.
 
     Raises `VolumeDeleted`, `UnknownMethod` from an older leader, or `FsError` EIO at the deadline.
     """
@@ -69,10 +66,6 @@ async def flush_sessions(
             attempts=attempts,
         )
         unconfirmed = dict(reply.unflushed)
-        if on_writing is not None:
-            for sid, inodes in reply.writing or ():
-                on_writing(inodes)
-                del unconfirmed[sid]
         if not seq:
             seq = reply.call
             began = clock.monotonic()
@@ -95,23 +88,25 @@ class FlushResponder:
         self._reporter = reporter
         self._state = state
         self._committer = committer
-        self._requested = 0  # the `seq` of the newest flush entry
+        self.requested = 0  # the `seq` of the newest flush entry
         self._wakeup = trio.lowlevel.ParkingLot()
         state.hooks.flush_requested.append(self._on_flush)
 
     def _on_flush(self, seq: int) -> None:
-        self._requested = seq
+        self.requested = seq
         self._wakeup.unpark_all()
 
     async def run(self) -> None:
         """Answer flush requests until cancelled."""
         done = 0
         while True:
-            while self._requested == done:
+            while self.requested == done:
                 await self._wakeup.park()
-            done = self._requested
+            while self._state.recovery.lacks_writes:  # noqa: ASYNC110 - subclasses set a flag
+                await trio.sleep(RECOVERY_POLL)
+            done = self.requested
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._reporter.report_flush, lambda: self._requested)
+                nursery.start_soon(self._reporter.report_flush, lambda: self.requested)
                 await self._flush(done)
                 nursery.cancel_scope.cancel()
 
@@ -123,6 +118,7 @@ class FlushResponder:
             await self._confirm(seq)
         except DfsError as e:
             log.warning("volume %s was not flushed on this client: %s", self._state.volume.hex(), e)
+            self._reporter.list_written_files(seq)
 
     async def _confirm(self, seq: int) -> None:
         state = self._state

@@ -47,9 +47,10 @@ class SendingReporter:
                 self.report()
             if answered != newest_flush():
                 answered = newest_flush()
-                self._list_written_files(answered)
+                self.list_written_files(answered)
 
-    def _list_written_files(self, flush: int) -> None:
+    def list_written_files(self, flush: int) -> None:
+        """Answer a flush that is slow or has failed."""
         state = self._state
         if not state.active:
             return

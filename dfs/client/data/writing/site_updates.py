@@ -1,0 +1,102 @@
+"""A writer's side of `dfs.geo.local_writes`: its veto against another site's version of a file.
+
+An *announcement* says that the site is about to overwrite or delete a file. It is an extended
+attribute of inode 2, and is valid while the file has the ctime that it names.
+
+    name                        value
+    dfs.site.next | inode u64   (ctime, dataver, session of the worker)
+"""
+
+from functools import partial
+from typing import NamedTuple
+
+from dfs.base.codec import pack, unpack
+from dfs.client.posix.attributes import patch_inode
+from dfs.client.session.session import Session
+from dfs.volume import items
+from dfs.volume.effects import SET
+from dfs.volume.trees.tree import Missing
+from dfs.volume.view import Txn, View
+
+_PREFIX = items.SITE_KEYS + b"next"
+ANNOUNCEMENT_RANGE = _PREFIX, _PREFIX + b"\xff" * 9
+
+
+class UpdateAnnouncement(NamedTuple):
+    """The state of a file when its update was announced."""
+
+    ctime: int
+    dataver: int
+    sid: int
+
+    def encode(self) -> bytes:
+        """The stored value."""
+        return items.encode_xattr(pack(tuple(self)))
+
+    @classmethod
+    def decode(cls, value: bytes) -> "UpdateAnnouncement":
+        """Parse a stored value."""
+        return cls(*unpack(items.decode_xattr(value)))
+
+
+def announcement_key(ino: int) -> bytes:
+    """The key of a file's announcement."""
+    return _PREFIX + ino.to_bytes(8)
+
+
+def stored_inode(source: Txn | View, ino: int) -> items.Inode | None:
+    """An inode, or None if it is deleted."""
+    value = source.get(items.inode_key(ino))
+    return None if value is None else items.Inode.decode(value)
+
+
+class SiteUpdates:
+    """Vetoes the announced update of a clean file, before a write to that file is buffered.
+
+    An announcement binds a session only from the flush that follows it. The view has the
+    announcement by then, so it need not be fresh, and without a flush there is nothing to look up.
+    """
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._settled_flush = 0  # No announcement from before this flush is left.
+        session.on_flush(self._look_ahead)
+
+    async def _look_ahead(self) -> None:
+        """Settle a flush now, so that a write during a later outage has nothing to fetch."""
+        while self.needs_veto(items.ADMIN_INO):  # This inode is never announced.
+            await self.veto(items.ADMIN_INO)
+
+    def needs_veto(self, ino: int) -> bool:
+        """Whether the caller must await `veto`, and then ask again."""
+        if self._session.newest_flush == self._settled_flush:
+            return False
+        try:
+            return self._is_announced(ino)
+        except Missing:
+            return True
+
+    async def veto(self, ino: int) -> None:
+        """Invalidate the file's announcement, or fetch what is needed to find it."""
+        try:
+            is_announced = self._is_announced(ino)
+        except Missing as e:
+            await self._session.fetch(e.hashes)
+            return
+        if is_announced:
+            await self._session.transact(partial(_advance_ctime, ino), kept=True)
+
+    def _is_announced(self, ino: int) -> bool:
+        view = self._session.view
+        if (value := view.get(announcement_key(ino))) is not None:
+            inode = stored_inode(view, ino)
+            return inode is not None and inode.ctime == UpdateAnnouncement.decode(value).ctime
+        if next(view.scan(*ANNOUNCEMENT_RANGE), None) is None:
+            self._settled_flush = self._session.newest_flush
+        return False
+
+
+def _advance_ctime(ino: int, txn: Txn) -> None:
+    """Change a file in a way that sites do not share. Unlike LAST, SET conflicts with readers."""
+    if (inode := stored_inode(txn, ino)) is not None:
+        patch_inode(txn, ino, (items.F_CTIME, SET, inode.ctime + 1))
