@@ -48,6 +48,7 @@ from dfs.metadata.leader.locking.absences import placeholder_of
 from dfs.metadata.leader.sessions import DELETED, EXCLUSIVE
 from dfs.volume import entries
 from dfs.volume.grants.evictions import refusal_of_open
+from dfs.volume.items import COMPANY_KEY
 from dfs.volume.watching import WATCHED
 
 MAX_SESSIONS = 4096
@@ -191,6 +192,18 @@ def _succession(core: CoreView, request: Succeed) -> tuple[Answer, int, tuple[ob
     return hand_over(request, old, core.sessions, core.leases)
 
 
+def _is_rolled_back(core: CoreView, request: Rollback) -> bool:
+    """Whether a rollback has nothing left to do.
+
+    The clients that a forced one displaces may have committed none of their writes yet. Only a new
+    timeline discards those, so the right tree suffices only if no session has opened on this one.
+    """
+    timeline = core.params.get(entries.TIMELINE, 0)
+    if request.force and core.changed_since(timeline, (COMPANY_KEY,), ()):
+        return False
+    return core.is_current_root(request.root)
+
+
 def _plan_rollback(core: CoreView, request: Rollback) -> ControlPlan | None:
     """Plan a checkpoint that covers all entries but names the old tree.
 
@@ -198,7 +211,7 @@ def _plan_rollback(core: CoreView, request: Rollback) -> ControlPlan | None:
     their uncommitted data.
     """
     session = core.sessions.get(request.sid)
-    if session is None or core.is_current_root(request.root):
+    if session is None or _is_rolled_back(core, request):
         return None
     others = tuple(s for s in core.sessions.values() if s is not session)
     if others:
@@ -233,7 +246,7 @@ def confirmed_answer(core: CoreView, request: Request) -> Answer:
     if isinstance(request, Rollback):
         if request.sid not in core.sessions:
             return session_ended(request.sid, core.params, core.deletion)
-        return () if core.is_current_root(request.root) else None
+        return () if _is_rolled_back(core, request) else None
     if isinstance(request, Mark):
         return None if core.needs_mark(request) else request.round or core.gc_cycle
     raise TypeError(f"{type(request).__name__} needs no confirmation")

@@ -257,7 +257,7 @@ class VolumeService:
         term.recall.touch(sid)
         while True:
             try:
-                await term.execute(Rollback(sid, root), sid)
+                await term.execute(Rollback(sid, root, force), sid)
                 break
             except Excluded as e:
                 if not force and (living := self._responsive(term, e.rivals)):

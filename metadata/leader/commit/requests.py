@@ -229,6 +229,7 @@ class Rollback(Request):
 
     sid: SessionId  # must be exclusive, and the only session
     root: bytes
+    force: bool = False
 
 
 @dataclass(slots=True, eq=False)

@@ -56,6 +56,19 @@ def test_a_repeated_rollback_changes_nothing_unless_something_was_written():
     assert len(j.log) == length + 2
 
 
+def test_a_forced_rollback_to_the_current_tree_begins_one_new_timeline():
+    j = alone()
+    j.run(Rollback(sid=1, root=OLD))
+    j.run(Close(sids=(1,)))
+    j.run(Open(sid=2, mode="rwx", nonce=b"2", name=""))
+    j.run(Rollback(sid=2, root=OLD, force=True))
+    assert j.core.params["timeline"] == j.core.seq
+    again = Rollback(sid=2, root=OLD, force=True)
+    j.core.submit(again)
+    assert j.turn() == Turn(answers={}, to_confirm=[again])
+    assert j.core.answer_confirmed(again) == ()
+
+
 def test_only_an_exclusive_session_that_is_alone_rolls_back():
     j = Journal(sessions=1)
     assert isinstance(j.run(Rollback(sid=1, root=OLD)), InvalidArgument)
