@@ -27,8 +27,9 @@ from dfs.fuse.cache.pages.kept_pages import is_delivery
 from dfs.fuse.callers import FuseCaller, Requester
 from dfs.fuse.credentials import CallerCredentials
 from dfs.fuse.forms import ReplyForms, SetattrSelection
+from dfs.fuse.handlers.attributes import KEEP_SET_GID
 from dfs.fuse.handlers.file_handles import DOTS
-from dfs.fuse.handlers.operations import EXEC, KEEP_SET_GID
+from dfs.fuse.handlers.opening import EXEC
 from dfs.fuse.handlers.wrapper import fuse_handler
 from dfs.fuse.ids.mapped import MappedOperations, MappedOptions
 from dfs.fuse.processes.visitor import is_visitor

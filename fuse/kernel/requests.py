@@ -18,7 +18,8 @@ from dfs.fuse import protocol as wire
 from dfs.fuse.binding import FUSEError
 from dfs.fuse.cache.validity import ListingCache
 from dfs.fuse.callers import Requester
-from dfs.fuse.handlers.operations import KEEP_SET_GID, Operations
+from dfs.fuse.handlers.attributes import KEEP_SET_GID
+from dfs.fuse.handlers.operations import Operations
 from dfs.fuse.handlers.wrapper import errno_through_handle, through_handle
 from dfs.fuse.kernel import replies
 from dfs.fuse.locking.mount_locks import KernelLock

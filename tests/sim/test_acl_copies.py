@@ -10,7 +10,7 @@ from dfs.base.ids import ROOT_INO
 from dfs.client.posix import acl
 from dfs.fuse.binding import FUSEError
 from dfs.fuse.callers import Requester
-from dfs.fuse.handlers.operations import KEEP_SET_GID
+from dfs.fuse.handlers.attributes import KEEP_SET_GID
 from dfs.fuse.ids.mapped import MappedOperations
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from tests.sim.surviving_mounts import surviving

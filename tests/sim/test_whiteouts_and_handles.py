@@ -13,8 +13,8 @@ from dfs.client.volumes.quota_settings import set_quota
 from dfs.errors import FsError
 from dfs.fuse.binding import FUSEError
 from dfs.fuse.callers import Requester
+from dfs.fuse.handlers.contents import SYNC_WAIT
 from dfs.fuse.handlers.file_handles import find_by_handle
-from dfs.fuse.handlers.operations import SYNC_WAIT
 from dfs.fuse.ids.grouped import GroupedOperations
 from dfs.testing.simulator.seeded import run_seeded
 from dfs.volume.items import CHR

@@ -1,0 +1,200 @@
+"""The requests that read, write and sync the contents of files.
+
+`dfs.fuse.handlers.operations` explains the terms.
+"""
+
+import errno
+import os
+from collections.abc import Callable
+from math import inf
+from typing import Any
+
+from dfs.client.posix.attributes import fs_error
+from dfs.errors import DfsError, FsError
+from dfs.fuse.binding import FUSEError
+from dfs.fuse.callers import FuseCaller
+from dfs.fuse.handlers.base import HandlerBase
+from dfs.fuse.handlers.wrapper import fuse_handler
+from dfs.fuse.processes.visitor import is_visitor
+from dfs.fuse.upload_waits import move_on_unless_uploading
+
+KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 1, 2, 16  # of fallocate(2)
+SEEK_WAIT = 1.0  # seconds that a search for data or holes waits for the kernel's dirty pages
+SYNC_WAIT = 30.0  # seconds that SYNCFS may stall, because a `sync` of the machine waits for it
+
+_ENOSYS = FUSEError(errno.ENOSYS)
+
+
+class ContentHandlers(HandlerBase):
+    """The data of open files, and its durability."""
+
+    @fuse_handler
+    async def read(
+        self, fh: int, offset: int, size: int, thread: int | None = None, direct: bool = False
+    ) -> Any:
+        """READ. The result is a `Buffer`, which pyfuse3's signature does not allow for.
+
+        A `direct` read bypasses the kernel's pages. pyfuse3 passes neither that nor the `thread`.
+        """
+        if self._direct_reads.files:
+            await self._direct_reads.before_read(fh)
+        if self._overdraft.is_reached:
+            await self._overdraft.before_read(fh, offset, size)
+        reader = self._fs if direct else self._repeated_reads
+        data = await reader.read(fh, offset, size)
+        if len(data) < size and not direct:
+            ino = self.cache.open_inodes.inode(fh)
+            wanted = range(offset, offset + size)
+            data = await self._short_reads.safe_reply(fh, ino, wanted, data, thread)
+        self._appends.pages.was_read(fh)
+        return data
+
+    @fuse_handler
+    async def write(
+        self,
+        fh: int,
+        offset: int,
+        data: bytes,
+        ctx: FuseCaller | None = None,
+        kill_privileges: bool = False,
+        flags: int | None = None,
+    ) -> int:
+        """WRITE, into the file's buffer; `ctx` is None with pyfuse3 and for page write-back.
+
+        `flags` are the handle's open flags, and those of the single write. pyfuse3 passes none.
+        """
+        ino = self.cache.open_inodes.inode(fh)
+        self._short_reads.resize_applied(ino)
+        if self._writer_guard:
+            await self._writer_guard.journals.before_write(ino, offset, data)
+        if not self._privileges.has_none(ino):
+            await self._privileges.before_write(ino, ctx, forced=kill_privileges)
+        # pyfuse3 does not tell pages from a write(2).
+        cached = ctx is None and (flags is not None or self.enable_writeback_cache)
+        write = self._appends.write if self._appends else self._fs.write
+        self._kept.before_write(ino, offset + len(data), direct=bool((flags or 0) & os.O_DIRECT))
+        try:
+            written = await write(fh, offset, data, cached=cached)
+        except FsError as e:
+            self._kept.doubt(ino)
+            if cached:
+                self.cache.dirty_pages.write_failed(ino, e)
+                raise
+            if flags is not None or not await self._overdraft.may_be_pages(fh, offset, data, e):
+                raise
+            cached = True
+            written = await write(fh, offset, data, cached=True)
+            if self._overdraft.must_stop_writer(ino):
+                raise
+        if cached:
+            self._overdraft.after_cached_write(ino)
+        if self._direct_writes.must_sync(fh, flags, written):
+            with self._kept.doubt_on_failure(ino):
+                await self._direct_writes.sync(fh)
+        if self._appends.is_appending(fh):
+            await self._short_reads.drop_skipped_padding(ino, offset, offset + written)
+        self._short_reads.may_grow(ino, offset + written)
+        return written
+
+    @fuse_handler
+    async def fallocate(self, fh: int, mode: int, start: int, length: int, ctx: FuseCaller) -> None:
+        """FALLOCATE, which reserves quota. The cluster allocates space when data is written."""
+        end = start + length
+        if not mode & PUNCH_HOLE:
+            await self._fs.require_room(fh, start, end)
+        ino = self.cache.open_inodes.inode(fh)
+        await self._privileges.drop(ino, ctx)
+        keep_size = bool(mode & KEEP_SIZE)
+        self._kept.before_write(ino, 0 if keep_size else end)
+        with self._kept.doubt_on_failure(ino):
+            if mode & PUNCH_HOLE:
+                await self._fs.clear(fh, start, end)
+            else:
+                zero = bool(mode & ZERO_RANGE)
+                await self._fs.allocate(fh, end, start=start, keep_size=keep_size, zero=zero)
+        if not keep_size:
+            self._short_reads.may_grow(ino, end)
+
+    @fuse_handler
+    async def lseek(self, fh: int, start: int, whence: int) -> int:
+        """LSEEK for SEEK_DATA and SEEK_HOLE.
+
+        Dirty pages in the kernel would look like holes, so they are written back first. If that
+        takes too long, the whole file counts as data. With the writeback cache there is no limit,
+        because until then only the kernel knows the file's size.
+        """
+        fs = self._fs
+        ino = self.cache.open_inodes.inode(fh)
+        timeout = inf if self.enable_writeback_cache else SEEK_WAIT
+        if await self.cache.invalidator.write_back(ino, timeout):
+            find = fs.find_data if whence == os.SEEK_DATA else fs.find_hole
+            return await find(fh, start)
+        size = (await fs.getattr(ino)).size
+        if start >= size:
+            raise fs_error(errno.ENXIO)
+        return start if whence == os.SEEK_DATA else size
+
+    @fuse_handler
+    async def copy_file_range(
+        self, source: int, start: int, fh: int, at: int, length: int, ctx: FuseCaller
+    ) -> int:
+        """COPY_FILE_RANGE; the two files share the chunks afterwards."""
+        ino = self.cache.open_inodes.inode(fh)
+        await self._privileges.drop(ino, ctx)
+        with self._kept.doubt_on_failure(ino):
+            copied = await self._fs.copy(source, start, fh, at, length)
+        if copied:  # The kernel drops the pages of the range when it gets the reply.
+            self._kept.before_write(ino, at + copied)
+            self._short_reads.may_grow(ino, at + copied)
+        return copied
+
+    @fuse_handler
+    async def flush(self, fh: int) -> None:
+        """FLUSH, sent by each close(2): commit the file's buffered writes.
+
+        An exclusive mount disables it with ENOSYS, and RELEASE starts the commit. `--durable-close`
+        needs the request, and so does the writeback cache, to report an exceeded quota.
+        """
+        if self._exclusive and not (self._fs.durable_close or self.enable_writeback_cache):
+            raise _ENOSYS
+        await self._fs.flush(fh)
+        if self._appends:
+            await self._appends.drop_misplaced_pages(fh)
+
+    def fsync_with_callback(
+        self, fh: int, then: Callable[[bool], None], datasync: bool = False
+    ) -> bool:
+        """The fast path of `fsync`; see `FileSystem.fsync_with_callback`."""
+
+        def settled(done: bool) -> None:
+            then(done and not self._appends.has_misplaced_pages(fh))
+
+        self.cache.dirty_pages.forget(self.cache.open_inodes.inode(fh))
+        try:
+            if datasync and self._direct_writes.has_synced_data(fh):
+                then(True)
+                return True
+            return self._fs.fsync_with_callback(fh, settled)
+        except DfsError:
+            return False  # `fsync` will report the error
+
+    @fuse_handler
+    async def fsync(self, fh: int, datasync: bool) -> None:
+        """FSYNC, by the general route that can block."""
+        self.cache.dirty_pages.forget(self.cache.open_inodes.inode(fh))
+        if datasync and self._direct_writes.has_synced_data(fh):
+            return
+        await self._fs.fsync(fh)
+        if self._appends:
+            await self._appends.drop_misplaced_pages(fh)
+
+    @fuse_handler
+    async def syncfs(self, ctx: FuseCaller) -> None:
+        """SYNCFS: make all acknowledged changes durable, or fail after a stall of `SYNC_WAIT`."""
+        self.idle_commits.disable()
+        if self._fs.read_only or is_visitor(ctx.pid):  # A visitor only collects dirty pages.
+            return
+        with move_on_unless_uploading(SYNC_WAIT, self._fs.files.uploads) as limit:
+            await self._fs.sync()
+        if limit.cancelled_caught:
+            raise fs_error(errno.EIO, f"the changes are not durable after {SYNC_WAIT:g} s")

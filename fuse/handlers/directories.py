@@ -1,0 +1,70 @@
+"""The requests on the handles of directories.
+
+`dfs.fuse.handlers.operations` explains the terms.
+"""
+
+import errno
+import os
+
+from dfs.client.history.access import READ
+from dfs.client.history.browsing import TOP
+from dfs.errors import FsError
+from dfs.fuse.cache.validity import ListingCache
+from dfs.fuse.callers import FuseCaller
+from dfs.fuse.handlers.base import HandlerBase
+from dfs.fuse.handlers.wrapper import fuse_handler
+
+REMOVED = 0  # handle of a directory that was opened after it was removed
+
+
+class DirectoryHandlers(HandlerBase):
+    """Opens, lists, syncs and releases directories."""
+
+    @fuse_handler
+    async def opendir(self, ino: int, ctx: FuseCaller) -> int:
+        """OPENDIR."""
+        try:
+            if ino > TOP:
+                await self.history_access.require(ino, READ, ctx)
+            with self.cache.walks.through(ino):
+                handle = await self._inside(self._fs.opendir(ino), ino)
+        except FsError as e:
+            self._note_estale(e, ctx)
+            if e.errno != errno.ENOENT or ino not in self.cache.removed:
+                raise
+            return REMOVED  # such as a working directory; the kernel lists it as empty
+        return self.cache.open_inodes.opened(handle, ino, os.O_DIRECTORY)
+
+    def listing_cache(self, handle: int) -> ListingCache:
+        """Return whether the kernel may cache the listing of a directory that was just opened."""
+        if self._atimes is not None or handle == REMOVED:
+            return ListingCache.NOTHING
+        return self.cache.validity.listing_cache(self.cache.open_inodes.inode(handle))
+
+    @fuse_handler
+    async def readdir(self, fh: int, start: int, token: object) -> None:
+        """READDIRPLUS, from the cookie `start` until the kernel's buffer is full."""
+        await self._directories.read(fh, self.cache.open_inodes.inode(fh), start, token)
+
+    @fuse_handler
+    async def fsyncdir(self, fh: int, _datasync: bool) -> None:
+        """FSYNCDIR. On the mount's root it stands in for syncfs(2), which few kernels pass on."""
+        if fh == REMOVED:  # which has nothing left to sync
+            return
+        # The root has no name in the inode table.
+        if self.cache.inodes.name_of(self.cache.open_inodes.inode(fh)) is None:
+            try:
+                await self._fs.files.writeback.commit_all()
+            except FsError as e:
+                if e.errno == errno.EIO:  # Other errors concern one file, which reports them.
+                    raise
+        await self._fs.fsyncdir(fh)
+
+    @fuse_handler
+    async def releasedir(self, fh: int) -> None:
+        """RELEASEDIR."""
+        if fh == REMOVED:
+            return
+        self.cache.open_inodes.released(fh)
+        self._directories.listings.end(fh)
+        await self._fs.releasedir(fh)
