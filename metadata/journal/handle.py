@@ -60,6 +60,7 @@ class JournalServices(Protocol):
     def ticket(self) -> Ticket: ...  # noqa: D102 - see the implementation
     def fetch(self, volume: bytes, seq: int) -> tuple[bytes, bytes]: ...  # noqa: D102 - see the implementation
     def send(self, to: int, volume: bytes, message: Message) -> None: ...  # noqa: D102 - see the implementation
+    def is_sending(self, to: int, volume: bytes) -> bool: ...  # noqa: D102 - see the implementation
     def report(self, text: str) -> None: ...  # noqa: D102 - see the implementation
     def request_cleanup(self) -> None: ...  # noqa: D102 - see the implementation
     def watch_timers(self, journal: "JournalHandle") -> None: ...  # noqa: D102 - see the implementation
@@ -156,6 +157,15 @@ class JournalHandle:
     def is_leader(self) -> bool:
         """Whether this node leads, as far as it knows. `confirm` proves it."""
         return self.replica.is_leader and not self._deleted
+
+    @property
+    def waits_for_link(self) -> bool:
+        """Whether the entry in flight is on its way to the members that its majority needs."""
+        proposer = self.replica.proposer
+        if proposer.current is None:
+            return False
+        receiving = [node for node in self.members if self._host.is_sending(node, self.volume)]
+        return proposer.quorum.rule_majority({*proposer.acks, *receiving}, self.members)
 
     @property
     def handed_over(self) -> bool:

@@ -34,6 +34,7 @@ from dfs.metadata.journal.forks import KnownForks
 from dfs.metadata.journal.handle import JournalHandle, Trimmed
 from dfs.metadata.journal.log import SEGMENT_BYTES, JournalLog
 from dfs.metadata.journal.messages import ACCEPT, FILL, PREPARE, Message, Ticket
+from dfs.metadata.journal.outbox import JournalOutbox
 from dfs.metadata.journal.records import Ballot, RecoveredState
 from dfs.metadata.journal.replica import PaxosReplica
 from dfs.metadata.journal.retries import RetryBudget
@@ -97,6 +98,7 @@ class JournalHost:
         self._running = False
         self._tickets = 0
         self._retries = RetryBudget()
+        self._outbox = JournalOutbox(env.rpc, number)
         self._cleanup_wanted = trio.Event()
         self._broken = trio.Event()
 
@@ -167,6 +169,7 @@ class JournalHost:
             self._later.pop(journal, None)
             journal.end()
         self._retries.forget(volume)
+        self._outbox.forget(volume)
         self.log.end(volume)
         self.request_cleanup()
 
@@ -368,11 +371,14 @@ class JournalHost:
             raise
 
     def send(self, to: int, volume: bytes, message: Message) -> None:
-        """Cast a message to a node; lost if the map lacks it, or if the retry budget is spent."""
+        """Send a message to a node; lost if the map lacks it, or if the retry budget is spent."""
         address = self.address(to)
         if address and self._retries.admits(volume, to, message, self.now()):
-            request = JournalMessageRequest(volume, from_node=self.number, message=message)
-            calls.notify(self.env.rpc, address, journal_rpc.MESSAGE, request)
+            self._outbox.send(address, volume, message)
+
+    def is_sending(self, to: int, volume: bytes) -> bool:
+        """See `JournalOutbox.is_sending`."""
+        return self._outbox.is_sending(self.address(to), volume)
 
     def address(self, node: int) -> str:
         """The address of a metadata node, or "" if the map lacks it."""

@@ -21,6 +21,7 @@ generation, and then commits those that the journal lacks (`commit/generations.p
 
 from collections.abc import Callable
 from functools import partial
+from math import inf
 from typing import overload
 
 import trio
@@ -31,7 +32,13 @@ from dfs.errors import Busy, DfsError, DiskFull, Fenced, InvalidArgument, NoQuor
 from dfs.metadata.journal.host import JournalHandle
 from dfs.metadata.leader.clients.open_orphans import OpenOrphanReports
 from dfs.metadata.leader.commit.batches import Answer, CommitOutcome
-from dfs.metadata.leader.commit.replay import Intent, Seal, group_into_commits, missing_intents
+from dfs.metadata.leader.commit.replay import (
+    SEAL_TIMEOUT,
+    Intent,
+    Seal,
+    group_into_commits,
+    missing_intents,
+)
 from dfs.metadata.leader.commit.requests import (
     Commit,
     Configure,
@@ -109,12 +116,22 @@ class LeaderTerm:
         core.sums.inherit(core.stamp)
         self.ended = False
         self._seal = seal
+        self._sealing_since = inf
         self._quorum = quorum or Latency(clock.monotonic)
         self._volume = volume
         self._journal = journal
         self._clock = clock
         self._nursery = nursery
         self._on_end = ended
+
+    @property
+    def waits_for_link(self) -> bool:
+        """Whether requests wait for an entry or for intents that cross a slow link.
+
+        A seal outlasts its timeout only while its replies move.
+        """
+        is_sealing = self._clock.monotonic() > self._sealing_since + SEAL_TIMEOUT
+        return is_sealing or self._journal.waits_for_link
 
     def _succeeded(self, old: SessionId, successor: SessionId) -> None:
         """Move a session's in-memory state to its successor, which reports its own orphans."""
@@ -310,7 +327,11 @@ class LeaderTerm:
     async def _commit_intents(self, generation: int) -> None:
         core = self.core
         writers = [*core.leases.writers.items()]
-        found = await self._seal(self._volume, self._journal.members, generation)
+        self._sealing_since = self._clock.monotonic()
+        try:
+            found = await self._seal(self._volume, self._journal.members, generation)
+        finally:
+            self._sealing_since = inf
         await self.confirm_leadership()  # this core then has all that witnesses have discarded
         for sid, epoch in writers:  # in any order, because their leases and oplocks are disjoint
             await self._commit_intents_of(sid, epoch, found)

@@ -418,6 +418,11 @@ class VolumeRouter:
             self._on_error(error)
         if isinstance(error, Fenced | InUse | InvalidArgument):
             return
+        is_slow = isinstance(error, Busy) and session_rpc.LEADER_IS_SENDING in error.details
+        if is_slow and node in (self.leader, self._timed_out):
+            # Another replica would forward the request over the link that is full already.
+            self._latencies.of(self._cluster.get_map().address(METADATA, node)).note(MAX_TIMEOUT)
+            return
         # From a relay, `Busy` is the leader's answer, unless it lasts: the relay may be starting.
         is_relayed = node == self._relay and self._now() < self._relayed_at + MAX_TIMEOUT
         if is_relayed and isinstance(error, Busy):

@@ -341,6 +341,9 @@ class SessionState:
         if isinstance(error, Busy) and session_rpc.HOLDER_IS_SENDING in error.details:
             # The request has waited for another client's link, as if its own reply were slow.
             slow_requests_of(self.cluster.rpc).report(watch_rpc.TAIL.name)
+        if isinstance(error, Busy) and session_rpc.LEADER_IS_SENDING in error.details:
+            # The link between the replicas is a part of the way of every commit.
+            slow_requests_of(self.cluster.rpc).report(session_rpc.COMMIT.name)
 
     def note_slow_request(self, method: str) -> None:
         """React to a request of this process that is slow but moves."""

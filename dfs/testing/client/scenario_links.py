@@ -1,4 +1,4 @@
-"""One to twenty clients share a slow link to a healthy cluster, whose disks may be slow too.
+"""One to twenty clients share a slow link to a healthy cluster, whose disks and links may be slow.
 
     N1  No call fails.
     N2  No session is lost.
@@ -14,7 +14,9 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
+from math import inf
 from random import Random
+from typing import TYPE_CHECKING
 from unittest.mock import patch
 
 import trio
@@ -31,6 +33,9 @@ from dfs.errors import DfsError, leaves
 from dfs.rpc.flow.progress import CallProgress
 from dfs.testing.clusters.whole_cluster import WholeCluster, make_whole_cluster
 from dfs.testing.simulator.seeded import run_seeded
+
+if TYPE_CHECKING:
+    from dfs.testing.simulator.links import SimLink
 
 NAME = "links"
 MBIT = 125_000  # bytes per second
@@ -71,6 +76,8 @@ class LinkShape:
     disk_rate: float = 100e6  # bytes per second
     delay: float = 0.0  # seconds that each message takes in addition
     fast_share: float = 0.0  # of all bytes, which programs write before the rate collapses
+    server_mbit: float | None = None  # of each machine's own link
+    on_servers: bool = False  # whether the clients are behind those links too
 
 
 def shape_of(seed: int) -> LinkShape:
@@ -84,6 +91,8 @@ def shape_of(seed: int) -> LinkShape:
         disk_rate=random.choice([2e6, 100e6]),
         delay=random.choice([0, 0.02, 0.15]),
         fast_share=random.choice([0, 0.5]),
+        server_mbit=random.choice([None, None, 2]),
+        on_servers=random.choice([False, True]),
     )
 
 
@@ -117,6 +126,7 @@ class _Scenario:
         self._files: dict[str, dict[bytes, bytes]] = {name: {} for name in self._names}
         self._written = {name: trio.Event() for name in self._names}
         self._scope = trio.CancelScope()
+        self._slow_rates: dict[SimLink, float] = {}
         self._fast_bytes = shape.fast_share * shape.size * len(self._names)
 
     async def run(self) -> None:
@@ -124,13 +134,20 @@ class _Scenario:
         async with make_whole_cluster(self._random) as world:
             for volume in range(shape.volumes):
                 await world.create_volume(f"v{volume}")
-            for machine in world.machines:
+            for index, machine in enumerate(world.machines):
                 machine.disks[CHUNK].rate = shape.disk_rate
+                if shape.server_mbit is not None:
+                    link = world.network.add_link(FAST, machine.names())
+                    self._slow_rates[link] = shape.server_mbit * MBIT
+                    if shape.on_servers:
+                        link.names.update(self._names[index :: len(world.machines)])
             world.chunk_client = partial(ChunkClient, machine=b"")  # Only remote clients relay.
-            self._link = world.network.add_link(FAST, self._names)
-            self._link.up.delay = self._link.down.delay = shape.delay
+            link = world.network.add_link(FAST, self._names)
+            link.up.delay = link.down.delay = shape.delay
+            self._slow_rates[link] = shape.mbit * MBIT
             self._note_written(0)
-            seconds = 60 + SLACK * len(self._names) * shape.size / (shape.mbit * MBIT)
+            slowest = min(shape.mbit, shape.server_mbit or inf) * MBIT
+            seconds = 60 + SLACK * len(self._names) * shape.size / slowest
             with self._scope, trio.move_on_after(seconds) as limit:
                 async with trio.open_nursery() as nursery:
                     for number in range(len(self._names)):
@@ -140,7 +157,8 @@ class _Scenario:
 
     def _note_written(self, size: int) -> None:
         if 0 <= self._fast_bytes <= size:
-            self._link.set_rate(self._shape.mbit * MBIT)
+            for link, rate in self._slow_rates.items():
+                link.set_rate(rate)
         self._fast_bytes -= size
 
     def _violate(self, text: str) -> None:

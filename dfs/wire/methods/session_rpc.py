@@ -22,6 +22,7 @@ from dfs.wire.volume_fields import (
 STILL_SENDING = 0  # as the `call` of `vol.flushed`
 ANY_INODE = 0  # in `vol.writing`, in place of too many inodes
 HOLDER_IS_SENDING = "sending"  # a detail of `Busy`: the lease holder has just reported that
+LEADER_IS_SENDING = "replicating"  # a detail of `Busy`: a slow link between the replicas is at work
 
 _NONCES = ArgumentType(
     "a tuple of up to 16 nonces",

@@ -12,7 +12,7 @@ import trio
 from dfs.base.ids import NodeNumber
 from dfs.cluster.map import ClusterMap
 from dfs.env import Answer, Env, Handler, RequestContext
-from dfs.errors import DeadlineExceeded, DfsError, NoQuorum, NotHome, Unreachable
+from dfs.errors import Busy, DeadlineExceeded, DfsError, NoQuorum, NotHome, Unreachable
 from dfs.metadata.leader.clients import session_owners
 from dfs.metadata.leader.clients.session_owners import user_of
 from dfs.metadata.leader.deletion import answer_for_deleted
@@ -26,16 +26,23 @@ from dfs.metadata.leader.dispatch.forwarding import (
 )
 from dfs.metadata.leader.dispatch.local_volumes import LocalVolumes
 from dfs.metadata.leader.dispatch.prevote import LeaderPreVote
+from dfs.metadata.leader.leases.write_lease import Delegated
 from dfs.metadata.leader.replica import VolumeReplica
 from dfs.metadata.leader.routed_methods import SESSION_ARGUMENTS
 from dfs.metadata.leader.service import VolumeService
 from dfs.metadata.leader.term import OwnershipLost
 from dfs.rpc import calls
 from dfs.wire.method import Method, ReplyT, RequestT
+from dfs.wire.methods.session_rpc import LEADER_IS_SENDING
 
+SLOW_LINK_POLL = 0.2  # seconds between the attempts of a request behind a slow entry
 MAX_HANDLING = 30.0  # seconds, whatever deadline the caller has
 
 Local = Callable[[VolumeService, RequestT], Awaitable[ReplyT]]
+
+
+def _waits_for_link(replica: VolumeReplica) -> bool:
+    return replica.is_leader() and replica.current_term().waits_for_link
 
 
 class LeaderRouter:
@@ -99,7 +106,8 @@ class LeaderRouter:
         own = request[1:]
         clock = self._env.clock
         random = self._env.random
-        deadline = min(ctx.deadline, clock.monotonic() + MAX_HANDLING)
+        arrived = clock.monotonic()
+        deadline = min(ctx.deadline, arrived + MAX_HANDLING)
         hint: NodeNumber | None = None  # the leader that the last `NotHome` error has named
         user = user_of(ctx, volume) if method.name in SESSION_ARGUMENTS else None
         while True:
@@ -143,6 +151,13 @@ class LeaderRouter:
             except OwnershipLost as e:
                 error = e
             except UNDECIDED as e:
+                if isinstance(e, NoQuorum) and _waits_for_link(replica):
+                    # A resent request loads the link, but the reply must not come too late.
+                    if clock.monotonic() < (arrived + deadline) / 2:
+                        await trio.sleep(SLOW_LINK_POLL)
+                        continue
+                    text = f"volume {volume.hex()} waits for a slow link between its replicas"
+                    raise Busy(f"{text}: try again", LEADER_IS_SENDING) from e
                 if forwarded:
                     raise
                 error = e
@@ -151,8 +166,10 @@ class LeaderRouter:
                 is_same_leader = replica.journal.leader in (leader, None, self._number)
                 if not replica.is_leader() and is_same_leader and started < deadline:
                     hint = self._failover.record_failure(route, e, started)
-            except DfsError:
+            except DfsError as e:
                 self._failover.record_reply(route)  # Even an error shows that the leader is alive.
+                if isinstance(e, Delegated) and _waits_for_link(replica):
+                    raise Delegated(str(e), *e.details, LEADER_IS_SENDING) from e
                 raise
             else:
                 self._failover.record_reply(route)
