@@ -6,7 +6,8 @@ accepts no connection either is cut off, and its connections may outlive the out
 
 When dozens of connections overfill a slow link, TCP loses several retransmissions in a row, and a
 live connection is silent for many seconds. An endpoint that has just seen such loss waits longer,
-unless all its connections are silent together, which loss does not explain.
+unless all its connections are silent together, which loss does not explain. The longer wait also
+ends when the path proves *clear*: many handshakes in a row meet neither loss nor a queue.
 """
 
 import logging
@@ -30,6 +31,8 @@ _HEAVY_LOSS = 0.05  # of the segments
 _FEW_SEGMENTS = 100  # in a second; a faster connection repairs its losses without a pause
 _LAST_CHANCE = 1.1  # seconds for an answer after a new connection has succeeded
 _ENOUGH_CONNECTIONS = 3  # that do not all lose their probes by chance
+_HANDSHAKES = 20  # in a row, which prove a path clear
+_CLEAR_WITHIN = 1.0  # seconds for all of them; TCP repeats a lost one no sooner
 _POLL = 0.25  # seconds
 
 
@@ -43,6 +46,10 @@ class DropDetector:
     def note_congestion(self) -> None:
         """Record that a live connection suffers heavy loss."""
         self._congested_until = trio.current_time() + CONGESTED_TIMEOUT
+
+    def has_seen_loss(self, since: float) -> bool:
+        """Whether `note_congestion` was called from that time of trio's clock on."""
+        return self._congested_until >= since + CONGESTED_TIMEOUT
 
     def drop_timeout(self) -> float:
         """The seconds for which the probes of a connection may go unanswered."""
@@ -76,6 +83,7 @@ class DropWatch:
         self._address = address
         self._asked = trio.Event()
         self._connected_at = inf  # when a new connection succeeded during this test
+        self._is_clear = False  # whether the path has proved clear during this test
         self._last_alive = read_tcp_state(sock)
         self._opened_at = self._last_alive_at = trio.current_time()
 
@@ -115,8 +123,9 @@ class DropWatch:
             self._note_loss(state)
             return False
         probed_at = trio.current_time()
-        is_suspect = is_connecting = is_dropped = False
+        is_suspect = is_dropped = False
         self._connected_at = inf
+        self._is_clear = False
         set_keepalive(self._sock, quick=True)
         async with trio.open_nursery() as nursery:
             while not is_dropped:
@@ -129,12 +138,10 @@ class DropWatch:
                         self._detector.note_congestion()
                     break
                 waited = now - probed_at - _ROUND_TRIPS * state.round_trip_us / 1e6
-                timeout = self._detector.drop_timeout()
-                if not is_connecting and waited >= _SUSPICION * timeout:
-                    is_connecting = True
-                    nursery.start_soon(self._connect_again)
+                timeout = DROP_TIMEOUT if self._is_clear else self._detector.drop_timeout()
                 if not is_suspect and waited >= _SUSPICION * DROP_TIMEOUT:
                     is_suspect = True
+                    nursery.start_soon(self._test_path)
                     # A firewall forgets all connections at once. An operation that found that out
                     # for one after the other would stall several times.
                     for watch in self._detector.watches:
@@ -153,6 +160,20 @@ class DropWatch:
         self._last_alive = state
         self._last_alive_at = now
 
+    async def _test_path(self) -> None:
+        await self._connect_again()
+        self._connected_at = trio.current_time()
+        while self._detector.drop_timeout() > DROP_TIMEOUT:
+            began = trio.current_time()
+            with trio.move_on_after(_CLEAR_WITHIN) as limit:
+                for _ in range(_HANDSHAKES):
+                    await self._connect_again()
+            await trio.sleep(_LAST_CHANCE)
+            # A full queue may let short packets pass, so the other connections must agree.
+            if not (limit.cancelled_caught or self._detector.has_seen_loss(began)):
+                self._is_clear = True
+                return
+
     async def _connect_again(self) -> None:
         while True:
             try:
@@ -162,5 +183,4 @@ class DropWatch:
                 await trio.sleep(QUIET)
             else:
                 sock.close()
-                self._connected_at = trio.current_time()
                 return

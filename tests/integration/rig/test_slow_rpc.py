@@ -57,19 +57,23 @@ class RealLink(SlowLinkContract):
                 await world.client.call(to, "describe", (), timeout=timeout)
             nursery.cancel_scope.cancel()
 
-    async def drop_after_heavy_loss(self):
+    async def drop_of_a_lone_connection(self):
+        await self.drop_after_heavy_loss(others=())
+
+    async def drop_after_heavy_loss(self, others=(Priority.NORMAL, Priority.LEASE)):
         with (
             patch.object(drops, "shows_congestion", return_value=True),
             patch.object(drops, "CONGESTED_TIMEOUT", 1000),
         ):
             async with self.world() as world, trio.open_nursery() as nursery:
                 to = await RpcContract().start(nursery, world, HANDLERS)
-                for priority in (Priority.NORMAL, Priority.LEASE):
+                for priority in others:
                     await world.client.call(to, "describe", (), timeout=30, priority=priority)
                 await world.client.call(to, "describe", (), bytes(2 * RATE), timeout=30)
                 self.drop_connections()
+                data = b"" if others else bytes(2 * RATE)  # This selects the connection.
                 with pytest.raises(Unreachable, match="dropped"):
-                    await world.client.call(to, "describe", (), timeout=30)
+                    await world.client.call(to, "describe", (), data, timeout=30)
                 nursery.cancel_scope.cancel()
 
 
@@ -89,7 +93,9 @@ async def keep_queued(size, task_status):
 
 @pytest.mark.full
 @pytest.mark.needs("CAP_SYS_ADMIN", "CAP_NET_ADMIN", "tc", "iptables")
-@pytest.mark.parametrize("prefix", ["test_", "call_through_a_deep_queue", "drop_after_heavy_loss"])
+@pytest.mark.parametrize(
+    "prefix", ["test_", "call_through_a_deep_queue", "drop_after_heavy_loss", "drop_of_a_lone"]
+)
 def test_the_real_endpoint_keeps_the_contract_of_slow_links(tmp_path, prefix):
     program = [sys.executable, "-m", "tests.integration.rig.test_slow_rpc", tmp_path, prefix]
     command = ["unshare", "--net", "sh", "-ec", SET_UP, "sh", *program]
