@@ -17,7 +17,6 @@ set only for a restricted user, whose writes are charged to an account (`account
 import contextlib
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from math import inf
 
 import trio
 
@@ -27,6 +26,7 @@ from dfs.base.hashing import DIGEST_SIZE, PARTITIONS, partition_of
 from dfs.base.ids import WHOLE, index_of, scheme_of
 from dfs.chunks import format as chunks
 from dfs.chunkserver.accounts import UserAccounts
+from dfs.chunkserver.disk_queue import DiskQueueProgress
 from dfs.chunkserver.replication.catchup import CatchUp
 from dfs.chunkserver.replication.handover import HandOver
 from dfs.chunkserver.replication.peers import ChunkPeers
@@ -60,6 +60,7 @@ from dfs.wire.methods.chunk_rpc import (
     ChunkPutReply,
     ChunkPutRequest,
     ChunkQueueReply,
+    ChunkQueueRequest,
     ChunkReportReply,
     ChunkReportRequest,
     ChunkReuseRequest,
@@ -77,7 +78,6 @@ LIST_LIMIT = 10_000
 LOCATE_LIMIT = 1000
 REUSE_LIMIT = 16
 CHECKS = 3  # of one copy before a write gives up
-QUEUED = 1.0  # seconds; a quicker request says nothing about the disk's queue
 MAX_CLOCK_SKEW = 3600 * 10**9  # ns; a stamp further in the future comes from a broken clock
 
 
@@ -107,9 +107,11 @@ class ChunkHandlers:
     health: Health
     served_bytes: int = 0  # by `chunk.get`
     program_bytes: int = 0  # read and written, except by background work
-    _queued_from: float = -inf  # the times that `chunk.queue` reports
-    _queued_until: float = -inf
+    _queue: DiskQueueProgress = field(init=False)
     _checks: dict[bytes, _PendingCheck] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        self._queue = DiskQueueProgress(self.env.clock.monotonic)
 
     def table(self) -> dict[str, Handler]:
         """Return the handlers by RPC name. The map keeper guards and counts the writes."""
@@ -161,30 +163,34 @@ class ChunkHandlers:
             self.accounts.check(ctx.grants, chunk_id, len(data))
         arrived = self.env.clock.monotonic()
         new = False
-        if store.has(chunk_id):
-            await self._drop_if_corrupt(chunk_id)
-        if not await store.renew(chunk_id, stamp):
-            header, pages = await self._verify(chunk_id, data)
-            # A nearly full disk refuses such chunks, and the client tries the next fallback.
-            moved = from_server or not self.peers.is_replica(chunk_id)
-            new = await store.put(
-                chunk_id,
-                [data],
-                len(data),
-                header.length,
-                stamp,
-                moved=moved,
-                copy=from_server,
-                pages=pages,
-                reserve=request.reserve or 0,
-            )
-        if ctx.grants is not None:
-            self.accounts.add(ctx.grants, chunk_id, len(data), new=new)
-        if request.durable:
-            await store.sync()
-        if chunk_id in store.quarantine.ids:
-            await store.sync()
-            await store.release_quarantine(chunk_id)
+        write = self._queue.begin_write(arrived)
+        try:
+            if store.has(chunk_id):
+                await self._drop_if_corrupt(chunk_id)
+            if not await store.renew(chunk_id, stamp):
+                header, pages = await self._verify(chunk_id, data)
+                # A nearly full disk refuses such chunks, and the client tries the next fallback.
+                moved = from_server or not self.peers.is_replica(chunk_id)
+                new = await store.put(
+                    chunk_id,
+                    [data],
+                    len(data),
+                    header.length,
+                    stamp,
+                    moved=moved,
+                    copy=from_server,
+                    pages=pages,
+                    reserve=request.reserve or 0,
+                )
+            if ctx.grants is not None:
+                self.accounts.add(ctx.grants, chunk_id, len(data), new=new)
+            if request.durable:
+                await store.sync()
+            if chunk_id in store.quarantine.ids:
+                await store.sync()
+                await store.release_quarantine(chunk_id)
+        finally:
+            self._queue.end_write(write)
         self._note_finished(ctx, len(data), arrived)
         return ChunkPutReply(stored_new=new, run=self.run_id, cycle=cycle), b""
 
@@ -266,7 +272,11 @@ class ChunkHandlers:
         self, _ctx: RequestContext, _request: tuple[()], _data: memoryview
     ) -> Answer[ChunkSyncReply]:
         self._check_disk()
-        await self.store.sync()
+        write = self._queue.begin_write(self.env.clock.monotonic())
+        try:
+            await self.store.sync()
+        finally:
+            self._queue.end_write(write)
         return ChunkSyncReply(run=self.run_id), b""
 
     async def _get(
@@ -294,16 +304,12 @@ class ChunkHandlers:
         """Count a get or put at its end, because only that shows how fast the disk serves it."""
         if ctx.priority != Priority.BACKGROUND:
             self.program_bytes += size
-        now = self.env.clock.monotonic()
-        if now - arrived > QUEUED:
-            self._queued_from = arrived
-            self._queued_until = now
+        self._queue.note_finished(arrived)
 
     def _describe_queue(
-        self, _ctx: RequestContext, _request: tuple[()], _data: memoryview
+        self, _ctx: RequestContext, request: ChunkQueueRequest, _data: memoryview
     ) -> Answer[ChunkQueueReply]:
-        now = self.env.clock.monotonic()
-        return ChunkQueueReply(now - self._queued_from, now - self._queued_until), b""
+        return self._queue.report(writes=bool(request.writes)), b""
 
     def _locate(
         self, _ctx: RequestContext, request: ChunkLocateRequest, _data: memoryview

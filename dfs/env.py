@@ -258,6 +258,10 @@ class Transfer(Protocol):
         """Look at the request's connection now."""
         ...
 
+    def extend(self, seconds: float) -> None:
+        """Let the request time out no sooner than in so many seconds. Its silence is unchanged."""
+        ...
+
     def cancel(self) -> None:
         """Give the request up without a callback, and send no more of it than necessary.
 

@@ -36,6 +36,9 @@ class _UnobservedTransfer:
     def progress(self) -> TransferProgress:
         return TransferProgress(sent=0, received=0, silence=inf)
 
+    def extend(self, seconds: float) -> None:
+        """Leave the request to its timeout."""
+
     def cancel(self) -> None:
         """Leave the request to its timeout."""
 

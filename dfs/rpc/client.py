@@ -135,6 +135,11 @@ class PendingRequest:
         """See `dfs.env.Transfer.progress`."""
         return self.link.measure(self)
 
+    def extend(self, seconds: float) -> None:
+        """See `dfs.env.Transfer.extend`."""
+        self.motion = self.motion or CallProgress(self.asked_at, self.priority)
+        self.motion.extend(trio.current_time() + seconds)
+
     def cancel(self) -> None:
         """See `dfs.env.Transfer.cancel`."""
         if self.timer is not None:
@@ -385,7 +390,8 @@ class Link:
             self._note_round_trip(meter.round_trip, meter.acknowledged_at)
             if 0 < sent < size or received:  # Starting again would only add to an overload.
                 timeout = self._drops.stretch(timeout)
-        pending.deadline = motion.moved_at + timeout + self._round_trips.allowance(self._host, now)
+        timeout += self._round_trips.allowance(self._host, now)
+        pending.deadline = max(motion.moved_at + timeout, motion.extended_to)
         return TransferProgress(sent, received, silence=now - motion.moved_at)
 
     def _note_round_trip(self, seconds: float, at: float) -> None:

@@ -16,9 +16,10 @@ from dfs.base.gc_epochs import gc_epoch_of
 from dfs.chunks import format as chunks
 from dfs.chunkserver import offers
 from dfs.chunkserver.relay import RelayHandlers
-from dfs.client.chunks.client import KEEP_TIME, ChunkClient
+from dfs.client.chunks.client import ChunkClient
 from dfs.client.chunks.put import ChunkPut
 from dfs.client.chunks.quorum_watch import QuorumWatch
+from dfs.client.chunks.unsynced import KEEP_TIME
 from dfs.client.scheduler.demand import Urgency, as_one_call, transferring
 from dfs.cluster.chunk_replicas import replicas_of
 from dfs.errors import Corrupt, DfsError, Forbidden, InvalidArgument, NoQuorum, NotFound, StaleEpoch

@@ -4,8 +4,10 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
+import trio
+
 from dfs.client.chunks.put import ChunkPut
-from dfs.client.scheduler.lane import Lane
+from dfs.client.scheduler.lane import MAX_SILENCE, Lane
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Buffer, Priority
 from dfs.errors import DfsError
@@ -62,8 +64,11 @@ class ChunkBarrier:
 
     def _expects_reply(self, lane: Lane) -> bool:
         """Servers get more time if none was prompt, because all disks may be busy."""
-        limit = lane.patience * (1 if self._has_prompt_reply else 2)
-        return any(leg.idle < limit for leg in self._pending.values())
+        legs = self._pending.values()
+        if self._has_prompt_reply:
+            return any(leg.idle < lane.patience for leg in legs)
+        recently = trio.current_time() - MAX_SILENCE
+        return any(leg.idle < 2 * lane.patience or leg.advanced_at > recently for leg in legs)
 
     def _answered(self, node: int, answer: tuple[ChunkSyncReply, Buffer] | DfsError) -> None:
         leg = self._pending.pop(node)

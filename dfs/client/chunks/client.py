@@ -3,11 +3,8 @@
 A put waits for its turn in the scheduler, and returns when W replicas have the chunk. The remaining
 copies complete in the background, within a memory limit. See `dfs.client.chunks.put` for failures.
 
-Servers acknowledge a put from their page cache, so a commit must wait for `sync`. This barrier asks
-every server that has acknowledged a put to sync. Each reply contains the server's `run_id`, which
-changes on a restart. A server with a new `run_id` may have lost the chunk and does not count. The
-client keeps each chunk's buffers until W servers have proven it durable, and sends it again if
-needed. All retries are bounded, and an error lists the reply of every server.
+Servers acknowledge a put from their page cache, so a commit must wait for `sync`
+(`dfs.client.chunks.unsynced`). All retries are bounded, and an error lists every server's reply.
 
 Erasure-coded chunks are written by `dfs.client.chunks.stripe_writer`, and read by
 `dfs.client.chunks.stripe_reader`. New data whose fragments cannot be stored safely is replicated.
@@ -16,12 +13,11 @@ Erasure-coded chunks are written by `dfs.client.chunks.stripe_writer`, and read 
 import logging
 import os
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from random import Random
 from typing import TYPE_CHECKING
-from weakref import WeakValueDictionary, finalize
+from weakref import WeakValueDictionary, finalize, proxy
 
 import trio
 
@@ -31,7 +27,6 @@ from dfs.base.clock import Clock
 from dfs.base.gc_epochs import gc_cycle_of
 from dfs.base.ids import Redundancy, redundancy_for, scheme_in, scheme_of, with_copies
 from dfs.chunks import format as chunks
-from dfs.client.chunks.barrier import ChunkBarrier
 from dfs.client.chunks.put import ChunkPut
 from dfs.client.chunks.quorum_watch import QuorumWatch
 from dfs.client.chunks.reader import ChunkReader
@@ -41,6 +36,7 @@ from dfs.client.chunks.stripe_quorum import RenewalQuorum, StripeQuorum, stripe_
 from dfs.client.chunks.stripe_reader import StripeReader
 from dfs.client.chunks.stripe_writer import StripeWriter
 from dfs.client.chunks.touch import ChunkTouch
+from dfs.client.chunks.unsynced import UnsyncedChunks
 from dfs.client.cluster.locality import MACHINE_NAME_VARIABLE
 from dfs.client.diskcache.blocks import CacheFormat
 from dfs.client.diskcache.cache import DiskCache
@@ -70,19 +66,8 @@ THREADS = 2  # for hashing and compression; more if there are spare cores
 MAX_THREADS = 6
 IN_FLIGHT = 256 << 20  # bytes of memory for puts that some server has not answered yet
 PER_SERVER = 64 << 20  # the same for one server; a server with such a backlog is skipped
-KEEP = 64 << 20  # unsynced bytes that start a barrier; at twice as many, puts wait for it
-KEEP_TIME = 30.0  # seconds after which an unsynced chunk gets a barrier, at most twice as many
 REUSED_AT_ONCE = 8  # chunks that a server verifies for one request
-PARALLEL_RESENDS = 8  # concurrent puts when a barrier has to send chunks again
 WARN_EVERY = 600.0  # seconds between warnings that chunks are replicated instead of erasure-coded
-
-
-@dataclass(slots=True)
-class _Resend:
-    """A barrier's attempt to put a chunk again."""
-
-    ended: trio.Event
-    error: DfsError | None = None
 
 
 class ChunkClient:
@@ -148,8 +133,6 @@ class ChunkClient:
         self._disk_cache: DiskCache | None = None
         # Prepared chunks that are not put yet. The callers of `prepare` keep them alive.
         self._prepared: WeakValueDictionary[bytes, PreparedChunk] = WeakValueDictionary()
-        self._unsynced: dict[bytes, ChunkPut] = {}
-        self._unsynced_bytes = 0
         self._in_flight = 0
         self._backlog: dict[int, int] = {}  # node -> bytes sent to it and not answered
         self.allowance = MemoryAllowance()  # for unsynced chunks, and each server's backlog
@@ -163,12 +146,11 @@ class ChunkClient:
             host = host or os.environ.get(MACHINE_NAME_VARIABLE, "")
         self._routes = RelayRoutes(rpc, get_map, host, stack, random)
         self._stripe_writer = StripeWriter(self._routes)
-        self.quorum_watch = QuorumWatch(rpc, get_map)
-        self._resending: dict[ChunkPut, _Resend] = {}
-        self._nursery: trio.Nursery | None = None
-        self._syncing_in_background = False
-        self._watches_age = False
-        self._puts = self._put_bytes = self._syncs = self._reputs = self._fallbacks = 0
+        self.quorum_watch = QuorumWatch(rpc, get_map, self._lane)
+        # A cycle of references would keep the threads of a discarded client alive.
+        weak_self = proxy(self)
+        self._unsynced = UnsyncedChunks(weak_self, self._lane, partial(type(self)._send, weak_self))
+        self._puts = self._put_bytes = self._fallbacks = 0
 
     @property
     def put_flags(self) -> tuple[bool, int] | tuple[()]:
@@ -197,7 +179,7 @@ class ChunkClient:
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Host background barriers, short-circuit connections and probes until cancelled."""
         async with trio.open_nursery() as nursery:
-            self._nursery = nursery
+            self._unsynced.start(nursery)
             nursery.start_soon(self._reader.short_circuit.run)
             await nursery.start(self.quorum_watch.run)
             task_status.started()
@@ -304,8 +286,7 @@ class ChunkClient:
         self._puts += 1
         self._put_bytes += put.size
         if not durable:
-            self._keep_until_synced(put)
-            await self._limit_unsynced()
+            await self._unsynced.keep(put)
         return gc_epoch
 
     async def _as_stripe(self, prepared: PreparedChunk) -> PreparedStripe:
@@ -424,88 +405,23 @@ class ChunkClient:
         for transfer in self._short_of_memory:
             transfer.wake()
 
-    def _keep_until_synced(self, put: ChunkPut) -> None:
-        old = self._unsynced.pop(put.chunk_id, None)
-        self._unsynced_bytes += put.size - (old.size if old else 0)
-        self._unsynced[put.chunk_id] = put
-        if self._nursery is not None and not self._watches_age:
-            self._watches_age = True
-            self._nursery.start_soon(self._sync_old_puts)
-
-    async def _sync_old_puts(self) -> None:
-        """Free the chunks that no commit names, because their data was overwritten or deleted."""
-        try:
-            while ids := [*self._unsynced]:
-                await trio.sleep(KEEP_TIME)
-                await self._sync(ids)
-        except DfsError as e:  # The buffers are kept, and the next put starts this task again.
-            log.warning("a barrier in the background failed: %s", e)
-        finally:
-            self._watches_age = False
-
-    async def _limit_unsynced(self) -> None:
-        """Start a barrier when many buffers are kept, and wait for it when there are too many.
-
-        The allowance applies too, because no limit on dirty data covers overwritten chunks.
-        """
-        self.shrink(KEEP - 1)
-        if self._unsynced_bytes >= 2 * KEEP or not self.allowance.allows(self._unsynced_bytes):
-            await self._sync(self._unsynced)
+    # ------------------------------------------------------------------------------------ barrier
 
     @property
     def unsynced_bytes(self) -> int:
         """The size of the chunks that stay in memory until a barrier."""
-        return self._unsynced_bytes
+        return self._unsynced.size
 
     def shrink(self, limit: int) -> None:
         """Start a barrier in the background if `unsynced_bytes` exceeds `limit`."""
-        if self._unsynced_bytes <= limit:
-            return
-        if self._nursery is not None and not self._syncing_in_background:
-            self._syncing_in_background = True
-            self._nursery.start_soon(self._sync_in_background)
-
-    async def _sync_in_background(self) -> None:
-        try:
-            await self._sync(self._unsynced)
-        except DfsError as e:  # the buffers are kept; the next `sync` tries again and raises
-            log.warning("a barrier in the background failed: %s", e)
-        finally:
-            self._syncing_in_background = False
-
-    # ------------------------------------------------------------------------------------ barrier
+        self._unsynced.shrink(limit)
 
     async def sync(self, ids: Iterable[bytes] | None = None) -> None:
         """Make these chunks, or all that this client has put, durable on at least W servers.
 
         After `NoQuorum` or `DiskFull` the chunks are still kept, and the next call tries again.
         """
-        await self._sync(self._unsynced if ids is None else dict.fromkeys(ids))
-
-    async def _sync(self, ids: Iterable[bytes]) -> None:
-        puts = [self._unsynced[chunk_id] for chunk_id in ids if chunk_id in self._unsynced]
-        if puts:
-            await self.quorum_watch.limit(puts[0].chunk_id, partial(self._make_durable, puts))
-
-    async def _make_durable(self, puts: list[ChunkPut]) -> None:
-        self._syncs += 1
-        barrier = ChunkBarrier(puts, self.provers)
-        await barrier.run(self._lane, self.get_map())
-        unproven = []
-        for put in puts:
-            if barrier.proves(put):
-                self._mark_durable(put)
-            else:
-                unproven.append(put)
-        if unproven:
-            await self._put_all_again(unproven, barrier)
-
-    def _mark_durable(self, put: ChunkPut) -> None:
-        """Release the buffers of a durable put, unless the chunk has been put again since."""
-        put.is_synced = True
-        if self._unsynced.get(put.chunk_id) is put:
-            del self._unsynced[put.chunk_id]
-            self._unsynced_bytes -= put.size
+        await self._unsynced.sync(ids)
 
     def provers(self, acks: dict[int, int], runs: dict[int, int]) -> list[int]:
         """The servers that proved a chunk durable: they synced in the run that acknowledged it."""
@@ -520,62 +436,6 @@ class ChunkClient:
     ) -> int:
         """COMPAT(0.2): the number of `provers`. Release 0.1 called `runs` `boots`."""
         return len(self.provers(acks, runs or boots or {}))
-
-    async def _put_all_again(self, puts: list[ChunkPut], barrier: ChunkBarrier) -> None:
-        """Put chunks again, durably, after their servers have restarted or fallen silent.
-
-        Concurrent puts share the servers' disk syncs. After an error no further put starts.
-        """
-        left = iter(puts)
-        errors: list[DfsError] = []
-
-        async def send() -> None:
-            for put in left:
-                try:
-                    await self._put_again(put, barrier)
-                except DfsError as e:
-                    errors.append(e)
-                if errors:
-                    return
-
-        async with trio.open_nursery() as nursery:
-            for _ in range(min(PARALLEL_RESENDS, len(puts))):
-                nursery.start_soon(send)
-        if errors:
-            raise errors[0]
-
-    async def _put_again(self, put: ChunkPut, barrier: ChunkBarrier) -> None:
-        """Make one chunk durable. Only the servers that lack it get its bytes.
-
-        Concurrent barriers share the attempt and its error, so that they do not fail in turns.
-        """
-        while (resend := self._resending.get(put)) is not None:
-            await resend.ended.wait()
-            if resend.error is not None:
-                raise type(resend.error)(str(resend.error), *resend.error.details)
-        if put.is_synced or barrier.proves(put):
-            self._mark_durable(put)
-            return
-        again = ChunkPut(
-            self,
-            put.chunk_id,
-            put.buffers,
-            durable=True,
-            least=put.least,
-            held=barrier.holders(put),
-            waited=barrier.waited,
-        )
-        self._reputs += 1
-        resend = self._resending[put] = _Resend(trio.Event())
-        try:
-            await self._send(again)
-            self._mark_durable(put)
-        except DfsError as e:
-            resend.error = e
-            raise
-        finally:
-            del self._resending[put]
-            resend.ended.set()
 
     async def touch(self, ids: Iterable[bytes]) -> list[bool]:
         """Renew chunks that may already exist. True: W replicas have it durably. False: put it.
@@ -677,10 +537,7 @@ class ChunkClient:
             "puts": self._puts,
             "put_bytes": self._put_bytes,
             "in_flight": self._in_flight,
-            "unsynced": len(self._unsynced),
-            "unsynced_bytes": self._unsynced_bytes,
-            "syncs": self._syncs,
-            "reputs": self._reputs,
+            **self._unsynced.statistics(),
             "erasure_fallbacks": self._fallbacks,
             "degraded_reads": self._stripe_reader.degraded_reads,
             **self._reader.statistics(),

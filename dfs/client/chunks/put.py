@@ -204,6 +204,9 @@ class ChunkPut:
 
     def _is_hopeless(self) -> bool:
         """Whether the search for stand-ins must end, although one of them has replied meanwhile."""
+        queued = [node for node, leg in self.pending.items() if leg.is_queued]
+        if self.is_quorum([*self.acks, *queued]):
+            return False
         age = trio.current_time() - self._transfer.began + self._waited
         return age >= self._transfer.timeout and self._transfer.silent
 

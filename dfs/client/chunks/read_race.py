@@ -9,12 +9,10 @@ from typing import NamedTuple
 
 import trio
 
-from dfs.client.scheduler.lane import MAX_SILENCE
-from dfs.client.scheduler.server_queue import ServerQueueWatch
 from dfs.client.scheduler.speeds import CLEARLY, ServedRead, ServerSpeeds
 from dfs.client.scheduler.transfer import ScheduledTransfer, TransferLeg
 from dfs.cluster.map import CHUNK, ClusterMap
-from dfs.env import Buffer, Rpc
+from dfs.env import Buffer
 from dfs.errors import DfsError, NotFound, StaleEpoch
 from dfs.rpc.unresponsive import UnresponsiveNodes
 from dfs.wire.methods import chunk_rpc
@@ -49,7 +47,6 @@ class ReadRace:
 
     def __init__(
         self,
-        rpc: Rpc,
         transfer: ScheduledTransfer,
         request: ChunkGetRequest,
         speeds: ServerSpeeds,
@@ -58,10 +55,7 @@ class ReadRace:
         self.transfer = transfer
         self.waiting: dict[int, TransferLeg] = {}  # by node
         self.answers: deque[tuple[int, _GetAnswer]] = deque()
-        self._rpc = rpc
         self._request = request
-        self._addresses: dict[int, str] = {}
-        self._queues: dict[int, ServerQueueWatch] = {}  # of the `waiting`, after a long silence
         self._sent: dict[int, float] = {}  # the time of the request to each node
         self._hedged_at = -inf  # the time of the latest hedge
         self._probes: dict[int, float] = {}  # this read's part of `ServerSpeeds.probed_at`
@@ -71,10 +65,9 @@ class ReadRace:
     def ask(self, cluster: ClusterMap, node: int) -> None:
         """Send the request to a server, unless its answer is still expected."""
         if node not in self.waiting:
-            self._addresses[node] = address = cluster.address(CHUNK, node)
             self._sent[node] = trio.current_time()
             self.waiting[node] = self.transfer.send(
-                address,
+                cluster.address(CHUNK, node),
                 chunk_rpc.GET,
                 self._request,
                 on_reply=partial(self._answered, node),
@@ -92,24 +85,9 @@ class ReadRace:
             served = self._speeds.last_served.get(node)
             if served is not None and served.sent <= self._sent[node] < served.answered:
                 self.transfer.note_progress(leg, trio.current_time() - served.answered)
-        # Only now, so that a hedge to an idle server comes before a long wait at a busy one.
-        if self.transfer.standstill > MAX_SILENCE:
-            self._watch_queues()
-
-    def _watch_queues(self) -> None:
-        """Count the earlier requests of other clients too."""
-        for node, leg in self.waiting.items():
-            if node not in self._queues:
-                address = self._addresses[node]
-                self._queues[node] = ServerQueueWatch(self._rpc, address, self._sent[node])
-            queue = self._queues[node]
-            self.transfer.note_progress(leg, trio.current_time() - queue.moved_at)
-            queue.inquire()
 
     def _answered(self, node: int, answer: _GetAnswer) -> None:
         leg = self.waiting.pop(node)
-        if node in self._queues:
-            self._queues.pop(node).close()
         self.answers.append((node, answer))
         self._end_probe(node, self._sent[node])
         if not isinstance(answer, DfsError):
@@ -176,8 +154,6 @@ class ReadRace:
 
     def cancel_losers(self) -> None:
         """Withdraw the unanswered requests."""
-        for queue in self._queues.values():
-            queue.close()
         for node, began in self._probes.items():
             self._end_probe(node, began)
         for node, leg in self.waiting.items():

@@ -211,7 +211,7 @@ class ChunkReader:
         with await self._lane.admit(size, demand_for(most), is_hedge=is_hedge) as transfer:
             if detour:
                 transfer.standstill += detour.standstill
-            race = ReadRace(self._rpc, transfer, request, self._speeds, self._unresponsive)
+            race = ReadRace(transfer, request, self._speeds, self._unresponsive)
             try:
                 reply, data = await self._search(race, chunk_id, order, verified, detour)
             finally:

@@ -253,6 +253,9 @@ class _Attempt:
         if self._transfer.expired or not self._stripe.fallback_id:
             return self._transfer.expired
         are_stragglers = self._prompt_replies >= self.quorum.scheme.k and self._transfer.silent
+        queued = [index for index, leg in self._pending.items() if leg.is_queued]
+        if not are_stragglers and self._is_met_with(queued):
+            return False  # Many disks are busy, and replicas would wait in the same queues.
         limit = STRAGGLER_SILENCE if are_stragglers else MAX_SILENCE
         return all(leg.idle >= limit for leg in self._pending.values())
 

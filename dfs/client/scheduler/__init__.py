@@ -10,7 +10,7 @@ Time without progress has these effects, and time with progress has none:
     `Lane.patience`        A request is *stalled*, and may be hedged within the budget.
     `Lane.silence_limit`   The transfer is *silent*. It hedges at no charge (see `ReadRace`).
     twice as long          The transfer frees its part of the window.
-    `lane.MAX_SILENCE`     A read asks whether the `server_queue` ahead of it moves.
+    `transfer.QUEUE_AFTER` A `server_queue` that moves ahead of it counts as progress.
     `lane.OUTAGE`          If nothing else moves either, all queued transfers start.
     `transfer.GIVE_UP`     The transfer fails.
 

@@ -10,6 +10,7 @@ import trio
 
 from dfs.client.scheduler.demand import SMALL, Demand, Urgency, demand_for
 from dfs.client.scheduler.meter import TransferMeter
+from dfs.client.scheduler.server_queue import ServerQueueWatch
 from dfs.client.scheduler.transfer import ScheduledTransfer
 from dfs.env import Rpc
 
@@ -36,15 +37,20 @@ class Lane:
     they can be promoted or cancelled at no cost.
     """
 
-    def __init__(self, rpc: Rpc, *, patience: tuple[float, float], max_express: float) -> None:
+    def __init__(
+        self, rpc: Rpc, *, writes: bool, patience: tuple[float, float], max_express: float
+    ) -> None:
         """`patience` has the bounds of that property.
 
         An urgent transfer of up to `max_express` bytes avoids the connections of bulk data.
         """
         self.rpc: Rpc = proxy(rpc)  # The endpoint keeps its scheduler alive, not the reverse.
+        self.server_queues = ServerQueueWatch(self.rpc, writes=writes)
         self.max_express = max_express
         self.moved_at = -inf  # trio's time at which bytes last moved
         self.failed_at = -inf  # the same for `note_failure`, unless a transfer has succeeded since
+        self.failing_since = inf  # when the first of those failed transfers fell silent
+        self.stalled_at = -inf  # when a transfer was last seen to wait for silent servers
         self._patience = patience
         self._meter = TransferMeter()
         self._queued: list[dict[ScheduledTransfer, trio.Event]] = [{} for _ in Urgency]
@@ -224,13 +230,15 @@ class Lane:
         A minority of the servers may still accept bytes, which hides it from `note_standstill`.
         """
         if transfer.wasted >= MAX_SILENCE and self._delivered_at <= transfer.began:
-            self.failed_at = trio.current_time()
+            self.failed_at = now = trio.current_time()
+            self.failing_since = min(self.failing_since, now - transfer.wasted)
             self._dispatch(everything=True)
 
     def note_success(self, transfer: ScheduledTransfer, size: int) -> None:
         """Measure a transfer, and add its share to the hedge budget."""
         self._delivered_at = now = trio.current_time()
         self.failed_at = -inf
+        self.failing_since = inf
         self.occupy(transfer, now)
         seconds = now - transfer.began
         self._meter.delivered(size, seconds, now, unhindered=transfer.unhindered)

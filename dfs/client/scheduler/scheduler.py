@@ -19,8 +19,8 @@ class TransferScheduler:
     """The lanes, local disks and measurements of one endpoint."""
 
     def __init__(self, rpc: Rpc, clock: Clock) -> None:
-        self.up = Lane(rpc, patience=WRITE_PATIENCE, max_express=inf)
-        self.down = Lane(rpc, patience=READ_PATIENCE, max_express=MAX_EXPRESS_READ)
+        self.up = Lane(rpc, writes=True, patience=WRITE_PATIENCE, max_express=inf)
+        self.down = Lane(rpc, writes=False, patience=READ_PATIENCE, max_express=MAX_EXPRESS_READ)
         self.speeds = ServerSpeeds(clock.monotonic)
         self.disks = defaultdict[int, LocalDiskQueue](LocalDiskQueue)  # by node number
 

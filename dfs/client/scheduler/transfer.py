@@ -11,6 +11,7 @@ from typing import Protocol, Self
 import trio
 
 from dfs.client.scheduler.demand import Demand, Urgency
+from dfs.client.scheduler.server_queue import INQUIRY_INTERVAL, ServerQueueWatch
 from dfs.env import Buffer, Buffers, Priority, Rpc, Transfer
 from dfs.errors import DfsError
 from dfs.rpc import calls
@@ -18,6 +19,7 @@ from dfs.wire.method import Method, ReplyT, RequestT
 
 REQUEST_TIMEOUT = 20.0  # seconds without progress after which a request fails
 GIVE_UP = 25.0  # the same for a whole transfer, whose caller must have the error within 30 s
+QUEUE_AFTER = 8.0  # seconds of standstill, after which progress in a server's queue ends it
 MAX_POLL = 0.5  # seconds between two looks at the progress
 _ROUNDING = 1e-6  # seconds
 
@@ -26,9 +28,11 @@ class TransferLane(Protocol):
     """The parts of `dfs.client.scheduler.lane.Lane` that a transfer uses."""
 
     rpc: Rpc
+    server_queues: ServerQueueWatch
     max_express: float
     moved_at: float
     failed_at: float
+    stalled_at: float
 
     @property
     def patience(self) -> float: ...  # noqa: D102 - see the implementation
@@ -46,9 +50,14 @@ class TransferLane(Protocol):
 class TransferLeg:
     """One request of a transfer. `ScheduledTransfer.wait` updates its fields."""
 
-    __slots__ = ("_open_legs", "age", "idle", "on_link", "received", "sent", "stalled")
+    __slots__ = (
+        "_open_legs", "address", "advanced_at", "age", "idle", "on_link", "received", "sent",
+        "stalled",
+    )  # fmt: skip
 
-    def __init__(self, open_legs: "dict[TransferLeg, Transfer]") -> None:
+    def __init__(self, open_legs: "dict[TransferLeg, Transfer]", address: str) -> None:
+        self.address = address
+        self.advanced_at = -inf  # trio's time at which it last moved in the server's queue
         self.age = 0.0  # seconds for which it has been watched
         self.idle = 0.0  # seconds since its bytes, or those ahead of them, have moved
         self.on_link = 0.0  # the part of `age` in which they were moving
@@ -56,6 +65,11 @@ class TransferLeg:
         self.received = 0  # bytes of its reply
         self.stalled = False  # whether `idle` has reached the lane's patience
         self._open_legs = open_legs
+
+    @property
+    def is_queued(self) -> bool:
+        """Whether the server's disk is working through a queue ahead of it."""
+        return trio.current_time() < self.advanced_at + REQUEST_TIMEOUT
 
     def cancel(self) -> None:
         """Withdraw the request, unless it has ended. Its callback is not called."""
@@ -127,7 +141,7 @@ class ScheduledTransfer:
         priority: Priority | None = None,
     ) -> TransferLeg:
         """Send a request like `calls.call_with_callback`. Its reply also ends a `wait`."""
-        leg = TransferLeg(self._legs)
+        leg = TransferLeg(self._legs, address)
 
         def answered(answer: "tuple[ReplyT, Buffer] | DfsError") -> None:
             if self._legs.pop(leg, None) is None:  # It was cancelled.
@@ -182,9 +196,12 @@ class ScheduledTransfer:
             leg.sent = progress.sent
             leg.received = progress.received
             leg.stalled = leg.idle + _ROUNDING >= lane.patience
+            if leg.idle >= INQUIRY_INTERVAL:
+                self._watch_queue(leg, request, now - progress.silence)
         self._polled_at = now
         if self.standstill > MAX_POLL:
             self.wasted += interval
+            self._explain_standstill(now)
         # A hung server must not take the window from the healthy ones. A hedge is tried first.
         # Before anything has moved, all servers may just be slow, and must not get more work.
         waited = min(self.standstill, now - self.began)
@@ -193,6 +210,27 @@ class ScheduledTransfer:
         else:
             lane.occupy(self, now)
         lane.note_standstill(self.standstill, now)
+
+    def _watch_queue(self, leg: TransferLeg, request: Transfer, delivered_at: float) -> None:
+        """Keep a request from timing out while it advances behind those of any client."""
+        advanced_at = self._lane.server_queues.poll(leg.address, delivered_at)
+        if advanced_at > leg.advanced_at:
+            leg.advanced_at = advanced_at
+            request.extend(advanced_at + REQUEST_TIMEOUT - trio.current_time())
+
+    def _explain_standstill(self, now: float) -> None:
+        """Count the progress of queued requests, or tell the lane that the servers are silent."""
+        lane = self._lane
+        standstill = self.standstill
+        queued = [leg for leg in self._legs if leg.is_queued]
+        if self._legs and not queued and standstill >= lane.patience:
+            lane.stalled_at = now
+        # Only now, so that a hedge to an idle server comes before a long wait at a busy one.
+        if standstill > QUEUE_AFTER or standstill >= self.timeout:
+            for leg in queued:
+                self.note_progress(leg, now - leg.advanced_at)
+                lane.moved_at = max(lane.moved_at, leg.advanced_at)
+            self.wasted = max(0.0, self.wasted - (standstill - self.standstill))
 
     def note_progress(self, leg: TransferLeg, ago: float) -> None:
         """Record that a request moved so many seconds `ago`, unseen by its connection."""
@@ -220,9 +258,11 @@ class ScheduledTransfer:
     def expired(self) -> bool:
         """Whether nothing has moved for so long that the transfer must fail.
 
-        Once another transfer has proven an outage, the time in the queue counts too.
+        Once another transfer has proven an outage, the time in the queue counts too, and the reply
+        of a minority does not renew the patience.
         """
-        if self.in_outage and self.standstill >= self._lane.patience:
+        waited = max(self.standstill, self.wasted) if self.standstill > MAX_POLL else 0.0
+        if self.in_outage and waited >= self._lane.patience:
             return max(self.standstill, trio.current_time() - self._asked_at) >= self.timeout
         return self.standstill >= self.timeout
 

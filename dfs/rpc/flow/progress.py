@@ -46,14 +46,26 @@ class ConnectionProgress:
 class CallProgress:
     """The time from which the silence of one request counts."""
 
-    __slots__ = ("_delivered_at", "_priority", "_reported_at", "_was_sending", "moved_at")
+    __slots__ = (
+        "_delivered_at",
+        "_priority",
+        "_reported_at",
+        "_was_sending",
+        "extended_to",
+        "moved_at",
+    )
 
     def __init__(self, asked_at: float, priority: int) -> None:
         self.moved_at = asked_at
+        self.extended_to = -inf  # see `dfs.env.Transfer.extend`
         self._delivered_at = asked_at
         self._reported_at = asked_at
         self._priority = priority
         self._was_sending = False
+
+    def extend(self, until: float) -> None:
+        """Let the request time out no sooner than that."""
+        self.extended_to = max(self.extended_to, until)
 
     def take_news(self) -> bool:
         """Whether the request has spent time on the link since this last returned True."""

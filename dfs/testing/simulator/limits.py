@@ -63,7 +63,7 @@ LIMITS = {
     "volume.grants.coverage:CACHED": (1, 8),
     "volume.trees.nodecache:NodeCache.budget": (256 * KIB, 1024 * KIB),
     # Windows and backlogs
-    "client.chunks.client:KEEP": (16 * KIB, 256 * KIB),
+    "client.chunks.unsynced:KEEP": (16 * KIB, 256 * KIB),
     "client.data.rewriting.compaction:MAX_SCHEDULED": (1, 2),
     "client.data.writing.dirty:MAX_DIRTY": (256 * KIB, 1024 * KIB),
     "client.data.orphans:MAX_TRACKED": (4, 32),

@@ -326,6 +326,10 @@ class _Pending:
         is_cut = self.target is None or source.network.blocked(source.name, self.target.name)
         return TransferProgress(0 if is_cut else self.size, 0, silence)
 
+    def extend(self, seconds: float) -> None:
+        self.motion = self.motion or CallProgress(self.asked_at, self.priority)
+        self.motion.extend(trio.current_time() + seconds)
+
     def cancel(self) -> None:
         source = self._source
         connection = self.connection
@@ -473,11 +477,10 @@ class SimEndpoint:
         if network.traffic.links and target is not None:
             pending.connection = self._connect(to, target, priority, size)
         late = DeadlineExceeded(f"{method} to {to}: no answer within {timeout:g} s")
-        if pending.connection is None:
-            pending.timer = network.timers.at(pending.asked_at + timeout, self._fail, stream, late)
-        else:
+        when = pending.asked_at + timeout
+        if pending.connection is not None:
             when = pending.asked_at + min(timeout, first_check(pending.connection.traffic_class))
-            pending.timer = network.timers.at(when, self._check, pending, timeout, late)
+        pending.timer = network.timers.at(when, self._check, pending, timeout, late)
 
         def post(target: SimEndpoint) -> None:
             sent_at = pending.asked_at
@@ -563,9 +566,11 @@ class SimEndpoint:
         return connection
 
     def _check(self, pending: "_Pending", timeout: float, late: DeadlineExceeded) -> None:
-        """Fail a request over a link if it has been silent for too long, or else look again."""
+        """Fail a request if it has been silent for too long, or else look again."""
         now = trio.current_time()
         deadline = pending.moved_at() + timeout
+        if pending.motion is not None:
+            deadline = max(deadline, pending.motion.extended_to)
         if deadline <= now:
             self._fail(pending.stream, late)
         else:

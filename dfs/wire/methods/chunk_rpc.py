@@ -222,20 +222,25 @@ GET = Method(
 )
 
 
+class ChunkQueueRequest(NamedTuple):
+    writes: Flag
+
+
 class ChunkQueueReply(NamedTuple):
     arrived_ago: float
-    finished_ago: float
+    moved_ago: float
 
 
 QUEUE = Method(
     "chunk.queue",
-    NO_FIELDS,
+    ChunkQueueRequest,
     ChunkQueueReply,
     senders=ANYBODY,
     needs=Permission.NOTHING,
     repeatable=True,
     about="Returns how many seconds ago the latest successful get or put that took over a second"
-    " arrived and finished. Both are infinite if there was none. A waiting reader uses this to"
+    " arrived and finished. With `writes`, it returns when the oldest running put or sync arrived"
+    " and last advanced. Both are infinite without such a request. A waiting client uses this to"
     " tell a long queue from a hung disk. Older daemons reply with UnknownMethod.",
 )
 

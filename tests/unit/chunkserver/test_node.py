@@ -450,7 +450,7 @@ async def test_sync_resends_chunks_lost_in_a_restart():
 
 
 async def test_many_kept_buffers_start_a_barrier(monkeypatch):
-    monkeypatch.setattr(chunkio, "KEEP", 100_000)
+    monkeypatch.setattr("dfs.client.chunks.unsynced.KEEP", 100_000)
     async with chunk_cluster(3) as cluster:
         client = await connected(cluster)
         for _ in range(20):

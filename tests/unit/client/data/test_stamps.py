@@ -7,9 +7,10 @@ from functools import partial
 import pytest
 import trio
 
-from dfs.client.chunks import client as chunkio
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.chunks.dedup import DedupChunkClient
+from dfs.client.chunks.put import ChunkPut
+from dfs.client.chunks.unsynced import PARALLEL_RESENDS
 from dfs.client.data.writing import commits, uploads
 from dfs.client.filesystem import FileSystem
 from dfs.client.registry import make_root
@@ -257,29 +258,29 @@ async def test_the_fake_leader_detects_a_commit_that_understates_the_age_of_its_
             await fs.fsync(fh)
 
 
-async def test_chunks_lost_by_restarted_servers_are_put_again_in_small_batches():
+async def test_chunks_lost_by_restarted_servers_are_put_again_in_small_batches(monkeypatch):
     async with on_chunkservers() as harness:
         client, servers = harness.chunks, harness.servers
         ids = [await client.put(servers.random.randbytes(3000)) for _ in range(30)]
         harness.crash()
         await harness.restart()
         under_way, most = 0, 0
-        send = client._send
+        run = ChunkPut.run
 
-        async def counted(put):
+        async def counted(put, *how):
             nonlocal under_way, most
             under_way += 1
             most = max(most, under_way)
             try:
-                await send(put)
+                await run(put, *how)
             finally:
                 under_way -= 1
 
-        client._send = counted
+        monkeypatch.setattr(ChunkPut, "run", counted)
         await client.sync()
         assert client.statistics()["reputs"] == len(ids)
         assert client.statistics()["unsynced"] == client.statistics()["unsynced_bytes"] == 0
-        assert most == chunkio.PARALLEL_RESENDS
+        assert most == PARALLEL_RESENDS
         harness.crash()
         await harness.restart()  # what the barrier proved survives that
         for chunk_id in ids:
