@@ -1,15 +1,20 @@
 """A chunk client behind a link, and faults for its simulated servers."""
 
+from contextlib import asynccontextmanager
 from functools import partial
+from random import Random
 
 import pytest
 import trio
 
+from dfs.chunks import format as chunks
 from dfs.chunkserver.service import ChunkNode
 from dfs.client.chunks.client import ChunkClient
 from dfs.cluster.map import CHUNK
 from dfs.errors import NoQuorum
 from dfs.rpc import calls
+from dfs.testing.clusters.chunk_cluster import SALT, ChunkCluster, SimClock
+from dfs.testing.simulator.network import SimNetwork
 from dfs.wire.methods import chunk_rpc
 from dfs.wire.methods.chunk_rpc import ChunkOfferRequest, ChunkPullRequest
 
@@ -135,3 +140,18 @@ class Scene:
             priority=2,
             link_timeout=0,
         )
+
+
+@asynccontextmanager
+async def scene(rate=FAST, *, nodes=3, host="", node_class=NodeWithoutCatchUp, **options):
+    random, clock = Random(1), SimClock()
+    async with SimNetwork(random, clock, **options) as network, trio.open_nursery() as nursery:
+        cluster = ChunkCluster(random, network, clock, nursery, nodes, node_class=node_class)
+        await cluster.start_all()
+        yield Scene(cluster, rate, host)
+        nursery.cancel_scope.cancel()
+
+
+def encoded(data):
+    chunk_id, buffers = chunks.encode(data, SALT)
+    return chunk_id, b"".join(buffers)

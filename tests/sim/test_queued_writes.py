@@ -5,16 +5,15 @@ from functools import partial
 import pytest
 import trio
 
-from dfs.base.ids import MIN_STRIPE, scheme_of
+from dfs.base.ids import MIN_STRIPE, Scheme, scheme_of
 from dfs.client.scheduler.demand import as_one_call
 from dfs.cluster.map import CHUNK
 from dfs.errors import NoQuorum
 from dfs.rpc import calls
+from dfs.testing.chunks.stripe_cluster import stripe_cluster
 from dfs.testing.simulator.network import SimEndpoint
 from dfs.wire.methods import chunk_rpc
-from tests.sim.relay_scene import SIZE
-from tests.sim.test_relayed_stripes import scene as stripe_scene
-from tests.sim.test_relayed_writes import encoded, scene
+from tests.sim.relay_scene import FAST, SIZE, Scene, encoded, scene
 
 pytestmark = [pytest.mark.full, pytest.mark.full_only]
 
@@ -85,7 +84,9 @@ async def test_a_write_waits_behind_the_reads_of_other_clients(way, nodes, busy)
 
 
 async def test_a_stripe_waits_behind_the_reads_of_other_clients():
-    async with stripe_scene(3) as s:
+    scheme = Scheme(k=4, m=2)
+    async with stripe_cluster(scheme, 3) as cluster:
+        s = Scene(cluster, FAST, host="", copies=scheme.redundancy())
         await crowd(s, 20)
         assert await s.copy(1, MIN_STRIPE) > 30
         assert scheme_of(s.ids[0])

@@ -4,7 +4,7 @@ The chunks are small and the links slow, which costs little CPU time. The scenar
 same code under random faults.
 """
 
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import nullcontext
 from dataclasses import replace
 from random import Random
 
@@ -13,7 +13,6 @@ import trio
 
 from dfs.auth.grants import Grants
 from dfs.base.gc_epochs import gc_epoch_of
-from dfs.chunks import format as chunks
 from dfs.chunkserver import offers
 from dfs.chunkserver.relay import RelayHandlers
 from dfs.client.chunks.client import ChunkClient
@@ -23,29 +22,12 @@ from dfs.client.chunks.unsynced import KEEP_TIME
 from dfs.client.scheduler.demand import Urgency, as_one_call, transferring
 from dfs.cluster.chunk_replicas import replicas_of
 from dfs.errors import Corrupt, DfsError, Forbidden, InvalidArgument, NoQuorum, NotFound, StaleEpoch
-from dfs.testing.clusters.chunk_cluster import SALT, ChunkCluster, SimClock
-from dfs.testing.simulator.network import SimNetwork
 from dfs.wire.methods import chunk_rpc
 from dfs.wire.methods.chunk_rpc import ChunkOfferRequest, ChunkTakeRequest
-from tests.sim.relay_scene import FAST, SIZE, NodeWithoutCatchUp, Scene, with_mutant
+from tests.sim.relay_scene import FAST, SIZE, NodeWithoutCatchUp, encoded, scene, with_mutant
 from tests.unit.chunks.fragment_samples import SEALER
 
 WRITER = Grants(b"writer", volumes={b"v" * 16: ("v", True)})
-
-
-@asynccontextmanager
-async def scene(rate=FAST, *, nodes=3, host="", node_class=NodeWithoutCatchUp, **options):
-    random, clock = Random(1), SimClock()
-    async with SimNetwork(random, clock, **options) as network, trio.open_nursery() as nursery:
-        cluster = ChunkCluster(random, network, clock, nursery, nodes, node_class=node_class)
-        await cluster.start_all()
-        yield Scene(cluster, rate, host)
-        nursery.cancel_scope.cancel()
-
-
-def encoded(data):
-    chunk_id, buffers = chunks.encode(data, SALT)
-    return chunk_id, b"".join(buffers)
 
 
 @pytest.mark.parametrize("host", ["", "h1"], ids=["apart", "on-a-node"])
