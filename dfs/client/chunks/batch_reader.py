@@ -74,7 +74,6 @@ class BatchReader:
         reader: ChunkReader,
         read_single: ReadRange,
     ) -> None:
-        self._rpc = rpc
         self._get_map = get_map
         self._reader = reader
         self._read_single = read_single
@@ -150,9 +149,7 @@ class BatchReader:
             asked = {r: stored for r in ranges if (stored := call.pending.get(r))}
             ranges = [*asked]
             request = ChunkGatherRequest(tuple(asked.values()))
-            race = ReadRace(
-                self._rpc, transfer, chunk_rpc.GATHER, request, self._speeds, self._unresponsive
-            )
+            race = ReadRace(transfer, chunk_rpc.GATHER, request, self._speeds, self._unresponsive)
             is_responsible = True
             try:
                 race.ask(self._get_map(), node)

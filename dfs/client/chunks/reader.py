@@ -242,9 +242,7 @@ class ChunkReader:
                 transfer.standstill += detour.standstill
             if inherited:
                 transfer.standstill = max(transfer.standstill, inherited)
-            race = ReadRace(
-                self._rpc, transfer, chunk_rpc.GET, request, self._speeds, self._unresponsive
-            )
+            race = ReadRace(transfer, chunk_rpc.GET, request, self._speeds, self._unresponsive)
             try:
                 reply, data = await self._search(race, chunk_id, order, verified, detour)
             finally:

@@ -67,7 +67,7 @@ LIMITS = {
     "chunkserver.store.segments:SEGMENTS_OF_READ": (1, 2),
     "client.chunks.batch_reader:MAX_RANGES": (1, 4),
     "client.data.cache:MIN_BATCH": (1, 2),
-    "client.chunks.client:KEEP": (16 * KIB, 256 * KIB),
+    "client.chunks.unsynced:KEEP": (16 * KIB, 256 * KIB),
     "client.data.rewriting.compaction:MAX_SCHEDULED": (1, 2),
     "client.data.writing.dirty:MAX_DIRTY": (256 * KIB, 1024 * KIB),
     "client.data.orphans:MAX_TRACKED": (4, 32),

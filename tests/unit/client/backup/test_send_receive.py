@@ -167,10 +167,12 @@ async def test_no_session_reuses_the_inode_numbers_of_received_files(broken, mon
             async with world.filesystem(world.connect("writer"), "photos") as fs:
                 await fs.mkdir(ROOT_INO, b"there%d" % number, 0o755)
         stream = (await send(world, "photos")).all()
-        for copy in ("a", "b", "c", "d", "e", "f"):
+        for copy in (f"copy{number}" for number in range(100)):
             await take(other, copy, stream)
             if await owner_of(other, copy) == await owner_of(world, "photos"):
                 break  # the same node gives out the ids
+        else:
+            pytest.fail("no copy has the leader of the original")
         for number in range(10):
             for _ in range(number % 2):  # takes an id, too: so all of them have their turn
                 await owner_of(other, copy)
