@@ -79,13 +79,17 @@ async def test_two_hundred_ranges_take_few_requests_and_count_as_served(copies):
 @both_forms
 async def test_a_corrupt_copy_is_reported_and_never_delivered(copies):
     async with stored(copies) as (cluster, wanted):
-        wanted = dict([*wanted.items()][:32])
+        wanted = dict([*wanted.items()][:4])
         chunk_id = stored_ids(next(iter(wanted))[0])[0]
         for node in (await cluster.holders(chunk_id))[:2]:
-            for _ in range(20):
-                cluster.flip(node, chunk_id)
-        for number in range(4):
-            await read_all(cluster.client(f"reader{number}"), wanted)
+            entry = cluster.nodes[node].store.index.get(chunk_id)
+            in_first_page = entry.offset + PAGE // 2
+            cluster.disks[node].flip(f"segments/{entry.segment:08d}.seg", in_first_page)
+        cluster.network.delay = (0.01, 0.01)
+        client = cluster.client()
+        for _ in range(3):  # A client tries the servers that it does not know yet.
+            await read_all(client, wanted)
+        assert client.statistics()["corrupt"]
         await trio.sleep(1)
         assert any(chunk_id in node.store.quarantine.ids for node in cluster.nodes.values())
 
