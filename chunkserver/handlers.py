@@ -293,15 +293,13 @@ class ChunkHandlers:
         self, ctx: RequestContext, request: ChunkGetRequest, data: memoryview
     ) -> HandlerResult[ChunkGetReply]:
         """Answer a random read without a task or a thread if possible; `_get` does the rest."""
-        if request.length:
-            offset = request.offset or 0
-            length = request.length
-        else:
-            offset = request.first_block * chunks.BLOCK
-            length = request.blocks * chunks.BLOCK
-        found = None
-        if 0 < length <= chunks.BLOCK and ctx.knows_format_6:
-            found = self.store.read_range_nowait(request.chunk_id, offset, length)
+        length = request.length or request.blocks * chunks.BLOCK
+        if not (0 < length <= chunks.BLOCK and ctx.knows_format_6):
+            found = None
+        elif request.length:
+            found = self.store.read_range_nowait(request.chunk_id, request.offset or 0, length)
+        else:  # A caller that names blocks needs them as they are stored, and not an excerpt.
+            found = self.store.read_nowait(request.chunk_id, request.first_block, request.blocks)
         if found is None:
             return self._get(ctx, request, data)
         entry, buffers = found

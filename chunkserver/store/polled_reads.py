@@ -6,11 +6,14 @@ then, a thread takes over the read in progress. Polling then backs off exponenti
 wastes almost no CPU time.
 
 Starting a read can itself wait, for the file's extents or for a place in the device's queue. The
-loop therefore reads only while no thread works on the disk, and a disk that has become slow keeps
-a thread busy. The remaining risk is that of the inline appends in `segments.py`.
+loop therefore reads only while no thread works on the disk. A read that has stalled the loop leaves
+the next ones to threads, and so does a file system without RWF_NOWAIT. A disk that hangs can still
+stop the loop, as with the inline appends in `segments.py`; see `dfs.daemon.disk_watchdog`.
 """
 
+import errno
 import os
+from math import inf
 from time import perf_counter
 
 from dfs.disk.real import RealDisk
@@ -19,6 +22,9 @@ from dfs.system import linux
 
 POLL_SECONDS = 200e-6
 MAX_SKIPS = 64  # misses that go to a thread at once after polls have failed
+STALL_SECONDS = 0.005  # A shorter delay may only mean that another process had the CPU.
+PAUSE_FACTOR = 20  # from the length of a stall to that of the pause after it
+MAX_PAUSE = 60.0  # seconds
 
 
 class PolledReads:
@@ -28,14 +34,27 @@ class PolledReads:
         self._disk = disk if isinstance(disk, RealDisk) else None
         self._skips = 0
         self._next_skips = 0  # after another failure
+        self._paused_until = -inf
 
     @property
     def are_possible(self) -> bool:
         """Whether the event loop may call `pread` now."""
-        return self._disk is not None and self._disk.is_idle
+        return self._disk is not None and self._disk.is_idle and perf_counter() > self._paused_until
 
     def pread(self, fd: int, length: int, offset: int) -> bytes:
         """Return exactly these bytes. Raises `OSError` if a thread must read them."""
+        began = perf_counter()
+        try:
+            return self._poll(fd, length, offset)
+        except OSError as e:
+            if e.errno == errno.EOPNOTSUPP:
+                self._disk = None
+            raise
+        finally:
+            if (spent := perf_counter() - began) > STALL_SECONDS:
+                self._paused_until = began + spent + min(PAUSE_FACTOR * spent, MAX_PAUSE)
+
+    def _poll(self, fd: int, length: int, offset: int) -> bytes:
         # This starts a read of exactly the missing pages. A miss of RWF_NOWAIT starts none on some
         # kernels, and on others it may read far ahead.
         os.posix_fadvise(fd, offset, length, os.POSIX_FADV_WILLNEED)

@@ -77,7 +77,7 @@ class ChunkStoreOptions:
 
 SEGMENTS_OF_READ = 32  # that one `read_ranges` keeps open
 
-_ChunkRead = Callable[[DiskFile, ChunkEntry], list[Buffer]]
+_ChunkRead = Callable[[DiskFile | PolledFile, ChunkEntry], list[Buffer]]
 RemovalCheck = Callable[[bytes, ChunkEntry | None], bool]  # runs under the append lock
 
 
@@ -673,10 +673,22 @@ class SegmentStore:
         moved = {i for i, entry in entries.items() if not entry.same_record(self.index.get(i))}
         return [absent if i in moved else x for (i, _, _), x in zip(ranges, found, strict=True)]
 
+    def read_nowait(
+        self, chunk_id: bytes, first: int, count: int
+    ) -> tuple[ChunkEntry, list[Buffer]] | None:
+        """Return a chunk's entry and the buffers of `read`, or None if that needs a thread."""
+        return self._read_nowait(chunk_id, partial(read_chunk, first=first, count=count))
+
     def read_range_nowait(
         self, chunk_id: bytes, offset: int, length: int
     ) -> tuple[ChunkEntry, list[Buffer]] | None:
-        """Return a chunk's entry and a short range if that needs no thread, and otherwise None."""
+        """Like `read_nowait`, for `read_range`."""
+        read = partial(read_range, chunk_id=chunk_id, offset=offset, length=length)
+        return self._read_nowait(chunk_id, read)
+
+    def _read_nowait(
+        self, chunk_id: bytes, read: _ChunkRead
+    ) -> tuple[ChunkEntry, list[Buffer]] | None:
         if not self._polled.are_possible or (entry := self.index.get(chunk_id)) is None:
             return None
         with self._segments[entry.segment] as segment:
@@ -684,8 +696,8 @@ class SegmentStore:
                 return None
             file = PolledFile(self._polled, segment.open_file())
             try:
-                return entry, read_range(file, entry, chunk_id, offset, length)
-            except (OSError, Corrupt):  # `read_range` meets any lasting error again, and raises it.
+                return entry, read(file, entry)
+            except (OSError, Corrupt):  # `_read` meets any lasting error again, and raises it.
                 return None
 
     async def _read(self, chunk_id: bytes, read: _ChunkRead) -> tuple[int, list[Buffer]]:

@@ -25,9 +25,12 @@ class PageCache:
 
     def __init__(self):
         self.outcomes = []
+        self.now = 0.0
+        self.delay = 0.0  # seconds that each call blocks
 
     def preadv(self, fd, buffers, offset, flags):
         assert flags == linux.RWF_NOWAIT
+        self.now += self.delay
         if not self.outcomes:
             return os.preadv(fd, buffers, offset)
         if (code := self.outcomes.pop()) is None:
@@ -39,6 +42,7 @@ class PageCache:
 def cache(monkeypatch):
     cache = PageCache()
     monkeypatch.setattr(linux, "preadv", cache.preadv)
+    monkeypatch.setattr(polled_reads, "perf_counter", lambda: cache.now)
     return cache
 
 
@@ -69,6 +73,19 @@ async def test_a_fast_disk_is_polled_and_errors_are_left_to_a_thread(tmp_path, c
         for code in errno.EIO, errno.EOPNOTSUPP:
             cache.outcomes = [code]
             assert not is_read()
+            assert is_read() == (code == errno.EIO)
+
+
+async def test_a_disk_whose_reads_block_gets_little_of_the_loops_time(tmp_path, cache):
+    async with stored(RealDisk(tmp_path)) as is_read:
+        cache.delay = 0.02
+        for _ in range(200):
+            is_read()
+            cache.now += 0.01
+        assert cache.now < 2.3
+        cache.delay = 0.0
+        cache.now += 1
+        assert is_read()
 
 
 async def test_a_slow_disk_is_rarely_polled_despite_cache_hits(tmp_path, cache, monkeypatch):
