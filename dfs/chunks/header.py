@@ -271,7 +271,9 @@ class ChunkHeader:
                 decoder.add(table, wanted, body[skip:])
             else:
                 raise Corrupt(f"the page table of block {i} of a chunk does not match its digest")
-        return decoder.result(offset, length)
+        plain = decoder.result(offset, length)
+        # A cache would count a view of one page as 8 KiB, although it keeps the whole block.
+        return bytes(plain) if length <= pages.PAGE else plain
 
     def plain(self, first: int, count: int, stored: Buffer) -> list[Buffer]:
         """Verified plain bytes of `count` blocks from `first` on, given their stored bytes.

@@ -160,3 +160,12 @@ def test_the_golden_chunk_fragment_and_excerpt_are_unchanged(sealer):
     assert golden[f"{kind}-excerpt"] == (chunk_id, excerpt_of(stored, chunk_id, *GOLDEN_SPAN))
     stripe_id, parts = fragments.split([stored], SCHEME)
     assert golden[f"{kind}-fragment"] == (ids.fragment_id(stripe_id, 2), b"".join(parts[2]))
+
+
+def test_a_page_from_a_whole_block_does_not_keep_that_block_in_memory():
+    """Short-circuit and degraded reads fetch blocks, and the caches count only what they get."""
+    _, (head, *body) = chunks.encode(bytes(BLOCK), bytes(16), compress=False, paged=True)
+    header = chunks.ChunkHeader.parse(head)
+    for length in range(PAGE, BLOCK + 1, PAGE):
+        plain = memoryview(header.range(0, length, b"".join(body)))
+        assert len(plain.obj) < 1.01 * length
