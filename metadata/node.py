@@ -517,9 +517,12 @@ class MetadataNode:
         )
         return reply, b""
 
-    def _format(
+    async def _format(
         self, _ctx: RequestContext, _request: tuple[()], _data: memoryview
     ) -> Answer[node_rpc.NodeFormatReply]:
+        # A restore into a new cluster must not fail only because the next survey is not due yet.
+        if self._hosts_jobs and not self.kv.format.allows_format_6:
+            await self.kv.format.negotiate()
         # The system volume has no mirrors or sites, so only this cluster can refuse its permit.
         is_refused = self._format_permit(SYSTEM_VOLUME) is False
         return node_rpc.NodeFormatReply(accepts_format_6=not is_refused), b""

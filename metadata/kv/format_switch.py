@@ -76,17 +76,21 @@ class RegisterFormatSwitch:
         elif self.in_use < PAGED and self._created_with < PAGED:
             log.info("volumes keep their format until you run `dfs kv upgrade`")
         while not self.allows_format_6:
-            try:
-                await self._adopt(self.in_use)
-                found, failed = await self._survey(METADATA, self.in_use)
-                await self._adopt(max((formats.in_use for formats in found), default=PLAIN))
-                created_with = min((formats.created_with for formats in found), default=PLAIN)
-                if not failed and created_with > self.in_use:
-                    await self._switch(created_with)
-            except DfsError as e:
-                log.warning("cannot record the format of KV entries, and will try again: %s", e)
+            await self.negotiate()
             await trio.sleep(pause)
             pause = min(SURVEY_BACKOFF * pause, longest)
+
+    async def negotiate(self) -> None:
+        """Learn the format from the other nodes, and switch a new cluster if it is complete."""
+        try:
+            await self._adopt(self.in_use)
+            found, failed = await self._survey(METADATA, self.in_use)
+            await self._adopt(max((formats.in_use for formats in found), default=PLAIN))
+            created_with = min((formats.created_with for formats in found), default=PLAIN)
+            if not failed and created_with > self.in_use:
+                await self._switch(created_with)
+        except DfsError as e:
+            log.warning("cannot record the format of KV entries, and will try again: %s", e)
 
     async def on_survey(
         self, _ctx: RequestContext, request: reg_rpc.RegFormatRequest, _data: memoryview

@@ -96,7 +96,7 @@ class VolumeDispatcher:
         free_ids = UnusedSessionIds(self._sids, blobs)
         usage = UsageReader(blobs)
         self._handlers = {
-            **SessionHandlers(router, volumes, free_ids, self._users).handlers(),
+            **SessionHandlers(router, volumes, free_ids, self._users, format_permit).handlers(),
             **WatchHandlers(env, router, volumes, journals).handlers(),
             **LeaseHandlers(env, number, router, volumes, self._users, fitness).handlers(),
             **lock_handlers(router),

@@ -27,11 +27,14 @@ from dfs.metadata.leader.commit.requests import SetFormat
 from dfs.metadata.leader.core import LeaderCore
 from dfs.metadata.leader.term import LeaderTerm
 from dfs.system.scheduling.future import ResultCallback
+from dfs.wire.methods.session_rpc import OpenRequest
+from dfs.wire.older_callers import refusal_of_older_caller
 
 log = logging.getLogger(__name__)
 
 # Whether all clusters that store the volume with this ID accept format 6; None if it is unknown.
 FormatPermit = Callable[[bytes], bool | None]
+_CONVERSION = "dfs volume set on "  # begins the name of a session that changes the redundancy
 
 
 def unknown_permit(_volume: bytes) -> None:
@@ -41,6 +44,17 @@ def unknown_permit(_volume: bytes) -> None:
 def client_knows_format_6(ctx: RequestContext, hops: int | None) -> bool | None:
     """What a request shows about its client; None if another node has forwarded it."""
     return None if hops else ctx.knows_format_6
+
+
+def check_older_open(request: OpenRequest, permit: FormatPermit) -> None:
+    """Refuse an older release the conversion of a volume, once the cluster has switched.
+
+    That release takes every paged chunk for one with the cluster's replication factor. It would
+    report a conversion to that factor as complete, without asking a chunkserver that could refuse.
+    """
+    converts = request.volume != SYSTEM_VOLUME and request.name.startswith(_CONVERSION)
+    if converts and permit(SYSTEM_VOLUME) is not False:
+        raise refusal_of_older_caller("the cluster")
 
 
 class VolumeFormatGate:

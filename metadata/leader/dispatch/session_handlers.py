@@ -6,7 +6,11 @@ from dfs.env import Answer, Deferred, Handler, HandlerResult, RequestContext
 from dfs.errors import DfsError
 from dfs.metadata.leader.clients import session_owners
 from dfs.metadata.leader.clients.foreign import UnusedSessionIds
-from dfs.metadata.leader.clients.format_gate import client_knows_format_6
+from dfs.metadata.leader.clients.format_gate import (
+    FormatPermit,
+    check_older_open,
+    client_knows_format_6,
+)
 from dfs.metadata.leader.clients.session_owners import label_for, user_of
 from dfs.metadata.leader.commit.requests import Open
 from dfs.metadata.leader.commit.users import UserRestrictions
@@ -39,11 +43,13 @@ class SessionHandlers:
         volumes: LocalVolumes,
         free_ids: UnusedSessionIds,
         users: UserRestrictions,
+        format_permit: FormatPermit,
     ) -> None:
         self._router = router
         self._volumes = volumes
         self._free_ids = free_ids
         self._users = users
+        self._format_permit = format_permit
 
     def handlers(self) -> dict[str, Handler]:
         """The handlers by RPC name."""
@@ -75,6 +81,8 @@ class SessionHandlers:
             opening = Open(sid, request.mode, request.nonce, request.name, knows_format_6=knows)
             return await service.open(opening)
 
+        if not ctx.knows_format_6:  # COMPAT(0.5)
+            check_older_open(request, self._format_permit)
         request = request._replace(name=_label(ctx, request))
         return await self._router.serve(ctx, session_rpc.OPEN, request, local)
 

@@ -99,6 +99,7 @@ def check_older_clients(cluster, tree, base):
         for volume in ("plain", "coded"):
             assert UPGRADE in cluster.dfs("cat", f"{volume}:/after", check=False).stderr
         assert cluster.dfs("cat", "plain:/before", text=False).stdout == BEFORE
+        assert UPGRADE in cluster.refused("volume", "set", "--copies", "3", "coded")
         cluster.dfs("fsck", "--repair", "plain")
         assert UPGRADE in cluster.dfs("fsck", "--repair", "coded", check=False).stdout
         assert "upgrade dfs" in cluster.refused("backup", "check", "plain")

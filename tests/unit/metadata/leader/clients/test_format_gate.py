@@ -3,11 +3,13 @@
 import contextlib
 from random import Random
 
+import pytest
 import trio
 
 from dfs.client.registry import create_volume
 from dfs.client.session.requests.checkpoints import force_checkpoint
 from dfs.client.session.session import open_session
+from dfs.errors import InvalidArgument
 from dfs.metadata.leader.clients.exclusion import COLLECTOR_SESSION
 from dfs.metadata.leader.service import EXPIRY_LOOK
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
@@ -81,3 +83,13 @@ async def test_readers_and_housekeeping_do_not_begin_the_format():
     ):
         await trio.sleep(REVIEW)
         assert not reader.allows_format_6
+
+
+async def test_an_older_release_may_convert_a_volume_only_before_the_switch():
+    name = "dfs volume set on laptop"
+    async with staged(False) as stage:
+        async with stage.session(name, older=True):
+            stage.world.permits_format_6 = True
+        with pytest.raises(InvalidArgument, match="upgrade dfs"):
+            async with stage.session(name, older=True):
+                pass
