@@ -107,7 +107,7 @@ class StoredBackup:
     # "KEY:CHUNK" in hex for each extent whose chunk the chain lacks, and "GROUP:tree" for each lost
     # tree node. GROUP begins the node's last key, whose rest can have a name.
     lost: tuple[str, ...] = ()
-    paged: bool = False  # whether it contains paged chunks
+    paged: bool = False  # whether it may contain paged chunks
 
     def __post_init__(self) -> None:
         check_snapshot_name(self.name)

@@ -33,6 +33,8 @@ from dfs.admin.backups.cluster.folders import VOLUMES, VolumeFolder
 from dfs.admin.backups.salvage.reading import DamagedParts
 from dfs.client.backup.format import StreamHead
 from dfs.client.backup.stores import ObjectStore
+from dfs.client.cluster.format_check import accepts_format_6
+from dfs.client.connect import Cluster
 from dfs.errors import Corrupt, NotFound, StoreFailed
 
 _PART = re.compile(rf"(\d{{8}})\.({GENERATION.pattern})\.(dfs|dfs\.age|spare)")
@@ -57,19 +59,26 @@ async def load_catalog(
 
 
 async def replace_damaged_catalog(
-    store: ObjectStore, owner: BackupCatalog, random: Random, warn: Callable[[str], None]
+    store: ObjectStore,
+    owner: BackupCatalog,
+    random: Random,
+    warn: Callable[[str], None],
+    cluster: Cluster | None = None,
 ) -> None:
     """Give a folder that is known to belong to `owner` a new catalog, if its own is lost.
 
     A runner does this only if its policy has already made a backup in that folder. The rebuilt
-    entries have no checksum, so nothing builds on them, and they expire nothing.
+    entries have no checksum, so nothing builds on them, and they expire nothing. A runner cannot
+    look into encrypted parts, so all entries count as `paged` if the owner's `cluster` allows that.
     """
     if not await _is_lost(store):
         return
+    paged = cluster is not None and not owner.whole_cluster and await accepts_format_6(cluster)
     writer = await CatalogWriter.begin(store, random)
     if await _is_lost(store):  # Another runner may have been faster.
         rebuilt = await _rebuild(store, AgeIdentities(), owner.whole_cluster)
-        await writer.commit(replace(owner, chains=rebuilt.chains))
+        chains = tuple(tuple(replace(b, paged=paged) for b in chain) for chain in rebuilt.chains)
+        await writer.commit(replace(owner, chains=chains))
         warn(
             f"the catalog in {store.location} was lost, and is rebuilt: check the target's storage"
         )

@@ -325,7 +325,7 @@ class BackupRunner:
         store = self._open_store(policy.target, policy.name)
         cluster = self._cluster
         owner = BackupCatalog(cluster.get_map().cluster_id.hex(), policy.volume_id, policy.volume)
-        await replace_damaged_catalog(store, owner, cluster.random, outcome.warnings.append)
+        await replace_damaged_catalog(store, owner, cluster.random, outcome.warn, cluster)
 
     async def _back_up_cluster(
         self, policy: BackupPolicy, outcome: RunOutcome, how: _RunOptions

@@ -19,18 +19,10 @@ from dfs.admin.backups.catalog import LOST_NODE, StoredBackup, read_catalog
 from dfs.admin.backups.contents import ByteProgress, usable_length
 from dfs.admin.backups.job import BEHIND, StorePart
 from dfs.admin.backups.policies import SECOND, BackupPolicy, DerivedPolicy
-from dfs.base.codec import Buffer
-from dfs.base.ids import is_paged
 from dfs.client import states
 from dfs.client.backup import parts
 from dfs.client.backup.lost_nodes import SkippedKeys, SurvivingDiff
-from dfs.client.backup.sending import (
-    BATCH_ITEMS,
-    EncodedChunkSource,
-    StreamSender,
-    chunk_uses,
-    differences,
-)
+from dfs.client.backup.sending import BATCH_ITEMS, StreamSender, chunk_uses, differences
 from dfs.client.backup.source import SendSource, source
 from dfs.client.backup.stores import ObjectStore
 from dfs.client.backup.target import MakeChunks
@@ -51,18 +43,6 @@ from dfs.wire.geo_report import MIRROR
 
 PROBES = 32  # lost chunks that are tried at a time
 BATCH = 200  # snapshots deleted in one transaction
-
-
-class _WatchedChunks:
-    """An `EncodedChunkSource` that notes whether a backup needs a reader of paged chunks."""
-
-    def __init__(self, chunks: EncodedChunkSource) -> None:
-        self.had_paged = False
-        self._chunks = chunks
-
-    async def read_encoded(self, chunk_id: bytes) -> Buffer:
-        self.had_paged |= is_paged(chunk_id)
-        return await self._chunks.read_encoded(chunk_id)
 
 
 def _creator(policy: BackupPolicy) -> str:
@@ -190,7 +170,7 @@ class PolicySnapshots:
             sender.gaps.clear()
             spare = await trio.to_thread.run_sync(spares.of_stream, part)
             sent = backup.items + sender.sent.items
-            await store(part, sent, last, spare=spare, lost=lost, paged=chunks.had_paged)
+            await store(part, sent, last, spare=spare, lost=lost, paged=sender.is_paged)
 
         async with source(self._volumes, self._policy.volume, at=at, since=since) as found:
             if found.head.root.hex() != backup.root:
@@ -198,7 +178,7 @@ class PolicySnapshots:
             # A resumed backup continues after the last item that it has stored.
             after = await _key_of_item(found, backup.items)
             sink = parts.BufferedSink(store_part, parts.PART_SIZE)
-            chunks = _WatchedChunks(self._make_chunks(found.there.params))
+            chunks = self._make_chunks(found.there.params)
             sender = StreamSender(
                 found.there,
                 chunks,

@@ -3,8 +3,8 @@
 A stream is a sequence of one or more *parts*. Each part begins with
 
     magic     8   b"\\x89DFS\\r\\n\\x1a\\n"; the line ends tell whether a terminal changed it
-    version   u16 1, or 2 for an erasure-coded volume. The layout is the same, but releases before
-                  0.3 would take the IDs of stripes for damage
+    version   u16 1, 2 for an erasure-coded volume, or 3 if the part may have paged chunks. The
+                  layout is the same, but older releases would take such chunks for damage
 
 and continues with frames, big endian:
 
@@ -45,7 +45,8 @@ from dfs.volume import items, validation
 from dfs.volume.effects import DELETE, PUT, Effect
 
 MAGIC = b"\x89DFS\r\n\x1a\n"
-VERSION, CODED_VERSION = 1, 2
+VERSION, CODED_VERSION, PAGED_VERSION = 1, 2, 3
+VERSIONS = VERSION, CODED_VERSION, PAGED_VERSION
 CODED = "erasure_coded"  # the key in `StreamHead.params` that selects `CODED_VERSION`
 HEAD, CHUNK, ITEMS, END = range(4)
 PROOF = 16
@@ -136,10 +137,11 @@ class StreamWriter:
         self._chunks = self._items = 0
         self._key = b""
 
-    def head(self, head: StreamHead) -> list[Buffer]:
-        """Encode the magic, the version and the header."""
+    def head(self, head: StreamHead, *, paged: bool = False) -> list[Buffer]:
+        """Encode the magic, the version and the header. `paged` allows paged chunks."""
         self._key = head.after
-        self._proof = START.pack(MAGIC, CODED_VERSION if CODED in head.params else VERSION)
+        version = CODED_VERSION if CODED in head.params else VERSION
+        self._proof = START.pack(MAGIC, PAGED_VERSION if paged else version)
         body = pack({f.name: getattr(head, f.name) for f in fields(head)})
         return [self._proof, *self._frame(HEAD, body)]
 
@@ -265,10 +267,10 @@ class StreamReader:
             raise Corrupt(f"{self._name} is not a `dfs send` stream: {why}")
         self.at += len(start)
         version = START.unpack(start)[1]
-        if version not in (VERSION, CODED_VERSION):
+        if version not in VERSIONS:
             raise WrongVersion(
                 f"{self._name} is a stream of version {version}, but this program reads up to"
-                f" {CODED_VERSION}: receive it with the version of dfs that sent it, or a later one"
+                f" {max(VERSIONS)}: receive it with the version of dfs that sent it, or a later one"
             )
         self._proof = start
 

@@ -9,14 +9,13 @@ from dfs.base.hashing import DIGEST_SIZE
 from dfs.chunks import format as chunks
 from dfs.client.backup.format import (
     CHUNK,
-    CODED_VERSION,
     END,
     FRAME,
     MAGIC,
     MAX_BODY,
     PROOF,
     START,
-    VERSION,
+    VERSIONS,
     StreamChunk,
     prove,
 )
@@ -75,7 +74,7 @@ def frames_in(part: bytes) -> Iterator[ScannedFrame | None]:
 
 def _start_of(part: bytes) -> bytes:
     """The magic and the version that the first proof covers, even if they are damaged."""
-    for start in (START.pack(MAGIC, version) for version in (VERSION, CODED_VERSION)):
+    for start in (START.pack(MAGIC, version) for version in VERSIONS):
         if (frame := _frame_at(part, START.size, start)) and frame.is_intact:
             return start
     return part[: START.size]

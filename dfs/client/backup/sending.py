@@ -23,6 +23,7 @@ import trio
 
 from dfs.base.codec import Buffer
 from dfs.base.formatting import printable
+from dfs.base.ids import is_paged
 from dfs.client.backup.format import Change, StreamHead, StreamWriter
 from dfs.client.backup.known_chunks import KnownChunks
 from dfs.client.backup.lost_nodes import SkippedKeys, SurvivingDiff
@@ -97,8 +98,12 @@ class _Fetched:
     error: DfsError | None = None
 
 
+class _PagedAhead:
+    """Says that the next frame of items brings a paged chunk."""
+
+
 # What the reading task passes to the writing task.
-_Piece = _Fetched | list[Change] | SkippedKeys | DfsError
+_Piece = _Fetched | list[Change] | SkippedKeys | _PagedAhead | DfsError
 _ReadDifferences = Callable[[bytes], Awaitable[list[Difference] | SkippedKeys]]
 
 
@@ -124,6 +129,7 @@ class StreamSender:
         `follows_partial` means that the base, or the stream before `head.after`, has such gaps.
         """
         self.sent = SendResult()
+        self.is_paged = False  # whether the current part, and all later ones, allow paged chunks
         self.unreadable: list[tuple[bytes, bytes]] = []  # the key and chunk ID of each such extent
         self.gaps: list[bytes] = []  # the last key of each lost tree node
         self._skip_unreadable = skip_unreadable
@@ -162,9 +168,14 @@ class StreamSender:
         sent = self.sent
         cluster = self._there.cluster
         pacer = BackupPacer(scheduler_of(cluster.rpc, cluster.clock).down, cluster.get_map)
-        await sink.write(writer.head(head))
+        first = await anext(ahead, None)
+        self.is_paged = isinstance(first, _PagedAhead)
+        await sink.write(writer.head(head, paged=self.is_paged))
         full = False  # the part: whatever comes next is in another one
-        async for piece in ahead:
+        while piece := first or await anext(ahead, None):
+            first = None
+            if isinstance(piece, _PagedAhead) and not self.is_paged:
+                self.is_paged = full = True  # Only a new part can have another version.
             if isinstance(piece, SkippedKeys):
                 self.gaps.append(piece.last)
                 head = replace(head, after=piece.last)
@@ -174,11 +185,11 @@ class StreamSender:
                 head = replace(head, part=head.part + 1)
                 writer = StreamWriter()
                 await sink.next_part(head.part)
-                await sink.write(writer.head(head))
+                await sink.write(writer.head(head, paged=self.is_paged))
                 full = False
             if isinstance(piece, DfsError):
                 raise piece
-            if isinstance(piece, SkippedKeys):
+            if isinstance(piece, SkippedKeys | _PagedAhead):
                 continue
             if isinstance(piece, _Fetched):
                 await piece.done.wait()
@@ -245,6 +256,8 @@ class StreamSender:
                     unknown = await self._unknown_chunks(old, found)
                     self._known.update(unknown)
                     for wanted, changed in _grouped(found, unknown):
+                        if any(is_paged(chunk_id) for chunk_id, _, _ in wanted):
+                            await pieces.send(_PagedAhead())
                         for chunk_id, length, ino in wanted:
                             fetched = _Fetched(chunk_id, length, ino, trio.Event())
                             nursery.start_soon(self._fetch, fetched)

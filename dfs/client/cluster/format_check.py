@@ -14,12 +14,18 @@ _INCOMPLETE = (
 
 
 async def require_format_6(cluster: Cluster) -> None:
-    """Raise `ConfigError` unless the cluster has switched, or `NoQuorum` if no node answers.
+    """Raise `ConfigError` unless the cluster has switched, or `NoQuorum` if no node answers."""
+    if not await accepts_format_6(cluster):
+        raise ConfigError(_INCOMPLETE)
+
+
+async def accepts_format_6(cluster: Cluster) -> bool:
+    """Return whether the cluster has switched. Raises `NoQuorum` if no node answers.
 
     The switch is final, so one node's word is enough, and the connection remembers it.
     """
     if cluster.accepts_format_6:
-        return
+        return True
 
     async def ask(address: str) -> None:
         reply, _ = await calls.call(cluster.rpc, address, node_rpc.FORMAT, (), timeout=TIMEOUT)
@@ -30,6 +36,7 @@ async def require_format_6(cluster: Cluster) -> None:
     failures: dict[str, DfsError] = {}
     if await first_answer(addresses, ask, failures) is None:
         if any(isinstance(e, ConfigError | UnknownMethod) for e in failures.values()):
-            raise ConfigError(_INCOMPLETE)
+            return False
         raise NoQuorum(f"no metadata node answers: {failures[addresses[0]]}")
     cluster.accepts_format_6 = True
+    return True

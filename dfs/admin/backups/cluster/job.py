@@ -168,7 +168,7 @@ class ClusterBackupJob:
         await source.check_volume()
         await self.writer.check_current()
         owner = BackupCatalog(source.cluster_id, policy.volume_id, policy.volume)
-        await replace_damaged_catalog(store, owner, random, warn)
+        await replace_damaged_catalog(store, owner, random, warn, self.volumes.cluster)
         if (catalog := await find_catalog(store)) is None:
             writer = await CatalogWriter.begin(store, random)
             await writer.commit(await owned_catalog(store, source.cluster_id, policy))

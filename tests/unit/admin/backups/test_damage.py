@@ -243,6 +243,7 @@ async def test_a_backup_saves_all_readable_files_and_never_expires_the_last_comp
 async def test_a_lost_catalog_costs_no_backup_and_is_replaced(keys, encrypted, how):
     identities, recipients = keys
     async with make_site(keep=2, full_every=2, recipients=recipients * encrypted) as site:
+        site.world.permits_format_6 = is_upgraded = how == "deleted"
         for number in range(3):
             await write(site, files := {"/file": b"version %d" % number})
             await run(site)
@@ -257,6 +258,7 @@ async def test_a_lost_catalog_costs_no_backup_and_is_replaced(keys, encrypted, h
         assert "is rebuilt" in healed.warnings[0]
         *kept, _ = (await read_catalog(site.store)).backups
         assert [backup.id for backup in kept] == old
+        assert all(backup.paged == is_upgraded for backup in kept)
         await site.restore("old", kept[1].name, identities)
         async with opened(site, "old") as volume:
             assert await volume.read_bytes("/file") == b"version 1"

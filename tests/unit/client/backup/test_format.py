@@ -66,6 +66,20 @@ async def test_the_golden_stream_is_written_and_read():
     assert (again.part, again.after) == (2, last_key(FIRST))
 
 
+def paged_part():
+    writer = StreamWriter()
+    chunk_id, encoded = chunks.encode(b"snow", SALT, paged=True)
+    head = writer.head(HEAD, paged=True)
+    return joined(head, writer.chunk(chunk_id, b"".join(encoded)), writer.end(last=True))
+
+
+async def test_the_golden_stream_of_version_3_is_written_and_read():
+    golden = GOLDEN.with_name("backup-v3.bin").read_bytes()
+    assert paged_part() == golden
+    _, chunk, _ = await frames(golden)
+    assert chunks.decode(chunk.encoded, chunk.chunk_id) == b"snow"
+
+
 async def test_every_byte_that_changes_is_found():
     data = two_parts()
     for at in range(len(data)):
@@ -125,8 +139,8 @@ async def test_trailing_data_is_detected():
 
 async def test_a_newer_version_is_named():
     data = bytearray(two_parts())
-    data[len(MAGIC) + 1] = 3
-    with pytest.raises(WrongVersion, match="version 3, but this program reads up to 2"):
+    data[len(MAGIC) + 1] = 4
+    with pytest.raises(WrongVersion, match="version 4, but this program reads up to 3"):
         await frames(data)
 
 
