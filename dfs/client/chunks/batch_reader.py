@@ -5,7 +5,7 @@ lags, its ranges are divided among their other replicas. A range for which no re
 becomes a single read, which searches all servers, follows new maps, and decodes stripes. Only
 single reads deliver errors, so batching never changes which data is readable.
 
-Until a range is delivered, exactly one batch or single read is responsible for it. A batch that was
+Until a range is delivered, some batch or single read is responsible for it. A batch that was
 hedged has passed that on, but its reply still counts if it comes first. A successor inherits the
 standstill, so that all attempts together fail as soon as one read would.
 """
@@ -24,6 +24,7 @@ from dfs.client.chunks.reader import MIN_PIECE, PIECE_TIME, ChunkReader, replace
 from dfs.client.scheduler.demand import demand_for
 from dfs.client.scheduler.ranges import ChunkRange, Deliver, ReadRange, read_each
 from dfs.client.scheduler.scheduler import scheduler_of
+from dfs.client.scheduler.speeds import CLEARLY
 from dfs.cluster.chunk_replicas import replicas_of
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Buffer, Rpc
@@ -150,7 +151,7 @@ class BatchReader:
             ranges = [*asked]
             request = ChunkGatherRequest(tuple(asked.values()))
             race = ReadRace(transfer, chunk_rpc.GATHER, request, self._speeds, self._unresponsive)
-            is_responsible = True
+            is_responsible = may_sample = True
             try:
                 race.ask(self._get_map(), node)
                 await race.wait()
@@ -158,7 +159,12 @@ class BatchReader:
                     if call.pending.keys().isdisjoint(ranges):
                         return
                     if is_responsible and self._hedge(call, ranges, tried, race):
-                        is_responsible = False
+                        is_responsible = may_sample = False
+                    leg = race.waiting[node]
+                    is_slow = leg.age * self._lane.rate > CLEARLY * self._lane.window
+                    if may_sample and is_slow and not leg.stalled:
+                        may_sample = False
+                        self._sample(call, ranges[-1], tried)
                     await race.wait()
             finally:
                 race.cancel_losers()
@@ -180,6 +186,18 @@ class BatchReader:
             middle = max(2 * served, (served + len(ranges)) // 2)
             for rest in filter(None, (ranges[served:middle], ranges[middle:])):
                 self._start(call, rest, _Attempt(attempt.tried))
+
+    def _sample(self, call: _Gathering, wanted: ChunkRange, tried: frozenset[int]) -> None:
+        """Read one range of a slow batch from another replica too, if none has a known speed.
+
+        A request that moves is hedged only to a server that is known to be faster. Batches favour
+        few servers, so nothing else may ever measure the others.
+        """
+        if (stored := call.pending.get(wanted)) is not None:
+            stored_id, _, _ = stored
+            others = {*replicas_of(self._get_map(), stored_id)} - tried
+            if others and all(self._speeds.expected(node) is None for node in others):
+                self._start(call, [wanted], _Attempt(tried, standstill=0.0))
 
     def _hedge(
         self, call: _Gathering, ranges: list[ChunkRange], tried: frozenset[int], race: _BatchRace
