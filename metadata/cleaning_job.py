@@ -4,8 +4,9 @@ import logging
 
 import trio
 
+from dfs.client.backup.increment import is_as_received
 from dfs.client.connect import Cluster, ClusterRef, connect
-from dfs.client.opening import list_volumes, open_volume
+from dfs.client.opening import list_volumes, open_volume, registry
 from dfs.client.registry import SEALED_KEY
 from dfs.client.session.session import open_session
 from dfs.cluster.map import METADATA, ClusterMap
@@ -44,7 +45,7 @@ async def clean_volume(cluster: Cluster, volume: bytes) -> None:
             cluster, info.name, timeout=TIMEOUT, watch=False, session_name=YIELDING_SESSION
         ) as opened:
             # The volume may have received a stream since the collector named it.
-            if not may_rewrite(info, opened.fs.session.view.root):
+            if not await _may_change(cluster, info.name, opened.fs.session.view.root):
                 return
             await opened.fs.files.cleaner.clean(takes_leases=True)
             salt = info.params.get("salt")
@@ -53,6 +54,13 @@ async def clean_volume(cluster: Cluster, volume: bytes) -> None:
                 with trio.move_on_after(DEFRAGMENTING):
                     await opened.fs.files.defragmenter.defragment()
         await _request_gc(cluster)
+
+
+async def _may_change(cluster: Cluster, name: str, root: bytes) -> bool:
+    """The collector compares only roots, which a different quota of a received volume changes."""
+    async with registry(cluster, mode="ro", timeout=TIMEOUT) as volumes:
+        info = await volumes.find(name)
+        return may_rewrite(info, root) and not await is_as_received(volumes, info, root)
 
 
 async def _request_gc(cluster: Cluster) -> None:

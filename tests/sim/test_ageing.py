@@ -1,14 +1,10 @@
 """Stray bytes leave the metadata, and aged files become sequential, with or without a writer."""
 
-from random import Random
-
 import pytest
 import trio
 
 from dfs.client.data import stray_extents
-from dfs.client.data.contents import scan_extents
 from dfs.client.data.rewriting import cleaning, draining
-from dfs.client.fsck import fsck
 from dfs.client.registry import open_registry
 from dfs.client.snapshots import clone_volume, create_snapshot, list_snapshots
 from dfs.errors import NoQuorum
@@ -19,67 +15,11 @@ from dfs.metadata.sums import service
 from dfs.metadata.sums.service import SumsService
 from dfs.metadata.sums.table import SumsTable
 from dfs.volume import ageing
+from tests.sim.aged_tables import LIMIT, PAGE, Tables
 from tests.sim.quota_cluster import quota_cluster
 from tests.sim.space_support import leave_dead_pages, shrink_allowance, sums
 from tests.support.plugins.pinned import violates
 from tests.support.plugins.tiers import tiered
-
-PAGE = 4096
-LIMIT = 8 * PAGE
-
-
-class Tables:
-    """Files that are opened for each write, and what they must contain."""
-
-    async def create(self, client, count, size, seed=1):
-        self.random, self.contents = Random(seed), {}
-        for n in range(count):
-            data = self.random.randbytes(size)
-            await client.write_bytes(f"table{n}", data)
-            self.contents[(await client.stat(f"table{n}")).ino] = bytearray(data)
-        return self
-
-    async def write(self, fs, ino, pieces, *, sync=False):
-        handle = await fs.open(ino, writable=True)
-        for at, length in pieces:
-            self.contents[ino][at : at + length] = data = self.random.randbytes(length)
-            await fs.write(handle, at, data)
-        if sync:
-            await fs.fsync(handle)
-        await fs.release(handle)
-
-    async def scatter(self, fs, writes):
-        random = self.random
-        for _ in range(writes):
-            ino = random.choice([*self.contents])
-            size = len(self.contents[ino])
-            at = random.choice([size, random.randrange(size), random.randrange(0, size, PAGE)])
-            length = random.choice([10, 700, PAGE, PAGE])
-            await self.write(fs, ino, [(at, length)], sync=random.random() < 0.3)
-            await trio.sleep(random.choice([0, 0.002, 0.05]))
-
-    async def age(self, fs):
-        for ino, content in self.contents.items():
-            pages = [(at, 8 * PAGE) for at in range(0, len(content), 32 * PAGE)]
-            slivers = [(at + n * PAGE, 9) for at, _ in pages for n in (12, 20)]
-            await self.write(fs, ino, pages + slivers, sync=True)
-
-    async def extents(self, fs):
-        return await fs.session.read(
-            lambda txn: [e for ino in self.contents for e in scan_extents(txn, ino, 0, 1 << 30)]
-        )
-
-    async def inline(self, fs):
-        return sum(len(e.data or b"") for e in await self.extents(fs))
-
-    async def check(self, cluster):
-        """Compare the contents through a new client, and return the extents."""
-        assert not (await fsck(cluster.operator, "v")).problems
-        async with cluster.client("reader", mode="ro") as reader:
-            for n, content in enumerate(self.contents.values()):
-                is_intact = await reader.read_bytes(f"table{n}") == content
-                assert is_intact
-            return await self.extents(reader.fs)
 
 
 @pytest.fixture

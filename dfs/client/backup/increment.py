@@ -176,6 +176,17 @@ async def _apply(
     return ""
 
 
+async def is_as_received(volumes: Registry, info: VolumeInfo, root: bytes) -> bool:
+    """Whether the next increment would find no local changes in the volume's tree `root`."""
+    received = ReceiveRecord.of(info.params).root
+    if not received:
+        return False
+    there = await volumes.read(partial(read_restore_points, info=info))
+    if not any(state.root == received for state in there.by_time()):  # GC may have deleted it.
+        return root == received
+    return await _same_files(volumes, info, received, root)
+
+
 async def _same_files(volumes: Registry, info: VolumeInfo, base: bytes, now: bytes) -> bool:
     """Whether two trees of a volume have the same files.
 

@@ -24,6 +24,7 @@ from dfs.base.formatting import count, printable
 from dfs.base.ids import ROOT_INO
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.chunks.renewal import renew_chunks
+from dfs.client.data.contents import find_extents
 from dfs.client.data.quotas.quota import read_limits
 from dfs.client.data.replication import read_copies
 from dfs.client.filesystem import FileSystem
@@ -50,11 +51,12 @@ from dfs.errors import (
 from dfs.system.scratch import Scratch, ScratchMap
 from dfs.system.scratch_list import ScratchList
 from dfs.volume import effects as fx
-from dfs.volume import items
+from dfs.volume import extents, items
 from dfs.volume.directory_quotas import decode_quotas
 from dfs.volume.grants.coverage import ancestry
 from dfs.volume.held import RESERVED, attribute_bytes, data_bytes, extra_bytes
 from dfs.volume.items import DIR, IN_CHUNK, LNK, REG, Inode
+from dfs.volume.overlay import Item
 from dfs.volume.view import Txn
 
 PAGE = 1000  # entries of a directory, or extents of a file, that are read at once
@@ -273,9 +275,10 @@ class Restore:
         return await self._past.session.read(lambda txn: txn.scan(group, after, most))
 
     async def _item_page(
-        self, group: bytes, after: bytes, inode: Inode, path: bytes
-    ) -> list[tuple[bytes, bytes]]:
-        """Return the next extents or extended attributes of `inode`, which is at `path`."""
+        self, group: bytes, last: Item | None, inode: Inode, path: bytes
+    ) -> list[Item]:
+        """Return the extents or extended attributes after `last` of `inode`, which is at `path`."""
+        after, _ = last or (b"", b"")
         return await self._page(group, after)
 
     async def _add(self, parent: int, name: bytes, old: int, path: bytes) -> tuple[int, int]:
@@ -330,9 +333,9 @@ class Restore:
 
     async def _add_items(self, group: bytes, node: _Node, omit: Container[bytes] = ()) -> None:
         """Add an inode's extents or extended attributes, in as many transactions as they need."""
-        after = b""
-        while page := await self._item_page(group, after, node.inode, node.path):
-            after, _ = page[-1]
+        last: Item | None = None
+        while page := await self._item_page(group, last, node.inode, node.path):
+            last = page[-1]
             for key, value in page:
                 if key[fx.TYPE_BYTE] == items.XATTR and key[items.GROUP_SIZE :] == RESERVED:
                     continue  # Like any copy, the file reserves no space beyond its end.
@@ -483,9 +486,12 @@ class LiveCopy(Restore):
         return await super()._add(parent, name, old, path)
 
     async def _item_page(
-        self, group: bytes, after: bytes, inode: Inode, path: bytes
-    ) -> list[tuple[bytes, bytes]]:
-        page = await self._page(group, after)
+        self, group: bytes, last: Item | None, inode: Inode, path: bytes
+    ) -> list[Item]:
+        if last is not None and group[-1] == items.EXTENT:
+            page = await self._past.session.read(partial(_extents_after, last))
+        else:
+            page = await super()._item_page(group, last, inode, path)
         if group[-1] == items.EXTENT:
             key = items.inode_key(int.from_bytes(group[:8], "big"))
             value = await self._past.session.read(lambda txn: txn.get(key))
@@ -497,6 +503,20 @@ class LiveCopy(Restore):
                     errno.EBUSY,
                 )
         return page
+
+
+def _extents_after(last: Item, txn: Txn) -> list[Item]:
+    """Return the next extents of a live file, from the offset at which the extent `last` ends.
+
+    Background rewriting moves the borders of extents and leaves the inode alone. The next bytes may
+    by now be in an extent with an earlier key, so a scan from the last key would skip them.
+    """
+    key, _ = last
+    ino, _, _ = items.split_key(key)
+    (copied,) = extents.decode([last])
+    found = find_extents(txn, ino, copied.end, items.MAX_OFFSET, PAGE)
+    puts = [e.part(max(e.offset, copied.end), e.end).put(ino) for e in found if e.end > copied.end]
+    return [(key, value) for _, key, value in puts]
 
 
 def _not_restored(why: DfsError) -> FsError:

@@ -105,8 +105,12 @@ def destroyed(op: StrandedOperation) -> Iterator[int]:
 
 def is_housekeeping(op: StrandedOperation) -> bool:
     """Whether an operation only rearranges extents, sets access times or purges orphans."""
-    kinds = (items.INODE, items.EXTENT, items.ORPHAN, items.USAGE)
-    return all(key[8] in kinds for key in op.txn.changes) and all(
+    kinds = {key[8] for key in op.txn.changes}
+    if items.EXTENT in kinds and items.INODE not in kinds:
+        # A rewrite may also add the mark of an S3 object. It must never be replayed, because only
+        # an inode would show that another client has written to the file since.
+        return True
+    return kinds <= {items.INODE, items.EXTENT, items.ORPHAN, items.USAGE} and all(
         same_version(before, after) or (after is None and before is not None and not before.nlink)
         for _, before, after in inode_changes(op)
     )

@@ -4,21 +4,22 @@
 each chunk is in use (`dfs.metadata.sums`), and names the chunks and the places to visit. A client
 asks it only when it has itself overwritten or removed enough data to make cleaning due.
 
-A client that has changed no data never cleans. Otherwise, a look at a received backup would
-change the volume's tree, and the next stream would find local changes.
+An exclusive mount keeps the cluster's cleaning out, so it also asks once without such a change. It
+does not do so on a received volume, where the next stream would then find local changes.
 """
 
 import logging
 
 import trio
 
-from dfs.client.data.rewriting.moving import ExtentMover, is_inline
+from dfs.client.data.rewriting.moving import ExtentMover, MoveOutcome, is_inline
 from dfs.client.data.tasks import BackgroundTasks
 from dfs.client.session.session import Session
 from dfs.client.volumes.directory_sums import SumsReader
-from dfs.errors import DfsError
+from dfs.errors import DfsError, DiskFull
 from dfs.volume import items
 from dfs.volume.dead_space import ALLOWANCE, ID_PREFIX, DataSpace
+from dfs.volume.entries import FOREIGN
 from dfs.wire.methods.sums_rpc import WastefulReply
 
 log = logging.getLogger(__name__)
@@ -60,7 +61,10 @@ class ChunkCleaner:
     async def look_later(self) -> None:
         """Clean what earlier writers have left. The cluster cannot do so for every volume."""
         await trio.sleep(FIRST_LOOK)
-        self._margin = min(self._margin, 0)  # One discarded byte is now enough.
+        if self._session.exclusive and not self._session.params.get(FOREIGN):
+            self._margin = _STILL_DUE
+        else:
+            self._margin = min(self._margin, 0)  # One discarded byte is now enough.
         self.note_discarded(0)
 
     async def finish(self) -> None:
@@ -138,7 +142,11 @@ class ChunkCleaner:
         )
         self.bytes_copied += dead.copied
         ranges = [place.key_range for place in due.stray or ()]
-        stray = await self._mover.move(ranges, is_inline, takes_leases=takes_leases)
+        try:
+            stray = await self._mover.move(ranges, is_inline, takes_leases=takes_leases)
+        except DiskFull as e:  # The rest after a failure would delay the passes that free space.
+            log.info("small writes stay in the metadata until the next cleaning: %s", e)
+            stray = MoveOutcome()
         self.bytes_copied += stray.copied
         if dead.copied or stray.copied:
             return True
