@@ -13,6 +13,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
+import trio
+
 from dfs.env import Buffer, Priority, Rpc, Transfer
 from dfs.errors import DfsError, Unreachable
 from dfs.metadata.journal.messages import ACCEPT, ANNOUNCE, FILL, PROMISE, Message
@@ -37,10 +39,15 @@ class _LongMessage:
     message: Message
     transfer: Transfer
     is_new: bool  # whether the recipient has not had these entries before
+    sent_at: float  # trio's time
     waiting: dict[int, Message] = field(default_factory=dict)  # by kind
 
     def is_moving(self) -> bool:
         return self.transfer.progress().silence < LOST_AFTER
+
+    def has_moved(self) -> bool:
+        age = trio.current_time() - self.sent_at
+        return self.transfer.progress().silence < age
 
     def makes_redundant(self, later: Message) -> bool:
         if later[0] == FILL:  # The replica asked for it before this message arrived.
@@ -72,9 +79,10 @@ class JournalOutbox:
         """Whether new entries are moving to a replica.
 
         Copies do not count, because a replica with a hung or full disk gets them without end.
+        Nor does a message that was merely sent, because a cut link gets a new one each second.
         """
         ahead = self._under_way.get(_Recipient(address, volume))
-        return ahead is not None and ahead.is_new and ahead.is_moving()
+        return ahead is not None and ahead.is_new and ahead.has_moved() and ahead.is_moving()
 
     def forget(self, volume: bytes) -> None:
         """Discard the state of a deleted volume."""
@@ -104,7 +112,7 @@ class JournalOutbox:
         except Unreachable:  # Our own endpoint is closing, and loses its casts too.
             return
         is_new = self._delivered.get(to, {}).get(message[0]) != _seqs(message).start
-        self._under_way[to] = _LongMessage(message, transfer, is_new)
+        self._under_way[to] = _LongMessage(message, transfer, is_new, trio.current_time())
 
     def _answered(self, to: _Recipient, receipt: tuple[tuple[()], Buffer] | DfsError) -> None:
         if (ended := self._under_way.pop(to, None)) is None:  # The `Rpc` could not cancel it.

@@ -76,3 +76,12 @@ async def test_a_lost_entry_is_repeated_and_counts_as_progress_until_it_has_arri
             assert outbox.is_sending(ADDRESS, VOLUME) == is_new
             await trio.sleep(3)
         assert arrived == [ACCEPT_5, ACCEPT_5]
+
+
+async def test_copies_into_a_cut_link_never_count_as_progress():
+    """The leader would otherwise keep its clients from the majority that must replace it."""
+    async with connected() as (network, outbox, _):
+        network.isolate("leader")
+        for _ in range(12):
+            await send(outbox, ACCEPT_5)
+            assert not outbox.is_sending(ADDRESS, VOLUME)
