@@ -121,11 +121,18 @@ class Reintegration:
     async def attempt(self) -> ReintegrationResult:
         """Apply everything, or crash. After a `DfsError`, the caller tries again."""
         at_stake = self._has_unfinished_changes() or self._stranded.locks or self._lost.exclusive
-        if (at_stake or self._conflict) and not self._reported:
+        # The leader may have closed the last attempt's keeper, even if its writes are gone by now.
+        if (at_stake or self._conflict or self._sessions.keeps_locks) and not self._reported:
             async with self._sessions.open() as session:
                 await self._attempt_in(session)
         keeper = self._sessions.nonce if self._sessions.keeps_locks else b""
-        return ReintegrationResult(not self._reported, self._last_commit, keeper)
+        return ReintegrationResult(
+            not self._reported, self._last_commit, keeper, self._has_unchecked_writes
+        )
+
+    def _has_unchecked_writes(self) -> bool:
+        is_settled = self._reported or self._sessions.keeps_locks
+        return not is_settled and bool(self._errors.uncommitted())
 
     def _has_unfinished_changes(self) -> bool:
         return bool(self._replay.waiting or self._errors.uncommitted()) or self._lacks_result

@@ -202,7 +202,7 @@ class Session(OldSessionNames):
         self._state.check()
 
     def lose(self, why: str, generation: int = 0) -> None:
-        """COMPAT(0.1): see `SessionState.lose`."""
+        """See `SessionState.lose`."""
         self._state.lose(why, generation)
 
     def give_up(self, why: str) -> None:

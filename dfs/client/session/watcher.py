@@ -141,8 +141,13 @@ class Watcher:
         commits = session.last_commits if isinstance(session, session_rpc.SucceedReply) else ()
         last_commits = dict(zip(state.recovery.predecessors, commits, strict=False))
         if reintegrated is not None:
-            if reintegrated.lock_keeper and not last_commits.get(reintegrated.lock_keeper):
-                await self._abandon_without_locks(session.sid)
+            if (keeper := reintegrated.lock_keeper) and not last_commits.get(keeper):
+                if commits or state.stranded is None or state.stranded.locks:
+                    await self._abandon(session.sid, "the session was lost again")
+                # COMPAT(0.1): its leader has no succession, and no sites that a gap could let in.
+                await closing.withdraw(state.router, state.volume, self._mode, keeper)
+            if reintegrated.has_unchecked_writes():
+                await self._abandon(session.sid, "programs wrote to files")
             state.check()
             state.end_reintegration(reintegrated)
         state.last_commits.update(last_commits)
@@ -166,18 +171,17 @@ class Watcher:
         else:  # A long tail arrives in parts, and `watch` fetches the rest.
             state.router.note_leader(session.leader)
 
-    async def _abandon_without_locks(self, sid: int) -> NoReturn:
-        """Close a new session that has not inherited the locks, and raise `FsError`.
+    async def _abandon(self, sid: int, why: str) -> NoReturn:
+        """Close a new session whose reintegration must be repeated, and raise `FsError`.
 
-        The leader has closed the session that kept the locks after a reintegration, because this
-        client was unresponsive again. Another client may have had them since, so no program may use
-        the new session. The next reintegration asks about the locks once more.
+        This client had locks or buffered writes at a time at which it had no session. Another
+        client may have had the locks or changed the files, so no program may use the new session.
         """
         state = self._state
         self._nonce = b""
         state.recovery.predecessors = ()
         await closing.close(state.router, state.volume, sid)
-        raise FsError("the locks were lost again before the new session was open", errno.EIO)
+        raise FsError(f"{why} before the new session was open", errno.EIO)
 
     async def withdraw(self) -> None:
         """End the session that an unanswered open request may have created.

@@ -13,6 +13,7 @@ from typing import NamedTuple
 from dfs.base.codec import pack, unpack
 from dfs.client.posix.attributes import patch_inode
 from dfs.client.session.session import Session
+from dfs.errors import FsError
 from dfs.volume import items
 from dfs.volume.effects import SET
 from dfs.volume.trees.tree import Missing
@@ -60,40 +61,63 @@ class SiteUpdates:
     def __init__(self, session: Session) -> None:
         self._session = session
         self._settled_flush = 0  # No announcement from before this flush is left.
+        self._vetoed: dict[int, bytes] = {}  # announcements by inode, since the last flush
         session.on_flush(self._look_ahead)
 
     async def _look_ahead(self) -> None:
         """Settle a flush now, so that a write during a later outage has nothing to fetch."""
+        self._vetoed.clear()
         while self.needs_veto(items.ADMIN_INO):  # This inode is never announced.
-            await self.veto(items.ADMIN_INO)
+            await self._veto(items.ADMIN_INO)
 
     def needs_veto(self, ino: int) -> bool:
         """Whether the caller must await `veto`, and then ask again."""
         if self._session.newest_flush == self._settled_flush:
             return False
+        if self._session.stranded is not None:  # The reintegration checks the write.
+            return False
         try:
-            return self._is_announced(ino)
+            return self._find_unvetoed(ino) is not None
         except Missing:
             return True
 
-    async def veto(self, ino: int) -> None:
-        """Invalidate the file's announcement, or fetch what is needed to find it."""
+    async def veto(self, ino: int, *, cached: bool) -> None:
+        """Invalidate the file's announcement, or fetch what is needed to find it.
+
+        A page cache discards a `cached` write that fails. If its veto fails, the client gives up
+        the session instead, together with the answer on which the site relies.
+        """
         try:
-            is_announced = self._is_announced(ino)
+            await self._veto(ino)
+        except FsError as e:
+            if not cached:
+                raise
+            self._session.lose(f"a write could not hold up another site's update: {e}")
+            if self._session.stranded is None:
+                raise
+
+    async def _veto(self, ino: int) -> None:
+        try:
+            announcement = self._find_unvetoed(ino)
         except Missing as e:
             await self._session.fetch(e.hashes)
             return
-        if is_announced:
+        if announcement is not None:
             await self._session.transact(partial(_advance_ctime, ino), kept=True)
+            self._vetoed[ino] = announcement
 
-    def _is_announced(self, ino: int) -> bool:
+    def _find_unvetoed(self, ino: int) -> bytes | None:
+        """The file's announcement, unless this client has vetoed it.
+
+        A changed ctime proves no veto. A `touch` changes it too, but does not conflict with an
+        update that is already on its way to the leader.
+        """
         view = self._session.view
         if (value := view.get(announcement_key(ino))) is not None:
-            inode = stored_inode(view, ino)
-            return inode is not None and inode.ctime == UpdateAnnouncement.decode(value).ctime
+            return None if value == self._vetoed.get(ino) else value
         if next(view.scan(*ANNOUNCEMENT_RANGE), None) is None:
             self._settled_flush = self._session.newest_flush
-        return False
+        return None
 
 
 def _advance_ctime(ino: int, txn: Txn) -> None:

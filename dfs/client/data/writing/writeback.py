@@ -113,7 +113,7 @@ class WriteBack:
                 admit = self._admit_cached if cached else self.admit
                 growth = await admit(file, offset, offset + length)
             if not file.buffer.size and self._site_updates.needs_veto(file.ino):
-                await self._site_updates.veto(file.ino)
+                await self._site_updates.veto(file.ino, cached=cached)
             elif not 0 <= file.append_start < offset + length:  # An append may have come meanwhile.
                 break
         check()
@@ -146,7 +146,7 @@ class WriteBack:
         growth = 0
         while True:  # the end of the file may move during each wait
             if not file.buffer.size and self._site_updates.needs_veto(file.ino):
-                await self._site_updates.veto(file.ino)
+                await self._site_updates.veto(file.ino, cached=cached)
                 continue
             if (end := _known_end(file)) < 0:
                 file.size = (await self._session.read(lambda txn: get_inode(txn, file.ino))).size

@@ -1,5 +1,6 @@
 """What a lost session leaves unfinished, and what its reintegration reports back."""
 
+from collections.abc import Callable
 from typing import NamedTuple
 
 from dfs.client.session.recovery import LastCommit
@@ -41,3 +42,5 @@ class ReintegrationResult(NamedTuple):
     complete: bool  # Programs have lost nothing.
     last_commit: LastCommit = ()  # of the lost session
     lock_keeper: bytes = b""  # the nonce of an open session that passes its locks on
+    # Whether programs have since buffered writes that nothing has checked, and no keeper protects.
+    has_unchecked_writes: Callable[[], bool] = lambda: False
