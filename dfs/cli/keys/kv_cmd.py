@@ -372,7 +372,7 @@ def lsm(cluster_path: str | None, as_json: bool, node: str) -> None:
 @cluster_option
 @json_option
 def upgrade(cluster_path: str | None, as_json: bool) -> None:
-    """Switch an upgraded cluster to the newest format of keys and volumes.
+    """Switch an upgraded cluster to the newest stored format.
 
     Ordered keyspaces and request IDs need this format. In it, a deleted counter cannot return with
     its old total, and the time to live of an increment can bring a counter's expiry forward.

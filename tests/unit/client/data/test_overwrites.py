@@ -112,6 +112,6 @@ async def test_a_read_fetches_only_the_blocks_of_the_overwrites_that_it_meets():
 
 @pytest.mark.full
 async def test_a_reader_that_fetches_megabytes_is_detected(monkeypatch):
-    monkeypatch.setattr(cache, "SMALL", cache.LARGE)
+    monkeypatch.setattr(cache, "read_unit", lambda _chunk_id: cache.LARGE)
     with violates("assert fetched < 3 << 20"):
         await test_a_read_fetches_only_the_blocks_of_the_overwrites_that_it_meets()

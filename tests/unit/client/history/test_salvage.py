@@ -200,7 +200,9 @@ async def test_items_missing_from_the_journal_come_from_the_newest_restore_point
 
 
 @pytest.mark.full
-async def test_unrecoverable_data_is_reported_and_never_reads_as_zeros():
+async def test_unrecoverable_data_is_reported_and_never_reads_as_zeros(monkeypatch):
+    # Draining would give the newest tree other leaves, so that the restore points kept theirs.
+    monkeypatch.setattr("dfs.client.data.rewriting.draining.LEFT_BEHIND", 1 << 20)
     async with past() as p:
         async with p.open() as v:
             await v.mkdir("d")
