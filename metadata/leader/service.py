@@ -83,6 +83,9 @@ MAX_BACKLOG = 64 << 20  # bytes of effects that wait
 SESSION_TTL = 24 * 3600.0  # seconds without a request after which a session is closed
 # Seconds of silence after which a flush no longer waits for a session. Its leases have long ended.
 FLUSH_SILENCE = 3 * SESSION_TIMEOUT
+# Seconds of silence after which a barrier closes a mount's session. A `--survive` mount has 60 s to
+# replace a dead process, whose buffered writes end with its session.
+MOUNT_SILENCE = 60.0 + SESSION_TIMEOUT
 CLOSED_NONCES = 256  # nonces of closed sessions that are kept; resent opens come within seconds
 EXPIRY_LOOK = 10.0  # seconds between checks for expired sessions
 
@@ -499,7 +502,7 @@ class VolumeService:
             session
             for session in deletion.client_sessions(term.core.sessions.values())
             if session.writes and self._flushed.get(session.sid, 0) < call
-            if term.recall.timers.idle_time(session.sid, now) > SESSION_TIMEOUT
+            if term.recall.timers.idle_time(session.sid, now) > _barrier_timeout(session)
         )
         for session in silent:
             term.recall.expect_return(session.sid)
@@ -641,6 +644,11 @@ async def _succeed(term: LeaderTerm, sid: SessionId, old: bytes, request: Open) 
     if KEEP_LOCK_HISTORY in request.before:
         _keep_lock_history(term, old)
     return await term.execute(Succeed(sid, old))
+
+
+def _barrier_timeout(session: SessionRecord) -> float:
+    """The seconds for which a silent session may delay another site's update."""
+    return MOUNT_SILENCE if session.name.startswith("mount ") else SESSION_TIMEOUT
 
 
 def _keep_lock_history(term: LeaderTerm, nonce: bytes) -> None:

@@ -6,14 +6,20 @@ from unittest.mock import patch
 import pytest
 import trio
 
+from dfs.base.ids import ROOT_INO
 from dfs.client.reintegration.reintegrator import Reintegration
 from dfs.client.session.router import VolumeRouter
-from dfs.errors import FsError, UnknownMethod
+from dfs.cluster.map import METADATA
+from dfs.errors import DiskFull, FsError, UnknownMethod
+from dfs.fuse.survive.supervisor import START_TIMEOUT
 from dfs.geo.local_writes import LocalWrites
+from dfs.metadata.leader.service import MOUNT_SILENCE
+from dfs.testing.simulator.disk import SimFile
 from dfs.wire.methods import session_rpc
 from tests.sim.linked_sites import linked, sent, write
+from tests.sim.surviving_mounts import surviving
 
-pytestmark = [pytest.mark.full, pytest.mark.full_only]
+pytestmark = pytest.mark.full
 
 BOTH = {b"Bld", b"other"}
 
@@ -68,6 +74,7 @@ async def versions(site):
     return {*(await site.files()).values()}
 
 
+@pytest.mark.full_only
 async def test_a_change_of_times_does_not_stand_in_for_a_veto():
     async with open_report() as (a, b, fs, ino, handle):
         await begin_slow_update(a, b)
@@ -76,6 +83,7 @@ async def test_a_change_of_times_does_not_stand_in_for_a_veto():
         assert await versions(b) == BOTH
 
 
+@pytest.mark.full_only
 async def test_a_cached_write_whose_veto_meets_an_outage_is_kept():
     async with open_report() as (a, b, fs, _, handle):
         await begin_slow_update(a, b)
@@ -85,6 +93,59 @@ async def test_a_cached_write_whose_veto_meets_an_outage_is_kept():
         assert await versions(b) == BOTH
 
 
+@pytest.mark.parametrize("update_is_first", [True, False])
+@pytest.mark.full_only
+async def test_a_mount_stays_readable_after_a_veto_has_met_full_disks(update_is_first):
+    pwrite = SimFile.pwrite
+
+    def refuse(file, *args):  # `SimDisk.full` would leave the journal its preallocated space.
+        if file._disk is b.world.machines[0].disks[METADATA]:
+            raise DiskFull("No space left on device")
+        pwrite(file, *args)
+
+    async with open_report() as (a, b, fs, ino, handle):
+        await begin_slow_update(a, b)
+        with patch.object(SimFile, "pwrite", refuse):
+            await trio.sleep(0.6 if update_is_first else 0)
+            await fs.write(handle, 0, b"B", cached=True)
+            await trio.sleep(20)
+            assert (await fs.lookup(ROOT_INO, b"report")).ino == ino
+            with pytest.raises(FsError, match="no space"):
+                await fs.fsync(handle)
+        assert await versions(b) == BOTH
+
+
+@asynccontextmanager
+async def dead_process():
+    """Yield a site and its `--survive` mount, which has died with a write. Another file arrives."""
+    async with linked() as (a, b):
+        await write(a, report=b"old", notes=b"old")
+        await sent(a)
+        async with surviving(b.world, "mount") as (mount,):
+            handle = await mount.open((await mount.fs.lookup(ROOT_INO, b"report")).ino)
+            await mount.fs.write(handle, 0, b"B")
+            mount.kill()
+            await write(a, notes=b"new")
+            yield b, mount
+
+
+async def test_an_update_leaves_a_surviving_mount_the_time_to_replace_its_process():
+    async with dead_process() as (b, mount):
+        await trio.sleep(START_TIMEOUT)
+        await mount.start()
+        await mount.restore()
+        await trio.sleep(10)
+        assert await b.files() == {"report": b"Bld", "notes": b"new"}
+
+
+@pytest.mark.full_only
+async def test_a_mount_that_never_returns_does_not_hold_up_an_update_for_ever():
+    async with dead_process() as (b, _):
+        await trio.sleep(MOUNT_SILENCE + 10)
+        assert await b.files() == {"report": b"old", "notes": b"new"}
+
+
+@pytest.mark.full_only
 async def test_a_write_between_two_sessions_is_checked_too():
     async with open_report() as (a, b, fs, _, handle):
         await reintegrate_and_cut_off(b, fs)
@@ -95,6 +156,7 @@ async def test_a_write_between_two_sessions_is_checked_too():
         assert await versions(b) == BOTH
 
 
+@pytest.mark.full_only
 async def test_a_mount_returns_after_it_has_given_up_the_writes_that_it_had_checked():
     async with open_report() as (a, b, fs, ino, handle):
         await fs.write(handle, 0, b"B")
@@ -106,6 +168,7 @@ async def test_a_mount_returns_after_it_has_given_up_the_writes_that_it_had_chec
         assert (await fs.getattr(ino)).size == len(b"other")
 
 
+@pytest.mark.full_only
 async def test_a_mount_with_buffered_writes_returns_to_a_leader_of_release_0_1(monkeypatch):
     ask_any = VolumeRouter.ask_any
 

@@ -221,8 +221,12 @@ class Reintegration:
         foreign = {int.from_bytes(key[:8]) for key in keys}
         for ino in sorted(self._errors.uncommitted()):
             file = self._files.dirty.files.get(ino)
-            if file is None or file.orphan or file.failures.fate is not WriteFate.COMMIT:
-                continue  # No other client sees its writes, or their commit checks for itself.
+            if file is None or file.orphan:
+                continue  # No other client sees its writes.
+            # After a failure, the commit checks for itself, but saves no copy. A write whose veto
+            # has failed needs that copy.
+            if file.failures.fate is not WriteFate.COMMIT and not self._stranded.was_due:
+                continue
             if self._files.commits.has_landed(file, self._last_commit):
                 continue
             find = partial(merge.find_inode, ino=ino)

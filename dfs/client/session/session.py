@@ -205,6 +205,15 @@ class Session(OldSessionNames):
         """See `SessionState.lose`."""
         self._state.lose(why, generation)
 
+    def lose_before_next_change(self, why: str) -> None:
+        """See `SessionState.lose_before_next_change`."""
+        self._state.lose_before_next_change(why)
+
+    @property
+    def awaits_reintegration(self) -> bool:
+        """Whether the session is lost or about to be, so that a reintegration will follow."""
+        return self._state.stranded is not None or bool(self._state.due_loss)
+
     def give_up(self, why: str) -> None:
         """See `SessionState.give_up`."""
         self._state.give_up(why)

@@ -105,6 +105,7 @@ class SessionState:
         self.fenced = False
         self.single_use = False  # see `Session.end_on_loss`
         self.stranded: StrandedChanges | None = None  # in OPENING, until `end_reintegration`
+        self.due_loss = ""  # the reason for `lose_before_next_change`, until the session is lost
         self.incomplete_reintegrations = 0
         self.eviction: DfsError | None = None
         self._deletion: VolumeDeleted | None = None
@@ -205,7 +206,17 @@ class SessionState:
         error = FsError(lost if self.eviction is None else why, errno.EIO)
         if reintegrates and not self.end_reason:
             self.stranded = self._strand(locks)
+        self.due_loss = ""
         self.hooks.notify_fenced(discard, self.pending.lose(None if self.stranded else error))
+
+    def lose_before_next_change(self, why: str) -> None:
+        """`lose` the session just before the journal next changes the items of the view.
+
+        The reintegration then starts from the same view as it would now. Until then the session
+        serves reads, whereas a journal that accepts no entry could not open another session.
+        """
+        if self.phase is SessionPhase.OPEN:
+            self.due_loss = why
 
     @property
     def _may_resume_exclusive(self) -> bool:
@@ -235,6 +246,7 @@ class SessionState:
             had_write_lease=self.pending.lease_kind is not WriteLeaseKind.NONE,
             had_commit_in_flight=self.traced_since is not None,
             locks=locks,
+            was_due=bool(self.due_loss),
         )
 
     @property

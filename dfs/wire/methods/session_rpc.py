@@ -291,8 +291,8 @@ BARRIER = Method(
     senders=OPERATOR,
     repeatable=True,
     about="Like `vol.flush`, but omits no open session. The leader instead closes those that have"
-    " not confirmed and have been silent for 15 s. A site sends this before it overwrites files."
-    " Older daemons reply with UnknownMethod.",
+    " not confirmed and have been silent for 15 s, or mounts for 75 s. A site sends this before it"
+    " overwrites files. Older daemons reply with UnknownMethod.",
 )
 
 

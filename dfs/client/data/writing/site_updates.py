@@ -74,7 +74,7 @@ class SiteUpdates:
         """Whether the caller must await `veto`, and then ask again."""
         if self._session.newest_flush == self._settled_flush:
             return False
-        if self._session.stranded is not None:  # The reintegration checks the write.
+        if self._session.awaits_reintegration:  # That checks the write.
             return False
         try:
             return self._find_unvetoed(ino) is not None
@@ -85,15 +85,17 @@ class SiteUpdates:
         """Invalidate the file's announcement, or fetch what is needed to find it.
 
         A page cache discards a `cached` write that fails. If its veto fails, the client gives up
-        the session instead, together with the answer on which the site relies.
+        the session instead, before its view can show the update. A commit of the write from the
+        older view conflicts with the update.
         """
         try:
             await self._veto(ino)
         except FsError as e:
             if not cached:
                 raise
-            self._session.lose(f"a write could not hold up another site's update: {e}")
-            if self._session.stranded is None:
+            why = f"a write could not hold up another site's update: {e}"
+            self._session.lose_before_next_change(why)
+            if not self._session.awaits_reintegration:
                 raise
 
     async def _veto(self, ino: int) -> None:

@@ -34,6 +34,7 @@ class StrandedChanges(NamedTuple):
     # The locks that the session held, and those under which it made the operations. The owner of
     # each is only a label.
     locks: list[HeldLock]
+    was_due: bool = False  # see `SessionState.lose_before_next_change`
 
 
 class ReintegrationResult(NamedTuple):

@@ -144,6 +144,8 @@ class JournalFollower:
 
     def jump(self, root: bytes, seq: int) -> None:
         """Skip to the checkpoint `root`, because the leader has dropped the entries up to `seq`."""
+        if self._state.due_loss:
+            self._state.lose(self._state.due_loss)
         self.feed.jump(root, seq)
         self._state.open_sessions.forget()
         self._state.leases_known = False  # The checkpoint's entry follows, with the table.
@@ -154,6 +156,8 @@ class JournalFollower:
     def _effects_of(self, entry: entries.JournalEntry) -> Sequence[fx.Effect]:
         """The effects that the view lacks, which excludes those made under own write leases."""
         state = self._state
+        if state.due_loss and entry.kind == entries.DATA:
+            state.lose(state.due_loss)
         if entry.kind != entries.DATA or not state.pending.batches:
             return fx.of_entry(entry)
         found = []
