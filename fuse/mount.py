@@ -26,6 +26,7 @@ from dfs.client.data.atimes import AccessTimes
 from dfs.client.diskcache.cache import DiskCache
 from dfs.client.filesystem import Caller, FileSystem
 from dfs.client.history.browsing import BrowsingFileSystem
+from dfs.client.opening import is_clone
 from dfs.daemon.metrics import MetricsPage, MetricsServer
 from dfs.daemon.metrics_socket import offer_metrics
 from dfs.errors import ConfigError, DfsError, leaves
@@ -398,6 +399,7 @@ def _start_tasks(
     cache = operations.cache
     if not fs.read_only and (fs.session.exclusive or fs.chunk_store.encrypts):
         nursery.start_soon(fs.files.cleaner.look_later)
+        nursery.start_soon(fs.files.defragmenter.look_later, lambda: is_clone(fs.session))
     nursery.start_soon(cache.pins.run)
     nursery.start_soon(cache.lingering.run)
     nursery.start_soon(cache.validity.run)

@@ -16,13 +16,14 @@ from dfs.base.ids import scheme_of, stored_ids
 from dfs.client.chunks.replica_check import LOCATE_BATCH, held_by, is_missing, parts_needed
 from dfs.client.chunks.stripe_quorum import require_homes
 from dfs.client.connect import Cluster
+from dfs.client.data.contents import next_extents
 from dfs.client.posix.attributes import get_attr
 from dfs.client.session.session import Session
 from dfs.cluster.chunk_replicas import old_replicas_of, replicas_of
 from dfs.errors import DfsError, Forbidden, FsError
 from dfs.system.scratch import Scratch, ScratchSet
 from dfs.volume import extents
-from dfs.volume.items import MAX_OFFSET, extent_key
+from dfs.volume.items import MAX_OFFSET
 from dfs.volume.view import Txn
 
 PAGE = 1024  # extents that are looked up at once
@@ -112,8 +113,7 @@ async def first_chunks(session: Session, ino: int, count: int) -> tuple[list[byt
 
 
 def _page(ino: int, start: int, end: int, txn: Txn) -> list[extents.Extent]:
-    keys = extent_key(ino, start), extent_key(ino, max(start, end))
-    return extents.decode(txn.scan_range(*keys, PAGE))
+    return next_extents(txn, ino, start, end, PAGE)
 
 
 class _ChunkSurvey:

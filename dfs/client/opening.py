@@ -17,7 +17,15 @@ from dfs.client.filesystem import FileSystem
 from dfs.client.history.pins import reading
 from dfs.client.history.restore_points import RestorePoints, When, read_restore_points
 from dfs.client.lifetime import StartOptions, filesystem_of, open_filesystem
-from dfs.client.registry import CREATED, SEALED_KEY, Registry, VolumeInfo, check_name, open_registry
+from dfs.client.registry import (
+    CREATED,
+    ROOT,
+    SEALED_KEY,
+    Registry,
+    VolumeInfo,
+    check_name,
+    open_registry,
+)
 from dfs.client.session.recovery import SessionRecovery
 from dfs.client.session.session import Session, open_session
 from dfs.client.session.view.fixed import FixedSession
@@ -100,6 +108,15 @@ async def list_volumes(cluster: Cluster, *, timeout: float = TIMEOUT) -> list[Vo
             return await volumes.list()
     params = {"n": cluster.get_map().n}
     return [VolumeInfo(name, granted[name], CREATED, params) for name in sorted(granted)]
+
+
+async def is_clone(session: Session) -> bool:
+    """Whether a volume was cloned, and may still share chunks with another one."""
+    if ROOT not in session.params:
+        return False
+    # A restricted user sees no salts, and so cannot rule it out.
+    salts = [info.params.get("salt") for info in await list_volumes(session.cluster)]
+    return salts.count(session.params["salt"]) != 1
 
 
 async def find_volume(

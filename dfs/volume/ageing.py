@@ -1,6 +1,8 @@
 """The rules for two things that small writes leave behind: stray bytes and seams.
 
-*Stray* bytes are the inline data of files that are not small. They belong into chunks.
+*Stray* bytes are the inline data of files that are not small. They belong into chunks. A *tail* is
+not stray: that is up to `SMALL_FILE` bytes at the end of a file that has no other inline data.
+Without tails, each line that is appended to one of many logs would become a chunk.
 
 A *seam* is the border between two short, adjacent extents of one window. A window is *aged* if
 joining its extents writes at most `SEAM_COST` bytes for each seam. A write makes at most two seams,

@@ -20,6 +20,7 @@ from dfs.volume.trees.node import TreeNode
 LARGEST = (1 << 63) - 1  # the largest integer in SQLite
 MAX_CHUNK = 1 << 26  # bytes of a chunk
 _LAST_WINDOW = items.MAX_OFFSET // items.MAX_EXTENT
+_POSITIONS = (1 << 31) - 1  # a prime modulus, with which the sums of all leaves fit into 64 bits
 _INO_SIZE = 8  # A key begins with the inode number. The next byte is the kind of the item.
 NO_DIRECTORY = LARGEST  # stands for the directory of orphans
 
@@ -39,6 +40,15 @@ def plus(a: Sums, b: Sequence[int], sign: int = 1) -> Sums:
     )
 
 
+def _position(start: int, end: int) -> int:
+    """Add up the offsets of the bytes in a range.
+
+    No other n bytes of a file reach the sum of its last n bytes. The sum thus identifies a tail,
+    however its extents are spread over leaves.
+    """
+    return (start + end - 1) * (end - start) // 2 % _POSITIONS
+
+
 class InodePart(NamedTuple):
     """What some items say about an inode. The parts of all leaves add up."""
 
@@ -47,11 +57,18 @@ class InodePart(NamedTuple):
     attributes: int = 0
     reserved_end: int = 0
     head: int = 0  # inline bytes at offsets that a small file has too
+    inline: int = 0  # bytes, including `head`
+    position: int = 0  # the sum of `_position` over the inline extents
 
-    @property
-    def stray(self) -> int:
-        """The stray bytes among those of `head`."""
-        return self.head if self.size > SMALL_FILE else 0
+    def stray_correction(self, ino: int) -> "WindowPart":
+        """Correct the windows' stray bytes, which were counted without knowing the file's size."""
+        if self.size <= SMALL_FILE:
+            return WindowPart(ino, number=0, stray=0)
+        start = self.size - self.inline
+        is_at_end = self.position % _POSITIONS == _position(start, self.size)
+        if is_at_end and self.inline <= SMALL_FILE:
+            return WindowPart(ino, start // items.MAX_EXTENT, stray=self.head - self.inline)
+        return WindowPart(ino, number=0, stray=self.head)
 
     @property
     def extra(self) -> int:
@@ -111,10 +128,10 @@ class _Summarizer:
         home = ino if is_directory else parent
         return home, size
 
-    def add_window(self, ino: int, number: int, found: Sequence[tuple[int, bytes]]) -> int:
-        """Count the (offset, value) of a window's extents, and return their `InodePart.head`."""
+    def add_window(self, ino: int, number: int, found: Sequence[tuple[int, bytes]]) -> InodePart:
+        """Count the (offset, value) of a window's extents, and return what is inline."""
         chunks: dict[tuple[bytes, int], tuple[int, int]] = {}
-        head = stray = seams = joinable = 0
+        head = stray = position = seams = joinable = 0
         window_end = (number + 1) * items.MAX_EXTENT
         run_end = counted_end = -1
         for offset, value in found:
@@ -126,6 +143,7 @@ class _Summarizer:
                 chunks[chunk] = used + length, count + 1
             else:
                 length, _, _ = extent
+                position += _position(offset, offset + length)
                 if offset + length <= SMALL_FILE:
                     head += length
                 else:
@@ -143,7 +161,7 @@ class _Summarizer:
         if (chunks or stray) and number <= _LAST_WINDOW:
             uses = [(*chunk, *use) for chunk, use in chunks.items()]
             self.windows.append(WindowPart(ino, number, stray, seams, joinable, uses))
-        return head
+        return InodePart(head=head, inline=head + stray, position=position % _POSITIONS)
 
 
 def summarize(leaf: TreeNode) -> LeafSummary:
@@ -156,7 +174,7 @@ def summarize(leaf: TreeNode) -> LeafSummary:
         ino = int.from_bytes(prefix)
         if not ROOT_INO <= ino < NO_DIRECTORY:
             continue
-        home = size = attributes = reserved_end = head = 0
+        home = size = attributes = reserved_end = head = inline = position = 0
         windows: dict[int, list[tuple[int, bytes]]] = defaultdict(list)
         for key, value in group:
             kind = key[_INO_SIZE]
@@ -170,14 +188,18 @@ def summarize(leaf: TreeNode) -> LeafSummary:
             elif kind == items.XATTR:
                 attributes += held.attribute_bytes(key, value)
         for number, in_window in windows.items():
-            head += found.add_window(ino, number, in_window)
+            added = found.add_window(ino, number, in_window)
+            head += added.head
+            inline += added.inline
+            position += added.position
+        part = InodePart(home, size, attributes, reserved_end, head, inline, position)
         # All items of an inode are in this leaf if its INODE item is, and another inode follows.
         if home and prefix != last:
             if attributes or reserved_end:
                 found.add(home, (0, 0, 0, held.extra_bytes(size, attributes, reserved_end)))
-            if head and size > SMALL_FILE:
-                found.windows.append(WindowPart(ino, number=0, stray=head))
-        elif home or attributes or reserved_end or head:
-            borders.append((ino, *InodePart(home, size, attributes, reserved_end, head)))
+            if inline and (correction := part.stray_correction(ino)).stray:
+                found.windows.append(correction)
+        elif any(part):
+            borders.append((ino, *part))
     contents = [(ino, *(min(n, LARGEST) for n in sums)) for ino, sums in found.contents.items()]
     return LeafSummary(contents, found.directories, borders, found.windows, found.inline)

@@ -245,8 +245,8 @@ class SumsTable:
         for sign, whole in ((-1, old), (1, new)):
             if whole.home and whole.extra:
                 added[whole.home] = plus(added[whole.home], (0, 0, 0, whole.extra), sign)
-            if whole.stray:
-                windows.count(WindowPart(ino, number=0, stray=whole.stray), sign)
+            if (correction := whole.stray_correction(ino)).stray:
+                windows.count(correction, sign)
         if any(new):
             self._db.execute("INSERT OR REPLACE INTO border VALUES (?, ?)", (ino, pack(tuple(new))))
         else:

@@ -1,11 +1,13 @@
 """Files with small writes, for the tests of background rewriting."""
 
+from functools import partial
 from random import Random
 
 import trio
 
 from dfs.client.data.contents import scan_extents
 from dfs.client.fsck import fsck
+from dfs.volume.ageing import SMALL_FILE
 
 PAGE = 4096
 LIMIT = 8 * PAGE
@@ -54,6 +56,15 @@ class Tables:
 
     async def inline(self, fs):
         return sum(len(e.data or b"") for e in await self.extents(fs))
+
+    async def stray(self, fs):
+        """The inline bytes, without the last ones of each file that may be a tail."""
+        size = await self.inline(fs)
+        for ino, content in self.contents.items():
+            found = await fs.session.read(partial(scan_extents, ino=ino, start=0, end=1 << 30))
+            while found and found[-1].data and found[-1].offset >= len(content) - SMALL_FILE:
+                size -= found.pop().length
+        return size
 
     async def check(self, cluster):
         """Compare the contents through a new client, and return the extents."""

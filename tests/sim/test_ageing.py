@@ -5,6 +5,7 @@ import trio
 
 from dfs.client.data import stray_extents
 from dfs.client.data.rewriting import cleaning, draining
+from dfs.client.opening import is_clone
 from dfs.client.registry import open_registry
 from dfs.client.snapshots import clone_volume, create_snapshot, list_snapshots
 from dfs.errors import NoQuorum
@@ -69,7 +70,7 @@ async def test_a_writer_bounds_the_inline_bytes_of_all_its_files(monkeypatch, se
                 await cluster.first_replica().start()
             await tables.scatter(client.fs, 60)
             await trio.sleep(3)
-            assert await tables.inline(client.fs) <= LIMIT
+            assert await tables.stray(client.fs) <= LIMIT
         await tables.check(cluster)
 
 
@@ -105,9 +106,9 @@ async def test_a_writer_that_outruns_draining_uploads_its_own_chunks(monkeypatch
         with monkeypatch.context() as patch:
             patch.setattr(draining.ExtentMover, "move", fail)
             await tables.scatter(client.fs, 80)
-            assert PAGE < await tables.inline(client.fs) <= LIMIT + PAGE
+            assert PAGE < await tables.stray(client.fs) <= LIMIT + PAGE
         await trio.sleep(draining.RETRY_DELAY + 2)
-        assert await tables.inline(client.fs) <= PAGE
+        assert await tables.stray(client.fs) <= PAGE
 
 
 @pytest.mark.full
@@ -192,3 +193,42 @@ async def test_the_cluster_defragments_a_volume_without_clones(monkeypatch, jobs
         assert cluster.volume in jobs
         await clean_volume(cluster.world.connect("cleaner"), cluster.volume)
         assert len(await tables.check(cluster)) == (48 if has_clone else 1)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("options", [{"mode": "rwx"}, {"delegate": False}])
+async def test_short_appends_stay_inline_until_they_exceed_a_small_file(monkeypatch, options):
+    monkeypatch.setattr(stray_extents, "LIMIT", 0)
+    monkeypatch.setattr(ageing, "MAX_STRAY", 0)
+    async with quota_cluster() as cluster, cluster.client(**options) as client:
+        logs = await Tables().create(client, 1, 5 * PAGE)
+        ((ino, content),) = logs.contents.items()
+        for _ in range(14):
+            await logs.write(client.fs, ino, [(len(content), 3000)])
+            await trio.sleep(2)
+            assert await logs.inline(client.fs) <= ageing.SMALL_FILE
+        await client.fs.files.cleaner.clean()
+        chunks = [e.length for e in await logs.check(cluster) if e.chunk_id]
+        assert chunks == [5 * PAGE, 18000, 18000]
+
+
+@pytest.mark.full
+@pytest.mark.usefixtures("room")
+async def test_an_exclusive_mount_defragments_what_others_have_aged_except_in_a_clone():
+    async def extents_after_a_look(volume):
+        async with cluster.client(volume=volume, mode="rwx") as client:
+            with trio.move_on_after(200):
+                await client.fs.files.defragmenter.look_later(lambda: is_clone(client.fs.session))
+                await trio.sleep_forever()
+            return len(await tables.extents(client.fs))
+
+    async with quota_cluster() as cluster, open_registry(cluster.operator) as volumes:
+        async with cluster.client() as client:
+            tables = await Tables().create(client, 1, 1 << 20)
+            await tables.age(client.fs)
+        await clone_volume(volumes, "v", "clone")
+        assert await extents_after_a_look("v") == 1
+        await tables.check(cluster)
+        assert await extents_after_a_look("clone") == 48
+        await volumes.delete("v")
+        assert await extents_after_a_look("clone") == 1

@@ -5,16 +5,20 @@ from random import Random
 import pytest
 import trio
 
+from dfs.client import locations
 from dfs.client.data.rewriting import cleaning, draining
+from dfs.client.data.rewriting.moving import ExtentMover
 from dfs.client.fsck import fsck
 from dfs.client.history import restore
-from dfs.client.posix.object_marks import CONTENT_XATTR, content_mark
+from dfs.client.posix.object_marks import CONTENT_XATTR, content_mark, is_marked
+from dfs.client.reintegration import replay
 from dfs.client.snapshots import create_snapshot
 from dfs.client.volumes.usage import change_limits
-from dfs.errors import DiskFull
+from dfs.errors import DiskFull, NotFound
 from dfs.metadata.cleaning_job import clean_volume
 from dfs.volume import ageing
 from tests.sim.aged_tables import LIMIT, PAGE, Tables
+from tests.sim.linked_sites import linked, sent
 from tests.sim.quota_cluster import quota_cluster
 from tests.sim.space_support import ALLOWANCE, leave_dead_pages, shrink_allowance, sums
 from tests.unit.client.backup.streams import registry, send, take
@@ -141,3 +145,101 @@ async def test_stray_bytes_that_find_no_room_do_not_delay_the_freeing_of_space(m
             await leave_dead_pages(client.fs)
             await trio.sleep(20)
             assert not (await sums(cluster)).space.excess
+
+
+async def rewrite(fs, ino, end=1 << 30):
+    """Join the extents that begin before `end`."""
+    files = fs.files
+    mover = ExtentMover(fs.session, fs.chunk_store, files.reader, files.contents, files.table)
+    ranges = [ageing.FilePlace(ino, 0, 0).key_range]
+    assert (await mover.move(ranges, lambda e: e.offset < end, takes_leases=True)).copied
+
+
+async def patched_table(client):
+    tables = await Tables().create(client, 1, 40 * PAGE)
+    (ino,) = tables.contents
+    await tables.write(client.fs, ino, [(n * PAGE, 9) for n in range(1, 6)], sync=True)
+    return tables, ino
+
+
+async def test_a_file_has_no_false_holes_if_it_is_rewritten_while_it_is_located(monkeypatch):
+    monkeypatch.setattr(locations, "PAGE", 4)
+    async with quota_cluster() as cluster, cluster.client() as client:
+        _, ino = await patched_table(client)
+        held_by = locations.held_by
+
+        async def rewrite_and_ask(*args, **options):
+            await rewrite(client.fs, ino)
+            return await held_by(*args, **options)
+
+        monkeypatch.setattr(locations, "held_by", rewrite_and_ask)
+        found = await locations.locate_file(client.fs.session, ino)
+        assert {part.kind for part in found.ranges}.isdisjoint({"hole"})
+
+
+async def test_a_read_follows_data_whose_chunk_is_replaced_and_collected(monkeypatch):
+    async with quota_cluster() as cluster, cluster.client() as client:
+        tables, ino = await patched_table(client)
+
+        async def collected(*_):
+            monkeypatch.undo()
+            await rewrite(client.fs, ino)
+            raise NotFound("no server has the chunk")
+
+        async with cluster.client("reader", mode="ro") as reader:
+            monkeypatch.setattr(type(reader.fs.files.cache), "collect", collected)
+            is_intact = await reader.read_bytes("table0") == tables.contents[ino]
+            assert is_intact
+
+
+async def test_stranded_changes_do_not_need_the_chunks_that_a_rewrite_has_replaced(monkeypatch):
+    async def find_all_collected(_session, _chunks, wanted):
+        return 0, {extent.chunk_id for extent in wanted if extent.chunk_id}
+
+    monkeypatch.setattr(replay, "renew_extents", find_all_collected)
+    async with quota_cluster() as cluster, cluster.client("holder", deadline=300) as holder:
+        fs, network = holder.fs, cluster.world.network
+        tables, ino = await patched_table(holder)
+        handle = await fs.open(ino, writable=True)
+        while not fs.session.rights(ino).writable:
+            await fs.setattr(ino, mode=0o644)
+        network.isolate("holder")
+        await fs.write(handle, 10 * PAGE, b"mine")
+        await fs.clear(handle, 20 * PAGE, 21 * PAGE)
+        await fs.setattr(ino, size=30 * PAGE)
+        content = tables.contents[ino]
+        content[10 * PAGE : 10 * PAGE + 4] = b"mine"
+        content[20 * PAGE : 21 * PAGE] = bytes(PAGE)
+        del content[30 * PAGE :]
+        async with cluster.client("cleaner") as cleaner:
+            await rewrite(cleaner.fs, ino)
+        network.heal()
+        await trio.sleep(60)
+        await tables.check(cluster)
+        await fs.release(handle)
+
+
+async def test_a_rewrite_replaces_the_mark_of_an_object_only_at_its_own_site(monkeypatch):
+    monkeypatch.setattr("dfs.client.session.session.Session.allows_format_6", True)
+
+    async def marks(site):
+        async with site.mount() as volume:
+            own = (await volume.stat("table0")).ino
+            assert await volume.fs.session.read(lambda txn: is_marked(txn, own))
+            return len(await volume.fs.listxattr(own))
+
+    async with linked() as (a, b):
+        async with a.mount() as volume:
+            _, ino = await patched_table(volume)
+            mark = await volume.fs.session.read(lambda txn: content_mark(txn, ino))
+            await volume.fs.setxattr(ino, CONTENT_XATTR, mark)
+        for site, ends in ((a, [2]), (b, [2]), (a, [3, 4, 5])):
+            await sent(a)
+            await trio.sleep(8)
+            async with site.mount() as volume:
+                for end in ends:
+                    await rewrite(volume.fs, (await volume.stat("table0")).ino, end * PAGE)
+        await sent(a)
+        await trio.sleep(8)
+        assert await marks(a) == 2
+        assert await marks(b) > 2

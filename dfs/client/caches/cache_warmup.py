@@ -8,6 +8,7 @@ from functools import partial
 import trio
 
 from dfs.client.data.cache import SMALL
+from dfs.client.data.contents import next_extents
 from dfs.client.diskcache.cache import DiskCache
 from dfs.client.filesystem import FileSystem
 from dfs.client.paths import walk
@@ -15,7 +16,6 @@ from dfs.client.posix.attributes import Attr
 from dfs.client.scheduler.ranges import ChunkRange
 from dfs.errors import ConfigError, DfsError, FsError
 from dfs.volume import extents
-from dfs.volume.items import extent_key
 from dfs.volume.view import Txn
 
 PAGE = 1024  # extents that are looked up at once
@@ -79,8 +79,7 @@ async def warm_up(
 
 async def _ranges_of_file(fs: FileSystem, attr: Attr) -> AsyncGenerator[ChunkRange, None]:
     def page(start: int, txn: Txn) -> list[extents.Extent]:
-        keys = extent_key(attr.ino, start), extent_key(attr.ino, attr.size)
-        return extents.decode(txn.scan_range(*keys, PAGE))
+        return next_extents(txn, attr.ino, start, attr.size, PAGE)
 
     start = 0
     while start < attr.size and (found := await fs.session.read(partial(page, start))):

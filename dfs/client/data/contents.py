@@ -1,9 +1,10 @@
 """Operations on the contents of files, as pure functions on a transaction."""
 
 import errno
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+from dfs.client.data.stray_extents import StrayExtents
 from dfs.client.data.writing.writebuffer import ChunkUpload, DirtySegment
 from dfs.client.posix.attributes import (
     FLAG_XATTRS,
@@ -21,6 +22,7 @@ from dfs.volume import effects as fx
 from dfs.volume import extents, held, holes, items
 from dfs.volume.ageing import SMALL_FILE
 from dfs.volume.items import DIR, REG, Inode
+from dfs.volume.localtxn import LocalTxn
 from dfs.volume.overlay import Item
 from dfs.volume.trees import tree
 from dfs.volume.trees.predecessor import KeyRangeIndex, last_before
@@ -116,8 +118,7 @@ class FileContents:
     """The operations that change a file's extents, and with them its inode and the volume's usage.
 
     `clear_privileges`: a change of contents also clears set-ID bits and file capabilities.
-    `on_stray` gets the (inode, offset, length) of inline data in files that are not small, from
-    each attempt of a transaction.
+    `strays` gets the inline extents of files that are not small, from each attempt.
     """
 
     def __init__(
@@ -125,9 +126,9 @@ class FileContents:
         namespace: Namespace,
         *,
         clear_privileges: bool,
-        on_stray: Callable[[int, int, int], None] = lambda _ino, _offset, _length: None,
+        strays: StrayExtents | None = None,
     ) -> None:
-        self._on_stray = on_stray
+        self._strays = strays
         self._namespace = namespace
         self._clear_privileges = clear_privileges
 
@@ -187,8 +188,9 @@ class FileContents:
             if gaps and inode.dataver:
                 data += sum([e.length for e in run]) - extents.shared(run, old)
             joined = merge_inline(old, run) if old and all_inline else run
-            self._report_stray(ino, size, joined)
+            self._report_stray(ino, size, joined, is_append=start == inode.size)
             if old:
+                _note_cut(txn, ino, old)
                 txn.extend(extents.plan_write(ino, old, joined))
             else:
                 _put_extents(txn, ino, run)
@@ -197,11 +199,14 @@ class FileContents:
             self._namespace.discarded(written - data or 1)
         return size, fragmented
 
-    def _report_stray(self, ino: int, size: int, new: Sequence[extents.Extent]) -> None:
-        if size > SMALL_FILE:
+    def _report_stray(
+        self, ino: int, size: int, new: Sequence[extents.Extent], *, is_append: bool = False
+    ) -> None:
+        if size > SMALL_FILE and self._strays is not None:
+            add = self._strays.add_appended if is_append and len(new) == 1 else self._strays.add
             for extent in new:
                 if extent.data is not None:
-                    self._on_stray(ino, extent.offset, extent.length)
+                    add(ino, extent.offset, extent.length)
 
     def truncate(
         self, txn: Txn, ino: int, size: int, now: int, counted: DataCount | None = None
@@ -214,7 +219,9 @@ class FileContents:
         data = 0
         if size < inode.size:
             data = -_data_removed(txn, ino, inode, size, counted)
-            txn.extend(extents.plan_truncate(ino, scan_extents(txn, ino, size, size), size))
+            old = scan_extents(txn, ino, size, size)
+            _note_cut(txn, ino, old[-1:])
+            txn.extend(extents.plan_truncate(ino, old, size))
         self._changed(txn, ino, inode, size, now, data, reserved=0 if size <= inode.size else None)
 
     def allocate(
@@ -389,8 +396,10 @@ class FileContents:
             changes.append((items.F_MTIME, fx.LAST, now))
         if size != inode.size:
             changes.append((items.F_SIZE, fx.SET, size))
-            if 0 < inode.size <= SMALL_FILE < size:
-                self._on_stray(ino, 0, inode.size)
+            if self._strays is not None:
+                self._strays.resize(ino, size)
+                if 0 < inode.size <= SMALL_FILE < size:
+                    self._strays.add(ino, 0, inode.size)
         growth = size - inode.size
         if inode.flags or growth != data:  # Otherwise the file has no holes, before or after.
             gaps = holes.known(inode.flags, inode.dataver) + growth - data
@@ -462,9 +471,18 @@ def _find_touched(txn: Txn, ino: int, start: int, end: int) -> list[extents.Exte
 def _punch(txn: Txn, ino: int, old: Sequence[extents.Extent], start: int, end: int) -> None:
     # Reintegration recognises a new hole by its range, and scans and checkpoints jump over it.
     if old:
-        txn.delete_range(items.extent_key(ino, start), items.extent_key(ino, end))
         across = [e for e in old if e.offset < start or e.end > end]
+        _note_cut(txn, ino, across)
+        txn.delete_range(items.extent_key(ino, start), items.extent_key(ino, end))
         txn.extend(extents.plan_punch(ino, across, start, end))
+
+
+def _note_cut(txn: Txn, ino: int, old: Sequence[extents.Extent]) -> None:
+    """Add extents to `LocalTxn.seen`, so that reintegration can tell their rest from new data."""
+    if isinstance(txn, LocalTxn):
+        for extent in old:
+            if extent.data is None:
+                txn.get(items.extent_key(ino, extent.offset))
 
 
 def _require_leaves(txn: Txn, ino: int, runs: Sequence[Sequence[extents.Extent]]) -> None:
@@ -598,6 +616,19 @@ def find_extents(
     before = last_before(txn.view, low, key)
     found = txn.scan_range(key, items.extent_key(ino, end), limit)
     return extents.decode(found if before is None else [before, *found])
+
+
+def next_extents(txn: Txn, ino: int, start: int, end: int, limit: int) -> list[extents.Extent]:
+    """Return about `limit` extents of a range, the first of them cut at `start`.
+
+    This is the way to read a live file in pages. Background rewriting moves the borders of extents
+    and leaves the inode alone. The next bytes may by now be in an extent with an earlier key, so a
+    scan from the last key would skip them.
+    """
+    if start >= end:
+        return []
+    found = find_extents(txn, ino, start, end, limit)
+    return [e.part(max(e.offset, start), e.end) for e in found if e.end > start]
 
 
 def overlapping(found: Sequence[extents.Extent], start: int, end: int) -> list[extents.Extent]:

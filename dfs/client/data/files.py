@@ -90,7 +90,7 @@ class Files:
         self.orphans = orphans = OrphanPurger(session, namespace, table)
         strays = StrayExtents(self._schedule_draining)
         self.contents = contents = FileContents(
-            namespace, clear_privileges=clear_privileges, on_stray=strays.add
+            namespace, clear_privileges=clear_privileges, strays=strays
         )
         self.cache = ChunkCache(chunks, tasks, cache_bytes)
         scheduler = scheduler_of(session.cluster.rpc, session.cluster.clock)

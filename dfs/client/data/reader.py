@@ -16,7 +16,7 @@ from dfs.client.data.writing.change_queue import wait_for_changes
 from dfs.client.posix.attributes import get_fields, get_inode
 from dfs.client.scheduler.lane import Lane
 from dfs.client.session.session import Session
-from dfs.errors import DfsError, FsError
+from dfs.errors import DfsError, FsError, NotFound
 from dfs.volume import extents, items
 from dfs.volume.items import extent_key, inode_key
 from dfs.volume.localtxn import LocalTxn
@@ -93,10 +93,13 @@ class FileReader:
         plan = extents.plan_read(committed, offset, length)
         try:
             found = await self.fetch(plan, small=small)
-        except FsError:
-            if not self._session.hard or file.truncating_to >= 0:
+        except FsError as e:
+            may_have_moved = self._session.hard or isinstance(e.__cause__, NotFound)
+            # The cache misses a rewrite by this session that was committed after its caller left.
+            file.cached_extents = None
+            if not may_have_moved or file.truncating_to >= 0:
                 raise
-            # During a long wait, another client may have replaced the chunks, which were collected.
+            # The chunks may have been replaced and collected since the extents were looked up.
             await self._session.refresh(file.ino)
             end = offset + length
             _, now = await self._find_committed(file, offset, end, reach=end, random_access=True)

@@ -24,7 +24,7 @@ from dfs.base.formatting import count, printable
 from dfs.base.ids import ROOT_INO
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.chunks.renewal import renew_chunks
-from dfs.client.data.contents import find_extents
+from dfs.client.data.contents import next_extents
 from dfs.client.data.quotas.quota import read_limits
 from dfs.client.data.replication import read_copies
 from dfs.client.filesystem import FileSystem
@@ -506,16 +506,11 @@ class LiveCopy(Restore):
 
 
 def _extents_after(last: Item, txn: Txn) -> list[Item]:
-    """Return the next extents of a live file, from the offset at which the extent `last` ends.
-
-    Background rewriting moves the borders of extents and leaves the inode alone. The next bytes may
-    by now be in an extent with an earlier key, so a scan from the last key would skip them.
-    """
+    """Return the next extents of a live file, from the offset at which the extent `last` ends."""
     key, _ = last
     ino, _, _ = items.split_key(key)
     (copied,) = extents.decode([last])
-    found = find_extents(txn, ino, copied.end, items.MAX_OFFSET, PAGE)
-    puts = [e.part(max(e.offset, copied.end), e.end).put(ino) for e in found if e.end > copied.end]
+    puts = [e.put(ino) for e in next_extents(txn, ino, copied.end, items.MAX_OFFSET, PAGE)]
     return [(key, value) for _, key, value in puts]
 
 

@@ -5,6 +5,8 @@
 
 The gateway writes the first. A site adds one of the second kind when it converts arriving chunks to
 its own redundancy. Each has a name of its own, so that the marks of several sites do not conflict.
+A rewrite replaces the one that applied before it. Sites do not share that removal, because another
+site may still have those extents.
 
 COMPAT(0.3): the mark is not part of the record, because that release ignores a longer record.
 """
@@ -18,6 +20,7 @@ from dfs.volume.view import Txn
 
 OBJECT_XATTR = b"user.dfs.s3"
 CONTENT_XATTR, CONTENT_MAGIC = b"user.dfs.s3.content", b"S3C\x01"
+FURTHER_PREFIX = CONTENT_XATTR + b"."
 MAX_EXTENTS = 4096  # that a request reads to recognize a copy of an object
 
 
@@ -36,22 +39,31 @@ def content_mark(txn: Txn, ino: int, originals: Mapping[bytes, bytes] | None = N
 
 def is_marked(txn: Txn, ino: int, originals: Mapping[bytes, bytes] | None = None) -> bool:
     """Whether the file has the content for which its record was written."""
+    return bool(valid_mark(txn, ino, originals))
+
+
+def valid_mark(txn: Txn, ino: int, originals: Mapping[bytes, bytes] | None = None) -> bytes:
+    """The `content_mark` if the file has it, and otherwise b""."""
     if not (first := xattr_value(txn, ino, CONTENT_XATTR)):
-        return False
+        return b""
     mark = content_mark(txn, ino, originals)
-    return mark == first or txn.get(items.xattr_key(ino, _further_name(mark))) is not None
+    return mark if mark == first or txn.get(_further_key(ino, mark)) is not None else b""
 
 
 def mark_converted(txn: Txn, ino: int, originals: Mapping[bytes, bytes]) -> None:
     """Add a mark for the file's extents if the record applied before their conversion."""
-    if is_marked(txn, ino, originals):
-        add_mark(txn, ino)
+    renew_mark(txn, ino, valid_mark(txn, ino, originals), removes_old=False)
 
 
-def add_mark(txn: Txn, ino: int) -> None:
-    """Declare that the record applies to the file's present extents."""
-    name = _further_name(content_mark(txn, ino))
-    txn.put(items.xattr_key(ino, name), items.encode_xattr(b""))
+def renew_mark(txn: Txn, ino: int, old: bytes, *, removes_old: bool) -> None:
+    """Mark the present extents of a file, if it had the `valid_mark` `old` before a rewrite.
+
+    COMPAT(0.5): its sites would share the removal, so `removes_old` must wait for the upgrade.
+    """
+    if old and (new := content_mark(txn, ino)) not in (old, b""):
+        txn.put(_further_key(ino, new), items.encode_xattr(b""))
+        if removes_old and txn.get(key := _further_key(ino, old)) is not None:
+            txn.delete(key)
 
 
 def xattr_value(txn: Txn, ino: int, name: bytes) -> bytes:
@@ -60,5 +72,5 @@ def xattr_value(txn: Txn, ino: int, name: bytes) -> bytes:
     return b"" if item is None else items.decode_xattr(item)
 
 
-def _further_name(mark: bytes) -> bytes:
-    return CONTENT_XATTR + b"." + mark.hex().encode()
+def _further_key(ino: int, mark: bytes) -> bytes:
+    return items.xattr_key(ino, FURTHER_PREFIX + mark.hex().encode())

@@ -5,8 +5,10 @@ files are still as it found them. Directories only have to exist, because their 
 and times commute. README.md has the rules and their reasons.
 """
 
+from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from operator import attrgetter
 from typing import NamedTuple
 
 from dfs.base.ids import ROOT_INO
@@ -83,9 +85,37 @@ def subjects(op: StrandedOperation) -> set[int]:
 
 
 def written_extents(op: StrandedOperation) -> dict[int, list[extents.Extent]]:
-    """The extents that an operation writes, by inode and in order."""
+    """The extents that an operation writes, by inode and in order.
+
+    The rest of an extent that the operation has cut is left out. The file still has these bytes,
+    but background rewriting may have moved them, and their old chunk may be collected.
+    """
+    seen = _extents_among(op.txn.seen)
+    return {
+        ino: new
+        for ino, found in _extents_among(op.txn.changes).items()
+        if (new := [e for e in found if not _is_rest(op, ino, e, seen.get(ino, []))])
+    }
+
+
+def _is_rest(
+    op: StrandedOperation, ino: int, extent: extents.Extent, seen: list[extents.Extent]
+) -> bool:
+    """Whether the file had this extent within one of `seen`, and no deleted range touches it."""
+    after = bisect_right(seen, extent.offset, key=attrgetter("offset"))
+    if not after or (old := seen[after - 1]).end < extent.end:
+        return False
+    if after < len(seen) and seen[after].offset < extent.end:
+        return False  # Logged operations that are rebuilt after a rewrite see overlapping extents.
+    first = items.extent_key(ino, extent.offset)
+    behind = items.extent_key(ino, extent.end)
+    is_deleted = any(start < behind and first < end for start, end in op.txn.ranges)
+    return not is_deleted and old.part(extent.offset, extent.end) == extent
+
+
+def _extents_among(values: Mapping[bytes, bytes | None]) -> dict[int, list[extents.Extent]]:
     found = defaultdict(list)
-    for key, value in op.txn.changes.items():
+    for key, value in values.items():
         if key[8] == items.EXTENT and value is not None:
             found[int.from_bytes(key[:8])].append((key, value))
     return {ino: extents.decode(sorted(pairs)) for ino, pairs in found.items()}

@@ -26,6 +26,7 @@ from dfs.base.codec import pack, unpack
 from dfs.base.hashing import DIGEST_SIZE, digest
 from dfs.client.posix import acl
 from dfs.client.posix.attributes import FLAG_XATTRS, MAX_TIME
+from dfs.client.posix.object_marks import CONTENT_XATTR, FURTHER_PREFIX
 from dfs.geo.merge.records import (
     ABSORBED,
     KEPT,
@@ -50,6 +51,7 @@ from dfs.volume.view import Txn
 
 MAGIC = b"dfs-bind"
 _BY_INODE, _BY_ID, _PENDING = (MAGIC + bytes((kind,)) for kind in (1, 2, 3))
+_FURTHER_MARKS = XATTR + FURTHER_PREFIX
 
 FactKey = tuple[bytes, Dot]  # field and dot
 Aspect = tuple[bytes, tuple[FactKey, ...]]  # a value, and the facts that a change of it replaces
@@ -81,6 +83,8 @@ class InodeBinding(NamedTuple):
     def changed_aspects(self, values: Mapping[bytes, bytes]) -> set[bytes]:
         """The aspects that differ from these values of the inode."""
         keys = {*values, *self.aspects} - {KEPT}
+        if XATTR + CONTENT_XATTR in values:  # Other sites may need a mark that a rewrite removes.
+            keys = {key for key in keys if key in values or not key.startswith(_FURTHER_MARKS)}
         return {key for key in keys if self.differs(key, values.get(key))}
 
     def lacks_keeps(self, file: SharedFile) -> bool:

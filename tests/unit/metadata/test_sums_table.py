@@ -237,3 +237,15 @@ def test_a_damaged_file_is_removed(tmp_path):
         pass
     with opened_table(str(path)) as table:
         assert table.read([ROOT_INO])[0] is None
+
+
+@pytest.mark.parametrize("start", [8192, items.MAX_EXTENT - 4096, 1 << 60])
+async def test_a_tail_is_not_stray_wherever_the_leaves_end(table, start):
+    trees, inos, page = Trees(), range(10, 30), items.encode_inline(bytes(4096))
+    for pages, behind, stray in ((3, 0, 0), (3, 1, 3), (4, 0, 0), (5, 0, 5)):
+        end = start + 4096 * pages
+        trees.change({ino: Inode(REG, 0, size=end + behind, parent=ROOT_INO) for ino in inos})
+        offsets = range(start, end, 4096)
+        trees.edit([(items.extent_key(ino, at), page) for ino in inos for at in offsets])
+        await trees.advance(table)
+        assert table.windows().totals().stray == 4096 * stray * len(inos)

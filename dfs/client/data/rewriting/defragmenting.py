@@ -5,10 +5,12 @@ may follow. A metadata node sees when none do, and names as many such windows as
 disks have room for (`dfs.metadata.sums`). `dfs.volume.ageing` has the rule and its cost.
 
 A writer also needs *credit*, which only its own overwrites earn. A small change to a clone or a
-restored backup thus does not make it copy what an earlier writer has aged.
+restored backup thus does not make it copy what an earlier writer has aged. A mount that takes
+the cluster's place needs no credit, unless its volume is a clone (`look_later`).
 """
 
 import logging
+from collections.abc import Awaitable, Callable
 
 import trio
 
@@ -18,6 +20,7 @@ from dfs.client.data.tasks import BackgroundTasks
 from dfs.client.session.session import Session
 from dfs.client.volumes.directory_sums import SumsReader
 from dfs.errors import DfsError, FsError, Outdated
+from dfs.volume.entries import FOREIGN
 from dfs.volume.items import MAX_EXTENT
 
 log = logging.getLogger(__name__)
@@ -25,6 +28,7 @@ log = logging.getLogger(__name__)
 CREDIT = 8  # bytes for each overwritten one
 INTERVAL = 60.0  # seconds between two requests
 FAILURE_REST = 600.0  # seconds
+CLONE_REST = 3600.0  # seconds
 
 
 class Defragmenter:
@@ -40,18 +44,38 @@ class Defragmenter:
         self._tasks = tasks
         self._sums = SumsReader(session.cluster, session.volume)
         self._earned = 0  # bytes, including those that were copied
+        self._is_unlimited = False
         self._is_scheduled = False
 
     def note_overwritten(self, size: int) -> None:
         """Count bytes that a program has written into the middle of a file."""
         self._earned += CREDIT * size
+        self._schedule()
+
+    async def look_later(self, is_clone: Callable[[], Awaitable[bool]]) -> None:
+        """Also defragment what earlier writers have aged, on a volume where the cluster cannot.
+
+        Like cleaning, this waits for an overwrite if the volume is shared or was received.
+        """
+        await trio.sleep(INTERVAL)
+        while not self._is_unlimited:
+            try:
+                self._is_unlimited = not await is_clone()
+            except DfsError as e:
+                log.info("volume %s may be a clone: %s", self._session.volume.hex(), e)
+            if not self._is_unlimited:  # The source of a clone may be deleted later.
+                await trio.sleep(CLONE_REST)
+        if self._earned or (self._session.exclusive and not self._session.params.get(FOREIGN)):
+            self._schedule()
+
+    def _schedule(self) -> None:
         if not self._is_scheduled and self._has_credit:
             self._is_scheduled = True
             self._tasks.start_soon(self._run)
 
     @property
     def _has_credit(self) -> bool:
-        return self._earned >= self.bytes_copied + MAX_EXTENT
+        return self._is_unlimited or self._earned >= self.bytes_copied + MAX_EXTENT
 
     async def _run(self) -> None:
         """Ask until the writes have ended and no window waits for its turn."""

@@ -18,7 +18,7 @@ from dfs.client.chunks.store import ChunkStore, prepare_chunk, using_reserve
 from dfs.client.data.contents import FileContents
 from dfs.client.data.file_table import FileTable
 from dfs.client.data.reader import FileReader
-from dfs.client.posix.object_marks import add_mark, is_marked
+from dfs.client.posix.object_marks import renew_mark, valid_mark
 from dfs.client.scheduler.demand import Urgency, transferring
 from dfs.client.session.session import Session
 from dfs.errors import DfsError, DiskFull, FsError, Outdated
@@ -178,7 +178,7 @@ class ExtentMover:
 
     def _replace(self, ino: int, runs: Sequence[Run], new: Sequence[Extent], txn: Txn) -> int:
         """Replace what is unchanged of each run, and return the number of extents saved."""
-        was_marked = is_marked(txn, ino)
+        mark = valid_mark(txn, ino)  # Copies of an S3 object keep its ETag.
         saved = 0
         for run, copy in zip(runs, new, strict=True):
             if _replace_by_key(txn, ino, run, copy) or self._contents.replace(
@@ -187,8 +187,7 @@ class ExtentMover:
                 saved += len(run) - 1
             else:
                 saved += self._contents.replace_unchanged(txn, ino, run, [copy])
-        if was_marked:  # Copies of an S3 object keep its ETag.
-            add_mark(txn, ino)
+        renew_mark(txn, ino, mark, removes_old=self._session.allows_format_6)
         return saved
 
 

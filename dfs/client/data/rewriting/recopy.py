@@ -19,7 +19,7 @@ from dfs.client.chunks.client import ChunkClient
 from dfs.client.data.contents import FileContents, find_extents
 from dfs.client.data.replication import read_copies
 from dfs.client.posix.namespace import Namespace
-from dfs.client.posix.object_marks import mark_converted
+from dfs.client.posix.object_marks import renew_mark, valid_mark
 from dfs.client.session.session import Session
 from dfs.errors import DfsError, NotFound, Outdated
 from dfs.system.scratch import Scratch, ScratchSet
@@ -174,7 +174,8 @@ class _Recopier:
                 if self._contents.replace(txn, ino, [extent], [other]):
                     originals.setdefault(ino, {})[_value(other)] = _value(extent)
         for ino, values in originals.items():  # Copies of an S3 object keep its ETag.
-            mark_converted(txn, ino, values)
+            mark = valid_mark(txn, ino, values)
+            renew_mark(txn, ino, mark, removes_old=self._session.allows_format_6)
 
     async def _store(
         self, wanted: Iterable[bytes], least: int
