@@ -327,7 +327,7 @@ class RealDisk:
             flags |= os.O_TRUNC
         path = self.path(name)
         try:
-            return self._file(os.open(path, flags, 0o600), path)
+            return self._file(_open_without_atime(path, flags), path)
         except OSError as e:
             raise translate(e, f"open {path}") from e
 
@@ -488,6 +488,14 @@ class RealDisk:
         """Syncs and their latency, and numbers of the thread pool, see `ThreadPool.statistics`."""
         own = {"syncs": sum(self._syncs.counts), "sync_seconds": self._syncs.seconds}
         return {**own, "sync_latency": self._syncs, **self._pool.statistics()}
+
+
+def _open_without_atime(path: str, flags: int) -> int:
+    """Event loops read files. To update the access time, a cached read would wait for the disk."""
+    try:
+        return os.open(path, flags | os.O_NOATIME, 0o600)
+    except PermissionError:  # The flag is reserved for the file's owner.
+        return os.open(path, flags, 0o600)
 
 
 def _sync_path(path: str) -> None:

@@ -159,3 +159,22 @@ async def test_completions_are_batched():
     assert s["wakeups"] < 200
     assert s["busy"] == 0
     assert s["threads"] <= 2
+
+
+@pytest.mark.parametrize("is_owner", [True, False])
+def test_a_read_writes_no_access_time_unless_the_file_is_foreign(tmp_path, monkeypatch, is_owner):
+    def open_as_another_user(path, flags, *mode, real_open=os.open):
+        if flags & os.O_NOATIME:
+            raise PermissionError
+        return real_open(path, flags, *mode)
+
+    path = tmp_path / "segment"
+    path.write_bytes(b"data")
+    os.utime(path, (1, 2))
+    with monkeypatch.context() as patch:
+        if not is_owner:
+            patch.setattr(os, "open", open_as_another_user)
+        file = RealDisk(tmp_path, threads=0).open(path.name)
+    assert file.pread(4, 0) == b"data"
+    file.close()
+    assert path.stat().st_atime == 1 or not is_owner
