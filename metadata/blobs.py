@@ -51,6 +51,7 @@ BATCH = 128 << 10  # bytes checked or written to the store at once: commits wait
 DELETE_BATCH = 64  # blobs deleted at once, for the same reason
 REPLY = 48 << 20  # bytes of data in one answer
 MAX_HINTS = 1_000_000  # bounds their index in memory
+PATCH_GAIN = 8  # the usual ratio of a compressed leaf of an aged file to its patch
 LIST_LIMIT = 1000  # names in one answer; their blobs are read to find them
 
 
@@ -273,6 +274,16 @@ class BlobService:
             )
             await self.hints.remove(h for h in hashes if h not in kept)
         return young
+
+    async def reclaim(self, size: int) -> None:
+        """Begin to free the space of deleted blobs, which would have `size` bytes without patches.
+
+        The store ignores a request for far more than it can free. Its disk would then stay short of
+        space, and the collector would expire more history in vain.
+        """
+        if self.may_patch():
+            size = -(-size // PATCH_GAIN)
+        await self._store.reclaim(size)
 
     async def drop_orphans(self, keys: Sequence[bytes]) -> None:
         """Delete those of these patches and bases that no blob needs. Raises `Corrupt`."""

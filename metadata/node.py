@@ -570,7 +570,7 @@ class MetadataNode:
     async def _compact(
         self, _ctx: RequestContext, request: gc_rpc.GcCompactRequest, _data: memoryview
     ) -> Answer[tuple[()]]:
-        await self.store.reclaim(request.size)
+        await self.blobs.reclaim(request.size)
         return (), b""
 
     def _limits(self, index_needed: int, index_budget: int) -> tuple[LimitUse, ...]:

@@ -12,7 +12,15 @@ from dfs.base.hashing import digest
 from dfs.env import Env
 from dfs.metadata.blobs import BlobService
 from dfs.metadata.patches.batch import BlobRowBatch
-from dfs.metadata.patches.format import BASE, PREFIX, PatchPlace, expand, place_of, read_base
+from dfs.metadata.patches.format import (
+    BASE,
+    PREFIX,
+    PatchPlace,
+    compress,
+    expand,
+    place_of,
+    read_base,
+)
 from dfs.metadata.store.engine import Store
 from dfs.testing.clusters.metadata_cluster import MetadataCluster
 from dfs.testing.simulator.disk import SimDisk
@@ -33,10 +41,10 @@ async def new_service():
     return store, BlobService(store, may_patch=lambda: True)
 
 
-def versions(count, *, seed=1, ino=9, extents=60, more=()):
+def versions(count, *, seed=1, ino=9, extents=60, end=100, more=()):
     """Return successive versions of one leaf, each with one more overwritten page."""
     random = Random(seed)
-    keys = [items.extent_key(ino, n * PAGE) for n in range(100 - extents, 100)]
+    keys = [items.extent_key(ino, n * PAGE) for n in range(end - extents, end)]
     content = dict(more)
     leaves = []
     for changed in (keys, *([random.choice(keys)] for _ in range(count - 1))):
@@ -206,3 +214,18 @@ async def test_a_damaged_block_is_repaired_from_replicas_and_leaves_no_rows(posi
         await one.sync.blobs.discard(names, lambda: True)
         assert one.store.scan(PREFIX) == []
         nursery.cancel_scope.cancel()
+
+
+async def test_expired_patches_are_compacted_although_the_collector_weighs_whole_nodes():
+    store, blobs = await new_service()
+    leaves = versions(60, extents=400, end=400)
+    names = await blobs.put(leaves)
+    await store.compact()
+    await blobs.discard(names[:5], lambda: True)
+    size = sum(len(compress(leaf)) for leaf in leaves[:5])
+    before = store.statistics()["merges"]
+    for reclaim, merges in (store.reclaim, 0), (blobs.reclaim, 1):
+        await reclaim(size)
+        with trio.move_on_after(10):
+            await store.run()
+        assert store.statistics()["merges"] == before + merges
