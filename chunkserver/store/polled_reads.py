@@ -15,6 +15,7 @@ import errno
 import os
 from math import inf
 from time import perf_counter
+from typing import Protocol, runtime_checkable
 
 from dfs.disk.real import RealDisk
 from dfs.env import Disk, DiskFile
@@ -27,6 +28,24 @@ PAUSE_FACTOR = 20  # from the length of a stall to that of the pause after it
 MAX_PAUSE = 60.0  # seconds
 
 
+@runtime_checkable
+class LoopReads(Protocol):
+    """Reads that do not wait for the disk. A disk without descriptors can offer them itself."""
+
+    def may_read_nowait(self) -> bool:
+        """Whether the event loop may call `pread_nowait` now."""
+        ...
+
+    def pread_nowait(self, file: DiskFile, length: int, offset: int) -> bytes:
+        """Return exactly these bytes. Raises `OSError` if a thread must read them."""
+        ...
+
+
+def loop_reads_of(disk: Disk) -> LoopReads:
+    """Return the disk's own `LoopReads`, or else those of the kernel."""
+    return disk if isinstance(disk, LoopReads) else PolledReads(disk)
+
+
 class PolledReads:
     """The polling state of one disk."""
 
@@ -36,16 +55,15 @@ class PolledReads:
         self._next_skips = 0  # after another failure
         self._paused_until = -inf
 
-    @property
-    def are_possible(self) -> bool:
-        """Whether the event loop may call `pread` now."""
+    def may_read_nowait(self) -> bool:
+        """See `LoopReads`."""
         return self._disk is not None and self._disk.is_idle and perf_counter() > self._paused_until
 
-    def pread(self, fd: int, length: int, offset: int) -> bytes:
-        """Return exactly these bytes. Raises `OSError` if a thread must read them."""
+    def pread_nowait(self, file: DiskFile, length: int, offset: int) -> bytes:
+        """See `LoopReads`."""
         began = perf_counter()
         try:
-            return self._poll(fd, length, offset)
+            return self._poll(file.fileno(), length, offset)
         except OSError as e:
             if e.errno == errno.EOPNOTSUPP:
                 self._disk = None
@@ -77,15 +95,15 @@ class PolledReads:
 class PolledFile:
     """An open file for the functions of `reading.py`, whose reads do not wait for the disk."""
 
-    __slots__ = ("_fd", "_reads")
+    __slots__ = ("_file", "_reads")
 
-    def __init__(self, reads: PolledReads, file: DiskFile) -> None:
+    def __init__(self, reads: LoopReads, file: DiskFile) -> None:
         self._reads = reads
-        self._fd = file.fileno()
+        self._file = file
 
     def pread(self, length: int, offset: int) -> bytes:
-        """See `PolledReads.pread`."""
-        return self._reads.pread(self._fd, length, offset)
+        """See `LoopReads.pread_nowait`."""
+        return self._reads.pread_nowait(self._file, length, offset)
 
 
 def _read_cached(fd: int, into: memoryview, offset: int) -> bool:

@@ -37,7 +37,7 @@ from dfs.chunkserver.store import records
 from dfs.chunkserver.store.index import ChunkEntry, ChunkIndex
 from dfs.chunkserver.store.ledger import SegmentLedger, SegmentUsage
 from dfs.chunkserver.store.open_segments import OpenSegment, RecentSegments
-from dfs.chunkserver.store.polled_reads import PolledFile, PolledReads
+from dfs.chunkserver.store.polled_reads import PolledFile, loop_reads_of
 from dfs.chunkserver.store.punch_marks import PunchMarks
 from dfs.chunkserver.store.quarantine import Quarantine
 from dfs.chunkserver.store.reading import read_chunk, read_range, read_verified
@@ -108,7 +108,7 @@ class SegmentStore:
     ) -> None:
         """Use `open`."""
         self._disk = env.disk
-        self._polled = PolledReads(env.disk)
+        self._polled = loop_reads_of(env.disk)
         self._random = env.random
         self.options = options
         self._ledger = ledger
@@ -689,7 +689,7 @@ class SegmentStore:
     def _read_nowait(
         self, chunk_id: bytes, read: _ChunkRead
     ) -> tuple[ChunkEntry, list[Buffer]] | None:
-        if not self._polled.are_possible or (entry := self.index.get(chunk_id)) is None:
+        if not self._polled.may_read_nowait() or (entry := self.index.get(chunk_id)) is None:
             return None
         with self._segments[entry.segment] as segment:
             if not segment.is_open:

@@ -193,8 +193,10 @@ class _StripeScenario:
         lost = [i for i in self.live_fragments() if cluster.home(i) in victims]
         newest = {i: max(map(cluster.stamp, stored_ids(i))) for i in lost}
         for stripe_id, data in self.acked.items():
-            if bytes(await self.client.read(stripe_id, 0, len(data))) != data:
-                self.expect_none("F8: wrong bytes", [stripe_id])
+            for offset in 0, len(data) - 1:  # A short read takes other paths than a long one.
+                found = await self.client.read(stripe_id, offset, len(data) - offset)
+                if bytes(found) != data[offset:]:
+                    self.expect_none("F8: wrong bytes", [stripe_id])
         await cluster.replace_disks(victims)
         cluster.nodes[victims[0]].catch_up.wake()
         await trio.sleep(random.random() * 0.03)

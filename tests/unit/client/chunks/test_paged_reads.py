@@ -9,9 +9,7 @@ import trio
 
 from dfs.base.ids import MIN_STRIPE, Scheme, as_paged, is_paged, scheme_of, stored_ids
 from dfs.chunks.format import BLOCK, PAGE
-from dfs.chunkserver.store import segments
 from dfs.chunkserver.store.open_segments import segment_name
-from dfs.chunkserver.store.polled_reads import PolledReads
 from dfs.client.chunks.renewal import renew_chunks
 from dfs.client.chunks.store import prepare_chunk
 from dfs.client.diskcache.blocks import CacheFormat
@@ -20,6 +18,7 @@ from dfs.cluster.chunk_replicas import replicas_of
 from dfs.errors import InvalidArgument
 from dfs.rpc import calls
 from dfs.testing.chunks.stripe_cluster import stripe_cluster
+from dfs.testing.simulator.disk import SimDisk
 from dfs.wire.methods import chunk_rpc
 from tests.unit.chunks.fragment_samples import SEALER
 
@@ -29,9 +28,8 @@ DATA = bytes(BLOCK) + Random(1).randbytes(MIN_STRIPE)
 
 @pytest.fixture(autouse=True)
 def _reads_in_the_loop(monkeypatch):
-    """Let simulated servers answer short reads without a thread, as idle real ones do."""
-    monkeypatch.setattr(PolledReads, "are_possible", True)
-    monkeypatch.setattr(segments, "PolledFile", lambda _reads, file: file)
+    """Let simulated servers answer all short reads without a thread, as idle real ones do."""
+    monkeypatch.setattr(SimDisk, "cached_share", 1.0)
 
 
 @asynccontextmanager
@@ -76,7 +74,7 @@ async def test_the_loop_and_a_thread_give_the_same_reply(size, monkeypatch):
                 request = chunk_rpc.ChunkGetRequest(stored_id, *wanted)
                 get = partial(calls.call, client.rpc, address, chunk_rpc.GET, request, timeout=5)
                 with monkeypatch.context() as patch:
-                    patch.setattr(PolledReads, "are_possible", False)
+                    patch.setattr(SimDisk, "cached_share", 0.0)
                     from_thread = await get()
                 assert await get() == from_thread
 
