@@ -225,13 +225,14 @@ async def _start_and_wait(
         _save_map(directory, newest)
     if nearby:
         directory.become_owner(newest)
-    for node in nearby:
-        data = directory.path / node.name
-        format_node(data, newest, node)
-        if read(data) is None and (invitation := await invite(cluster, node)):
-            store(data, await accept(invitation))
-    if nearby:
+        # Two commands may apply the same change. Without the lock, one could rename or empty the
+        # temporary file that the other is making the node's marker.
         with directory.locked(LOCK_TIMEOUT):
+            for node in nearby:
+                data = directory.path / node.name
+                format_node(data, newest, node)
+                if read(data) is None and (invitation := await invite(cluster, node)):
+                    store(data, await accept(invitation))
             await start(directory.path, tuple(node.name for node in nearby), LOCK_TIMEOUT)
     away = [node for node in nodes if node not in nearby]
     seeds = [n.metadata_addr for n in newest.nodes if n.metadata_addr and n not in nodes]
