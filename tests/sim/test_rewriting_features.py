@@ -23,7 +23,7 @@ from tests.sim.quota_cluster import quota_cluster
 from tests.sim.space_support import ALLOWANCE, leave_dead_pages, shrink_allowance, sums
 from tests.unit.client.backup.streams import registry, send, take
 
-pytestmark = pytest.mark.full_only
+pytestmark = pytest.mark.full
 
 
 @pytest.mark.parametrize("is_removed", [False, True])
