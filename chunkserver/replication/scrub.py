@@ -28,7 +28,7 @@ RECHECK = 60.0  # seconds until a waiting scrubber notices a new period or a ste
 PAGE = 1000  # chunks
 BUSY_SHARE = 0.75  # of the period that a pass may take; the rest allows for downtime and growth
 CONTENDED_SHARE = 0.1  # of the disk's time that a pass takes while programs use the disk
-MAX_READ = 1.0  # seconds; a longer read has waited for something other than the disk
+MAX_READ = 1.0  # seconds; a single longer read has waited for something other than the disk
 MAX_BURST = 1.0  # seconds of delay that a pass makes up for by reading faster
 
 
@@ -67,6 +67,7 @@ class Scrub(Worker):
         self._bad = bad
         self._min_rate = rate
         self._contended = contended
+        self._last_read = 0.0  # seconds that the previous verification took
         self.period = interval if callable(interval) else lambda: interval
         self.verified = 0  # bytes
         self.found = 0  # bad copies
@@ -143,8 +144,10 @@ class Scrub(Worker):
     def _allot(self, size: int, took: float) -> float:
         """The seconds of the pass for a chunk whose verification `took` so many of them."""
         seconds = size / self._min_rate
+        at_disk = min(took, max(MAX_READ, self._last_read))  # Two long reads show a slow disk.
+        self._last_read = took
         if self._contended():
-            seconds = max(seconds, min(took, MAX_READ) / CONTENDED_SHARE)
+            seconds = max(seconds, at_disk / CONTENDED_SHARE)
         whole_pass = BUSY_SHARE * (self.period() or SCRUB_PERIOD)
         return min(seconds, whole_pass * size / max(1, self._store.index.stored_bytes))
 

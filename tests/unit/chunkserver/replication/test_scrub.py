@@ -117,3 +117,22 @@ async def test_a_pass_yields_to_programs_as_far_as_its_period_allows(contended, 
     began = trio.current_time()
     assert await scrub.run_once() == len(IDS)
     assert trio.current_time() - began == pytest.approx(seconds, abs=2)
+
+
+@pytest.mark.parametrize(
+    ("reads", "seconds"), [([3] * 64, 10 + 63 * 30), ([100] + [0.5] * 63, 109 + 63 * 5)]
+)
+async def test_a_pass_yields_on_a_slow_disk_but_not_for_a_single_hang(reads, seconds):
+    server = Server()
+    server.stored_bytes = 1 << 20
+    durations = iter(reads)
+
+    async def check(_chunk_id):
+        await trio.sleep(next(durations))
+        return 1
+
+    server.check = check
+    scrub = Scrub(server.env, server, None, contended=lambda: True)
+    began = trio.current_time()
+    await scrub.run_once()
+    assert trio.current_time() - began == pytest.approx(seconds, rel=0.1)
