@@ -190,6 +190,7 @@ class ChunkHandlers:
                 )
             if ctx.grants is not None:
                 self.accounts.add(ctx.grants, chunk_id, len(data), new=new)
+            self._count_bytes(ctx, len(data))  # A sync would release many puts in one burst.
             if request.durable:
                 await store.sync()
             if chunk_id in store.quarantine.ids:
@@ -197,7 +198,7 @@ class ChunkHandlers:
                 await store.release_quarantine(chunk_id)
         finally:
             self._queue.end_write(write)
-        self._note_finished(ctx, len(data), arrived)
+        self._queue.note_finished(arrived)
         return ChunkPutReply(stored_new=new, run=self.run_id, cycle=cycle), b""
 
     async def _verify(
@@ -362,10 +363,13 @@ class ChunkHandlers:
         return ChunkGatherReply(tuple(sizes)), payload
 
     def _note_finished(self, ctx: RequestContext, size: int, arrived: float) -> None:
-        """Count a get or put at its end, because only that shows how fast the disk serves it."""
+        self._count_bytes(ctx, size)
+        self._queue.note_finished(arrived)
+
+    def _count_bytes(self, ctx: RequestContext, size: int) -> None:
+        """Count bytes once they are read or written, because only that shows the disk's speed."""
         if ctx.priority != Priority.BACKGROUND:
             self.program_bytes += size
-        self._queue.note_finished(arrived)
 
     def _describe_queue(
         self, _ctx: RequestContext, request: ChunkQueueRequest, _data: memoryview

@@ -27,6 +27,7 @@ from dfs.wire.methods import node_rpc
 TURN_BYTES = 4 << 20  # A turn has at least so many bytes, and so many seconds.
 TURN_TIME = 1.0
 MAX_PAUSES = 8  # after one turn, each half as long as the turn
+UNCLEAR_PAUSES = 2  # if the first is unclear; the counters err only at the two ends of a trial
 MAX_PAUSE = 15.0  # seconds; a process that was suspended must not yield for as long
 BUSY_SHARE = 0.05  # of the backup's rate; programs that move less get no trial
 # A pause helps if programs gain these shares of their own rate and of the backup's rate.
@@ -48,8 +49,8 @@ class _CounterReading(NamedTuple):
 
 
 @dataclass(slots=True)
-class _ProgramTraffic:
-    """What programs have moved in several periods."""
+class _RecentTraffic:
+    """What programs, or the backup, have moved in several periods."""
 
     size: float = 0.0
     seconds: float = 0.0
@@ -77,9 +78,10 @@ class BackupPacer:
         self._bytes = 0  # of this turn
         self._free_turns = 0  # until the next trial
         self._spacing = MIN_SPACING
-        self._pauses = 1  # at most, in the next trial
-        self._in_turns = _ProgramTraffic()  # only those before a pause, so that both are as recent
-        self._in_pauses = _ProgramTraffic()
+        self._pauses = 1  # planned for the next trial
+        self._in_turns = _RecentTraffic()  # only those before a pause, so that both are as recent
+        self._in_pauses = _RecentTraffic()
+        self._own = _RecentTraffic()  # of the backup, in its turns
         self._latest: dict[str, int] = {}  # the counters of the latest reading
 
     async def pace(self, size: int) -> None:
@@ -88,7 +90,10 @@ class BackupPacer:
         seconds = trio.current_time() - self._start.time
         if self._bytes < TURN_BYTES or seconds < TURN_TIME:
             return
-        own_rate = min(self._bytes / seconds, self._lane.rate or inf)  # Some bytes were prefetched.
+        self._own.fade()
+        self._own.size += self._bytes
+        self._own.seconds += seconds
+        own_rate = min(self._own.rate, self._lane.rate or inf)  # Some bytes were prefetched.
         end = await self._read_counters()
         self._in_turns.fade()
         self._in_pauses.fade()
@@ -107,23 +112,30 @@ class BackupPacer:
         self._in_turns.add(self._start, before)
         hindered = self._in_turns.rate
         faster = hindered + max(CLEAR_GAIN * hindered, TAKEN_OVER * own_rate)
-        for _ in range(self._pauses):
+        for count in range(1, max(self._pauses, UNCLEAR_PAUSES) + 1):
             await trio.sleep(min(turn / 2, MAX_PAUSE))
             after = await self._read_counters()
             self._in_pauses.add(before, after)
             if self._in_pauses.rate < (hindered + faster) / 2:
-                self._pauses = 1
-                self._free_turns = self._spacing
-                self._spacing = min(4 * self._spacing, MAX_SPACING)
+                self._note_no_gain()
+                return after
+            if count >= self._pauses and self._in_pauses.rate >= faster:
+                if count > 1:  # A single one may be a burst of the programs.
+                    self._spacing = MIN_SPACING
+                self._pauses = min(2 * count, MAX_PAUSES)
                 return after
             before = after
-        if self._in_pauses.rate < faster:  # An unclear result needs another short trial.
-            self._pauses = 1
-            return after
-        if self._pauses > 1:  # A single one may be a burst of the programs.
-            self._spacing = MIN_SPACING
-        self._pauses = min(2 * self._pauses, MAX_PAUSES)
+        self._pauses = max(1, self._pauses // 2)  # An unclear result needs another trial.
         return after
+
+    def _note_no_gain(self) -> None:
+        """Make trials rare, unless several pauses have helped: the programs may have stalled."""
+        if self._pauses > UNCLEAR_PAUSES:
+            self._pauses //= 2
+            return
+        self._pauses = 1
+        self._free_turns = self._spacing
+        self._spacing = min(4 * self._spacing, MAX_SPACING)
 
     async def _read_counters(self) -> _CounterReading:
         """Ask all chunkservers, but wait only for those that had a counter the last time."""
