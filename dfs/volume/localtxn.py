@@ -47,6 +47,11 @@ class LocalTxn(Txn):
         value = self.seen[key] = self.view._overlay.get(key)
         return value
 
+    def note_scanned(self, key: bytes, value: bytes) -> None:
+        """Record an item that a scan has found, as `get` would, but without needing its leaf."""
+        if key not in self.changes:
+            self.seen[key] = value
+
     def final_effects(self) -> list[Effect]:
         """The changes as the effects that a commit carries."""
         found: list[Effect] = [(DELETE_RANGE, start, end) for start, end in self.ranges]

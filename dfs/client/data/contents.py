@@ -482,7 +482,9 @@ def _note_cut(txn: Txn, ino: int, old: Sequence[extents.Extent]) -> None:
     if isinstance(txn, LocalTxn):
         for extent in old:
             if extent.data is None:
-                txn.get(items.extent_key(ino, extent.offset))
+                # `get` would need the leaves of all scattered writes in the cache at once.
+                _, key, value = extent.put(ino)
+                txn.note_scanned(key, value)
 
 
 def _require_leaves(txn: Txn, ino: int, runs: Sequence[Sequence[extents.Extent]]) -> None:
