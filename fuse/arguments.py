@@ -54,6 +54,7 @@ class MountArguments:
     cache_dir: str | None
     cache_size: str | None
     source: str | None
+    image: bool
 
 
 def _add_mount_options(parser: argparse.ArgumentParser) -> None:

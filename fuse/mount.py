@@ -102,6 +102,7 @@ class MountOptions:
     metrics: tuple[str, int] | None = None  # host and port of the metrics endpoint
     metrics_socket: str = ""  # the path at which the mount service collects the metrics
     syncfs: bool = False  # see `dfs.fuse.kernel.block_device`
+    image: bool = False  # whether this is the image mount of a block volume; see `dfs.block`
 
     def sets_acls(self, volume_params: Mapping[str, object]) -> bool:
         """Whether programs can set ACLs. The option `acls` overrides `xattrs` and the volume."""

@@ -152,6 +152,7 @@ def _checked_options(arguments: MountArguments) -> MountOptions:
         dev=arguments.dev,
         suid=arguments.suid,
         syncfs=arguments.syncfs and not read_only,
+        image=arguments.image,
         source=arguments.source or "",
         uids=IdMap.parse(arguments.map_uid),
         gids=IdMap.parse(arguments.map_gid),

@@ -239,6 +239,9 @@ MOUNT_OPTIONS = (
     MountOptionSpec(
         "source", "The source name shown in /proc/mounts.", "NAME", hidden=True, in_config=False
     ),
+    MountOptionSpec(
+        "image", "Serve the image of a block volume to a loop device.", hidden=True, in_config=False
+    ),
 )
 
 # Pairs of options that cannot be used together, by `MountOptionSpec.key`.

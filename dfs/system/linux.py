@@ -16,7 +16,8 @@ _MFD_CLOEXEC = 1  # <linux/memfd.h>
 # System calls added since Linux 5.1 have the same number on x86, Arm, POWER, RISC-V and s390.
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
 _FSOPEN, _FSCONFIG, _FSMOUNT, _FSPICK = 430, 431, 432, 433
-_FS_CLOEXEC, _FSCONFIG_CMD_CREATE = 1, 6  # <linux/mount.h>
+_MNT_DETACH, _UMOUNT_NOFOLLOW = 2, 8  # <sys/mount.h>
+_FS_CLOEXEC, _FSCONFIG_SET_STRING, _FSCONFIG_CMD_CREATE = 1, 1, 6  # <linux/mount.h>
 _FSPICK_EMPTY_PATH, _FSCONFIG_CMD_RECONFIGURE = 8, 7
 _AT_FDCWD, _AT_STATX_DONT_SYNC = -100, 0x4000  # <linux/fcntl.h>
 _STATX_SIZE, _STATX_DEVICE_OFFSET = 256, 136  # <linux/stat.h>
@@ -72,10 +73,24 @@ def memfd_create(name: str) -> int:
     return _checked(_libc.memfd_create(os.fsencode(name), _MFD_CLOEXEC))
 
 
-def mount_detached(kind: str) -> int:
+def mount(source: str, target: os.PathLike[str], kind: str, flags: int, data: str) -> None:
+    """Call mount(2); raises `OSError`."""
+    names = map(os.fsencode, (source, os.fspath(target), kind))
+    _checked(_libc.mount(*names, ctypes.c_ulong(flags), data.encode()))
+
+
+def detach_mount(target: os.PathLike[str]) -> None:
+    """Unmount the visible mount at a path, even if it is in use; raises `OSError`."""
+    _checked(_libc.umount2(os.fsencode(target), _MNT_DETACH | _UMOUNT_NOFOLLOW))
+
+
+def mount_detached(kind: str, source: str = "") -> int:
     """The descriptor of the root of a kernel file system, which appears in no mount table."""
     context = _checked(_libc.syscall(_FSOPEN, kind.encode(), _FS_CLOEXEC))
     try:
+        if source:
+            setting = (_FSCONFIG_SET_STRING, b"source", os.fsencode(source))
+            _checked(_libc.syscall(_FSCONFIG, context, *setting, 0))
         _syscall(_FSCONFIG, context, _FSCONFIG_CMD_CREATE, 0, 0, 0)
         return _syscall(_FSMOUNT, context, _FS_CLOEXEC, 0)
     finally:

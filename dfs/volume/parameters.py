@@ -18,6 +18,7 @@ from dfs.base.ids import MAX_COPIES, scheme_in
 from dfs.base.sizes import MAX_LIMIT, parse_bytes, parse_number
 from dfs.errors import InvalidArgument
 from dfs.volume import history_budget, retention
+from dfs.volume.block import BLOCK, FS_TYPES, parse_fs_type
 from dfs.volume.redundancy import parse_scheme
 
 log = logging.getLogger(__name__)
@@ -173,6 +174,15 @@ _TABLE = (
         mutable=False,
     ),
     VolumeParameter(
+        BLOCK,
+        parse_fs_type,
+        "The file system of a block volume: `ext4`, `xfs`, or `raw` for a bare device. The quota is"
+        " the size of such a volume.",
+        default="not a block volume",
+        flag="--fs-type",
+        mutable=False,
+    ),
+    VolumeParameter(
         "owner",
         _owner,
         "The UID and GID of the root directory, as a pair.",
@@ -202,6 +212,7 @@ SENT_PARAMS = (
     *("chunk_size", "compress", "class", "quota_bytes", "quota_inodes"),
     *HISTORY_PARAMS,
     "acls",
+    BLOCK,
 )
 
 
@@ -261,6 +272,8 @@ def is_valid(key: str, value: object) -> bool:
             history_budget.budget_of({key: value}, auto=0)
             return True
         return False
+    if key == BLOCK:
+        return value in FS_TYPES
     if key in ("compress", "class", "acls"):
         return type(value) is _INTERNAL.get(key, bool)
     if key == "chunk_size" and type(value) is not int:

@@ -10,25 +10,19 @@ DESTROY, and every `sync` of the machine waits for the mount process.
 """
 
 import ctypes
-import errno
-import fcntl
 import os
 import re
 import tempfile
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
-from struct import Struct
 
 from dfs.errors import ConfigError
 from dfs.system import linux
+from dfs.system.vfs import loop
 
 OLDEST_KERNEL = (6, 18)
-CONTROL = "/dev/loop-control"
-ATTEMPTS = 100  # Another program can take a free device first.
-_LOOP_CTL_GET_FREE, _LOOP_CONFIGURE, _LO_FLAGS_AUTOCLEAR = 0x4C82, 0x4C0A, 4  # <linux/loop.h>
-_LOOP_CONFIG = Struct("=I56xI240x")  # the backing file and the flags
 _CLONE_FS = 0x200
 _NAME_MAX = 255
 
@@ -83,23 +77,9 @@ def _enter_alone(directory: str) -> None:
 @contextmanager
 def _loop_device() -> Iterator[str]:
     """Yield the path of a device that exists until the block and all its mounts have ended."""
-    with ExitStack() as stack:
-        control = os.open(CONTROL, os.O_RDWR)
-        stack.callback(os.close, control)
-        backing = linux.memfd_create("dfs-syncfs")
-        stack.callback(os.close, backing)
-        for _ in range(ATTEMPTS):
-            path = f"/dev/loop{fcntl.ioctl(control, _LOOP_CTL_GET_FREE)}"
-            device = os.open(path, os.O_RDWR)
-            stack.callback(os.close, device)
-            try:
-                fcntl.ioctl(
-                    device, _LOOP_CONFIGURE, _LOOP_CONFIG.pack(backing, _LO_FLAGS_AUTOCLEAR)
-                )
-            except OSError as e:
-                if e.errno != errno.EBUSY:
-                    raise
-            else:
-                yield path
-                return
-    raise OSError(errno.EBUSY, "other programs keep taking the free devices")
+    backing = linux.memfd_create("dfs-syncfs")
+    try:
+        with loop.attach(backing) as attached:
+            yield attached.device.path
+    finally:
+        os.close(backing)

@@ -69,7 +69,9 @@ def _click_option(option: MountOptionSpec) -> Callable[[F], F]:
     if option.is_switch:  # the negative flag overrides `dfs.toml`
         flags = f"--{option.name}/--{option.negative or f'no-{option.name}'}"
         default = None if option.passes_negative else False
-        return click.option(flags, default=default, help=text, envvar=option.variable)
+        return click.option(
+            flags, default=default, help=text, envvar=option.variable, hidden=option.hidden
+        )
     number = click.IntRange
     if option.metavar == "MIB":
         number = MebibytesType

@@ -1,0 +1,1 @@
+"""Block volumes: a local file system or a device on the image that a volume holds."""

@@ -1,0 +1,46 @@
+"""Divides the mount options of a block volume between its image mount and its target."""
+
+from collections.abc import Iterable
+
+from dfs.block.building import TargetOptions
+from dfs.errors import InvalidArgument
+
+_IDS = "the kernel's file system checks and stores the IDs itself"
+_ALWAYS = "the kernel's file system always has them"
+REFUSED = {
+    "--folder": "mount the whole volume, and bind the directory with `mount --bind`",
+    "--durable-close": "dfs does not see when a file is closed",
+    "--after-conflict=reopen": "a file system cannot continue after lost writes",
+    "--no-xattrs": _ALWAYS,
+    "--no-acls": _ALWAYS,
+    **dict.fromkeys(("--root-squash", "--anon", "--map-uid", "--map-gid", "--gid"), _IDS),
+}
+# Every block volume behaves as these ask. As with any surviving mount, the transport is fixed.
+IMPLIED = {
+    *("--exclusive", "--hard", "--survive", "--hide-snapshots", "--image", "--transport"),
+    *("--writeback-cache", "--syncfs", "--xattrs", "--acls"),
+}
+
+
+def divide(arguments: Iterable[str]) -> tuple[list[str], TargetOptions]:
+    """Return the flags of the image mount and the options of the target.
+
+    `arguments` are flags of `python -m fuse` in the form `--NAME[=VALUE]`. Without `--at`, the
+    image mount is exclusive even for a read-only target, whose image must not change under it.
+    Raises `InvalidArgument`.
+    """
+    image = ["--image", "--hard", "--hide-snapshots"]
+    target = {}
+    for argument in arguments:
+        flag = argument.partition("=")[0]
+        key = flag.removeprefix("--").replace("-", "_")
+        if reason := REFUSED.get(flag) or REFUSED.get(argument):
+            what = "VOLUME:/PATH" if flag == "--folder" else f"the option {argument[2:]}"
+            raise InvalidArgument(f"{what} does not work with a block volume: {reason}")
+        if key in TargetOptions._fields:
+            target[key] = True
+        elif flag not in IMPLIED:
+            image.append(argument)
+    if any(argument.startswith("--at=") for argument in image):
+        return [*image, "--transport=kernel"], TargetOptions(**target)._replace(read_only=True)
+    return [*image, "--exclusive", "--survive"], TargetOptions(**target)
