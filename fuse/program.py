@@ -223,6 +223,7 @@ def _volume_opener(
         timeout=DEADLINE,
         hard=arguments.hard,
         at=arguments.at,
+        image=arguments.image,
         user=f"mount {_shown_path(options)}",
         succession=succession if recovery is None else recovery.succession(succession),
         watch=True,

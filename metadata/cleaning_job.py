@@ -42,7 +42,12 @@ async def clean_volume(cluster: Cluster, volume: bytes) -> None:
         async with open_session(cluster, volume, name=YIELDING_SESSION, deadline=PROBE_TIMEOUT):
             log.debug("volume %s has no exclusive writer", info.name)
         async with open_volume(
-            cluster, info.name, timeout=TIMEOUT, watch=False, session_name=YIELDING_SESSION
+            cluster,
+            info.name,
+            timeout=TIMEOUT,
+            watch=False,
+            session_name=YIELDING_SESSION,
+            image=True,
         ) as opened:
             # The volume may have received a stream since the collector named it.
             if not await _may_change(cluster, info.name, opened.fs.session.view.root):

@@ -7,6 +7,7 @@ import trio
 from dfs.admin.node_queries import named_nodes
 from dfs.admin.nodes import reach
 from dfs.base.clock import SystemClock
+from dfs.block.stack import served_path
 from dfs.daemon.datadir import PROGRAMS
 from dfs.errors import ConfigError, DfsError, UnknownMethod
 from dfs.mounts.serving import servers_of, serving
@@ -48,7 +49,7 @@ async def set_daemon_log_level(
 def set_mount_log_level(where: Path, level: str, seconds: float) -> Path:
     """Change the mount on this directory, and return its full path. Raises `ConfigError`."""
     path = canonical(where)
-    pids = serving(path)
+    pids = serving(served_path(path))
     if not pids:
         raise ConfigError(f"no dfs mount process serves {path}: `findmnt -t fuse.dfs` lists mounts")
     pids += [server for supervisor in pids for server in servers_of(supervisor)]

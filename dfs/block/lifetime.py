@@ -7,11 +7,14 @@ until the stack is complete. From then on, the loop device shows that the mount 
 import contextlib
 import errno
 import fcntl
+import mmap
 import os
 from collections.abc import Iterator
 from pathlib import Path
 
 from dfs.block.stack import BlockStack, stack_over
+from dfs.mounts.mount_users import other_namespaces
+from dfs.mounts.serving import serving
 from dfs.system.vfs import loop
 
 MOUNT_POINT = "volume"  # the name of the image mount in its private directory
@@ -64,10 +67,30 @@ def is_needed(image_mount: Path, image_device: str) -> bool:
     return stack.is_attached()
 
 
+def has_failed(stack: BlockStack) -> bool:
+    """Whether the image mount has ended under the device, which then fails for good.
+
+    The device is read only if no process is found, which may also be in another container.
+    """
+    image = stack.image_mount()
+    if image is not None and serving(Path(image.point)):
+        return False
+    try:
+        with stack.opened(os.O_RDONLY | os.O_DIRECT) as fd, mmap.mmap(-1, mmap.PAGESIZE) as page:
+            os.readv(fd, [page])
+    except PermissionError:  # Only root can tell.
+        return False
+    except OSError:
+        return True
+    return False
+
+
 def release(stack: BlockStack) -> None:
     """Let the kernel free a raw device after its last user, unless a target still has its node."""
     if stack.loop.setting("autoclear") != 0 or stack.targets():
         return
+    if any(m.source == stack.raw_source for _, _, table in other_namespaces() for m in table):
+        return  # That node would come to name the next file that gets the device.
     try:
         with stack.opened() as fd:
             loop.detach(fd)

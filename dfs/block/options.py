@@ -22,11 +22,12 @@ IMPLIED = {
 }
 
 
-def divide(arguments: Iterable[str]) -> tuple[list[str], TargetOptions]:
+def divide(arguments: Iterable[str], *, may_pin: bool = False) -> tuple[list[str], TargetOptions]:
     """Return the flags of the image mount and the options of the target.
 
-    `arguments` are flags of `python -m fuse` in the form `--NAME[=VALUE]`. Without `--at`, the
-    image mount is exclusive even for a read-only target, whose image must not change under it.
+    `arguments` are flags of `python -m fuse` in the form `--NAME[=VALUE]`. The image must not
+    change under a read-only target. Without `--at`, the image mount therefore pins the current
+    state, or is exclusive unless it `may_pin`, because a pin does not survive its process.
     Raises `InvalidArgument`.
     """
     image = ["--image", "--hard", "--hide-snapshots"]
@@ -43,4 +44,6 @@ def divide(arguments: Iterable[str]) -> tuple[list[str], TargetOptions]:
             image.append(argument)
     if any(argument.startswith("--at=") for argument in image):
         return [*image, "--transport=kernel"], TargetOptions(**target)._replace(read_only=True)
+    if may_pin and "read_only" in target:
+        return [*image, "--transport=kernel", "--read-only"], TargetOptions(**target)
     return [*image, "--exclusive", "--survive"], TargetOptions(**target)

@@ -103,6 +103,13 @@ def stack_of(target: MountEntry) -> BlockStack | None:
     return _stack_on(LoopDevice(Path("/sys/dev/block", target.device).resolve().name))
 
 
+def served_path(path: Path) -> Path:
+    """Return the point of the dfs mount behind a canonical path, which may be a stack's target."""
+    stack = stack_at(path)
+    image = stack and stack.image_mount()
+    return Path(image.point) if image else path
+
+
 def stack_at(path: str | os.PathLike[str]) -> BlockStack | None:
     """Return the stack under the visible mount at a canonical path, if it has one."""
     mounted = mounts_at(path)

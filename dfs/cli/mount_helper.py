@@ -16,6 +16,7 @@ from pathlib import Path
 
 import click
 
+from dfs.admin.mounting.block_mounts import is_mounted_from
 from dfs.admin.mounting.mount_points import BY_USERS, fstab_mount_points, try_to_protect
 from dfs.base.formatting import printable
 from dfs.cli.runner import run
@@ -74,6 +75,8 @@ def _mount(argv: list[str]) -> int:
         return USAGE
     if "f" in flags:
         return DONE
+    if is_mounted_from(spec, canonical(Path(where))):
+        return DONE  # `mount -a` does not recognize a block volume, whose source is a loop device.
     if PLAIN.fullmatch(spec):  # `mount -a` recognizes existing mounts by their source
         arguments.append(f"--source={spec}")
     if not any(a.startswith("--cluster=") for a in arguments) and "DFS_CLUSTER" not in os.environ:

@@ -14,7 +14,7 @@ from dfs.client.connect import Cluster
 from dfs.client.data.replication import ReplicationFactor
 from dfs.client.diagnosis import answered, explain_silence, reached, silent_volume
 from dfs.client.filesystem import FileSystem
-from dfs.client.history.pins import reading
+from dfs.client.history.pins import pin, reading
 from dfs.client.history.restore_points import RestorePoints, When, read_restore_points
 from dfs.client.lifetime import StartOptions, filesystem_of, open_filesystem
 from dfs.client.registry import (
@@ -29,8 +29,9 @@ from dfs.client.registry import (
 from dfs.client.session.recovery import SessionRecovery
 from dfs.client.session.session import Session, open_session
 from dfs.client.session.view.fixed import FixedSession
-from dfs.client.states import State
+from dfs.client.states import READING, State
 from dfs.client.volume import Volume
+from dfs.client.volumes.block_access import refuse_block_volume
 from dfs.client.volumes.links import check_mode
 from dfs.client.volumes.user_access import TIMEOUT as TIMEOUT
 from dfs.client.volumes.user_access import granted_history
@@ -67,6 +68,7 @@ class OpenOptions(ExtraOptions, total=False):
     key_cache: "KeyCache | None"
     hard: bool
     session_name: str
+    image: bool
 
 
 @contextlib.asynccontextmanager
@@ -181,6 +183,7 @@ async def open_volume(
     key_cache: "KeyCache | None" = None,
     hard: bool = False,
     session_name: str = "",
+    image: bool = False,
     **options: Unpack[ExtraOptions],
 ) -> AsyncIterator[Volume]:
     """Open a volume for the duration of a `with` block. Leaving the block commits all writes.
@@ -199,6 +202,8 @@ async def open_volume(
       by default unless the volume is opened read-only.
     - `require_encryption`: raise `Forbidden` unless the volume is encrypted.
       `DFS_REQUIRE_ENCRYPTION=1` has the same effect.
+    - `image`: the caller works on the image of a block volume, which otherwise opens only for
+      reading. In mode "ro", the current state is pinned and never changes.
     - `chunks`: the class of the chunk client.
     - `succession`, `key_cache`: let a restarted mount process recover the sessions and the data key
       of its predecessor.
@@ -219,6 +224,9 @@ async def open_volume(
             options.setdefault("capacity", cluster_watch.capacity)
         info, state = await find_volume(cluster, volume, at=at, timeout=timeout)
         check_mode(volume, info.volume_id, info.params, mode)
+        changes_files = mode != "ro" and not image
+        if changes_files:
+            refuse_block_volume(volume, info.params)
         clients: list[ChunkClient] = []  # both are created once the session is open
         factors: list[ReplicationFactor] = []
 
@@ -239,8 +247,11 @@ async def open_volume(
 
         naming = succession or SessionRecovery()
         name = session_name or naming.session_name(user or "a program", cluster.clock.time_ns())
+        pinned = image and mode == "ro" and state is None
+        if pinned:
+            state = await _pin_current_state(cluster, info, name, timeout)
         if state is not None:
-            await stack.enter_async_context(reading(cluster, info, state, by=name))
+            await stack.enter_async_context(reading(cluster, info, state, by=name, pinned=pinned))
             version = info.volume_id, info.params, state.root, state.seq
             fixed = FixedSession(cluster, *version, time=state.time, deadline=deadline)
             options.pop("delegate", None)  # A past state needs no lease.
@@ -262,6 +273,8 @@ async def open_volume(
         fs = await stack.enter_async_context(
             answered(cluster, f"volume {volume}", info.volume_id, opening, timeout)
         )
+        if changes_files:  # A restricted user has not seen the parameters before.
+            refuse_block_volume(volume, fs.session.params)
         await _load_key(fs, clients[0], info, key_cache, required=required)
         for factor in factors:
             await factor.read()
@@ -272,6 +285,16 @@ async def open_volume(
             fs.quota.use_cluster_watch(cluster_watch)
             await cluster_watch.tell_now(info.volume_id, fs.refuse)
         yield Volume(fs, clients[0])
+
+
+async def _pin_current_state(cluster: Cluster, info: VolumeInfo, by: str, timeout: float) -> State:
+    if await granted_volumes(cluster, timeout=timeout) is not None:
+        raise Forbidden(
+            f"only an operator can pin the current state of block volume {info.name}: choose a"
+            " restore point with --at, which needs a grant with +history"
+        )
+    async with registry(cluster, timeout=timeout) as volumes:
+        return (await pin(volumes, info, None, by=by, use=READING)).state
 
 
 async def _load_key(

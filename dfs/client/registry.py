@@ -30,6 +30,7 @@ from dfs.client import states
 from dfs.client.connect import Cluster
 from dfs.client.data.replication import prepare_erasure, validate_copies
 from dfs.client.kv import KV
+from dfs.client.posix.limits import limits_of
 from dfs.client.session.naming import summarize_sessions
 from dfs.client.session.requests.flushing import flush_sessions
 from dfs.client.session.requests.volume_deletion import mark_volume_deleted
@@ -50,6 +51,7 @@ from dfs.errors import (
 from dfs.rpc import calls
 from dfs.rpc.hedging import all_answers
 from dfs.volume import entries, items, retention
+from dfs.volume.block import check_limits
 from dfs.volume.history_budget import AUTO, BUDGET
 from dfs.volume.items import DIR, Inode
 from dfs.volume.parameters import KEYSPACE, parse_params
@@ -103,6 +105,7 @@ async def prepare_params(
     `key` replaces the user's key for an encrypted volume. Nothing in the cluster changes.
     """
     params = stored_params(parse_params(given))
+    check_limits(params, *limits_of(params, None))
     copies = params.pop("copies", 0)
     assert isinstance(copies, int)  # noqa: S101 - `parse_params` has checked it
     if copies and (scheme_in(copies) or await validate_copies(cluster, copies)):

@@ -79,6 +79,11 @@ def mount(source: str, target: os.PathLike[str], kind: str, flags: int, data: st
     _checked(_libc.mount(*names, ctypes.c_ulong(flags), data.encode()))
 
 
+def syncfs(fd: int) -> None:
+    """Make all writes to the file system of a descriptor durable; raises `OSError`."""
+    _checked(_libc.syncfs(fd))
+
+
 def detach_mount(target: os.PathLike[str]) -> None:
     """Unmount the visible mount at a path, even if it is in use; raises `OSError`."""
     _checked(_libc.umount2(os.fsencode(target), _MNT_DETACH | _UMOUNT_NOFOLLOW))

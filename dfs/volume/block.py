@@ -34,6 +34,14 @@ def image_size(quota_bytes: int) -> int:
     return quota_bytes - quota_bytes % BLOCK_SIZE
 
 
+def check_limits(params: Mapping[str, object], size: int, inodes: int, previous: int = 0) -> None:
+    """Raise `InvalidArgument` if these are the parameters of a block volume, and unfit quotas."""
+    if fs_type := fs_type_of(params):
+        check_size(fs_type, size, previous)
+        if inodes:
+            raise InvalidArgument("a block volume has no quota of files, which dfs does not see")
+
+
 def check_size(fs_type: str, size: int, previous: int = 0) -> None:
     """Raise `InvalidArgument` unless a block volume of `previous` bytes may get this size."""
     if not MIN_SIZES[fs_type] <= size <= MAX_SIZE:

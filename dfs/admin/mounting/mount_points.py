@@ -19,6 +19,7 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
+from dfs.block.stack import stack_of
 from dfs.errors import ConfigError
 from dfs.system.vfs.mountinfo import KIND, canonical, mounts, mounts_at
 
@@ -128,7 +129,7 @@ def _local_directory(path: Path, *, create: bool) -> Iterator[int]:
     if os.geteuid():
         raise ConfigError(f"{problem}: run the command as root")
     mounted = mounts_at(path)
-    if others := [mount for mount in mounted if mount.kind != KIND]:
+    if others := [mount for mount in mounted if mount.kind != KIND and not stack_of(mount)]:
         raise ConfigError(f"{problem}: {others[-1]} is mounted there; choose another directory")
     try:
         with contextlib.ExitStack() as stack:

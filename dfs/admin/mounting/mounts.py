@@ -21,6 +21,8 @@ from pathlib import Path
 from typing import Protocol
 
 from dfs.admin.local import STOP_TIMEOUT, ClusterDir, ManagedProcess, locked, spawn, stop
+from dfs.block.lifetime import has_failed
+from dfs.block.stack import served_path, stack_at
 from dfs.errors import ConfigError, DeadlineExceeded, DfsError, from_wire
 from dfs.mounts.local_daemons import LocalDaemons
 from dfs.mounts.mount_users import pids
@@ -164,7 +166,7 @@ def upgrade_mount(where: Path) -> None:
     Programs that use the mount keep running. Returns when the new process serves. Raises
     `DfsError`.
     """
-    path = canonical(where)
+    path = served_path(canonical(where))
     fenced = fenced_processes(path)
     if fence := fence_at(path):
         raise ConfigError(
@@ -196,10 +198,11 @@ def upgrade_mount(where: Path) -> None:
 def check_mount_point(where: Path) -> Path:
     """The absolute mount point; raises `ConfigError` if nothing can be mounted there.
 
-    A fenced mount is no obstacle, because the new mount replaces it.
+    A fenced mount or a failed block volume is no obstacle, because the new mount replaces it.
     """
     path = canonical(where)
-    if fence_at(path):
+    stack = stack_at(path)
+    if fence_at(path) or (stack and has_failed(stack)):
         return path
     mounted = mounts_at(path)
     if mounted:
@@ -207,7 +210,7 @@ def check_mount_point(where: Path) -> Path:
             raise ConfigError(
                 f"{path} holds a dead mount whose process has ended: `dfs umount {path}` removes it"
             )
-        how = "dfs umount" if mounted[-1].kind == KIND else "umount"
+        how = "dfs umount" if stack or mounted[-1].kind == KIND else "umount"
         raise ConfigError(
             f"{path} has {mounted[-1]} mounted on it already: run `{how} {path}` first, or choose "
             "another directory"

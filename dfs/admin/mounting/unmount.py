@@ -9,6 +9,8 @@ Here, `servers` are the pids of the local processes that serve a mount. With `--
 has exited. A *fenced* mount has lost its session and fails every call. A process reports lost
 writes in its *outcome* file, which says `UNFINISHED` until the last commit
 (`dfs.mounts.mount_outcome`).
+
+A block volume is unmounted from the top: its target, its loop device, and its image mount.
 """
 
 import contextlib
@@ -24,6 +26,8 @@ from typing import NoReturn
 from dfs.admin.local import ClusterDir, stop
 from dfs.admin.mounting.mounts import forget
 from dfs.base.formatting import printable
+from dfs.block import lifetime
+from dfs.block.stack import DEVICE_NODE, BlockStack, is_raw, stack_at, stack_over
 from dfs.errors import ConfigError, DfsError, InUse
 from dfs.mounts.local_daemons import LocalDaemons
 from dfs.mounts.mount_outcome import UNFINISHED, open_outcomes
@@ -37,7 +41,7 @@ from dfs.mounts.mount_users import (
     summarize,
     users,
 )
-from dfs.mounts.serving import fence_at, fenced_processes, mount_point, servers_of
+from dfs.mounts.serving import fence_at, fenced_processes, mount_point, servers_of, serving
 from dfs.mounts.stop_order import END_NOW
 from dfs.mounts.upload_note import is_uploading
 from dfs.system.command_line import command_line
@@ -52,6 +56,10 @@ FENCED_TIMEOUT = SoftTimeout(5.0)  # seconds in which the process of a fenced mo
 INSPECT_AFTER = 0.5  # seconds before looking for other mounts that keep the process alive
 REPORT_AFTER = 3.0  # seconds before reporting what the command is waiting for
 SYNC_TIMEOUT = SoftTimeout(10.0)  # seconds to commit through another mount of the file system
+_FAILED_DEVICE = (
+    "its device had failed, because the mount process was fenced or killed; writes that were not"
+    " synced are lost"
+)
 
 
 def unmount(path: Path, *, lazy: bool = False, force: bool = False) -> None:
@@ -62,6 +70,9 @@ def unmount(path: Path, *, lazy: bool = False, force: bool = False) -> None:
     commit what it can and exit, even if programs use the mount.
     """
     path = canonical(path)
+    if stack := stack_at(path):
+        _unmount_stack(stack, mounts_at(path)[-1], lazy=lazy, force=force)
+        return
     mount = _volume_mount(path)
     servers = _servers(mount)
     if fence := fence_at(path):
@@ -80,6 +91,71 @@ def unmount(path: Path, *, lazy: bool = False, force: bool = False) -> None:
             errors.append(output.removeprefix("error: "))
     if errors:
         raise _lost_writes(path, errors)
+
+
+def _unmount_stack(stack: BlockStack, target: MountEntry, *, lazy: bool, force: bool) -> None:
+    path = Path(target.point)
+    if os.geteuid():
+        raise ConfigError(f"{path} is a block volume: unmount it as root")
+    if lifetime.has_failed(stack):
+        _remove_failed_stack(stack, target, lazy=lazy or force)
+        raise DfsError(f"{path} is unmounted, but {_FAILED_DEVICE}")
+    image = stack.image_mount()
+    servers = [] if image is None else _servers(image)
+    with _collecting_losses(servers) as errors:
+        if force and image is not None:
+            _terminate(image, servers)  # The mount process first writes out the target.
+        if stack_at(path) == stack:
+            _run_umount(target, servers, lazy=lazy or force)
+        lifetime.release(stack)
+        if image is not None and (force or _wait_for_device(stack, target, servers)):
+            end_image_mount(Path(image.point))
+    if errors:
+        raise _lost_writes(path, errors)
+
+
+def _wait_for_device(stack: BlockStack, target: MountEntry, servers: list[int]) -> bool:
+    """Wait until the loop device is freed. Return False, with a warning, if it is still in use."""
+    deadline = _deadline(SoftTimeout(LAZY_TIMEOUT), servers)  # udev opens it for a moment.
+    while stack.is_attached() and not deadline.expired():
+        time.sleep(0.02)
+    if not stack.is_attached():
+        return True
+    if elsewhere := copies(target):
+        _flush_elsewhere(target, servers, elsewhere)
+    else:
+        who = summarize(users(target))
+        log.warning(
+            f"{target.point} is detached; the volume stays in use until the last user of"
+            f" {stack.loop.path} has ended{who and f': {who}'}"
+        )
+    return False
+
+
+def detach_failed_stack(path: Path) -> None:
+    """Remove the block volume at a canonical path if it has failed, even if programs use it."""
+    stack = stack_at(path)
+    if stack is not None and lifetime.has_failed(stack):
+        target = mounts_at(path)[-1]
+        who = summarize(users(target))
+        log.warning(f"detaching {path}: {_FAILED_DEVICE}{who and f'; restart its users: {who}'}")
+        _remove_failed_stack(stack, target, lazy=True)
+
+
+def _remove_failed_stack(stack: BlockStack, target: MountEntry, *, lazy: bool) -> None:
+    image = stack.image_mount()
+    _run_umount(target, [], lazy=lazy)
+    lifetime.release(stack)
+    if image is not None:
+        end_image_mount(Path(image.point))
+
+
+def end_image_mount(point: Path) -> None:
+    """End an image mount that is starting, serving, ending or dead, and remove its directory."""
+    _stop_servers(str(point), serving(point))
+    for mount in mounts_at(point):
+        _run_umount(mount, [], lazy=True)
+    lifetime.remove_directory(point)
 
 
 @contextlib.contextmanager
@@ -132,6 +208,7 @@ def unmount_all(directory: ClusterDir) -> list[DfsError]:
     """
     losses: list[DfsError] = []
     for process, where in directory.mounts():
+        losses += _unmount_targets(where)
         mounted = _is_volume(where)
         pid = process.pid()
         with _collecting_losses([] if pid is None else [pid]) as errors:
@@ -153,6 +230,21 @@ def unmount_all(directory: ClusterDir) -> list[DfsError]:
             log.info("unmounted %s", printable(where))
         forget(process)
     return losses
+
+
+def _unmount_targets(where: str) -> list[DfsError]:
+    """Unmount the block volume whose image mount is at a path, if any, and return the errors."""
+    errors = []
+    for stack in filter(None, (stack_over(mount.device) for mount in mounts_at(where))):
+        for target in stack.targets():
+            try:
+                if stack_at(target.point) == stack:
+                    is_last = len(stack.targets()) == 1
+                    unmount(Path(target.point), lazy=True, force=is_last)
+                    log.info("unmounted %s", printable(target.point))
+            except DfsError as e:
+                errors.append(e)
+    return errors
 
 
 def is_hard(pid: int) -> bool:
@@ -193,24 +285,27 @@ def _servers(mount: MountEntry) -> list[int]:
 
 def _terminate(mount: MountEntry, servers: list[int]) -> None:
     """Let the mount process end the mount, and detach what a dead one has left."""
+    _stop_servers(mount.point, servers)
+    if any(there.device == mount.device for there in mounts_at(mount.point)[-1:]):
+        _run_umount(mount, [], lazy=True)
+
+
+def _stop_servers(point: str, servers: list[int]) -> None:
     for pid in servers:
         try:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, END_NOW)
         except PermissionError:
-            raise DfsError(f"{mount.point} is another user's mount: unmount it as root") from None
+            raise DfsError(f"{point} is another user's mount: unmount it as root") from None
     # There is one timeout for the kernel's pages, and one for the last commit.
     deadline = _deadline(SoftTimeout(2 * TIMEOUT), servers)
     while left := [pid for pid in servers if mount_point(pid) is not None]:
-        _refuse_stopped(f"{mount.point} is not unmounted yet", left)
+        _refuse_stopped(f"{point} is not unmounted yet", left)
         if deadline.expired():
             raise DfsError(
-                f"process {_list(left)} of {mount.point} does not exit: see its log"
-                f"{deadline.cause()}"
+                f"process {_list(left)} of {point} does not exit: see its log{deadline.cause()}"
             )
         time.sleep(0.02)
-    if any(there.device == mount.device for there in mounts_at(mount.point)[-1:]):
-        _run_umount(mount, [], lazy=True)
 
 
 def _run_umount(mount: MountEntry, servers: list[int], *, lazy: bool) -> None:
@@ -327,7 +422,7 @@ def _flush_elsewhere(mount: MountEntry, servers: list[int], elsewhere: list[Moun
     )
     message += f" mounted elsewhere, too: {summarize(list(map(str, elsewhere)))}"
     sync = subprocess.Popen(  # noqa: S603 - a process, since it may hang in the kernel
-        ["sync", elsewhere[0].path],  # noqa: S607
+        _sync_command(mount, elsewhere[0].path),
         stdin=subprocess.DEVNULL,
         stdout=subprocess.DEVNULL,
         stderr=subprocess.PIPE,
@@ -340,6 +435,14 @@ def _flush_elsewhere(mount: MountEntry, servers: list[int], elsewhere: list[Moun
     if sync.returncode != 0:
         raise DfsError(f"{message}; the last writes may not be in the cluster yet: {why}")
     log.warning(f"{message}")
+
+
+def _sync_command(mount: MountEntry, path: str) -> list[str]:
+    if mount.kind == KIND:
+        return ["sync", path]
+    if is_raw(mount):  # A bind mount may be of the node itself.
+        return ["sync", f"{path}/{DEVICE_NODE}" if Path(path).is_dir() else path]
+    return ["sync", "--file-system", path]
 
 
 def _list(servers: list[int]) -> str:

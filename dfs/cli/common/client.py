@@ -45,12 +45,19 @@ async def connect_registry(file: Path, *, mode: str = "rw") -> AsyncIterator[Reg
 
 @contextlib.asynccontextmanager
 async def volume(
-    file: Path, name: str, *, mode: str = "rw", adds: bool = False, at: str | None = None
+    file: Path,
+    name: str,
+    *,
+    mode: str = "rw",
+    adds: bool = False,
+    at: str | None = None,
+    image: bool = False,
 ) -> AsyncIterator[tuple[FileSystem, DedupChunkClient]]:
     """Open a volume in mode "rw" or "ro"; yields its file system and its chunk client.
 
     Dirty data is committed at the end of the block.  `adds` means that the block adds data, which a
-    full cluster refuses.  `at` opens a restore point, read-only.
+    full cluster refuses.  `at` opens a restore point, read-only.  `image` admits the maintenance of
+    a block volume.
     """
     async with opening.open_volume(
         file,
@@ -58,6 +65,7 @@ async def volume(
         mode=mode,
         timeout=quorum_timeout(),
         at=at,
+        image=image,
         user=_command(),
         watch=adds,
         chunks=DedupChunkClient,

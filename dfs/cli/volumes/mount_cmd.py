@@ -5,7 +5,7 @@ import sys
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, TypedDict, Unpack
+from typing import TYPE_CHECKING, NamedTuple, TypedDict, Unpack
 
 import click
 
@@ -28,7 +28,7 @@ from dfs.cli.common.suggestions import directories
 from dfs.cli.common.units import MebibytesType
 from dfs.cli.display.progress_line import ProgressLine
 from dfs.cli.volumes.mount_config import ConfiguredCommand, implies_encryption
-from dfs.errors import ConfigError, Forbidden
+from dfs.errors import ConfigError, DfsError, Forbidden
 from dfs.mounts.mount_options import (
     DISK_CACHE_OPTIONS,
     MOUNT_OPTIONS,
@@ -38,7 +38,15 @@ from dfs.mounts.mount_options import (
 )
 
 if TYPE_CHECKING:
+    from dfs.admin.mounting.block_mounts import BlockMountRequest
+    from dfs.block.building import BlockVolume
     from dfs.client.states import State
+
+
+class _FoundVolume(NamedTuple):
+    volume_id: bytes
+    state: "State | None"  # for `--at`
+    block: "BlockVolume | None"
 
 
 class _MountValues(TypedDict):
@@ -109,6 +117,12 @@ def disk_cache_options(command: F) -> F:
 )
 @_mount_options
 @click.option(
+    "--device",
+    is_flag=True,
+    help="Provide a block volume as the device MOUNTPOINT/device instead of mounting its file"
+    " system, for example to repair it.",
+)
+@click.option(
     "--upgrade",
     is_flag=True,
     help="Replace the process of a running --survive mount with the installed version of dfs, "
@@ -130,6 +144,7 @@ def mount(
     pid_file: Path | None,
     volume: str,
     mountpoint: Path,
+    device: bool = False,
     **values: Unpack[_MountValues],
 ) -> JsonObject:
     """Mount VOLUME on the empty directory MOUNTPOINT.
@@ -143,6 +158,9 @@ def mount(
     An exclusive mount is refused while another mount has the volume open for writing, and it
     keeps other writers out. Read-only mounts are always allowed.
 
+    A block volume needs root, and its writable mount is always exclusive, hard and surviving.
+    With --read-only, it shows the state at the time of mounting.
+
     Defaults for the options can be set in dfs.toml next to the cluster file; see `dfs config`.
     The negative form of an option overrides that file.
 
@@ -153,6 +171,7 @@ def mount(
       dfs mount --at "yesterday 14:00" photos /mnt/before
     """
     from dfs.admin.local import LAUNCH, environment
+    from dfs.admin.mounting.block_mounts import BlockMountRequest, mount_block
     from dfs.admin.mounting.mounts import (
         check_mount_point,
         forget_dead,
@@ -161,6 +180,7 @@ def mount(
         start_mount,
         upgrade_mount,
     )
+    from dfs.block.options import divide
     from dfs.mounts.mount_users import summarize, users
     from dfs.mounts.serving import fence_at
     from dfs.system.vfs.mountinfo import mounts_at
@@ -188,7 +208,9 @@ def mount(
         warn(f"replacing the fenced mount on {click.format_filename(mountpoint)}: {fence.reason}")
         if programs := users(mounts_at(where)[-1]):
             warn(f"restart what still uses it, which may rely on lost locks: {summarize(programs)}")
-    found = run_async(_find, file, volume, values["at"])
+    volume_id, found, block = run_async(_find, file, volume, values["at"])
+    if device and block is None:
+        raise click.UsageError(f"--device needs a block volume, which {volume} is not")
     if values["cache_dir"]:
         run_async(_check_disk_cache, Path(values["cache_dir"]), where)
     if found is not None:
@@ -199,6 +221,15 @@ def mount(
     values["require_encryption"] |= implies_encryption()
     options = to_arguments(values)
     options += [f"--folder={os.fsdecode(folder)}"] if folder != b"/" else []
+    start: Callable[[Path | None], int] = partial(start_mount, file, volume, where, options)
+    if block is not None:
+        flags, target = divide(options, may_pin=True)
+        request = BlockMountRequest(
+            file, block, volume_id, where, flags, target._replace(device=device)
+        )
+        if foreground:
+            sys.exit(_serve_block(request))
+        start = partial(mount_block, request)
     if foreground:
         arguments = ["--cluster", str(file), "--volume", volume, "--foreground", *options]
         arguments += ["--sessions", str(sessions_dir())]
@@ -209,7 +240,7 @@ def mount(
         )
     forget_dead(runtime_dir_of(file))
     try:
-        pid = start_mount(file, volume, where, options, pid_file and pid_file.absolute())
+        pid = start(pid_file and pid_file.absolute())
     except Forbidden as e:
         if values["read_only"] or run_async(_may_write, file, volume):
             raise
@@ -223,6 +254,19 @@ def mount(
         "pid": pid,
         "time_ns": None if found is None else found.time,
     }
+
+
+def _serve_block(request: "BlockMountRequest") -> int:
+    from dfs.admin.mounting.block_mounts import ForegroundBlockMount
+    from dfs.volume.grants.evictions import eviction_behind
+
+    try:
+        return ForegroundBlockMount(request).run()
+    except DfsError as e:
+        if not eviction_behind(e):
+            raise
+        warn(str(e))
+        return os.EX_NOPERM  # As for any evicted mount, systemd must not try again.
 
 
 async def _check_disk_cache(parent: Path, mountpoint: Path) -> None:
@@ -257,27 +301,32 @@ async def _may_write(file: Path, volume: str) -> bool:
     return granted is None or volume in granted
 
 
-async def _find(file: Path, volume: str, at: str | None) -> "State | None":
+async def _find(file: Path, volume: str, at: str | None) -> _FoundVolume:
     """Look up the volume, and the restore point for `at`.
 
     The mount process would find the same errors, but later and with a less helpful message.
     """
     import trio
 
+    from dfs.block.building import BlockVolume
     from dfs.client.diagnosis import reached
     from dfs.client.opening import find_volume
+    from dfs.client.volumes.block_access import read_block_settings
     from dfs.mounts.local_waits import CONTACT_TIMEOUT, repeat_if_starved
 
     chosen = chosen_timeout()
     began = trio.current_time()
 
-    async def find() -> "State | None":
+    async def find() -> _FoundVolume:
         timeout = quorum_timeout()
         if chosen:  # all attempts share the user's timeout
             spent = int(trio.current_time() - began)  # whole seconds, because errors show the rest
             timeout = max(chosen - spent, min(chosen, 1.0))
         async with reached(file) as cluster:
-            return (await find_volume(cluster, volume, at=at, timeout=timeout))[1]
+            info, state = await find_volume(cluster, volume, at=at, timeout=timeout)
+            fs_type, size = await read_block_settings(cluster, info, timeout)
+        block = BlockVolume(volume, fs_type, size) if fs_type else None
+        return _FoundVolume(info.volume_id, state, block)
 
     return await repeat_if_starved(file, find, chosen or CONTACT_TIMEOUT)
 

@@ -38,6 +38,7 @@ from dfs.cli.volumes.volumelist import (
     with_default_copies,
 )
 from dfs.cli.volumes.volumeoptions import (
+    block_options,
     check_one_redundancy,
     copies_option,
     erasure_option,
@@ -47,6 +48,7 @@ from dfs.cli.volumes.volumeoptions import (
     quota_options,
 )
 from dfs.errors import DfsError, InUse
+from dfs.volume.block import BLOCK, DEFAULT_FS_TYPE, fs_type_of
 from dfs.volume.parameters import PARAMETERS
 from dfs.volume.redundancy import as_fields
 
@@ -79,6 +81,7 @@ def _owner() -> tuple[int, int]:
 @json_option
 @click.option("--no-compress", is_flag=True, help="Store file data without compression.")
 @click.option("--no-acls", is_flag=True, help="Do not allow setting POSIX ACLs on mounts.")
+@block_options
 @quota_options
 @history_option
 @history_minimum_option
@@ -101,6 +104,8 @@ def create(
     erasure: Scheme | None,
     encrypt: bool,
     name: str,
+    block: int | None = None,
+    fs_type: str | None = None,
 ) -> None:
     """Create the volume NAME.
 
@@ -113,6 +118,7 @@ def create(
       dfs volume create photos
       dfs volume create --quota-bytes 10GiB --quota-files 100000 scratch
       dfs volume create --erasure 2+1 archive
+      dfs volume create --block 20GiB builds
       head -c 32 /dev/urandom | base64 > vault.key
       DFS_KEY_FILE=vault.key dfs volume create --encrypt vault
     """
@@ -121,7 +127,17 @@ def create(
 
     check_name(name)
     check_one_redundancy(copies, erasure)
+    if block is not None:
+        if quota_bytes is not None:
+            raise click.UsageError("--block and --quota-bytes cannot be used together")
+        if no_acls:
+            raise click.UsageError("--block and --no-acls cannot be used together")
+        quota_bytes = block
+        fs_type = fs_type or DEFAULT_FS_TYPE
+    elif fs_type:
+        raise click.UsageError("--fs-type needs --block")
     given = {
+        BLOCK: fs_type,
         "no_compress": no_compress,
         "no_acls": no_acls,
         "owner": owner if any(owner := _owner()) else None,
@@ -146,7 +162,8 @@ def create(
         echo_json(entry_as_dict(info))
     else:
         number = info.params.get("copies", info.params["n"])
-        click.echo(f"created volume {name}, {copies_in_words(number)}")
+        kind = f"{fs_type} block volume" if fs_type else "volume"
+        click.echo(f"created {kind} {name}, {copies_in_words(number)}")
 
 
 @volume.command()
@@ -295,6 +312,8 @@ def info(cluster_path: str | None, as_json: bool, name: str) -> None:
     click.echo(f"volume {name} ({found['id']}), {found['state']}")
     click.echo(f"  made        {local_time(found['params']['created'])}")
     click.echo(f"  class       {found['params']['class']}, {copies_in_words(found['copies'])}")
+    if fs_type := fs_type_of(found["params"]):
+        click.echo(f"  block       {fs_type}, {human_size(found['quota_bytes'] or 0)}")
     click.echo(f"  contents    {human_size(found['bytes'])}, {count(found['inodes'], 'inode')}")
     click.echo("\n".join(space_lines(found)))
     click.echo(f"  quota       {quota_in_words(found['quota_bytes'], found['quota_files'])}")
@@ -332,6 +351,8 @@ def set_(
     Mounts apply a new quota within a second. If a quota is below the current usage, only
     operations that would increase the usage fail. Restore points that a shorter retention
     policy or a smaller history budget no longer covers expire within minutes.
+
+    The byte quota of a block volume is its size, which can only grow.
 
     A new replication factor or erasure coding scheme applies to new writes at once, and the
     command converts existing data before it returns. If it is interrupted, repeat it. Snapshots
@@ -429,7 +450,7 @@ def rekey(cluster_path: str | None, new_key_file: Path, name: str) -> JsonObject
         raise click.UsageError(f"the key file {new_key_file} is empty")
 
     async def work() -> None:
-        async with open_volume(cluster_file(cluster_path), name) as (fs, _):
+        async with open_volume(cluster_file(cluster_path), name, image=True) as (fs, _):
             await change_secret(fs.session, new)
 
     run_async(work)

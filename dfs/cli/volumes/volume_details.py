@@ -10,6 +10,7 @@ from dfs.client.data.replication import read_copies
 from dfs.client.filesystem import FileSystem
 from dfs.client.opening import granted_volumes
 from dfs.client.registry import CREATED, VolumeInfo
+from dfs.volume.block import BLOCK, fs_type_of
 
 
 class VolumeDetailsJson(EntryWithHistoryJson, VolumeSpaceJson):
@@ -64,4 +65,6 @@ async def _entry(fs: FileSystem, name: str) -> VolumeInfo:
         "acls": params.get("acls", False),
         "history": None,
     }
+    if fs_type := fs_type_of(params):
+        fields[BLOCK] = fs_type
     return VolumeInfo(name, fs.session.volume, CREATED, fields)

@@ -6,6 +6,7 @@ from dfs.base.formatting import count, human_size, local_time, printable
 from dfs.base.ids import scheme_in
 from dfs.cli.display.tables import table_lines
 from dfs.csi.names import own_record
+from dfs.volume.block import fs_type_of
 
 if TYPE_CHECKING:
     from dfs.client.registry import VolumeInfo
@@ -51,9 +52,10 @@ def table(
 ) -> list[str]:
     """Return the lines of `dfs volume list`.  `?` means unknown, and `-` means no limit."""
     has_claims = any(claim_of(entry) for entry, _ in found)
+    has_blocks = any(fs_type_of(entry.params) for entry, _ in found)
     # The padding of the headings gives the numbers a minimum width.
     head = f"{'size':>10}", f"{'quota':>10}", f"{'inodes':>8}", f"{'quota':>8}"
-    rows = [["name", "copies", *head, *[" claim"] * has_claims, " made"]]
+    rows = [["name", "copies", *head, *[" block"] * has_blocks, *[" claim"] * has_claims, " made"]]
     for entry, used in found:
         numbers = ["?"] * 4
         if used is not None:
@@ -69,7 +71,8 @@ def table(
         redundancy = copies_of(entry, used)
         copies = str(scheme_in(redundancy) or redundancy)
         claim = [f" {printable(claim_of(entry) or '-')}"] * has_claims
-        rows.append([entry.name, copies, *numbers, *claim, f" {made}{state}"])
+        block = [f" {fs_type_of(entry.params) or '-'}"] * has_blocks
+        rows.append([entry.name, copies, *numbers, *block, *claim, f" {made}{state}"])
     return table_lines(rows, right=range(1, 6), gap=" ")
 
 

@@ -7,6 +7,7 @@ import click
 from dfs.base.ids import Scheme
 from dfs.cli.common.invocation import F
 from dfs.cli.common.units import parse_value
+from dfs.volume.block import DEFAULT_FS_TYPE, FS_TYPES
 from dfs.volume.parameters import PARAMETERS
 from dfs.volume.redundancy import parse_scheme
 
@@ -24,6 +25,28 @@ def _option(key: str, metavar: str) -> Callable[[F], F]:
 def quota_options(command: F) -> F:
     """Add `--quota-bytes` and `--quota-files`, the limits of a volume, to a command."""
     return _option("quota_bytes", "SIZE")(_option("quota_inodes", "N")(command))
+
+
+def block_options(command: F) -> F:
+    """Add `--block` and `--fs-type`, which make a block volume, to a command."""
+
+    def parse(_ctx: click.Context, _option: click.Parameter, text: str | None) -> object:
+        return None if text is None else parse_value(PARAMETERS["quota_bytes"].parse, text)
+
+    size = click.option(
+        "--block",
+        callback=parse,
+        metavar="SIZE",
+        help="Make a block volume of this size: a disk with a local file system, which one machine"
+        " mounts at a time. `dfs volume set --quota-bytes` enlarges it.",
+    )
+    fs_type = click.option(
+        "--fs-type",
+        type=click.Choice(FS_TYPES),
+        help="The file system of a block volume, or `raw` for a bare device."
+        f" [default: {DEFAULT_FS_TYPE}]",
+    )
+    return size(fs_type(command))
 
 
 history_option = _option("history", "none|POLICY")

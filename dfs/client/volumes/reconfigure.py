@@ -55,7 +55,13 @@ async def change_volume(
     async with AsyncExitStack() as stack:
         if converts := "copies" in wanted or "erasure" in wanted:
             opening = open_volume(
-                cluster, name, timeout=timeout, user="dfs volume set", watch=False, chunks=chunks
+                cluster,
+                name,
+                timeout=timeout,
+                user="dfs volume set",
+                watch=False,
+                chunks=chunks,
+                image=True,
             )
             volume = await stack.enter_async_context(opening)
         if scheme := wanted.get("erasure"):

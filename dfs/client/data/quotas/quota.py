@@ -27,6 +27,7 @@ from dfs.client.session.hooks import FREE_SPACE
 from dfs.client.session.session import Session
 from dfs.client.session.view.fixed import FixedSession
 from dfs.volume import items
+from dfs.volume.block import check_limits
 from dfs.volume.held import WHOLE_VOLUME
 from dfs.volume.localtxn import LocalTxn
 from dfs.volume.trees.tree import Missing
@@ -426,10 +427,12 @@ async def set_limits(
 
     def change(txn: Txn) -> tuple[int, int]:
         max_bytes, max_inodes = limits_of(session.params, txn.get(items.QUOTA_KEY))
+        previous = max_bytes
         if size is not None:
             max_bytes = size
         if inodes is not None:
             max_inodes = inodes
+        check_limits(session.params, max_bytes, max_inodes, previous)
         txn.put(items.QUOTA_KEY, items.encode_quota(max_bytes, max_inodes))
         return max_bytes, max_inodes
 

@@ -7,6 +7,7 @@ import pytest
 
 from dfs.errors import ConfigError
 from dfs.fuse.kernel import block_device
+from dfs.system.vfs import loop
 
 
 @pytest.mark.parametrize(
@@ -25,6 +26,6 @@ def test_an_old_kernel_and_other_users_are_refused(monkeypatch, release, uid, me
 
 
 def test_a_machine_without_loop_devices_gets_advice(monkeypatch, tmp_path):
-    monkeypatch.setattr(block_device, "CONTROL", str(tmp_path / "absent"))
+    monkeypatch.setattr(loop, "CONTROL", str(tmp_path / "absent" / "loop-control"))
     with pytest.raises(ConfigError, match="modprobe loop"):
         block_device.mount_on_loop("dfs:v", pytest.fail)

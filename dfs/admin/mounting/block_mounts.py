@@ -1,0 +1,172 @@
+"""`dfs mount` for a block volume: starts the image mount, and builds the stack on it."""
+
+import contextlib
+import fcntl
+import logging
+import os
+import secrets
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+from dfs.admin.local import LAUNCH, ManagedProcess, environment, locked
+from dfs.admin.mounting.mounts import NAMES_TIMEOUT, check_mount_point, start_mount
+from dfs.admin.mounting.unmount import detach_failed_stack, end_image_mount
+from dfs.block import lifetime
+from dfs.block.building import BlockVolume, TargetOptions, build, check_machine
+from dfs.block.stack import stack_at, stack_over
+from dfs.errors import ConfigError, DfsError, InUse
+from dfs.mounts.mount_users import namespace_of
+from dfs.mounts.serving import serving
+from dfs.system import systemd
+from dfs.system.progress import ProgressDeadline, SoftTimeout
+from dfs.system.vfs.mountinfo import mounts_at
+
+log = logging.getLogger(__name__)
+
+IMAGE_MOUNTS = Path("/run/dfs-block")  # has a private directory for each image mount
+ORPHAN_TIMEOUT = SoftTimeout(5.0)  # seconds for the mkfs or fsck of a killed command to end
+_FORWARDED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1)
+
+
+class BlockMountRequest(NamedTuple):
+    """What to mount where. The flags and the options are those of `dfs.block.options.divide`."""
+
+    cluster_file: Path
+    volume: BlockVolume
+    volume_id: bytes
+    target: Path
+    image_flags: list[str]
+    options: TargetOptions
+
+
+def mount_block(request: BlockMountRequest, pid_file: Path | None = None) -> int:
+    """Mount a block volume, and return the pid of its image mount. Raises `DfsError`."""
+    return _mount(request, partial(start_mount, pid_file=pid_file))
+
+
+def _mount(request: BlockMountRequest, start: Callable[[Path, str, Path, list[str]], int]) -> int:
+    check_machine()
+    name = request.volume.name
+    prefix = request.volume_id.hex()
+    IMAGE_MOUNTS.mkdir(mode=0o700, exist_ok=True)
+    with contextlib.ExitStack() as held:
+        # Without this lock, a directory would look abandoned between its creation and its own lock.
+        with locked(IMAGE_MOUNTS, NAMES_TIMEOUT, "`dfs mount`"):
+            earlier = [path / lifetime.MOUNT_POINT for path in IMAGE_MOUNTS.glob(f"{prefix}-*")]
+            directory = IMAGE_MOUNTS.resolve() / f"{prefix}-{secrets.token_hex(4)}"
+            point = held.enter_context(lifetime.reserved(directory))
+        try:
+            for other in earlier:
+                _end_if_abandoned(other)
+            try:
+                pid = start(request.cluster_file, name, point, request.image_flags)
+            except InUse as e:
+                raise InUse(
+                    f"{e}; a block volume has only one writer, because two kernels would corrupt"
+                    " its file system: unmount it there, or use --read-only"
+                ) from e
+            detach_failed_stack(request.target)
+            with _locked_target(request.target):
+                build(request.volume, point, request.target, request.options)
+        except (DfsError, KeyboardInterrupt):
+            _end(point)
+            raise
+    return pid
+
+
+@contextlib.contextmanager
+def _locked_target(target: Path) -> Iterator[None]:
+    """Take the lock of `dfs.fuse.mountpoint`, because the kernel would stack two mounts."""
+    directory = os.open(check_mount_point(target), os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        try:
+            fcntl.flock(directory, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise ConfigError(f"another process is mounting on {target}: see `lslocks`") from None
+        except OSError as e:  # Not every file system can lock a directory.
+            log.warning("mount point %s cannot be locked: %s", target, e.strerror)
+        check_mount_point(target)
+        yield
+    finally:
+        os.close(directory)
+
+
+def _end_if_abandoned(point: Path) -> None:
+    """End an image mount that has no use. It would end by itself, but too late for a new mount."""
+    if lifetime.is_reserved(point):
+        return
+    servers = serving(point)
+    if any(namespace_of(pid) != namespace_of("self") for pid in servers):
+        return
+    for mount in mounts_at(point):
+        deadline = ProgressDeadline(ORPHAN_TIMEOUT, lambda: servers)
+        while lifetime.is_needed(point, mount.device) and (stack := stack_over(mount.device)):
+            if lifetime.has_failed(stack):
+                break
+            if stack.targets() or deadline.expired():
+                return
+            time.sleep(0.05)
+    _end(point)
+
+
+def _end(point: Path) -> None:
+    try:
+        end_image_mount(point)
+    except DfsError as e:
+        log.warning(f"{e}")
+
+
+def is_mounted_from(source: str, target: Path) -> bool:
+    """Whether a working block volume with this `--source` is mounted at a canonical path."""
+    stack = stack_at(target)
+    if stack is None or lifetime.has_failed(stack):
+        return False
+    image = stack.image_mount()
+    return image is not None and image.source == source
+
+
+class ForegroundBlockMount:
+    """`dfs mount --foreground`, which stands in for the image mount towards a shell or systemd."""
+
+    _child: subprocess.Popen[bytes]
+
+    def __init__(self, request: BlockMountRequest) -> None:
+        self._request = request
+
+    def run(self) -> int:
+        """Mount, wait for the end of the image mount, and return its status. Raises `DfsError`."""
+        try:
+            _mount(self._request, partial(start_mount, launch=self._launch))
+        except DfsError as e:
+            systemd.notify(systemd.status(f"error: {e}"))
+            raise
+        for number in _FORWARDED:
+            if signal.getsignal(number) != signal.SIG_IGN:
+                signal.signal(number, lambda received, _: self._child.send_signal(received))
+        systemd.notify(systemd.READY, systemd.status("ready"))
+        status = self._child.wait()
+        detach_failed_stack(self._request.target)
+        _end(self._point)
+        return status if status >= 0 else 1
+
+    def _launch(
+        self, process: ManagedProcess, arguments: list[str], ready: int, _: Mapping[str, str]
+    ) -> subprocess.Popen[bytes]:
+        """Start a process that shares this one's output, and does not report to systemd."""
+        *options, point = arguments
+        command = [sys.executable, "-P", *LAUNCH, *process.command, *options]
+        self._point = Path(point)
+        self._child = subprocess.Popen(  # noqa: S603 - our own interpreter and module
+            [*command, "--ready-fd", str(ready), point],
+            env={k: v for k, v in environment("fuse").items() if k not in systemd.VARIABLES},
+            pass_fds=[ready],
+            start_new_session=True,  # Ctrl-C must not reach the children that flush the target.
+        )
+        process.pid_file.write_text(f"{self._child.pid}\n")
+        return self._child
