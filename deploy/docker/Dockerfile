@@ -7,7 +7,7 @@ ARG BASE=debian:bookworm-slim@sha256:734a72b3d6142a71993b4bc580ca01d8ca687f77a2c
 FROM $BASE AS system
 RUN apt-get update \
  && apt-get upgrade -y \
- && apt-get install -y --no-install-recommends ca-certificates fuse3 libfuse3-3 python3 tini \
+ && apt-get install -y --no-install-recommends ca-certificates e2fsprogs fuse3 libfuse3-3 python3 tini xfsprogs \
  && rm -rf /var/lib/apt/lists/* /var/cache/apt/*
 
 # The dependencies have their own stages and layer, so that they are installed again only when their list changes.
