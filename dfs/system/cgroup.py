@@ -57,7 +57,7 @@ class MemoryCgroup:
 
     def limit(self) -> int | None:
         """Return the lowest limit in bytes, or None if none is below the machine's memory."""
-        return min(filter(None, map(_limit_of, self.directories())), default=None)
+        return min(filter(None, map(limit_of, self.directories())), default=None)
 
     def usage(self) -> tuple[int, int] | None:
         """Return the bytes that the cgroup's processes hold and its limit, or None without one."""
@@ -80,7 +80,7 @@ class MemoryCgroup:
             pools = [(machine["MemTotal:"] << 10, machine["MemAvailable:"] << 10)]
         except (OSError, KeyError):
             pools = [(machine_memory(), machine_memory())]
-        limits = [(directory, _limit_of(directory)) for directory in self.directories()]
+        limits = [(directory, limit_of(directory)) for directory in self.directories()]
         for directory, limit in limits:
             if limit and limit != limits[0][1]:
                 with contextlib.suppress(OSError):
@@ -88,7 +88,31 @@ class MemoryCgroup:
         return min(free - min(size // 8, _RESERVE) for size, free in pools)
 
 
-def _limit_of(directory: Path) -> int | None:
+def is_version_1(directory: Path) -> bool:
+    """Whether a memory cgroup is one of version 1."""
+    return (directory / _V1_MARKERS["memory"]).exists()
+
+
+def members(directory: Path) -> set[int]:
+    """Return the processes of a cgroup and of its descendants."""
+    found: set[int] = set()
+    for cgroup, _, _ in os.walk(directory):
+        with contextlib.suppress(OSError):  # it has just been removed
+            found.update(map(int, Path(cgroup, "cgroup.procs").read_text().split()))
+    return found
+
+
+def inherited_limit(directory: Path) -> int | None:
+    """Like `limit_of`, but with all ancestors, even hidden ones. Only version 1 reveals this."""
+    with contextlib.suppress(FileNotFoundError, KeyError):  # a sandbox hides the counter
+        if is_version_1(directory):
+            limit = _counters(directory / "memory.stat")["hierarchical_memory_limit"]
+            return limit if limit < machine_memory() else None
+    return None
+
+
+def limit_of(directory: Path) -> int | None:
+    """Return a cgroup's own limit in bytes, or None if it has none below the machine's memory."""
     lowest = machine = machine_memory()
     for name in _LIMIT_FILES:
         with contextlib.suppress(FileNotFoundError, PermissionError):  # none that we see

@@ -11,7 +11,7 @@ import os
 
 TCP_NOTSENT_LOWAT = 25  # <linux/tcp.h>
 RWF_NOWAIT, RWF_DONTCACHE = 8, 128  # <linux/fs.h>
-_PR_SET_CHILD_SUBREAPER = 36  # <linux/prctl.h>
+_PR_SET_CHILD_SUBREAPER, _PR_SET_IO_FLUSHER = 36, 57  # <linux/prctl.h>
 _MFD_CLOEXEC = 1  # <linux/memfd.h>
 # System calls added since Linux 5.1 have the same number on x86, Arm, POWER, RISC-V and s390.
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
@@ -49,6 +49,14 @@ def pidfd_send_signal(pidfd: int, signal: int) -> None:
 def become_subreaper() -> None:
     """Make the orphaned descendants of this process its children."""
     _libc.prctl(_PR_SET_CHILD_SUBREAPER, 1)
+
+
+def become_io_flusher() -> bool:
+    """Keep this thread and its future threads and children from waiting for I/O in memory reclaim.
+
+    Returns whether the kernel agreed, which needs Linux 5.6 and CAP_SYS_RESOURCE.
+    """
+    return not _libc.prctl(_PR_SET_IO_FLUSHER, *map(ctypes.c_ulong, (1, 0, 0, 0)))
 
 
 def pin_mount_namespace() -> None:

@@ -16,8 +16,8 @@ commits the inherited changes, even if the mount is already gone.  SIGUSR1 start
 installed release, which takes over only if it loads.  If the supervisor is killed, all its
 processes die with it.
 
-This module imports only the standard library, `dfs.system` and `dfs.mounts.mount_outcome`, and
-never accesses the mount.
+This module imports only the standard library, `dfs.errors`, `dfs.system`, `dfs.block.memory` and
+`dfs.mounts.mount_outcome`, and never accesses the mount.
 """
 
 import contextlib
@@ -31,6 +31,8 @@ import sys
 import time
 from pathlib import Path
 
+from dfs.block.memory import ReclaimProtection
+from dfs.errors import ConfigError
 from dfs.mounts.mount_outcome import UNFINISHED, MountOutcome
 from dfs.system import linux
 from dfs.system.memory.oom import OWN_CGROUP, GroupKillSwitch
@@ -150,6 +152,7 @@ class MountSupervisor:
         self._down_since: float | None = None  # when the last serving process ended
         self._short_runs = 0  # processes in a row that served for less than STABLE
         self._group_kill = GroupKillSwitch(report) if os.environ.get(OWN_CGROUP) == "1" else None
+        self._reclaim = ReclaimProtection(report) if "--image" in self._command else None
         linux.become_subreaper()
         if "--syncfs" in self._command:
             linux.pin_mount_namespace()
@@ -164,6 +167,12 @@ class MountSupervisor:
 
     def run(self) -> int:
         """Supervise until the mount ends; returns the exit status."""
+        if self._reclaim is not None:
+            try:
+                self._reclaim.require()
+            except ConfigError as e:
+                self._refuse(e)
+                return 1
         while True:
             status = self._run_child()
             limit = START_TIMEOUT if status == UNAVAILABLE else RESTART_TIMEOUT
@@ -197,6 +206,13 @@ class MountSupervisor:
             self._outcome.set("")
         return status
 
+    def _refuse(self, error: ConfigError) -> None:
+        """Report, as a mount process would, why none is started."""
+        report(f"error: {error}")
+        if self._ready >= 0:
+            with contextlib.suppress(BrokenPipeError):  # the parent has stopped waiting
+                os.write(self._ready, os.fsencode(f"error {error.code}: {error}\n"))
+
     def _waits_for_cluster(self) -> bool:
         """Whether the mount is hard, and has been neither unmounted nor asked to end."""
         wanted = self._device >= 0 and not (self._stop_requested or is_disconnected(self._device))
@@ -218,6 +234,8 @@ class MountSupervisor:
         while self._child and (status := self._status(self._child)) is None:
             if self._group_kill is not None:
                 self._group_kill.keep_off()
+            if self._reclaim is not None:
+                self._reclaim.maintain()
             select.select(
                 [self._woken, *(s.fileno() for s in self._sockets())], [], [], POLL_INTERVAL
             )

@@ -15,10 +15,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dfs.admin.local import LAUNCH, ManagedProcess, environment, locked
-from dfs.admin.mounting.mounts import NAMES_TIMEOUT, check_mount_point, start_mount
+from dfs.admin.mounting.mounts import NAMES_TIMEOUT, check_mount_point, runtime_dir_of, start_mount
 from dfs.admin.mounting.unmount import detach_failed_stack, end_image_mount
 from dfs.block import lifetime
 from dfs.block.building import BlockVolume, TargetOptions, build, check_machine
+from dfs.block.memory_checks import check_local_daemons, check_local_files
 from dfs.block.stack import stack_at, stack_over
 from dfs.errors import ConfigError, DfsError, InUse
 from dfs.mounts.mount_users import namespace_of
@@ -52,6 +53,10 @@ def mount_block(request: BlockMountRequest, pid_file: Path | None = None) -> int
 
 def _mount(request: BlockMountRequest, start: Callable[[Path, str, Path, list[str]], int]) -> int:
     check_machine()
+    if not request.options.read_only:
+        place = runtime_dir_of(request.cluster_file)
+        check_local_files(request.target, [request.cluster_file, place.run, place.log])
+        check_local_daemons(request.cluster_file)
     name = request.volume.name
     prefix = request.volume_id.hex()
     IMAGE_MOUNTS.mkdir(mode=0o700, exist_ok=True)

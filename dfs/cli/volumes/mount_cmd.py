@@ -180,6 +180,7 @@ def mount(
         start_mount,
         upgrade_mount,
     )
+    from dfs.block.memory_checks import flusher_warning
     from dfs.block.options import divide
     from dfs.mounts.mount_users import summarize, users
     from dfs.mounts.serving import fence_at
@@ -229,6 +230,8 @@ def mount(
         )
         if foreground:
             sys.exit(_serve_block(request))
+        if not target.read_only and (warning := flusher_warning()):
+            warn(warning)
         start = partial(mount_block, request)
     if foreground:
         arguments = ["--cluster", str(file), "--volume", volume, "--foreground", *options]
