@@ -40,6 +40,7 @@ from dfs.fuse.ids.grouped import GroupedOperations
 from dfs.fuse.ids.mapped import MappedOperations
 from dfs.fuse.ids.rooted import find_folder, rooted, rooted_invalidator
 from dfs.fuse.ids.squashed import SquashedOperations
+from dfs.fuse.image.handlers import ImageOperations
 from dfs.fuse.kernel.mounting import unmount
 from dfs.fuse.kernel.transport import KernelTransport
 from dfs.fuse.locking.barrier import LockBarrier
@@ -176,6 +177,8 @@ def make_transport(name: str) -> FuseTransport:
 
 def _handler_factory(options: MountOptions, root: int) -> Callable[..., Operations]:
     """Choose the class of the handlers, so that a mount pays only for the options that it uses."""
+    if options.image and options.exclusive:
+        return ImageOperations
     if options.anonymous is not None:
         return partial(
             rooted(SquashedOperations, root),
@@ -216,6 +219,7 @@ class RunningMount:
     cache: KernelCache
     conflicts: ConflictReporter
     has_predecessor: bool  # It continues the mount of another process, or replaces a fenced one.
+    device: str = ""  # major:minor, as in the mount table
 
     def __iter__(self) -> Iterator[FuseTransport | KernelCache]:
         """COMPAT(0.4): `mounted` yielded this pair."""
@@ -261,7 +265,9 @@ async def mounted(
             async with trio.open_nursery() as nursery:
                 _start_tasks(nursery, fs, operations, atimes, options.mountpoint, where)
                 try:
-                    yield RunningMount(transport, cache, conflicts, attachment.has_predecessor)
+                    yield RunningMount(
+                        transport, cache, conflicts, attachment.has_predecessor, where
+                    )
                 except BaseException as e:
                     if recovery is not None and not all(
                         isinstance(leaf, DfsError) for leaf in leaves(e)
@@ -410,6 +416,8 @@ def _start_tasks(
     nursery.start_soon(cache.sizes.clock.run, cache.is_held_up)
     nursery.start_soon(operations.idle_commits.run)
     nursery.start_soon(evict_by_remounting, cache.inodes, cache.invalidator, mountpoint, where)
+    if isinstance(operations, ImageOperations):
+        nursery.start_soon(operations.space.run)
     if operations.killed_callers is not None:
         nursery.start_soon(operations.killed_callers.run)
     if atimes is not None:
@@ -516,10 +524,11 @@ async def serve(
             nursery.start_soon(
                 ending.until_signal, signals, fs, options.mountpoint, transport, cache, daemons
             )
-            fs.session.on_flush(
-                partial(ending.collect_dirty_pages, options.mountpoint, transport, cache),
-                first=True,
-            )
+            if options.image:
+                _start_image_duties(nursery, fs, options, mount)
+            else:
+                collect = partial(ending.collect_dirty_pages, options.mountpoint, transport, cache)
+                fs.session.on_flush(collect, first=True)
             start_governor = (
                 None
                 if governor is None
@@ -549,6 +558,16 @@ async def serve(
             on_unmounted()
             nursery.cancel_scope.cancel()
         await ending.finish(fs, give_up, daemons)
+
+
+def _start_image_duties(
+    nursery: trio.Nursery, fs: FileSystem, options: MountOptions, mount: RunningMount
+) -> None:
+    from dfs.fuse.image.duties import ImageDuties  # Other mounts need not load `dfs.block`.
+
+    duties = ImageDuties(fs, options.mountpoint, mount.device)
+    run = partial(duties.run, has_predecessor=mount.has_predecessor)
+    nursery.start_soon(run, mount.transport.stop)
 
 
 def _health_problem(fs: FileSystem) -> str:

@@ -2,12 +2,14 @@
 
 import contextlib
 import errno
+import logging
 import os
 import stat
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+from dfs.block import growth
 from dfs.block.filesystems import FILE_SYSTEMS, LOOP_FLAGS, sector_size
 from dfs.block.formatting import check_file_system, make_file_system
 from dfs.block.stack import DEVICE_NODE, BlockStack, size_limit_for, stack_over
@@ -17,6 +19,8 @@ from dfs.system.vfs import loop
 from dfs.system.vfs.loop import OpenLoop
 from dfs.system.vfs.mountinfo import KIND, mounts_at
 from dfs.volume.block import IMAGE, NEW_IMAGE, RAW, check_size, image_size
+
+log = logging.getLogger(__name__)
 
 _DAMAGE = (errno.EINVAL, errno.EUCLEAN, errno.EBADMSG, errno.EIO)  # as mount(2) reports it
 
@@ -80,15 +84,26 @@ def build(
             root = os.open(image_mount, os.O_RDONLY | os.O_DIRECTORY)
             held.callback(os.close, root)
             image_device = _unused_image_device(image_mount, root)
+            if not (options.read_only or options.device):
+                growth.grow_before_mounting(image_mount / IMAGE, volume.fs_type)
             device = held.enter_context(_attached_image(volume, root, image_device, options))
             stack = BlockStack(device.device, image_device)
             if _wants_node(volume, options):
                 _mount_node(stack, device, target, os.fstat(root))
             else:
                 _mount_file_system(volume, device, target, options)
+            if not options.read_only:
+                _grow(volume, image_mount)
             return stack
     except OSError as e:
         raise DfsError(f"mounting block volume {volume.name} on {target} failed: {e}") from e
+
+
+def _grow(volume: BlockVolume, image_mount: Path) -> None:
+    try:
+        growth.grow(image_mount / IMAGE)
+    except DfsError as e:
+        log.warning("block volume %s keeps its old size: %s", volume.name, e)
 
 
 def _wants_node(volume: BlockVolume, options: TargetOptions) -> bool:

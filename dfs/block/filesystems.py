@@ -24,14 +24,14 @@ FILE_SYSTEMS = {
         mkfs=("mkfs.ext4", "-q", "-m0", "-b4096", "-Enodiscard,assume_storage_prezeroed=1"),
         check=("e2fsck", "-p"),
         repair="e2fsck -f",
-        options=("errors=remount-ro",),
+        options=("errors=remount-ro", "discard"),
     ),
     XFS: LocalFileSystem(
         package="xfsprogs",
         mkfs=("mkfs.xfs", "-q", "-K"),
         check=(),
         repair="xfs_repair",
-        options=("nouuid",),  # Clones and snapshots have the UUID of their origin.
+        options=("discard", "nouuid"),  # Clones and snapshots have the UUID of their origin.
     ),
 }
 

@@ -85,12 +85,18 @@ def has_failed(stack: BlockStack) -> bool:
     return False
 
 
+def awaits_release(stack: BlockStack) -> bool:
+    """Whether a raw device is kept attached, although no target has its node."""
+    if stack.loop.setting("autoclear") != 0 or stack.targets():
+        return False
+    # A node in a container would come to name the next file that gets the device.
+    return all(m.source != stack.raw_source for _, _, table in other_namespaces() for m in table)
+
+
 def release(stack: BlockStack) -> None:
     """Let the kernel free a raw device after its last user, unless a target still has its node."""
-    if stack.loop.setting("autoclear") != 0 or stack.targets():
+    if not awaits_release(stack):
         return
-    if any(m.source == stack.raw_source for _, _, table in other_namespaces() for m in table):
-        return  # That node would come to name the next file that gets the device.
     try:
         with stack.opened() as fd:
             loop.detach(fd)

@@ -171,6 +171,15 @@ class FileSystem:
         """Refuse or allow growth when the cluster's free space changes; see `Quota.refuse`."""
         self.quota.refuse(full, full_of_data, coming=coming)
 
+    def serve_image(self) -> None:
+        """Prepare for the image of a block volume, which must not meet errors that pass.
+
+        The size of the image takes the place of the quota, and the caller holds writes back while
+        the cluster is full. Unsynced data survives a network partition of any length.
+        """
+        self.quota.is_device_size = True
+        self.session.retained.is_enabled = True
+
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run write-back, read-ahead and the purging of orphans until cancelled."""
         if not self.read_only:

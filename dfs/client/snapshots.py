@@ -11,6 +11,7 @@ This holds however long the client pauses. An operation that starts from a liste
 reads that row in the transaction that writes the new one.
 """
 
+import logging
 import re
 from collections.abc import Awaitable, Callable, Mapping
 from datetime import UTC, datetime
@@ -22,21 +23,25 @@ from dfs.client import states
 from dfs.client.cluster.agreed_time import date_now
 from dfs.client.registry import PENDING, RECEIVED, ROOT, SEALED_KEY, Registry, VolumeInfo, begin
 from dfs.client.session.requests.checkpoints import ForcedCheckpoint, force_checkpoint
-from dfs.client.session.requests.flushing import flush_sessions
+from dfs.client.session.requests.flushing import flush_sessions, request_flush
 from dfs.client.session.view.fixed import FixedSession
 from dfs.client.states import State
 from dfs.client.volumes import links
 from dfs.client.volumes.settings import current_settings_for, read_settings
 from dfs.errors import AlreadyExists, InvalidArgument, NotFound, UnknownMethod
 from dfs.volume import items
+from dfs.volume.block import fs_type_of
 from dfs.volume.lineage import RESTORED
 from dfs.volume.parameters import KEYSPACE, parse_params
 from dfs.volume.retention import EXPIRED_EARLY, THINNED
 from dfs.volume.view import Txn
 
+log = logging.getLogger(__name__)
+
 T = TypeVar("T")
 Tree = TypeVar("Tree")
 MAX_SNAPSHOTS = 10_000  # of a volume
+MAX_FREEZES = 3  # for one snapshot or clone
 _OLD = "a metadata daemon runs a version without snapshots: upgrade all metadata daemons"
 # Parameters that describe one volume.  "csi" and "docker" say who created it, and for what.
 _NOT_CLONED = frozenset(
@@ -69,14 +74,70 @@ def check_snapshot_name(name: str) -> None:
         )
 
 
+def _log_unsynced(mount: str) -> None:
+    log.warning("a mount did not sync in time, so its last writes may be missing: %s", mount)
+
+
+class StateCapture:
+    """Finds the state for one new snapshot or clone. A block volume is frozen for it.
+
+    A frozen tree was the volume's newest at some time during `find`, as `list_found` requires.
+    The freeze is repeated if its tree is lost to a new leader, mount process or GC cycle. After
+    `MAX_FREEZES` the current tree serves, which has the flushed files too, but a dirty journal.
+    """
+
+    def __init__(
+        self,
+        volumes: Registry,
+        info: VolumeInfo,
+        on_unsynced: Callable[[str], None] = _log_unsynced,
+    ) -> None:
+        self._volumes = volumes
+        self._info = info
+        self._on_unsynced = on_unsynced
+        self._freezes_left = MAX_FREEZES if fs_type_of(info.params) else 0
+
+    async def find(self) -> State:
+        """Return the state, which is neither dated nor listed."""
+        volumes = self._volumes
+        while self._freezes_left:
+            self._freezes_left -= 1
+            outcome = await request_flush(
+                volumes.cluster, self._info.volume_id, deadline=volumes.session.deadline
+            )
+            if outcome.frozen is not None:
+                seq, root = outcome.frozen
+                return State(seq, 0, root)
+            for mount in outcome.unresponsive:
+                self._on_unsynced(mount)
+            if outcome.unresponsive or not outcome.has_waited:
+                self._freezes_left = 0
+        now_is = await mark_now(volumes, self._info)
+        return State(now_is.seq, 0, now_is.root)
+
+    async def find_dated(self) -> State:
+        """`find`, with the cluster's time."""
+        state = await self.find()
+        return state._replace(time=await date_now(self._volumes.cluster))
+
+
 async def create_snapshot(
-    volumes: Registry, volume: str, name: str = "", *, by: str = "", state: State | None = None
+    volumes: Registry,
+    volume: str,
+    name: str = "",
+    *,
+    by: str = "",
+    state: State | None = None,
+    on_unsynced: Callable[[str], None] = _log_unsynced,
 ) -> State:
     """Create a snapshot of all that is committed now, or of the restore point `state`.
 
     The default name is the time, such as `20261224T180000Z`. `by` names the creator. Raises
     `VolumeNotFound`, `AlreadyExists`, `InvalidArgument` beyond 10,000 snapshots, and `NotFound` if
     `state` has expired.
+
+    The mount of a block volume syncs and freezes its file system for the snapshot. If it does not
+    answer, `on_unsynced` gets its name, and the snapshot has what was synced before.
     """
     if name:
         check_snapshot_name(name)
@@ -104,7 +165,7 @@ async def create_snapshot(
         return write(txn, then)
 
     if state is None:
-        return await list_found(volumes, partial(dated_state, volumes, info), write)
+        return await list_found(volumes, StateCapture(volumes, info, on_unsynced).find_dated, write)
     return await volumes.session.transact(partial(write_then, then=state))
 
 
@@ -114,7 +175,16 @@ async def flush_volume(volumes: Registry, volume: str) -> tuple[str, ...]:
     Returns the names of the sessions that failed or did not answer within 10 s. A session whose
     writes are crossing a slow link has 10 minutes.
     """
+    return await _flush(volumes, await volumes.find(volume))
+
+
+async def flush_before_capture(volumes: Registry, volume: str) -> tuple[str, ...]:
+    """`flush_volume` before a snapshot or clone. `StateCapture` itself flushes a block volume."""
     info = await volumes.find(volume)
+    return () if fs_type_of(info.params) else await _flush(volumes, info)
+
+
+async def _flush(volumes: Registry, info: VolumeInfo) -> tuple[str, ...]:
     try:
         return await flush_sessions(
             volumes.cluster, info.volume_id, deadline=volumes.session.deadline
@@ -174,7 +244,7 @@ async def clone_volume(
         new_volume = volumes.new(new, {**chosen, **params, ROOT: root})
         return begin(txn, new_volume, any_root=state is None)
 
-    def start_now(txn: Txn, now_is: ForcedCheckpoint) -> VolumeInfo:
+    def start_now(txn: Txn, now_is: State) -> VolumeInfo:
         check_there(txn, info)
         return start(txn, now_is.root)
 
@@ -200,7 +270,7 @@ async def clone_volume(
     # A clone shares the data of its source, so parameters cannot give it another key.
     settings = settings.changed(params)._replace(secret=settings.secret)
     if state is None:
-        begun = await list_now(volumes, info, start_now)
+        begun = await list_found(volumes, StateCapture(volumes, info).find, start_now)
     else:
         begun = await volumes.session.transact(partial(start_then, then=state))
     return await volumes.finish(begun, settings)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from dfs.client import states
 from dfs.client.registry import CREATED, Registry, VolumeInfo
-from dfs.client.snapshots import MAX_SNAPSHOTS, check_there, dated_state, list_found
+from dfs.client.snapshots import MAX_SNAPSHOTS, StateCapture, check_there, list_found
 from dfs.client.states import State
 from dfs.csi import messages
 from dfs.csi.connection import registry_as_caller as registry
@@ -89,7 +89,7 @@ async def _take(volumes: Registry, source: str, name: str) -> tuple[VolumeInfo, 
         await flush_mounts(volumes, info)
         info = await record_size(volumes, info)
         add = partial(_add, info=info, name=name, since=since)
-        return await list_found(volumes, partial(dated_state, volumes, info), add)
+        return await list_found(volumes, StateCapture(volumes, info).find_dated, add)
     except NotFound:
         # After this error, the caller assumes that no snapshot exists, and deletes none.
         if found := await volumes.read(partial(_own_snapshot, name=name)):

@@ -21,7 +21,7 @@ from dfs.client.capacity import watching
 from dfs.client.registry import CREATED, ROOT, SEALED_KEY, Registry, VolumeInfo, prepare_params
 from dfs.client.session.naming import make_session_name
 from dfs.client.session.view.fixed import FixedSession
-from dfs.client.snapshots import clone_volume, flush_volume, mark_now
+from dfs.client.snapshots import clone_volume, flush_before_capture, mark_now
 from dfs.client.states import State
 from dfs.client.volumes.links import VolumeLinks
 from dfs.client.volumes.reconfigure import change_volume
@@ -512,7 +512,7 @@ async def _settings_in(volumes: Registry, info: VolumeInfo, root: bytes) -> Volu
 
 async def flush_mounts(volumes: Registry, info: VolumeInfo) -> None:
     """Make all mounts of a volume commit their writes, and log those that do not respond."""
-    if unresponsive := await flush_volume(volumes, info.name):
+    if unresponsive := await flush_before_capture(volumes, info.name):
         log.warning("volume %s: not committed in time by %s", info.name, ", ".join(unresponsive))
 
 

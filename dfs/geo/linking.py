@@ -33,6 +33,7 @@ from dfs.geo.settings import change_links, require_links, store_credential
 from dfs.geo.storage import reader_of
 from dfs.rpc import calls
 from dfs.rpc.hedging import all_answers
+from dfs.volume.block import fs_type_of
 from dfs.volume.entries import FOREIGN
 from dfs.volume.parameters import KEYSPACE, sent_params
 from dfs.volume.trees.nodecache import NodeCache
@@ -85,6 +86,11 @@ async def become_site(volumes: Registry, info: VolumeInfo, name: str) -> VolumeL
         raise InvalidArgument(
             f"volume {info.name} stores a strict keyspace, whose conditions need one leader: use a"
             " mirror instead of a site"
+        )
+    if fs_type_of(info.params):
+        raise InvalidArgument(
+            f"volume {info.name} is a block volume, and changes to its image from two sites cannot"
+            " be merged: use a mirror instead of a site"
         )
     group = volumes.cluster.random.randbytes(8).hex()
     # While this session is open, no client can mount the volume exclusively.

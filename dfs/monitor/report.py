@@ -222,6 +222,7 @@ class VolumeSummary:
     lacks_budget: bool = False  # It keeps history, and has no budget setting, not even `none`.
     claim: str = ""  # the claim for which the CSI driver has made it, until the driver deletes it
     left_behind: bool = False  # The CSI driver has deleted it, and no snapshot needs it.
+    block: str = ""  # the type of a block volume
 
     @property
     def counted_bytes(self) -> int:

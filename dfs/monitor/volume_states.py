@@ -19,12 +19,16 @@ from dfs.monitor.report import VolumeCondition, VolumeHealth, VolumeSummary
 def assign_states(seen: ClusterObservation) -> None:
     """Set `health` in each volume of the observation."""
     model = seen.availability()
-    with_room = model.without(
-        (d.number, d.role) for d in seen.daemons() if is_full(d.role, d.status)
-    )
+    with_room = availability_with_room(seen)
     for volume in seen.volumes:
         if volume.state == CREATED:
             volume.health = _health(volume, seen.audits.get(volume.id), model, with_room)
+
+
+def availability_with_room(seen: ClusterObservation) -> Availability:
+    """The model of what the daemons that work and have free space can do."""
+    full = ((d.number, d.role) for d in seen.daemons() if is_full(d.role, d.status))
+    return seen.availability().without(full)
 
 
 def write_obstacle(model: Availability, volume: VolumeSummary) -> str:

@@ -28,6 +28,7 @@ from dfs.monitor.replicas import TIMEOUT, ReplicaPosition, peek
 from dfs.monitor.report import ClientActivity, PeerState, VolumeSummary
 from dfs.rpc import calls
 from dfs.volume import retention
+from dfs.volume.block import fs_type_of
 from dfs.volume.history_budget import BUDGET
 from dfs.volume.parameters import stored_problems
 from dfs.volume.retention import EarlyExpiryRecord
@@ -100,6 +101,7 @@ class VolumeTracker:
             volume = volumes[key] = self._volumes.get(key) or VolumeSummary(info.name, key.hex())
             volume.name, volume.state = info.name, info.state
             volume.encrypted = bool(info.params.get(SEALED_KEY))
+            volume.block = fs_type_of(info.params)
             volume.invalid_settings = [*stored_problems(info.name, info.params)]
             keeps_history = info.params.get(retention.PARAMETER) != retention.NONE
             volume.lacks_budget = keeps_history and BUDGET not in info.params

@@ -20,6 +20,7 @@ _MNT_DETACH, _UMOUNT_NOFOLLOW = 2, 8  # <sys/mount.h>
 _FS_CLOEXEC, _FSCONFIG_SET_STRING, _FSCONFIG_CMD_CREATE = 1, 1, 6  # <linux/mount.h>
 _FSPICK_EMPTY_PATH, _FSCONFIG_CMD_RECONFIGURE = 8, 7
 _AT_FDCWD, _AT_STATX_DONT_SYNC = -100, 0x4000  # <linux/fcntl.h>
+_OPEN_TREE, _OPEN_TREE_CLONE, _AT_EMPTY_PATH = 428, 1, 0x1000
 _STATX_SIZE, _STATX_DEVICE_OFFSET = 256, 136  # <linux/stat.h>
 
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -108,6 +109,25 @@ def mount_detached(kind: str, source: str = "") -> int:
         return _syscall(_FSMOUNT, context, _FS_CLOEXEC, 0)
     finally:
         os.close(context)
+
+
+def clone_mount(directory: int) -> int:
+    """The descriptor of a bind mount of an open directory, which appears in no mount table."""
+    flags = _OPEN_TREE_CLONE | os.O_CLOEXEC | _AT_EMPTY_PATH
+    return _checked(_libc.syscall(_OPEN_TREE, directory, b"", flags))
+
+
+def copy_file(source: int, target: int) -> None:
+    """Copy the rest of a file with copy_file_range(2); raises `OSError`."""
+    while _checked(_libc.copy_file_range(source, None, target, None, ctypes.c_size_t(1 << 30), 0)):
+        pass
+
+
+def has_capability(number: int) -> bool:
+    """Whether this process has a capability of <linux/capability.h> in effect."""
+    with open("/proc/self/status", "rb") as status:  # noqa: PTH123 - pathlib is a costly import
+        (line,) = (line for line in status if line.startswith(b"CapEff:"))
+    return bool(int(line.split()[1], 16) >> number & 1)
 
 
 def reconfigure(root: int) -> None:

@@ -13,12 +13,13 @@ import logging
 from collections import deque
 from collections.abc import Awaitable, Callable
 from math import inf
+from typing import NamedTuple
 
 import trio
 
 from dfs.base.clock import Clock
 from dfs.base.ids import SYSTEM_VOLUME, SessionId
-from dfs.errors import Busy, Corrupt, DfsError, Fenced
+from dfs.errors import Busy, Corrupt, DfsError, Fenced, InvalidArgument
 from dfs.metadata.leader import deletion
 from dfs.metadata.leader.checkpoints.checkpointer import Checkpointer
 from dfs.metadata.leader.clients import eviction
@@ -69,6 +70,8 @@ from dfs.wire.methods.session_rpc import (
     CommitReply,
     CommitRequest,
     FlushReply,
+    FrozenReply,
+    FrozenRequest,
     HeldReply,
     OpenReply,
     SucceedReply,
@@ -88,6 +91,14 @@ FLUSH_SILENCE = 3 * SESSION_TIMEOUT
 MOUNT_SILENCE = 60.0 + SESSION_TIMEOUT
 CLOSED_NONCES = 256  # nonces of closed sessions that are kept; resent opens come within seconds
 EXPIRY_LOOK = 10.0  # seconds between checks for expired sessions
+
+
+class _FrozenTree(NamedTuple):
+    """The checkpoint of a block volume whose file system was frozen for the flush `call`."""
+
+    call: int = 0
+    seq: int = 0
+    root: bytes = b""
 
 
 class VolumeService:
@@ -112,6 +123,7 @@ class VolumeService:
         self._backlog = 0  # bytes of effects in commits without an outcome
         self._flushed: dict[SessionId, int] = {}  # the newest flush that each session completed
         self._writing: dict[SessionId, WritingRequest] = {}  # the newest one of each session
+        self._frozen = _FrozenTree()
         self._reported = trio.Event()  # set when a session completes a flush
         self.watches = WatchService(replica, clock)
         self.leases = LeaseService(replica, clock)
@@ -533,12 +545,14 @@ class VolumeService:
                 sending = tuple(sid for sid, _ in unflushed if is_sending(sid, now))
                 listed = (self._writing.get(sid) for sid, _ in unflushed)
                 writing = tuple((w.sid, w.inodes) for w in listed if w and w.call >= call)
+                frozen = self._frozen
                 return FlushReply(
                     call,
                     unflushed,
                     leader=self.replica.number,
                     sending=sending or None,
                     writing=writing or None,
+                    frozen=(frozen.seq, frozen.root) if frozen.call >= call else None,
                 )
             with trio.move_on_after(max(0.0, until - self._clock.monotonic())):
                 await self._reported.wait()
@@ -555,6 +569,23 @@ class VolumeService:
         self._reported = trio.Event()
         reported.set()
         return ()
+
+    async def frozen(self, request: FrozenRequest) -> FrozenReply:
+        """Serve `vol.frozen`: checkpoint the current state, and remember it for a flush.
+
+        A copy of the request can arrive after the thaw, so the first checkpoint of a flush stays.
+        """
+        term = self.replica.current_term()
+        await term.confirm_leadership()
+        if request.sid not in term.core.sessions:
+            raise Fenced(f"session {request.sid} is closed")
+        if request.call > term.core.seq:  # It would answer later flushes with an outdated tree.
+            raise InvalidArgument(f"no flush has the number {request.call}")
+        tree = await self.mark(SAME)
+        is_complete = tree.covered >= min(tree.marked, request.seq)
+        if is_complete and request.call > self._frozen.call:
+            self._frozen = _FrozenTree(request.call, tree.covered, tree.root)
+        return FrozenReply(done=self._frozen.call >= request.call)
 
     async def writing(self, request: WritingRequest) -> tuple[()]:
         """Serve `vol.writing`: record the files that a session has yet to flush."""

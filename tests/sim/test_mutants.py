@@ -374,6 +374,7 @@ PINS = {
 # The files that test these scenarios' mutants need more than a seed, and check their own tables.
 OWN_TABLES = {
     "amendments",  # test_amendments.py
+    "freezes",  # test_freezes.py
     "gossip",  # test_gossip.py
     "joint",  # tests/property/test_joint.py
     "journal",  # test_journal_cores.py and test_journal_hosts.py

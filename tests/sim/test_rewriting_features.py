@@ -193,7 +193,7 @@ async def test_a_read_follows_data_whose_chunk_is_replaced_and_collected(monkeyp
 
 
 async def test_stranded_changes_do_not_need_the_chunks_that_a_rewrite_has_replaced(monkeypatch):
-    async def find_all_collected(_session, _chunks, wanted):
+    async def find_all_collected(_session, _chunks, wanted, _retained=None):
         return 0, {extent.chunk_id for extent in wanted if extent.chunk_id}
 
     monkeypatch.setattr(replay, "renew_extents", find_all_collected)

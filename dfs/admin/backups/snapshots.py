@@ -32,7 +32,7 @@ from dfs.client.history.restore_points import SNAPSHOT
 from dfs.client.history.tree_paths import TreePaths
 from dfs.client.registry import Registry, VolumeInfo
 from dfs.client.session.view.fixed import FixedSession
-from dfs.client.snapshots import create_snapshot, flush_volume, mark_now
+from dfs.client.snapshots import create_snapshot, flush_before_capture, mark_now
 from dfs.client.states import State
 from dfs.errors import Busy, Corrupt, DfsError, FsError, VolumeNotFound
 from dfs.geo.staleness import catch_up
@@ -137,15 +137,20 @@ class PolicySnapshots:
                     f" {newest[0].name}, so it is not backed up again: {stale.reason}"
                 )
             self._warn(stale.warning)
-        for mount in await flush_volume(volumes, policy.volume):
-            self._warn(f"a mount did not sync in time, so its last writes may be missing: {mount}")
+        for mount in await flush_before_capture(volumes, policy.volume):
+            self._warn_unsynced(mount)
         used = {*taken, *(state.name for state in await _all_snapshots(volumes, policy))}
         name = backup_name(
             policy, await cluster_now(volumes.cluster), used, BEHIND if stale else ""
         )
-        state = await create_snapshot(volumes, policy.volume, name, by=_creator(policy))
+        state = await create_snapshot(
+            volumes, policy.volume, name, by=_creator(policy), on_unsynced=self._warn_unsynced
+        )
         await self.check_volume()
         return state
+
+    def _warn_unsynced(self, mount: str) -> None:
+        self._warn(f"a mount did not sync in time, so its last writes may be missing: {mount}")
 
     async def _last_backup_is_damaged(self) -> bool:
         if self._store is None:

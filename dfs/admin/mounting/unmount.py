@@ -26,7 +26,7 @@ from typing import NoReturn
 from dfs.admin.local import ClusterDir, stop
 from dfs.admin.mounting.mounts import forget
 from dfs.base.formatting import printable
-from dfs.block import lifetime
+from dfs.block import freezing, lifetime
 from dfs.block.stack import DEVICE_NODE, BlockStack, is_raw, stack_at, stack_over
 from dfs.errors import ConfigError, DfsError, InUse
 from dfs.mounts.local_daemons import LocalDaemons
@@ -144,6 +144,7 @@ def detach_failed_stack(path: Path) -> None:
 
 def _remove_failed_stack(stack: BlockStack, target: MountEntry, *, lazy: bool) -> None:
     image = stack.image_mount()
+    freezing.thaw(stack)
     _run_umount(target, [], lazy=lazy)
     lifetime.release(stack)
     if image is not None:

@@ -72,7 +72,7 @@ def create(
     The snapshot is crash-consistent. It contains everything that was synced, and may lack the
     last second of other writes. With --sync, it contains everything that was written before the
     command. If a mount does not answer, the snapshot is created anyway and the exit status is
-    1.
+    1. A block volume is always synced, and its file system is briefly frozen.
 
     NAME has up to 127 letters, digits, dots, dashes and underscores. The default name is the
     time in UTC.
@@ -85,25 +85,29 @@ def create(
     from dfs.cli.common.client import session_name
     from dfs.client.cluster.agreed_time import cluster_now
     from dfs.client.history.restore_points import read_restore_points
-    from dfs.client.snapshots import create_snapshot, flush_volume
+    from dfs.client.snapshots import create_snapshot, flush_before_capture
 
     if sync and at is not None:
         raise click.UsageError("--sync and --at cannot be used together")
 
-    async def work(volumes: "Registry") -> "tuple[State, tuple[str, ...]]":
+    unresponsive: list[str] = []
+
+    async def work(volumes: "Registry") -> "State":
         state: State | None = None
-        unresponsive: tuple[str, ...] = ()
         if at is not None:
             past = await volumes.read(partial(read_restore_points, info=await volumes.find(volume)))
             state = past.find(at, await cluster_now(volumes.cluster))
         elif sync:
-            unresponsive = await flush_volume(volumes, volume)
+            unresponsive.extend(await flush_before_capture(volumes, volume))
         by = session_name(volumes.cluster)
-        return await create_snapshot(volumes, volume, name, by=by, state=state), unresponsive
+        return await create_snapshot(
+            volumes, volume, name, by=by, state=state, on_unsynced=unresponsive.append
+        )
 
-    made, unresponsive = with_registry(cluster_path, work)
+    made = with_registry(cluster_path, work)
     if as_json:
-        echo_json({**as_dict(volume, made), **({"not_synced": unresponsive} if sync else {})})
+        outcome = {"not_synced": unresponsive} if sync or unresponsive else {}
+        echo_json({**as_dict(volume, made), **outcome})
     else:
         then = "" if at is None else f" as of {local_time(made.time)}"
         click.echo(f"created snapshot {made.name} of volume {volume}{then}")

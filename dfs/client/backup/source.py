@@ -16,7 +16,7 @@ from dfs.client.history.pins import Pin, pin
 from dfs.client.history.restore_points import RestorePoints, read_restore_points
 from dfs.client.registry import Registry
 from dfs.client.session.view.fixed import FixedSession
-from dfs.client.snapshots import flush_volume
+from dfs.client.snapshots import flush_before_capture
 from dfs.client.states import State, until
 from dfs.client.volumes.settings import current_settings_for
 from dfs.errors import DfsError, InvalidArgument, NotFound
@@ -90,7 +90,7 @@ async def source(
     if token is not None:
         wanted = _resumed(there, token, wanted, at)
     base = there.find(since, now) if since else None
-    unflushed = await flush_volume(volumes, volume) if wanted is None else ()
+    unflushed = await flush_before_capture(volumes, volume) if wanted is None else ()
     pins: list[Pin] = []
     try:
         if token is not None and wanted is not None and until(wanted.name) is not None:

@@ -6,7 +6,7 @@ from typing import TypeVar
 
 from dfs.base.clock import Clock
 from dfs.base.ids import scheme_of
-from dfs.client.chunks.store import ChunkStore, prepare_again
+from dfs.client.chunks.store import ChunkStore, PreparedChunk, prepare_again
 from dfs.client.chunks.waiting import WaitingChunkStore
 from dfs.errors import DfsError
 
@@ -20,12 +20,14 @@ async def renew_chunks(
     *,
     least: int = 0,
     lost: dict[bytes, DfsError] | None = None,
+    retained: Mapping[bytes, PreparedChunk] | None = None,
 ) -> int:
     """Renew chunks, given as ID -> length, and return the `oldest` for their commit; 0 if none.
 
     A chunk is put again if fewer than W servers have it with a GC epoch of at least `least`. That
     can raise the errors of `read`, such as `NotFound`. If `lost` is given, these errors are stored
-    there instead, and no commit may reference those chunks.
+    there instead, and no commit may reference those chunks. A chunk in `retained` is put
+    without a read, so it cannot be lost.
     """
     if not chunks:
         return 0
@@ -49,7 +51,11 @@ async def renew_chunks(
     for i, (chunk_id, length) in enumerate(chunks.items()):
         if gc_epochs[i] >= max(least, 0):
             continue
-        if scheme_of(chunk_id):
+        if retained and chunk_id in retained:
+            # The commit has this ID, so the copy of a stripe has no fallback to another one.
+            copy = PreparedChunk(chunk_id, retained[chunk_id].buffers, ())
+            gc_epochs[i] = await store.put_prepared(copy, durable=True, least=least)
+        elif scheme_of(chunk_id):
             try:
                 gc_epochs[i] = await store.keep_stripe(chunk_id, least=least)
             except DfsError:

@@ -1,12 +1,12 @@
 """Committing all stranded operations exactly once, or finding out that this is impossible."""
 
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import accumulate
 from typing import NamedTuple
 
 from dfs.client.chunks.renewal import renew_chunks
-from dfs.client.chunks.store import ChunkStore
+from dfs.client.chunks.store import ChunkStore, PreparedChunk
 from dfs.client.data.contents import nearby_runs
 from dfs.client.posix.namespace import Namespace
 from dfs.client.reintegration import merge
@@ -26,6 +26,8 @@ from dfs.volume.view import Txn, View
 GROUP, GROUP_BYTES = 200, 256 << 10  # operations and bytes per transaction
 LOOKUP_BYTES = 2 << 10  # count for each further place in a file, whose tree nodes must be cached
 
+Retained = Mapping[bytes, PreparedChunk]  # see `RetainedChunks`
+
 
 class SentOperations(NamedTuple):
     """The first waiting operations, which a session has sent without getting a result."""
@@ -37,11 +39,13 @@ class SentOperations(NamedTuple):
 
 
 async def renew_extents(
-    session: Session, chunks: ChunkStore, wanted: Iterable[Extent]
+    session: Session, chunks: ChunkStore, wanted: Iterable[Extent], retained: Retained | None = None
 ) -> tuple[int, set[bytes]]:
     """Renew chunks; returns the `oldest` for their commit, and those that no longer exist."""
     sizes = {extent.chunk_id: extent.chunk_length for extent in wanted if extent.data is None}
-    renew = partial(renew_chunks, chunks, session.cluster.clock, least=session.min_gc_epoch)
+    renew = partial(
+        renew_chunks, chunks, session.cluster.clock, least=session.min_gc_epoch, retained=retained
+    )
     failed: dict[bytes, DfsError] = {}
     oldest = await renew(sizes, lost=failed)
     for error in failed.values():
@@ -59,7 +63,14 @@ class StrandedReplay:
     earlier ones were closed. They raise `ReplayConflict`, or a `DfsError` that needs a new attempt.
     """
 
-    def __init__(self, stranded: StrandedChanges, namespace: Namespace, chunks: ChunkStore) -> None:
+    def __init__(
+        self,
+        stranded: StrandedChanges,
+        namespace: Namespace,
+        chunks: ChunkStore,
+        retained: Retained | None = None,
+    ) -> None:
+        self._retained = retained
         self.waiting = [op for op in stranded.operations if not merge.is_housekeeping(op)]
         sent = [op for op in self.waiting if op.number <= stranded.last_sent]
         self._sent: SentOperations | None = None
@@ -138,7 +149,7 @@ class StrandedReplay:
         Another client may still cause a conflict between two transactions. The volume then has a
         prefix that was applied while nothing conflicted, as if this client had crashed just now.
         """
-        oldest = await renew_written(session, self._chunks, self.waiting)
+        oldest = await renew_written(session, self._chunks, self.waiting, self._retained)
         moved = MovedDirectories(self._stranded, self._namespace, session)
         await _require_in_place(moved, self.waiting)  # It notes the files that did not exist yet.
         while self.waiting:
@@ -162,12 +173,15 @@ class StrandedReplay:
 
 
 async def renew_written(
-    session: Session, chunks: ChunkStore, operations: list[StrandedOperation]
+    session: Session,
+    chunks: ChunkStore,
+    operations: list[StrandedOperation],
+    retained: Retained | None = None,
 ) -> int:
     """Renew the chunks of operations, and return the `oldest` for their commits."""
     written = [each for op in operations for each in merge.written_extents(op).items()]
     wanted = (extent for _, found in written for extent in found)
-    oldest, gone = await renew_extents(session, chunks, wanted)
+    oldest, gone = await renew_extents(session, chunks, wanted, retained)
     for ino, found in written if gone else ():
         if any(extent.chunk_id in gone for extent in found):
             raise ReplayConflict("garbage collection has deleted new data of", ino)

@@ -1,6 +1,7 @@
 """The callbacks through which a session notifies its own parts and the layers above it."""
 
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
 
 from dfs.client.session.commit.staged_batch import StagedBatch
 from dfs.client.session.commit.stranded import HeldLock, ReintegrationResult
@@ -12,6 +13,7 @@ OnRecall = Callable[[Callable[[], None]], None]
 Renew = Callable[[Mapping[bytes, int]], Awaitable[int]]
 BeforeCommit = Callable[[Collection[bytes]], Awaitable[None]]
 StoreStaged = Callable[[StagedBatch], Awaitable[None]]
+Freeze = Callable[[], AbstractAsyncContextManager[None]]
 Reintegrate = Callable[[], Awaitable[ReintegrationResult]]
 
 DIRECTORY_SUMS = b"sums"  # in `Missing.hashes`: the operation waits for `SessionHooks.read_sums`
@@ -33,6 +35,7 @@ class SessionHooks:
         self.committed: list[OnChange] = []  # Session.on_own_commit
         self.closed: list[OnClosed] = []  # Session.on_closed
         self.flush_steps: list[Callable[[], Awaitable[None]]] = []  # Session.on_flush
+        self.freeze: Freeze | None = None  # Session.set_freezer
         self.is_uploading: Callable[[], bool] = bool  # Session.set_upload_probe
         self.written_files: Callable[[], Collection[int]] = tuple  # set_written_files_source
         self.lease_recall: OnRecall | None = None  # Session.on_lease_recall

@@ -19,11 +19,13 @@ from dfs.client.scheduler.scheduler import scheduler_of
 from dfs.client.session.commit.change_recorder import ChangeRecorder, Ranges
 from dfs.client.session.commit.commit_trace import CommitTrace
 from dfs.client.session.commit.committer import CommitCounts, Committer
+from dfs.client.session.commit.retained_chunks import RetainedChunks
 from dfs.client.session.commit.stranded import StrandedChanges
 from dfs.client.session.commit.transactions import Change, TransactionRunner
 from dfs.client.session.commit.write_lease import LEASE_SECONDS
 from dfs.client.session.hooks import (
     BeforeCommit,
+    Freeze,
     OnChange,
     OnClosed,
     OnFenced,
@@ -132,6 +134,7 @@ class Session(OldSessionNames):
         self._reporter = SendingReporter(state, self._committer.stall)
         self._lag = JournalLag(state, self._follower.omissions, self._reporter)
         self._flush_responder = FlushResponder(state, self._committer, self._reporter)
+        self.retained = RetainedChunks(state, self._committer.commit_pending)
         self.cluster = cluster
         self.volume = volume
         self.name = name
@@ -332,6 +335,10 @@ class Session(OldSessionNames):
         """Await `fn()` on `flush_sessions`; an error is logged, and the flush is not confirmed."""
         steps = self._state.hooks.flush_steps
         steps.insert(0 if first else len(steps), fn)
+
+    def set_freezer(self, fn: Freeze) -> None:
+        """Answer flushes within `fn()`, which stops all writes; see `requests.flushing`."""
+        self._state.hooks.freeze = fn
 
     def before_commit(self, fn: BeforeCommit) -> None:
         """Await `fn(keys)` briefly before keys that witnesses hold are sent to the journal."""

@@ -82,6 +82,15 @@ _TYPES = (
         "operations.md#disk-space",
     ),
     CheckType(
+        "BLOCK_VOLUME_WAITING",
+        ERROR,
+        "Writes to a block volume wait for space",
+        "Full disks refuse the new data of a mounted block volume. Its file system would take an"
+        " error for a broken disk, so its writes wait, and continue when there is space.",
+        "Delete snapshots or data of other volumes, or add capacity. Leave the volume mounted.",
+        "operations.md#disk-space",
+    ),
+    CheckType(
         "DISK_FAILED",
         ERROR,
         "A daemon cannot write to its disk",

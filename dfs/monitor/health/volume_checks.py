@@ -17,7 +17,7 @@ from dfs.cluster.map import CHUNK, METADATA
 from dfs.errors import DfsError
 from dfs.monitor.observation import ClusterObservation, Finding
 from dfs.monitor.report import VolumeSummary
-from dfs.monitor.volume_states import unreachable_data, write_obstacle
+from dfs.monitor.volume_states import availability_with_room, unreachable_data, write_obstacle
 from dfs.mounts.conflict_sessions import ConflictReport, parse_conflict_report
 
 NEAR, REACHED = 0.9, 0.99  # of a quota
@@ -32,6 +32,7 @@ def check_volumes(seen: ClusterObservation) -> Iterator[Finding]:
     for rule in (_lost, _audited, _refilling, _unavailable, _stripes, _backups, _old_clients):
         yield from rule(seen)
     yield from _mount_conflicts(seen)
+    yield from _waiting_block_volumes(seen)
     yield from seen.directories
     for volume in seen.volumes:
         for code, text in (*_quota(volume), *_replication(volume)):
@@ -50,6 +51,17 @@ def _mount_conflicts(seen: ClusterObservation) -> Iterator[Finding]:
         if found := parse_conflict_report(session):
             report, mount = found
             yield _CONFLICT_CODES[report], volume_name, printable(mount)
+
+
+def _waiting_block_volumes(seen: ClusterObservation) -> Iterator[Finding]:
+    mounted = [v for v in seen.volumes if v.block and any(c.mode != "ro" for c in v.clients)]
+    if not mounted:
+        return
+    model = seen.availability()
+    with_room = availability_with_room(seen)
+    for volume in mounted:
+        if write_obstacle(with_room, volume) and not write_obstacle(model, volume):
+            yield "BLOCK_VOLUME_WAITING", volume.name, "full disks refuse its new data"
 
 
 def _old_clients(seen: ClusterObservation) -> Iterator[Finding]:
@@ -167,6 +179,8 @@ def _stripes(seen: ClusterObservation) -> Iterator[Finding]:
 
 
 def _quota(volume: VolumeSummary) -> Iterator[tuple[str, str]]:
+    if volume.block:  # Its quota is the size of its image, which may be written completely.
+        return
     used = volume.counted_bytes, volume.inodes or 0
     for reached, text in fullness(*used, volume.quota_bytes, volume.quota_inodes):
         yield "QUOTA_REACHED" if reached else "QUOTA_NEAR", text

@@ -269,6 +269,7 @@ class FlushReply(NamedTuple):
     leader: int
     sending: tuple[int, ...] | None = None
     writing: tuple[tuple[int, tuple[int, ...]], ...] | None = None
+    frozen: tuple[int, bytes] | None = None
 
 
 FLUSH = Method(
@@ -281,7 +282,8 @@ FLUSH = Method(
     " another value waits briefly for that flush. The reply lists the writing sessions that have"
     " not confirmed yet as (sid, name), and the caller asks again. It omits those that have been"
     " silent for 45 s. `sending` has those whose writes are crossing a slow link, and `writing`"
-    " has (sid, inodes) for those that have answered with `vol.writing`.",
+    " has (sid, inodes) for those that have answered with `vol.writing`. `frozen` is the"
+    " (seq, root) of the checkpoint that `vol.frozen` has made for this flush or a later one.",
 )
 
 BARRIER = Method(
@@ -312,6 +314,31 @@ FLUSHED = Method(
     repeatable=True,
     about="A session confirms a flush. With `call` = 0, it reports that its writes are crossing a"
     " slow link, so that flushes and recalls wait longer.",
+)
+
+
+class FrozenRequest(NamedTuple):
+    volume: Id
+    sid: Count
+    call: Count
+    seq: Count
+    hops: Count | None = None
+
+
+class FrozenReply(NamedTuple):
+    done: bool
+
+
+FROZEN = Method(
+    "vol.frozen",
+    FrozenRequest,
+    FrozenReply,
+    senders=PROGRAM,
+    needs=Permission.WRITE,
+    repeatable=True,
+    about="The mount of a block volume has frozen its file system for the flush `call`, and has"
+    " committed everything by entry `seq`. The leader checkpoints that state for the replies of"
+    " `vol.flush`. The mount repeats the request until it is `done`, and then thaws.",
 )
 
 

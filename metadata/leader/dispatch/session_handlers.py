@@ -66,6 +66,7 @@ class SessionHandlers:
                 route(session_rpc.FLUSH, lambda s, r: s.flush(r.call), waits=MAX_WATCH),
                 route(session_rpc.BARRIER, lambda s, r: s.barrier(r.call), waits=MAX_WATCH),
                 route(session_rpc.FLUSHED, lambda s, r: s.flushed(r.sid, r.call)),
+                route(session_rpc.FROZEN, lambda s, r: s.frozen(r), waits=MAX_WATCH),
                 route(session_rpc.WRITING, lambda s, r: s.writing(r)),
                 route(session_rpc.CLOSE, lambda s, r: s.close((r.sid,))),
                 route(session_rpc.WITHDRAW, lambda s, r: s.withdraw(r.nonce)),

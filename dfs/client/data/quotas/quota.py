@@ -27,7 +27,7 @@ from dfs.client.session.hooks import FREE_SPACE
 from dfs.client.session.session import Session
 from dfs.client.session.view.fixed import FixedSession
 from dfs.volume import items
-from dfs.volume.block import check_limits
+from dfs.volume.block import BLOCK_SIZE, check_limits
 from dfs.volume.held import WHOLE_VOLUME
 from dfs.volume.localtxn import LocalTxn
 from dfs.volume.trees.tree import Missing
@@ -57,6 +57,7 @@ class Quota(VolumeLimits):
         "_watch",
         "directories",
         "estimate",
+        "is_device_size",
         "overdraft",
     )
 
@@ -73,6 +74,7 @@ class Quota(VolumeLimits):
         # write that did.
         self._overdrafts: dict[tuple[int, ...], int] = {}
         self.overdraft = 0  # the sum of those
+        self.is_device_size = False  # The quota limits nothing; see `FileSystem.serve_image`.
         self.estimate = UsageEstimate(session)
         self.directories = DirectoryLimits(session, self._trim_counted, self.estimate)
         self.by_directory = not isinstance(session, FixedSession)
@@ -118,6 +120,12 @@ class Quota(VolumeLimits):
         self._load()
         if self._by_bytes:
             self.estimate.count(txn, (WHOLE_VOLUME,), HeldTotals(held, 0, size))
+
+    def _admit_quota(
+        self, txn: Txn | None, get: Get, size: int, inodes: int, freed: tuple[int, int]
+    ) -> None:
+        if not self.is_device_size:
+            super()._admit_quota(txn, get, size, inodes, freed)
 
     def _taken_beyond(self, txn: Txn | None, get: Get, most: int) -> int | None:
         """The USAGE item reveals at once that other clients have extended files, but not by what.
@@ -208,6 +216,9 @@ class Quota(VolumeLimits):
         )
         total, free = capacity()
         max_bytes, max_inodes = limits
+        if self.is_device_size and not max_bytes:
+            # COMPAT(0.5): it can remove the quota. The image must not grow to the cluster's size.
+            max_bytes = BLOCK_SIZE
         if max_bytes:
             room = max(0, max_bytes - used - self.reserved)
             free = min(free, room) if total else room
@@ -239,6 +250,10 @@ class Quota(VolumeLimits):
         super().refuse(full, full_of_data, coming=coming)
         self._space_changed.set()
         self._space_changed = trio.Event()
+
+    async def wait_for_change(self) -> None:
+        """Wait for the next call of `refuse`."""
+        await self._space_changed.wait()
 
     def freed(self) -> None:
         """Report a deletion in a full cluster, so that writes wait for the space to come back."""
@@ -351,7 +366,7 @@ class Quota(VolumeLimits):
 
     def committed(self, file: OpenFile, size: int = 0) -> None:
         """Set the reservation to what the file's buffer adds to the content in the view."""
-        if not (file.buffer and self.limited):
+        if not (file.buffer and self.limited) or self.is_device_size:
             self.release(file)
             return
         try:

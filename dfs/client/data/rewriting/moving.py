@@ -171,6 +171,7 @@ class ExtentMover:
         if takes_leases or not session.rights(ino).leased_elsewhere:
             op = partial(self._replace, ino, runs, new)
             saved = await session.transact(op, oldest=gc_epoch or began)
+            session.retained.add([chunk])
             self.extents_saved += saved
             if (file := self._table.files.get(ino)) is not None:
                 file.cached_extents = None

@@ -424,6 +424,7 @@ class FileCommitter:
         """
         buffer = file.buffer
         locks = self._session.locks
+        retained = self._session.retained
         trace = attempt.trace
         target = LockTarget(file.ino | APPEND_LOCK_BIT, flock=False)
         requested = False
@@ -440,7 +441,9 @@ class FileCommitter:
         turn = take_append_lock if attempt.has_appends else None
         self._in_flight[file] = attempt
         try:
-            return await self._session.transact(op, oldest=oldest, kept=True, sent=trace, turn=turn)
+            if retained.bytes:
+                await retained.make_room()
+            done = await self._session.transact(op, oldest=oldest, kept=True, sent=trace, turn=turn)
         except DfsError:
             if file.buffer is buffer and (trace.in_doubt or trace.committed):
                 file.failures.reply_lost(attempt)
@@ -449,6 +452,11 @@ class FileCommitter:
             del self._in_flight[file]
             if requested:
                 locks.unlock(target, _APPEND_LOCK)
+        if retained.is_enabled:
+            sources = (segment.source for segment in attempt.segments)
+            uploads = dict.fromkeys(each for each in sources if isinstance(each, ChunkUpload))
+            retained.add(upload.prepared for upload in uploads if upload.prepared)
+        return done
 
     def size_with_writes(self, file: OpenFile, size: int) -> int:
         """Return a file's size if the view has `size`.

@@ -144,6 +144,7 @@ class InlineSpiller:
                     self.bytes += _length(part)
                     end = part[0].start + _length(part)
                     self._strays.remove_spilled(ino, [piece.start for piece in part], end)
+                session.retained.add([chunk])
 
 
 def _plan_chunks(runs: list[_Run]) -> list[list[_Run]]:

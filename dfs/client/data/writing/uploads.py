@@ -106,6 +106,8 @@ class ChunkUploader:
             upload.share_memory(prepared)
             upload.gc_epoch = await self.put(prepared, durable=durable) or began
             upload.chunk_id = prepared.chunk_id
+            if self._session.retained.is_enabled:
+                upload.prepared = prepared
         except DfsError as e:
             upload.error = e
             self._failed_at = trio.current_time()
@@ -149,7 +151,13 @@ class ChunkUploader:
     async def _renew(self, chunks: Mapping[bytes, int]) -> int:
         least = self._session.min_gc_epoch
         # The commit task must go on while only the chunkservers are away, or it misses recalls.
-        return await renew_chunks(without_waiting(self._chunks), self._clock, chunks, least=least)
+        return await renew_chunks(
+            without_waiting(self._chunks),
+            self._clock,
+            chunks,
+            least=least,
+            retained=self._session.retained.by_id(),
+        )
 
     async def wait_below(self, size: int) -> None:
         """Wait until at most `size` bytes are being uploaded, or an upload fails.

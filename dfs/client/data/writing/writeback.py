@@ -109,7 +109,7 @@ class WriteBack:
             while 0 <= file.append_start < offset + length:  # appended data needs its final offset
                 if not self._commits.commit_nowait(file):
                     await self._commits.commit(file)
-            if self._quota.limited:
+            if self._quota.limited and not self._quota.is_device_size:
                 admit = self._admit_cached if cached else self.admit
                 growth = await admit(file, offset, offset + length)
             if not file.buffer.size and self._site_updates.needs_veto(file.ino):

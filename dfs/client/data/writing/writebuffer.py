@@ -24,7 +24,8 @@ class ChunkUpload:
     """The data of one chunk upload, and its result: `chunk_id` on success, otherwise `error`."""
 
     __slots__ = (
-        "chunk_id", "error", "gc_epoch", "generation", "in_place", "length", "pieces", "starts",
+        "chunk_id", "error", "gc_epoch", "generation", "in_place", "length", "pieces", "prepared",
+        "starts",
     )  # fmt: skip
 
     def __init__(self, pieces: Sequence[Buffer]) -> None:
@@ -34,6 +35,7 @@ class ChunkUpload:
         self.in_place = False  # it overwrites parts of a file
         self.chunk_id = b""
         self.error: BaseException | None = None
+        self.prepared: PreparedChunk | None = None  # only for `Session.retained`
         self.gc_epoch = 0  # as `ChunkStore.put_prepared` returns it
         self.generation = 0  # of the session in which it was sent
 

@@ -97,6 +97,13 @@ def history(*, lacks_budget=False, **fields):
     return {"volume": {"history": replace(usual, **fields), "lacks_budget": lacks_budget}}
 
 
+def block_volume(*full):
+    """A mounted block volume that is written completely, beside these full daemons."""
+    mount = ClientActivity(1, "mount", "rwx", 0, False, 0)
+    volume = {"block": "ext4", "quota_bytes": GIB, "clients": [mount]}
+    return {"volume": volume} | {daemon: {"disk_level": "full"} for daemon in full}
+
+
 def audited(**fields):
     return {"audits": {"00": AuditResult(**fields)}}
 
@@ -147,6 +154,9 @@ CASES = [
     ("", {"c2": {"exit_reason": "EIO", "uptime": 4000, "errors": (("long ago", 1),)}}),
     ("DISK_FULL node2", {"m2": {"disk_level": "full", "problems": (("DISK_FAILED", "ENOSPC"),)}}),
     ("DISK_NEAR_FULL node2", {"c2": {"disk_level": "backfill"}}),
+    ("DISK_FULL node2", block_volume("c2")),
+    ("DISK_FULL node2 node3 node4; BLOCK_VOLUME_WAITING v", block_volume("c2", "c3", "c4")),
+    ("DISK_FULL node2 node3 node4; BLOCK_VOLUME_WAITING v", block_volume("m2", "m3", "m4")),
     ("DISK_FILLING node2", {"c2": {"disk_growth": (2 << 20, 3600)}}),
     ("", {"c2": {"disk_growth": (2 << 20, 600)}}),
     ("DISK_SLOW node2", {"c2": {"recent_syncs": (20, 10)}}),

@@ -54,6 +54,7 @@ def requests_for(sid, seq):
         vol.request(lock_rpc.GRANTED, sid=sid, have=seq, tickets=(), wait=0.0),
         vol.request(lock_rpc.RECLAIM, sid=sid, lost=1, asks=()),
         vol.request(session_rpc.FLUSHED, sid=sid, call=1),
+        vol.request(session_rpc.FROZEN, sid=sid, call=1, seq=seq),
         vol.request(session_rpc.WRITING, sid=sid, call=1, inodes=()),
         vol.request(lock_rpc.SURVEYED, sid=sid, seq=1, locks=(), gap=""),
         vol.close(sid),

@@ -1,0 +1,208 @@
+"""Snapshots, growth, deletion and fences of mounted block volumes."""
+
+# ruff: noqa: F811 - the imported fixture
+
+import contextlib
+import os
+import re
+import signal
+import subprocess
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from dfs.block import freezing, growth, lifetime, trimming
+from dfs.block.stack import stack_at
+from dfs.system.command_line import command_line
+from dfs.system.progress import with_descendants
+from tests.support.clusters.block_volumes import (
+    blocks,  # noqa: F401 - a fixture
+    image_mount_of,
+    supervisor_of,
+)
+from tests.support.waiting import wait_until
+
+pytestmark = [
+    pytest.mark.mount,
+    pytest.mark.full,
+    pytest.mark.needs("loop", "mkfs.ext4", "mkfs.xfs"),
+]
+
+MIB = 1 << 20
+
+
+def size_of(target):
+    usage = os.statvfs(target)
+    return usage.f_blocks * usage.f_frsize
+
+
+def image_of(target):
+    return image_mount_of(target) / "image"
+
+
+def write_synced(path, data):
+    with path.open("wb", buffering=0) as file:
+        file.write(data)
+        os.fsync(file)
+
+
+def run(*command):
+    return subprocess.run(command, check=True, capture_output=True, text=True).stdout
+
+
+def is_upkeep(pid):
+    return b"dfs.block.upkeep" in command_line(pid)
+
+
+def parent_of(pid):
+    return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
+
+
+def test_a_snapshot_is_clean_and_has_unsynced_files(blocks):
+    volume = blocks.create()
+    target = blocks.mount(volume)
+    (target / "file").write_text("unsynced")
+    blocks.cluster.dfs("snapshot", "create", volume, "s")
+    write_synced(target / "later", b"thawed")
+    blocks.cluster.dfs("volume", "clone", "--snapshot", "s", volume, f"{volume}-clone")
+    device = blocks.mount(f"{volume}-clone", "--device") / "device"
+    assert "needs_recovery" not in run("dumpe2fs", "-h", device)
+    assert run("debugfs", "-R", "cat file", device) == "unsynced"
+
+
+@pytest.mark.parametrize(("fs_type", "name"), [("xfs", "file"), ("raw", "device")])
+def test_a_clone_has_unsynced_writes(blocks, fs_type, name):
+    volume = blocks.create(fs_type)
+    with (blocks.mount(volume) / name).open("wb", buffering=0) as file:
+        file.write(b"unsynced")
+        blocks.cluster.dfs("volume", "clone", volume, f"{volume}-clone")
+    with (blocks.mount(f"{volume}-clone") / name).open("rb") as file:
+        assert file.read(8) == b"unsynced"
+
+
+def test_an_encrypted_volume_is_sent_as_a_block_volume(blocks, tmp_path, monkeypatch):
+    key = tmp_path / "key"
+    key.touch(0o600)
+    key.write_text(os.urandom(32).hex())
+    monkeypatch.setenv("DFS_KEY_FILE", str(key))
+    dfs = blocks.cluster.dfs
+    dfs("volume", "create", "--block", "64M", "--encrypt", "sealed-block")
+    (blocks.mount("sealed-block") / "file").write_text("an unsynced secret")
+    dfs("send", "sealed-block", "-o", tmp_path / "stream")
+    dfs("receive", "received-block", "-i", tmp_path / "stream")
+    assert (blocks.mount("received-block") / "file").read_text() == "an unsynced secret"
+
+
+@pytest.mark.parametrize("victims", ["child", "mount", "child and mount"])
+def test_a_freeze_ends_whichever_process_dies(blocks, victims):
+    volume = blocks.create(size="64M")
+    target = blocks.mount(volume)
+    supervisor = supervisor_of(target)
+
+    def holder():
+        for pid in filter(is_upkeep, with_descendants([supervisor])):
+            with contextlib.suppress(OSError):
+                if re.search("select|poll", Path(f"/proc/{pid}/wchan").read_text()):
+                    return pid
+        return None
+
+    with ThreadPoolExecutor() as pool:
+        for _ in range(10):  # A freeze is short, so the search can miss it.
+            request = pool.submit(blocks.cluster.dfs, "snapshot", "create", volume, check=False)
+            while not (child := holder()) and not request.done():
+                time.sleep(0.002)
+            if child:
+                break
+        for name, pid in (("child", child), ("mount", parent_of(child))):
+            if name in victims:
+                os.kill(pid, signal.SIGKILL)
+        try:
+            pool.submit(write_synced, target / "file", b"thawed").result(timeout=60)
+        finally:
+            freezing.thaw(stack_at(target))
+
+
+def test_a_frozen_stack_without_processes_is_removed(blocks):
+    target = blocks.mount(blocks.create(size="64M"))
+    stack = stack_at(target)
+    processes = with_descendants([supervisor_of(target)])
+    run("fsfreeze", "--freeze", target)
+    for pid in processes:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+    wait_until(lambda: lifetime.has_failed(stack))
+    blocks.cluster.dfs("umount", target, check=False)
+    wait_until(lambda: not stack.is_attached())
+
+
+def test_xfs_grows_online_and_finishes_an_interrupted_growth(blocks):
+    volume = blocks.create("xfs")
+    target = blocks.mount(volume)
+    blocks.cluster.dfs("volume", "set", "--quota-bytes", "1G", volume)
+    wait_until(lambda: size_of(target) > 900 * MIB)
+    assert growth.grow(image_of(target), at_least=1024 * MIB) == 1024 * MIB
+    os.truncate(image_of(target), 2048 * MIB)  # the first step of a growth
+    blocks.cluster.dfs("mount", "--upgrade", volume, target)
+    wait_until(lambda: size_of(target) > 1900 * MIB)
+
+
+def test_a_raw_device_grows_online(blocks):
+    volume = blocks.create("raw")
+    with (blocks.mount(volume) / "device").open("rb", buffering=0) as device:
+        blocks.cluster.dfs("volume", "set", "--quota-bytes", "1G", volume)
+        wait_until(lambda: device.seek(0, os.SEEK_END) == 1024 * MIB)
+
+
+def test_ext4_has_grown_by_the_next_mount(blocks):
+    volume = blocks.create(size="64M")
+    target = blocks.mount(volume)
+    data = os.urandom(MIB)
+    (target / "file").write_bytes(data)
+    blocks.cluster.dfs("volume", "set", "--quota-bytes", "1G", volume)
+    with contextlib.suppress(growth.GrowthRefused):
+        growth.grow(image_of(target), at_least=1024 * MIB)
+    wait_until(lambda: not any(map(is_upkeep, with_descendants([supervisor_of(target)]))))
+    (image_mount_of(target) / growth.GROWING_IMAGE).write_text("left by a crash")
+    blocks.cluster.dfs("umount", target)
+    target = blocks.mount(volume)
+    assert size_of(target) > 900 * MIB
+    assert (target / "file").read_bytes() == data
+    assert list(image_mount_of(target).iterdir()) == [image_of(target)]
+    assert image_of(target).stat().st_blocks * 512 < 100 * MIB
+
+
+@pytest.mark.parametrize(("fs_type", "discards"), [("ext4", True), ("xfs", True), ("ext4", False)])
+def test_a_deleted_file_gives_its_space_back(blocks, fs_type, discards):
+    target = blocks.mount(blocks.create(fs_type))
+    write_synced(target / "file", b"x" * 8 * MIB)
+    before = image_of(target).stat().st_blocks
+    if not discards:  # as if a crash had lost them
+        run("mount", "-o", "remount,nodiscard", target)
+    (target / "file").unlink()
+    run("sync", "--file-system", target)
+    if not discards:
+        trimming.trim(stack_at(target))
+    wait_until(lambda: (before - image_of(target).stat().st_blocks) * 512 > 7 * MIB)
+
+
+def test_a_rolled_back_mount_writes_nothing_more(blocks):
+    volume = blocks.create(size="64M")
+    target = blocks.mount(volume)
+    (target / "file").write_text("old")
+    blocks.cluster.dfs("snapshot", "create", volume, "s")
+    write_synced(target / "file", b"new")
+    blocks.cluster.dfs("snapshot", "rollback", "--force", volume, "s")
+    for _ in range(2):
+        with pytest.raises(OSError, match=r"Input/output error|Read-only"):
+            write_synced(target / "file", b"late")
+    assert (blocks.mount(volume) / "file").read_text() == "old"
+
+
+@pytest.mark.parametrize("fs_type", ["ext4", "raw"])
+def test_a_plain_umount_ends_the_image_mount(blocks, fs_type):
+    target = blocks.mount(blocks.create(fs_type, "64M"))
+    supervisor = supervisor_of(target)
+    run("umount", target)
+    wait_until(lambda: not any(command_line(supervisor)))

@@ -1,0 +1,199 @@
+"""An image mount fails only as a disk can: it waits for space and for the network."""
+
+import contextlib
+import errno
+import os
+from math import inf
+from random import Random
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+from dfs.base.ids import ROOT_INO
+from dfs.client.capacity import watching
+from dfs.client.registry import create_volume, open_registry
+from dfs.client.session.naming import make_session_name
+from dfs.cluster.map import CHUNK, METADATA
+from dfs.errors import FsError, InvalidArgument
+from dfs.fuse.binding import FUSEError
+from dfs.fuse.cache.coherence import KernelCache
+from dfs.fuse.handlers.contents import KEEP_SIZE, PUNCH_HOLE
+from dfs.fuse.image import space
+from dfs.fuse.image.handlers import ImageOperations
+from dfs.fuse.kernel.transport import KernelTransport
+from dfs.geo.linking import become_site
+from dfs.metadata.gc.cycle import GcCycle
+from dfs.metadata.gc.refcounts import RefCounts
+from dfs.testing.clusters.whole_cluster import make_whole_cluster
+from dfs.testing.simulator.disk import SimDisk
+from tests.support.costs.model_kernel import ModelCaches
+
+pytestmark = pytest.mark.full
+
+SIZE = 1 << 20
+DATA = Random(1).randbytes(SIZE // 4)
+ROOT = SimpleNamespace(uid=0, gid=0, pid=0, umask=0)
+
+
+class Device:
+    """Sends the requests of a loop device."""
+
+    def __init__(self, fs, handlers, handle):
+        self.fs = fs
+        self._handlers = handlers
+        self._handle = handle
+
+    async def write(self, offset, data):
+        await self._handlers.write(self._handle, offset, data, ROOT, False, os.O_DIRECT)
+
+    async def flush(self):
+        await self._handlers.fsync(self._handle, False)
+
+    async def discard(self, offset, length):
+        await self._handlers.fallocate(self._handle, PUNCH_HOLE | KEEP_SIZE, offset, length, ROOT)
+
+    async def store(self, offset, data):
+        await self.write(offset, data)
+        await self.flush()
+
+
+@contextlib.asynccontextmanager
+async def cluster_with_volume():
+    async with make_whole_cluster(Random(1)) as world:
+        await create_volume(world.connect("operator"), "v", {"block": "raw", "quota_bytes": SIZE})
+        yield world
+
+
+@contextlib.asynccontextmanager
+async def attached(world):
+    cluster = world.connect("mount")
+    async with (
+        watching(cluster) as watch,
+        world.filesystem(
+            cluster, "v", mode="rwx", deadline=inf, name=make_session_name("mount /m", 1, 7)
+        ) as fs,
+        trio.open_nursery() as nursery,
+    ):
+        fs.quota.use_cluster_watch(watch)
+        await watch.tell_now(fs.session.volume, fs.refuse)
+        handlers = ImageOperations(fs, KernelCache(fs, ModelCaches()), KernelTransport().forms)
+        nursery.start_soon(handlers.space.run)
+        opened, _ = await handlers.create(ROOT_INO, b"image", 0o100600, os.O_RDWR, ROOT)
+        device = Device(fs, handlers, opened.fh)
+        await device.store(SIZE - 1, b"\0")
+        await trio.sleep(1)
+        yield device
+        nursery.cancel_scope.cancel()
+
+
+async def stored(world, length=SIZE // 4):
+    async with world.filesystem(world.connect("reader"), "v", mode="ro") as fs:
+        handle = await fs.open((await fs.lookup(ROOT_INO, b"image")).ino)
+        return bytes(await fs.read(handle, 0, length))
+
+
+def set_full(world, role, full):
+    for machine in world.machines:
+        machine.disks[role].full = full
+
+
+async def test_an_image_can_be_written_completely_again_and_again():
+    async with cluster_with_volume() as world, attached(world) as device:
+        for _ in range(2):
+            await device.write(0, DATA * 4)
+            await device.store(0, DATA * 4)
+
+
+@pytest.mark.parametrize(("role", "sectors"), [(CHUNK, 0), (METADATA, 120)])
+async def test_writes_wait_for_full_disks_and_continue(role, sectors):
+    async def fill():
+        # Scattered sectors are stored inline, and use up what the journals have preallocated.
+        for number in range(sectors):
+            await device.store(number % 64 * 16384, Random(number).randbytes(16000))
+            await trio.sleep(0.6)
+        await device.store(0, DATA * 4)
+
+    async with cluster_with_volume() as world, attached(world) as device:
+        set_full(world, role, True)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(fill)
+            await trio.sleep(150)
+            assert nursery.child_tasks
+            set_full(world, role, False)
+        assert await stored(world, SIZE) == DATA * 4
+
+
+@pytest.mark.parametrize("role", [CHUNK, METADATA])
+async def test_a_full_cluster_takes_the_writes_of_a_deletion_but_no_more(role, monkeypatch):
+    def usage(disk):
+        return 100 << 30, (5 << 30) - 1 if disk in full else 50 << 30
+
+    full = []
+    monkeypatch.setattr(SimDisk, "usage", usage)
+    monkeypatch.setattr(space, "ALLOWANCE", len(DATA))
+    async with cluster_with_volume() as world, attached(world) as device:
+        full += [machine.disks[role] for machine in world.machines]
+        await trio.sleep(40)
+        assert device.fs.quota.full or device.fs.quota.full_of_data
+        with trio.fail_after(1):
+            await device.store(0, DATA)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(device.store, 0, DATA[::-1])
+            await trio.sleep(10)
+            assert nursery.child_tasks
+            await device.discard(0, len(DATA))
+        assert await stored(world) == DATA[::-1]
+
+
+@pytest.mark.parametrize("has_reader", [False, True], ids=["same session", "new session"])
+async def test_unsynced_data_survives_a_partition_in_which_its_chunk_is_collected(has_reader):
+    async with cluster_with_volume() as world, attached(world) as device:
+        session = device.fs.session
+        for _ in range(20):  # The session gets the write lease.
+            await device.store(0, b"x")
+        await device.write(0, DATA)
+        await device.fs.files.writeback.commit_all()
+        assert session.has_pending
+        world.network.isolate("mount")
+        if has_reader:
+            await stored(world)
+        table = RefCounts(":memory:")
+        deleted = 0
+        for _ in range(6):
+            await trio.sleep(20)
+            deleted += (await GcCycle(world.connect("collector"), table, urgent=True).run()).deleted
+        assert deleted
+        world.network.heal()
+        await device.flush()
+        await session.commit_pending()
+        assert session.generation == 1 + has_reader
+        assert await stored(world) == DATA
+        session.retained.release_committed()
+        assert session.retained.bytes == 0
+
+
+async def test_nothing_is_written_after_a_lost_write():
+    async def lose_a_write():
+        async with attached(world) as device:
+            await device.write(0, DATA)
+            (file,) = device.fs.files.dirty.files.values()
+            device.fs.files.errors.discard_writes(file, "a test has dropped it")
+            for _ in range(3):
+                with pytest.raises(FUSEError) as failure:
+                    await device.store(0, DATA)
+                assert failure.value.errno == errno.EIO
+            ended.append(device.fs.session.has_ended)
+
+    ended = []
+    async with cluster_with_volume() as world:
+        with pytest.raises(FsError):
+            await lose_a_write()
+        assert ended == [True]
+        assert not any(await stored(world))
+
+
+async def test_a_block_volume_cannot_become_a_site():
+    async with cluster_with_volume() as world, open_registry(world.connect("cli")) as volumes:
+        with pytest.raises(InvalidArgument, match="use a mirror"):
+            await become_site(volumes, await volumes.find("v"), "here")
