@@ -12,17 +12,20 @@ import errno
 import logging
 import os
 import signal
+import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 from functools import partial
 from math import inf
 
 import trio
 
+from dfs.block.stack import stack_over
 from dfs.client.filesystem import FileSystem
 from dfs.client.hard.outages import DEADLINE
 from dfs.client.session.session import Session
 from dfs.errors import DfsError, FsError
 from dfs.fuse.cache.coherence import KernelCache
+from dfs.fuse.processes.visitor import run_visitor
 from dfs.fuse.survive.supervisor import is_disconnected
 from dfs.fuse.transport import FuseTransport
 from dfs.fuse.writeback import write_back
@@ -100,6 +103,7 @@ async def until_signal(
         transport.stop()
         return
     fs.outages.limit_waiting(daemons)
+    await _stop_block_stack(fs, mountpoint, cache, daemons)
     # The mount must still be serving to receive the kernel's dirty pages.
     collect = partial(_collect_last_pages, fs, mountpoint, transport, cache)
     collected = False
@@ -118,6 +122,21 @@ async def until_signal(
         with _move_on_unless_starved(FLUSH_TIMEOUT, daemons, uploading):
             await collect()
     transport.stop()
+
+
+async def _stop_block_stack(
+    fs: FileSystem, mountpoint: str, cache: KernelCache, daemons: Pids
+) -> None:
+    """Write out the file system above an image mount, and report a loss if that fails."""
+    for stack in filter(None, (stack_over(mount.device) for mount in mounts_at(mountpoint))):
+        images = list(cache.open_inodes.all())
+        why = f"no progress for {FLUSH_TIMEOUT:g} s"
+        with _move_on_unless_starved(FLUSH_TIMEOUT, daemons, fs.files.uploads.is_progressing):
+            why = await run_visitor(
+                sys.executable, "-P", "-m", "dfs.block.stopping", stack.image_device
+            )
+        if why and not fs.read_only:
+            fs.files.errors.report_losses(images, f"its file system was not written out: {why}")
 
 
 async def _outlive_containers(

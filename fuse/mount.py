@@ -41,6 +41,7 @@ from dfs.fuse.ids.mapped import MappedOperations
 from dfs.fuse.ids.rooted import find_folder, rooted, rooted_invalidator
 from dfs.fuse.ids.squashed import SquashedOperations
 from dfs.fuse.image.handlers import ImageOperations
+from dfs.fuse.image.replay import ReplayOperations
 from dfs.fuse.kernel.mounting import unmount
 from dfs.fuse.kernel.transport import KernelTransport
 from dfs.fuse.locking.barrier import LockBarrier
@@ -127,7 +128,7 @@ class MountOptions:
         if not self.relatime:
             options.add("noatime")
         options.update(name for name in ("noexec", "dev", "suid") if getattr(self, name))
-        if self.read_only:
+        if self.read_only and not self.image:  # see `dfs.fuse.image.replay`
             options.add("ro")
         if self.syncfs:
             options.add("blkdev")
@@ -179,6 +180,8 @@ def _handler_factory(options: MountOptions, root: int) -> Callable[..., Operatio
     """Choose the class of the handlers, so that a mount pays only for the options that it uses."""
     if options.image and options.exclusive:
         return ImageOperations
+    if options.image and options.read_only:
+        return partial(ReplayOperations, mountpoint=options.mountpoint)
     if options.anonymous is not None:
         return partial(
             rooted(SquashedOperations, root),

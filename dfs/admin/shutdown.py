@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterable
 from functools import cache
 from pathlib import Path
 
+from dfs.block.stack import stack_of
 from dfs.mounts.mount_users import describe_process, loop_devices, pids, using_processes
 from dfs.mounts.serving import mount_point
 from dfs.system.command_line import command_line
@@ -153,7 +154,8 @@ def _move(processes: list[int], group: str) -> None:
 
 def _remaining_users() -> set[int]:
     """Return the processes that use a mount and have outlived their unit, as cron jobs do."""
-    found = {pid for mount in mounts() if mount.kind == KIND for pid in using_processes(mount)}
+    ours = [mount for mount in mounts() if mount.kind == KIND or stack_of(mount)]
+    found = {pid for mount in ours for pid in using_processes(mount)}
     found -= {1, *_with_descendants(_mount_processes())}
     jobs = _stop_jobs()
     return {pid for pid in found if control_group(pid).name not in jobs}

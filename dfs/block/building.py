@@ -201,14 +201,18 @@ def _damaged(volume: BlockVolume, cause: str) -> Corrupt:
 def _mount_node(stack: BlockStack, device: OpenLoop, target: Path, owner: os.stat_result) -> None:
     """Mount a tmpfs with the device node, which thus is in the mount table and ends at a reboot.
 
-    The node comes last, so that it never names a device that the kernel may give to another file.
+    The tmpfs appears complete, and only after the kernel can no longer give the device to another
+    file. If this process dies in between, the image mount releases the device.
     """
-    linux.mount(stack.raw_source, target, "tmpfs", os.ST_NOSUID | os.ST_NOEXEC, "mode=755,size=4k")
+    tmpfs = linux.mount_detached("tmpfs", stack.raw_source)
     try:
+        os.chmod(".", 0o755, dir_fd=tmpfs)  # noqa: S103 - the node has its own mode
+        os.mknod(DEVICE_NODE, stat.S_IFBLK | 0o600, os.fstat(device.fd).st_rdev, dir_fd=tmpfs)
+        os.chown(DEVICE_NODE, owner.st_uid, owner.st_gid, dir_fd=tmpfs)
         loop.keep_attached(device)
-        os.mknod(target / DEVICE_NODE, stat.S_IFBLK | 0o600, os.fstat(device.fd).st_rdev)
-        os.chown(target / DEVICE_NODE, owner.st_uid, owner.st_gid)
+        linux.attach_mount(tmpfs, target)
     except OSError:
-        linux.detach_mount(target)
         loop.detach(device.fd)
         raise
+    finally:
+        os.close(tmpfs)

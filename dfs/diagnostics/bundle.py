@@ -16,6 +16,7 @@ from urllib.parse import quote
 import trio
 
 from dfs.admin.membership.members import history, history_as_json, map_as_json
+from dfs.block.stack import stack_of
 from dfs.client.connect import Cluster
 from dfs.diagnostics.connection_checks import TIMEOUT, daemons_of
 from dfs.diagnostics.doctor import Examination
@@ -90,7 +91,7 @@ def _machine() -> dict[str, object]:
         "system": platform.platform(),
         "cpus": os.cpu_count(),
         "load": os.getloadavg(),
-        "mounts": [mount._asdict() for mount in mounts() if mount.kind == KIND],
+        "mounts": [mount._asdict() for mount in mounts() if mount.kind == KIND or stack_of(mount)],
     }
 
 

@@ -13,6 +13,8 @@ import trio
 
 from dfs.admin.mounting.mounts import is_dead
 from dfs.base.formatting import count
+from dfs.block.lifetime import has_failed
+from dfs.block.stack import BlockStack, stack_of
 from dfs.monitor.report import Severity
 from dfs.mounts.mount_users import is_stopped, pids
 from dfs.mounts.serving import mount_point
@@ -127,6 +129,8 @@ async def check_mounts() -> LocalCheck:
     devices = {mount.point: mount.device for mount in mounts() if mount.kind == KIND}
     servers = {pid: point for pid in pids() if (point := mount_point(pid)) and point in devices}
     served = {devices[point] for point in servers.values()}
+    targets = {mount.point: stack for mount in mounts() if (stack := stack_of(mount))}
+    images = {stack.image_device for stack in targets.values()}  # They end with their targets.
     problems = [
         f"the process of {point} is stopped: kill -CONT {pid}"
         for pid, point in servers.items()
@@ -142,9 +146,20 @@ async def check_mounts() -> LocalCheck:
             return
         problems.append(f"{point} does not answer: dfs umount --lazy {shlex.quote(point)}")
 
+    async def probe_block(point: str, stack: BlockStack) -> None:
+        with trio.move_on_after(MOUNT_TIMEOUT):
+            if await trio.to_thread.run_sync(has_failed, stack, abandon_on_cancel=True):
+                problems.append(
+                    f"the device of {point} has failed: dfs umount {shlex.quote(point)}"
+                )
+            return
+        problems.append(f"{point} does not answer: dfs umount --lazy {shlex.quote(point)}")
+
     async with trio.open_nursery() as nursery:
+        for point, stack in targets.items():
+            nursery.start_soon(probe_block, point, stack)
         for point, device in devices.items():
-            if device not in served:
+            if device not in served | images:
                 nursery.start_soon(probe, point)
     if not problems:
         return LocalCheck("mounts", f"{count(len(devices), 'mount')}, none of them dead")

@@ -18,6 +18,7 @@ _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
 _FSOPEN, _FSCONFIG, _FSMOUNT, _FSPICK = 430, 431, 432, 433
 _MNT_DETACH, _UMOUNT_NOFOLLOW = 2, 8  # <sys/mount.h>
 _FS_CLOEXEC, _FSCONFIG_SET_STRING, _FSCONFIG_CMD_CREATE = 1, 1, 6  # <linux/mount.h>
+_MOVE_MOUNT, _MOVE_FROM_FD = 429, 4  # the call, and MOVE_MOUNT_F_EMPTY_PATH
 _FSPICK_EMPTY_PATH, _FSCONFIG_CMD_RECONFIGURE = 8, 7
 _AT_FDCWD, _AT_STATX_DONT_SYNC = -100, 0x4000  # <linux/fcntl.h>
 _OPEN_TREE, _OPEN_TREE_CLONE, _AT_EMPTY_PATH = 428, 1, 0x1000
@@ -128,6 +129,11 @@ def has_capability(number: int) -> bool:
     with open("/proc/self/status", "rb") as status:  # noqa: PTH123 - pathlib is a costly import
         (line,) = (line for line in status if line.startswith(b"CapEff:"))
     return bool(int(line.split()[1], 16) >> number & 1)
+
+
+def attach_mount(root: int, target: os.PathLike[str]) -> None:
+    """Attach the result of `mount_detached` at a path; raises `OSError`."""
+    _checked(_libc.syscall(_MOVE_MOUNT, root, b"", _AT_FDCWD, os.fsencode(target), _MOVE_FROM_FD))
 
 
 def reconfigure(root: int) -> None:

@@ -8,6 +8,7 @@ import secrets
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
@@ -22,6 +23,7 @@ from dfs.block.building import BlockVolume, TargetOptions, build, check_machine
 from dfs.block.memory_checks import check_local_daemons, check_local_files
 from dfs.block.stack import stack_at, stack_over
 from dfs.errors import ConfigError, DfsError, InUse
+from dfs.mounts.eviction_note import NOTE_VARIABLE
 from dfs.mounts.mount_users import namespace_of
 from dfs.mounts.serving import serving
 from dfs.system import systemd
@@ -140,17 +142,26 @@ class ForegroundBlockMount:
     """`dfs mount --foreground`, which stands in for the image mount towards a shell or systemd."""
 
     _child: subprocess.Popen[bytes]
+    _point: Path
 
     def __init__(self, request: BlockMountRequest) -> None:
         self._request = request
 
     def run(self) -> int:
         """Mount, wait for the end of the image mount, and return its status. Raises `DfsError`."""
-        try:
-            _mount(self._request, partial(start_mount, launch=self._launch))
-        except DfsError as e:
-            systemd.notify(systemd.status(f"error: {e}"))
-            raise
+        with tempfile.TemporaryDirectory(prefix="dfs-mount-") as directory:
+            note = Path(directory, "evicted")
+            start = partial(start_mount, launch=self._launch, variables={NOTE_VARIABLE: str(note)})
+            try:
+                _mount(self._request, start)
+            except DfsError as e:
+                systemd.notify(systemd.status(f"error: {e}"))
+                if not note.exists():
+                    raise
+                return os.EX_NOPERM  # systemd must not restart an evicted mount.
+            return self._serve()
+
+    def _serve(self) -> int:
         for number in _FORWARDED:
             if signal.getsignal(number) != signal.SIG_IGN:
                 signal.signal(number, lambda received, _: self._child.send_signal(received))
@@ -161,15 +172,20 @@ class ForegroundBlockMount:
         return status if status >= 0 else 1
 
     def _launch(
-        self, process: ManagedProcess, arguments: list[str], ready: int, _: Mapping[str, str]
+        self,
+        process: ManagedProcess,
+        arguments: list[str],
+        ready: int,
+        variables: Mapping[str, str],
     ) -> subprocess.Popen[bytes]:
         """Start a process that shares this one's output, and does not report to systemd."""
         *options, point = arguments
         command = [sys.executable, "-P", *LAUNCH, *process.command, *options]
+        ours = {**environment("fuse"), **variables}
         self._point = Path(point)
         self._child = subprocess.Popen(  # noqa: S603 - our own interpreter and module
             [*command, "--ready-fd", str(ready), point],
-            env={k: v for k, v in environment("fuse").items() if k not in systemd.VARIABLES},
+            env={k: v for k, v in ours.items() if k not in systemd.VARIABLES},
             pass_fds=[ready],
             start_new_session=True,  # Ctrl-C must not reach the children that flush the target.
         )

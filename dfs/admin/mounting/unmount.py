@@ -334,7 +334,9 @@ def _run_umount(mount: MountEntry, servers: list[int], *, lazy: bool) -> None:
         try:
             _, output = communicate(process, deadline)
         except subprocess.TimeoutExpired:
-            if any(map(is_hard, servers)):  # The path is detached, so no later command could do it.
+            # The path is detached, so no later command could do it. A block volume still has the
+            # path of its image mount, and ends by itself once the kernel has written everything.
+            if mount.kind == KIND and any(map(is_hard, servers)):
                 _terminate(mount, servers)
                 process.communicate()
                 return

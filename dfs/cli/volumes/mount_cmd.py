@@ -28,7 +28,7 @@ from dfs.cli.common.suggestions import directories
 from dfs.cli.common.units import MebibytesType
 from dfs.cli.display.progress_line import ProgressLine
 from dfs.cli.volumes.mount_config import ConfiguredCommand, implies_encryption
-from dfs.errors import ConfigError, DfsError, Forbidden
+from dfs.errors import ConfigError, Forbidden
 from dfs.mounts.mount_options import (
     DISK_CACHE_OPTIONS,
     MOUNT_OPTIONS,
@@ -38,7 +38,6 @@ from dfs.mounts.mount_options import (
 )
 
 if TYPE_CHECKING:
-    from dfs.admin.mounting.block_mounts import BlockMountRequest
     from dfs.block.building import BlockVolume
     from dfs.client.states import State
 
@@ -171,7 +170,7 @@ def mount(
       dfs mount --at "yesterday 14:00" photos /mnt/before
     """
     from dfs.admin.local import LAUNCH, environment
-    from dfs.admin.mounting.block_mounts import BlockMountRequest, mount_block
+    from dfs.admin.mounting.block_mounts import BlockMountRequest, ForegroundBlockMount, mount_block
     from dfs.admin.mounting.mounts import (
         check_mount_point,
         forget_dead,
@@ -229,7 +228,7 @@ def mount(
             file, block, volume_id, where, flags, target._replace(device=device)
         )
         if foreground:
-            sys.exit(_serve_block(request))
+            sys.exit(ForegroundBlockMount(request).run())
         if not target.read_only and (warning := flusher_warning()):
             warn(warning)
         start = partial(mount_block, request)
@@ -257,19 +256,6 @@ def mount(
         "pid": pid,
         "time_ns": None if found is None else found.time,
     }
-
-
-def _serve_block(request: "BlockMountRequest") -> int:
-    from dfs.admin.mounting.block_mounts import ForegroundBlockMount
-    from dfs.volume.grants.evictions import eviction_behind
-
-    try:
-        return ForegroundBlockMount(request).run()
-    except DfsError as e:
-        if not eviction_behind(e):
-            raise
-        warn(str(e))
-        return os.EX_NOPERM  # As for any evicted mount, systemd must not try again.
 
 
 async def _check_disk_cache(parent: Path, mountpoint: Path) -> None:

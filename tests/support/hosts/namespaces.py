@@ -10,4 +10,11 @@ def forgets(keep=None):
     below `keep` stay.
     """
     others = f" | grep -v ^{shlex.quote(str(keep))}" if keep else ""
-    return f"findmnt -rno TARGET -t fuse.dfs,fuseblk.dfs{others} | xargs -rd '\\n' umount -i -l || true; "
+    # The size limit of a block volume's loop device has 19 digits; see `dfs.block.stack`.
+    loops = "grep -slE '^[0-9]{19}$' /sys/block/loop*/loop/sizelimit | cut -d/ -f4"
+    volumes = (
+        "{ set +e; findmnt -rno TARGET -t fuse.dfs,fuseblk.dfs;"
+        " findmnt -rno SOURCE,TARGET -t tmpfs | sed -n 's/^dfs-block:[^ ]* //p';"
+        f" {loops} | xargs -rI@ findmnt -rno TARGET -S /dev/@; }}"
+    )
+    return f"{volumes}{others} | xargs -rd '\\n' umount -i -l || true; "
