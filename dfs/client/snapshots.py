@@ -74,7 +74,8 @@ def check_snapshot_name(name: str) -> None:
         )
 
 
-def _log_unsynced(mount: str) -> None:
+def log_unsynced(mount: str) -> None:
+    """Log a mount that has not answered a flush."""
     log.warning("a mount did not sync in time, so its last writes may be missing: %s", mount)
 
 
@@ -90,7 +91,7 @@ class StateCapture:
         self,
         volumes: Registry,
         info: VolumeInfo,
-        on_unsynced: Callable[[str], None] = _log_unsynced,
+        on_unsynced: Callable[[str], None] = log_unsynced,
     ) -> None:
         self._volumes = volumes
         self._info = info
@@ -128,7 +129,7 @@ async def create_snapshot(
     *,
     by: str = "",
     state: State | None = None,
-    on_unsynced: Callable[[str], None] = _log_unsynced,
+    on_unsynced: Callable[[str], None] = log_unsynced,
 ) -> State:
     """Create a snapshot of all that is committed now, or of the restore point `state`.
 

@@ -95,6 +95,18 @@ def test_an_encrypted_volume_is_sent_as_a_block_volume(blocks, tmp_path, monkeyp
     assert (blocks.mount("received-block") / "file").read_text() == "an unsynced secret"
 
 
+def test_a_restored_backup_is_a_block_volume_with_the_unsynced_files(blocks, tmp_path):
+    dfs = blocks.cluster.dfs
+    volume = blocks.create(size="64M")
+    (blocks.mount(volume) / "file").write_text("unsynced")
+    (store := tmp_path / "backups").mkdir()
+    dfs("backup", "add", volume, "--to", store)
+    dfs("backup", "run", volume)
+    dfs("backup", "restore", volume, f"{volume}-restored", "--from", store)
+    dfs("backup", "remove", volume)
+    assert (blocks.mount(f"{volume}-restored") / "file").read_text() == "unsynced"
+
+
 @pytest.mark.parametrize("victims", ["child", "mount", "child and mount"])
 def test_a_freeze_ends_whichever_process_dies(blocks, victims):
     volume = blocks.create(size="64M")

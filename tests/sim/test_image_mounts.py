@@ -12,7 +12,8 @@ import trio
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.capacity import watching
-from dfs.client.registry import create_volume, open_registry
+from dfs.client.data.quotas.quota import read_limits, set_limits
+from dfs.client.registry import Registry, create_volume, open_registry
 from dfs.client.session.naming import make_session_name
 from dfs.cluster.map import CHUNK, METADATA
 from dfs.errors import FsError, InvalidArgument
@@ -22,11 +23,14 @@ from dfs.fuse.handlers.contents import KEEP_SIZE, PUNCH_HOLE
 from dfs.fuse.image import space
 from dfs.fuse.image.handlers import ImageOperations
 from dfs.fuse.kernel.transport import KernelTransport
-from dfs.geo.linking import become_site
+from dfs.geo.linking import become_site, promote
 from dfs.metadata.gc.cycle import GcCycle
 from dfs.metadata.gc.refcounts import RefCounts
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
+from dfs.testing.geo.site_cluster import make_sites
 from dfs.testing.simulator.disk import SimDisk
+from dfs.wire.geo_report import MIRROR
+from tests.sim.linked_sites import sent
 from tests.support.costs.model_kernel import ModelCaches
 
 pytestmark = pytest.mark.full
@@ -197,3 +201,19 @@ async def test_a_block_volume_cannot_become_a_site():
     async with cluster_with_volume() as world, open_registry(world.connect("cli")) as volumes:
         with pytest.raises(InvalidArgument, match="use a mirror"):
             await become_site(volumes, await volumes.find("v"), "here")
+
+
+async def test_a_promoted_mirror_is_a_block_volume_of_the_current_size():
+    async with make_sites(Random(1), {"near": 1, "far": 1}) as (near, far):
+        await near.operate(Registry.delete)
+        await near.operate(Registry.create, {"block": "raw", "quota_bytes": SIZE})
+        await near.add(far, MIRROR)
+        async with near.mount("rwx") as volume:
+            await volume.write_bytes("image", DATA)
+            await set_limits(volume.fs.session, 2 * SIZE)
+            await sent(near, MIRROR)
+        await far.operate(promote)
+        assert (await far.operate(Registry.find)).params["block"] == "raw"
+        async with far.mount("rwx") as volume:
+            assert await volume.read_bytes("image") == DATA
+            assert await read_limits(volume.fs.session) == (2 * SIZE, 0)

@@ -90,13 +90,13 @@ async def source(
     if token is not None:
         wanted = _resumed(there, token, wanted, at)
     base = there.find(since, now) if since else None
-    unflushed = await flush_before_capture(volumes, volume) if wanted is None else ()
+    unflushed = [*await flush_before_capture(volumes, volume)] if wanted is None else []
     pins: list[Pin] = []
     try:
         if token is not None and wanted is not None and until(wanted.name) is not None:
             pins.append(Pin(volumes, info, wanted))  # take over the first sender's pin
         else:
-            pins.append(await pin(volumes, info, wanted, by=by))
+            pins.append(await pin(volumes, info, wanted, by=by, on_unsynced=unflushed.append))
         if base is not None:
             pins.append(await pin(volumes, info, base, by=by))
         state = pins[0].state
@@ -124,7 +124,7 @@ async def source(
             size=0 if usage is None or base is not None else items.decode_usage(usage)[0],
             params=params,
         )
-        yield SendSource(session, head, tuple(pins), unflushed)
+        yield SendSource(session, head, tuple(pins), tuple(unflushed))
     except BaseException:
         if not lasting():
             with trio.move_on_after(CLEANUP_TIMEOUT, shield=True), contextlib.suppress(DfsError):

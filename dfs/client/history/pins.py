@@ -13,7 +13,7 @@ does not prevent the deletion of the volume.
 
 import contextlib
 import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from functools import partial
 
 import trio
@@ -22,7 +22,7 @@ from dfs.client import states
 from dfs.client.cluster.agreed_time import TimeTracker, cluster_now
 from dfs.client.connect import Cluster
 from dfs.client.registry import Registry, VolumeInfo, open_registry
-from dfs.client.snapshots import create_snapshot
+from dfs.client.snapshots import create_snapshot, log_unsynced
 from dfs.client.states import READING, State, until
 from dfs.client.volumes.user_access import granted_volumes, request_pin
 from dfs.errors import DfsError, NotFound
@@ -86,7 +86,13 @@ class Pin:
 
 
 async def pin(
-    volumes: Registry, info: VolumeInfo, state: State | None, *, by: str, use: str = SENDING
+    volumes: Registry,
+    info: VolumeInfo,
+    state: State | None,
+    *,
+    by: str,
+    use: str = SENDING,
+    on_unsynced: Callable[[str], None] = log_unsynced,
 ) -> Pin:
     """Pin a restore point, or the current state. Raises `NotFound` if it has expired.
 
@@ -95,7 +101,13 @@ async def pin(
     if state is not None and state.name and until(state.name) is None:
         return Pin(volumes, info, state)
     name = _name(volumes, await cluster_now(volumes.cluster), use)
-    return Pin(volumes, info, await create_snapshot(volumes, info.name, name, by=by, state=state))
+    return Pin(
+        volumes,
+        info,
+        await create_snapshot(
+            volumes, info.name, name, by=by, state=state, on_unsynced=on_unsynced
+        ),
+    )
 
 
 def _name(volumes: Registry, now: int, use: str) -> str:
