@@ -32,7 +32,7 @@ from dfs.fuse.writeback import write_back
 from dfs.mounts.local_waits import move_on_at_expiry
 from dfs.mounts.mount_users import namespace_of
 from dfs.mounts.stop_order import waits_for_containers
-from dfs.mountservice.holders import containers_with
+from dfs.mountservice.holders import containers_with, containers_with_stack
 from dfs.system.progress import Pids, ProgressDeadline, SoftTimeout
 from dfs.system.shutdown_phase import (
     POLL,
@@ -145,8 +145,11 @@ async def _outlive_containers(
     """Serve until no container has the mount, or another signal comes. Return the one to obey."""
 
     def containers() -> list[int]:
-        visible = mounts_at(mountpoint)[-1:]
-        return [pid for mount in visible for pid in containers_with(mount.device, mountpoint)]
+        for mount in mounts_at(mountpoint)[-1:]:
+            if stack := stack_over(mount.device):
+                return containers_with_stack(stack)
+            return containers_with(mount.device, mountpoint)
+        return []
 
     async def wait_for_containers() -> None:
         while processes := await trio.to_thread.run_sync(containers):

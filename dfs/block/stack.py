@@ -59,8 +59,12 @@ class BlockStack(NamedTuple):
 
     def targets(self, pid: int | str = "self") -> list[MountEntry]:
         """Return the mounts of the upper file system or the device node, including bind mounts."""
+        return self.targets_in(mounts(pid))
+
+    def targets_in(self, table: list[MountEntry]) -> list[MountEntry]:
+        """Like `targets`, for a mount table that the caller has read."""
         number = self.loop.number() if self.is_attached() else None
-        return [m for m in mounts(pid) if m.device == number or m.source == self.raw_source]
+        return [m for m in table if m.device == number or m.source == self.raw_source]
 
     @contextlib.contextmanager
     def opened(self, flags: int = os.O_RDONLY) -> Iterator[int]:

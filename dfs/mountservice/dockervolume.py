@@ -10,6 +10,7 @@ from typing import NamedTuple
 from dfs.errors import AlreadyExists, Forbidden, InvalidArgument, VolumeNotFound
 from dfs.mounts.fstab import NEGATIVES, check_conflicts, program_arguments
 from dfs.mountservice.mount import MountRequest
+from dfs.volume.block import BLOCK, fs_type_of
 from dfs.volume.parameters import PARAMETERS, parse_params
 
 MAX_NAME_LENGTH = 63  # of a dfs volume; Docker's anonymous volumes have names of 64 characters
@@ -35,6 +36,8 @@ class DockerVolumeSpec(NamedTuple):
     def check(self) -> None:
         """Raise `InvalidArgument` for a volume that could be created but never mounted."""
         check_conflicts([*self.options, *({self.mode} - {"shared"})])
+        if BLOCK in self.params:
+            self.mount("/")  # A request checks the mode and the options of a block volume.
 
     def mount(self, target: str) -> MountRequest:
         """Return the request that mounts this volume at `target`."""
@@ -45,6 +48,7 @@ class DockerVolumeSpec(NamedTuple):
             read_only=self.mode == "read-only",
             options=self.options,
             cluster=self.cluster,
+            block=fs_type_of(self.params),
         )
 
 
@@ -57,7 +61,7 @@ def parse(name: str, options: Mapping[str, str]) -> DockerVolumeSpec:
     if len(name) > MAX_NAME_LENGTH:
         usual = f"docker-{hashlib.sha256(name.encode()).hexdigest()[:32]}"
     volume = left.pop("volume", usual)
-    mode = left.pop("mode", MODES[0])
+    mode = left.pop("mode", "exclusive" if BLOCK in options else "shared")
     if mode not in MODES:
         raise InvalidArgument(f"unknown mode {mode!r}; the modes are {', '.join(MODES)}")
     settings = [row.docker for row in PARAMETERS.values() if row.docker]
@@ -90,22 +94,34 @@ async def create(file: Path, wanted: DockerVolumeSpec) -> str:
     """Create the volume unless it exists; returns a receipt for `delete`, or "" if it existed.
 
     An existing volume is used unchanged.  Raises `AlreadyExists` if its limits differ from the
-    requested ones, and `VolumeNotFound` if the request names a folder of a missing volume.
+    requested ones, and `VolumeNotFound` if the request names a folder of a missing volume, or a
+    missing block volume without a size.
     """
     from dfs.client.diagnosis import reached
     from dfs.client.opening import find_volume, registry
     from dfs.client.registry import prepare_params
 
     name, colon, _ = wanted.volume.partition(":")
+    fs_type = fs_type_of(wanted.params)
+    lacks_size = bool(fs_type) and "quota_bytes" not in wanted.params
+    settings = {key: v for key, v in wanted.params.items() if not (lacks_size and key == BLOCK)}
     async with reached(file) as cluster:
-        params = {} if colon else await prepare_params(cluster, wanted.params)
+        params = {} if colon else await prepare_params(cluster, settings)
         try:
-            if not colon:
+            if not (colon or lacks_size):
                 async with registry(cluster) as volumes:
                     return _receipt((await volumes.create_prepared(name, params)).volume_id)
         except (AlreadyExists, Forbidden):
             pass  # a user who may not create volumes may still have a grant for this one
-        info, _ = await find_volume(cluster, name)
+        try:
+            info, _ = await find_volume(cluster, name)
+        except VolumeNotFound as e:
+            if not lacks_size:
+                raise
+            raise VolumeNotFound(f"the new block volume {name} needs `-o size=SIZE`") from e
+        if info.params and (actual := fs_type_of(info.params)) != fs_type:
+            advice = f"pass `-o block={actual}`" if actual else "omit the option `block`"
+            raise AlreadyExists(f"volume {name} already exists with another type: {advice}")
         other = [key for key, value in params.items() if info.params.get(key) != value]
         other = [key if key in wanted.params else "erasure" for key in other]
         if other and info.params:

@@ -7,6 +7,7 @@ A *target* is a mount point. Containers keep their own copies of a mount, so one
 several mounts, which their *device* numbers tell apart. A mount is *dead* if its process has ended.
 It is *fenced* if it fails every call until it is mounted again, as after an eviction of its client.
 A *takeover* moves a running mount from one container of the service to another.
+`targets/stacks.py` has what differs for a block volume, whose process serves the image mount.
 """
 
 import contextlib
@@ -26,21 +27,31 @@ from dfs.admin.local import ClusterDir, ManagedProcess
 from dfs.admin.mounting.mount_points import release, try_to_protect
 from dfs.admin.mounting.mounts import check_mount_point, forget_dead, start_mount
 from dfs.admin.mounting.unmount import is_hard, unmount
+from dfs.block.building import BlockVolume
+from dfs.block.options import divide
 from dfs.daemon.metrics_socket import SOCKET_VARIABLE
 from dfs.disk.sharedfile import replace_file
-from dfs.errors import ConfigError, DeadlineExceeded, DfsError, Forbidden, InUse
+from dfs.errors import ConfigError, DeadlineExceeded, DfsError, InUse
 from dfs.mounts import client_note, fence_note
 from dfs.mounts.eviction_note import NOTE_VARIABLE, read_eviction
-from dfs.mounts.fstab import program_arguments
-from dfs.mounts.mount_users import describe_process, other_namespaces, summarize
+from dfs.mounts.mount_users import other_namespaces
 from dfs.mounts.serving import devices_served_elsewhere
 from dfs.mountservice.containers import ContainerMounts
 from dfs.mountservice.forking import ForkServerClient
+from dfs.mountservice.holders import describe_holders, refuse_evicted
 from dfs.mountservice.memory import budget_variables
 from dfs.mountservice.mount import MountRequest
 from dfs.mountservice.mount_logs import describe_log
 from dfs.mountservice.targets import dead_mounts
-from dfs.mountservice.targets.files import CREDENTIAL, DEVICE, EVICTED, KEY, METRICS, TargetFiles
+from dfs.mountservice.targets.files import (
+    CREDENTIAL,
+    DEVICE,
+    EVICTED,
+    KEY,
+    METRICS,
+    STACKS,
+    TargetFiles,
+)
 from dfs.mountservice.targets.processes import EXIT_TIMEOUT as EXIT_TIMEOUT
 from dfs.mountservice.targets.processes import (
     MountProcess,
@@ -48,6 +59,8 @@ from dfs.mountservice.targets.processes import (
     end_fenced,
     newest_process,
 )
+from dfs.mountservice.targets.stack_builder import look_up
+from dfs.mountservice.targets.stacks import BlockTarget, release_retired_stacks
 from dfs.system.forks import is_descendant
 from dfs.system.usertext import split_pem, with_cluster
 from dfs.system.vfs.kernel_locks import write_lock_holders
@@ -102,9 +115,19 @@ class LocalMountBackend:
                 log.warning("the mounts of containers cannot be recorded: %s", e)
 
     def _survey(self) -> None:
+        release_retired_stacks(self._files)
         have_mounts = any(self._files.directory.glob(f"*{DEVICE}"))
         if have_mounts or self._containers.has_record:
             self._containers.survey()
+
+    def _block(self, target: str) -> BlockTarget | None:
+        is_block = self._files.path(target, STACKS).exists()
+        return BlockTarget(self._files, target) if is_block else None
+
+    def _served_path(self, target: str) -> str:
+        """Return the mount point of a target's mount process."""
+        block = self._block(target)
+        return str(block.image_mount) if block else target
 
     async def canonical(self, target: str) -> str:
         """Resolve the symbolic links in a target."""
@@ -112,8 +135,7 @@ class LocalMountBackend:
 
     async def find(self, target: str) -> ProcessHandle | None:
         """Return the newest mount process of a target.  Older ones serve detached mounts."""
-
-        return await self._run(newest_process, target)
+        return await self._run(newest_process, self._served_path(target))
 
     async def start(self, target: str, mount: MountRequest, timeout: float) -> ProcessHandle:
         """Mount a volume and return when it is served.  After an error, nothing new is mounted.
@@ -122,38 +144,12 @@ class LocalMountBackend:
         it replaces the dead one in containers too.  After a fence, it is a new client, which only
         containers that start later get.
         """
-
-        def run() -> ProcessHandle:
-            where = Path(target)
-            if self.fence_reason(target):
-                self._give_up_fenced(target, mount)
-            else:
-                self._require_no_lock_holders(target, mount)
-            self._clear(where)  # any access to a dead mount would fail
-            if not mounts_at(where):
-                where.mkdir(parents=True, exist_ok=True)
-            check_mount_point(where)
-            try_to_protect(where)
-            forget_dead(self._runtime_dir)
-            file, volume, arguments = self._command_line(target, mount)
-            try:
-                pid = start_mount(
-                    file,
-                    volume,
-                    where,
-                    arguments,
-                    place=self._runtime_dir,
-                    timeout=timeout,
-                    launch=self._fork_server.launch,
-                    variables=self._variables(target),
-                )
-            except BaseException:
-                self._clear(where)
-                raise
-            self._files.path(target, EVICTED).unlink(missing_ok=True)
-            self._replace_in_containers(target)
-            return MountProcess(pid)
-
+        if mount.block:
+            file, name, _ = self._command_line(target, mount)
+            volume = await look_up(file, name, mount.block, timeout)
+            run = partial(self._start_stack, target, mount, volume, timeout)
+        else:
+            run = partial(self._start_mount, target, mount, timeout)
         if not self._files.path(target, KEY).exists():
             return await self._run(run)
         with trio.move_on_after(timeout) as waiting:
@@ -168,6 +164,49 @@ class LocalMountBackend:
         finally:
             self._encrypted_starts.release()
 
+    def _start_mount(self, target: str, mount: MountRequest, timeout: float) -> ProcessHandle:
+        where = Path(target)
+        if self.fence_reason(target):
+            self._give_up_fenced(target, mount)
+        else:
+            self._require_no_lock_holders(target, mount)
+        self._clear(where)  # any access to a dead mount would fail
+        if not mounts_at(where):
+            where.mkdir(parents=True, exist_ok=True)
+        check_mount_point(where)
+        try_to_protect(where)
+        try:
+            pid = self._start_process(target, mount, timeout)
+        except BaseException:
+            self._clear(where)
+            raise
+        self._files.path(target, EVICTED).unlink(missing_ok=True)
+        self._replace_in_containers(target)
+        return MountProcess(pid)
+
+    def _start_stack(
+        self, target: str, mount: MountRequest, volume: BlockVolume, timeout: float
+    ) -> ProcessHandle:
+        _, options = divide([*mount.arguments(), *self._flags])
+        start_image_mount = partial(self._start_process, target, mount, timeout)
+        pid = BlockTarget(self._files, target).start(volume, options, start_image_mount)
+        self._drop_probe(target)
+        return MountProcess(pid)
+
+    def _start_process(self, target: str, mount: MountRequest, timeout: float) -> int:
+        forget_dead(self._runtime_dir)
+        file, volume, arguments = self._command_line(target, mount)
+        return start_mount(
+            file,
+            volume,
+            Path(self._served_path(target)),
+            arguments,
+            place=self._runtime_dir,
+            timeout=timeout,
+            launch=self._fork_server.launch,
+            variables=self._variables(target),
+        )
+
     def _require_no_lock_holders(self, target: str, mount: MountRequest) -> None:
         """Raise `InUse` while a new mount would let a second program take a lock of the dead one.
 
@@ -177,10 +216,9 @@ class LocalMountBackend:
         holders = write_lock_holders(device) if device else []
         # Without containers, the number may be that of another file system by now.
         if holders and self._files.containers_with(device, target):
-            processes = summarize([f"process {describe_process(pid)}" for pid in holders])
             raise InUse(
                 f"the mount of {mount.volume} on {target} has died, and returns when no program"
-                f" holds a lock on it: restart {processes}"
+                f" holds a lock on it: restart {describe_holders(holders)}"
             )
 
     def _give_up_fenced(self, target: str, mount: MountRequest) -> None:
@@ -193,11 +231,7 @@ class LocalMountBackend:
         if reason := read_eviction(self._files.path(target, EVICTED)):
             device = self._files.latest_device(target)
             if holders := self._files.containers_with(device, target):
-                processes = summarize([f"process {describe_process(pid)}" for pid in holders])
-                raise Forbidden(
-                    f"the mount of {mount.volume} on {target} is fenced: stop all containers that"
-                    f" use it on this machine ({processes}), and then start them again; {reason}"
-                )
+                refuse_evicted(mount.volume, target, holders, reason)
             if device:  # This note outlasts the replacement, until no bind mount is left.
                 fence_note.write_service_note(
                     self._files.path(target, fence_note.SUFFIX), device, reason
@@ -228,7 +262,7 @@ class LocalMountBackend:
             start_mount(
                 file,
                 volume,
-                Path(target),
+                Path(self._served_path(target)),
                 arguments,
                 place=self._runtime_dir,
                 timeout=TAKEOVER_TIMEOUT,
@@ -243,10 +277,11 @@ class LocalMountBackend:
             log.info("took over %r", mount)
 
     def _supervisors(self, target: str) -> list[ManagedProcess]:
+        served = self._served_path(target)
         return [
             process
             for process, where in self._runtime_dir.mounts()
-            if where == target and process.pid() is not None
+            if where == served and process.pid() is not None
         ]
 
     def _replace_in_containers(self, target: str) -> None:
@@ -268,14 +303,18 @@ class LocalMountBackend:
 
     def fences(self, target: str) -> dict[str, str]:
         """See `TargetFiles.fences`."""
-        return self._files.fences(target)
+        block = self._block(target)
+        return block.fences() if block else self._files.fences(target)
 
     def fence_reason(self, target: str) -> str:
         """See `TargetFiles.fence_reason`."""
-        return self._files.fence_reason(target)
+        block = self._block(target)
+        return block.fence_reason() if block else self._files.fence_reason(target)
 
     async def holders(self, target: str) -> list[int]:
         """Return a process of each container that has a fenced mount of the target."""
+        if block := self._block(target):
+            return await self._run(block.holders)
 
         def run() -> list[int]:
             return [
@@ -288,6 +327,8 @@ class LocalMountBackend:
 
     async def containers_of(self, target: str) -> list[int]:
         """Return a process of each container that has the target's latest mount."""
+        if block := self._block(target):
+            return await self._run(block.containers)
         return await self._run(
             lambda: self._files.containers_with(self._files.latest_device(target), target)
         )
@@ -327,7 +368,9 @@ class LocalMountBackend:
             for device in unused:
                 (self._files.path(target, fence_note.SUFFIX) / device).unlink(missing_ok=True)
 
-        if self.fences(target):
+        if block := self._block(target):
+            await self._run(block.remove_unused)
+        elif self.fences(target):
             await self._run(run)
 
     def _uncover(self, target: str) -> None:
@@ -346,9 +389,10 @@ class LocalMountBackend:
 
     def _command_line(self, target: str, mount: MountRequest) -> tuple[Path, str, list[str]]:
         """Return the cluster file, the volume name and the flags for the mount process."""
-        volume, _, folder = mount.volume.partition(":")
-        arguments = [*program_arguments(["survive", *mount.all_options]), *self._flags]
-        arguments += [f"--folder={folder}"] if folder not in ("", "/") else []
+        volume = mount.volume.partition(":")[0]
+        arguments = [*mount.arguments(), *self._flags]
+        if mount.block:
+            arguments, _ = divide(arguments)
         return self.access_file(target, mount), volume, arguments
 
     def access_file(self, target: str, mount: MountRequest) -> Path:
@@ -391,14 +435,33 @@ class LocalMountBackend:
 
     async def probe(self, target: str) -> str:
         """Probe a mount; returns its problem, or "" if it responds."""
+        if block := self._block(target):
+            return await self._run(self._probe_stack, target, block)
         return await self._run(self._probe, target)
 
+    def _probe_stack(self, target: str, block: BlockTarget) -> str:
+        """Probe the image mount. The file system above it answers even after a failure."""
+        is_complete = block.adopt()
+        problem = self._probe(target)
+        if problem == DEAD:
+            block.remove_dead_image_mount()
+        if is_complete and problem not in (GONE, DEAD):
+            return problem
+        return DEAD if block.is_mounted() else GONE
+
+    def _drop_probe(self, target: str) -> None:
+        """Forget the probe of an image mount that has ended, which would condemn the next one."""
+        if child := self._probes.pop(target, None):
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                child.communicate(timeout=PROBE_TIMEOUT)
+
     def _probe(self, target: str) -> str:
-        mounted = mounts_at(target)
+        served = self._served_path(target)
+        mounted = mounts_at(served)
         if not mounted or mounted[-1].kind != KIND:
             return GONE
         child = self._probes.pop(target, None) or subprocess.Popen(  # noqa: S603 - no shell
-            ["stat", "--file-system", "--", target],  # noqa: S607 - the system's
+            ["stat", "--file-system", "--", served],  # noqa: S607 - the system's
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.PIPE,
@@ -429,6 +492,11 @@ class LocalMountBackend:
     def _end(self, target: str, *, lazy: bool) -> None:
         self._dead.pop(target, None)
         self._own_supervisors.pop(target, None)
+        if block := self._block(target):
+            block.end(lazy=lazy)
+            self._drop_probe(target)
+            forget_dead(self._runtime_dir)
+            return
         process = newest_process(target)
         if any(mount.kind == KIND for mount in mounts_at(target)[-1:]):
             dead = self._probe(target) == DEAD
@@ -492,11 +560,14 @@ class LocalMountBackend:
         try:
             if not mounts_at(target):  # otherwise the directory belongs to another mount
                 release(Path(target))
-        except ConfigError as e:
+            BlockTarget(self._files, target).remove_directory()
+        except (ConfigError, OSError) as e:
             log.warning("%s", e)
 
     def forget_secret(self, target: str) -> None:
         """Delete the files that the service keeps for a target in the secrets directory."""
+        if block := self._block(target):
+            block.forget()
         self._files.forget(target)
 
     async def _run(self, function: Callable[..., T], *args: object) -> T:

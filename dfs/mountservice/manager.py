@@ -121,6 +121,7 @@ class MountManager:
             entry.since,
             fenced=bool(reason),
             fences=self._backend.fences(target),
+            block=entry.mount.block,
         )
 
     def fenced(self) -> dict[str, MountRequest]:
@@ -193,7 +194,7 @@ class MountManager:
         entry = self._mount_list.entries.get(source)
         if entry is None:
             raise NotFound(f"the mount service has no mount at {source}: attach it first")
-        if "exclusive" in entry.mount.all_options:
+        if entry.mount.block or "exclusive" in entry.mount.all_options:
             raise InUse(f"the mount at {source} is exclusive, so its volume can have no other")
         mount = self._backend.with_secret(source, entry.mount)
         await self.attach(replace(mount, target=target, group=group), wait)

@@ -46,6 +46,7 @@ class MountStatusBody(TypedDict):
     fenced: NotRequired[bool]
     fences: NotRequired[dict[str, str]]
     broken: NotRequired[dict[str, str]]
+    block: NotRequired[str]
     healthy: bool
 
 

@@ -4,9 +4,12 @@ from dataclasses import dataclass, field, fields, replace
 from pathlib import PurePath
 
 from dfs.base.idmap import LAST
+from dfs.block.options import divide
 from dfs.errors import InvalidArgument
+from dfs.mounts.fstab import program_arguments
 from dfs.mounts.mount_options import find_conflict
 from dfs.mountservice.messages import MountStatusBody
+from dfs.volume.block import parse_fs_type
 
 SECRETS = ("credential", "key")  # fields that must not appear in logs or in the mount list
 
@@ -25,6 +28,7 @@ class MountRequest:
     key: bytes | None = None  # of an encrypted volume
     cluster: str | None = None  # a cluster file to use instead of the service's
     group: int | None = None  # see `dfs mount --gid`
+    block: str = ""  # the type of a block volume; a raw one appears as TARGET/device
 
     def __post_init__(self) -> None:
         """Raises `InvalidArgument`."""
@@ -41,6 +45,23 @@ class MountRequest:
             raise InvalidArgument(conflict)
         if self.group is not None and not 0 <= self.group <= LAST:
             raise InvalidArgument(f"{self.group} is not a valid group ID")
+        if self.block:
+            self._check_block()
+
+    def _check_block(self) -> None:
+        parse_fs_type(self.block)
+        if {"exclusive", "ro", "read-only"}.isdisjoint(self.all_options):
+            raise InvalidArgument(
+                "a block volume cannot be shared, because two kernels would corrupt its file"
+                " system: mount it as exclusive"
+            )
+        divide(self.arguments())
+
+    def arguments(self) -> list[str]:
+        """Return the options and the folder as flags of `python -m fuse`."""
+        folder = self.volume.partition(":")[2]
+        flags = program_arguments(["survive", *self.all_options])
+        return flags if folder in ("", "/") else [*flags, f"--folder={folder}"]
 
     def __repr__(self) -> str:
         """Omits the secrets, because logs show this text."""
@@ -82,6 +103,7 @@ class MountRequest:
             "key": str,
             "cluster": str,
             "group": int,
+            "block": str,
         }
         if not isinstance(value, dict):
             raise InvalidArgument("a mount is a JSON object with `volume` and `target`")
@@ -121,6 +143,7 @@ class MountStatus:
     fences: dict[str, str] = field(default_factory=dict)
     # The reasons by pod UID, Docker container ID or process ID; see `broken_containers.py`.
     broken: dict[str, str] = field(default_factory=dict)
+    block: str = ""  # see `MountRequest`
 
     @property
     def healthy(self) -> bool:
@@ -138,6 +161,7 @@ class MountStatus:
             "fenced": self.fenced,
             "fences": self.fences,
             "broken": self.broken,
+            "block": self.block,
             "healthy": self.healthy,
         }
 
@@ -153,4 +177,5 @@ class MountStatus:
             fenced=value.get("fenced", False),
             fences=value.get("fences", {}),
             broken=value.get("broken", {}),
+            block=value.get("block", ""),
         )

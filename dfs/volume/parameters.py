@@ -180,6 +180,7 @@ _TABLE = (
         " the size of such a volume.",
         default="not a block volume",
         flag="--fs-type",
+        docker="block",
         mutable=False,
     ),
     VolumeParameter(

@@ -79,7 +79,7 @@ def _mount(request: BlockMountRequest, start: Callable[[Path, str, Path, list[st
                     " its file system: unmount it there, or use --read-only"
                 ) from e
             detach_failed_stack(request.target)
-            with _locked_target(request.target):
+            with locked_target(request.target):
                 build(request.volume, point, request.target, request.options)
         except (DfsError, KeyboardInterrupt):
             _end(point)
@@ -88,7 +88,7 @@ def _mount(request: BlockMountRequest, start: Callable[[Path, str, Path, list[st
 
 
 @contextlib.contextmanager
-def _locked_target(target: Path) -> Iterator[None]:
+def locked_target(target: Path) -> Iterator[None]:
     """Take the lock of `dfs.fuse.mountpoint`, because the kernel would stack two mounts."""
     directory = os.open(check_mount_point(target), os.O_RDONLY | os.O_DIRECTORY)
     try:

@@ -22,6 +22,7 @@ CREDENTIAL, KEY = ".dfs", ".key"  # suffixes of the files with secrets
 DEVICE = ".device"  # suffix of the file with the device number of the last mount
 METRICS = ".metrics"  # suffix of the socket at which the mount process offers its metrics
 EVICTED = ".evicted"  # suffix of the file that an evicted mount process creates
+STACKS = ".stacks"  # suffix of the directory that only a block volume has; see `stacks.py`
 
 
 class TargetFiles:
