@@ -8,8 +8,10 @@ import os
 import sys
 from pathlib import Path
 
+from dfs.block.freezing import thaw
 from dfs.block.lifetime import release
-from dfs.block.stack import BlockStack, is_raw, stack_at, stack_over
+from dfs.block.stack import BlockStack, stack_at, stack_over
+from dfs.block.upper import opened_upper
 from dfs.system import linux
 
 
@@ -18,16 +20,14 @@ def stop(stack: BlockStack) -> None:
 
     If there are bind mounts, all mounts stay, so that no program writes to a directory under one.
     """
-    targets = [target for target in stack.targets() if stack_at(target.point) == stack]
-    if targets and not is_raw(targets[0]):
-        root = os.open(targets[0].point, os.O_RDONLY)
-        try:
-            linux.syncfs(root)
-        finally:
-            os.close(root)
+    thaw(stack)
+    with opened_upper(stack) as upper:
+        if upper is not None:
+            linux.syncfs(upper.directory)
     with stack.opened() as device:
         os.fsync(device)
-    if len(targets) == 1:
+    targets = stack.targets()
+    if len(targets) == 1 and stack_at(targets[0].point) == stack:
         linux.detach_mount(Path(targets[0].point))
     release(stack)
 

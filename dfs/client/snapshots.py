@@ -30,7 +30,7 @@ from dfs.client.volumes import links
 from dfs.client.volumes.settings import current_settings_for, read_settings
 from dfs.errors import AlreadyExists, InvalidArgument, NotFound, UnknownMethod
 from dfs.volume import items
-from dfs.volume.block import fs_type_of
+from dfs.volume.block import check_clone, check_limits, fs_type_of
 from dfs.volume.lineage import RESTORED
 from dfs.volume.parameters import KEYSPACE, parse_params
 from dfs.volume.retention import EXPIRED_EARLY, THINNED
@@ -239,6 +239,7 @@ async def clone_volume(
         raise InvalidArgument(f"a clone of {volume} cannot be encrypted, because {volume} is not")
     if "erasure" in params:
         raise InvalidArgument("a clone shares its source's data: set erasure after cloning")
+    check_clone(info.params, params)
     chosen = {k: v for k, v in info.params.items() if k not in _NOT_CLONED}
 
     def start(txn: Txn, root: bytes) -> VolumeInfo:
@@ -270,6 +271,9 @@ async def clone_volume(
     settings = await read_settings(source) if present is None else present.settings
     # A clone shares the data of its source, so parameters cannot give it another key.
     settings = settings.changed(params)._replace(secret=settings.secret)
+    if fs_type_of(info.params):
+        cloned = await read_settings(source)
+        check_limits(info.params, settings.quota_bytes, settings.quota_inodes, cloned.quota_bytes)
     if state is None:
         begun = await list_found(volumes, StateCapture(volumes, info).find, start_now)
     else:

@@ -42,6 +42,14 @@ def check_limits(params: Mapping[str, object], size: int, inodes: int, previous:
             raise InvalidArgument("a block volume has no quota of files, which dfs does not see")
 
 
+def check_clone(source: Mapping[str, object], given: Mapping[str, object]) -> None:
+    """Raise `InvalidArgument` if the settings of a clone ask for another type than it has."""
+    if fs_type_of(given) not in ("", fs_type_of(source)):
+        raise InvalidArgument(
+            f"a clone cannot be a block volume of type {given[BLOCK]}, because its source is not"
+        )
+
+
 def check_size(fs_type: str, size: int, previous: int = 0) -> None:
     """Raise `InvalidArgument` unless a block volume of `previous` bytes may get this size."""
     if not MIN_SIZES[fs_type] <= size <= MAX_SIZE:

@@ -4,7 +4,7 @@ from pkgutil import resolve_name
 
 from manual.pages import ROOT
 
-UNITS = {"KiB": 1 << 10, "GiB": 1 << 30, "MiB": 1 << 20, "min": 60, "days": 86400}
+UNITS = {"KiB": 1 << 10, "GiB": 1 << 30, "TiB": 1 << 40, "MiB": 1 << 20, "min": 60, "days": 86400}
 CONSTANTS = {
     ("Files", "File name"): "dfs.volume.items:MAX_NAME",
     ("Files", "Symbolic link target"): "dfs.volume.items:MAX_TARGET",
@@ -14,6 +14,7 @@ CONSTANTS = {
     ("Files", "Locks and waiters on one file"): "dfs.volume.grants.locks:MAX_LOCKS",
     ("Files", "Chunk size"): "dfs.chunks.format:MAX_CHUNK",
     ("Files", "File data stored as metadata"): "dfs.client.data.contents:INLINE",
+    ("Volumes", "Size of a block volume"): "dfs.volume.block:MAX_SIZE",
     ("Volumes", "Snapshots of a volume"): "dfs.client.snapshots:MAX_SNAPSHOTS",
     ("Volumes", "Pins of one user in a volume"): "dfs.metadata.user_history:MAX_PINS",
     ("Volumes", "Sessions (mounts and programs) on a volume"): "dfs.metadata.leader.control:MAX_SESSIONS",

@@ -106,6 +106,7 @@ def _unmount_stack(stack: BlockStack, target: MountEntry, *, lazy: bool, force: 
         if force and image is not None:
             _terminate(image, servers)  # The mount process first writes out the target.
         if stack_at(path) == stack:
+            freezing.thaw(stack)  # Without its path, a frozen file system would stay for ever.
             _run_umount(target, servers, lazy=lazy or force)
         lifetime.release(stack)
         if image is not None and (force or _wait_for_device(stack, target, servers)):

@@ -76,7 +76,7 @@ def started(tmp_path, monkeypatch):
     monkeypatch.setenv("DFS_CLUSTER", str(tmp_path))
     monkeypatch.chdir(tmp_path)
     calls = []
-    monkeypatch.setattr(mount_cmd, "run_async", lambda *_: None)
+    monkeypatch.setattr(mount_cmd, "run_async", lambda *_: (b"id", None, None))
     monkeypatch.setattr(
         "dfs.admin.mounting.mounts.start_mount", lambda *args: calls.append(args[3])
     )
@@ -139,6 +139,7 @@ def test_containers_get_only_the_options_meant_for_them(option, front_end):
         "cache-dir",
         "cache-size",
         "source",
+        "image",
         "dev",
         "suid",
         "syncfs",
