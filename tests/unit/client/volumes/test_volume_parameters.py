@@ -36,6 +36,7 @@ SAMPLES = {
     "compress": ("False", False, ["no", 2]),
     "acls": ("false", False, ["no", 2]),
     "encrypt": ("true", True, ["a passphrase", b"key"]),
+    "block": ("xfs", "xfs", ["btrfs", 4]),
     "owner": ([1, 2], (1, 2), ["alice", (1,), (-1, 0), ("1", "2")]),
 }
 
