@@ -86,7 +86,7 @@ def test_an_encrypted_volume_is_sent_as_a_block_volume(blocks, tmp_path, monkeyp
     key = tmp_path / "key"
     key.touch(0o600)
     key.write_text(os.urandom(32).hex())
-    monkeypatch.setenv("DFS_KEY_FILE", str(key))
+    monkeypatch.setitem(blocks.cluster.env, "DFS_KEY_FILE", str(key))
     dfs = blocks.cluster.dfs
     dfs("volume", "create", "--block", "64M", "--encrypt", "sealed-block")
     (blocks.mount("sealed-block") / "file").write_text("an unsynced secret")
@@ -193,10 +193,15 @@ def test_a_deleted_file_gives_its_space_back(blocks, fs_type, discards):
     if not discards:  # as if a crash had lost them
         run("mount", "-o", "remount,nodiscard", target)
     (target / "file").unlink()
-    run("sync", "--file-system", target)
-    if not discards:
-        trimming.trim(stack_at(target))
-    wait_until(lambda: (before - image_of(target).stat().st_blocks) * 512 > 7 * MIB)
+
+    def is_freed():
+        run("sync", "--file-system", target)  # XFS deletes in the background.
+        if not discards:
+            trimming.trim(stack_at(target))
+        return (before - image_of(target).stat().st_blocks) * 512 > 7 * MIB
+
+    wait_until(is_freed)
+    trimming.trim(stack_at(target))
 
 
 def test_a_rolled_back_mount_writes_nothing_more(blocks):

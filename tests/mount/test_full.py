@@ -11,10 +11,13 @@ import random
 import re
 import subprocess
 import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import pytest
 
 from tests.mount.differential import content, errno_of
+from tests.support.clusters.block_volumes import BlockVolumes, image_mount_of
 from tests.support.clusters.smalldisks import SmallDisks
 from tests.support.waiting import wait_until
 
@@ -303,3 +306,35 @@ def test_completely_full_metadata_disks_give_prompt_errors(small, mounted):
     assert set(os.listdir(where)).isdisjoint(names)
     assert content(where / "before") == b"before"
     assert small.cluster.dfs("fsck", name).returncode == 0
+
+
+@pytest.mark.full
+@pytest.mark.needs("loop", "mkfs.ext4")
+def test_a_block_volume_deletes_on_full_disks_and_its_writes_wait(small, tmp_path):
+    def is_reported():
+        return "BLOCK_VOLUME_WAITING" in small.cluster.dfs("health", check=False).stdout
+
+    def is_freed():
+        subprocess.run(["sync", "--file-system", where], check=True)
+        return (before - image.stat().st_blocks) * 512 > 3 * MIB
+
+    data = os.urandom(4 * MIB)
+    with closing(BlockVolumes(small.cluster, tmp_path)) as blocks, ThreadPoolExecutor() as pool:
+        where = blocks.mount(blocks.create())
+        image = image_mount_of(where) / "image"
+        assert write_synced(where / "old", data) == 0
+        before = image.stat().st_blocks
+        try:
+            small.fill("chunks", FLOOR - MIB)
+            wait_until(is_reported)
+            (where / "old").unlink()
+            pool.submit(wait_until, is_freed).result(timeout=60)
+            small.fill("chunks", FLOOR // 4)
+            small.fill("metadata", 0)
+            writer = pool.submit(write_synced, where / "new", data[::-1])
+            with pytest.raises(TimeoutError):
+                writer.result(timeout=10)
+        finally:
+            small.remove_ballast()
+        assert writer.result(timeout=120) == 0
+        small.cluster.dfs("umount", where)

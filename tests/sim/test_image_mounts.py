@@ -51,6 +51,9 @@ class Device:
     async def write(self, offset, data):
         await self._handlers.write(self._handle, offset, data, ROOT, False, os.O_DIRECT)
 
+    async def read(self, offset, length):
+        return bytes(await self._handlers.read(self._handle, offset, length, 0, True))
+
     async def flush(self):
         await self._handlers.fsync(self._handle, False)
 
@@ -169,6 +172,7 @@ async def test_unsynced_data_survives_a_partition_in_which_its_chunk_is_collecte
             deleted += (await GcCycle(world.connect("collector"), table, urgent=True).run()).deleted
         assert deleted
         world.network.heal()
+        assert await device.read(0, len(DATA)) == DATA
         await device.flush()
         await session.commit_pending()
         assert session.generation == 1 + has_reader
