@@ -1,10 +1,11 @@
 """Renewing existing chunks, so that the garbage collector keeps them for a new commit."""
 
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Mapping, Sequence
 from functools import partial
 from typing import TypeVar
 
 from dfs.base.clock import Clock
+from dfs.base.codec import Buffer
 from dfs.base.ids import scheme_of
 from dfs.client.chunks.store import ChunkStore, PreparedChunk, prepare_again
 from dfs.client.chunks.waiting import WaitingChunkStore
@@ -20,7 +21,7 @@ async def renew_chunks(
     *,
     least: int = 0,
     lost: dict[bytes, DfsError] | None = None,
-    retained: Mapping[bytes, PreparedChunk] | None = None,
+    retained: Mapping[bytes, Sequence[Buffer]] | None = None,
 ) -> int:
     """Renew chunks, given as ID -> length, and return the `oldest` for their commit; 0 if none.
 
@@ -53,7 +54,7 @@ async def renew_chunks(
             continue
         if retained and chunk_id in retained:
             # The commit has this ID, so the copy of a stripe has no fallback to another one.
-            copy = PreparedChunk(chunk_id, retained[chunk_id].buffers, ())
+            copy = PreparedChunk(chunk_id, retained[chunk_id], ())
             gc_epochs[i] = await store.put_prepared(copy, durable=True, least=least)
         elif scheme_of(chunk_id):
             try:

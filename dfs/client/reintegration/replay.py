@@ -1,12 +1,13 @@
 """Committing all stranded operations exactly once, or finding out that this is impossible."""
 
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import accumulate
 from typing import NamedTuple
 
+from dfs.base.codec import Buffer
 from dfs.client.chunks.renewal import renew_chunks
-from dfs.client.chunks.store import ChunkStore, PreparedChunk
+from dfs.client.chunks.store import ChunkStore
 from dfs.client.data.contents import nearby_runs
 from dfs.client.posix.namespace import Namespace
 from dfs.client.reintegration import merge
@@ -26,7 +27,7 @@ from dfs.volume.view import Txn, View
 GROUP, GROUP_BYTES = 200, 256 << 10  # operations and bytes per transaction
 LOOKUP_BYTES = 2 << 10  # count for each further place in a file, whose tree nodes must be cached
 
-Retained = Mapping[bytes, PreparedChunk]  # see `RetainedChunks`
+Retained = Mapping[bytes, Sequence[Buffer]]  # see `RetainedChunks`
 
 
 class SentOperations(NamedTuple):

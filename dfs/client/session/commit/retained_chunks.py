@@ -7,20 +7,26 @@ retains the chunks, and puts them again when it renews them.
 """
 
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import NamedTuple, Protocol
 
+from dfs.base.codec import Buffer
 from dfs.client.session.commit.write_lease import LeaseBatch
 from dfs.client.session.state import SessionState
-
-if TYPE_CHECKING:
-    from dfs.client.chunks.store import PreparedChunk
 
 MAX_RETAINED = 32 << 20  # bytes above which the next commit of a file waits for the journal
 
 
+class RetainableChunk(Protocol):
+    """What a session needs of a `PreparedChunk`."""
+
+    chunk_id: bytes
+    buffers: Sequence[Buffer]
+    length: int
+
+
 class _RetainedChunk(NamedTuple):
-    chunk: "PreparedChunk"
+    chunk: RetainableChunk
     batch: LeaseBatch
 
 
@@ -34,7 +40,7 @@ class RetainedChunks:
         self._commit_pending = commit_pending
         self._chunks: deque[_RetainedChunk] = deque()  # in the order of their batches
 
-    def add(self, chunks: "Iterable[PreparedChunk]") -> None:
+    def add(self, chunks: Iterable[RetainableChunk]) -> None:
         """Retain the chunks of the transaction that has just returned, if it was local."""
         batches = self._state.pending.batches
         if not (self.is_enabled and batches):
@@ -44,9 +50,9 @@ class RetainedChunks:
             self._chunks.append(_RetainedChunk(chunk, batches[-1]))
             self.bytes += chunk.length
 
-    def by_id(self) -> "dict[bytes, PreparedChunk]":
-        """Return the retained chunks."""
-        return {each.chunk.chunk_id: each.chunk for each in self._chunks}
+    def by_id(self) -> dict[bytes, Sequence[Buffer]]:
+        """Return the encoded form of each chunk."""
+        return {each.chunk.chunk_id: each.chunk.buffers for each in self._chunks}
 
     def release_committed(self) -> None:
         """Free the chunks whose batches are in the journal, or have gone to a reintegration."""
