@@ -20,6 +20,7 @@ class Budget(NamedTuple):
 BUDGETS = {
     "append": Budget(calls=303, switches=6.55, messages=4.22),
     "overwrite": Budget(calls=414, switches=7.12, messages=4.36),
+    "journal_commit": Budget(calls=915, switches=14.61, messages=8.7),
     "random_read": Budget(calls=224, switches=5.91, messages=2.01),
     "page_read": Budget(calls=230, switches=3.95, messages=2.01),
     "create": Budget(calls=513, switches=0.43, messages=0.12),

@@ -165,7 +165,7 @@ class FileContents:
         if lookup is not None and new[-1].offset - new[0].offset <= REACH:
             lookup = None
         runs = list(nearby_runs(new)) if len(new) > 1 and lookup is None else [new]
-        if len(runs) > 1 and inode.dataver:
+        if scan and len(runs) > 1 and inode.dataver:
             _require_leaves(txn, ino, runs)
         for run in runs:
             start = run[0].offset
@@ -183,8 +183,10 @@ class FileContents:
             elif _replace_pages(txn, ino, run):
                 self._report_stray(ino, size, run)
                 continue
-            else:
+            elif len(run) == 1:
                 old = _find_touched(txn, ino, start, end + 1)
+            else:
+                old = _find_touched_by_each(txn, ino, run)
             if gaps and inode.dataver:
                 data += sum([e.length for e in run]) - extents.shared(run, old)
             joined = merge_inline(old, run) if old and all_inline else run
@@ -468,6 +470,17 @@ def _find_touched(txn: Txn, ino: int, start: int, end: int) -> list[extents.Exte
     return find_extents(txn, ino, start, end)
 
 
+def _find_touched_by_each(
+    txn: Txn, ino: int, run: Sequence[extents.Extent]
+) -> list[extents.Extent]:
+    """`_find_touched` for several writes, between which thousands of extents can lie."""
+    found: dict[int, extents.Extent] = {}
+    for close in nearby_runs(run, INLINE):
+        for extent in _find_touched(txn, ino, close[0].offset, close[-1].end + 1):
+            found[extent.offset] = extent
+    return list(found.values())
+
+
 def _punch(txn: Txn, ino: int, old: Sequence[extents.Extent], start: int, end: int) -> None:
     # Reintegration recognises a new hole by its range, and scans and checkpoints jump over it.
     if old:
@@ -684,11 +697,11 @@ def shift_extents(new: Sequence[extents.Extent], start: int, by: int) -> list[ex
     return found
 
 
-def nearby_runs(new: Sequence[extents.Extent]) -> Iterator[list[extents.Extent]]:
+def nearby_runs(new: Sequence[extents.Extent], gap: int = NEAR) -> Iterator[list[extents.Extent]]:
     """Group extents that are close enough for one lookup of the extents that they replace."""
     run: list[extents.Extent] = []
     for extent in new:
-        if run and extent.offset - run[-1].end > NEAR:
+        if run and extent.offset - run[-1].end > gap:
             yield run
             run = []
         run.append(extent)

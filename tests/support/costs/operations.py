@@ -32,6 +32,7 @@ SETTLE = 0.7  # seconds in which the deferred work ends
 DELAY = 0.0002  # seconds that a message or a disk's sync takes
 PAGE = 4096
 LARGE_FILE = 16 << 20
+IMAGE_SIZE = 20 << 30
 CACHE = 1 << 20  # bytes of a mount's chunk cache, so that nearly all random reads miss it
 
 
@@ -122,6 +123,23 @@ async def overwrite(scene):
 
     file = await _open_large_file(scene, scene.bytes(LARGE_FILE), os.O_RDWR)
     await scene.measure(operation, file)
+
+
+async def journal_commit(scene):
+    """Write to an image as ext4 does for a synced append: data, journal, flush, record, flush."""
+
+    async def operation(image, number):
+        journal = IMAGE_SIZE // 2 + number * 6 * PAGE
+        await image.write(number * PAGE, scene.bytes(2 * PAGE))
+        await image.write(journal, scene.bytes(5 * PAGE))
+        await image.sync()
+        await image.write(journal + 5 * PAGE, scene.bytes(PAGE))
+        await image.sync()
+
+    kernel = await scene.mount(mode="rwx")
+    image = await kernel.create("image")
+    await image.write(IMAGE_SIZE - PAGE, bytes(PAGE))
+    await scene.measure(operation, image)
 
 
 async def random_read(scene, **options):
@@ -256,6 +274,7 @@ OPERATIONS = {
     for operation in (
         append,
         overwrite,
+        journal_commit,
         random_read,
         page_read,
         create,

@@ -392,7 +392,8 @@ class FileCommitter:
             new = split_inline(new, INLINE_LEASED)
         before = [s for s in segments if s.start < start][-1:] if segments[0].start < start else []
         scan = not leased or (self.count + 1) * _GOLDEN_RATIO % 1 < 1 / SCAN_EVERY
-        lookup = ScatteredLookup(ino) if len(new) > 1 else None
+        # A leased operation has one attempt, so a lookup would have nothing to remember.
+        lookup = ScatteredLookup(ino) if len(new) > 1 and not leased else None
 
         def op(txn: Txn) -> _Result:
             if file.buffer is not buffer:  # the transaction may have waited for a new session

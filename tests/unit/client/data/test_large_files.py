@@ -14,7 +14,7 @@ from dfs.client.locations import first_chunks
 from dfs.client.transfer.remote import _Content
 from dfs.errors import FsError
 from dfs.metadata.leader.checkpoints.checkpoint import build_tree
-from dfs.volume import entries, extents, items
+from dfs.volume import entries, extents, holes, items
 from dfs.volume.items import MAX_EXTENT
 from dfs.volume.trees import tree
 from dfs.volume.view import NodeCache, View
@@ -163,6 +163,45 @@ async def test_scattered_writes_are_one_transaction_however_small_the_cache(leas
             )
             assert found[0].end == at
             assert found[-1] == extents.inline(at, b"%20d" % at)
+
+
+async def test_a_sync_of_two_pages_skips_the_extents_between_them(monkeypatch):
+    page = 4096
+    between = [extents.inline(n * page, b"x").put(INO) for n in range(1, 500)]
+    decode = extents.decode
+    decoded = []
+
+    def counted(found):
+        result = decode(found)
+        decoded.extend(result)
+        return result
+
+    async with large_file(leased=True) as (_, fs, handle):
+        await fs.clear(handle, 0, MAX_EXTENT)
+        await fs.session.transact(lambda txn: txn.extend(between))
+        await fs.write(handle, 0, bytes(page))
+        await fs.write(handle, 500 * page, bytes(page))
+        monkeypatch.setattr(extents, "decode", counted)
+        await fs.fsync(handle)
+        assert 0 < len(decoded) < 10
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_synced_groups_of_writes_cut_shared_extents_and_count_holes(seed):
+    random = Random(seed)
+    model = bytearray(100_000)
+    async with large_file(leased=True) as (_, fs, handle):
+        await fs.clear(handle, 0, len(model))
+        for number in range(1, 40):
+            for _ in range(random.randint(1, 4)):
+                data = bytes([number]) * random.choice((1, 512, 512, 4096, 14_000))
+                at = random.randrange(len(model) - len(data))
+                model[at : at + len(data)] = data
+                await fs.write(handle, at, data)
+            await fs.fsync(handle)
+            assert await fs.read(handle, 0, len(model)) == model
+        inode = await fs.session.read(lambda txn: contents.get_inode(txn, INO))
+        assert holes.known(inode.flags, inode.dataver) == model.count(0)
 
 
 @pytest.mark.parametrize("seed", range(10))
