@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dfs.block import growth
-from dfs.block.filesystems import FILE_SYSTEMS, LOOP_FLAGS, sector_size
+from dfs.block.filesystems import FILE_SYSTEMS, LOOP_FLAGS, SECTOR_SIZE
 from dfs.block.formatting import check_file_system, make_file_system
 from dfs.block.stack import DEVICE_NODE, BlockStack, size_limit_for, stack_over
 from dfs.errors import ConfigError, Corrupt, DfsError, InUse, NotFound
@@ -139,7 +139,7 @@ def _attached_image(
         with loop.attach(
             file,
             flags=LOOP_FLAGS | protection,
-            block_size=sector_size(volume.fs_type),
+            block_size=SECTOR_SIZE,
             size_limit=size_limit_for(image_device),
         ) as device:
             if is_new:

@@ -1,11 +1,22 @@
-"""How each file system is made, checked and mounted, and the settings of its loop device."""
+"""How each file system is made, checked and mounted, and the settings of its loop device.
+
+A volume moves between machines, so its image has only features that Linux 5.10 knows, whatever the
+defaults of the formatting machine are. `docs/reference/measurements.md` compares the alternatives.
+"""
 
 from typing import NamedTuple
 
 from dfs.system.vfs import loop
-from dfs.volume.block import BLOCK_SIZE, EXT4, RAW, XFS
+from dfs.volume.block import BLOCK_SIZE, EXT4, XFS
 
 LOOP_FLAGS = loop.DIRECT_IO  # Otherwise the kernel would cache every page twice.
+SECTOR_SIZE = 512  # Disk images of virtual machines, and some users of O_DIRECT, assume it.
+
+# `none` drops the features of mke2fs.conf.
+_EXT4_FEATURES = (
+    "none,64bit,dir_index,dir_nlink,ext_attr,extent,extra_isize,filetype,flex_bg,has_journal,"
+    "huge_file,large_file,metadata_csum,resize_inode,sparse_super"
+)
 
 
 class LocalFileSystem(NamedTuple):
@@ -16,26 +27,34 @@ class LocalFileSystem(NamedTuple):
     check: tuple[str, ...]  # runs before a writable mount, and has the exit statuses of fsck(8)
     repair: str  # what an operator runs
     options: tuple[str, ...]  # for mount(2)
+    # Features that mkfs must omit if its usage text names them, each after its flag.
+    too_new: tuple[tuple[str, str], ...] = ()
 
 
 FILE_SYSTEMS = {
     EXT4: LocalFileSystem(
         package="e2fsprogs",
-        mkfs=("mkfs.ext4", "-q", "-m0", "-b4096", "-Enodiscard,assume_storage_prezeroed=1"),
+        mkfs=(
+            "mkfs.ext4",
+            "-q",
+            "-m0",
+            f"-b{BLOCK_SIZE}",
+            "-I256",  # Smaller inodes have no dates after 2038.
+            f"-O{_EXT4_FEATURES}",
+            # A new image reads as zeros, so neither mkfs nor the kernel (`noinit_itable`) writes
+            # any. `assume_storage_prezeroed` says the same, but needs e2fsprogs 1.47.
+            "-Enodiscard,lazy_itable_init=1,lazy_journal_init=1",
+        ),
         check=("e2fsck", "-p"),
         repair="e2fsck -f",
-        options=("errors=remount-ro", "discard"),
+        options=("errors=remount-ro", "discard", "noinit_itable"),
     ),
     XFS: LocalFileSystem(
         package="xfsprogs",
-        mkfs=("mkfs.xfs", "-q", "-K"),
+        mkfs=("mkfs.xfs", "-q", "-K", "-mbigtime=1,rmapbt=0"),
         check=(),
         repair="xfs_repair",
         options=("discard", "nouuid"),  # Clones and snapshots have the UUID of their origin.
+        too_new=(("-i", "nrext64"), ("-i", "exchange"), ("-n", "parent"), ("-m", "metadir")),
     ),
 }
-
-
-def sector_size(fs_type: str) -> int:
-    """Return the logical block size of the device. Disk images of virtual machines assume 512."""
-    return 512 if fs_type == RAW else BLOCK_SIZE

@@ -42,9 +42,24 @@ def run_on(loop: OpenLoop, fs_type: str, command: tuple[str, ...]) -> tuple[int,
     return done.returncode, " ".join(done.stdout.decode(errors="replace").split())
 
 
+def mkfs_command(fs_type: str) -> tuple[str, ...]:
+    """Return the command for the installed mkfs, which refuses to omit a feature that it lacks."""
+    kind = FILE_SYSTEMS[fs_type]
+    if not kind.too_new:
+        return kind.mkfs
+    usage = subprocess.run(  # noqa: S603 - a command of `FILE_SYSTEMS`
+        [find_program(kind.mkfs[0], fs_type)],
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        check=False,
+    ).stderr.decode(errors="replace")
+    omitted = [f"{flag}{name}=0" for flag, name in kind.too_new if f"{name}=" in usage]
+    return (*kind.mkfs, *omitted)
+
+
 def make_file_system(loop: OpenLoop, fs_type: str, like: os.stat_result) -> None:
     """Format a device. Its root directory is empty, and has the owner and mode of `like`."""
-    status, output = run_on(loop, fs_type, FILE_SYSTEMS[fs_type].mkfs)
+    status, output = run_on(loop, fs_type, mkfs_command(fs_type))
     if status:
         raise DfsError(f"mkfs.{fs_type} failed with status {status}: {output}")
     with contextlib.ExitStack() as stack:
