@@ -6,6 +6,9 @@ The *staged* mount is the FUSE mount that a node's pods share, and a *target* is
 one pod gets it. Mounts can be stacked at a path, and the last of `mounts_at` is the visible one. A
 bind mount has the device number of its source. A *fenced* mount has been cut off from its volume,
 and its programs must not continue on a new mount (../mountservice/README.md).
+
+The staged mount of a block volume is its ext4 or XFS. That of a raw volume is a tmpfs with the
+device node, which is bound onto a target that is a file.
 """
 
 import contextlib
@@ -15,14 +18,18 @@ import os
 from pathlib import Path
 from typing import NamedTuple
 
+from dfs.block.stack import DEVICE_NODE, is_raw, stack_at, stack_of
+from dfs.csi.block import fs_group
 from dfs.csi.refusal import Refused
 from dfs.errors import InUse, Unreachable
 from dfs.mountservice import mountcalls
+from dfs.system import linux
 from dfs.system.vfs.mountinfo import KIND, MountEntry, canonical, mounts, mounts_at
 
 MS_RDONLY, MS_REMOUNT, MS_BIND = 1, 32, 4096
 KEPT = 2 | 4 | 8 | 1024 | 2048  # nosuid, nodev, noexec, noatime, nodiratime: as statvfs(3) has them
 MNT_DETACH, UMOUNT_NOFOLLOW = 2, 8
+SECTOR = 512  # the unit of sizes in sysfs
 NOBODY = 65534  # a user who is not squashed, and can therefore use the rights of a group
 _being_read: list[Path] = []  # the mounts in which a thread of this process waits for `statvfs`
 _being_synced: set[Path] = set()
@@ -30,13 +37,13 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 class MountSpace(NamedTuple):
-    """The capacity and usage of a mount, in bytes and inodes."""
+    """The capacity and usage of a mount, in bytes and inodes.  A device has only a total."""
 
     total: int
-    available: int
-    used: int
-    inodes: int
-    inodes_free: int
+    available: int = 0
+    used: int = 0
+    inodes: int = 0
+    inodes_free: int = 0
 
 
 def is_of(mount: MountEntry, volume: str) -> bool:
@@ -44,32 +51,52 @@ def is_of(mount: MountEntry, volume: str) -> bool:
     return mount.kind == KIND and mount.source.split(":")[:2] == ["dfs", volume]
 
 
+def _belongs_to(mount: MountEntry, volume: str) -> bool:
+    """Whether the mount at a path that the caller has named for a volume is of that volume.
+
+    A block volume that has lost its image mount has no name, but must still be unpublished.
+    """
+    if (stack := stack_of(mount)) is None:
+        return is_of(mount, volume)
+    image_mount = stack.image_mount()
+    return image_mount is None or is_of(image_mount, volume)
+
+
 def at(path: str, volume: str) -> Path | None:
     """Return the canonical path if the volume is mounted on top there, otherwise None."""
     where = canonical(Path(path))
     there = mounts_at(where)
-    return where if there and is_of(there[-1], volume) else None
+    return where if there and _belongs_to(there[-1], volume) else None
 
 
 def device_at(path: str, volume: str) -> str:
     """Return the device number of the volume's visible mount at a path, or ""."""
     there = mounts_at(canonical(Path(path)))
-    return there[-1].device if there and is_of(there[-1], volume) else ""
+    return there[-1].device if there and _belongs_to(there[-1], volume) else ""
 
 
 def bind(
-    staged: str, target: str, volume: str, *, read_only: bool, single: bool, fenced: bool = False
+    staged: str,
+    target: str,
+    volume: str,
+    *,
+    read_only: bool,
+    single: bool,
+    fenced: bool = False,
+    group: int | None = None,
 ) -> None:
     """Bind-mount a staged volume at a target, which is created if necessary.  Idempotent.
 
     With `single`, the volume must not be published anywhere else.  Returns when the target
     responds.  Raises `Refused`, and then mounts nothing.  `fenced` says that containers may have a
-    fenced mount of the volume, so that the new mount must not reach any running container.
+    fenced mount of the volume, so that the new mount must not reach any running container.  The
+    files of a block volume are given to `group` first, unless the pod only reads.
     """
     source = at(staged, volume)
     if source is None:
         raise Refused("FAILED_PRECONDITION", f"volume {volume} is not staged at {staged}")
-    device = mounts_at(source)[-1].device
+    mount = mounts_at(source)[-1]
+    device = mount.device
     where = canonical(Path(target))
     there = mounts_at(where)
     if there and there[-1].device == device:
@@ -80,7 +107,7 @@ def bind(
                 f"the volume is already published at {target} with a different read-only setting",
             )
         return
-    if there and not is_of(there[-1], volume):
+    if there and not _belongs_to(there[-1], volume):
         raise Refused("ALREADY_EXISTS", f"{target} has {there[-1]} mounted on it")
     others = [m.point for m in mounts() if m.device == device and m.point != str(source)]
     if single and others:
@@ -88,12 +115,17 @@ def bind(
             "FAILED_PRECONDITION",
             f"volume {volume} is limited to a single pod and is already published at {others[0]}",
         )
-    if there and fenced:
+    is_block = mount.kind != KIND
+    if is_raw(mount):
+        source /= DEVICE_NODE
+    elif is_block and group is not None and not read_only:
+        fs_group.apply(source, group)
+    if there and (fenced or is_block):
         _exchange(source, where, read_only=read_only)
         _check(where, device)
         return
     if not there:
-        where.mkdir(mode=0o750, parents=True, exist_ok=True)
+        _create_target(where, is_file=is_raw(mount))
     # The bind mount of a dead mount stays underneath.  The kernel then propagates the new one to
     # the containers that have the old one and use mount propagation.
     _mount(source, where, MS_BIND)
@@ -105,6 +137,12 @@ def bind(
     except BaseException:
         _unmount(where)
         raise
+
+
+def _create_target(where: Path, *, is_file: bool) -> None:
+    (where.parent if is_file else where).mkdir(mode=0o750, parents=True, exist_ok=True)
+    if is_file:
+        where.touch(mode=0o600)
 
 
 def _exchange(source: Path, where: Path, *, read_only: bool) -> None:
@@ -130,11 +168,14 @@ def unbind(target: str, volume: str) -> None:
     """Undo `bind` and remove the target.  Idempotent; raises `InUse`."""
     where = canonical(Path(target))
     while there := mounts_at(where):
-        if not is_of(there[-1], volume):
+        if not _belongs_to(there[-1], volume):
             return
         _unmount(where)
     with contextlib.suppress(FileNotFoundError):
-        where.rmdir()
+        if where.is_file() and not where.stat().st_size:
+            where.unlink()
+        else:
+            where.rmdir()
 
 
 def sync(target: str, volume: str) -> None:
@@ -147,6 +188,9 @@ def sync(target: str, volume: str) -> None:
     with contextlib.ExitStack() as stack:
         _being_synced.add(where)
         stack.callback(_being_synced.discard, where)
+        if stack_at(where):
+            _sync_block(where)
+            return
         stack.callback(os.close, path := os.open(where, os.O_PATH))
         try:
             root = os.open(".", os.O_RDONLY, dir_fd=path)
@@ -160,8 +204,21 @@ def sync(target: str, volume: str) -> None:
         os.fsync(root)
 
 
+def _sync_block(where: Path) -> None:
+    file = os.open(where, os.O_RDONLY)
+    try:
+        if is_raw(mounts_at(where)[-1]):
+            os.fsync(file)
+        else:
+            linux.syncfs(file)
+    finally:
+        os.close(file)
+
+
 def space(where: Path) -> MountSpace:
     """Return the capacity and usage of a mount."""
+    if (stack := stack_at(where)) and is_raw(mounts_at(where)[-1]):
+        return MountSpace(total=int((stack.loop.sysfs / "size").read_text()) * SECTOR)
     found = _statvfs(where)
     block = found.f_frsize
     return MountSpace(

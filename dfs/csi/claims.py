@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable
 from dfs.client.registry import CREATED, SEALED_KEY, VolumeInfo
 from dfs.csi.identity import NAME
 from dfs.csi.names import ACCESS_MODES, VolumeId, own_record
+from dfs.volume.block import RAW, fs_type_of
 from dfs.volume.lineage import VolumeLineage
 from dfs.volume.parameters import stored_limit
 
@@ -41,6 +42,9 @@ def _manifest(info: VolumeInfo, storage_class: str, key_secret: str) -> dict[str
     modes = [_MODES.get(mode, "ReadWriteOnce") for mode in record.get(ACCESS_MODES, ())]
     handle = VolumeId(info.name, info.volume_id.hex())
     csi: dict[str, object] = {"driver": NAME, "volumeHandle": str(handle)}
+    block = fs_type_of(info.params)
+    if block and block != RAW:
+        csi["fsType"] = block
     if record.get("shared"):
         csi["volumeAttributes"] = {"shared": "true"}
     if key_secret and info.params.get(SEALED_KEY):
@@ -59,5 +63,6 @@ def _manifest(info: VolumeInfo, storage_class: str, key_secret: str) -> dict[str
             "storageClassName": storage_class,
             "claimRef": {"namespace": namespace, "name": claim},
             "csi": csi,
+            **({"volumeMode": "Block"} if block == RAW else {}),
         },
     }

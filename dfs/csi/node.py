@@ -18,9 +18,12 @@ from typing import TypeVar
 import trio
 
 from dfs.admin.status import ask_daemons
+from dfs.block.stack import stack_at
 from dfs.client.opening import find_volume
 from dfs.client.volumes.links import check_mode
 from dfs.csi import binds, group_mounts, messages
+from dfs.csi.block.expansion import expand
+from dfs.csi.block.rules import check_access
 from dfs.csi.connection import CREDENTIAL, KEY, connect_as_caller
 from dfs.csi.identity import NAME
 from dfs.csi.named_locks import NamedLocks
@@ -40,6 +43,7 @@ from dfs.errors import (
 )
 from dfs.mountservice.client import MountRequest, MountService, MountStatus
 from dfs.mountservice.mount import describe_fence
+from dfs.volume.block import fs_type_of
 
 log = logging.getLogger(__name__)
 
@@ -172,26 +176,31 @@ class NodeService:
                 )
             if is_site(info):
                 check_site_access([request.volume_capability])
+            # A user's credential gets no parameters. The mount service then checks the type.
+            block = fs_type_of(info.params) if info.params else access.block
+            check_access(block, [request.volume_capability])
             check_mode(info.name, info.volume_id, info.params, "rw" if access.writes else "ro")
             # A user's credential cannot read the registry, so the volume context says it too.
             shared = is_shared(info) or request.volume_context.get(SHARED) == "true"
             # A restarted kubelet stages again, with the group of any of the volume's pods.
             staged = await self._staged(request.staging_target_path)
+            group = access.group if staged is None else group_mounts.group_of(staged, access)
             mount = MountRequest(
                 volume=wanted.name,
                 target=request.staging_target_path,
-                exclusive=access.exclusive and (access.single or not shared),
+                exclusive=access.exclusive and (access.single or bool(block) or not shared),
                 read_only=access.read_only,
                 options=access.options,
                 credential=secret or None,
                 key=key or None,
                 cluster=str(self._file.absolute()),
-                group=access.group if staged is None else group_mounts.group_of(staged, access),
+                group=None if block else group,
+                block=block,
             )
             try:
                 await self._mounts.attach(mount, wait=MOUNT_TIMEOUT)
             except InUse as e:
-                if not mount.exclusive or staged is not None:
+                if not (mount.exclusive or block) or staged is not None:
                     raise
                 raise InUse(f"{_ONE_NODE}. dfs says: {e}", *e.details) from e
         return {}
@@ -229,7 +238,9 @@ class NodeService:
         async with self._locks.hold(f"mount of {name}"):
             if request.secrets:
                 await self._renew(name, staging, request.secrets)
-            source = await self._mount_for_group(name, staging, access)
+            staged = await self._require_staged(name, staging)
+            check_access(staged.block, [request.volume_capability])
+            source = staging if staged.block else await self._mount_for_group(staged, access)
             await self._wait_staged(name, source)
             fences = _fences(name, await self._mounts.mounts())
             if fences and (old := binds.device_at(request.target_path, name)) in fences:
@@ -242,6 +253,7 @@ class NodeService:
                     read_only=request.readonly or not access.writes,
                     single=access.single,
                     fenced=bool(fences),
+                    group=access.group,
                 ),
                 MOUNT_TIMEOUT,
             )
@@ -263,7 +275,7 @@ class NodeService:
             raise Refused("FAILED_PRECONDITION", f"volume {name} is not staged at {path}")
         return staged
 
-    async def _mount_for_group(self, name: str, staging: str, access: VolumeAccess) -> str:
+    async def _mount_for_group(self, staged: MountStatus, access: VolumeAccess) -> str:
         """Return the path of the mount that shows a pod's group, and mount it if necessary.
 
         An exclusive session allows no second mount. If no pod has the staged mount, the service
@@ -271,7 +283,8 @@ class NodeService:
         could show another group, but it needs Linux 6.12, and the mount service cannot replace it
         after a crash.
         """
-        staged = await self._require_staged(name, staging)
+        name = staged.volume
+        staging = staged.target
         if group_mounts.group_of(staged, access) == access.group:
             return staging
         conflict = f"volume {name} is already used on this node with another group"
@@ -390,7 +403,7 @@ class NodeService:
             "used": found.used,
         }
         return {
-            "usage": [size, inodes],
+            "usage": [size, inodes] if found.inodes else [size],
             "volume_condition": {"abnormal": False, "message": "the mount responds"},
         }
 
@@ -412,7 +425,7 @@ class NodeService:
                 return describe_fence(reason)
         broken = (item for one in staged if one.volume == name for item in one.broken.items())
         for pod, reason in broken:
-            if f"/pods/{pod}/" in path:
+            if pod in Path(path).parts:
                 return f"restart pod {pod}, because its mount no longer works: {reason}"
         # The fenced mount of another group does not concern this pod.
         problems = (one.problem for one in staged if one.volume == name and not one.fenced)
@@ -421,13 +434,16 @@ class NodeService:
     async def node_expand_volume(
         self, request: messages.NodeExpandVolumeRequest
     ) -> messages.NodeExpandVolumeResponse:
-        """Wait briefly until the mount has noticed its new quota; nothing else is needed."""
+        """Grow a block volume.  For any other, wait briefly until the mount has its new quota."""
         require_fields(request, "volume_id", "volume_path")
         where = self._published(VolumeId.parse(request.volume_id).name, request.volume_path)
+        least = request.capacity_range.required_bytes
+        if stack := stack_at(where):
+            return {"capacity_bytes": await _in_thread(lambda: expand(stack, least), MOUNT_TIMEOUT)}
         end = trio.current_time() + STATFS_TIMEOUT
         while True:
             total = (await _in_thread(lambda: binds.space(where), STATFS_TIMEOUT)).total
-            if total >= request.capacity_range.required_bytes or trio.current_time() > end:
+            if total >= least or trio.current_time() > end:
                 return {"capacity_bytes": total}
             await trio.sleep(POLL)
 

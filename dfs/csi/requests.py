@@ -14,13 +14,14 @@ from dfs.csi.schema import ReceivedMessage
 from dfs.errors import InvalidArgument
 from dfs.geo.linking import FIRST_NAME
 from dfs.mounts.fstab import program_arguments
+from dfs.volume.block import EXT4, RAW, XFS
 from dfs.volume.parameters import PARAMETERS, parse_params
 
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-KINDS = ("", "dfs", "fuse.dfs")  # the accepted values of fs_type
+KINDS = ("", "dfs", "fuse.dfs")  # the values of fs_type for an ordinary volume
 # The mount for each access mode: (exclusive, read-only).
 MODES = {
     "SINGLE_NODE_WRITER": (True, False),
@@ -57,6 +58,7 @@ class VolumeAccess:
     single: bool = False  # only one pod may use the volume
     group: int | None = None  # see `dfs mount --gid`
     options: tuple[str, ...] = ()
+    block: str = ""  # the type of block volume that the capability names, if any
 
     @property
     def writes(self) -> bool:
@@ -66,14 +68,14 @@ class VolumeAccess:
     @classmethod
     def of(cls, capability: messages.VolumeCapability) -> "VolumeAccess":
         """Parse a VolumeCapability."""
-        if capability.WhichOneof("access_type") != "mount":
-            raise invalid("dfs volumes are file systems: ask for access_type mount, not block")
+        access_type = capability.WhichOneof("access_type")
+        if access_type is None:
+            raise invalid("access_type is missing: ask for mount or block")
         mode = _mode(capability)
         if mode not in MODES:
             raise invalid(f"access mode {mode or 'UNKNOWN'} is not supported: {', '.join(MODES)}")
         mount = capability.mount
-        if mount.fs_type not in KINDS:
-            raise invalid(f"fs_type {mount.fs_type!r} is not supported by dfs: omit it")
+        block = RAW if access_type == "block" else block_type_for(mount.fs_type)
         group = mount.volume_mount_group
         if group and not (group.isascii() and group.isdecimal() and int(group) <= LAST):
             raise invalid(f"volume_mount_group {group!r} is not a numeric group ID")
@@ -92,7 +94,20 @@ class VolumeAccess:
             mode == "SINGLE_NODE_SINGLE_WRITER",
             int(group) if group else None,
             tuple(options),
+            block,
         )
+
+
+def block_type_for(fs_type: str) -> str:
+    """Return the type of block volume that an fs_type names, or "" for an ordinary volume."""
+    if fs_type in KINDS:
+        return ""
+    if fs_type not in (EXT4, XFS):
+        raise invalid(
+            f"fs_type {fs_type!r} is not supported by dfs: omit it, or use {EXT4} or {XFS} for a"
+            " block volume"
+        )
+    return fs_type
 
 
 def access_modes(capabilities: Sequence[messages.VolumeCapability]) -> tuple[str, ...]:

@@ -22,6 +22,7 @@ from dfs.csi.refusal import Refused
 from dfs.csi.requests import RequestedSize
 from dfs.errors import FsError
 from dfs.volume import items
+from dfs.volume.block import fs_type_of
 from dfs.volume.parameters import stored_limit
 from dfs.volume.view import Txn
 
@@ -62,9 +63,10 @@ async def clone_size(
     """
     if not requested.size:
         return 0
-    least: int = (
-        snapshot_size(source, state) if state else stored_limit(source.params.get("quota_bytes"))
-    )
+    quota = stored_limit(source.params.get("quota_bytes"))
+    least = snapshot_size(source, state) if state else quota
+    if not least and fs_type_of(source.params):
+        least = quota  # The image may be this large, however few bytes it holds.
     if not least:
         shown = state or await mark_now(volumes, source)
         session = FixedSession(

@@ -28,6 +28,7 @@ from dfs.client.volumes.reconfigure import change_volume
 from dfs.client.volumes.settings import VolumeSettings, read_settings
 from dfs.client.volumes.usage import change_limits
 from dfs.csi import messages
+from dfs.csi.block import rules as block_rules
 from dfs.csi.connection import KEY, connect_as_caller
 from dfs.csi.connection import registry_as_caller as registry
 from dfs.csi.deletion import delete_claimed, is_deleted, lasting_snapshots, original_name
@@ -68,6 +69,7 @@ from dfs.csi.schema import ReceivedAs
 from dfs.csi.sizes import clone_size, grow
 from dfs.errors import AlreadyExists, NotFound, VolumeNotFound
 from dfs.volume import items, retention
+from dfs.volume.block import BLOCK, fs_type_of
 from dfs.volume.parameters import stored_limit
 from dfs.volume.redundancy import stored_params
 
@@ -92,11 +94,13 @@ class CsiVolumeSpec:
     links: RequestedLinks = field(default_factory=RequestedLinks)
     modes: tuple[str, ...] = ()
     is_database: bool = False
+    block: str = ""  # the type of a block volume
 
     @classmethod
     def of(cls, request: messages.CreateVolumeRequest) -> "CsiVolumeSpec":
         """Parse a request; raises `Refused`."""
         require_fields(request, "name", "volume_capabilities")
+        block = block_rules.requested_type(request)
         shared = needs_sharing(request.volume_capabilities)
         source = ""
         if request.HasField("volume_content_source"):
@@ -113,10 +117,13 @@ class CsiVolumeSpec:
                 "a volume in several clusters is named after its claim: start the provisioner with"
                 " --extra-create-metadata"
             )
+        room = RequestedSize.of(request)
+        if block and (room.size or not source):  # Otherwise a clone has the size of its source.
+            room = block_rules.fitted_size(block, room)
         return cls(
             linked_name(claimed) if any(links) else dfs_name(request.name),
             request.name,
-            RequestedSize.of(request),
+            room,
             {
                 **parameters(request.parameters),
                 **parameters(request.mutable_parameters, mutable=True),
@@ -126,7 +133,9 @@ class CsiVolumeSpec:
             shared,
             links,
             access_modes(request.volume_capabilities),
-            is_for_database(request.volume_capabilities),
+            # An image is overwritten in place, like the files of a database.
+            bool(block) or is_for_database(request.volume_capabilities),
+            block,
         )
 
     def with_default_policy(self, there: VolumeInfo | None) -> "CsiVolumeSpec":
@@ -154,6 +163,8 @@ class CsiVolumeSpec:
             why = "it was made with other sites or mirrors"
         elif record.get("source") != self.source:
             why = f"it was made from {record.get('source') or 'nothing'}"
+        elif fs_type_of(params) != self.block:
+            why = f"it is {block_rules.describe(fs_type_of(params))}"
         elif not self.room.fits(size := stored_limit(params.get("quota_bytes"))):
             why = f"its size is {size} bytes"
         elif self.shared and not record.get(SHARED):
@@ -180,7 +191,8 @@ class CsiVolumeSpec:
         if any(self.links):
             record[LINKS] = self.links._asdict()
         size = {"quota_bytes": self.room.size} if self.room.size else {}
-        return {**self.params, **size, RECORD: record}
+        block = {BLOCK: self.block} if self.block else {}
+        return {**self.params, **size, **block, RECORD: record}
 
 
 def _source_of(content: ReceivedAs[messages.VolumeContentSource]) -> str:
@@ -339,6 +351,8 @@ class VolumeController:
 
     async def _clone(self, volumes: Registry, wanted: CsiVolumeSpec) -> VolumeInfo:
         source, state = await _find_source(volumes, wanted)
+        if (block := fs_type_of(source.params)) != wanted.block:
+            raise invalid(f"a copy of {original_name(source)} is {block_rules.describe(block)}")
         if state is None:
             await flush_mounts(volumes, source)
         copies = source.params.get("copies", 0)
@@ -415,8 +429,7 @@ class VolumeController:
         try:
             if RequestedLinks.of(request.parameters).site or is_site(info):
                 check_site_access(request.volume_capabilities)
-            for capability in request.volume_capabilities:
-                VolumeAccess.of(capability)
+            block_rules.check_access(fs_type_of(info.params), request.volume_capabilities)
             parameters(request.parameters)
             parameters(request.mutable_parameters, mutable=True)
         except Refused as e:
@@ -456,12 +469,18 @@ class VolumeController:
             size = stored_limit(info.params.get("quota_bytes"))
             if size and requested.most and size > requested.most:
                 raise Refused("OUT_OF_RANGE", f"volume {name} has {size} bytes and cannot shrink")
+            block = fs_type_of(info.params)
             if size and size < requested.least:
+                if block:
+                    requested = block_rules.fitted_size(block, requested)
                 claimed = own_record(name, info.params).get("claim", "")
                 copies = info.params.get("copies", 0)
                 await self._oversize.check(volumes.cluster, claimed, requested.least, copies)
                 size = await grow(volumes, info, requested.least)
-            return {"capacity_bytes": size or requested.size}
+            return {
+                "capacity_bytes": size or requested.size,
+                "node_expansion_required": bool(block),
+            }
 
     async def controller_modify_volume(
         self, request: messages.ControllerModifyVolumeRequest

@@ -14,7 +14,6 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from kubernetes import daemons, faults, images, monitoring, nodes, services
-from kubernetes.cluster import require
 from kubernetes.installation import (
     DAEMONS,
     OUT_OF_SERVICE,
@@ -24,6 +23,7 @@ from kubernetes.installation import (
     events,
     has_three_copies,
     open_session,
+    run_csi_sanity,
     wait_for_failover,
     wait_for_image,
     wait_for_recovery,
@@ -170,14 +170,7 @@ class TestThreeNodes:
             session.run(f"{UPGRADE} --set mountDefault.enabled=false")
 
     def test_the_csi_conformance_suite_passes(self, session):
-        require("csi-sanity")
-        report = session.run(
-            f"{' '.join(session.cluster.node(1).enter())} csi-sanity --ginkgo.no-color --ginkgo.seed=1"
-            " --csi.endpoint=unix:///var/lib/kubelet/plugins/csi.dfs/csi.sock"
-            " --csi.mountdir=/var/lib/kubelet/sanity --csi.stagingdir=/var/lib/kubelet/sanity-staging"
-        )
-        # The suite skips, and does not fail, the tests of a capability that the driver stops claiming.
-        assert int(re.search(r"(\d+) Passed \| 0 Failed", report)[1]) >= 79
+        run_csi_sanity(session)
 
     def test_an_upgrade_on_full_nodes_preempts_nothing_and_pgbench_keeps_running(self, session):
         session.cluster.load(work_tree("two"))

@@ -18,8 +18,8 @@ def session(request, tmp_path_factory):
 
 
 @pytest.fixture(scope="class")
-def database(session):
-    made = Database(session)
+def database(request, session):
+    made = Database(session, getattr(request.cls, "DATABASE_CLASS", "dfs-db"))
     session.run(f"{made.EXEC} psql -c checkpoint")  # A failover should not replay the initial load.
     return made
 

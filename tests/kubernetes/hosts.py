@@ -1,6 +1,7 @@
 """Hosts made of namespaces: each has its own processes, network, cgroups, /run and /var/lib."""
 
 import atexit
+import contextlib
 import json
 import os
 import select
@@ -9,6 +10,9 @@ import signal
 import subprocess
 from pathlib import Path
 
+from dfs.block.stack import stack_of, stacks
+from dfs.system.vfs import loop
+from dfs.system.vfs.mountinfo import mounts
 from tests.support.hosts.namespaces import forgets
 from tests.support.waiting import wait_until
 
@@ -103,11 +107,34 @@ class Host:
     def kill(self):
         """Kill all processes at once, which also removes the mounts and the network.  Files stay."""
         if pid := self.pid:
-            with open(os.pidfd_open(pid), "rb", buffering=0) as process:
+            with self._detaching_loops(), open(os.pidfd_open(pid), "rb", buffering=0) as process:
                 signal.pidfd_send_signal(process.fileno(), signal.SIGKILL)
                 assert select.select([process], [], [], 120)[0], f"{self.name} does not stop"
         if self._launcher:
             self._launcher.wait(60)
+
+    def loop_devices(self):
+        """The devices of the host's block volumes, and those that kubelet has put on top of them."""
+        table = [mount for mount in mounts(self.pid) if mount.point.startswith("/var/lib/kubelet/")]
+        images = {mount.device for mount in table}
+        images |= {stack.image_device for stack in map(stack_of, table) if stack}
+        found = [stack.loop for stack in stacks() if stack.image_device in images]
+        of_pods = {mount.point for mount in table if "/volumeDevices/" in mount.point}
+        for device in loop.attached_devices():
+            with contextlib.suppress(FileNotFoundError):  # It has just been detached.
+                if (device.sysfs / "loop/backing_file").read_text().strip() in of_pods:
+                    found.append(device)
+        return found
+
+    @contextlib.contextmanager
+    def _detaching_loops(self):
+        """A machine loses its loop devices with its kernel, but the lab's kernel stays."""
+        with contextlib.ExitStack() as held:
+            opened = {each: held.enter_context(each.opened()) for each in self.loop_devices()}
+            # A device can change its owner until it is open.
+            for device in opened.keys() & self.loop_devices():
+                held.callback(loop.detach, opened[device])
+            yield
 
     def remove_cgroups(self):
         for group in self._read().get("cgroups", ()):

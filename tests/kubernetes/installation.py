@@ -3,11 +3,12 @@
 import contextlib
 import functools
 import os
+import re
 import shlex
 from datetime import datetime
 
 from kubernetes import images
-from kubernetes.cluster import Kubernetes
+from kubernetes.cluster import Kubernetes, require
 from kubernetes.ledger import now
 from kubernetes.session import Session
 from kubernetes.watch import PodWatch
@@ -49,7 +50,20 @@ def is_installed(cluster):
     return cluster.succeeds("kubectl", "-n", "dfs", "get", "ds/csi-node")
 
 
+def run_csi_sanity(session, options=""):
+    """Run the CSI conformance suite against the driver of the first node."""
+    require("csi-sanity")
+    report = session.run(
+        f"{' '.join(session.cluster.node(1).enter())} csi-sanity --ginkgo.no-color --ginkgo.seed=1"
+        f" --csi.endpoint=unix:///var/lib/kubelet/plugins/csi.dfs/csi.sock {options}"
+        " --csi.mountdir=/var/lib/kubelet/sanity --csi.stagingdir=/var/lib/kubelet/sanity-staging"
+    )
+    # The suite skips, and does not fail, the tests of a capability that the driver stops claiming.
+    assert int(re.search(r"(\d+) Passed \| 0 Failed", report)[1]) >= 79
+
+
 def wait_for_failover(session, ledger, node):
+    """Return the seconds from the node's NotReady to the first write on another node."""
     began = now()
     session.wait("a write on another node", lambda: ledger.first_elsewhere(node, began))
     conditions = session.cluster.get(f"node/{node}")[0]["status"]["conditions"]
@@ -59,6 +73,7 @@ def wait_for_failover(session, ledger, node):
     session.say(f"FAILOVER: NotReady after {not_ready - began:.0f} s, a write {delay:.0f} s later")
     assert events(session, "NodeFenced", node, after=began)
     assert events(session, "FailoverDeleted", "postgres-0", after=began)
+    return delay
 
 
 def wait_for_recovery(session, node):

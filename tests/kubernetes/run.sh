@@ -18,6 +18,6 @@ run_cluster() {
 export LOGS
 export -f run_cluster
 # Each class, and each test outside a class, has its own cluster.
-.venv/bin/pytest --slow --collect-only --verbosity=-1 tests/kubernetes/{procedures,kustomize,acceptance}.py |
+.venv/bin/pytest --slow --collect-only --verbosity=-1 tests/kubernetes/{procedures,kustomize,block_claims,acceptance}.py |
     grep -o '^[^:]*::[^:]*' | uniq | xargs -r -n 1 -P "${1:-3}" bash -c 'run_cluster "$1"' bash
 echo "All scenarios have passed in $SECONDS s."

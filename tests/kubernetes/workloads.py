@@ -53,6 +53,14 @@ class Claim:
         (found,) = self._session.cluster.get(f"pv/{self.persistent_volume}")
         return found["spec"]["csi"]["volumeHandle"].partition("@")[0]
 
+    def mount_read_only(self):
+        self._spec["volumes"][0]["persistentVolumeClaim"]["readOnly"] = True
+
+    def expand(self, size):
+        self.create(resources={"requests": {"storage": size}})
+        grown = f"jsonpath={{.status.capacity.storage}}={size}"
+        self._session.run(f"kubectl wait --for={grown} --timeout=4m pvc/{self.name}")
+
     def write(self, node, name, mebibytes=16):
         store = f"dd of=/data/{name} bs=1M iflag=fullblock conv=fsync status=none"
         data = f"head -c {mebibytes << 20} /dev/urandom"
@@ -125,9 +133,40 @@ class Claim:
     def _on(self, node, command):
         return {
             **self._spec,
-            "nodeSelector": {"kubernetes.io/hostname": f"node{node}"},
+            "nodeSelector": {"kubernetes.io/hostname": f"node{node}"} if node else {},
             "containers": [{**self._spec["containers"][0], "command": command}],
         }
+
+
+class DeviceClaim(Claim):
+    """A raw block claim, which its pods have as /dev/data."""
+
+    def __init__(self, session, **spec):
+        super().__init__(session, volumeMode="Block", **spec)
+        (container,) = self._spec["containers"]
+        del container["volumeMounts"]
+        container["volumeDevices"] = [{"name": "data", "devicePath": "/dev/data"}]
+        container["command"] = ["sleep inf"]
+        del self._spec["securityContext"]  # containerd gives a device to root by default.
+
+    def deploy(self, node, at_sigterm=":"):
+        """Run a Deployment that starts on this node, and may move to any other."""
+        others = f"-l kubernetes.io/hostname!=node{node}"
+        self._session.run(f"kubectl cordon {others}")
+        super().deploy(None, at_sigterm)
+        self._session.run(f"kubectl uncordon {others}")
+        return self
+
+    def store(self, text):
+        """Write to the start of the device in the Deployment's pod, and flush it."""
+        script = f"echo {text} | dd of=/dev/data conv=fsync status=none"
+        self._session.run(f"kubectl exec deploy/{self.name} -- sh -ec '{script}'")
+
+    def holds(self, text):
+        """Whether the Deployment has a pod that reads this text past its page cache."""
+        read = "dd if=/dev/data bs=4096 count=1 iflag=direct"
+        command = f"kubectl exec --pod-running-timeout=1s deploy/{self.name} -- {read}"
+        return self._session.cluster.attempt(*command.split()).stdout.startswith(f"{text}\n")
 
 
 class Database:
@@ -136,13 +175,14 @@ class Database:
     EXEC = "kubectl exec postgres-0 --"
     ROUND = f"{EXEC} pgbench --no-vacuum --client=4 --rate=40 --time=10 --log --log-prefix=/tmp/log"
 
-    def __init__(self, session):
+    def __init__(self, session, storage_class="dfs-db"):
         self._session = session
         self._committed = 0
         session.cluster.load(images.postgres())
         secret = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "postgres"}}
         session.cluster.apply({**secret, "stringData": {"password": "unused"}})
-        session.run("kubectl apply -f deploy/k8s/example/postgres.yaml")
+        example = (images.REPO / "deploy/k8s/example/postgres.yaml").read_text()
+        session.cluster.apply(*yaml.safe_load_all(example.replace("dfs-db", storage_class)))
         self.wait()
         session.run(f"{self.EXEC} pgbench --initialize --quiet --scale=2")
 

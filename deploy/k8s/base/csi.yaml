@@ -6,7 +6,7 @@ metadata:
 spec:
   attachRequired: false  # every machine reaches every volume; the cluster fences a partitioned client
   podInfoOnMount: false
-  fsGroupPolicy: File  # fsGroup is shown as the group of all files; no file is changed
+  fsGroupPolicy: File  # fsGroup is shown as the group of all files; only in a block volume do they change
   requiresRepublish: true  # lets the driver publish a new mount in place of a dead one
   volumeLifecycleModes: [Persistent]
 ---
@@ -32,3 +32,15 @@ allowVolumeExpansion: true
 reclaimPolicy: Retain
 volumeBindingMode: Immediate
 mountOptions: [hard, x-dfs.database]
+---
+# Block volumes, for one machine at a time: the kernel's file system, or a device with `volumeMode: Block`.
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata:
+  name: dfs-block
+provisioner: csi.dfs
+allowVolumeExpansion: true
+reclaimPolicy: Delete
+volumeBindingMode: Immediate
+parameters:
+  csi.storage.k8s.io/fstype: xfs  # or ext4, whose syncs cost more

@@ -183,6 +183,10 @@ storageClasses:
   mountOptions:
   - hard
   - x-dfs.database
+- name: dfs-block
+  reclaimPolicy: Delete
+  parameters:
+    csi.storage.k8s.io/fstype: xfs
 oversizedClaims: warn
 snapshots: false
 volumeAttributesClasses:

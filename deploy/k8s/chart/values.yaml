@@ -127,6 +127,7 @@ kv:  # the key-value gateway; see docs/kv-http.md. Its values mean the same as t
 storageClasses:
   - {name: dfs, reclaimPolicy: Delete}
   - {name: dfs-db, reclaimPolicy: Retain, mountOptions: [hard, x-dfs.database]}  # with three days of history
+  - {name: dfs-block, reclaimPolicy: Delete, parameters: {csi.storage.k8s.io/fstype: xfs}}  # or ext4, whose syncs cost more
 oversizedClaims: warn  # for a claim that is larger than the whole cluster: warn (with an event), refuse or allow
 snapshots: false  # needs the CRDs and the controller of external-snapshotter
 volumeAttributesClasses:  # change the parameters `files` and `history*` of existing claims

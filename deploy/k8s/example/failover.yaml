@@ -12,6 +12,7 @@ spec:
   csi:
     driver: csi.dfs
     volumeHandle: shop.data
+    # fsType: xfs  # for a block volume; a raw one needs `volumeMode: Block` in both specs instead
     # nodeStageSecretRef: {namespace: shop, name: data-key}  # with the `key` of an encrypted volume
 ---
 apiVersion: v1

@@ -132,6 +132,22 @@ def test_an_encrypted_database_fails_over(pair):
     pod.end()
 
 
+@pytest.mark.needs("loop", "mkfs.ext4")
+def test_a_block_claim_fails_over(pair):
+    seoul, busan, secrets = pair
+    ext4 = mode("SINGLE_NODE_WRITER", fs_type="ext4")
+    volume = seoul("CreateVolume", **claim("disk", secrets, ext4, mirror="busan")).volume
+    pod = Pod(seoul, volume.volume_id, "disk", ext4).stage()
+    (pod.publish() / "table").write_text("rows")
+    pod.unpublish()  # The file system stays mounted, so the mirror gets a dirty journal.
+    seoul.cluster.dfs("mirror", "wait", "--timeout", "60s", "shop.disk")
+    busan.cluster.dfs("mirror", "promote", "shop.disk")
+    pod.unstage()
+    pod = Pod(busan, "shop.disk", "disk", ext4).stage()
+    assert (pod.publish() / "table").read_text() == "rows"
+    pod.end()
+
+
 def test_docker_leaves_the_links_to_the_operator(pair):
     seoul, busan, _ = pair
     arguments = seoul.cluster.dir / "cluster.json", dockervolume.parse("box", {})

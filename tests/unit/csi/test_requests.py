@@ -59,11 +59,10 @@ def test_a_read_only_mount_option_makes_a_reader(flags):
     "given",
     [
         CLASSES["VolumeCapability"](),
-        CLASSES["VolumeCapability"](block={}, access_mode={"mode": "SINGLE_NODE_WRITER"}),
         capability("UNKNOWN"),
         capability("MULTI_NODE_SINGLE_WRITER"),
         CLASSES["VolumeCapability"](mount={}, access_mode={"mode": 99}),
-        capability(fs_type="ext4"),
+        capability(fs_type="btrfs"),
         capability(mount_flags=["colour=red"]),
         capability(volume_mount_group="staff"),
         capability(volume_mount_group=str(2**32)),

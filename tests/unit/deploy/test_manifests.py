@@ -130,7 +130,7 @@ def test_pods_have_no_more_rights_than_they_need(name, spec):
 def test_the_manifests_use_the_name_of_the_driver():
     found = {(d["kind"], d["metadata"]["name"]): d for d in everything()}
     assert ("CSIDriver", NAME) in found
-    for name in ("dfs", "dfs-db"):
+    for name in ("dfs", "dfs-db", "dfs-block"):
         assert found["StorageClass", name]["provisioner"] == NAME
     assert found["StorageClass", "dfs-db"]["mountOptions"] == ["hard", "x-dfs.database"]
     (snapshots,) = documents(DEPLOY / "k8s/snapshots/class.yaml")

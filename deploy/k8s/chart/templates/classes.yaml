@@ -7,7 +7,7 @@ metadata:
 spec:
   attachRequired: false  # every machine reaches every volume; the cluster fences a partitioned client
   podInfoOnMount: false
-  fsGroupPolicy: File  # fsGroup is shown as the group of all files; no file is changed
+  fsGroupPolicy: File  # fsGroup is shown as the group of all files; only in a block volume do they change
   requiresRepublish: true  # lets the driver publish a new mount in place of a dead one
   volumeLifecycleModes: [Persistent]
 {{- range .Values.storageClasses }}

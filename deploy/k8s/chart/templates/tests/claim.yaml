@@ -1,8 +1,8 @@
 {{- include "dfs.defaults" . -}}
 {{- /* A class that retains its volumes would keep one after every test. */}}
-{{- $class := "" }}
+{{- $class := dict }}
 {{- range .Values.storageClasses | default list | reverse }}
-  {{- if ne (toString .reclaimPolicy) "Retain" }}{{ $class = .name }}{{ end }}
+  {{- if ne (toString .reclaimPolicy) "Retain" }}{{ $class = . }}{{ end }}
 {{- end }}
 {{- if $class }}
 # `helm test`: writes to a new claim, and reads the data back past the page cache. The claim is deleted with the pod.
@@ -39,8 +39,8 @@ spec:
       ephemeral:
         volumeClaimTemplate:
           spec:
-            storageClassName: {{ quote $class }}
-            accessModes: [ReadWriteMany]
+            storageClassName: {{ quote $class.name }}
+            accessModes: [{{ hasKey ($class.parameters | default dict) "csi.storage.k8s.io/fstype" | ternary "ReadWriteOnce" "ReadWriteMany" }}]
             resources:
               requests: {storage: 1Gi}
 {{- end }}

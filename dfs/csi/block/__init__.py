@@ -1,0 +1,1 @@
+"""The parts of the CSI driver that only block volumes need."""
