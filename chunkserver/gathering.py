@@ -31,7 +31,7 @@ async def gather(
     answers: list[list[Buffer] | DfsError] = []
     count = bisect_right(totals, FIRST_BYTES) or 1
     while count > 0 and len(answers) < len(ranges):
-        answers += await store.read_ranges(ranges[len(answers) : len(answers) + count])
+        answers += await store.reader.read_ranges(ranges[len(answers) : len(answers) + count])
         spent = max(clock.monotonic() - began, TIME_LIMIT / GROWTH)
         count = int(len(answers) * (TIME_LIMIT - spent) / spent)
     return answers

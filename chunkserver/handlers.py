@@ -293,14 +293,15 @@ class ChunkHandlers:
     def _begin_get(
         self, ctx: RequestContext, request: ChunkGetRequest, data: memoryview
     ) -> HandlerResult[ChunkGetReply]:
-        """Answer a random read without a task or a thread if possible; `_get` does the rest."""
+        """Answer a random read without a task if possible; `_get` does the rest."""
+        reader = self.store.reader
         length = request.length or request.blocks * chunks.BLOCK
         if not (0 < length <= chunks.BLOCK and ctx.knows_format_6):
             found = None
         elif request.length:
-            found = self.store.read_range_nowait(request.chunk_id, request.offset or 0, length)
+            found = reader.read_range_nowait(request.chunk_id, request.offset or 0, length)
         else:  # A caller that names blocks needs them as they are stored, and not an excerpt.
-            found = self.store.read_nowait(request.chunk_id, request.first_block, request.blocks)
+            found = reader.read_nowait(request.chunk_id, request.first_block, request.blocks)
         if found is None:
             return self._get(ctx, request, data)
         entry, buffers = found
@@ -323,7 +324,7 @@ class ChunkHandlers:
         arrived = self.env.clock.monotonic()
         try:
             if request.length:
-                read = self.store.read_range(chunk_id, request.offset or 0, request.length)
+                read = self.store.reader.read_range(chunk_id, request.offset or 0, request.length)
             else:
                 read = self.store.read(chunk_id, request.first_block, request.blocks)
             plain, buffers = await read

@@ -7,8 +7,7 @@ unknown. Reads continue, because readers verify chunks.
 Only the event loop changes the state, between awaits. `_append_lock` serializes appends. An append
 consults the index only while it holds that lock (`writes.py`), because the index may change while
 it waits. Blocking work runs through `Disk.run`. Small appends run inline, because writing one block
-to the page cache is cheaper than a thread switch. A read keeps its segment file open, so a
-concurrent unlink is harmless.
+to the page cache is cheaper than a thread switch. `reader.py` has the reads.
 
 Chunks larger than one block bypass the page cache. A stream of them would evict data that readers
 need, and allocating page cache is the most expensive part of a write on a virtual machine. Puts are
@@ -22,10 +21,8 @@ and a *mark* (`punch_marks.py`) stands in for the record until there is room.
 """
 
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
-from itertools import starmap
 from typing import NamedTuple
 
 import trio
@@ -37,10 +34,10 @@ from dfs.chunkserver.store import records
 from dfs.chunkserver.store.index import ChunkEntry, ChunkIndex
 from dfs.chunkserver.store.ledger import SegmentLedger, SegmentUsage
 from dfs.chunkserver.store.open_segments import OpenSegment, RecentSegments
-from dfs.chunkserver.store.polled_reads import PolledFile, loop_reads_of
 from dfs.chunkserver.store.punch_marks import PunchMarks
 from dfs.chunkserver.store.quarantine import Quarantine
-from dfs.chunkserver.store.reading import read_chunk, read_range, read_verified
+from dfs.chunkserver.store.reader import StoredChunkReader
+from dfs.chunkserver.store.reading import read_verified
 from dfs.chunkserver.store.records import DROP, PUT, TOMBSTONE, TOUCH, SegmentRecord
 from dfs.chunkserver.store.recovery import (
     StoreRecovery,
@@ -51,7 +48,7 @@ from dfs.chunkserver.store.segmentfiles import SegmentFiles, create_segment_file
 from dfs.chunkserver.store.writes import PendingRecord, resolve_write
 from dfs.disk.groupsync import GroupSync
 from dfs.env import Buffer, DiskFile, Env
-from dfs.errors import Busy, Corrupt, DfsError, DiskFull, NotFound, StoreFailed
+from dfs.errors import Busy, Corrupt, DiskFull, NotFound, StoreFailed
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,9 +72,6 @@ class ChunkStoreOptions:
         return DiskLimits(self.near, self.backfill, self.full, self.reserve)
 
 
-SEGMENTS_OF_READ = 32  # that one `read_ranges` keeps open
-
-_ChunkRead = Callable[[DiskFile | PolledFile, ChunkEntry], list[Buffer]]
 RemovalCheck = Callable[[bytes, ChunkEntry | None], bool]  # runs under the append lock
 
 
@@ -108,7 +102,6 @@ class SegmentStore:
     ) -> None:
         """Use `open`."""
         self._disk = env.disk
-        self._polled = loop_reads_of(env.disk)
         self._random = env.random
         self.options = options
         self._ledger = ledger
@@ -120,6 +113,7 @@ class SegmentStore:
         self._quarantine_lock = trio.Lock()
         self._group = GroupSync(env.disk, self._active_file)
         self.index: ChunkIndex = ledger.index
+        self.reader = StoredChunkReader(env.disk, ledger.index, found.segments)
         self.disk_watch = DiskWatch(options.limits, env.disk.usage, env.disk.path())
         self.quarantine = Quarantine(env.disk)
         self._punched = PunchMarks(env.disk)  # guarded by the append lock
@@ -623,98 +617,8 @@ class SegmentStore:
     async def read(
         self, chunk_id: bytes, first: int = 0, count: int = -1
     ) -> tuple[int, list[Buffer]]:
-        """Read `count` blocks (-1: all) from block `first`: `(plain length, [header, blocks])`.
-
-        The client verifies the data. Raises `NotFound`, or `Corrupt` if the header is malformed or
-        the disk cannot be read. Raises `Busy` if the segment cannot be opened.
-        """
-        return await self._read(chunk_id, partial(read_chunk, first=first, count=count))
-
-    async def read_range(
-        self, chunk_id: bytes, offset: int, length: int
-    ) -> tuple[int, list[Buffer]]:
-        """Like `read`, for a range of plain bytes; see `reading.read_range`."""
-        read = partial(read_range, chunk_id=chunk_id, offset=offset, length=length)
-        return await self._read(chunk_id, read)
-
-    async def read_ranges(
-        self, ranges: Sequence[tuple[bytes, int, int]]
-    ) -> list[list[Buffer] | DfsError]:
-        """Read (chunk ID, offset, length) ranges on one thread, and return each result or error.
-
-        The result ends before the range that would keep too many segments open. A chunk that moves
-        meanwhile counts as absent, because the read may have met a hole.
-        """
-        entries: dict[bytes, ChunkEntry] = {}
-        numbers: set[int] = set()
-        for count, (chunk_id, _, _) in enumerate(ranges):
-            if chunk_id not in entries and (known := self.index.get(chunk_id)) is not None:
-                if len(numbers) == SEGMENTS_OF_READ and known.segment not in numbers:
-                    ranges = ranges[:count]
-                    break
-                entries[chunk_id] = known
-                numbers.add(known.segment)
-        absent = NotFound("the chunk is not on this chunkserver")
-
-        def read(chunk_id: bytes, offset: int, length: int) -> list[Buffer] | DfsError:
-            if (entry := entries.get(chunk_id)) is None:
-                return absent
-            try:
-                file = segments[entry.segment].open_file()
-                return read_range(file, entry, chunk_id, offset, length)
-            except (Corrupt, StoreFailed) as e:
-                return Corrupt(f"chunk {chunk_id.hex()[:16]} cannot be read: {e}")
-            except DfsError as e:
-                return e
-
-        with ExitStack() as stack:
-            segments = {n: stack.enter_context(self._segments[n]) for n in numbers}
-            found = await self._disk.run(lambda: [*starmap(read, ranges)])
-        moved = {i for i, entry in entries.items() if not entry.same_record(self.index.get(i))}
-        return [absent if i in moved else x for (i, _, _), x in zip(ranges, found, strict=True)]
-
-    def read_nowait(
-        self, chunk_id: bytes, first: int, count: int
-    ) -> tuple[ChunkEntry, list[Buffer]] | None:
-        """Return a chunk's entry and the buffers of `read`, or None if that needs a thread."""
-        return self._read_nowait(chunk_id, partial(read_chunk, first=first, count=count))
-
-    def read_range_nowait(
-        self, chunk_id: bytes, offset: int, length: int
-    ) -> tuple[ChunkEntry, list[Buffer]] | None:
-        """Like `read_nowait`, for `read_range`."""
-        read = partial(read_range, chunk_id=chunk_id, offset=offset, length=length)
-        return self._read_nowait(chunk_id, read)
-
-    def _read_nowait(
-        self, chunk_id: bytes, read: _ChunkRead
-    ) -> tuple[ChunkEntry, list[Buffer]] | None:
-        if not self._polled.may_read_nowait() or (entry := self.index.get(chunk_id)) is None:
-            return None
-        with self._segments[entry.segment] as segment:
-            if not segment.is_open:
-                return None
-            file = PolledFile(self._polled, segment.open_file())
-            try:
-                return entry, read(file, entry)
-            except (OSError, Corrupt):  # `_read` meets any lasting error again, and raises it.
-                return None
-
-    async def _read(self, chunk_id: bytes, read: _ChunkRead) -> tuple[int, list[Buffer]]:
-        while True:
-            entry = self.index.get(chunk_id)
-            if entry is None:
-                raise NotFound(f"chunk {chunk_id.hex()[:16]} is not on this chunkserver")
-            with self._segments[entry.segment] as segment:
-                try:
-                    found = await self._disk.run(_read_from, segment, entry, read)
-                except (Corrupt, StoreFailed) as e:
-                    if entry.same_record(self.index.get(chunk_id)):
-                        raise Corrupt(f"chunk {chunk_id.hex()[:16]} cannot be read: {e}") from e
-                else:
-                    if entry.same_record(self.index.get(chunk_id)):
-                        return entry.plain, found
-            # The chunk was moved or deleted during the read, which may have met a hole. Try again.
+        """See `StoredChunkReader.read`."""
+        return await self.reader.read(chunk_id, first, count)
 
     async def check(self, chunk_id: bytes) -> int:
         """Read and verify the whole copy; returns its stored length.  Raises as `read`."""
@@ -737,10 +641,6 @@ class SegmentStore:
             "touches": self._touches,
             "syncs": self._group.statistics()["syncs"],
         }
-
-
-def _read_from(segment: OpenSegment, entry: ChunkEntry, read: _ChunkRead) -> list[Buffer]:
-    return read(segment.open_file(), entry)
 
 
 def _examine(segment: OpenSegment, chunk_id: bytes, entry: ChunkEntry) -> tuple[bytes, bool]:

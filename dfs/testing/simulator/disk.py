@@ -20,7 +20,7 @@ crash or a kill, pending calls of `run` never return and files that were open re
 bit.  `rate` limits the bytes per second, and `hang` stops the disk.  Both delay only `run` and
 `sync`, which also wait for the bytes that were read or written inline before.
 
-A fast, healthy disk finds a share of the reads of `pread_nowait` in its page cache, so that a
+A fast, healthy disk finds a share of the reads of `read_nowait` in its page cache, so that a
 simulation runs both of a chunkserver's read paths.
 """
 
@@ -264,7 +264,7 @@ class SimDisk:
 
     _count = 0
     quick = False  # whether a sync may run inline, then without a delay
-    cached_share = 0.7  # of the calls of `pread_nowait`; most requests need two
+    cached_share = 0.5  # of the calls of `read_nowait`
 
     def __init__(
         self, random: Random, *, capacity: int = UNLIMITED, sync_delay: float = SYNC_DELAY
@@ -488,23 +488,20 @@ class SimDisk:
             fdatasync()
         return is_quick
 
-    # -- dfs.chunkserver.store.polled_reads.LoopReads
+    # -- dfs.chunkserver.store.brief_reads.BriefReads
 
     def may_read_nowait(self) -> bool:
         """Return False while a delay or an error is injected, which every read must meet."""
         is_fast = self.rate == inf and self.sync_delay <= SYNC_DELAY
         return is_fast and self._resumed is None and not self._faults
 
-    def pread_nowait(self, file: DiskFile, length: int, offset: int) -> bytes:
+    def read_nowait(self, file: DiskFile, read: Callable[[DiskFile], T]) -> T:
         if self._cache_random.random() >= self.cached_share:
             raise BlockingIOError
         try:
-            data = file.pread(length, offset)
+            return read(file)
         except StoreFailed as e:
             raise OSError(str(e)) from e
-        if len(data) < length:
-            raise BlockingIOError
-        return data
 
 
 def _rename(names: dict[str, _Inode], old: str, new: str, inode: _Inode | None) -> None:

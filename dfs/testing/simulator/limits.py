@@ -64,7 +64,7 @@ LIMITS = {
     "volume.trees.nodecache:NodeCache.budget": (256 * KIB, 1024 * KIB),
     # Windows and backlogs
     "chunkserver.gathering:FIRST_BYTES": (8 * KIB, 16 * KIB),
-    "chunkserver.store.segments:SEGMENTS_OF_READ": (1, 2),
+    "chunkserver.store.reader:SEGMENTS_OF_READ": (1, 2),
     "client.chunks.batch_reader:MAX_RANGES": (1, 4),
     "client.data.cache:MIN_BATCH": (1, 2),
     "client.chunks.unsynced:KEEP": (16 * KIB, 256 * KIB),

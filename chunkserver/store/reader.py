@@ -1,0 +1,131 @@
+"""Reads chunks by their IDs, while the store may move or delete them.
+
+A read keeps its segment file open, so a concurrent unlink is harmless. A concurrent punch is not,
+so a read that has yielded checks afterwards that the index still has the same record.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
+from functools import partial
+from itertools import starmap
+
+from dfs.chunkserver.store.brief_reads import ReadableFile, brief_reads_of
+from dfs.chunkserver.store.index import ChunkEntry, ChunkIndex
+from dfs.chunkserver.store.open_segments import OpenSegment
+from dfs.chunkserver.store.reading import read_chunk, read_range
+from dfs.env import Buffer, Disk
+from dfs.errors import Corrupt, DfsError, NotFound, StoreFailed
+
+SEGMENTS_OF_READ = 32  # that one `read_ranges` keeps open
+
+_ChunkRead = Callable[[ReadableFile, ChunkEntry], list[Buffer]]
+
+
+class StoredChunkReader:
+    """The reads of one `SegmentStore`, which owns and changes the index and the segments."""
+
+    def __init__(self, disk: Disk, index: ChunkIndex, segments: Mapping[int, OpenSegment]) -> None:
+        self._disk = disk
+        self._brief = brief_reads_of(disk)
+        self._index = index
+        self._segments = segments
+
+    async def read(
+        self, chunk_id: bytes, first: int = 0, count: int = -1
+    ) -> tuple[int, list[Buffer]]:
+        """Read `count` blocks (-1: all) from block `first`: `(plain length, [header, blocks])`.
+
+        The client verifies the data. Raises `NotFound`, or `Corrupt` if the header is malformed or
+        the disk cannot be read. Raises `Busy` if the segment cannot be opened.
+        """
+        return await self._read(chunk_id, partial(read_chunk, first=first, count=count))
+
+    async def read_range(
+        self, chunk_id: bytes, offset: int, length: int
+    ) -> tuple[int, list[Buffer]]:
+        """Like `read`, for a range of plain bytes; see `reading.read_range`."""
+        read = partial(read_range, chunk_id=chunk_id, offset=offset, length=length)
+        return await self._read(chunk_id, read)
+
+    async def read_ranges(
+        self, ranges: Sequence[tuple[bytes, int, int]]
+    ) -> list[list[Buffer] | DfsError]:
+        """Read (chunk ID, offset, length) ranges on one thread, and return each result or error.
+
+        The result ends before the range that would keep too many segments open. A chunk that moves
+        meanwhile counts as absent, because the read may have met a hole.
+        """
+        entries: dict[bytes, ChunkEntry] = {}
+        numbers: set[int] = set()
+        for count, (chunk_id, _, _) in enumerate(ranges):
+            if chunk_id not in entries and (known := self._index.get(chunk_id)) is not None:
+                if len(numbers) == SEGMENTS_OF_READ and known.segment not in numbers:
+                    ranges = ranges[:count]
+                    break
+                entries[chunk_id] = known
+                numbers.add(known.segment)
+        absent = NotFound("the chunk is not on this chunkserver")
+
+        def read(chunk_id: bytes, offset: int, length: int) -> list[Buffer] | DfsError:
+            if (entry := entries.get(chunk_id)) is None:
+                return absent
+            try:
+                file = segments[entry.segment].open_file()
+                return read_range(file, entry, chunk_id, offset, length)
+            except (Corrupt, StoreFailed) as e:
+                return Corrupt(f"chunk {chunk_id.hex()[:16]} cannot be read: {e}")
+            except DfsError as e:
+                return e
+
+        with ExitStack() as stack:
+            segments = {n: stack.enter_context(self._segments[n]) for n in numbers}
+            found = await self._disk.run(lambda: [*starmap(read, ranges)])
+        moved = {i for i, entry in entries.items() if not entry.same_record(self._index.get(i))}
+        return [absent if i in moved else x for (i, _, _), x in zip(ranges, found, strict=True)]
+
+    def read_nowait(
+        self, chunk_id: bytes, first: int, count: int
+    ) -> tuple[ChunkEntry, list[Buffer]] | None:
+        """Return a chunk's entry and the buffers of `read`, or None if that needs a task."""
+        return self._read_nowait(chunk_id, partial(read_chunk, first=first, count=count))
+
+    def read_range_nowait(
+        self, chunk_id: bytes, offset: int, length: int
+    ) -> tuple[ChunkEntry, list[Buffer]] | None:
+        """Like `read_nowait`, for `read_range`."""
+        read = partial(read_range, chunk_id=chunk_id, offset=offset, length=length)
+        return self._read_nowait(chunk_id, read)
+
+    def _read_nowait(
+        self, chunk_id: bytes, read: _ChunkRead
+    ) -> tuple[ChunkEntry, list[Buffer]] | None:
+        if not self._brief.may_read_nowait() or (entry := self._index.get(chunk_id)) is None:
+            return None
+        with self._segments[entry.segment] as segment:
+            if not segment.is_open:
+                return None
+            try:
+                found = self._brief.read_nowait(segment.open_file(), lambda file: read(file, entry))
+            except (OSError, Corrupt):  # `_read` meets any lasting error again, and raises it.
+                return None
+        return entry, found
+
+    async def _read(self, chunk_id: bytes, read: _ChunkRead) -> tuple[int, list[Buffer]]:
+        while True:
+            entry = self._index.get(chunk_id)
+            if entry is None:
+                raise NotFound(f"chunk {chunk_id.hex()[:16]} is not on this chunkserver")
+            with self._segments[entry.segment] as segment:
+                try:
+                    found = await self._disk.run(_read_from, segment, entry, read)
+                except (Corrupt, StoreFailed) as e:
+                    if entry.same_record(self._index.get(chunk_id)):
+                        raise Corrupt(f"chunk {chunk_id.hex()[:16]} cannot be read: {e}") from e
+                else:
+                    if entry.same_record(self._index.get(chunk_id)):
+                        return entry.plain, found
+            # The chunk was moved or deleted during the read, which may have met a hole. Try again.
+
+
+def _read_from(segment: OpenSegment, entry: ChunkEntry, read: _ChunkRead) -> list[Buffer]:
+    return read(segment.open_file(), entry)
