@@ -2,6 +2,7 @@
 
 import errno
 from collections.abc import Iterator, Sequence
+from itertools import chain
 from typing import NamedTuple
 
 from dfs.client.data.stray_extents import StrayExtents
@@ -23,8 +24,7 @@ from dfs.volume import extents, held, holes, items
 from dfs.volume.ageing import SMALL_FILE
 from dfs.volume.items import DIR, REG, Inode
 from dfs.volume.localtxn import LocalTxn
-from dfs.volume.overlay import Item
-from dfs.volume.trees import tree
+from dfs.volume.trees import predecessor, tree
 from dfs.volume.trees.predecessor import KeyRangeIndex, last_before
 from dfs.volume.view import Txn, View
 
@@ -73,24 +73,53 @@ class ScatteredLookup:
         view = txn.view
         if self._valid_for != (view.root, new):
             self._valid_for, self._steps, self._excerpt = (view.root, new), _lookup_steps(new), {}
-        bare = View(view.nodes, view.root, view.root_seq, view.salt)
         while self._steps:
-            _require_leaves(txn, ino, runs := list(nearby_runs(self._steps[-1])))
-            for run in runs:
-                self._excerpt.update(self._near(bare, run, None))
-                self._fragmented = self._fragmented or _scan_run(txn, ino, run)[1]
+            step = self._steps[-1]
+            self._read_tree(view, step)
+            self._fragmented = self._fragmented or _may_be_fragmented(txn, ino, step)
             self._steps.pop()
         txn.reads(items.group(ino, items.EXTENT))
-        found = self._near(view, new, sorted(self._excerpt.items()))
-        return extents.decode(found), self._fragmented
+        bounds = extents.bounds(ino, new[0].offset, new[-1].end + 1)
+        index = KeyRangeIndex(view, *bounds, sorted(self._excerpt.items()))
+        return extents.decode(index.near(self._key_ranges(new))), self._fragmented
 
-    def _near(
-        self, view: View, run: list[extents.Extent], excerpt: list[Item] | None
-    ) -> list[Item]:
-        ino = self._ino
+    def _key_ranges(self, new: list[extents.Extent]) -> list[tuple[bytes, bytes]]:
         key = items.extent_key
-        index = KeyRangeIndex(view, *extents.bounds(ino, run[0].offset, run[-1].end + 1), excerpt)
-        return index.near([(key(ino, e.offset), key(ino, e.end + 1)) for e in run])
+        return [(key(self._ino, e.offset), key(self._ino, e.end + 1)) for e in new]
+
+    def _read_tree(self, view: View, new: list[extents.Extent]) -> None:
+        """Remember the tree's items at these writes, which mostly takes one leaf for each."""
+        get_node = view.nodes.get
+        ranges = self._key_ranges(new)
+        if absent := tree.missing(get_node, view.root, sorted(chain.from_iterable(ranges))):
+            raise tree.Missing(*absent)
+        group = items.group(self._ino, items.EXTENT)
+        neighbours: list[bytes] = []
+        for low, high in ranges:
+            try:
+                if (last := predecessor.before(get_node, view.root, low)) is not None:
+                    key, value = last
+                    if key.startswith(group):
+                        self._excerpt[key] = value
+                self._excerpt.update(tree.scan(get_node, view.root, low, high))
+            except tree.Missing as e:
+                neighbours += e.hashes
+        if neighbours:
+            raise tree.Missing(*dict.fromkeys(neighbours))
+
+
+def _may_be_fragmented(txn: Txn, ino: int, new: list[extents.Extent]) -> bool:
+    """Whether compaction should look at the windows of these writes. This needs no fetch."""
+    try:
+        scans = (_scan_run(txn, ino, run) for run in nearby_runs(new))
+        return any(is_fragmented for _, is_fragmented in scans)
+    except tree.Missing:
+        return True
+
+
+def is_scattered(first: int, last: int) -> bool:
+    """Whether the writes of a commit, from one offset to another, need a `ScatteredLookup`."""
+    return last - first > REACH
 
 
 def _lookup_steps(new: list[extents.Extent]) -> list[list[extents.Extent]]:
@@ -162,7 +191,7 @@ class FileContents:
         fragmented = False
         gaps = holes.known(inode.flags, inode.dataver)
         data = 0 if gaps else grown
-        if lookup is not None and new[-1].offset - new[0].offset <= REACH:
+        if lookup is not None and not is_scattered(new[0].offset, new[-1].offset):
             lookup = None
         runs = list(nearby_runs(new)) if len(new) > 1 and lookup is None else [new]
         if len(runs) > 1 and inode.dataver:
@@ -600,9 +629,10 @@ def crowded_windows(txn: Txn, ino: int, start: int, end: int, many: int) -> list
     def edge(key: bytes) -> bytes:
         return items.extent_key(ino, (items.suffix_u64(key) // size + 1) * size)
 
-    parts = KeyRangeIndex(txn.view, *extents.bounds(ino, start, end)).parts(edge)
+    keys = items.extent_key(ino, start - start % size), items.extent_key(ino, end)
+    parts = KeyRangeIndex(txn.view, *keys).parts(edge)
     numbers = [items.suffix_u64(key) // size - 1 for key, count in parts.items() if count >= many]
-    return sorted(number for number in numbers if number >= start // size)
+    return sorted(numbers)
 
 
 def find_extents(

@@ -27,6 +27,7 @@ from dfs.client.data.contents import (
     FileContents,
     ScatteredLookup,
     extents_of,
+    is_scattered,
     shift_extents,
     split_inline,
 )
@@ -68,6 +69,7 @@ SCAN_EVERY = 32  # under the write lease, one commit in so many checks for fragm
 # Its multiples select those commits. They have no period, so files that are written in turn, or are
 # opened for each write, all get their share.
 _GOLDEN_RATIO = (1 + 5**0.5) / 2
+SAMPLE_EVERY = 16  # of scattered writes, one in so many has compaction examine its window
 APPEND_REST_TIMEOUT = 0.25  # seconds that a commit waits for the rest of a split append
 APPEND_LOCK_TIMEOUT = 2.0  # seconds
 UNKNOWN_APPEND = "the outcome of an append is unknown"
@@ -539,6 +541,11 @@ class FileCommitter:
 
     def _schedule_compaction(self, file: OpenFile, written: list[DirtySegment]) -> None:
         bulk = isinstance(written[0].source, ChunkUpload)
+        if is_scattered(written[0].start, written[-1].start):
+            # Examining a window costs more than a write, and few writes change the result. A
+            # sample has each window with many writes, and the others after about as many.
+            first = int(self.count * _GOLDEN_RATIO % 1 * SAMPLE_EVERY)
+            written = written[first::SAMPLE_EVERY]
         self._compactor.schedule(file, [(s.start, s.end) for s in written], bulk=bulk)
 
 
