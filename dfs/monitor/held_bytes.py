@@ -14,7 +14,9 @@ from dfs.volume.held import WHOLE_VOLUME
 
 log = logging.getLogger(__name__)
 
-MAX_AGE, WAIT = 60.0, 1.5  # seconds; see `SumsReader.read`
+# Seconds; see `SumsReader.read`. A node renews the sums about this often by itself, and a lower age
+# would force more checkpoints on a busy database.
+MAX_AGE, WAIT = 120.0, 1.5
 TIMEOUT = 3.0  # seconds for all volumes
 PARALLEL = 16  # volumes
 

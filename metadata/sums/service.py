@@ -27,6 +27,9 @@ log = logging.getLogger(__name__)
 
 CLEANING_JOB = "dfs.metadata.cleaning_job:clean"
 INTERVAL = 60.0  # seconds between the updates that no request has asked for
+# Each update forces a checkpoint, which rewrites many leaves of a busy database. After a slow one,
+# the interval grows beyond that of the GC cycles, which ask for an update in any case.
+INTERVAL_FACTOR = 40  # from the duration of an update to the interval after it
 UNUSED = 7 * 24 * 3600.0  # seconds without a request after which a table is deleted
 MAX_REST = 5.0  # seconds; otherwise a volume rests for as long as its last update took
 RETRY = 2.0  # seconds after a failed update
@@ -46,12 +49,18 @@ class _KeptVolume:
     asked: float
     current_at: float = -inf  # the table has everything that was committed before
     wanted_at: float = -inf  # what requests need `current_at` to be
+    took: float = 0.0  # seconds, for the last successful update
     error: DfsError | None = None  # of the last update
     cleans: bool = False  # the collector has asked for it, and work may be left
     next_aged_pass: float = -inf  # no client gets aged windows before
     next_aged_job: float = -inf  # aged windows alone start no job before
     wanted: trio.Event = field(default_factory=trio.Event)
     updated: trio.Event = field(default_factory=trio.Event)
+
+    @property
+    def interval(self) -> float:
+        """The age in seconds that the table may have for background work."""
+        return min(max(INTERVAL, INTERVAL_FACTOR * self.took), 2 * INTERVAL)
 
 
 class SumsService:
@@ -140,7 +149,7 @@ class SumsService:
         self, _ctx: RequestContext, request: ReplicaRequest, _data: memoryview
     ) -> Answer[AgedReply]:
         kept = self._keep(request.volume)
-        if not await self._await_update(kept, INTERVAL, MAX_SUMS_WAIT):
+        if not await self._await_update(kept, kept.interval, MAX_SUMS_WAIT):
             return AgedReply(windows=(), some_wait=True), b""
         reply = await self._find_aged(request.volume, kept)
         if reply.windows:
@@ -233,7 +242,7 @@ class SumsService:
     def _is_due(self, volume: bytes, kept: _KeptVolume) -> bool:
         """Clients ask the first replica, so the others update their tables only on request."""
         first = self._get_map().volume_replicas(volume)[0]
-        return first == self._number and self._now() >= kept.current_at + INTERVAL
+        return first == self._number and self._now() >= kept.current_at + kept.interval
 
     async def _try_update(self, volume: bytes, kept: _KeptVolume) -> float:
         """Bring the table up to date, and return the seconds to rest."""
@@ -249,11 +258,12 @@ class SumsService:
             kept.error = e
         else:
             kept.current_at = began
+            kept.took = self._now() - began
             kept.error = None
         kept.updated.set()
         kept.updated = trio.Event()
         if kept.error is None:
-            return min(self._now() - began, MAX_REST)
+            return min(kept.took, MAX_REST)
         if isinstance(kept.error, VolumeDeleted | VolumeNotFound):
             return 0.0
         kept.wanted.set()  # A long first count continues with a newer tree if its own is gone.

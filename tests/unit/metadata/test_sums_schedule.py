@@ -1,0 +1,42 @@
+"""How many checkpoints the sums force on a volume that a writer and the collector ask about."""
+
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+import trio
+
+from dfs.metadata.sums.service import SumsService
+from dfs.metadata.sums.window_use import WindowTotals
+from dfs.rpc import calls
+from dfs.wire.methods import sums_rpc
+
+VOLUME = bytes(16)
+NODE = 1
+CYCLE = 80  # seconds
+CYCLES = 10
+
+
+@pytest.mark.parametrize(("seconds", "per_cycle"), [(0.1, 2), (5, 1)])
+async def test_slow_updates_follow_only_the_gc_cycles(monkeypatch, seconds, per_cycle):
+    async def mark(*_, **__):
+        await trio.sleep(seconds)
+        return SimpleNamespace(marked=1, covered=1, root=b""), b""
+
+    async def keep_asking(method, pause):
+        while True:
+            await service.handlers()[method.name](Mock(), (VOLUME,), memoryview(b""))
+            await trio.sleep(pause)
+
+    monkeypatch.setattr(calls, "call", mark)
+    env = Mock(clock=Mock(monotonic=trio.current_time))
+    store = AsyncMock(volumes=list)
+    store.window_totals.return_value = WindowTotals()
+    cluster = Mock(volume_replicas=lambda _: [NODE])
+    service = SumsService(env, NODE, lambda: cluster, store)
+    with trio.move_on_after(CYCLES * CYCLE - 1):
+        async with trio.open_nursery() as nursery:
+            service.start(nursery)
+            nursery.start_soon(keep_asking, sums_rpc.CLEAN, CYCLE)
+            nursery.start_soon(keep_asking, sums_rpc.AGED, 60)
+    assert store.advance.await_count == per_cycle * CYCLES
