@@ -616,6 +616,7 @@ class VolumeService:
             term.recall.recall_abandoned()
             term.locks.retain(term.core.sessions)  # This starts the wait for returning clients.
             term.history_keeper.tidy()
+            self.format_gate.report_delay(term, now)
             if _expired(term, now):
                 self._nursery.start_soon(self._expire, term)
         self.format_gate.review(term)

@@ -25,6 +25,8 @@ from dfs.errors import DfsError
 from dfs.metadata.leader.clients.exclusion import HOUSEKEEPING_SESSIONS
 from dfs.metadata.leader.commit.requests import SetFormat
 from dfs.metadata.leader.core import LeaderCore
+from dfs.metadata.leader.leases.write_lease import SESSION_TIMEOUT
+from dfs.metadata.leader.sessions import SessionRecord
 from dfs.metadata.leader.term import LeaderTerm
 from dfs.system.scheduling.future import ResultCallback
 from dfs.wire.methods.session_rpc import OpenRequest
@@ -57,6 +59,11 @@ def check_older_open(request: OpenRequest, permit: FormatPermit) -> None:
         raise refusal_of_older_caller("the cluster")
 
 
+def _is_new_writer(session: SessionRecord) -> bool:
+    is_program = session.name not in HOUSEKEEPING_SESSIONS
+    return is_program and session.writes and bool(session.knows_format_6)
+
+
 class VolumeFormatGate:
     """Keeps the parameter of one volume up to date while this node leads it."""
 
@@ -64,6 +71,7 @@ class VolumeFormatGate:
         self._volume = volume
         self._permit = permit
         self._is_proposing = False
+        self._reported: set[SessionId] = set()
 
     def note(self, term: LeaderTerm, sid: SessionId, *, knows_format_6: bool | None) -> None:
         """Record the result of `client_knows_format_6` for a request of a session."""
@@ -85,6 +93,31 @@ class VolumeFormatGate:
             log.info("volume %s: clients may write format 6", self._volume.hex())
             self._propose(term, SetFormat(allowed=True))
 
+    def report_delay(self, term: LeaderTerm, now: float) -> None:
+        """Log each session once that keeps a writer of this release from format 6.
+
+        A silent session still counts, because its client may only be suspended or cut off.
+        """
+        core = term.core
+        self._reported &= core.sessions.keys()
+        if core.allows_format_6 or self._volume == SYSTEM_VOLUME or not self._permit(self._volume):
+            return
+        if not any(map(_is_new_writer, core.sessions.values())):
+            return
+        for sid, session in core.sessions.items():
+            if session.knows_format_6 or sid in self._reported:
+                continue
+            is_silent = term.recall.timers.idle_time(sid, now) > SESSION_TIMEOUT
+            if is_silent or session.knows_format_6 is False:
+                self._reported.add(sid)
+                log.warning(
+                    "volume %s: format 6 waits for the client %r, which %s: upgrade it, or run"
+                    " `dfs client evict` if it is gone",
+                    self._volume.hex(),
+                    session.name,
+                    "does not respond" if is_silent else "runs an older release",
+                )
+
     def _obstacle(self, core: LeaderCore) -> str:
         if self._permit(self._volume) is False:
             return "this cluster, a mirror or a site is not known to have run `dfs kv upgrade`"
@@ -98,7 +131,7 @@ class VolumeFormatGate:
         return (
             bool(self._permit(self._volume))
             and all(session.knows_format_6 for session in sessions)
-            and any(s.writes and s.name not in HOUSEKEEPING_SESSIONS for s in sessions)
+            and any(map(_is_new_writer, sessions))
         )
 
     def _propose(self, term: LeaderTerm, request: SetFormat) -> None:

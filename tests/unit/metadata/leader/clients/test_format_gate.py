@@ -93,3 +93,16 @@ async def test_an_older_release_may_convert_a_volume_only_before_the_switch():
         with pytest.raises(InvalidArgument, match="upgrade dfs"):
             async with stage.session(name, older=True):
                 pass
+
+
+@pytest.mark.full_only
+async def test_each_leader_names_a_dead_session_that_holds_the_format_back_once(caplog):
+    async with staged(True) as stage, stage.session("dead", older=True, mode="ro"):
+        stage.world.network.isolate("dead")
+        async with stage.session("new") as new:
+            await trio.sleep(5 * REVIEW)
+            await stage.fail_over(new)
+            await trio.sleep(5 * REVIEW)
+            assert not new.allows_format_6
+        stage.world.network.heal()
+    assert caplog.text.count("format 6 waits for the client 'dead'") == 2
