@@ -11,7 +11,8 @@ from dfs.client.cluster.agreed_time import TimeTracker
 from dfs.client.data.file_table import FileTable
 from dfs.client.data.orphans import OrphanPurger
 from dfs.client.registry import SEALED_KEY
-from dfs.client.session.session import Session
+from dfs.client.session.session import Session, open_session
+from dfs.client.session.state import timeline_of
 from dfs.geo.converted_chunks import read_converted
 from dfs.geo.fetch import PeerStorage, TreeFetcher
 from dfs.geo.local_writes import LocalWrites, give_up
@@ -22,12 +23,12 @@ from dfs.geo.merge.state import SharedState, SiteActor
 from dfs.geo.policy import ConflictPolicy
 from dfs.geo.redundancy import SiteChunks
 from dfs.geo.roles import FetchedOffer, VolumeRole
-from dfs.geo.storage import ClusterTrees
+from dfs.geo.storage import MARKED, ClusterTrees
 from dfs.geo.worker_session import WorkerSession
 from dfs.volume import items
 from dfs.volume.trees.tree import EMPTY
 from dfs.volume.view import Txn
-from dfs.wire.geo_report import GeoReport
+from dfs.wire.geo_report import SESSION_NAME, GeoReport
 
 T = TypeVar("T")
 LINGER = 30.0  # seconds for which an unused session stays open; each open recalls the lease on `/`
@@ -97,10 +98,23 @@ class SiteRole(VolumeRole):
         await self._volume.rest()
 
     async def _capture(self) -> None:
-        await self._replica.capture(await self._mark(), await self._time.now())
+        check_rollback = partial(self._is_rolled_back_after, self._captured_seq())
+        await self._replica.capture(await self._mark(), await self._time.now(), check_rollback)
         self._store.written.clear()
         if self._report.shared != self._store.root(SHARED):
             await self._report_state()
+
+    def _captured_seq(self) -> int:
+        """The journal entry of the last capture, or 0 if a later capture was interrupted."""
+        marked = self._store.rows.get(MARKED)
+        return marked.seq if marked and marked.root == self._store.root(CAPTURED) else 0
+
+    async def _is_rolled_back_after(self, seq: int) -> bool:
+        """Ask with a new session, because an open one may not have heard of the rollback yet."""
+        cluster = self._store.volumes.cluster
+        volume = self._store.info.volume_id
+        async with open_session(cluster, volume, mode="ro", name=SESSION_NAME) as session:
+            return timeline_of(session.params) > seq
 
     async def _report_state(self) -> None:
         report = self._report

@@ -290,7 +290,9 @@ class FileContents:
             self._changed(txn, ino, inode, size, now, data)
         elif data:  # No byte changes, so other sites must not take this for a new version.
             self._fill_holes(txn, ino, inode, data, admitted=False)
-            patch_inode(txn, ino, (items.F_CTIME, fx.LAST, now))
+            # Only the new time tells a reintegration that this is no compaction.
+            ctime = now + 1 if now == inode.ctime else now
+            patch_inode(txn, ino, (items.F_CTIME, fx.LAST, ctime))
         if replace:
             self._namespace.discarded(existing)
         return size, end

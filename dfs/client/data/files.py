@@ -100,7 +100,7 @@ class Files:
         self.drainer = InlineDrainer(session, mover, strays, tasks)
         self.cleaner = ChunkCleaner(session, mover, tasks)
         self.defragmenter = Defragmenter(session, self._compactor, self.cleaner, tasks)
-        namespace.discarded = self.cleaner.note_discarded
+        namespace.discarded = self._note_discarded
         self._spiller = InlineSpiller(session, chunks, strays, tasks)
         self.uploads = uploads = ChunkUploader(session, chunks, quota, tasks, scheduler.up)
         self.dirty = dirty = DirtyFiles(session.cluster.clock, table, quota, recorder, uploads)
@@ -131,7 +131,13 @@ class Files:
         )
 
     def _schedule_draining(self) -> None:
+        self._mover.note_change()
         self.drainer.schedule()
+
+    def _note_discarded(self, size: int) -> None:
+        if size:
+            self._mover.note_change()
+        self.cleaner.note_discarded(size)
 
     def add_listener(self, listener: DataListener) -> None:
         """Register a mount's cache, which is created after the file system."""

@@ -8,6 +8,7 @@ and times commute. README.md has the rules and their reasons.
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
+from copy import copy
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -17,7 +18,7 @@ from dfs.client.posix.attributes import patch_inode
 from dfs.client.posix.namespace import Namespace
 from dfs.client.session.commit.stranded import StrandedOperation
 from dfs.volume import effects as fx
-from dfs.volume import extents, held, items
+from dfs.volume import extents, held, holes, items
 from dfs.volume.items import DIR, REG, Inode
 from dfs.volume.view import Txn
 
@@ -59,10 +60,16 @@ def _decode(value: bytes | None) -> Inode | None:
 
 
 def same_version(one: Inode | None, other: Inode | None) -> bool:
-    """Whether two inodes are equal, apart from the access time, which readers change."""
+    """Whether two inodes are equal, apart from what readers and compaction change.
+
+    Those are the access time and the count of holes.
+    """
     if one is None or other is None:
         return one is other
-    return all(at == items.F_ATIME for at, _, _ in InodeChange(0, one, other).fields())
+    return all(
+        at == items.F_ATIME or (at == items.F_FLAGS and holes.plain(old) == holes.plain(new))
+        for at, old, new in InodeChange(0, one, other).fields()
+    )
 
 
 def inode_changes(op: StrandedOperation) -> list[InodeChange]:
@@ -136,13 +143,14 @@ def destroyed(op: StrandedOperation) -> Iterator[int]:
 def is_housekeeping(op: StrandedOperation) -> bool:
     """Whether an operation only rearranges extents, sets access times or purges orphans."""
     kinds = {key[8] for key in op.txn.changes}
-    if items.EXTENT in kinds and items.INODE not in kinds:
+    changes = inode_changes(op)
+    if items.EXTENT in kinds and all(same_version(before, after) for _, before, after in changes):
         # A rewrite may also add the mark of an S3 object. It must never be replayed, because only
         # an inode would show that another client has written to the file since.
         return True
     return kinds <= {items.INODE, items.EXTENT, items.ORPHAN, items.USAGE} and all(
         same_version(before, after) or (after is None and before is not None and not before.nlink)
-        for _, before, after in inode_changes(op)
+        for _, before, after in changes
     )
 
 
@@ -217,7 +225,8 @@ def _apply(
     txn: Txn, namespace: Namespace, op: StrandedOperation, changes: list[InodeChange]
 ) -> None:
     orphaned = set()
-    for change in changes:
+    for stranded in changes:
+        change = _with_current_holes(txn, stranded)
         ino, before, after = change
         if after is None and before is not None and before.kind == REG:
             orphaned.add(ino)  # Another client may have opened the file since.
@@ -243,6 +252,24 @@ def _apply(
     for key, value in op.txn.changes.items():
         if key[8] not in (items.INODE, items.EXTENT, items.USAGE):
             txn.extend([(fx.DELETE, key) if value is None else (fx.PUT, key, value)])
+
+
+def _with_current_holes(txn: Txn, change: InodeChange) -> InodeChange:
+    """Adapt the change of a file to a compaction that only the volume or the lost session has.
+
+    The operation may write to the same holes, so the exact count would need a scan of the file.
+    This one errs towards fewer holes, because programs skip a file that seems to have no data.
+    """
+    ino, before, after = change
+    if before is None or after is None or after.kind != REG:
+        return change
+    current = find_inode(txn, ino)
+    filled = _data_bytes(current) - _data_bytes(before)
+    if filled > 0:
+        after = copy(after)
+        left = holes.known(after.flags, after.dataver) - filled
+        after.flags = holes.noted(after.flags, after.dataver, left)
+    return InodeChange(ino, current, after)
 
 
 def write_extents(txn: Txn, ino: int, new: Sequence[extents.Extent]) -> int:

@@ -8,7 +8,7 @@ the receipts, which identify the changes that the worker itself has made.
 """
 
 import os
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import NamedTuple
 
@@ -65,6 +65,14 @@ from dfs.volume.items import DIR, LNK, REG, Inode
 
 MAX_FACTS, FACT_OVERHEAD = 4 << 20, 32  # bytes; the facts of a file are a single item
 
+# Whether the volume may have been rolled back since the last capture.
+RollbackCheck = Callable[[], Awaitable[bool]]
+
+
+async def assume_rollback() -> bool:
+    """The `RollbackCheck` of a caller that cannot ask the volume's leader."""
+    return True
+
 
 class _Observed(NamedTuple):
     """An inode in the new state of the volume."""
@@ -89,7 +97,10 @@ class LocalCapture:
         bindings: BindingTable,
         actor: SiteActor,
         chunks: PlainChunks | None,
+        check_rollback: RollbackCheck = assume_rollback,
     ) -> None:
+        self._check_rollback = check_rollback
+        self._is_rolled_back: bool | None = None  # None until it is needed
         self._trees = trees
         self._roots = old, new
         self._volume = trees.open(new)
@@ -265,7 +276,15 @@ class LocalCapture:
         if old.ino not in self._new_extents or not old.differs(MTIME, pack(inode.mtime)):
             return False
         # The file was compacted and touched, or else its `dataver` repeats after a rollback.
+        # Encrypted content cannot be compared, so it would differ after every rewrite.
+        if self._chunks is None and not await self._may_be_rolled_back():
+            return False
         return await self._content_differs(old.ino, inode.size)
+
+    async def _may_be_rolled_back(self) -> bool:
+        if self._is_rolled_back is None:
+            self._is_rolled_back = await self._check_rollback()
+        return self._is_rolled_back
 
     async def _content_differs(self, ino: int, size: int) -> bool:
         group = items.group(ino, items.EXTENT)

@@ -8,7 +8,7 @@ from dfs.errors import NotFound
 from dfs.geo.merge import rules
 from dfs.geo.merge.applier import ChangeApplier, LiveVolume
 from dfs.geo.merge.bindings import BindingTable
-from dfs.geo.merge.capture import LocalCapture
+from dfs.geo.merge.capture import LocalCapture, RollbackCheck, assume_rollback
 from dfs.geo.merge.content import PlainChunks
 from dfs.geo.merge.discarded import DiscardedVersions
 from dfs.geo.merge.merger import FindFamily, StateMerger
@@ -63,27 +63,34 @@ class SiteReplica:
         """The saved bindings."""
         return BindingTable(self._store.open(self._store.root(BINDINGS)))
 
-    async def capture(self, checkpoint: bytes, now: int) -> None:
+    async def capture(
+        self, checkpoint: bytes, now: int, check_rollback: RollbackCheck = assume_rollback
+    ) -> None:
         """Record the local changes up to a checkpoint of the volume, which must be retained."""
         store = self._store
         if checkpoint == store.root(CAPTURED):
             return
         if store.root(CAPTURED + DOUBTED) and not store.root(CAPTURED):
             try:
-                await self._capture(RecoveryCapture, DOUBTED, checkpoint, now)
+                await self._capture(RecoveryCapture, DOUBTED, checkpoint, now, assume_rollback)
             except NotFound as e:
                 log.warning("all files count as new, because their bindings are lost: %s", e)
             else:
                 return
-        await self._capture(LocalCapture, "", checkpoint, now)
+        await self._capture(LocalCapture, "", checkpoint, now, check_rollback)
 
     async def _capture(
-        self, kind: type[LocalCapture], suffix: str, checkpoint: bytes, now: int
+        self,
+        kind: type[LocalCapture],
+        suffix: str,
+        checkpoint: bytes,
+        now: int,
+        check_rollback: RollbackCheck,
     ) -> None:
         store = self._store
         bindings = BindingTable(store.edit(BINDINGS, base=BINDINGS + suffix))
         last = store.root(CAPTURED + suffix)
-        capture = kind(store, last, checkpoint, bindings, self._actor, self._chunks)
+        capture = kind(store, last, checkpoint, bindings, self._actor, self._chunks, check_rollback)
         roots = {CAPTURED: checkpoint, CAPTURED + DOUBTED: EMPTY, BINDINGS + DOUBTED: EMPTY}
         run = partial(capture.run, self.state)
         await self._change(run, capture.directory, bindings, roots, now)

@@ -21,6 +21,7 @@ from dfs.client.data.reader import FileReader
 from dfs.client.posix.object_marks import renew_mark, valid_mark
 from dfs.client.scheduler.demand import Urgency, transferring
 from dfs.client.session.session import Session
+from dfs.client.session.state import timeline_of
 from dfs.errors import DfsError, DiskFull, FsError, Outdated
 from dfs.volume import extents, items
 from dfs.volume.ageing import SHORT_EXTENT, KeyRange
@@ -66,6 +67,9 @@ class ExtentMover:
     """Moves extents for one session. Its methods raise `DfsError`.
 
     A file under another session's write lease is left alone, unless the caller `takes_leases`.
+
+    After a rollback, nothing is moved before `note_change`. The work that is due by then comes from
+    discarded writes, and a rewrite would keep the volume from receiving an incremental stream.
     """
 
     def __init__(
@@ -82,6 +86,15 @@ class ExtentMover:
         self._reader = reader
         self._contents = contents
         self._table = table
+        self._params_at_change = session.params
+
+    def note_change(self) -> None:
+        """Record that a program of this client has changed data."""
+        self._params_at_change = self._session.params
+
+    @property
+    def _is_rolled_back(self) -> bool:
+        return timeline_of(self._session.params) != timeline_of(self._params_at_change)
 
     async def move(
         self,
@@ -98,6 +111,8 @@ class ExtentMover:
         outcome = MoveOutcome()
 
         async def move_batch(batch: list[_FileExtent]) -> None:
+            if self._is_rolled_back:
+                return
             ino = batch[0].ino
             if self._session.rights(ino).leased_elsewhere and not takes_leases:
                 return
@@ -132,6 +147,8 @@ class ExtentMover:
 
     async def join(self, ino: int, runs: Sequence[Run]) -> int:
         """Copy runs into one chunk, with zeros for their holes. Returns the bytes copied."""
+        if self._is_rolled_back:
+            return 0
         pieces = await self._read(runs)
         return await self._write(ino, runs, pieces, takes_leases=False, frees_chunks=False)
 
@@ -178,6 +195,8 @@ class ExtentMover:
 
     def _replace(self, ino: int, runs: Sequence[Run], new: Sequence[Extent], txn: Txn) -> int:
         """Replace what is unchanged of each run, and return the number of extents saved."""
+        if self._is_rolled_back:
+            return 0
         mark = valid_mark(txn, ino)  # Copies of an S3 object keep its ETag.
         saved = 0
         for run, copy in zip(runs, new, strict=True):
