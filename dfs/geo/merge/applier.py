@@ -19,6 +19,7 @@ from dfs.geo.merge.arriving import ArrivingChunks, ArrivingExtents
 from dfs.geo.merge.bindings import BindingTable, InodeBinding
 from dfs.geo.merge.content import StoredContent
 from dfs.geo.merge.editor import EditContext, FileUpdate, NewContent, VolumeEditor
+from dfs.geo.merge.local_layout import LocalLayout
 from dfs.geo.merge.receipts import TURN_KEY, ApplyTurn, write_receipt
 from dfs.geo.merge.records import (
     FAMILY_SIZE,
@@ -35,6 +36,7 @@ from dfs.system.scratch import Key, Scratch, ScratchMap, ScratchSorter
 from dfs.volume import items
 from dfs.volume.commitsize import EFFECT_OVERHEAD, TooLarge
 from dfs.volume.items import DIR, REG, Inode
+from dfs.volume.trees.tree import EMPTY
 from dfs.volume.view import Txn
 
 T = TypeVar("T")
@@ -111,11 +113,14 @@ class ChangeApplier:
         volume: LiveVolume,
         token: bytes,
         policy: ConflictPolicy,
+        earlier: bytes = EMPTY,
     ) -> None:
+        """`earlier` is the root of the shared state before this cycle's merges, if it is known."""
         self.problems: list[str] = []
         self._state = state
         self._bindings = bindings
         self._trees = trees = state.tree.reader
+        self._earlier = SharedState(trees.open(earlier))
         self._captured = trees.transaction(captured)
         self._namespace = editor.merge_namespace(trees.salt)
         self._volume = volume
@@ -283,7 +288,9 @@ class ChangeApplier:
             # A program that has the loser of a conflict open must not write into the winner.
             shown = bound and bound.version
             lost = bool(shown and not file.continues(shown, self._seen[shown.dot[0]][1]))
-            difference = bound and not lost and await self._difference(bound.ino, file_id, arriving)
+            difference = None
+            if bound and not lost:
+                difference = await self._difference(bound, file_id, file.version.size, arriving)
             content = difference or await self._content(
                 file_id, file.version.size, family.btime, arriving
             )
@@ -310,7 +317,7 @@ class ChangeApplier:
         return b""
 
     async def _difference(
-        self, ino: int, file_id: FileId, arriving: ArrivingExtents
+        self, bound: InodeBinding, file_id: FileId, file_size: int, arriving: ArrivingExtents
     ) -> NewContent | None:
         """How a file's extents differ from the captured ones, if a transaction can hold that."""
         added: dict[bytes, bytes] = {}
@@ -328,8 +335,9 @@ class ChangeApplier:
                 replaced.update({offset: old} if old else {})
 
         captured = self._trees.open(self._captured.view.root)
-        own = StoredContent(captured, items.group(ino, items.EXTENT))
-        await own.compare(self._state.content(file_id), note)
+        own = StoredContent(captured, items.group(bound.ino, items.EXTENT))
+        layout = LocalLayout(self._state, self._earlier, file_id, bound.version)
+        await layout.compare(own, file_size, note)
         return (
             None if size > editor.MAX_EXTENT_BYTES else NewContent(added, data_bytes, 0, replaced)
         )

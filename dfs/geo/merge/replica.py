@@ -52,6 +52,7 @@ class SiteReplica:
         self._actor = actor
         self._policy = policy
         self._chunks = chunks
+        self._before_merges = EMPTY  # the shared state, if a merge has followed the last capture
 
     @property
     def state(self) -> SharedState:
@@ -68,6 +69,7 @@ class SiteReplica:
     ) -> None:
         """Record the local changes up to a checkpoint of the volume, which must be retained."""
         store = self._store
+        self._before_merges = EMPTY
         if checkpoint == store.root(CAPTURED):
             return
         if store.root(CAPTURED + DOUBTED) and not store.root(CAPTURED):
@@ -116,6 +118,7 @@ class SiteReplica:
         """Merge another site's shared state, which was fetched under this name, and drop it."""
         store = self._store
         actor = self._actor
+        self._before_merges = self._before_merges or store.root(SHARED)
         theirs = SharedState(store.open(store.root(name)))
 
         async def join(merger: StateMerger) -> None:
@@ -167,6 +170,8 @@ class SiteReplica:
     async def apply(self, volume: LiveVolume, token: bytes) -> list[str]:
         """Update the volume, and describe the files that do not fit. `token` must be unique."""
         captured = self._store.root(CAPTURED)
-        applier = ChangeApplier(self.state, self.bindings, captured, volume, token, self._policy)
+        applier = ChangeApplier(
+            self.state, self.bindings, captured, volume, token, self._policy, self._before_merges
+        )
         await applier.run()
         return applier.problems
