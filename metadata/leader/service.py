@@ -18,7 +18,7 @@ import trio
 
 from dfs.base.clock import Clock
 from dfs.base.ids import SYSTEM_VOLUME, SessionId
-from dfs.errors import Busy, Corrupt, DfsError, Fenced
+from dfs.errors import Busy, Corrupt, DfsError, Fenced, InUse
 from dfs.metadata.leader import deletion
 from dfs.metadata.leader.checkpoints.checkpointer import Checkpointer
 from dfs.metadata.leader.clients import eviction
@@ -54,7 +54,7 @@ from dfs.metadata.leader.leases.recall import RECALL_WAIT, Access
 from dfs.metadata.leader.leases.write_lease import SESSION_TIMEOUT, Delegated
 from dfs.metadata.leader.locking.lock_service import LockService
 from dfs.metadata.leader.replica import VolumeReplica
-from dfs.metadata.leader.sessions import EXCLUSIVE, Outcome, SessionRecord
+from dfs.metadata.leader.sessions import EXCLUSIVE, READ_ONLY, Outcome, SessionRecord
 from dfs.metadata.leader.term import LeaderTerm, OwnershipLost
 from dfs.metadata.leader.view.watch_service import MAX_WATCH, WatchService
 from dfs.system.scheduling.future import ResultCallback
@@ -138,6 +138,8 @@ class VolumeService:
         replica = self.replica
         term = self.replica.current_term()
         deadline = self._clock.monotonic() + RECALL_WAIT
+        if request.name.startswith(YIELDING_SESSION) and request.mode != READ_ONLY:
+            self._require_no_absent_owner(term)
         term.recall.touch(sid)
         while request.nonce not in self._closed_nonces:
             try:
@@ -194,6 +196,15 @@ class VolumeService:
             params=params,
             last_commits=outcomes,
         )
+
+    def _require_no_absent_owner(self, term: LeaderTerm) -> None:
+        """Raise `InUse` while an exclusive client whose session was closed may still return.
+
+        Any commit would keep the next process of a `--survive` mount from replaying its log.
+        """
+        if term.core.final_commits.ended and term.recall.expects_return:
+            text = f"volume {self._name(term.core)} waits for its exclusive client: try again later"
+            raise InUse(text, 0, None)
 
     async def _close_conflicting(self, term: LeaderTerm, request: Open, *, force: bool) -> None:
         """Close the sessions that block an open; raise `InUse` if one is responsive.

@@ -6,7 +6,10 @@ from random import Random
 import trio
 
 from dfs.client.data.contents import scan_extents
+from dfs.client.data.rewriting import draining
+from dfs.client.data.rewriting.moving import ExtentMover
 from dfs.client.fsck import fsck
+from dfs.volume import ageing
 from dfs.volume.ageing import SMALL_FILE
 
 PAGE = 4096
@@ -74,3 +77,28 @@ class Tables:
                 is_intact = await reader.read_bytes(f"table{n}") == content
                 assert is_intact
             return await self.extents(reader.fs)
+
+
+async def leave_stray_bytes(monkeypatch, cluster):
+    monkeypatch.setattr(ageing, "MAX_STRAY", LIMIT)
+    monkeypatch.setattr(draining, "LEFT_BEHIND", 1 << 40)
+    async with cluster.client("earlier") as client:
+        tables = await Tables().create(client, 1, PAGE)
+        for n in range(1, 12):
+            await tables.write(client.fs, *tables.contents, [(n * PAGE, PAGE)])
+    return tables
+
+
+async def rewrite(fs, ino, end=1 << 30):
+    """Join the extents that begin before `end`."""
+    files = fs.files
+    mover = ExtentMover(fs.session, fs.chunk_store, files.reader, files.contents, files.table)
+    ranges = [ageing.FilePlace(ino, 0, 0).key_range]
+    assert (await mover.move(ranges, lambda e: e.offset < end, takes_leases=True)).copied
+
+
+async def patched_table(client):
+    tables = await Tables().create(client, 1, 40 * PAGE)
+    (ino,) = tables.contents
+    await tables.write(client.fs, ino, [(n * PAGE, 9) for n in range(1, 6)], sync=True)
+    return tables, ino

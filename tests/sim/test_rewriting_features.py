@@ -6,8 +6,7 @@ import pytest
 import trio
 
 from dfs.client import locations
-from dfs.client.data.rewriting import cleaning, draining
-from dfs.client.data.rewriting.moving import ExtentMover
+from dfs.client.data.rewriting import cleaning
 from dfs.client.fsck import fsck
 from dfs.client.history import restore
 from dfs.client.posix.object_marks import CONTENT_XATTR, content_mark, is_marked
@@ -16,8 +15,7 @@ from dfs.client.snapshots import create_snapshot
 from dfs.client.volumes.usage import change_limits
 from dfs.errors import DiskFull, NotFound
 from dfs.metadata.cleaning_job import clean_volume
-from dfs.volume import ageing
-from tests.sim.aged_tables import LIMIT, PAGE, Tables
+from tests.sim.aged_tables import PAGE, leave_stray_bytes, patched_table, rewrite
 from tests.sim.linked_sites import linked, sent
 from tests.sim.quota_cluster import quota_cluster
 from tests.sim.space_support import ALLOWANCE, leave_dead_pages, shrink_allowance, sums
@@ -60,16 +58,6 @@ async def test_a_stranded_rewrite_of_an_object_never_undoes_a_later_change(monke
         await trio.sleep(60)
         assert is_removed or (await holder.read_bytes("clip"))[:6] == b"theirs"
         assert not (await fsck(cluster.operator, "v")).problems
-
-
-async def leave_stray_bytes(monkeypatch, cluster):
-    monkeypatch.setattr(ageing, "MAX_STRAY", LIMIT)
-    monkeypatch.setattr(draining, "LEFT_BEHIND", 1 << 40)
-    async with cluster.client("earlier") as client:
-        tables = await Tables().create(client, 1, PAGE)
-        for n in range(1, 12):
-            await tables.write(client.fs, *tables.contents, [(n * PAGE, PAGE)])
-    return tables
 
 
 async def test_a_copy_is_complete_although_its_source_is_rewritten(monkeypatch):
@@ -145,21 +133,6 @@ async def test_stray_bytes_that_find_no_room_do_not_delay_the_freeing_of_space(m
             await leave_dead_pages(client.fs)
             await trio.sleep(20)
             assert not (await sums(cluster)).space.excess
-
-
-async def rewrite(fs, ino, end=1 << 30):
-    """Join the extents that begin before `end`."""
-    files = fs.files
-    mover = ExtentMover(fs.session, fs.chunk_store, files.reader, files.contents, files.table)
-    ranges = [ageing.FilePlace(ino, 0, 0).key_range]
-    assert (await mover.move(ranges, lambda e: e.offset < end, takes_leases=True)).copied
-
-
-async def patched_table(client):
-    tables = await Tables().create(client, 1, 40 * PAGE)
-    (ino,) = tables.contents
-    await tables.write(client.fs, ino, [(n * PAGE, 9) for n in range(1, 6)], sync=True)
-    return tables, ino
 
 
 async def test_a_file_has_no_false_holes_if_it_is_rewritten_while_it_is_located(monkeypatch):

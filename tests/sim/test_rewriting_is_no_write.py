@@ -1,6 +1,7 @@
 """Reintegration, `--survive`, rollbacks and sites do not take a rewrite for a program's write."""
 
 import os
+from random import Random
 
 import pytest
 import trio
@@ -14,14 +15,16 @@ from dfs.client.fsck import fsck
 from dfs.client.registry import open_registry
 from dfs.client.reintegration import replay
 from dfs.client.snapshots import create_snapshot
+from dfs.errors import InUse
 from dfs.geo import site
-from tests.sim.aged_tables import PAGE, Tables
+from dfs.metadata.cleaning_job import clean_volume
+from dfs.metadata.leader.clients.open_orphans import REPORT_TIMEOUT
+from tests.sim.aged_tables import PAGE, Tables, leave_stray_bytes, patched_table, rewrite
 from tests.sim.client_scene import play
 from tests.sim.linked_sites import linked, sent
 from tests.sim.quota_cluster import quota_cluster
-from tests.sim.succession_stories import SurvivingMount
-from tests.sim.test_rewriting_features import leave_stray_bytes, patched_table, rewrite
-from tests.sim.test_staged_files import chunks_of, get_lease, stage
+from tests.sim.staged_files import chunks_of, get_lease, stage
+from tests.sim.succession_stories import SurvivingMount, work_until_cut_off
 from tests.unit.client.support import read_file
 
 pytestmark = pytest.mark.full
@@ -118,6 +121,22 @@ def test_logged_operations_do_not_need_the_chunks_of_a_logged_rewrite(monkeypatc
         assert not (await fsck(scene.operator, "v")).problems
 
     monkeypatch.setattr(replay, "renew_extents", find_all_collected)
+    with open(os.memfd_create("handoff"), "rb") as handoff:
+        play(story)
+
+
+def test_the_cluster_does_not_clean_while_the_successor_of_an_exclusive_mount_is_due():
+    async def story(scene):
+        mount = SurvivingMount(scene, handoff.fileno(), "rwx")
+        await work_until_cut_off(mount, Random(1))
+        mount.kill()
+        await (await scene.mount("reader", mode="ro")).list(ROOT_INO)  # It ends the session.
+        await trio.sleep(45)
+        with pytest.RaisesGroup(InUse, flatten_subgroups=True, allow_unwrapped=True):
+            await clean_volume(scene.operator, scene.info.volume_id)
+        await trio.sleep(REPORT_TIMEOUT)
+        await clean_volume(scene.operator, scene.info.volume_id)
+
     with open(os.memfd_create("handoff"), "rb") as handoff:
         play(story)
 

@@ -7,7 +7,6 @@ import pytest
 import trio
 
 from dfs.base.ids import ROOT_INO
-from dfs.client.data.contents import scan_extents
 from dfs.client.data.writing import staging
 from dfs.client.data.writing.uploads import ChunkUploader
 from dfs.client.fsck import fsck
@@ -19,41 +18,12 @@ from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.testing.simulator.seeded import run_seeded
 from tests.sim.lease_stories import lease, two_directories
 from tests.sim.oplock_stories import sharing
+from tests.sim.staged_files import KIB, chunks_of, extract_many, get_lease, stage
 from tests.sim.surviving_mounts import surviving
 from tests.support.plugins.pinned import expect_violation
 from tests.unit.client.support import read_file
 
-KIB = 1 << 10
 SIZES = (100, 16 * KIB, 17 * KIB, 17 * KIB, 40 * KIB, 150 * KIB)
-
-
-async def extract(fs, name, data, parent=ROOT_INO):
-    """Write a file as tar does, and return its inode."""
-    attr, handle = await fs.create(parent, name, 0o600)
-    await fs.write(handle, 0, data)
-    await fs.setattr(attr.ino, mtime=1)
-    await fs.flush(handle)
-    await fs.release(handle)
-    return attr.ino
-
-
-async def extract_many(fs, count, size=17 * KIB, parent=ROOT_INO):
-    """Return the contents by inode."""
-    contents = [fs.session.cluster.random.randbytes(size) for _ in range(count)]
-    return {await extract(fs, data[:6].hex().encode(), data, parent): data for data in contents}
-
-
-async def chunks_of(fs, ino):
-    """The chunk of each extent, or None if it is inline."""
-    found = await fs.session.read(lambda txn: scan_extents(txn, ino, 0, 1 << 30))
-    return [extent.chunk_id or None for extent in found]
-
-
-async def stage(fs, parent=ROOT_INO):
-    """Write some files, of which the last is staged."""
-    files = await extract_many(fs, 4, parent=parent)
-    assert await chunks_of(fs, max(files)) == [None, None]
-    return files
 
 
 async def require_own_chunks(fs, files):
@@ -68,11 +38,6 @@ async def require_own_chunks(fs, files):
 def block_chunkservers(world):
     for machine in world.machines:
         world.network.block("writer", f"c{machine.number}")
-
-
-async def get_lease(fs):
-    while not fs.session.rights(ROOT_INO).writable:
-        await fs.setattr(ROOT_INO, mode=0o755)
 
 
 @contextlib.asynccontextmanager
