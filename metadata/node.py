@@ -180,7 +180,7 @@ class MetadataNode:
             env, self._number, self._get_map, store, write=self._write_kv_rows, alive=self.is_up,
             admit_move=self._disk_watch.check_move, known_round=lambda: rounds.now,
             is_clearing=lambda partition: self.kv.registers.is_clearing(partition),
-            may_patch=lambda: self.kv.format.allows_format_6,
+            may_patch=self._may_patch,
         )  # fmt: skip
         sync.load()
         self._discard = Discard(env, sync, lambda: self.kv.keyspaces.catalog())
@@ -526,6 +526,9 @@ class MetadataNode:
         # The system volume has no mirrors or sites, so only this cluster can refuse its permit.
         is_refused = self._format_permit(SYSTEM_VOLUME) is False
         return node_rpc.NodeFormatReply(accepts_format_6=not is_refused), b""
+
+    def _may_patch(self) -> bool:
+        return self.kv.format.allows_format_6 or bool(self._format_permit(SYSTEM_VOLUME))
 
     def _negotiated_permit(self, volume: bytes) -> bool | None:
         return self.kv.format.allows_format_6 and self.geo.peers_accept_format_6(volume)
