@@ -8,7 +8,7 @@ from dfs.errors import NotFound
 from dfs.geo.merge import rules
 from dfs.geo.merge.applier import ChangeApplier, LiveVolume
 from dfs.geo.merge.bindings import BindingTable
-from dfs.geo.merge.capture import LocalCapture
+from dfs.geo.merge.capture import LocalCapture, RollbackCheck, assume_rollback
 from dfs.geo.merge.content import PlainChunks
 from dfs.geo.merge.discarded import DiscardedVersions
 from dfs.geo.merge.merger import FindFamily, StateMerger
@@ -52,6 +52,7 @@ class SiteReplica:
         self._actor = actor
         self._policy = policy
         self._chunks = chunks
+        self._before_merges = EMPTY  # the shared state, if a merge has followed the last capture
 
     @property
     def state(self) -> SharedState:
@@ -63,27 +64,35 @@ class SiteReplica:
         """The saved bindings."""
         return BindingTable(self._store.open(self._store.root(BINDINGS)))
 
-    async def capture(self, checkpoint: bytes, now: int) -> None:
+    async def capture(
+        self, checkpoint: bytes, now: int, check_rollback: RollbackCheck = assume_rollback
+    ) -> None:
         """Record the local changes up to a checkpoint of the volume, which must be retained."""
         store = self._store
+        self._before_merges = EMPTY
         if checkpoint == store.root(CAPTURED):
             return
         if store.root(CAPTURED + DOUBTED) and not store.root(CAPTURED):
             try:
-                await self._capture(RecoveryCapture, DOUBTED, checkpoint, now)
+                await self._capture(RecoveryCapture, DOUBTED, checkpoint, now, assume_rollback)
             except NotFound as e:
                 log.warning("all files count as new, because their bindings are lost: %s", e)
             else:
                 return
-        await self._capture(LocalCapture, "", checkpoint, now)
+        await self._capture(LocalCapture, "", checkpoint, now, check_rollback)
 
     async def _capture(
-        self, kind: type[LocalCapture], suffix: str, checkpoint: bytes, now: int
+        self,
+        kind: type[LocalCapture],
+        suffix: str,
+        checkpoint: bytes,
+        now: int,
+        check_rollback: RollbackCheck,
     ) -> None:
         store = self._store
         bindings = BindingTable(store.edit(BINDINGS, base=BINDINGS + suffix))
         last = store.root(CAPTURED + suffix)
-        capture = kind(store, last, checkpoint, bindings, self._actor, self._chunks)
+        capture = kind(store, last, checkpoint, bindings, self._actor, self._chunks, check_rollback)
         roots = {CAPTURED: checkpoint, CAPTURED + DOUBTED: EMPTY, BINDINGS + DOUBTED: EMPTY}
         run = partial(capture.run, self.state)
         await self._change(run, capture.directory, bindings, roots, now)
@@ -109,6 +118,7 @@ class SiteReplica:
         """Merge another site's shared state, which was fetched under this name, and drop it."""
         store = self._store
         actor = self._actor
+        self._before_merges = self._before_merges or store.root(SHARED)
         theirs = SharedState(store.open(store.root(name)))
 
         async def join(merger: StateMerger) -> None:
@@ -160,6 +170,8 @@ class SiteReplica:
     async def apply(self, volume: LiveVolume, token: bytes) -> list[str]:
         """Update the volume, and describe the files that do not fit. `token` must be unique."""
         captured = self._store.root(CAPTURED)
-        applier = ChangeApplier(self.state, self.bindings, captured, volume, token, self._policy)
+        applier = ChangeApplier(
+            self.state, self.bindings, captured, volume, token, self._policy, self._before_merges
+        )
         await applier.run()
         return applier.problems
