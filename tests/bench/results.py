@@ -22,6 +22,10 @@ from turns import advantage
 RIVALS = ("CephFS", "GlusterFS", "MooseFS")
 OTHER = "dfs-other"  # another version of dfs
 ON_NODE = "dfs-on-node"  # its client runs on a server machine
+BLOCK = "dfs-block"
+RBD = "Ceph-RBD"
+# The further columns of a table with `BLOCK`, and the rivals of each.
+BLOCK_RATIOS = {f"{BLOCK} to the best shared file system": RIVALS, f"{BLOCK} to {RBD}": (RBD,)}
 HARMLESS_RECLAIM_MIB = 32
 
 
@@ -65,13 +69,13 @@ def only_median(values):
     return figure(median(values))
 
 
-def ratios(workload, rounds):
+def ratios(workload, rounds, own="dfs", rivals=RIVALS):
     """The ratio of each round between dfs and the rival against which its median ratio is lowest."""
-    rivals = [name for name in RIVALS if {name, "dfs"} <= rounds[0].keys()]
-    if not rivals or any(failed(each[name]) for each in rounds for name in (*rivals, "dfs")):
+    rivals = [name for name in rivals if {name, own} <= rounds[0].keys()]
+    if not rivals or any(failed(each[name]) for each in rounds for name in (*rivals, own)):
         return []
     against = [
-        [advantage(workload, each["dfs"]["rate"], each[name]["rate"]) for each in rounds]
+        [advantage(workload, each[own]["rate"], each[name]["rate"]) for each in rounds]
         for name in rivals
     ]
     return min(against, key=median)
@@ -118,13 +122,18 @@ def systems_of(found):
 
 def rate_table(found, summarize):
     names, lines = systems_of(found), []
+    compared = {"Ratio": ("dfs", RIVALS)} if "dfs" in names else {}
+    for title, rivals in BLOCK_RATIOS.items():
+        if BLOCK in names and set(rivals) & set(names):
+            compared[title] = BLOCK, rivals
     for workload, rounds in found.items():
         unit = next((row["unit"] for row in samples(rounds) if "unit" in row), "")
         unit += " (lower is better)" * (workload in SLOW_IS_BIG)
         rates = [cell(rounds, name, lambda row: row["rate"], summarize) for name in names]
-        ratio = with_range(each, "{:.2f}".format) if (each := ratios(workload, rounds)) else ""
-        lines.append([f"`{workload}`", unit, *rates, ratio])
-    return markdown(["Workload", "Unit", *names, "Ratio"], lines)
+        columns = [ratios(workload, rounds, own, rivals) for own, rivals in compared.values()]
+        texts = [with_range(each, "{:.2f}".format) if each else "" for each in columns]
+        lines.append([f"`{workload}`", unit, *rates, *texts])
+    return markdown(["Workload", "Unit", *names, *compared], lines)
 
 
 def link_table(found, summarize):

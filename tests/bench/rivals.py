@@ -19,6 +19,9 @@ A cell has the median and the range of the rounds.  The ratio compares dfs with 
 each round.  `dfs-on-node` has its client on a server machine, and `dfs-shared` has a ReadWriteMany
 claim for the workloads of one mount.  `--beside` adds another version of dfs as the system
 `dfs-other`, and the ratio of this version's CPU time to that one's.
+
+`--systems` can also name `dfs-block`, a claim of that class, and `Ceph-RBD`, the same file system on
+an image of Ceph.  `dfs-block` gets one ratio to the best shared file system, and one to `Ceph-RBD`.
 """
 
 import argparse
@@ -42,7 +45,7 @@ import results
 import sharing
 from compare import run_workload
 from deployed import claims, probes
-from deployed.ceph import CephFs
+from deployed.ceph import CephFs, CephRbd
 from deployed.client import Client
 from deployed.dfs_cluster import Dfs
 from deployed.gluster import GlusterFs
@@ -77,15 +80,18 @@ SYSTEMS = {
     "CephFS": CephFs,
     "GlusterFS": GlusterFs,
     "MooseFS": MooseFs,
+    results.RBD: CephRbd,
     "dfs": Dfs,
 }
 COLUMNS = {
     **{name: Column(name) for name in SYSTEMS},
+    results.RBD: Column(results.RBD, only_claim=claims.BLOCK),
+    results.BLOCK: Column("dfs", only_claim=claims.BLOCK),
     "dfs-shared": Column("dfs", only_claim=claims.SHARED),
     results.ON_NODE: Column("dfs", SERVERS[0]),
 }
 ALIASES = {"dfs-alone": "dfs"}
-DEFAULT_COLUMNS = [*SYSTEMS, results.ON_NODE]
+DEFAULT_COLUMNS = ["local", *results.RIVALS, "dfs", results.ON_NODE]
 # The workloads of a group need each other's files.
 GROUPS = {
     "seq_write,seq_read_remount,rand_read_4k,seq_read_cold,seq_read_warm,rand_write_4k": Group(scale=0.25),
@@ -184,7 +190,8 @@ def on_one_mount(client, step, run, args, scratch):
     ]
     rows = run_workload(where, client.name, run, options)
     rows += [{"w": name, "error": "workload.py ended early"} for name in wanted[len(rows) :]]
-    return [row | {"claim": group.claim.describe()} for row in rows]
+    claim = COLUMNS.get(client.name, Column(client.name)).only_claim or group.claim
+    return [row | {"claim": claim.describe()} for row in rows]
 
 
 def on_several_mounts(client, step, run, args):
@@ -242,6 +249,8 @@ def start_clients(stack, base, args):
         if kind not in systems:
             systems[kind] = stack.enter_context(kinds[kind](base / kind))
         clients[name] = Client(name, systems[kind], machine, only_claim)
+        # A file system on a loop device must end while its servers still run.
+        stack.callback(clients[name].unmount, claims.BLOCK)
         (mount,) = clients[name].mounts(claims.FILES)
         setups[name] = probes.observe(clients[name], mount)
     for system in systems.values():

@@ -182,6 +182,14 @@ def test_a_claim_follows_its_class_in_the_chart(bench, monkeypatch, tmp_path):
     )
 
 
+def test_a_block_claim_has_separate_ratios_to_shared_file_systems_and_to_rbd(bench):
+    rates = {"CephFS": 2, "MooseFS": 4, "Ceph-RBD": 20, "dfs": 6, "dfs-block": 40}
+    one_round = {name: {"rate": rate, "systems": list(rates)} for name, rate in rates.items()}
+    table = bench.results.rate_table({"w": [one_round]}, bench.results.only_median)
+    assert "| Ratio | dfs-block to the best shared file system | dfs-block to Ceph-RBD |" in table
+    assert table.endswith("| 40 | 1.50 | 10.00 | 2.00 |")
+
+
 def test_a_source_tree_has_files_that_are_too_large_to_be_inline(bench):
     sizes = [len(text) for text in bench.workload.source_files(500)]
     assert 50 < sum(size > 16 << 10 for size in sizes) < 100

@@ -1,15 +1,27 @@
 """CephFS from Debian's packages: an OSD on each server, one monitor, one MDS and ceph-fuse.
 
 Authentication is off, which spares Ceph some work.  No manager runs, because it serves no I/O.
+`CephRbd` has the same monitor and OSDs, and provides a block device instead.
 """
 
 import os
+import shlex
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 
-from deployed.system import DISK_BYTES, START_TIMEOUT, DeployedSystem, mount_in_background, on
+from deployed.claims import BLOCK, SIZE
+from deployed.system import (
+    CLIENT,
+    DISK_BYTES,
+    START_TIMEOUT,
+    DeployedSystem,
+    mount_in_background,
+    on,
+)
 from systems import shell
 
+from dfs.block.filesystems import FILE_SYSTEMS, SECTOR_SIZE
+from dfs.block.formatting import mkfs_command
 from tests.support.waiting import wait_until
 
 CONFIG = """\
@@ -29,13 +41,11 @@ osd pool default size = 3
 """
 
 
-class CephFs(DeployedSystem):
-    programs = ("ceph", "ceph-mon", "ceph-osd", "ceph-mds", "ceph-fuse")
-    packages = "ceph-mon ceph-osd ceph-mds ceph-fuse ceph-common"
+class Rados(DeployedSystem):
+    """The monitor, the OSDs and the pool `data`."""
 
     def describe(self):
-        version = shell("ceph-osd --version").split()[2]
-        return f"{version}, size 3, one MDS, ceph-fuse (not the kernel's client)"
+        return f"{shell('ceph-osd --version').split()[2]}, size 3"
 
     def start(self, stack):
         self.config = self.base / "ceph.conf"
@@ -44,12 +54,8 @@ class CephFs(DeployedSystem):
         self._start_monitor(self.servers[0])
         with ThreadPoolExecutor() as pool:
             list(pool.map(self._start_osd, self.servers, self.devices))
-        self._start_daemon(self.servers[1], "mds", "a")
         self._wait_for("osd stat", "3 up")
-        shell(f"{self.ceph} osd pool create metadata 16")
         shell(f"{self.ceph} osd pool create data 32")
-        shell(f"{self.ceph} fs new bench metadata data")
-        self._wait_for("mds stat", "up:active")
 
     def _attach_device(self, stack, machine):
         """Return a disk like the rig's, but raw: BlueStore is deployed without a file system."""
@@ -93,8 +99,66 @@ class CephFs(DeployedSystem):
     def data_devices(self):
         return [os.stat(device).st_rdev for device in self.devices]
 
+    def evict_command(self):
+        return f"{self.ceph} tell 'osd.*' cache drop"
+
+
+class CephFs(Rados):
+    programs = ("ceph", "ceph-mon", "ceph-osd", "ceph-mds", "ceph-fuse")
+    packages = "ceph-mon ceph-osd ceph-mds ceph-fuse ceph-common"
+
+    def describe(self):
+        return f"{super().describe()}, one MDS, ceph-fuse (not the kernel's client)"
+
+    def start(self, stack):
+        super().start(stack)
+        self._start_daemon(self.servers[1], "mds", "a")
+        shell(f"{self.ceph} osd pool create metadata 16")
+        shell(f"{self.ceph} fs new bench metadata data")
+        self._wait_for("mds stat", "up:active")
+
     def mount_command(self, machine, where, volume, claim):
         return mount_in_background(machine, f"ceph-fuse -c {self.config} -f {where}", where)
 
-    def evict_command(self):
-        return f"{self.ceph} tell 'osd.*' cache drop"
+
+class CephRbd(Rados):
+    """An image under a loop device, with the file system and the options of a dfs block volume."""
+
+    programs = ("ceph", "ceph-mon", "ceph-osd", "rbd", "rbd-fuse")
+    packages = "ceph-mon ceph-osd ceph-common rbd-fuse"
+
+    def describe(self):
+        return f"{super().describe()}, {BLOCK.fs_type()} on rbd-fuse (not the kernel's client)"
+
+    def provide(self, volume, claim):
+        client = self.rig[CLIENT]
+        client.run("rbd", "-c", self.config, "create", f"--size={SIZE >> 20}", f"data/{volume}")
+        where = self.base / volume
+        mkfs = shlex.join(mkfs_command(BLOCK.fs_type()))
+        shell(self._with_device(client, where, volume, f"{mkfs} $device"))
+        shell(self._end_client(where))
+
+    def mount_command(self, machine, where, volume, claim):
+        # rbd-fuse cannot punch holes.
+        options = ",".join(["noatime", *FILE_SYSTEMS[BLOCK.fs_type()].options, "nodiscard"])
+        return self._with_device(machine, where, volume, f"mount -o {options} $device {where}")
+
+    def umount_command(self, machine, where):
+        return f"umount {where} && {self._end_client(where)}"
+
+    def _with_device(self, machine, where, volume, command):
+        """A shell command that runs `command` with a `$device`, which ends with its last user."""
+        images = f"{where}-images"
+        client = f"rbd-fuse -f -c {self.config} -p data -r {volume} {images}"
+        settings = f"--direct-io=on --sector-size={SECTOR_SIZE}"
+        steps = (
+            f"mkdir -p {images}",
+            mount_in_background(machine, client, images),
+            f"device=$(losetup --find --show {settings} {images}/{volume})",
+            f"(trap 'losetup --detach $device' EXIT; {command})",
+        )
+        return " && ".join(steps)
+
+    def _end_client(self, where):
+        """The kernel may release the loop device's file a moment after its last user."""
+        return f"timeout 60 sh -c 'until umount {where}-images; do sleep 0.1; done'"

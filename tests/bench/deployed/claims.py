@@ -39,6 +39,10 @@ class Claim(NamedTuple):
             parameters={key: str(value) for key, value in chosen.get("parameters", {}).items()},
         )
 
+    def fs_type(self):
+        """The file system of a block claim."""
+        return self.request().parameters["csi.storage.k8s.io/fstype"]
+
     def mount_flags(self):
         """The flags of `dfs mount`.  The mount service adds `survive` to those of the driver."""
         access = VolumeAccess.of(self.request().volume_capabilities[0])
@@ -56,4 +60,5 @@ class Claim(NamedTuple):
 
 FILES = Claim("dfs", "ReadWriteOnce")
 DATABASE = Claim("dfs-db", "ReadWriteOnce")
+BLOCK = Claim("dfs-block", "ReadWriteOnce")
 SHARED = Claim("dfs", "ReadWriteMany")

@@ -32,6 +32,10 @@ class Client:
             list(pool.map(shell, (self._mount_command(claim, where) for where in new)))
         return self._mounts[claim][:count]
 
+    def unmount(self, claim):
+        for where in filter(os.path.ismount, self._mounts.get(claim, [])):
+            shell(self.system.umount_command(self.machine, where))
+
     def remount_command(self, claim, where):
         """A shell command after which only the kernel still caches file data."""
         steps = (
