@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 _DAMAGE = (errno.EINVAL, errno.EUCLEAN, errno.EBADMSG, errno.EIO)  # as mount(2) reports it
 
 
-class BlockVolume(NamedTuple):
+class BlockVolumeSpec(NamedTuple):
     """What a front end has looked up about a volume."""
 
     name: str
@@ -72,7 +72,7 @@ def check_machine() -> None:
 
 
 def build(
-    volume: BlockVolume, image_mount: Path, target: Path, options: TargetOptions
+    volume: BlockVolumeSpec, image_mount: Path, target: Path, options: TargetOptions
 ) -> BlockStack:
     """Mount the image on the directory `target`, after making it if the volume has none.
 
@@ -99,14 +99,14 @@ def build(
         raise DfsError(f"mounting block volume {volume.name} on {target} failed: {e}") from e
 
 
-def _grow(volume: BlockVolume, image_mount: Path) -> None:
+def _grow(volume: BlockVolumeSpec, image_mount: Path) -> None:
     try:
         growth.grow(image_mount / IMAGE)
     except DfsError as e:
         log.warning("block volume %s keeps its old size: %s", volume.name, e)
 
 
-def _wants_node(volume: BlockVolume, options: TargetOptions) -> bool:
+def _wants_node(volume: BlockVolumeSpec, options: TargetOptions) -> bool:
     return options.device or volume.fs_type == RAW
 
 
@@ -122,7 +122,7 @@ def _unused_image_device(image_mount: Path, root: int) -> str:
 
 @contextlib.contextmanager
 def _attached_image(
-    volume: BlockVolume, root: int, image_device: str, options: TargetOptions
+    volume: BlockVolumeSpec, root: int, image_device: str, options: TargetOptions
 ) -> Iterator[OpenLoop]:
     """Yield the loop device of the image. Only a file that this call creates is ever formatted."""
     try:
@@ -153,7 +153,7 @@ def _attached_image(
         os.close(file)
 
 
-def _create_image(volume: BlockVolume, root: int, options: TargetOptions) -> int:
+def _create_image(volume: BlockVolumeSpec, root: int, options: TargetOptions) -> int:
     if options.read_only:
         raise NotFound(
             f"this state of block volume {volume.name} is empty, because the volume had never been"
@@ -171,7 +171,7 @@ def _create_image(volume: BlockVolume, root: int, options: TargetOptions) -> int
 
 
 def _mount_file_system(
-    volume: BlockVolume, device: OpenLoop, target: Path, options: TargetOptions
+    volume: BlockVolumeSpec, device: OpenLoop, target: Path, options: TargetOptions
 ) -> None:
     data = ",".join(FILE_SYSTEMS[volume.fs_type].options)
     try:
@@ -190,7 +190,7 @@ def _mount_file_system(
         raise
 
 
-def _damaged(volume: BlockVolume, cause: str) -> Corrupt:
+def _damaged(volume: BlockVolumeSpec, cause: str) -> Corrupt:
     return Corrupt(
         f"the file system of block volume {volume.name} is damaged or unreadable: check `dfs"
         f" health`, take a snapshot, and run `dfs mount --device {volume.name} DIR` and"

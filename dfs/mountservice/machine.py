@@ -27,7 +27,7 @@ from dfs.admin.local import ClusterDir, ManagedProcess
 from dfs.admin.mounting.mount_points import release, try_to_protect
 from dfs.admin.mounting.mounts import check_mount_point, forget_dead, start_mount
 from dfs.admin.mounting.unmount import is_hard, unmount
-from dfs.block.building import BlockVolume
+from dfs.block.building import BlockVolumeSpec
 from dfs.block.options import divide
 from dfs.daemon.metrics_socket import SOCKET_VARIABLE
 from dfs.disk.sharedfile import replace_file
@@ -185,7 +185,7 @@ class LocalMountBackend:
         return MountProcess(pid)
 
     def _start_stack(
-        self, target: str, mount: MountRequest, volume: BlockVolume, timeout: float
+        self, target: str, mount: MountRequest, volume: BlockVolumeSpec, timeout: float
     ) -> ProcessHandle:
         _, options = divide([*mount.arguments(), *self._flags])
         start_image_mount = partial(self._start_process, target, mount, timeout)

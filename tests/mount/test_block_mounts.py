@@ -19,7 +19,7 @@ from dfs.block.stack import stack_at, stack_over
 from dfs.client.opening import open_volume
 from dfs.mounts.serving import servers_of, serving
 from dfs.system.vfs.mountinfo import mounts, mounts_at
-from tests.mount.test_fstab import Machine
+from tests.mount.fstab_machine import Machine
 from tests.support.clusters.block_volumes import blocks, image_mount_of, supervisor_of  # noqa: F401
 from tests.support.clusters.localcluster import LocalCluster, wait_gone
 from tests.support.waiting import wait_until

@@ -19,7 +19,7 @@ from dfs.admin.local import LAUNCH, ManagedProcess, environment, locked
 from dfs.admin.mounting.mounts import NAMES_TIMEOUT, check_mount_point, runtime_dir_of, start_mount
 from dfs.admin.mounting.unmount import detach_failed_stack, end_image_mount
 from dfs.block import lifetime
-from dfs.block.building import BlockVolume, TargetOptions, build, check_machine
+from dfs.block.building import BlockVolumeSpec, TargetOptions, build, check_machine
 from dfs.block.memory_checks import check_local_daemons, check_local_files
 from dfs.block.stack import stack_at, stack_over
 from dfs.errors import ConfigError, DfsError, InUse
@@ -41,7 +41,7 @@ class BlockMountRequest(NamedTuple):
     """What to mount where. The flags and the options are those of `dfs.block.options.divide`."""
 
     cluster_file: Path
-    volume: BlockVolume
+    volume: BlockVolumeSpec
     volume_id: bytes
     target: Path
     image_flags: list[str]

@@ -38,14 +38,14 @@ from dfs.mounts.mount_options import (
 )
 
 if TYPE_CHECKING:
-    from dfs.block.building import BlockVolume
+    from dfs.block.building import BlockVolumeSpec
     from dfs.client.states import State
 
 
 class _FoundVolume(NamedTuple):
     volume_id: bytes
     state: "State | None"  # for `--at`
-    block: "BlockVolume | None"
+    block: "BlockVolumeSpec | None"
 
 
 class _MountValues(TypedDict):
@@ -297,7 +297,7 @@ async def _find(file: Path, volume: str, at: str | None) -> _FoundVolume:
     """
     import trio
 
-    from dfs.block.building import BlockVolume
+    from dfs.block.building import BlockVolumeSpec
     from dfs.client.diagnosis import reached
     from dfs.client.opening import find_volume
     from dfs.client.volumes.block_access import read_block_settings
@@ -314,7 +314,7 @@ async def _find(file: Path, volume: str, at: str | None) -> _FoundVolume:
         async with reached(file) as cluster:
             info, state = await find_volume(cluster, volume, at=at, timeout=timeout)
             fs_type, size = await read_block_settings(cluster, info, timeout)
-        block = BlockVolume(volume, fs_type, size) if fs_type else None
+        block = BlockVolumeSpec(volume, fs_type, size) if fs_type else None
         return _FoundVolume(info.volume_id, state, block)
 
     return await repeat_if_starved(file, find, chosen or CONTACT_TIMEOUT)

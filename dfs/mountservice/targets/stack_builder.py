@@ -13,11 +13,11 @@ from pathlib import Path
 
 from dfs.admin.mounting.block_mounts import locked_target
 from dfs.admin.mounting.mounts import parse_failure
-from dfs.block.building import BlockVolume, TargetOptions, build
+from dfs.block.building import BlockVolumeSpec, TargetOptions, build
 from dfs.errors import DeadlineExceeded, DfsError, InvalidArgument, from_wire
 
 
-async def look_up(cluster_file: Path, name: str, fs_type: str, timeout: float) -> BlockVolume:
+async def look_up(cluster_file: Path, name: str, fs_type: str, timeout: float) -> BlockVolumeSpec:
     """Return the volume, and raise `InvalidArgument` unless it is a block volume of this type."""
     import trio  # The child needs none of these, and most services never need the client.
 
@@ -34,11 +34,11 @@ async def look_up(cluster_file: Path, name: str, fs_type: str, timeout: float) -
     if actual != fs_type:
         what = f"a block volume of type {actual}" if actual else "not a block volume"
         raise InvalidArgument(f"volume {name} is {what}, so it cannot be mounted as {fs_type}")
-    return BlockVolume(name, fs_type, size)
+    return BlockVolumeSpec(name, fs_type, size)
 
 
 def build_in_child(
-    volume: BlockVolume, image_mount: Path, target: Path, options: TargetOptions
+    volume: BlockVolumeSpec, image_mount: Path, target: Path, options: TargetOptions
 ) -> None:
     """Run `dfs.block.building.build`, and raise its error."""
     settings = json.dumps(volume._asdict()), json.dumps(options._asdict())
@@ -65,7 +65,7 @@ def main(volume: str, options: str, image_mount: str, target: str) -> int:
         # The child of a killed service may still run, and two must never attach the same image.
         with locked_target(Path(target)):
             build(
-                BlockVolume(**json.loads(volume)),
+                BlockVolumeSpec(**json.loads(volume)),
                 Path(image_mount),
                 Path(target),
                 TargetOptions(**json.loads(options)),

@@ -19,7 +19,7 @@ from dfs.admin.mounting.mount_points import try_to_protect
 from dfs.admin.mounting.mounts import check_mount_point
 from dfs.admin.mounting.unmount import detach_failed_stack, end_image_mount, unmount
 from dfs.block import lifetime
-from dfs.block.building import BlockVolume, TargetOptions, check_machine
+from dfs.block.building import BlockVolumeSpec, TargetOptions, check_machine
 from dfs.block.freezing import thaw
 from dfs.block.stack import DEVICE_NODE, BlockStack, is_raw, stack_at, stack_of
 from dfs.errors import ConfigError, DfsError, InUse
@@ -154,7 +154,7 @@ class BlockTarget:
         return False
 
     def start(
-        self, volume: BlockVolume, options: TargetOptions, start_image_mount: Callable[[], int]
+        self, volume: BlockVolumeSpec, options: TargetOptions, start_image_mount: Callable[[], int]
     ) -> int:
         """Build a new stack, and return the pid of its image mount. Raises `DfsError`."""
         check_machine()
@@ -179,7 +179,7 @@ class BlockTarget:
         self.adopt()
         return pid
 
-    def _prepare_client(self, volume: BlockVolume) -> None:
+    def _prepare_client(self, volume: BlockVolumeSpec) -> None:
         """Decide whether the next image mount is a new client; raises `Forbidden` or `InUse`.
 
         While containers have a failed stack, it remains the old client. The cluster then refuses it
