@@ -10,15 +10,33 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.clusters.block_checks import CHECKS, check_file_system
+
 pytestmark = pytest.mark.mount
 
 
-@pytest.fixture(scope="module")
-def mnt(shared_cluster, tmp_path_factory):
-    shared_cluster.dfs("volume", "create", "programs")
-    yield shared_cluster.mount("programs", tmp_path_factory.mktemp("mnt") / "m")
-    for m in shared_cluster.mounts:
-        shared_cluster.umount(m)
+ON_BLOCKS = [
+    pytest.mark.full,
+    pytest.mark.needs("mkfs.xfs"),
+    pytest.mark.kernel_transport("an image mount has no other"),
+]
+
+
+@pytest.fixture(
+    scope="module", params=["files", *(pytest.param(kind, marks=ON_BLOCKS) for kind in CHECKS)]
+)
+def mnt(request, shared_cluster, tmp_path_factory):
+    """A mount of an ordinary or a block volume, in a directory with the volume's name."""
+    kind = request.param
+    volume = f"programs-{kind}"
+    base = tmp_path_factory.mktemp("mnt")
+    block = ("--block", "512MiB", "--fs-type", kind) if kind in CHECKS else ()
+    shared_cluster.dfs("volume", "create", volume, *block)
+    yield shared_cluster.mount(volume, base / volume)
+    while shared_cluster.mounts:
+        shared_cluster.umount(shared_cluster.mounts.pop())
+    if block:
+        check_file_system(shared_cluster, volume, kind, base)
 
 
 def sh(*cmd, cwd=None, **env):
@@ -203,8 +221,9 @@ def test_a_large_file_supports_random_access(mnt):
     assert path.read_bytes() == data[:1_000_003] + bytes(5_000_000 - 1_000_003)
 
 
+@pytest.mark.parametrize("mnt", ["files"], indirect=True)
 def test_a_second_mount_sees_what_the_first_wrote(shared_cluster, mnt, tmp_path):
-    other = shared_cluster.mount("programs", tmp_path / "second")
+    other = shared_cluster.mount(mnt.name, tmp_path / "second")
     try:
         (mnt / "seen").write_text("by the other\n")
         assert (other / "seen").read_text() == "by the other\n"
@@ -224,7 +243,7 @@ def test_everything_is_there_after_a_remount(shared_cluster, mnt, tmp_path):
     src = tree(tmp_path / "rm", 60, seed=9)
     sh("cp", "-r", src, mnt / "rm")
     shared_cluster.umount(mnt)
-    shared_cluster.mount("programs", mnt)
+    shared_cluster.mount(mnt.name, mnt)
     assert digests(src) == digests(mnt / "rm")
-    report = shared_cluster.dfs("fsck", "programs")
+    report = shared_cluster.dfs("fsck", mnt.name)
     assert report.returncode == 0

@@ -4,6 +4,7 @@ After each program, the volume must be intact, and the mount must have logged no
 its memory limit. The complete set takes minutes and needs --slow; a sample runs without it.
 """
 
+import contextlib
 import hashlib
 import itertools
 import os
@@ -18,6 +19,9 @@ from pathlib import Path
 
 import pytest
 
+from dfs.mounts.serving import servers_of
+from tests.support.clusters.block_checks import check_file_system
+from tests.support.clusters.block_volumes import supervisor_of
 from tests.support.hosts.kernelcaches import sync_mount
 from tests.support.plugins.needs import require
 
@@ -25,6 +29,13 @@ pytestmark = [pytest.mark.mount, pytest.mark.full]
 
 SHARED, EXCLUSIVE = ("suites",), ("suites-x", "--exclusive")
 EVERYTHING = ("suites-a", "--xattrs", "--acls", "--relatime")
+EXT4, XFS = ("suites-ext4",), ("suites-xfs",)
+FS_TYPES = {EXT4: "ext4", XFS: "xfs"}  # of the block volumes
+ON_BLOCKS = [
+    pytest.mark.needs("mkfs.xfs"),
+    pytest.mark.kernel_transport("an image mount has no other"),
+]
+BLOCKS = [pytest.param(kind, marks=ON_BLOCKS) for kind in FS_TYPES]
 MEMORY = 512 << 10  # KiB per mount: its caches, its dirty data limit and a margin
 
 _numbers = itertools.count()
@@ -33,11 +44,11 @@ _numbers = itertools.count()
 class Place:
     """A fresh directory on a mount, and its mount."""
 
-    def __init__(self, sides, volume, *options):
+    def __init__(self, sides, volume, *options, params=None):
         self.cluster = sides.cluster
         self.volume = volume
         self.options = options
-        self.mount = sides.mount(volume, *options)
+        self.mount = sides.mount(volume, *options, params=params)
         self.path = self.mount / f"p{next(_numbers)}"
         self.path.mkdir()
         self.log = self.cluster.dir / "log" / f"mount-{volume}.log"
@@ -63,13 +74,41 @@ class Place:
         assert "sound" in self.cluster.dfs("fsck", self.volume).stdout
 
 
+class BlockPlace(Place):
+    """The same on a block volume, whose file system must pass its own check too."""
+
+    def __init__(self, sides, volume, fs_type):
+        super().__init__(sides, volume, params={"block": fs_type, "quota_bytes": "4GiB"})
+        self._sides = sides
+        self._fs_type = fs_type
+
+    @property
+    def pid(self):
+        (server,) = servers_of(super().pid)
+        return server
+
+    def check(self):
+        assert self.memory() < MEMORY
+        self._sides.umount(self.volume)
+        self.check_file_system()  # while it has the program's files
+        self.path = self._sides.mount(self.volume) / self.path.name
+        super().check()
+
+    def check_file_system(self):
+        directory = self._sides.base / f"check{next(_numbers)}"
+        check_file_system(self.cluster, self.volume, self._fs_type, directory)
+
+
 def _kind(options):
+    if options in FS_TYPES:
+        return FS_TYPES[options]
     return "exclusive" if options == EXCLUSIVE else "shared" if options == SHARED else "everything"
 
 
-@pytest.fixture(params=[SHARED, EXCLUSIVE], ids=_kind)
+@pytest.fixture(params=[SHARED, EXCLUSIVE, *BLOCKS], ids=_kind)
 def place(request, sides):
-    p = Place(sides, *request.param)
+    fs_type = FS_TYPES.get(request.param)
+    p = BlockPlace(sides, *request.param, fs_type) if fs_type else Place(sides, *request.param)
     yield p
     p.check()
 
@@ -199,6 +238,37 @@ def test_stressors_pass_with_xattrs_acls_and_access_times(sides, tmp_path, name)
     place = Place(sides, *EVERYTHING)
     stress(place, tmp_path, 3, f"--{name}", "1", *SIZES.get(name, ()))
     place.check()
+
+
+@pytest.mark.parametrize("kind", BLOCKS, ids=_kind)
+def test_a_database_survives_the_death_of_its_block_device(sides, kind):
+    place = BlockPlace(sides, f"killed-{FS_TYPES[kind]}", FS_TYPES[kind])
+
+    def kill(_):
+        for pid in (supervisor_of(place.mount), place.pid):
+            with contextlib.suppress(ProcessLookupError):  # It ends with its supervisor.
+                os.kill(pid, signal.SIGKILL)
+
+    # In the mode DELETE, SQLite commits by an unlink that it does not sync.
+    for seed, mode in enumerate(("TRUNCATE", "WAL")):
+        path = place.path / mode
+        sqlite_database(path)
+        sync_mount(place.path)
+        last = sqlite_killed(path, mode, seed, 20, kill)
+        assert "had failed" in place.cluster.dfs("umount", place.mount, check=False).stderr
+        place.check_file_system()
+        place.cluster.mount(place.volume, place.mount)
+        sqlite_judged(path, last)
+
+
+def test_the_check_of_a_block_volume_finds_damage(sides):
+    place = BlockPlace(sides, "damaged", "ext4")
+    sides.umount(place.volume)
+    target = sides.mount(place.volume, "--device")
+    run("debugfs", "-w", "-R", f"clri {place.path.name}", target / "device", cwd="/")
+    sides.umount(place.volume, "--device")
+    with pytest.raises(AssertionError, match="e2fsck"):
+        place.check_file_system()
 
 
 # ------------------------------------------------------------------------------------ benchmarks
@@ -383,7 +453,10 @@ git clean -q -f -d && git status --porcelain
 
 @pytest.mark.kernel_transport("expensive, and does not depend on the transport")
 @pytest.mark.parametrize(
-    "place", [SHARED, pytest.param(EXCLUSIVE, marks=pytest.mark.slow)], ids=_kind, indirect=True
+    "place",
+    [SHARED, pytest.param(EXCLUSIVE, marks=pytest.mark.slow), *BLOCKS],
+    ids=_kind,
+    indirect=True,
 )
 def test_git_gives_the_same_results_as_on_tmpfs(place, sides, tmp_path):
     reference = sides.reference() / f"git{next(_numbers)}"

@@ -2,7 +2,7 @@
 
 import contextlib
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from dfs.blocking import connect
@@ -10,6 +10,7 @@ from tests.nemesis import volumes
 from tests.nemesis.history import Kind, Ledger, Period, read_history
 from tests.nemesis.nodes import SupervisedCluster
 from tests.nemesis.programs import keys, postgres
+from tests.support.clusters.block_checks import check_file_system
 from tests.support.waiting import wait_until
 
 log = logging.getLogger(__name__)
@@ -39,6 +40,16 @@ class Auditor:
     def check_files(self, volume: str, snapshots: dict[str, Period]) -> None:
         with self._checking(f"the files of {volume}"):
             volumes.audit(self._cluster, self._ledger, volume, snapshots)
+
+    def check_images(self, volume: str, fs_type: str, snapshots: Iterable[str]) -> None:
+        """Check a block volume and its snapshots in clones, because its database is running."""
+        cluster = self._cluster
+        for snapshot in (*snapshots, None):
+            clone = f"{volume}-{snapshot or 'now'}"
+            with self._checking(f"the file system of {clone}"):
+                state = ("--snapshot", snapshot) if snapshot else ()
+                cluster.admin("volume", "clone", *state, volume, clone)
+                check_file_system(cluster, clone, fs_type, cluster.rig.base / clone)
 
     def check_database(self, home: Path) -> None:
         with self._checking("PostgreSQL"):

@@ -27,6 +27,7 @@ class Plan:
     slowdown: float = 1
     out_after: str = "15m"
     tree: Path | None = None  # the programs of another release
+    block: str = ""  # the file system, if the database is on a block volume
 
     @property
     def recovery(self) -> float:

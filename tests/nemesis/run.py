@@ -2,6 +2,7 @@
 
     python -m tests.nemesis.run --minutes 20 --runs 3          # fresh seeds
     python -m tests.nemesis.run --seed 1 --release 7cfa7bd     # release 0.5, which must fail
+    python -m tests.nemesis.run --block ext4                   # PostgreSQL on a block volume
 
 A run checks that:
 
@@ -10,7 +11,8 @@ A run checks that:
   change of members makes progress;
 - a mount is fenced only if a rival took its lock, its files or its exclusivity;
 - garbage collection deletes file data during the faults;
-- health becomes OK, and the checks of SQLite, git, PostgreSQL and `dfs fsck` pass.
+- health becomes OK, and the checks of SQLite, git, PostgreSQL and `dfs fsck` pass;
+- the file system of a block volume is clean, also in the snapshots that froze it during the faults.
 
 A seed fixes the order, the victims and the lengths of each lane's faults, but not their timing
 against the programs. The command needs root, git, xfsprogs and PostgreSQL 15.
@@ -31,6 +33,7 @@ import pytest
 from tests.nemesis.clients import CLIENTS
 from tests.nemesis.plan import Plan
 from tests.nemesis.trial import LANES, play
+from tests.support.clusters.block_checks import CHECKS
 from tests.support.clusters.localcluster import end_in_order
 from tests.support.release_trees import unpack
 
@@ -59,6 +62,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--nodes", type=int, default=Plan.nodes, help="at least 3, and 4 to drain or remove one")
     add("--slowdown", type=float, default=1, help="stretch the programs' pauses and the deadlines")
     add("--out-after", default=Plan.out_after, help="30s lets the faults trigger self-healing")
+    add("--block", choices=CHECKS, default="", help="put the database on such a block volume")
     options = parser.parse_args()
     if "failover" in options.faults and not {"d1", "d2"} <= set(options.clients):
         parser.error("the fault `failover` needs the clients d1 and d2: add them, or use --faults")
@@ -80,6 +84,7 @@ def run_seeds(options: argparse.Namespace, tree: Path | None) -> int:
             slowdown=options.slowdown,
             out_after=options.out_after,
             tree=tree,
+            block=options.block,
         )
         logs = top / f"seed-{seed}"
         log.info("seed %d, with logs in %s", seed, logs)

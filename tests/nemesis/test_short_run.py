@@ -2,6 +2,7 @@
 
 import shutil
 import tempfile
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -18,11 +19,25 @@ SHORT = Plan(
     nodes=4,  # One is away at a time, because readers need a quorum to end the absent sessions.
     lengths=(20,),  # A session ends after 15 s.
 )
+ON_EXT4 = Plan(
+    seed=1,
+    faults=("cut_database", "failover", "kill_chunkservers", "isolate_leader"),
+    clients=("c1", "d1", "d2"),
+    nodes=3,
+    lengths=(20,),
+    block="ext4",
+)
+ON_XFS = replace(ON_EXT4, seed=2, block="xfs")
 
 
-def test_nothing_is_lost_and_everything_recovers_after_overlapping_faults():
+@pytest.mark.parametrize(
+    "plan",
+    [SHORT, ON_EXT4, pytest.param(ON_XFS, marks=pytest.mark.slow)],
+    ids=lambda plan: plan.block or "files",
+)
+def test_nothing_is_lost_and_everything_recovers_after_overlapping_faults(plan):
     logs = Path(tempfile.mkdtemp(prefix="dfs-nemesis-logs-", dir="/tmp"))  # They outlast the tier.
-    outcome = play(SHORT, logs / f"seed-{SHORT.seed}")
+    outcome = play(plan, logs / f"seed-{plan.seed}")
     print(outcome.summary())
     assert outcome.violations() == [], f"The logs and ledgers are in {logs}."
     shutil.rmtree(logs)

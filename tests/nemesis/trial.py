@@ -91,7 +91,7 @@ class Trial:
         self._timeline = Timeline(plan)
         self._clients = [ClientMachine(name, cluster, plan, logs) for name in plan.clients]
         self._volumes = volumes.used_by(self._clients)
-        with_snapshots = [name for name in self._volumes if name != "db"]
+        with_snapshots = [name for name in self._volumes if name != "db" or plan.block]
         self._housekeeper = Housekeeper(cluster, self._ledger, with_snapshots)
         self._threads = ThreadPoolExecutor(max_workers=32)
         self._tasks: list[Future] = []
@@ -117,7 +117,8 @@ class Trial:
     def _set_up(self) -> None:
         log.info("creating the volumes")
         self._cluster.admin("cluster", "set", "--out-after", self._plan.out_after)
-        list(self._threads.map(partial(volumes.create, self._cluster), self._volumes))
+        create = partial(volumes.create, self._cluster, block=self._plan.block)
+        list(self._threads.map(create, self._volumes))
         with connect(self._cluster.file, timeout=60) as store:
             keys.prepare(store)
         log.info("starting the programs")
@@ -207,7 +208,10 @@ class Trial:
         auditor.check_health()
         checks = [auditor.check_keys]
         for name, snapshots in self._housekeeper.snapshots.items():
-            checks.append(partial(auditor.check_files, name, snapshots))
+            if name == "db":
+                checks.append(partial(auditor.check_images, name, self._plan.block, snapshots))
+            else:
+                checks.append(partial(auditor.check_files, name, snapshots))
         for client in self._clients:
             if client.is_active:
                 checks.append(partial(auditor.check_database, client.home))

@@ -27,8 +27,10 @@ def used_by(clients: Sequence[ClientMachine]) -> list[str]:
     ]
 
 
-def create(cluster: SupervisedCluster, name: str) -> None:
-    cluster.admin("volume", "create", name, *SETTINGS[name])
+def create(cluster: SupervisedCluster, name: str, block: str = "") -> None:
+    """`block` is the file system of the database's volume, if that is a block volume."""
+    kind = ("--block", "1GiB", "--fs-type", block) if block and name == "db" else ()
+    cluster.admin("volume", "create", name, *SETTINGS[name], *kind)
     if name in PROGRAMS:
         root = cluster.mount(name, cluster.rig.base / name / "mount", "--exclusive")
         for program in PROGRAMS[name]:

@@ -62,9 +62,9 @@ class Claim:
         self._attachments[attachment] = attachment.stat().st_ino
         return self
 
-    def write(self):
+    def write(self, data=b"synced"):
         with self.file.open("wb", buffering=0) as file:
-            file.write(b"synced")
+            file.write(data)
             os.fsync(file.fileno())
 
     def is_intact(self):
@@ -284,9 +284,7 @@ def test_the_death_of_the_container_fences_a_stack_until_a_request(container, tm
         container().begin().wait_ready()
         claim.wait_for(lambda status: status.fenced and str(program.pid) in status.broken)
         with pytest.raises(OSError, match=r"Input/output|Read-only"):
-            with claim.file.open("ab", buffering=0) as file:
-                os.pwrite(file.fileno(), b"lost", 0)
-                os.fsync(file.fileno())
+            claim.write(b"lost")
 
         assert claim.attach().is_intact()
         assert claim.status().healthy

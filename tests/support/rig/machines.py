@@ -10,6 +10,9 @@ import subprocess
 import threading
 from pathlib import Path
 
+from dfs.block.freezing import thaw
+
+from dfs.block.stack import stack_at
 from tests.support.clusters.localcluster import wait_gone
 from tests.support.rig.commands import NAMESPACES, entered, libc, run, within
 from tests.support.rig.disks import Disk
@@ -183,6 +186,10 @@ def mounts_below(directory):
 
 def abort_mount(path):
     """Fail the waiting calls of a mount and detach it, unless it is already gone."""
+    if stack := stack_at(path):
+        if image_mount := stack.image_mount():
+            abort_mount(image_mount.point)
+        thaw(stack)  # A program that waits for a frozen file system cannot be killed.
     if libc.umount2(os.fsencode(path), MNT_FORCE | MNT_DETACH):
         code = ctypes.get_errno()
         if code not in (errno.EINVAL, errno.ENOENT):
