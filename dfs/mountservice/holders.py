@@ -77,7 +77,7 @@ def containers_with_stack(stack: BlockStack, *targets: str) -> list[int]:
     `targets` are the paths from which the machine may have unmounted the stack already.
     """
     own = mounts()
-    machine_points = [*targets, *(mount.point for mount in stack.targets())]
+    machine_points = [*targets, *(mount.point for mount in stack.targets_in(own))]
     pods = {uid for point in machine_points for uid in _DEVICE_BIND.findall(point)}
     found = []
     for _, pid, table in other_namespaces():

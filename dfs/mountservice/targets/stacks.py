@@ -207,15 +207,14 @@ class BlockTarget:
         self.remove_unused()
 
     def remove_dead_image_mount(self) -> None:
-        """Mark the stack as failed. Programs that wait for a thaw could not even be killed."""
-        for record in self._existing():
-            thaw(record.stack)
+        """Mark the stack as failed, by ending what is left of its image mount."""
         end_image_mount(self.image_mount)
         self.remove_unused()
 
     def remove_unused(self) -> None:
         """Unmount and forget the failed stacks that no container or bind mount has."""
         for record in self._failed():
+            thaw(record.stack)  # A program that waits for a frozen file system cannot be killed.
             if self._containers_with([record]):
                 continue
             if stack_at(self._path) == record.stack:
@@ -240,6 +239,8 @@ class BlockTarget:
         try:
             if self.is_mounted():
                 self._unmount(lazy=False)
+            else:  # The node of a raw volume outlasts a `losetup --detach`.
+                detach_failed_stack(self._path)
         except InUse:
             if not lazy:
                 raise

@@ -6,19 +6,23 @@ import json
 import os
 import signal
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
+import trio
 
 from dfs.block.stack import stack_at
 from dfs.client.registry import create_volume
+from dfs.compose.mounts import flush_mounts
 from dfs.errors import ConfigError, Corrupt, Forbidden, InUse, InvalidArgument
 from dfs.mounts.serving import serving
 from dfs.mountservice.client import MountRequest
 from dfs.system.progress import with_descendants
 from dfs.system.vfs.mountinfo import mounts_at
 from tests.support.clusters.block_volumes import image_mount_of, supervisor_of
+from tests.support.clusters.localcluster import wait_gone
 from tests.support.hosts.dockerengine import Engine
 from tests.support.hosts.volume_container import Container
 from tests.support.services.mountservice import Service
@@ -190,6 +194,40 @@ def test_a_frozen_stack_that_dies_without_users_is_restored(service, fs_type):
     wait_until(lambda: set(serving(image_mount)) - {supervisor}, TIMEOUT, service.log)
     claim.wait_for(lambda status: status.healthy)
     assert claim.is_intact()
+    claim.detach()
+
+
+def test_a_frozen_file_system_is_detached_completely(service):
+    claim = Claim(service).attach()
+    subprocess.run(["fsfreeze", "--freeze", claim.target], check=True)
+    claim.detach()
+
+
+def test_the_next_service_completes_an_interrupted_request_of_a_restricted_user(service, tmp_path):
+    claim = Claim(service)
+    file = tmp_path / "user.dfs"
+    service.cluster.dfs("user", "add", claim.name, "--grant", f"{claim.name}:rw", "--output", file)
+    claim.request = replace(claim.request, credential=file.read_bytes())
+    with ThreadPoolExecutor() as threads:
+        request = threads.submit(claim.attach)
+        image_mount = claim.target.with_name(".staged.dfs-block") / "volume"
+        wait_until(lambda: mounts_at(image_mount), TIMEOUT, service.log, interval=0.01)
+        service.end()
+    assert request.exception()
+    service.start()
+    claim.attach().write()
+    claim.detach()
+
+
+def test_compose_commits_the_cache_of_the_file_system_before_daemons_stop(service):
+    claim = Claim(service).attach()
+    claim.file.write_bytes(b"synced")
+    committed = trio.run(flush_mounts, service.cluster.dir / "cluster.json")
+    assert [done for session, done in committed.items() if claim.name in session] == [True]
+    supervisor = supervisor_of(claim.target)
+    signal_family(supervisor, signal.SIGKILL)
+    wait_gone(supervisor)
+    assert claim.attach().is_intact()
     claim.detach()
 
 

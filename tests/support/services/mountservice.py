@@ -1,6 +1,7 @@
 """A mount service as a process of its own, and the mounts that it has made."""
 
 import contextlib
+import itertools
 import os
 import signal
 import subprocess
@@ -17,6 +18,8 @@ from tests.support.clusters.localcluster import wait_gone
 from tests.support.hosts.dockerengine import PLUGINS
 from tests.support.waiting import wait_until
 
+_numbers = itertools.count()
+
 
 class Service:
     """`dfs mount-service` with everything that it keeps below one directory."""
@@ -24,7 +27,7 @@ class Service:
     def __init__(self, base, cluster):
         self.base = Path(base)
         self.socket = self.base / "mounts.sock"
-        self.name = f"dfs-{os.getpid()}"  # unique, because a plugin called dfs may exist
+        self.name = f"dfs-{os.getpid()}-{next(_numbers)}"  # Other plugins may exist.
         self.plugin = PLUGINS / f"{self.name}.sock"
         self.state = self.base / "state"
         self.secrets = self.base / "secrets"

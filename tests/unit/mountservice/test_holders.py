@@ -2,8 +2,10 @@
 
 import pytest
 
-from dfs.mountservice import broken_containers
+from dfs.block import stack
+from dfs.mountservice import broken_containers, holders
 from dfs.mountservice.holders import has_volume
+from dfs.system.vfs.loop import LoopDevice
 from dfs.system.vfs.mountinfo import KIND, MountEntry
 
 TARGET = "/var/lib/kubelet/plugins/csi/globalmount"
@@ -41,6 +43,22 @@ TABLES = {
 def test_only_a_mount_on_a_directory_of_the_container_is_a_volume(name, machine):
     table, expected = TABLES[name]
     assert has_volume("0:50", TARGET, machine, table) == expected
+
+
+def test_a_raw_device_is_held_by_the_pod_that_its_bind_mount_names(monkeypatch, tmp_path):
+    uid = "0c1d2e3f-0000-4000-8000-00000000abcd"
+    raw = stack.BlockStack(LoopDevice("loop999999"), "0:50")
+    points = TARGET, f"/var/lib/kubelet/plugins/csi/volumeDevices/publish/pv/{uid}"
+    machine = [*MACHINE, *(MountEntry("0:51", at, "tmpfs", raw.raw_source) for at in points)]
+    cgroups = {1: f"kubepods-pod{uid.replace('-', '_')}.slice", 2: "kubepods/pod7", 3: "agent"}
+    for pid, cgroup in cgroups.items():
+        (tmp_path / f"proc/{pid}").mkdir(parents=True)
+        (tmp_path / f"proc/{pid}/cgroup").write_text(f"0::/{cgroup}")
+    namespaces = [("pod", 1, [IMAGE]), ("another pod", 2, [IMAGE]), ("copy", 3, machine)]
+    monkeypatch.setattr(holders, "Path", lambda path: tmp_path / path.lstrip("/"))
+    monkeypatch.setattr(holders, "mounts", lambda: machine)
+    monkeypatch.setattr(holders, "other_namespaces", lambda: namespaces)
+    assert holders.containers_with_stack(raw, TARGET) == [1]
 
 
 def test_a_container_is_named_as_its_users_know_it(monkeypatch, tmp_path):

@@ -7,6 +7,7 @@ import pytest
 from dfs.errors import InvalidArgument
 from dfs.mountservice.mount import MountRequest, MountStatus
 
+BLOCK = {"volume": "db", "target": "/mnt", "exclusive": True, "block": "ext4"}
 SECRET = b"-----BEGIN PRIVATE KEY-----\nabc\n"
 
 
@@ -41,6 +42,10 @@ def test_a_credential_is_in_no_log():
         ({"volume": "photos", "target": "/mnt", "options": [1]}, "each of the options"),
         ({"volume": "photos", "target": "/mnt", "colour": "red"}, "no field 'colour'"),
         ({"volume": "photos", "target": "/mnt", "exclusive": True, "read_only": True}, "cannot be"),
+        ({"volume": "db", "target": "/mnt", "block": "ext4"}, "cannot be shared"),
+        ({**BLOCK, "block": "vfat"}, "not one of ext4"),
+        ({**BLOCK, "group": 7}, "gid=7 does not work"),
+        ({**BLOCK, "volume": "db:/data"}, "VOLUME:/PATH does not work"),
         ([], "JSON object"),
     ],
 )
