@@ -2,7 +2,7 @@
 
 import contextlib
 import logging
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 from dfs.blocking import connect
@@ -41,9 +41,11 @@ class Auditor:
         with self._checking(f"the files of {volume}"):
             volumes.audit(self._cluster, self._ledger, volume, snapshots)
 
-    def check_images(self, volume: str, fs_type: str, snapshots: Iterable[str]) -> None:
+    def check_images(self, volume: str, fs_type: str) -> None:
         """Check a block volume and its snapshots in clones, because its database is running."""
         cluster = self._cluster
+        # The list includes those that the mount has missed, which are like a disk after a crash.
+        snapshots = [each["name"] for each in cluster.report("snapshot", "list", volume)]
         for snapshot in (*snapshots, None):
             clone = f"{volume}-{snapshot or 'now'}"
             with self._checking(f"the file system of {clone}"):

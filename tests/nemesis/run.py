@@ -12,7 +12,7 @@ A run checks that:
 - a mount is fenced only if a rival took its lock, its files or its exclusivity;
 - garbage collection deletes file data during the faults;
 - health becomes OK, and the checks of SQLite, git, PostgreSQL and `dfs fsck` pass;
-- the file system of a block volume is clean, also in the snapshots that froze it during the faults.
+- the file system of a block volume is clean, also in the snapshots that were taken during the faults.
 
 A seed fixes the order, the victims and the lengths of each lane's faults, but not their timing
 against the programs. The command needs root, git, xfsprogs and PostgreSQL 15.

@@ -209,7 +209,7 @@ class Trial:
         checks = [auditor.check_keys]
         for name, snapshots in self._housekeeper.snapshots.items():
             if name == "db":
-                checks.append(partial(auditor.check_images, name, self._plan.block, snapshots))
+                checks.append(partial(auditor.check_images, name, self._plan.block))
             else:
                 checks.append(partial(auditor.check_files, name, snapshots))
         for client in self._clients:

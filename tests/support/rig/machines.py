@@ -12,6 +12,7 @@ from pathlib import Path
 
 from dfs.block.freezing import thaw
 
+from dfs.block.lifetime import remove_directory
 from dfs.block.stack import stack_at
 from tests.support.clusters.localcluster import wait_gone
 from tests.support.rig.commands import NAMESPACES, entered, libc, run, within
@@ -189,6 +190,7 @@ def abort_mount(path):
     if stack := stack_at(path):
         if image_mount := stack.image_mount():
             abort_mount(image_mount.point)
+            remove_directory(Path(image_mount.point))
         thaw(stack)  # A program that waits for a frozen file system cannot be killed.
     if libc.umount2(os.fsencode(path), MNT_FORCE | MNT_DETACH):
         code = ctypes.get_errno()
