@@ -85,6 +85,7 @@ async def until_signal(
     transport: FuseTransport,
     cache: KernelCache,
     daemons: Pids,
+    is_image: bool = False,
 ) -> None:
     """Wait for a signal, and then commit and stop the mount, or exit for an upgrade."""
     group = control_group()  # a shutdown moves the process
@@ -103,7 +104,10 @@ async def until_signal(
         transport.stop()
         return
     fs.outages.limit_waiting(daemons)
-    await _stop_block_stack(fs, mountpoint, cache, daemons)
+    if is_image:
+        # This flushes the image too. Collecting its pages below would race with the end of the
+        # loop device, which stops the mount, and the cancellation would be reported as a loss.
+        await _stop_block_stack(fs, mountpoint, cache, daemons)
     # The mount must still be serving to receive the kernel's dirty pages.
     collect = partial(_collect_last_pages, fs, mountpoint, transport, cache)
     collected = False
@@ -111,7 +115,7 @@ async def until_signal(
     try:
         # Programs can prolong this commit for ever, and `finish` completes it in any case.
         with _move_on_unless_starved(FLUSH_TIMEOUT, daemons, lambda: not collected and uploading()):
-            if not fs.read_only:
+            if not (fs.read_only or is_image):
                 await collect()
                 collected = True
             await fs.shut_down()

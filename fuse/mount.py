@@ -525,7 +525,14 @@ async def serve(
             transport = mount.transport
             cache = mount.cache
             nursery.start_soon(
-                ending.until_signal, signals, fs, options.mountpoint, transport, cache, daemons
+                ending.until_signal,
+                signals,
+                fs,
+                options.mountpoint,
+                transport,
+                cache,
+                daemons,
+                options.image,
             )
             if options.image:
                 _start_image_duties(nursery, fs, options, mount)

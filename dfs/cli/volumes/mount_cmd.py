@@ -228,7 +228,7 @@ def mount(
             file, block, volume_id, where, flags, target._replace(device=device)
         )
         if foreground:
-            sys.exit(ForegroundBlockMount(request).run())
+            click.get_current_context().exit(ForegroundBlockMount(request).run())
         if not target.read_only and (warning := flusher_warning()):
             warn(warning)
         start = partial(mount_block, request)
