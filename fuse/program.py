@@ -21,6 +21,7 @@ import trio
 
 from dfs.auth.credentials import lasting_path
 from dfs.base.idmap import IdMap, parse_anonymous
+from dfs.block.memory import lock_code
 from dfs.client.cluster.locality import machine_name
 from dfs.client.connect import Cluster
 from dfs.client.data.rewriting.recode import recoding
@@ -257,6 +258,8 @@ async def _serve_volume(
     cache_size: int | None,
 ) -> None:
     """Serve an open volume, together with its background work, until it is unmounted."""
+    if options.image:
+        await trio.to_thread.run_sync(lock_code, log.warning)
     governor = memory_governor(volume, recovery)
     volume.chunks.connect_local_servers()
     disk_cache = None

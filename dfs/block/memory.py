@@ -33,6 +33,9 @@ NO_FLUSHER = (
 # The systemd units in which only mounts run. An fstab entry has a `.mount` unit.
 _OWN_UNITS = re.compile(r"dfs-(mount@.+|mounts|shutdown)\.service|.+\.mount")
 _POD = re.compile(r"\bpod[0-9a-f]{8}")  # kubelet names a pod's cgroup after its UID
+_READ_ONLY_MAPPING = re.compile(
+    rb"^(?P<start>\w+)-(?P<end>\w+) r-(?P<executable>.)p \S+ \S+ \d+ +(?P<file>/.*)", re.MULTILINE
+)
 
 
 def is_dedicated(cgroup: Path) -> bool:
@@ -54,6 +57,27 @@ def shared_limit(cgroups: list[Path]) -> Path | None:
         if shared and _POD.search(shared[0].name):
             shared = shared[1:]  # A pod repeats the limit of its container.
     return next(filter(limit_of, reversed(shared)), None)
+
+
+def lock_code(warn: Callable[[str], None]) -> None:
+    """Keep the interpreter and the loaded libraries in memory. Children do not inherit this.
+
+    When all other cached pages are dirty, the kernel evicts the very code that would clean them.
+    It counts each such eviction as progress, so the OOM killer does not end the shortage either.
+    mlockall(2) would also lock the heap, which the allocator then could not return to the kernel.
+    """
+    mappings = list(_READ_ONLY_MAPPING.finditer(Path("/proc/self/maps").read_bytes()))
+    programs = {mapping["file"] for mapping in mappings if mapping["executable"] == b"x"}
+    try:
+        for mapping in mappings:
+            if mapping["file"] in programs:
+                start = int(mapping["start"], 16)
+                linux.lock_memory(start, int(mapping["end"], 16) - start)
+    except OSError as e:
+        warn(
+            f"the mount cannot lock its code in memory ({e.strerror}), so the block volume may hang"
+            " when memory runs out: grant CAP_IPC_LOCK, or raise `ulimit -l`"
+        )
 
 
 class ReclaimProtection:

@@ -61,6 +61,11 @@ def become_io_flusher() -> bool:
     return not _libc.prctl(_PR_SET_IO_FLUSHER, *map(ctypes.c_ulong, (1, 0, 0, 0)))
 
 
+def lock_memory(start: int, length: int) -> None:
+    """Load a range of addresses and keep it in memory, as mlock(2) does. Raises `OSError`."""
+    _checked(_libc.mlock(ctypes.c_void_p(start), ctypes.c_size_t(length)))
+
+
 def pin_mount_namespace() -> None:
     """Keep this process's mount namespace until the kernel has closed all files of the process.
 

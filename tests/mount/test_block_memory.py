@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import re
 import subprocess
 from pathlib import Path
 
@@ -103,6 +104,8 @@ def test_a_writer_fills_the_cgroup_from_which_its_volume_was_mounted(cgroup, vol
     assert not deadlocks(cgroup, target)
     assert int((cgroup / "memory.failcnt").read_text())
     assert not members(cgroup)
+    (server,) = servers_of(supervisor_of(target))
+    assert re.search(r"VmLck:\s+[1-9]", Path(f"/proc/{server}/status").read_text())
 
 
 @pytest.mark.mutant
