@@ -19,7 +19,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dfs.block.stack import DEVICE_NODE, is_raw, stack_at, stack_of
-from dfs.csi.block import fs_group
 from dfs.csi.refusal import Refused
 from dfs.errors import InUse, Unreachable
 from dfs.mountservice import mountcalls
@@ -76,21 +75,14 @@ def device_at(path: str, volume: str) -> str:
 
 
 def bind(
-    staged: str,
-    target: str,
-    volume: str,
-    *,
-    read_only: bool,
-    single: bool,
-    fenced: bool = False,
-    group: int | None = None,
+    staged: str, target: str, volume: str, *, read_only: bool, single: bool, fenced: bool = False
 ) -> None:
     """Bind-mount a staged volume at a target, which is created if necessary.  Idempotent.
 
     With `single`, the volume must not be published anywhere else.  Returns when the target
     responds.  Raises `Refused`, and then mounts nothing.  `fenced` says that containers may have a
-    fenced mount of the volume, so that the new mount must not reach any running container.  The
-    files of a block volume are given to `group` first, unless the pod only reads.
+    fenced mount of the volume, so that the new mount must not reach any running container.  That of
+    a block volume never does, because the programs would not notice the writes that were lost.
     """
     source = at(staged, volume)
     if source is None:
@@ -118,8 +110,6 @@ def bind(
     is_block = mount.kind != KIND
     if is_raw(mount):
         source /= DEVICE_NODE
-    elif is_block and group is not None and not read_only:
-        fs_group.apply(source, group)
     if there and (fenced or is_block):
         _exchange(source, where, read_only=read_only)
         _check(where, device)

@@ -22,6 +22,7 @@ from dfs.block.stack import stack_at
 from dfs.client.opening import find_volume
 from dfs.client.volumes.links import check_mode
 from dfs.csi import binds, group_mounts, messages
+from dfs.csi.block import fs_group
 from dfs.csi.block.expansion import expand
 from dfs.csi.block.rules import check_access
 from dfs.csi.connection import CREDENTIAL, KEY, connect_as_caller
@@ -242,6 +243,9 @@ class NodeService:
             check_access(staged.block, [request.volume_capability])
             source = staging if staged.block else await self._mount_for_group(staged, access)
             await self._wait_staged(name, source)
+            read_only = request.readonly or not access.writes
+            if staged.block and access.group is not None and not read_only:
+                await _give_to_group(name, source, request.target_path, access.group)
             fences = _fences(name, await self._mounts.mounts())
             if fences and (old := binds.device_at(request.target_path, name)) in fences:
                 self._replaced.setdefault(request.target_path, set()).add(old)
@@ -250,10 +254,9 @@ class NodeService:
                     source,
                     request.target_path,
                     name,
-                    read_only=request.readonly or not access.writes,
+                    read_only=read_only,
                     single=access.single,
                     fenced=bool(fences),
-                    group=access.group,
                 ),
                 MOUNT_TIMEOUT,
             )
@@ -446,6 +449,17 @@ class NodeService:
             if total >= least or trio.current_time() > end:
                 return {"capacity_bytes": total}
             await trio.sleep(POLL)
+
+
+async def _give_to_group(name: str, staging: str, target: str, group: int) -> None:
+    """Apply a pod's `fsGroup` to a block volume, unless kubelet only repeats its call.
+
+    With many files, the thread outlasts the call and its lock.  It must therefore not be the thread
+    that binds the target, which kubelet may have unpublished by then.
+    """
+    root = binds.at(staging, name)
+    if root and binds.device_at(target, name) != binds.device_at(staging, name):
+        await _in_thread(lambda: fs_group.apply(root, group), MOUNT_TIMEOUT)
 
 
 def _fences(name: str, staged: list[MountStatus]) -> dict[str, str]:

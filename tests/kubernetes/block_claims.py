@@ -1,6 +1,7 @@
 """Claims of the class dfs-block on a real Kubernetes; see README.md."""
 
 import json
+from functools import partial
 
 import pytest
 from kubernetes import faults, snapshots
@@ -93,6 +94,18 @@ class TestBlockClaims:
         session.wait("a new pod", lambda: claim.holds("before"))
         claim.undeploy()
         claim.delete()
+
+    def test_the_pods_of_a_killed_mount_service_are_restarted(self, session):
+        files, device = Claim(session, **spec()).deploy(1), DeviceClaim(session, **spec()).deploy(1)
+        device.store("before")
+        here = ("-l", "app.kubernetes.io/name=mounts", "--field-selector=spec.nodeName=node1")
+        faults.kill_pod(session, *session.cluster.get("pods", "-n", "dfs", *here))
+        for claim in (files, device):
+            session.wait("the restart", partial(events, session, "FencedPodDeleted", claim.name))
+        session.wait("new pods", lambda: files.has_working_pod() and device.holds("before"))
+        for claim in (files, device):
+            claim.undeploy()
+            claim.delete()
 
     def test_an_upgrade_interrupts_neither_pgbench_nor_a_device(self, session, database):
         session.cluster.load(work_tree("two"))

@@ -60,6 +60,8 @@ def test_a_file_system_gets_its_group_grows_and_is_copied_with_unsynced_files(dr
     driver.refused("ALREADY_EXISTS", "CreateVolume", name="origin", volume_capabilities=[EXT4])
     with published(driver, volume, XFS) as pod:
         assert (mounts_at(pod.where)[-1].kind, pod.where.stat().st_gid) == ("xfs", 77)
+        pod.where.chmod(0o700)
+        assert pod.publish().stat().st_mode & 0o777 == 0o700  # A running pod keeps its modes.
         expand(pod, 2 * GIB)
         size, inodes = statistics(pod).usage
         assert GIB < size.total <= 2 * GIB
