@@ -11,7 +11,6 @@ import threading
 from pathlib import Path
 
 from dfs.block.freezing import thaw
-
 from dfs.block.lifetime import remove_directory
 from dfs.block.stack import stack_at
 from tests.support.clusters.localcluster import wait_gone
