@@ -175,10 +175,9 @@ class FileSystem:
         """Prepare for the image of a block volume, which must not meet errors that pass.
 
         The size of the image takes the place of the quota, and the caller holds writes back while
-        the cluster is full. Unsynced data survives a network partition of any length.
+        the cluster is full.
         """
         self.quota.is_device_size = True
-        self.session.retained.is_enabled = True
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run write-back, read-ahead and the purging of orphans until cancelled."""

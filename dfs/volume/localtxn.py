@@ -6,12 +6,26 @@ Operations use it exactly like a `Txn`.
 
 from collections.abc import Callable, Sequence
 from itertools import islice
+from typing import TYPE_CHECKING, NamedTuple
 
 from dfs.volume import items
 from dfs.volume.effects import DELETE, DELETE_RANGE, PUT, SET, Change, Effect, patched
 from dfs.volume.overlay import Overlay
 from dfs.volume.trees import tree
 from dfs.volume.view import Txn, View
+
+if TYPE_CHECKING:
+    from dfs.base.codec import Buffer
+
+
+class CopiedRange(NamedTuple):
+    """A range whose extents an operation has taken from a version of the file `source`."""
+
+    source: int
+    dataver: int
+    source_start: int
+    start: int
+    end: int
 
 
 class LocalTxn(Txn):
@@ -21,9 +35,12 @@ class LocalTxn(Txn):
     `seen` has the values that `get` found in the view, which reveal conflicts after a lost lease.
     An operation may set `on_applied`, which runs only if the changes reach the view. It sets
     `is_staged` if its inline data should be replaced by a chunk before it reaches the journal.
+    `new_chunks` and `copied` say where its data is found if garbage collection deletes the chunks.
     """
 
-    __slots__ = ("changes", "is_staged", "on_applied", "ranges", "seen", "size")
+    __slots__ = (
+        "changes", "copied", "is_staged", "new_chunks", "on_applied", "ranges", "seen", "size",
+    )  # fmt: skip
 
     def __init__(self, view: View) -> None:
         """Begin on the view's current state, which must not change until the operation ends."""
@@ -33,6 +50,8 @@ class LocalTxn(Txn):
         self.seen: dict[bytes, bytes | None] = {}
         self.size = 0
         self.is_staged = False
+        self.new_chunks: tuple[tuple[bytes, Sequence[Buffer]], ...] = ()
+        self.copied: CopiedRange | None = None
         self.tally = None
         self.on_applied: Callable[[], None] | None = None
 

@@ -64,15 +64,6 @@ class ImageOperations(Operations):
         self, fh: int, offset: int, size: int, thread: int | None = None, direct: bool = False
     ) -> Any:
         """READ, which needs space if it has to wait for a new session."""
-        session = self._fs.session
-        has_new_chunks = session.has_pending
-        try:
-            return await self._persist(super().read, fh, offset, size, thread, direct)
-        except FUSEError:
-            if not has_new_chunks:
-                raise
-        # After a long partition, the read can overtake the commit that puts its chunk again.
-        await session.commit_pending()
         return await self._persist(super().read, fh, offset, size, thread, direct)
 
     @fuse_handler

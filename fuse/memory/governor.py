@@ -92,7 +92,7 @@ def _add_pools(share: MemoryShare, volume: Volume, handoff: HandoffLog, cache: K
     nodes = fs.session.nodes
 
     def written() -> int:  # Both count the same buffers, until those are overwritten.
-        return max(dirty.size, volume.chunks.unsynced_bytes)
+        return max(dirty.size, volume.chunks.unsynced_bytes) + fs.session.retained_bytes
 
     def shrink_writes(limit: int) -> None:
         handoff.shrink(limit)

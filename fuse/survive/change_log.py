@@ -28,7 +28,7 @@ from dfs.base.codec import Buffer, pack, unpack
 from dfs.client.data.writing.commits import UNKNOWN_APPEND
 from dfs.client.data.writing.write_errors import LossAudience
 from dfs.client.filesystem import FileSystem
-from dfs.client.reintegration.logged_operations import merge_logged
+from dfs.client.reintegration.logged_operations import merge_logged, redo_logged
 from dfs.client.session.commit.change_recorder import ChangeRecorder, OutcomeLookup, Ranges
 from dfs.client.session.commit.commit_trace import was_committed
 from dfs.client.session.commit.write_lease import inodes_of
@@ -250,7 +250,7 @@ class LoggedChanges(ChangeRecorder):
                 if was_closed and missing:
                     await merge_logged(fs.session, fs.namespace, fs.chunk_store, missing)
                 else:
-                    await fs.session.redo(missing)
+                    await redo_logged(fs.session, fs.chunk_store, missing)
             except DfsError as e:
                 log.warning("cannot replay the operations of the previous mount process: %s", e)
                 complete = False

@@ -177,8 +177,7 @@ async def test_unsynced_data_survives_a_partition_in_which_its_chunk_is_collecte
         await session.commit_pending()
         assert session.generation == 1 + has_reader
         assert await stored(world) == DATA
-        session.retained.release_committed()
-        assert session.retained.bytes == 0
+        assert session.retained_bytes == 0
 
 
 async def test_nothing_is_written_after_a_lost_write():

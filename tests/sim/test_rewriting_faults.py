@@ -89,8 +89,7 @@ class FaultyRewrites:
         await trio.sleep(20)
         await self.collect()
         self.mount.heal()
-        with trio.fail_after(60):  # A second GC cycle would delete uncommitted chunks.
-            await self.mount.fs.session.commit_pending()
+        await trio.sleep(10)
 
     async def purge(self):
         name, _ = self.files.popitem()

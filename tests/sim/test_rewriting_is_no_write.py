@@ -92,7 +92,7 @@ async def test_a_stranded_fallocate_is_no_compaction():
 def test_logged_operations_do_not_need_the_chunks_of_a_logged_rewrite(monkeypatch):
     renewals = []
 
-    async def find_all_collected(_session, _chunks, wanted):
+    async def find_all_collected(_session, _chunks, wanted, _retained):
         renewals.append(wanted)
         return 0, {extent.chunk_id for extent in wanted if extent.chunk_id}
 

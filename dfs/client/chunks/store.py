@@ -108,7 +108,7 @@ class ChunkStore(Protocol):
         The commit that references the chunk must pass that epoch as `oldest` to `Session.transact`,
         or the chunk could be collected first (`dfs.base.gc_epochs`). Before the first GC cycle the
         result is 0, and the commit passes the `Clock.elapsed_ns` of this call instead. Copies with
-        an epoch below `least` do not count.
+        an epoch below `least` do not count. A chunk that is put again may have only `buffers`.
         """
 
     async def renew(self, ids: Iterable[bytes], *, least: int = 0) -> list[int]:

@@ -23,7 +23,7 @@ from dfs.volume import effects as fx
 from dfs.volume import extents, held, holes, items
 from dfs.volume.ageing import SMALL_FILE
 from dfs.volume.items import DIR, REG, Inode
-from dfs.volume.localtxn import LocalTxn
+from dfs.volume.localtxn import CopiedRange, LocalTxn
 from dfs.volume.trees import predecessor, tree
 from dfs.volume.trees.predecessor import KeyRangeIndex, last_before
 from dfs.volume.view import Txn, View
@@ -375,7 +375,8 @@ class FileContents:
         Returns the file's size and the number of bytes copied. That is less than `length` if the
         source ends or a range has more than `STEP` extents. It is 0 only at the end of the source.
         """
-        length = max(0, min(length, _regular(txn, source).size - start))
+        original = _regular(txn, source)
+        length = max(0, min(length, original.size - start))
         inode = _regular(txn, ino)
         if not length:
             return inode.size, 0
@@ -387,6 +388,8 @@ class FileContents:
         _punch(txn, ino, old, at, at + length)
         parts = [e._replace(offset=e.offset - start + at) for e in parts]
         txn.extend([e.put(ino) for e in parts])
+        if isinstance(txn, LocalTxn):
+            txn.copied = CopiedRange(source, original.dataver, start, at, at + length)
         size = max(inode.size, at + length)
         self._report_stray(ino, size, parts)
         copied = sum([e.length for e in parts])

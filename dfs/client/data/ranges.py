@@ -6,8 +6,9 @@ first part changed.
 """
 
 import errno
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -17,11 +18,15 @@ from dfs.client.data.openfile import OpenFile
 from dfs.client.data.truncation import LockCheck
 from dfs.client.posix.attributes import MAX_SIZE, fs_error, get_attr, get_inode
 from dfs.client.posix.held_bytes import reserved_end
+from dfs.client.session.commit.retained_chunks import retain
 from dfs.client.session.session import Session
 from dfs.errors import FsError, Outdated
 from dfs.volume import extents
 from dfs.volume.items import MAX_EXTENT
 from dfs.volume.view import Txn
+
+if TYPE_CHECKING:
+    from dfs.base.codec import Buffer
 
 MAX_COPY = 1 << 30  # bytes that one call copies
 MAX_REWRITE = 1 << 20  # bytes that a copy moves rather than end a lease
@@ -59,10 +64,12 @@ class RangeOperations:
         allocate = self._files.contents.allocate
         reached = start
         chunk_id = b""
+        encoded: Sequence[Buffer] = ()
         oldest = 0
 
         def change(txn: Txn, now: int) -> int:
             nonlocal reached
+            retain(txn, chunk_id, encoded)
             zeros = extents.in_chunk(start, MAX_EXTENT, chunk_id, 0, MAX_EXTENT)
             size, reached = allocate(
                 txn, file.ino, zeros, end, now, replace=replace, keep_size=keep_size
@@ -72,6 +79,7 @@ class RangeOperations:
         while start < end:
             if not chunk_id:
                 chunk_id, oldest = await self._files.zeros.store()
+                encoded = self._files.zeros.encoded
             try:
                 await self._files.truncator.edit(file, change, check, oldest)
             except Outdated:  # A GC cycle may have deleted the chunk.

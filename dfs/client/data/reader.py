@@ -91,8 +91,9 @@ class FileReader:
             if ahead:
                 self.read_ahead.start(pattern, ahead, committed)
         plan = extents.plan_read(committed, offset, length)
+        fetch = self._fetch_new if self._session.retained_bytes else self.fetch
         try:
-            found = await self.fetch(plan, small=small)
+            found = await fetch(plan, small=small)
         except FsError as e:
             may_have_moved = self._session.hard or isinstance(e.__cause__, NotFound)
             # The cache misses a rewrite by this session that was committed after its caller left.
@@ -168,6 +169,19 @@ class FileReader:
         i = max(bisect_right(found, start, key=_offset) - 1, 0)
         j = bisect_left(found, reach, lo=i, key=_offset)
         return file.size, found[i:j]
+
+    async def _fetch_new(self, plan: Sequence[extents.Piece], *, small: bool) -> list[memoryview]:
+        """`fetch` while chunks are retained.
+
+        After a long partition, a read can overtake the commit that puts its chunk again.
+        """
+        try:
+            return await self.fetch(plan, small=small)
+        except FsError as e:
+            if not (self._session.hard or isinstance(e.__cause__, NotFound)):
+                raise
+        await self._session.commit_pending()
+        return await self.fetch(plan, small=small)
 
     async def fetch(
         self, plan: Sequence[extents.Piece], *, small: bool = False

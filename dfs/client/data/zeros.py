@@ -1,10 +1,17 @@
 """The chunk of zeros to which the ranges that `fallocate` reserves refer."""
 
+from typing import TYPE_CHECKING
+
 from dfs.client.chunks.store import ChunkStore
 from dfs.client.data.writing.uploads import ChunkUploader
 from dfs.client.session.session import Session
 from dfs.errors import DfsError, FsError
 from dfs.volume.items import MAX_EXTENT
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from dfs.base.codec import Buffer
 
 REUSE = 10 * 10**9  # ns for which a stored chunk is used without another put
 
@@ -17,6 +24,7 @@ class ZeroChunk:
         self._chunks = chunks
         self._uploads = uploads
         self._chunk_id = b""
+        self.encoded: Sequence[Buffer] = ()  # of the last result of `store`
         self._oldest = 0
         self._stored_at = 0
         self._stored_in = 0, 0  # the session's generation and lowest GC epoch
@@ -35,6 +43,7 @@ class ZeroChunk:
         except DfsError as e:
             raise FsError(f"space cannot be reserved: {e}", e.errno) from e
         self._chunk_id = chunk.chunk_id
+        self.encoded = chunk.buffers
         self._oldest = gc_epoch or began
         self._stored_at = began
         self._stored_in = state

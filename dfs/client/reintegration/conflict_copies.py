@@ -88,6 +88,7 @@ class ConflictCopies:
         self._numbers: dict[int, int] = {}  # original inode -> that of its copy
         self._sid = stranded.sid
         self._view = stranded.view
+        self._retained = stranded.retained
         self._now = 0
         self._paths = paths
         self._namespace = namespace
@@ -142,7 +143,7 @@ class ConflictCopies:
             page = await read_view(session, self._view, scan)
             found = extents.decode(page)
             is_last = len(page) < PAGE
-            oldest, gone = await renew_extents(session, self._chunks, found)
+            oldest, gone = await renew_extents(session, self._chunks, found, self._retained)
             whole = whole and not gone
             kept = [extent for extent in found if extent.chunk_id not in gone]
             if kept or whole or buffer:

@@ -20,12 +20,14 @@ from dfs.client.session.commit.stranded import StrandedOperation
 from dfs.volume import effects as fx
 from dfs.volume import extents, held, holes, items
 from dfs.volume.items import DIR, REG, Inode
+from dfs.volume.localtxn import CopiedRange
 from dfs.volume.view import Txn
 
 _COUNTERS = (items.F_SIZE, items.F_NLINK)
 _TIMES = (items.F_ATIME, items.F_MTIME, items.F_CTIME)
 
 CHANGED = "another client has changed"
+COLLECTED = "garbage collection has deleted new data of"
 
 
 class ReplayConflict(Exception):
@@ -224,6 +226,9 @@ def conflicts(txn: Txn, op: StrandedOperation, changes: list[InodeChange]) -> bo
 def _apply(
     txn: Txn, namespace: Namespace, op: StrandedOperation, changes: list[InodeChange]
 ) -> None:
+    written = written_extents(op)
+    if op.copies_again and (copied := op.txn.copied):
+        written = {ino: _copy_again(txn, copied, ino, new) for ino, new in written.items()}
     orphaned = set()
     for stranded in changes:
         change = _with_current_holes(txn, stranded)
@@ -247,11 +252,51 @@ def _apply(
                 txn.delete_range(start, end)
     # Compaction moves the borders of extents and leaves the inode alone, so writes are planned
     # again. An extent that the operation deletes lies in one of its ranges or new extents.
-    for ino, new in written_extents(op).items():
+    for ino, new in written.items():
         write_extents(txn, ino, new)
     for key, value in op.txn.changes.items():
         if key[8] not in (items.INODE, items.EXTENT, items.USAGE):
             txn.extend([(fx.DELETE, key) if value is None else (fx.PUT, key, value)])
+
+
+def plan_extents(txn: Txn, op: StrandedOperation) -> None:
+    """Apply only an operation's changes of extents, to files whose extents have other borders."""
+    for start, end in op.txn.ranges:
+        ino, kind, _ = items.split_key(start)
+        if kind == items.EXTENT:
+            _punch(txn, ino, start, end)
+    for ino, new in written_extents(op).items():
+        write_extents(txn, ino, new)
+    for ino, before, after in inode_changes(op):
+        if after is None and before is not None and before.kind == REG:
+            group = items.group(ino, items.EXTENT)
+            txn.delete_range(group, items.group_end(group))
+
+
+def _copy_again(
+    txn: Txn, copied: CopiedRange, ino: int, stale: list[extents.Extent]
+) -> list[extents.Extent]:
+    """Return the extents of a copy as its source has them now, after a rewrite.
+
+    The transaction reads them from the volume, so their chunks need no renewal.
+    """
+    source = find_inode(txn, copied.source)
+    if source is None or source.dataver != copied.dataver:
+        raise ReplayConflict(COLLECTED, ino)
+    shift = copied.start - copied.source_start
+    current = _extents_near(txn, copied.source, copied.source_start, copied.end - shift)
+    moved = [extent._replace(offset=extent.offset + shift) for extent in current]
+    # The other extents are the rests of those that the copy has cut, which the file still has.
+    wanted = [extent for extent in stale if copied.start <= extent.offset < copied.end]
+    parts = [
+        new.part(max(old.offset, new.offset), min(old.end, new.end))
+        for old in wanted
+        for new in moved
+        if new.offset < old.end and old.offset < new.end
+    ]
+    if sum(part.length for part in parts) != sum(old.length for old in wanted):
+        raise ReplayConflict(COLLECTED, ino)  # The source is an orphan that is being deleted.
+    return parts
 
 
 def _with_current_holes(txn: Txn, change: InodeChange) -> InodeChange:

@@ -108,7 +108,7 @@ class Reintegration:
         self._router = VolumeRouter(session.cluster, session.volume)
         self._sessions = HelperSessions(session, stranded, self._router)
         self._paths = InodePaths(items_of(stranded))
-        self._replay = StrandedReplay(stranded, namespace, chunks, session.retained.by_id())
+        self._replay = StrandedReplay(stranded, namespace, chunks)
         self._copies = ConflictCopies(stranded, self._paths, namespace, chunks, files.commits)
         self._last_commit: LastCommit = ()
         self._failures = 0

@@ -1,20 +1,20 @@
 """Committing all stranded operations exactly once, or finding out that this is impossible."""
 
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator
 from functools import partial
 from itertools import accumulate
 from typing import NamedTuple
 
-from dfs.base.codec import Buffer
 from dfs.client.chunks.renewal import renew_chunks
 from dfs.client.chunks.store import ChunkStore
 from dfs.client.data.contents import nearby_runs
 from dfs.client.posix.namespace import Namespace
 from dfs.client.reintegration import merge
 from dfs.client.reintegration.journal_search import RecentCommits, last_commit_of
-from dfs.client.reintegration.merge import CHANGED, ReplayConflict
+from dfs.client.reintegration.merge import CHANGED, COLLECTED, ReplayConflict
 from dfs.client.reintegration.moved_directories import MovedDirectories
 from dfs.client.reintegration.old_view import read_view
+from dfs.client.session.commit.retained_chunks import Retained
 from dfs.client.session.commit.stranded import StrandedChanges, StrandedOperation
 from dfs.client.session.session import Session
 from dfs.errors import DfsError, NotFound
@@ -26,8 +26,6 @@ from dfs.volume.view import Txn, View
 
 GROUP, GROUP_BYTES = 200, 256 << 10  # operations and bytes per transaction
 LOOKUP_BYTES = 2 << 10  # count for each further place in a file, whose tree nodes must be cached
-
-Retained = Mapping[bytes, Sequence[Buffer]]  # see `RetainedChunks`
 
 
 class SentOperations(NamedTuple):
@@ -64,14 +62,7 @@ class StrandedReplay:
     earlier ones were closed. They raise `ReplayConflict`, or a `DfsError` that needs a new attempt.
     """
 
-    def __init__(
-        self,
-        stranded: StrandedChanges,
-        namespace: Namespace,
-        chunks: ChunkStore,
-        retained: Retained | None = None,
-    ) -> None:
-        self._retained = retained
+    def __init__(self, stranded: StrandedChanges, namespace: Namespace, chunks: ChunkStore) -> None:
         self.waiting = [op for op in stranded.operations if not merge.is_housekeeping(op)]
         sent = [op for op in self.waiting if op.number <= stranded.last_sent]
         self._sent: SentOperations | None = None
@@ -150,7 +141,9 @@ class StrandedReplay:
         Another client may still cause a conflict between two transactions. The volume then has a
         prefix that was applied while nothing conflicted, as if this client had crashed just now.
         """
-        oldest = await renew_written(session, self._chunks, self.waiting, self._retained)
+        oldest = await renew_written(session, self._chunks, self.waiting, self._stranded.retained)
+        if any(op.copies_again for op in self.waiting):  # Their sources can conflict too.
+            await self.rehearse(session, await session.read(lambda txn: txn.view.copy()))
         moved = MovedDirectories(self._stranded, self._namespace, session)
         await _require_in_place(moved, self.waiting)  # It notes the files that did not exist yet.
         while self.waiting:
@@ -179,13 +172,22 @@ async def renew_written(
     operations: list[StrandedOperation],
     retained: Retained | None = None,
 ) -> int:
-    """Renew the chunks of operations, and return the `oldest` for their commits."""
-    written = [each for op in operations for each in merge.written_extents(op).items()]
-    wanted = (extent for _, found in written for extent in found)
+    """Renew the chunks of operations, and return the `oldest` for their commits.
+
+    A copy whose chunks are gone is replaced in the list by one that `copies_again`.
+    """
+    written = [
+        (index, ino, found)
+        for index, op in enumerate(operations)
+        for ino, found in merge.written_extents(op).items()
+    ]
+    wanted = (extent for _, _, found in written for extent in found)
     oldest, gone = await renew_extents(session, chunks, wanted, retained)
-    for ino, found in written if gone else ():
+    for index, ino, found in written if gone else ():
         if any(extent.chunk_id in gone for extent in found):
-            raise ReplayConflict("garbage collection has deleted new data of", ino)
+            if operations[index].txn.copied is None:
+                raise ReplayConflict(COLLECTED, ino)
+            operations[index] = operations[index]._replace(copies_again=True)
     return oldest
 
 

@@ -19,7 +19,7 @@ from dfs.client.scheduler.scheduler import scheduler_of
 from dfs.client.session.commit.change_recorder import ChangeRecorder, Ranges
 from dfs.client.session.commit.commit_trace import CommitTrace
 from dfs.client.session.commit.committer import CommitCounts, Committer
-from dfs.client.session.commit.retained_chunks import RetainedChunks
+from dfs.client.session.commit.retained_chunks import MAX_RETAINED, Retained
 from dfs.client.session.commit.stranded import StrandedChanges
 from dfs.client.session.commit.transactions import Change, TransactionRunner
 from dfs.client.session.commit.write_lease import LEASE_SECONDS
@@ -134,7 +134,6 @@ class Session(OldSessionNames):
         self._reporter = SendingReporter(state, self._committer.stall)
         self._lag = JournalLag(state, self._follower.omissions, self._reporter)
         self._flush_responder = FlushResponder(state, self._committer, self._reporter)
-        self.retained = RetainedChunks(state, self._committer.commit_pending)
         self.cluster = cluster
         self.volume = volume
         self.name = name
@@ -745,6 +744,20 @@ class Session(OldSessionNames):
     def note_upload(self, size: int, seconds: float) -> None:
         """Record that the link has carried a chunk of this size, for `may_stage`."""
         self._pending.pace.note_upload(size, seconds)
+
+    @property
+    def retained_bytes(self) -> int:
+        """The size of `retained_chunks`."""
+        return self._pending.retained_bytes
+
+    def retained_chunks(self) -> Retained:
+        """The new chunks that stay in memory until the journal references them."""
+        return self._pending.retained()
+
+    async def wait_to_retain(self) -> None:
+        """Wait for the journal if too many chunks are retained; raises the errors of `sync`."""
+        if self._pending.retained_bytes > MAX_RETAINED:
+            await self.commit_pending()
 
     def is_syncing(self) -> bool:
         """Whether all local changes are on their way to witnesses, so that no sync must start."""

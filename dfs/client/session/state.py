@@ -247,6 +247,7 @@ class SessionState:
             had_commit_in_flight=self.traced_since is not None,
             locks=locks,
             was_due=bool(self.due_loss),
+            retained=self.pending.retained(),
         )
 
     @property

@@ -74,7 +74,7 @@ class FakeChunks:
         await trio.sleep(self.store.delay)
         self._check(writing=True)
         chunk_id = prepared.chunk_id
-        self.store.stored[chunk_id] = bytes(prepared.read(0, prepared.length))
+        self.store.stored[chunk_id] = b"".join(prepared.buffers)
         self.store.stamps[chunk_id] = self.store.clock.elapsed_ns()
         self.store.puts += 1
         self._mine.add(chunk_id)

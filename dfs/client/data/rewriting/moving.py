@@ -14,12 +14,13 @@ import trio
 
 from dfs.base.disk_limits import CLEANING_SHARE
 from dfs.base.ids import is_paged
-from dfs.client.chunks.store import ChunkStore, prepare_chunk, using_reserve
+from dfs.client.chunks.store import ChunkStore, PreparedChunk, prepare_chunk, using_reserve
 from dfs.client.data.contents import FileContents
 from dfs.client.data.file_table import FileTable
 from dfs.client.data.reader import FileReader
 from dfs.client.posix.object_marks import renew_mark, valid_mark
 from dfs.client.scheduler.demand import Urgency, transferring
+from dfs.client.session.commit.retained_chunks import retain
 from dfs.client.session.session import Session
 from dfs.client.session.state import timeline_of
 from dfs.errors import DfsError, DiskFull, FsError, Outdated
@@ -167,6 +168,7 @@ class ExtentMover:
         frees_chunks: bool,
     ) -> int:
         session = self._session
+        await session.wait_to_retain()
         began = session.cluster.clock.elapsed_ns()
         least = session.min_gc_epoch
         paged = session.allows_format_6 and any(map(_has_pages, runs))
@@ -186,18 +188,20 @@ class ExtentMover:
             for run, chunk_offset in zip(runs, chunk_offsets, strict=True)
         ]
         if takes_leases or not session.rights(ino).leased_elsewhere:
-            op = partial(self._replace, ino, runs, new)
+            op = partial(self._replace, ino, runs, new, chunk)
             saved = await session.transact(op, oldest=gc_epoch or began)
-            session.retained.add([chunk])
             self.extents_saved += saved
             if (file := self._table.files.get(ino)) is not None:
                 file.cached_extents = None
         return size
 
-    def _replace(self, ino: int, runs: Sequence[Run], new: Sequence[Extent], txn: Txn) -> int:
+    def _replace(
+        self, ino: int, runs: Sequence[Run], new: Sequence[Extent], chunk: PreparedChunk, txn: Txn
+    ) -> int:
         """Replace what is unchanged of each run, and return the number of extents saved."""
         if self._is_rolled_back:
             return 0
+        retain(txn, chunk.chunk_id, chunk.buffers)
         mark = valid_mark(txn, ino)  # Copies of an S3 object keep its ETag.
         saved = 0
         for run, copy in zip(runs, new, strict=True):

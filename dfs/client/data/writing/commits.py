@@ -47,6 +47,7 @@ from dfs.client.data.writing.write_failures import CommitInDoubt, WriteFate
 from dfs.client.data.writing.writebuffer import ChunkUpload, DirtySegment, WriteBuffer
 from dfs.client.posix.attributes import FLAG_XATTRS, REPLACED_XATTR, get_inode
 from dfs.client.session.commit.commit_trace import CommitTrace
+from dfs.client.session.commit.retained_chunks import retain
 from dfs.client.session.recovery import LastCommit
 from dfs.client.session.session import Session
 from dfs.errors import DfsError, FsError, Outdated
@@ -311,8 +312,7 @@ class FileCommitter:
         # Commit the buffer as it is now, even if parts are overwritten during the upload. The
         # result is then a state that the file really had, and a busy file still makes progress.
         segments = buffer.segments()
-        uploads = dict.fromkeys(s.source for s in segments if isinstance(s.source, ChunkUpload))
-        return segments, await self._uploads.wait_durable(list(uploads))
+        return segments, await self._uploads.wait_durable(_uploads_of(segments))
 
     def _start_uploads(self, buffer: WriteBuffer, *, in_place: bool = False) -> None:
         first = not buffer.has_uploads
@@ -351,6 +351,8 @@ class FileCommitter:
             else:
                 attempt = CommitInDoubt(CommitTrace(), part, has_appends=False)
             op = self._make_operation(file, buffer, part, position, last=last)
+            if oldest:
+                op = partial(_run_both, op, partial(_retain_uploads, _uploads_of(part)))
             if last and then is not None:
                 op = partial(_run_both, op, then)
             try:
@@ -427,7 +429,6 @@ class FileCommitter:
         """
         buffer = file.buffer
         locks = self._session.locks
-        retained = self._session.retained
         trace = attempt.trace
         target = LockTarget(file.ino | APPEND_LOCK_BIT, flock=False)
         requested = False
@@ -444,8 +445,8 @@ class FileCommitter:
         turn = take_append_lock if attempt.has_appends else None
         self._in_flight[file] = attempt
         try:
-            if retained.bytes:
-                await retained.make_room()
+            if oldest:
+                await self._session.wait_to_retain()
             done = await self._session.transact(op, oldest=oldest, kept=True, sent=trace, turn=turn)
         except DfsError:
             if file.buffer is buffer and (trace.in_doubt or trace.committed):
@@ -455,10 +456,6 @@ class FileCommitter:
             del self._in_flight[file]
             if requested:
                 locks.unlock(target, _APPEND_LOCK)
-        if retained.is_enabled:
-            sources = (segment.source for segment in attempt.segments)
-            uploads = dict.fromkeys(each for each in sources if isinstance(each, ChunkUpload))
-            retained.add(upload.prepared for upload in uploads if upload.prepared)
         return done
 
     def size_with_writes(self, file: OpenFile, size: int) -> int:
@@ -562,6 +559,15 @@ def _run_both(first: Callable[[Txn], _Result], then: _Then, txn: Txn) -> _Result
     result = first(txn)
     then(txn)
     return result
+
+
+def _uploads_of(segments: list[DirtySegment]) -> list[ChunkUpload]:
+    return [*dict.fromkeys(s.source for s in segments if isinstance(s.source, ChunkUpload))]
+
+
+def _retain_uploads(uploads: list[ChunkUpload], txn: Txn) -> None:
+    for upload in uploads:
+        retain(txn, upload.chunk_id, upload.encoded)
 
 
 def _mark_staged(txn: Txn) -> None:

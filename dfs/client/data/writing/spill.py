@@ -24,6 +24,7 @@ import trio
 from dfs.client.chunks.store import ChunkStore, PreparedChunk, prepare_chunk, sync_chunks
 from dfs.client.data.stray_extents import StrayExtents
 from dfs.client.data.tasks import BackgroundTasks
+from dfs.client.session.commit.retained_chunks import retain
 from dfs.client.session.session import Session
 from dfs.errors import DfsError
 from dfs.volume import items
@@ -144,7 +145,6 @@ class InlineSpiller:
                     self.bytes += _length(part)
                     end = part[0].start + _length(part)
                     self._strays.remove_spilled(ino, [piece.start for piece in part], end)
-                session.retained.add([chunk])
 
 
 def _plan_chunks(runs: list[_Run]) -> list[list[_Run]]:
@@ -165,6 +165,7 @@ def _plan_chunks(runs: list[_Run]) -> list[list[_Run]]:
 
 def _replace(txn: Txn, runs: list[_Run], chunk: PreparedChunk) -> list[_Run]:
     """Replace the unchanged parts of a file's runs by the chunk, and return them."""
+    retain(txn, chunk.chunk_id, chunk.buffers)
     spilled = []
     at = 0
     for run in runs:

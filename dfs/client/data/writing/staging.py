@@ -30,6 +30,7 @@ from dfs.client.data.tasks import BackgroundTasks, WaitingCaller
 from dfs.client.data.writing.uploads import ChunkUploader
 from dfs.client.data.writing.writebuffer import ChunkUpload
 from dfs.client.session.commit.pace import BACKLOG_SECONDS
+from dfs.client.session.commit.retained_chunks import retain
 from dfs.client.session.commit.staged_batch import StagedBatch
 from dfs.client.session.commit.write_lease import MAX_STAGED_FILE
 from dfs.client.session.session import Session
@@ -148,6 +149,7 @@ class FileStager:
     def _replace(self, uploads: dict[_StagedFile, ChunkUpload], txn: Txn) -> None:
         for file, upload in uploads.items():
             if file.replace(txn, upload.chunk_id):
+                retain(txn, upload.chunk_id, upload.encoded)
                 offsets = map(items.suffix_u64, file.found)
                 self._strays.remove_spilled(file.ino, offsets, file.length)
 

@@ -106,8 +106,7 @@ class ChunkUploader:
             upload.share_memory(prepared)
             upload.gc_epoch = await self.put(prepared, durable=durable) or began
             upload.chunk_id = prepared.chunk_id
-            if self._session.retained.is_enabled:
-                upload.prepared = prepared
+            upload.encoded = prepared.buffers
         except DfsError as e:
             upload.error = e
             self._failed_at = trio.current_time()
@@ -156,7 +155,7 @@ class ChunkUploader:
             self._clock,
             chunks,
             least=least,
-            retained=self._session.retained.by_id(),
+            retained=self._session.retained_chunks(),
         )
 
     async def wait_below(self, size: int) -> None:

@@ -246,10 +246,11 @@ class WriteBack:
         """
         dirty = self._dirty
         uploading = self._uploads.bytes
+        held = max(uploading, dirty.size + coming) + self._session.retained_bytes
         is_full = (
             dirty.over_limit
             or uploading > MAX_DIRTY
-            or not dirty.allowance.allows(max(uploading, dirty.size + coming))
+            or not dirty.allowance.allows(held)
             or (paced and (uploading > self._uploads.backlog_limit or dirty.outruns_link))
         )
         return is_full and not dirty.fits_reserve(file, coming)
@@ -262,6 +263,9 @@ class WriteBack:
         if lacks_memory or (paced and dirty.outruns_link):
             with as_one_call():
                 await self._commit_below_limit(file)
+        retained = self._session.retained_bytes
+        if retained and not dirty.allowance.allows(dirty.size + coming + retained):
+            await self._session.commit_pending()
         backlog = self._uploads.backlog_limit if paced else MAX_DIRTY
         await self._uploads.wait_below(min(backlog, MAX_DIRTY, dirty.allowance.limit))
 

@@ -24,7 +24,7 @@ class ChunkUpload:
     """The data of one chunk upload, and its result: `chunk_id` on success, otherwise `error`."""
 
     __slots__ = (
-        "chunk_id", "error", "gc_epoch", "generation", "in_place", "length", "pieces", "prepared",
+        "chunk_id", "encoded", "error", "gc_epoch", "generation", "in_place", "length", "pieces",
         "starts",
     )  # fmt: skip
 
@@ -35,7 +35,7 @@ class ChunkUpload:
         self.in_place = False  # it overwrites parts of a file
         self.chunk_id = b""
         self.error: BaseException | None = None
-        self.prepared: PreparedChunk | None = None  # only for `Session.retained`
+        self.encoded: Sequence[Buffer] = ()  # for its batch to retain
         self.gc_epoch = 0  # as `ChunkStore.put_prepared` returns it
         self.generation = 0  # of the session in which it was sent
 

@@ -553,6 +553,10 @@ class Committer:
         sizes = {
             chunk_id: size for chunks in by_batch.values() for chunk_id, size in chunks.items()
         }
+        last_op = self._pending.last_op
+        if not batch.chunks(state.view):  # Its later operations may have removed them all.
+            batch.oldest = 0
+            batch.request = batch.request._replace(oldest=0)
         if renew is not None and sizes:
             try:
                 gc_epoch = await renew(sizes)
@@ -562,7 +566,7 @@ class Committer:
                 log.debug("volume %s: chunks are not renewed yet: %s", state.volume.hex(), e)
                 return batch.request
             for each, chunks in by_batch.items():
-                if chunks:
+                if chunks and each.last_op <= last_op:  # Otherwise it may have further chunks.
                     each.oldest = gc_epoch
         batch.request = batch.request._replace(oldest=self._chunk_age(batch.oldest))
         return batch.request

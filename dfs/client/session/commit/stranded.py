@@ -1,8 +1,10 @@
 """What a lost session leaves unfinished, and what its reintegration reports back."""
 
 from collections.abc import Callable
+from types import MappingProxyType
 from typing import NamedTuple
 
+from dfs.client.session.commit.retained_chunks import Retained
 from dfs.client.session.recovery import LastCommit
 from dfs.volume.grants.locks import LockTarget, RangeLock
 from dfs.volume.localtxn import LocalTxn
@@ -18,6 +20,7 @@ class StrandedOperation(NamedTuple):
     txn: LocalTxn
     size: int  # estimated bytes
     time: float  # monotonic
+    copies_again: bool = False  # The chunks of `txn.copied` are gone, so it needs its source.
 
 
 class StrandedChanges(NamedTuple):
@@ -35,6 +38,7 @@ class StrandedChanges(NamedTuple):
     # each is only a label.
     locks: list[HeldLock]
     was_due: bool = False  # see `SessionState.lose_before_next_change`
+    retained: Retained = MappingProxyType({})
 
 
 class ReintegrationResult(NamedTuple):

@@ -18,7 +18,7 @@ been replaced. If such a batch is full, operations wait instead of beginning the
 """
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from enum import Enum, auto
 from itertools import takewhile
 from typing import TYPE_CHECKING
@@ -27,6 +27,7 @@ import trio
 
 from dfs.client.session.commit.change_recorder import ChangeRecorder
 from dfs.client.session.commit.pace import CommitPace
+from dfs.client.session.commit.retained_chunks import READY_RETAINED, Retained
 from dfs.client.session.commit.stranded import StrandedOperation
 from dfs.errors import DfsError
 from dfs.volume import commitsize
@@ -51,6 +52,7 @@ from dfs.volume.validation import MAX_EFFECTS
 from dfs.volume.view import Tally, View
 
 if TYPE_CHECKING:
+    from dfs.base.codec import Buffer
     from dfs.system.scheduling.future import ResultCallback, ResultWaiter, SyncCallback
     from dfs.wire.methods.session_rpc import CommitRequest
 
@@ -93,8 +95,8 @@ class LeaseBatch:
 
     __slots__ = (
         "charges", "effects", "keys", "last_op", "number", "oldest", "ranges", "ready",
-        "repeated_until", "request", "seq", "since", "size", "sums", "tallies", "upload_seconds",
-        "waiters", "witnessed",
+        "repeated_until", "request", "retained", "retained_bytes", "seq", "since", "size", "sums",
+        "tallies", "upload_seconds", "waiters", "witnessed",
     )  # fmt: skip
 
     def __init__(self, number: int, since: float, seq: int = 0) -> None:
@@ -111,6 +113,8 @@ class LeaseBatch:
         self.repeated_until = number  # the last batch that shares an intent with this one
         self.effects: tuple[Effect, ...] = ()  # set by `close`
         self.size = 0
+        self.retained: dict[bytes, Sequence[Buffer]] = {}  # see `retained_chunks`
+        self.retained_bytes = 0
         self.upload_seconds = 0.0  # that its staged data has taken
         self.witnessed = False  # some of its operations were sent in an intent
         self.ready = False  # it is large enough to be sent without further delay
@@ -161,8 +165,8 @@ class WriteLease:
         "_changed", "_charges", "_committed", "_last_batch", "_last_op_with_chunk", "_open",
         "added_usage", "batches", "committed_batches", "epoch", "gate", "in_flight",
         "last_durable", "last_journaled", "last_op", "last_sent", "lease_kind", "pace",
-        "pending_bytes", "recorder", "slack", "staged", "sync_waiters", "volatile",
-        "volatile_bytes", "volatile_oldest",
+        "pending_bytes", "recorder", "retained_bytes", "slack", "staged", "sync_waiters",
+        "volatile", "volatile_bytes", "volatile_oldest",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -175,6 +179,7 @@ class WriteLease:
         self._committed: deque[LeaseBatch] = deque(maxlen=2)
         self.batches: deque[LeaseBatch] = deque()
         self.pending_bytes = 0  # in `batches`
+        self.retained_bytes = 0  # of their chunks
         self.in_flight: LeaseBatch | None = None  # the first batch, once it has been sent
         self.committed_batches = 0
         self.pace = CommitPace()
@@ -226,6 +231,10 @@ class WriteLease:
         """The inodes that the volatile operations change."""
         return inodes_of(key for op in self.volatile for key in op.txn.changes)
 
+    def retained(self) -> Retained:
+        """The chunks that the batches keep in memory."""
+        return dict(chunk for batch in self.batches for chunk in batch.retained.items())
+
     def strand(self) -> list[StrandedOperation]:
         """Return the volatile operations of a session that is about to `lose` them."""
         found = [*self.volatile]
@@ -252,6 +261,7 @@ class WriteLease:
         """
         lost = self.volatile_inodes()
         for batch in self.batches:
+            self._release_chunks(batch)
             for waiter in batch.waiters:
                 waiter.resolve(error or False)
             for tally in batch.tallies:
@@ -326,6 +336,8 @@ class WriteLease:
             self._last_op_with_chunk = self.last_op
             self.volatile_oldest = min(oldest, self.volatile_oldest or oldest)
             batch.oldest = min(oldest, batch.oldest or oldest)
+        if txn.new_chunks:
+            self._retain_chunks(batch, txn)
         if usage != (0, 0):
             added_bytes, added_inodes = usage
             charge = (self.last_op, added_bytes, added_inodes)
@@ -360,6 +372,22 @@ class WriteLease:
             batch.ready = True
             if batch.is_full:
                 self._close(view)
+
+    def _retain_chunks(self, batch: LeaseBatch, txn: LocalTxn) -> None:
+        for chunk_id, encoded in txn.new_chunks:
+            if chunk_id not in batch.retained:
+                size = sum(map(len, encoded))
+                batch.retained[chunk_id] = encoded
+                batch.retained_bytes += size
+                self.retained_bytes += size
+        txn.new_chunks = ()  # It would keep the duplicates, which are not counted.
+        if batch.retained_bytes >= READY_RETAINED:
+            batch.ready = True
+
+    def _release_chunks(self, batch: LeaseBatch) -> None:
+        self.retained_bytes -= batch.retained_bytes
+        batch.retained_bytes = 0
+        batch.retained.clear()
 
     def due(self, now: float) -> float:
         """The monotonic time until which the oldest batch may wait, as things stand."""
@@ -444,6 +472,8 @@ class WriteLease:
             self.committed_batches += 1
             self._committed.append(batch)
             self.pending_bytes -= batch.size
+            if batch.retained:
+                self._release_chunks(batch)
             self.recorder.batch_committed(batch.number)
         if self._changed:
             self._changed.unpark_all()

@@ -14,6 +14,7 @@ from dfs.client.posix import acl
 from dfs.client.posix.namespace import Caller
 from dfs.client.reintegration import conflict_copies, reintegrator, replay
 from dfs.client.reintegration.crash import AfterConflict
+from dfs.client.session.commit.write_lease import WriteLease
 from dfs.client.session.session import Session
 from dfs.errors import FsError
 from dfs.fuse.ending import commit_last_writes
@@ -327,7 +328,23 @@ async def test_a_sparse_file_is_saved_in_several_steps(monkeypatch):
         assert (await o.files(), await o.saved()) == ({}, {"old": content})
 
 
-async def test_collected_chunks_are_reported_and_the_source_of_their_data_is_kept(caplog):
+@pytest.mark.parametrize("has_conflict", [False, True])
+async def test_collected_chunks_are_put_again(has_conflict):
+    async with outage() as o:
+        await put(o.fs, o.old, LARGE, 0)
+        async with o.takeover() as other:
+            o.leader.chunks.stored.clear()
+            o.leader.chunks.durable.clear()
+            if has_conflict:
+                await other.unlink(o.top, b"old")
+        assert await o.files() == ({} if has_conflict else {"old": LARGE})
+        assert await o.saved() == ({"old": LARGE} if has_conflict else {})
+
+
+async def test_collected_chunks_are_reported_and_the_source_of_their_data_is_kept(
+    caplog, monkeypatch
+):
+    monkeypatch.setattr(WriteLease, "retained", lambda _: {})  # as for the chunks of a copy
     async with outage() as o:
         await write_file(o.fs, o.top, b"old.gz", LARGE)
         await o.fs.unlink(o.top, b"old")
