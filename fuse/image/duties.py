@@ -78,7 +78,6 @@ class ImageDuties:
         while stack is not None and stack.is_attached():
             if lifetime.awaits_release(stack):
                 await self._perform(UpkeepAction.RELEASE)
-            self._fs.session.retained.release_committed()
             await trio.sleep(POLL)
 
     def _note_change(self, keys: Sequence[bytes] | None) -> None:
