@@ -15,7 +15,8 @@ from tests.manual.pages import ROOT
 CACHE = Path(os.environ.get("DFS_GUEST_CACHE") or Path.home() / ".cache/dfs-guest")
 # What any server has.  The packages that dfs needs come from the manual.
 SERVER = [
-    *("linux-image-cloud-amd64", "tiny-initramfs", "kmod", "udev", "e2fsprogs", "iproute2"),
+    *("linux-image-cloud-amd64", "tiny-initramfs", "kmod", "udev", "iproute2"),
+    *("e2fsprogs", "xfsprogs"),
     *("systemd-sysv", "dbus", "libpam-systemd", "passwd", "procps", "curl", "openssl"),
 ]
 USER = "carol"

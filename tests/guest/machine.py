@@ -20,8 +20,9 @@ KERNEL_OPTIONS = (
 class Guest:
     """Runs the disks that `image.py` has built in `directory`."""
 
-    def __init__(self, directory):
+    def __init__(self, directory, memory_mib=3072):
         self._directory = directory
+        self._memory_mib = memory_mib
         self._qemu = None
         self._clock_offset = timedelta()
 
@@ -39,18 +40,19 @@ class Guest:
         """What the kernel and systemd have printed since the last boot."""
         return (self._directory / "console.log").read_text(errors="replace")
 
-    def boot(self):
+    def boot(self, kernel_options=""):
         """Switch the machine on, and wait until root can log in."""
         command = ["setpriv", "--pdeathsig=KILL", "qemu-system-x86_64", "-nodefaults", "-no-reboot"]
         # With -icount, the clock of a busy guest counts instructions, so a slow host causes no
         # timeouts in it.
-        command += ["-accel", "tcg", "-icount", "shift=0", "-cpu", "Westmere", "-m", "3072"]
+        command += ["-accel", "tcg", "-icount", "shift=0", "-cpu", "Westmere"]
+        command += ["-m", str(self._memory_mib)]
         command += ["-nic", "none", "-display", "none", "-device", "nvme,serial=disks"]
         for disk in sorted(path.name for path in self._directory.glob("disk?")):
             command += ["-drive", f"file={disk},id={disk},format=raw,if=none,cache=unsafe"]
             command += ["-device", f"nvme-ns,drive={disk}"]
         command += ["-rtc", f"base={datetime.now(UTC) + self._clock_offset:%FT%T}"]
-        command += ["-kernel", "kernel", "-append", KERNEL_OPTIONS]
+        command += ["-kernel", "kernel", "-append", f"{KERNEL_OPTIONS} {kernel_options}"]
         command += ["-serial", "file:console.log", "-serial", "unix:agent,server=on,wait=off"]
         (self._directory / "console.log").write_text("")
         self._qemu = subprocess.Popen(command, cwd=self._directory, stdin=subprocess.DEVNULL)
@@ -61,12 +63,12 @@ class Guest:
 
         wait_until(ready, TIMEOUT, lambda: f"the boot:\n{self.console}", interval=0.5)
 
-    def reboot(self):
+    def reboot(self, kernel_options=""):
         """Run `reboot`, and wait for the next boot."""
         self.run("(sleep 1; reboot) &")
         self._qemu.wait(TIMEOUT)
         assert "reboot: Restarting system" in self.console, self.console
-        self.boot()
+        self.boot(kernel_options)
 
     def cut_power(self):
         """Stop at once.  All that the guest's kernel has not sent to a disk is lost."""

@@ -6,8 +6,9 @@ import secrets
 class Writers:
     """Each writer keeps a record of its acknowledged writes on the local disk (`files/writer`)."""
 
-    def __init__(self, guest):
+    def __init__(self, guest, fs_types="fuse.dfs"):
         self._guest = guest
+        self._fs_types = fs_types
         self._records = {}
 
     def start_service(self, mount, options=""):
@@ -20,7 +21,8 @@ class Writers:
     def _start(self, mount, command):
         name = f"writer-{secrets.token_hex(4)}"
         file, record = f"{mount}/{name}", f"/root/{name}"
-        self._guest.run(f"findmnt -nt fuse.dfs {mount}\n{command.format(f'{file} {record}')}")
+        self._guest.run(f"findmnt -nt {self._fs_types} {mount}")
+        self._guest.run(command.format(f"{file} {record}"))
         # The second write begins only when the first one is recorded.
         self._guest.wait_for(f"(($(stat -c %s {record}) > 1 << 20))")
         self._records[file] = record

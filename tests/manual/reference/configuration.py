@@ -99,7 +99,7 @@ VARIABLES = """
 | `DFS_METRICS_SOCKET` | none | Set by the mount service, so that it can collect the [metrics of its mounts](../prometheus.md#mounts-of-containers). |
 | `DFS_MEMORY_LEDGER` | none | Set by the mount service and the `mount-default` pod, so that their mounts keep to a [memory budget](../mount-memory.md). |
 | `DFS_POD_UID` | none | The Kubernetes pod whose [CPU weight](../kubernetes-nodes.md#cpu-and-memory) `dfs mount-service --container` raises. It must be the service's own. |
-| `DFS_OWN_CGROUP` | none | `1` declares that a `--survive` mount has its container to itself, so it may turn off the [group OOM kill](../mount-memory.md#when-memory-runs-out). |
+| `DFS_OWN_CGROUP` | none | `1` declares that a `--survive` mount has its container to itself, so it may turn off the [group OOM kill](../mount-memory.md#when-memory-runs-out), and serve a [block volume](block-volumes.md#memory) under a memory limit. |
 | `DFS_ROTATED_LOG` | none | Set by dfs for a process whose log file it has opened, so that the process [rotates](counters.md#counters-that-roll-over) that file. |
 | `DFS_KEY_FILE` | none | File that contains the key of an encrypted volume. |
 | `DFS_KEY_COMMAND` | none | Command that prints the key. It runs without a shell. |
