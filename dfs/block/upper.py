@@ -1,14 +1,17 @@
 """Opens the *upper* file system of a stack, which is the one on its loop device."""
 
 import contextlib
+import errno
 import os
 from collections.abc import Iterator
+from pathlib import Path
 from typing import NamedTuple
 
 from dfs.block.stack import BlockStack, is_raw
 from dfs.mounts.mount_users import other_namespaces
 from dfs.system.vfs.loop import device_id
-from dfs.system.vfs.mountinfo import MountEntry
+from dfs.system.vfs.mountinfo import MountEntry, superblock_options
+from dfs.volume.block import EXT4, XFS
 
 
 class UpperFileSystem(NamedTuple):
@@ -20,6 +23,23 @@ class UpperFileSystem(NamedTuple):
 
 def _is_writable(target: MountEntry) -> bool:
     return "rw" in target.options.split(",")
+
+
+def has_stopped(target: MountEntry) -> bool:
+    """Whether the kernel has stopped a file system after an error. This waits for no I/O."""
+    if target.kind == XFS:
+        try:
+            os.lstat(target.point)
+        except OSError as e:
+            return e.errno == errno.EIO
+    if target.kind != EXT4 or not _is_writable(target):
+        return False
+    options = superblock_options(target)
+    if "emergency_ro" in options or "shutdown" in options:
+        return True
+    # Older kernels only make it read-only, as a user can.
+    errors = Path("/sys/fs/ext4", Path(target.source).name, "errors_count")
+    return "ro" in options and int(errors.read_text()) > 0
 
 
 def _mounts_of(stack: BlockStack) -> Iterator[MountEntry]:

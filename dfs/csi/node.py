@@ -21,7 +21,7 @@ from dfs.admin.status import ask_daemons
 from dfs.block.stack import stack_at
 from dfs.client.opening import find_volume
 from dfs.client.volumes.links import check_mode
-from dfs.csi import binds, group_mounts, messages
+from dfs.csi import binds, group_mounts, messages, sub_paths
 from dfs.csi.block import fs_group
 from dfs.csi.block.expansion import expand
 from dfs.csi.block.rules import check_access
@@ -260,6 +260,8 @@ class NodeService:
                 ),
                 MOUNT_TIMEOUT,
             )
+            if fences:
+                await _in_thread(lambda: sub_paths.renew(request.target_path), MOUNT_TIMEOUT)
         return {}
 
     async def _renew(self, name: str, staging: str, secrets: Mapping[str, str]) -> None:

@@ -29,6 +29,7 @@ from dfs.admin.mounting.mounts import check_mount_point, forget_dead, start_moun
 from dfs.admin.mounting.unmount import is_hard, unmount
 from dfs.block.building import BlockVolumeSpec
 from dfs.block.options import divide
+from dfs.block.upper import has_stopped
 from dfs.daemon.metrics_socket import SOCKET_VARIABLE
 from dfs.disk.sharedfile import replace_file
 from dfs.errors import ConfigError, DeadlineExceeded, DfsError, InUse
@@ -443,6 +444,9 @@ class LocalMountBackend:
         """Probe the image mount. The file system above it answers even after a failure."""
         is_complete = block.adopt()
         problem = self._probe(target)
+        if is_complete and not problem and any(map(has_stopped, mounts_at(target))):
+            log.warning("the kernel has stopped the file system on %s: see `dmesg`", target)
+            problem = DEAD  # Only a new mount repairs it.
         if problem == DEAD:
             block.remove_dead_image_mount()
         if is_complete and problem not in (GONE, DEAD):

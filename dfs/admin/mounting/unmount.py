@@ -426,7 +426,7 @@ def _flush_elsewhere(mount: MountEntry, servers: list[int], elsewhere: list[Moun
     )
     message += f" mounted elsewhere, too: {summarize(list(map(str, elsewhere)))}"
     sync = subprocess.Popen(  # noqa: S603 - a process, since it may hang in the kernel
-        _sync_command(mount, elsewhere[0].path),
+        sync_command(mount, elsewhere[0].path),
         stdin=subprocess.DEVNULL,
         stdout=subprocess.DEVNULL,
         stderr=subprocess.PIPE,
@@ -441,7 +441,8 @@ def _flush_elsewhere(mount: MountEntry, servers: list[int], elsewhere: list[Moun
     log.warning(f"{message}")
 
 
-def _sync_command(mount: MountEntry, path: str) -> list[str]:
+def sync_command(mount: MountEntry, path: str) -> list[str]:
+    """Return the command that makes the writes to a mount durable, which `path` leads to."""
     if mount.kind == KIND:
         return ["sync", path]
     if is_raw(mount):  # A bind mount may be of the node itself.

@@ -11,13 +11,14 @@ the two any more. The service therefore records each stack in an empty file.
 import logging
 import os
 import stat
+import subprocess
 from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
 from dfs.admin.mounting.mount_points import try_to_protect
 from dfs.admin.mounting.mounts import check_mount_point
-from dfs.admin.mounting.unmount import detach_failed_stack, end_image_mount, unmount
+from dfs.admin.mounting.unmount import detach_failed_stack, end_image_mount, sync_command, unmount
 from dfs.block import lifetime
 from dfs.block.building import BlockVolumeSpec, TargetOptions, check_machine
 from dfs.block.freezing import thaw
@@ -34,7 +35,7 @@ from dfs.system.vfs.mountinfo import mounts_at
 log = logging.getLogger(__name__)
 
 RETIRED = "retired-stacks"  # the directory for the records of stacks that no target needs
-FAILED = "the process of the block volume has ended, and writes that were not synced are lost"
+FAILED = "the process or the file system of the block volume has ended; unsynced writes are lost"
 
 
 class StackRecord(NamedTuple):
@@ -213,16 +214,19 @@ class BlockTarget:
 
     def remove_unused(self) -> None:
         """Unmount and forget the failed stacks that no container or bind mount has."""
-        for record in self._failed():
+        failed = self._failed()
+        for record in failed:
             thaw(record.stack)  # A program that waits for a frozen file system cannot be killed.
-            if self._containers_with([record]):
-                continue
+        unused = [record for record in failed if not self._containers_with([record])]
+        for record in unused:
             if stack_at(self._path) == record.stack:
                 try:
                     self._unmount(lazy=False)
                 except InUse as e:
                     log.debug("a program outside containers has the failed stack: %s", e)
-            if not record.stack.targets():
+            # Kubelet binds only the first raw device of a pod. A restarted container has a node
+            # for a later one, which no mount shows, and which must not come to mean another volume.
+            if unused == failed and not record.stack.targets():
                 self._retire(record)
         for record in _read_records(self._records):
             if not record.exists():
@@ -235,7 +239,8 @@ class BlockTarget:
 
     def end(self, *, lazy: bool) -> None:
         """See `LocalMountBackend.end`."""
-        self.adopt()
+        if self.adopt() and not lazy:
+            self._write_out()
         try:
             if self.is_mounted():
                 self._unmount(lazy=False)
@@ -249,6 +254,20 @@ class BlockTarget:
             # A copy of the mount table would keep the stack, and with it the exclusive session.
             if not (lazy or mounts_at(self._path)):
                 end_image_mount(self.image_mount)
+
+    def _write_out(self) -> None:
+        """Sync the target, however long an outage or a lack of space lasts.
+
+        An unmount gives up after a while, and has then lost what the kernel had cached.
+        """
+        done = subprocess.run(  # noqa: S603 - a process, since it may hang in the kernel
+            sync_command(mounts_at(self._path)[-1], self._target),
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            check=False,
+        )
+        if done.returncode:  # The stack has failed, so waiting would save nothing.
+            log.warning("%s", done.stderr.decode(errors="replace").strip())
 
     def _unmount(self, *, lazy: bool) -> None:
         stack = stack_at(self._path)

@@ -67,6 +67,14 @@ def device_of_connection(connection: int) -> str:
     return f"{major}:{minor}"
 
 
+def superblock_options(mount: MountEntry) -> list[str]:
+    """The options of a mount's file system, which all its mounts share; none after an unmount."""
+    for line in Path("/proc/self/mountinfo").read_bytes().split(b"\n"):
+        if line.startswith(b"%d " % mount.number):
+            return _text(line.rpartition(b" ")[2]).split(",")
+    return []
+
+
 def overlay_layers(mount: MountEntry) -> list[str]:
     """The directories that an overlay mount combines, as they were named when it was mounted."""
     if mount.kind != "overlay":

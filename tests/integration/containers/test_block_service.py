@@ -231,6 +231,23 @@ def test_compose_commits_the_cache_of_the_file_system_before_daemons_stop(servic
     claim.detach()
 
 
+def test_a_detach_keeps_the_stack_until_its_cached_writes_are_stored(service):
+    claim = Claim(service, "xfs").attach()
+    claim.file.write_bytes(b"synced")
+    supervisor = supervisor_of(claim.target)
+    with ThreadPoolExecutor() as pool:
+        signal_family(supervisor, signal.SIGSTOP)  # An unmount gives up sooner than in an outage.
+        try:
+            detaching = pool.submit(service.ask, "detach", str(claim.target))
+            with pytest.raises(TimeoutError):
+                detaching.result(timeout=15)
+        finally:
+            signal_family(supervisor, signal.SIGCONT)
+        detaching.result()
+    assert claim.attach().is_intact()
+    claim.detach()
+
+
 def test_an_evicted_stack_is_replaced_only_after_its_containers(service, tmp_path):
     claim = Claim(service).attach()
     claim.write()
