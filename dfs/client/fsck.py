@@ -58,6 +58,7 @@ from dfs.cluster.forks import ANY_JOURNAL
 from dfs.cluster.map import ClusterMap
 from dfs.errors import Busy, DfsError, FsError
 from dfs.system.scratch import Scratch, ScratchSorter
+from dfs.volume.block import fs_type_of
 from dfs.volume.effects import DELETE_RANGE, PUT, Effect
 from dfs.volume.fsck.check import Findings, Range, VolumeChecker
 from dfs.volume.fsck.inode_names import InodeNames
@@ -121,6 +122,7 @@ class Report:
     expiring: list[Loss] = field(default_factory=list)  # losses that only the history has
     unlisted_problems: int = 0  # beyond `LISTED`
     unlisted_repairs: int = 0
+    is_block_volume: bool = False
 
     @property
     def ok(self) -> bool:
@@ -201,10 +203,18 @@ class Report:
         if not self.older:
             return []
         place = f"{self.volume}:PATH"
+        advice = (
+            f"`dfs log {place}` lists the other versions of a file, and"
+            f" `dfs restore {place} --at TIME` restores one"
+        )
+        if self.is_block_volume:
+            advice = (
+                "the image mixes blocks of different times, so roll the volume back, or check its"
+                " file system through `dfs mount --device` before you use it"
+            )
         return [
             *(f"  older: {o.path}: {o.what} as of {local_time(o.time)}" for o in self.older),
-            f"  later changes are lost; `dfs log {place}` lists the other versions of a file, and"
-            f" `dfs restore {place} --at TIME` restores one",
+            f"  later changes are lost; {advice}",
         ]
 
 
@@ -228,6 +238,7 @@ async def fsck(
     # A repair would change one side of a fork before the operator has chosen.
     job = _FsckJob(cluster, info, all_copies, repair and not forks, not forks, deadline, progress)
     report = await job.run()
+    report.is_block_volume = bool(fs_type_of(info.params))
     report.problems[:0] = [("J1", fork.describe(cluster.get_map())) for fork in forks]
     return report
 
@@ -637,7 +648,7 @@ def _explain(node_map: ClusterMap, chunk_id: bytes, copies: CheckedChunk) -> tup
     """Return why a chunk is unavailable, and advice for the user."""
     if chunk_id == LOST_CHUNK:
         return (
-            "it was lost with tree nodes, and no restore point contains it",
+            "it was lost with tree nodes or in a backup, and no restore point contains it",
             "restore it from a backup, or write it again; reads fail until then",
         )
     short = chunk_id.hex()[:16]

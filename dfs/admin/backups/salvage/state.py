@@ -31,7 +31,7 @@ from dfs.volume.effects import DELETE_RANGE, KEY, OP, PUT, TYPE_BYTE, VALUE
 from dfs.volume.fsck.check import LOST_FOUND, VolumeChecker
 from dfs.volume.fsck.inode_names import InodeNames, Link
 from dfs.volume.fsck.repair import ExcerptRepair
-from dfs.volume.fsck.salvage import PASSES
+from dfs.volume.fsck.salvage import LOST_CHUNK, PASSES
 from dfs.volume.overlay import Item
 from dfs.volume.trees.treeedit import TreeWriter
 
@@ -40,6 +40,7 @@ _UNLINKED = (Verdict.DELETED, Verdict.MISSING, Verdict.DAMAGED)  # their names a
 _TEXTS = {
     Verdict.MISSING: "is not restored",
     Verdict.DAMAGED: "is not restored; what is left of it, with zeros for the rest, is {found}",
+    Verdict.UNREADABLE: "has lost data, which fails to read as on a disk with bad sectors",
     Verdict.NAMELESS: "has lost its name",
     Verdict.RESTRICTED: "has lost its permissions or attributes",
     Verdict.INCOMPLETE: "may lack entries, or have those of an earlier backup",
@@ -70,12 +71,19 @@ class SalvagedState:
     """The items of the volume to create. Its methods take long, and keep little in memory."""
 
     def __init__(
-        self, remains: ChainRemains, salt: bytes, root: bytes | None, scratch: Scratch
+        self,
+        remains: ChainRemains,
+        salt: bytes,
+        root: bytes | None,
+        scratch: Scratch,
+        *,
+        is_block_volume: bool = False,
     ) -> None:
         """`root` is that of the tree which the newest backup was made from, if it is known."""
         self.elsewhere: set[bytes] = set()  # chunks that the backups lack, but the caller has
         self._remains = remains
         self._salt = salt
+        self._is_block_volume = is_block_volume
         self._scratch = scratch
         self._lost = LostRanges(remains.gaps)
         # If the surviving items give the expected root hash, the lost frames changed nothing.
@@ -85,6 +93,7 @@ class SalvagedState:
         self._verdicts: dict[int, Verdict] = {}
         self._private: set[int] = set()  # inodes that only root may use; see `permissions.py`
         self._only_certain: set[int] = set()  # files whose uncertain extents are stale
+        self._with_bad_sectors: set[int] = set()  # images, even if they have also lost their name
         self._last_ino = 1 << 16  # Repairs number their new inodes above this and all that exist.
         self._repairs: dict[bytes, bytes | None] = {}  # by key; None deletes the item
         self._emptied: set[bytes] = set()  # groups that the repairs delete
@@ -135,6 +144,10 @@ class SalvagedState:
                 continue
             evidence = InodeEvidence(ino, own, self._lost, self._has_chunk)
             verdict = evidence.verdict()
+            if verdict is Verdict.DAMAGED and self._is_block_volume and evidence.has_all_extents:
+                # Without the image, its intact files would be lost too. Zeros would hide the rest.
+                verdict = Verdict.UNREADABLE
+                self._with_bad_sectors.add(ino)
             self._last_ino = max(self._last_ino, ino)
             if verdict and evidence.inode and not evidence.inode.nlink:  # It was only open.
                 verdict = Verdict.DELETED
@@ -270,8 +283,10 @@ class SalvagedState:
                     chunk_id, _ = chunk
                     readable = self._has_chunk(chunk_id)
                 stale = not certain and ino in self._only_certain
-                if readable and not stale and items.suffix_u64(key) >= end:
-                    length = items.decode_extent(value)[0]
+                length = items.decode_extent(value)[0]
+                if not readable and ino in self._with_bad_sectors:
+                    yield key, items.encode_chunk(length, LOST_CHUNK, 0, length)
+                elif readable and not stale and items.suffix_u64(key) >= end:
                     end = items.suffix_u64(key) + length
                     yield key, value
             else:

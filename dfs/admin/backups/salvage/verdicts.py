@@ -29,6 +29,7 @@ class Verdict(Enum):
     DELETED = auto()  # before the backup, but an uncertain name or item may be left
     MISSING = auto()  # nothing of use is left
     DAMAGED = auto()  # a file with a part of its data
+    UNREADABLE = auto()  # the image of a block volume, in which reads of the lost data fail
     NAMELESS = auto()  # no directory entry is left for it
     RESTRICTED = auto()  # its permissions or extended attributes are lost
     INCOMPLETE = auto()  # a directory whose entries may be missing or outdated
@@ -134,6 +135,12 @@ class InodeEvidence:
         return certain and self.inode is not None and self._covered == self.inode.size
 
     @property
+    def has_all_extents(self) -> bool:
+        """Whether the file's size and the places of its data are those of the newest backup."""
+        certain = self._record is not None and self._record.certain
+        return certain and not self._lost.has_group(self._ino, items.EXTENT)
+
+    @property
     def has_proven_permissions(self) -> bool:
         """Whether its owner, mode and ACLs are those of the newest backup."""
         return self._record is not None and self._record.certain and not self._may_lack_attributes()
@@ -177,10 +184,7 @@ class InodeEvidence:
             return not self._lacks_certain_data
         if self._lacks_data:
             return False
-        if self._is_older_version():
-            return True
-        certain = self._record is not None and self._record.certain
-        return certain and not self._lost.has_group(self._ino, items.EXTENT)
+        return self._is_older_version() or self.has_all_extents
 
     def _is_older_version(self) -> bool:
         """Whether the items form one consistent version of the inode, though maybe not the newest.

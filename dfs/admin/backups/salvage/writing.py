@@ -32,6 +32,7 @@ from dfs.client.registry import CHUNK_SIZE, Registry
 from dfs.client.session.session import Session
 from dfs.errors import Corrupt, DfsError
 from dfs.system.scratch import Scratch, ScratchSet
+from dfs.volume.block import fs_type_of
 from dfs.volume.effects import PUT, Effect
 from dfs.volume.fsck.salvage import LOST_CHUNK
 from dfs.volume.overlay import Item
@@ -70,7 +71,8 @@ async def salvage_chain(
                 " check them with `dfs volume info`"
             )
             root = None if newest.root == UNKNOWN_ROOT else bytes.fromhex(newest.root)
-        state = await trio.to_thread.run_sync(SalvagedState, remains, head.salt, root, scratch)
+        make_state = partial(SalvagedState, is_block_volume=bool(fs_type_of(head.params)))
+        state = await trio.to_thread.run_sync(make_state, remains, head.salt, root, scratch)
         chunks = make_chunks({"salt": head.salt})
 
         async def look_in_cluster(chunk_id: bytes) -> None:
@@ -86,6 +88,7 @@ async def salvage_chain(
             for batch in _batches(state.items()):
                 await session.transact(partial(_put_all, batch))
                 needed.update(chunk_id for _, chunk_id in chunk_uses(batch))
+            needed.discard(LOST_CHUNK)
             await _store_chunks(session, chunks, parts, chain, remains, needed)
 
         await create_with(volumes, staging, head, write, by=by, final_name=final_name)

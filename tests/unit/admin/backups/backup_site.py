@@ -78,9 +78,9 @@ class Site:
 
 
 @contextlib.asynccontextmanager
-async def make_site(**options):
+async def make_site(params=None, **options):
     async with make_whole_cluster(Random(1)) as world, registry(world) as volumes:
-        await volumes.create("v")
+        await volumes.create("v", params)
         site = Site(world, volumes)
         await site.add(**options)
         yield site

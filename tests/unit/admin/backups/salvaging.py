@@ -22,11 +22,11 @@ def use_small_parts_and_no_threads(monkeypatch):
     monkeypatch.setattr(trio.to_thread, "run_sync", inline)
 
 
-def opened(site, name, mode="rw"):
+def opened(site, name, mode="rw", *, image=False):
     def chunks(*args, **options):
         return site.world.chunk_client(*args, **options | {"offload": inline, "machine": b""})
 
-    return open_volume(site.world.connect("user"), name, mode=mode, chunks=chunks)
+    return open_volume(site.world.connect("user"), name, mode=mode, chunks=chunks, image=image)
 
 
 async def write(site, files):

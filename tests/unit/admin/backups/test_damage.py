@@ -26,7 +26,7 @@ from dfs.base.ids import ROOT_INO
 from dfs.client.backup.format import StreamHead, StreamWriter
 from dfs.client.backup.scanning import frames_in
 from dfs.client.backup.stores import DirectoryStore
-from dfs.errors import Corrupt
+from dfs.errors import Corrupt, FsError
 from dfs.testing.simulator.object_store import MemoryStore
 from dfs.volume import items
 from tests.support.clusters.decay import DAY, WrongClock, rot, set_all_clocks
@@ -337,3 +337,28 @@ async def test_a_bad_sector_of_the_target_reads_as_zeros(tmp_path, monkeypatch):
     monkeypatch.setattr(type(tmp_path), "read_bytes", fail)
     monkeypatch.setattr(os, "pread", lambda fd, n, at: fail() if at == 4096 else pread(fd, n, at))
     assert await DirectoryStore(tmp_path).get("part") == data[:4096] + bytes(4096) + data[8192:]
+
+
+async def test_a_damaged_image_keeps_its_name_and_fails_only_where_data_is_lost():
+    lost, intact = (Random(seed).randbytes(LARGE) for seed in range(2))
+    async with make_site({"block": "raw", "quota_bytes": "16M"}) as site:
+        async with opened(site, "v", image=True) as volume:
+            await volume.write_bytes("/image", lost)
+            ino = (await volume.fs.lookup(ROOT_INO, b"image")).ino
+            await volume.fs.write(await volume.fs.open(ino, writable=True), 8 << 20, intact)
+        await run(site)
+        objects = site.store.objects
+        (name,) = (name for name in objects if lost[:100] in objects[name])
+        flip(objects, name, objects[name].index(lost[:100]))
+        await empty_the_cluster(site)
+        with pytest.raises(BackupDamaged) as damage:
+            await site.restore()
+        assert [(loss.path, loss.kind) for loss in damage.value.losses] == [
+            ("/image", "unreadable")
+        ]
+        async with opened(site, "copy", "ro") as volume:
+            image = await volume.fs.open((await volume.fs.lookup(ROOT_INO, b"image")).ino)
+            assert await volume.fs.read(image, 8 << 20, LARGE) == intact
+            with pytest.raises(FsError) as failure:
+                await volume.fs.read(image, 0, LARGE)
+            assert failure.value.errno == errno.EIO
