@@ -20,6 +20,7 @@ class MountArguments:
     log: str | None
     sessions: str | None
     held: str | None
+    block_target: str | None
     verbose: bool
     ready_fd: int | None
     foreground: bool
@@ -107,6 +108,7 @@ def parse(argv: list[str] | None = None) -> MountArguments:
         ),
     )
     parser.add_argument("--held", help=argparse.SUPPRESS)  # by `dfs.fuse.survive.supervisor`
+    parser.add_argument("--block-target", help=argparse.SUPPRESS)  # for the name of the session
     parser.add_argument("--verbose", action="store_true")
     parser.add_argument(
         "--ready-fd",

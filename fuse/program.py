@@ -111,7 +111,7 @@ async def mount(
     is_successor = _is_successor(handoff)
     if not is_successor:
         check_mountpoint(options.mountpoint)
-    name = mount_client_name(machine_name(), _shown_path(options))
+    name = mount_client_name(machine_name(), _shown_path(arguments, options))
     cluster_file = Path(arguments.cluster)
     async with (
         entered_under_load(cluster_file, partial(reached, cluster_file, name=name)) as cluster,
@@ -176,9 +176,9 @@ def _is_successor(handoff: SupervisorHandoff | None) -> bool:
     return handoff is not None and handoff.device >= 0
 
 
-def _shown_path(options: MountOptions) -> str:
+def _shown_path(arguments: MountArguments, options: MountOptions) -> str:
     """Return the mount point as valid text. Its name may have any bytes."""
-    return os.fsencode(options.mountpoint).decode(errors="replace")
+    return os.fsencode(arguments.block_target or options.mountpoint).decode(errors="replace")
 
 
 def _session_mode(options: MountOptions) -> Literal["ro", "rw", "rwx"]:
@@ -225,7 +225,7 @@ def _volume_opener(
         hard=arguments.hard,
         at=arguments.at,
         image=arguments.image,
-        user=f"mount {_shown_path(options)}",
+        user=f"mount {_shown_path(arguments, options)}",
         succession=succession if recovery is None else recovery.succession(succession),
         watch=True,
         require_encryption=arguments.require_encryption,

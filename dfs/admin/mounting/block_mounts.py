@@ -60,6 +60,7 @@ def _mount(request: BlockMountRequest, start: Callable[[Path, str, Path, list[st
         check_local_files(request.target, [request.cluster_file, place.run, place.log])
         check_local_daemons(request.cluster_file)
     name = request.volume.name
+    flags = [*request.image_flags, f"--block-target={request.target}"]
     prefix = request.volume_id.hex()
     IMAGE_MOUNTS.mkdir(mode=0o700, exist_ok=True)
     with contextlib.ExitStack() as held:
@@ -72,7 +73,7 @@ def _mount(request: BlockMountRequest, start: Callable[[Path, str, Path, list[st
             for other in earlier:
                 _end_if_abandoned(other)
             try:
-                pid = start(request.cluster_file, name, point, request.image_flags)
+                pid = start(request.cluster_file, name, point, flags)
             except InUse as e:
                 raise InUse(
                     f"{e}; a block volume has only one writer, because two kernels would corrupt"
