@@ -8,6 +8,7 @@ import pytest
 from dfs.block.stack import stack_at
 from dfs.client.registry import create_volume
 from dfs.mounts.serving import serving
+from tests.support.plugins.needs import require
 
 _numbers = itertools.count()
 
@@ -55,6 +56,7 @@ def supervisor_of(target):
 
 @pytest.fixture
 def blocks(sides, tmp_path):
+    require("loop", "separate memory")
     volumes = BlockVolumes(sides.cluster, tmp_path)
     yield volumes
     volumes.close()

@@ -7,6 +7,7 @@ A name is one of these:
 - `root`, or one of the `CAPABILITIES`;
 - `fuse`, for root with the right to mount, which the mark `mount` implies;
 - `loop`, for loop devices;
+- `separate memory`, for a mount that shares no memory limit with the test;
 - `pyfuse3`, which a user without a compiler cannot install;
 - the oldest suitable kernel, such as `Linux 6.12`.
 """
@@ -19,6 +20,8 @@ from pathlib import Path
 
 import pytest
 
+from dfs.block.memory import shared_limit
+from dfs.system.cgroup import MemoryCgroup
 from dfs.system.vfs.fuse_support import mount_obstacle
 from tests.tiers.programs import programs
 
@@ -67,6 +70,8 @@ def lack_of(name: str) -> str | None:
         return _lack_of_mounts() or lack_of("root")
     if name == "loop":
         return lack_of("CAP_SYS_ADMIN") or _lack_of_loop_devices()
+    if name == "separate memory":
+        return _lack_of_separate_memory()
     if name == "pyfuse3":
         remedy = "run `tests/run.sh` as root, which installs a compiler and libfuse3-dev"
         return None if importlib.util.find_spec(name) else f"needs pyfuse3: {remedy}"
@@ -88,6 +93,15 @@ def _lack_of_mounts() -> str | None:
     if obstacle := mount_obstacle():
         return f"needs privileges (the right to mount), but {obstacle}"
     return None
+
+
+def _lack_of_separate_memory() -> str | None:
+    """The mount of a block volume must be able to leave the memory limit of its writers."""
+    cgroups = MemoryCgroup(Path("/proc/self")).directories()
+    limited = shared_limit(cgroups)
+    if limited is None or (limited != cgroups[-1] and os.access(cgroups[-1], os.W_OK)):
+        return None
+    return "needs privileges (leaving a memory limit): start the container without `--memory`"
 
 
 def _lack_of_loop_devices() -> str | None:
