@@ -18,7 +18,7 @@ from dfs.system import linux
 from dfs.system.vfs import loop
 from dfs.system.vfs.loop import OpenLoop
 from dfs.system.vfs.mountinfo import KIND, mounts_at
-from dfs.volume.block import IMAGE, NEW_IMAGE, RAW, check_size, image_size
+from dfs.volume.block import IMAGE, NEW_IMAGE, RAW, UNFORMATTED, check_size, image_size
 
 log = logging.getLogger(__name__)
 
@@ -147,6 +147,9 @@ def _attached_image(
                     make_file_system(device, volume.fs_type, os.fstat(root))
                 os.fsync(device.fd)
                 os.rename(NEW_IMAGE, IMAGE, src_dir_fd=root, dst_dir_fd=root)
+            # The mount that has renamed the image may have died at this point.
+            if not options.read_only and UNFORMATTED in os.listdir(root):
+                os.unlink(UNFORMATTED, dir_fd=root)
                 os.fsync(root)
             yield device
     finally:
@@ -154,17 +157,17 @@ def _attached_image(
 
 
 def _create_image(volume: BlockVolumeSpec, root: int, options: TargetOptions) -> int:
+    if set(os.listdir(root)) - {NEW_IMAGE} != {UNFORMATTED}:
+        raise Corrupt(
+            f"block volume {volume.name} has no image but is not new, so it is not formatted: roll"
+            f" it back, or restore a backup; `dfs find {volume.name}:/` lists what is left"
+        )
     if options.read_only:
         raise NotFound(
             f"this state of block volume {volume.name} is empty, because the volume had never been"
             " mounted for writing"
         )
     check_size(volume.fs_type, volume.quota_bytes)
-    if others := sorted(set(os.listdir(root)) - {NEW_IMAGE}):
-        raise Corrupt(
-            f"block volume {volume.name} has no image, but other files such as {others[0]!r}, so it"
-            " is not formatted: fetch them with `dfs get`, or roll the volume back"
-        )
     with contextlib.suppress(FileNotFoundError):
         os.unlink(NEW_IMAGE, dir_fd=root)  # mkfs relies on a file of zeros.
     return os.open(NEW_IMAGE, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=root)

@@ -144,8 +144,10 @@ def _grow_copy(image: Path, copy: Path) -> None:
         held.callback(copy.unlink, missing_ok=True)
         linux.copy_file(old, new)
         os.ftruncate(new, size)
-        _run_on_copy(new, "e2fsck", "-fp", fails_from=_FSCK_UNCORRECTED)
+        _run_on_copy(new, "e2fsck", "-p", fails_from=_FSCK_UNCORRECTED)
         _run_on_copy(new, "resize2fs", "-f")
+        # The full check comes last, because it fails without a free inode for lost+found.
+        _run_on_copy(new, "e2fsck", "-fp", fails_from=_FSCK_UNCORRECTED)
         os.fsync(new)
         copy.rename(image)
         root = os.open(image.parent, os.O_RDONLY | os.O_DIRECTORY)

@@ -30,6 +30,7 @@ from dfs.client import states
 from dfs.client.connect import Cluster
 from dfs.client.data.replication import prepare_erasure, validate_copies
 from dfs.client.kv import KV
+from dfs.client.posix.attributes import get_inode
 from dfs.client.posix.limits import limits_of
 from dfs.client.session.naming import summarize_sessions
 from dfs.client.session.requests.flushing import flush_sessions
@@ -51,7 +52,7 @@ from dfs.errors import (
 from dfs.rpc import calls
 from dfs.rpc.hedging import all_answers
 from dfs.volume import entries, items, retention
-from dfs.volume.block import check_limits
+from dfs.volume.block import UNFORMATTED, check_limits, fs_type_of
 from dfs.volume.history_budget import AUTO, BUDGET
 from dfs.volume.items import DIR, Inode
 from dfs.volume.parameters import KEYSPACE, parse_params
@@ -216,15 +217,7 @@ class Registry:
         async with open_session(
             self.cluster, info.volume_id, name="volume create", deadline=self.session.deadline
         ) as session:
-            await session.transact(
-                lambda txn: make_root(
-                    txn,
-                    info.params["created"],
-                    info.params.get("copies", 0),
-                    info.params.get(SEALED_KEY, b""),
-                    info.params.get("owner", (0, 0)),
-                )
-            )
+            await session.transact(partial(_make_first_tree, session=session, info=info))
             if settings is not None:
                 await self._write_first_settings(session, info, settings)
         return await self.session.transact(partial(complete, info=info, settings=settings))
@@ -387,6 +380,37 @@ def _check_unlinked(info: VolumeInfo) -> None:
         )
         what = "a site" if links.group else "linked to another cluster"
         raise InUse(f"volume {info.name} is {what}: run `dfs {command}` first")
+
+
+def _make_first_tree(txn: Txn, session: Session, info: VolumeInfo) -> None:
+    if txn.get(items.inode_key(ROOT_INO)) is not None:  # This is a clone, or a second attempt.
+        return
+    params = info.params
+    make_root(
+        txn,
+        params["created"],
+        params.get("copies", 0),
+        params.get(SEALED_KEY, b""),
+        params.get("owner", (0, 0)),
+    )
+    # A mirror gets its image from its source.
+    if fs_type_of(params) and not params.get(entries.FOREIGN):
+        _permit_formatting(txn, session)
+
+
+def _permit_formatting(txn: Txn, session: Session) -> None:
+    """Mark a new block volume, which would otherwise look like one that has lost its image."""
+    root = get_inode(txn, ROOT_INO)
+    root.size = 1
+    marker = Inode(items.REG, 0o600, uid=root.uid, gid=root.gid, parent=ROOT_INO)
+    marker.atime = marker.mtime = marker.ctime = marker.btime = root.btime
+    ino = session.mint_ino()
+    name = UNFORMATTED.encode()
+    entry_key = items.entry_key(ROOT_INO, items.name_hash(session.params["salt"], name))
+    txn.put(items.inode_key(ROOT_INO), root.encode())
+    txn.put(items.inode_key(ino), marker.encode())
+    txn.put(entry_key, items.encode_entries(((name, ino, items.REG),)))
+    txn.put(items.USAGE_KEY, items.encode_usage(0, 2))
 
 
 def make_root(

@@ -10,6 +10,7 @@ FS_TYPES = (EXT4, XFS, RAW)
 DEFAULT_FS_TYPE = EXT4
 IMAGE = "image"  # the file in the volume's root directory
 NEW_IMAGE = "image.new"  # its name until it is formatted
+UNFORMATTED = "unformatted"  # an empty file that permits formatting
 BLOCK_SIZE = 4096
 MIN_SIZES = {EXT4: 16 << 20, XFS: 300 << 20, RAW: 1 << 20}
 MAX_SIZE = 16 << 40

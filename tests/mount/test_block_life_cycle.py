@@ -167,11 +167,13 @@ def test_a_raw_device_grows_online(blocks):
         wait_until(lambda: device.seek(0, os.SEEK_END) == 1024 * MIB)
 
 
-def test_ext4_has_grown_by_the_next_mount(blocks):
-    volume = blocks.create(size="64M")
+def test_ext4_without_a_free_inode_has_grown_by_the_next_mount(blocks):
+    volume = blocks.create(size="16M")
     target = blocks.mount(volume)
     data = os.urandom(MIB)
     (target / "file").write_bytes(data)
+    for number in range(os.statvfs(target).f_ffree):
+        (target / str(number)).touch()
     blocks.cluster.dfs("volume", "set", "--quota-bytes", "1G", volume)
     with contextlib.suppress(growth.GrowthRefused):
         growth.grow(image_of(target), at_least=1024 * MIB)

@@ -213,6 +213,20 @@ os.open = failing"""
 
 
 @pytest.mark.full
+def test_a_volume_that_has_lost_its_image_is_not_formatted(blocks):
+    async def remove(cluster):
+        async with open_volume(cluster, volume, image=True) as opened:
+            await opened.remove("/image")
+
+    volume = blocks.create(size="16M")
+    target = blocks.mount(volume)
+    assert f"mount {target}" in blocks.cluster.dfs("client", "list").stdout
+    blocks.cluster.umount(target)
+    blocks.cluster.ask(remove)
+    assert "is not formatted" in refusal(blocks, "mount", volume, target)
+
+
+@pytest.mark.full
 @pytest.mark.parametrize("fs_type", ["ext4", "raw"])
 @pytest.mark.parametrize("how", ["--lazy", "--force"])
 def test_a_busy_volume_keeps_its_unsynced_writes(blocks, fs_type, how):

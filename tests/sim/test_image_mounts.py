@@ -3,6 +3,7 @@
 import contextlib
 import errno
 import os
+from functools import partial
 from math import inf
 from random import Random
 from types import SimpleNamespace
@@ -13,7 +14,9 @@ import trio
 from dfs.base.ids import ROOT_INO
 from dfs.client.capacity import watching
 from dfs.client.data.quotas.quota import read_limits, set_limits
-from dfs.client.registry import Registry, create_volume, open_registry
+from dfs.client.fsck import fsck
+from dfs.client.history.purge import purge
+from dfs.client.registry import Registry, create_volume, open_registry, open_volume_by_name
 from dfs.client.session.naming import make_session_name
 from dfs.cluster.map import CHUNK, METADATA
 from dfs.errors import FsError, InvalidArgument
@@ -26,10 +29,12 @@ from dfs.fuse.kernel.transport import KernelTransport
 from dfs.geo.linking import become_site, promote
 from dfs.metadata.gc.cycle import GcCycle
 from dfs.metadata.gc.refcounts import RefCounts
+from dfs.rpc import calls
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.testing.geo.site_cluster import make_sites
 from dfs.testing.simulator.disk import SimDisk
 from dfs.wire.geo_report import MIRROR
+from dfs.wire.methods.session_rpc import OPEN, OpenRequest
 from tests.sim.linked_sites import sent
 from tests.support.costs.model_kernel import ModelCaches
 
@@ -198,6 +203,31 @@ async def test_nothing_is_written_after_a_lost_write():
             await lose_a_write()
         assert ended == [True]
         assert not any(await stored(world))
+
+
+async def test_a_new_volume_is_sound_and_permits_formatting():
+    async with cluster_with_volume() as world:
+        assert (await fsck(world.connect("cli"), "v")).problems == []
+        async with world.filesystem(world.connect("reader"), "v", mode="ro") as fs:
+            assert await fs.lookup(ROOT_INO, b"unformatted")
+
+
+async def test_a_purge_does_not_claim_that_no_restore_point_has_the_file():
+    async with cluster_with_volume() as world, open_registry(world.connect("cli")) as volumes:
+        with pytest.raises(InvalidArgument, match="any restore point may contain"):
+            await purge(volumes, await volumes.find("v"), b"/secret")
+
+
+async def test_an_older_client_can_only_read_whichever_node_it_asks():
+    async with cluster_with_volume() as world:
+        old = world.connect("old")
+        old.rpc.knows_format_6 = False
+        volume = (await open_volume_by_name(old, "v")).volume_id
+        for node in old.get_map().nodes:
+            ask = partial(calls.call, old.rpc, node.address(METADATA), OPEN, timeout=5)
+            with pytest.raises(InvalidArgument, match="upgrade dfs"):
+                await ask(OpenRequest(volume, "rwx", old.random.randbytes(16), "dfs rm"))
+            await ask(OpenRequest(volume, "ro", old.random.randbytes(16), "dfs get"))
 
 
 async def test_a_block_volume_cannot_become_a_site():

@@ -21,7 +21,8 @@ from dfs.client.session.view.fixed import FixedSession
 from dfs.client.snapshots import check_there, list_found
 from dfs.client.states import State
 from dfs.client.volumes.site_names import stem_of
-from dfs.errors import InUse, NotFound
+from dfs.errors import InUse, InvalidArgument, NotFound
+from dfs.volume.block import fs_type_of
 from dfs.volume.dates import next_date
 from dfs.volume.view import Txn
 
@@ -39,8 +40,14 @@ async def purge(volumes: Registry, info: VolumeInfo, path: bytes) -> PurgeResult
     """Expire the history that contains the file which a path leads to or once led to.
 
     Raises `InUse` if the file still exists under any name, and `NotFound` if no restore point has
-    it.
+    it. Raises `InvalidArgument` for a block volume.
     """
+    if fs_type_of(info.params):
+        raise InvalidArgument(
+            "dfs does not see the files of a block volume, so any restore point may contain this"
+            " one: delete it, run `fstrim`, delete the snapshots, and expire the history with"
+            f" `dfs volume set --history none --history-minimum none {info.name}`"
+        )
     now, new = await _list_now(volumes, info)
     past = await volumes.read(partial(read_restore_points, info=info))
     everything = past.by_time()

@@ -5,6 +5,7 @@ from functools import partial
 from dfs.env import Answer, Deferred, Handler, HandlerResult, RequestContext
 from dfs.errors import DfsError
 from dfs.metadata.leader.clients import session_owners
+from dfs.metadata.leader.clients.exclusion import HOUSEKEEPING_SESSIONS
 from dfs.metadata.leader.clients.foreign import UnusedSessionIds
 from dfs.metadata.leader.clients.format_gate import (
     FormatPermit,
@@ -18,9 +19,11 @@ from dfs.metadata.leader.dispatch.forwarding import UNDECIDED
 from dfs.metadata.leader.dispatch.local_volumes import LocalVolumes
 from dfs.metadata.leader.dispatch.serving import LeaderRouter
 from dfs.metadata.leader.service import VolumeService
-from dfs.metadata.leader.sessions import EXCLUSIVE
+from dfs.metadata.leader.sessions import EXCLUSIVE, READ_ONLY
 from dfs.metadata.leader.view.watch_service import MAX_WATCH
 from dfs.rpc import calls
+from dfs.volume.block import fs_type_of
+from dfs.wire.geo_report import SESSION_NAME
 from dfs.wire.methods import session_rpc
 from dfs.wire.methods.session_rpc import (
     CommitReply,
@@ -32,6 +35,7 @@ from dfs.wire.methods.session_rpc import (
     SucceedRequest,
     TakeRequest,
 )
+from dfs.wire.older_callers import refusal_of_older_caller
 
 
 class SessionHandlers:
@@ -84,8 +88,29 @@ class SessionHandlers:
 
         if not ctx.knows_format_6:  # COMPAT(0.5)
             check_older_open(request, self._format_permit)
-        request = request._replace(name=_label(ctx, request))
-        return await self._router.serve(ctx, session_rpc.OPEN, request, local)
+        labeled = request._replace(name=_label(ctx, request))
+        answer = await self._router.serve(ctx, session_rpc.OPEN, labeled, local)
+        if _is_older_writer(ctx, request):
+            await self._refuse_block_volume(ctx, request, answer)
+        return answer
+
+    async def _refuse_block_volume(
+        self, ctx: RequestContext, request: OpenRequest, answer: Answer[OpenReply]
+    ) -> None:
+        """COMPAT(0.5): it would show the image as an ordinary file, which one `rm` destroys.
+
+        Only this node knows the client's release, and only the leader knows the volume's
+        parameters. The session is therefore opened first, and withdrawn before the client sees it.
+        """
+        fields, _ = answer
+        reply = session_rpc.OPEN.reply.decode(fields)
+        if not fs_type_of(reply.params):
+            return
+        withdrawal = session_rpc.WithdrawRequest(request.volume, request.nonce)
+        await self._router.serve(
+            ctx, session_rpc.WITHDRAW, withdrawal, lambda s, r: s.withdraw(r.nonce)
+        )
+        raise refusal_of_older_caller("this block volume")
 
     async def _take(
         self, ctx: RequestContext, request: TakeRequest, _data: memoryview
@@ -161,6 +186,14 @@ class SessionHandlers:
             later.answer(answer)
         except DfsError as e:
             later.answer(e)
+
+
+def _is_older_writer(ctx: RequestContext, request: OpenRequest) -> bool:
+    """Whether a program of release 0.5 or earlier asks to change files."""
+    if client_knows_format_6(ctx, request.hops) is not False or request.mode == READ_ONLY:
+        return False
+    # Older nodes still maintain and mirror the volume, and a begun clone must be completed.
+    return request.name not in (*HOUSEKEEPING_SESSIONS, SESSION_NAME, "volume create")
 
 
 def _label(
