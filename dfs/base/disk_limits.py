@@ -31,6 +31,7 @@ UNCHECKED_BYTES = 1 << 20  # bytes of client writes between two queries below `n
 UNCHECKED_WRITES = 64
 # Per cent of the reserve. Cleaning frees nothing under a snapshot, so it must not get all of it.
 CLEANING_SHARE, LAST_WRITES_SHARE = 25, 50
+RETAINED_SHARE = 40  # the same for accepted writes whose chunks were collected before their commit
 IMAGE_SHARE = 15  # the same for block volumes, whose file systems must write in order to delete
 KEYS_SHARE = 10  # the same for the allowance of keys, if file data has taken the disk to `full`
 

@@ -16,6 +16,7 @@ from dfs.cluster.map import CHUNK, METADATA
 from dfs.errors import FsError
 from dfs.metadata.gc.cycle import GcCycle
 from dfs.metadata.gc.refcounts import RefCounts
+from dfs.testing.simulator.disk import SimDisk
 from dfs.volume.items import extent_key
 from tests.sim.client_scene import play
 from tests.sim.staged_files import chunks_of, extract, get_lease, stage
@@ -114,6 +115,34 @@ def test_collected_chunks_are_put_again(collect, has_reader):
         scene.world.network.heal()
         await check(scene, fs, files)
         assert fs.session.generation == 1 + has_reader
+
+    play(story)
+
+
+@pytest.mark.parametrize("has_reader", [False, True], ids=["same session", "new session"])
+def test_collected_chunks_wait_calmly_for_the_reserve(collect, monkeypatch, has_reader):
+    free = {}
+    monkeypatch.setattr(SimDisk, "usage", lambda disk: (100 << 30, free.get(disk, 50 << 30)))
+
+    async def story(scene):
+        disks = [machine.disks[CHUNK] for machine in scene.world.machines]
+        watches = [node.store.disk_watch for node in scene.world.nodes(CHUNK)]
+        await collect(scene, 1)
+        fs = await scene.mount("mount")
+        await get_lease(fs)
+        await fs.session.commit_pending()
+        cut_from_journal(scene, fs)
+        files = {await extract(fs, b"large", DATA * 6): DATA * 6}
+        await lose_chunks(scene, fs, files, collect)
+        if has_reader:
+            await (await scene.mount("reader", mode="ro")).list(ROOT_INO)
+        free.update(dict.fromkeys(disks, 1 << 30))
+        assert {watch.level().label for watch in watches} == {"full"}
+        scene.world.network.heal()
+        await trio.sleep(10)
+        assert 0 < max(watch.refused for watch in watches) < 100
+        free.update(dict.fromkeys(disks, 4 << 30))
+        await check(scene, fs, files)
 
     play(story)
 

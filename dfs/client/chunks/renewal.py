@@ -1,15 +1,19 @@
 """Renewing existing chunks, so that the garbage collector keeps them for a new commit."""
 
+import logging
 from collections.abc import Awaitable, Mapping, Sequence
 from functools import partial
 from typing import TypeVar
 
 from dfs.base.clock import Clock
 from dfs.base.codec import Buffer
+from dfs.base.disk_limits import RETAINED_SHARE
 from dfs.base.ids import scheme_of
-from dfs.client.chunks.store import ChunkStore, PreparedChunk, prepare_again
-from dfs.client.chunks.waiting import WaitingChunkStore
-from dfs.errors import DfsError
+from dfs.client.chunks.store import ChunkStore, PreparedChunk, prepare_again, using_reserve
+from dfs.client.chunks.waiting import WaitingChunkStore, without_waiting
+from dfs.errors import DfsError, DiskFull
+
+log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -28,7 +32,7 @@ async def renew_chunks(
     A chunk is put again if fewer than W servers have it with a GC epoch of at least `least`. That
     can raise the errors of `read`, such as `NotFound`. If `lost` is given, these errors are stored
     there instead, and no commit may reference those chunks. A chunk in `retained` is put
-    without a read, so it cannot be lost.
+    from memory, so it cannot be lost.
     """
     if not chunks:
         return 0
@@ -55,7 +59,7 @@ async def renew_chunks(
         if retained and chunk_id in retained:
             # The commit has this ID, so the copy of a stripe has no fallback to another one.
             copy = PreparedChunk(chunk_id, retained[chunk_id], ())
-            gc_epochs[i] = await store.put_prepared(copy, durable=True, least=least)
+            gc_epochs[i] = await _keep_retained(store, copy, least)
         elif scheme_of(chunk_id):
             try:
                 gc_epochs[i] = await store.keep_stripe(chunk_id, least=least)
@@ -67,3 +71,18 @@ async def renew_chunks(
         elif prepared := await unless_lost(chunk_id, again(chunk_id, length)):
             gc_epochs[i] = await store.put_prepared(prepared, durable=True, least=least)
     return min(gc_epochs) or began
+
+
+async def _keep_retained(store: ChunkStore, chunk: PreparedChunk, least: int) -> int:
+    """Renew or put a chunk of an acknowledged operation, and return its GC epoch."""
+    if scheme_of(chunk.chunk_id):
+        try:  # While a host is down, a put needs stand-ins, which nearly full disks refuse to be.
+            return await without_waiting(store).keep_stripe(chunk.chunk_id, least=least)
+        except DfsError as e:
+            log.debug("stripe %s is put again: %s", chunk.chunk_id.hex()[:16], e)
+    put = partial(store.put_prepared, chunk, durable=True, least=least)
+    try:
+        return await put()
+    except DiskFull:  # Even the deletions of this client wait for the commit of the chunk.
+        with using_reserve(store, RETAINED_SHARE):
+            return await put()

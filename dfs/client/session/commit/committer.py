@@ -581,7 +581,7 @@ class Committer:
         generation = state.generation
         give_up = self._clock.monotonic() + state.deadline
         renew_at = self._clock.monotonic() + RENEW_AFTER
-        attempt = 0
+        attempt = rejections = 0
         while True:
             if generation != state.generation or not state.active:
                 raise ResultLost("the session was lost while a commit was in flight")
@@ -612,6 +612,9 @@ class Committer:
                 state.note_gc_cycle(e.details[0] + 1 if e.details else 0)
                 if batch is None:
                     raise
+                if rejections:  # The renewal has failed, and the next may upload chunks again.
+                    await state.router.back_off(rejections)
+                rejections += 1
                 renew_at = asked_at
                 continue
             except DfsError as e:

@@ -307,6 +307,8 @@ async def test_deduplication_needs_the_write_quorum_and_renewal_only_k_fragments
         before = {i: cluster.stamp(i) for i in stored_ids(stripe_id)[2:]}
         await renew_chunks(client, cluster.clock, {stripe_id: SIZE})
         assert all(cluster.stamp(i) > stamp for i, stamp in before.items())
+        retained = {stripe_id: (await client.prepare(DATA)).buffers}
+        await renew_chunks(client, cluster.clock, {stripe_id: SIZE}, retained=retained)
         assert not client.rpc.take("chunk.put")
         assert copies_of(await client.put(DATA)) == 3
         cluster.crash(replicas[2])
