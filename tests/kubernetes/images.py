@@ -143,6 +143,7 @@ _POSTGRES_ENTRYPOINT = """
 if [ ! -e "$PGDATA/PG_VERSION" ]; then
     initdb --data-checksums --auth=trust
     echo "host all all all trust" >>"$PGDATA/pg_hba.conf"
+    sync "$PGDATA/pg_hba.conf"  # As on a disk, an early power cut would lose the line.
 fi
 exec postgres -c jit=off -c listen_addresses='*' "$@"
 """
