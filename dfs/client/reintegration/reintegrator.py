@@ -164,6 +164,8 @@ class Reintegration:
             if self._conflict:
                 await self._save_and_crash(session)
         except DfsError as e:
+            if self._lost.hard and e.errno == errno.ENOSPC and not self._conflict:
+                raise  # A hard mount waits for space as it waits for servers.
             self._failures += session.in_touch
             refused = isinstance(e.__cause__, InvalidArgument) and e.errno != errno.ENOSPC
             if not refused and self._failures < MAX_FAILURES:

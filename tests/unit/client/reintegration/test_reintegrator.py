@@ -373,6 +373,20 @@ async def test_unreachable_chunkservers_delay_the_client_for_a_limited_time(retu
         assert ("/top/new" in o.fs.files.errors.report.summary()) != returns
 
 
+async def test_a_hard_client_waits_for_space_for_its_collected_chunks(monkeypatch):
+    monkeypatch.setattr(reintegrator, "MAX_FAILURES", 2)
+    async with outage() as o:
+        o.fs.session.hard = True
+        await write_file(o.fs, o.top, b"new", LARGE)
+        async with o.takeover():
+            o.leader.chunks.stored.clear()
+            o.leader.chunks.durable.clear()
+            o.leader.chunks.full = True
+        await trio.sleep(60)
+        o.leader.chunks.full = False
+        assert await o.files() == {"old": b"old", "new": LARGE}
+
+
 async def test_nothing_is_written_into_a_volume_that_was_rolled_back(caplog):
     async with outage() as o:
         await write_file(o.fs, o.top, b"new", b"new")
