@@ -19,7 +19,9 @@ from math import inf
 
 import trio
 
+from dfs.base.disk_limits import LAST_WRITES_SHARE
 from dfs.block.stack import stack_over
+from dfs.client.chunks.store import using_reserve
 from dfs.client.filesystem import FileSystem
 from dfs.client.hard.outages import DEADLINE
 from dfs.client.session.session import Session
@@ -32,6 +34,7 @@ from dfs.fuse.writeback import write_back
 from dfs.mounts.local_waits import move_on_at_expiry
 from dfs.mounts.mount_users import namespace_of
 from dfs.mounts.stop_order import waits_for_containers
+from dfs.mounts.upload_note import is_self_uploading
 from dfs.mountservice.holders import containers_with, containers_with_stack
 from dfs.system.progress import Pids, ProgressDeadline, SoftTimeout
 from dfs.system.shutdown_phase import (
@@ -135,7 +138,10 @@ async def _stop_block_stack(
     for stack in filter(None, (stack_over(mount.device) for mount in mounts_at(mountpoint))):
         images = list(cache.open_inodes.all())
         why = f"no progress for {FLUSH_TIMEOUT:g} s"
-        with _move_on_unless_starved(FLUSH_TIMEOUT, daemons, fs.files.uploads.is_progressing):
+        with (
+            using_reserve(fs.chunk_store, LAST_WRITES_SHARE),
+            _move_on_unless_starved(FLUSH_TIMEOUT, daemons, is_self_uploading),
+        ):
             why = await run_visitor(
                 sys.executable, "-P", "-m", "dfs.block.stopping", stack.image_device
             )

@@ -22,6 +22,7 @@ from pathlib import Path
 from dfs.block.stack import stack_of
 from dfs.mounts.mount_users import describe_process, loop_devices, pids, using_processes
 from dfs.mounts.serving import mount_point
+from dfs.mounts.upload_note import is_uploading
 from dfs.system.command_line import command_line
 from dfs.system.shutdown_phase import (
     LINK,
@@ -49,11 +50,12 @@ def main() -> None:
         publish_phase(ShutdownPhase.ABSENT)
         return
     publish_phase(ShutdownPhase.PROGRAMS)
+    latest = time.monotonic() + UNITS_TIMEOUT + PROCESSES_TIMEOUT
     try:
         _adopt(_with_descendants(_unmanaged_mounts()))
         wait_for_units()
         _terminate(_remaining_users(), PROCESSES_TIMEOUT)
-        sync_mounts()
+        sync_mounts(spare=latest - time.monotonic())
     finally:
         publish_phase(ShutdownPhase.MOUNTS)
         _terminate(_unmanaged_mounts(), MOUNTS_TIMEOUT)
@@ -92,8 +94,11 @@ def wait_for_units() -> None:
     _wait(pending, UNITS_TIMEOUT)
 
 
-def sync_mounts() -> None:
-    """Commit now: disk images may be unmounted too late, and a VPN stops after this unit."""
+def sync_mounts(spare: float = 0.0) -> None:
+    """Commit now: disk images may be unmounted too late, and a VPN stops after this unit.
+
+    The timeout pauses for up to `spare` seconds while a mount is sending data.
+    """
     ours = [m for m in mounts() if m.kind == KIND and "ro" not in m.options.split(",")]
     commands = [["sync", "--", m.point] for m in ours]  # An fsync of the root commits all files.
     if any(map(loop_devices, ours)):
@@ -103,7 +108,7 @@ def sync_mounts() -> None:
     def pending() -> list[str]:
         return [name for name, child in children.items() if child.poll() is None]
 
-    _wait(pending, SYNC_TIMEOUT)
+    _wait(pending, SYNC_TIMEOUT, spare)
     # In a hard mount they can outlast SIGKILL, and systemd would wait for them in this unit.
     _move([children[name].pid for name in pending()], "")
     for child in children.values():
@@ -179,10 +184,13 @@ def _terminate(processes: Iterable[int], timeout: float) -> None:
             os.kill(pid, signal.SIGKILL)
 
 
-def _wait(pending: Callable[[], list[str]], timeout: float) -> None:
+def _wait(pending: Callable[[], list[str]], timeout: float, spare: float = 0.0) -> None:
     end = time.monotonic() + timeout
+    latest = end + spare
     reported = ""
     while names := ", ".join(pending()):
+        if end < latest and is_uploading(_with_descendants(_mount_processes())):
+            end = min(latest, time.monotonic() + timeout)
         if time.monotonic() > end:
             log.error("gave up waiting for %s after %g s: writes may be lost", names, timeout)
             return

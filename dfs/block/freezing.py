@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from dfs.block.stack import BlockStack
 from dfs.block.upper import opened_upper
 from dfs.system import linux
+from dfs.system.vfs import loop
 
 log = logging.getLogger(__name__)
 
@@ -24,14 +25,17 @@ _FIFREEZE, _FITHAW = 0xC0045877, 0xC0045878  # <linux/fs.h>
 def frozen(stack: BlockStack) -> Iterator[None]:
     """Write all cached data to the image, and hold back new writes. Raises `OSError`.
 
-    A raw device is only flushed. A file system that another program has frozen stays frozen.
+    A raw device or a detached file system is only synced. A file system that another program has
+    frozen stays frozen.
     """
     with stack.opened() as device, opened_upper(stack) as upper, contextlib.ExitStack() as undo:
-        if upper is not None:
+        if upper is None:
+            loop.write_out(device)
+        else:
             linux.syncfs(upper.directory)  # Programs continue while most of the data is written.
             if _change(upper.directory, _FIFREEZE, unchanged=errno.EBUSY):
                 undo.callback(_change, upper.directory, _FITHAW, unchanged=errno.EINVAL)
-        os.fsync(device)
+            os.fsync(device)
         yield
 
 

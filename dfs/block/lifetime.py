@@ -12,7 +12,8 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-from dfs.block.stack import BlockStack, stack_over
+from dfs.block.stack import BlockStack, stack_at, stack_over
+from dfs.block.upper import has_stopped
 from dfs.mounts.mount_users import other_namespaces
 from dfs.mounts.serving import serving
 from dfs.system.vfs import loop
@@ -68,10 +69,12 @@ def is_needed(image_mount: Path, image_device: str) -> bool:
 
 
 def has_failed(stack: BlockStack) -> bool:
-    """Whether the image mount has ended under the device, which then fails for good.
+    """Whether the image mount has ended under the device, or the kernel has stopped the target.
 
     The device is read only if no process is found, which may also be in another container.
     """
+    if any(stack_at(target.point) == stack and has_stopped(target) for target in stack.targets()):
+        return True
     image = stack.image_mount()
     if image is not None and serving(Path(image.point)):
         return False

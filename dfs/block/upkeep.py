@@ -18,6 +18,8 @@ from pathlib import Path
 from dfs.block import freezing, growth, lifetime, trimming
 from dfs.block.stack import BlockStack, stack_over
 from dfs.errors import DfsError
+from dfs.system.vfs import loop
+from dfs.volume.block import IMAGE
 
 log = logging.getLogger(__name__)
 
@@ -32,6 +34,13 @@ class UpkeepAction(StrEnum):
     GROW = auto()
     TRIM = auto()
     RELEASE = auto()
+    SYNC = auto()
+
+
+def upkeep_command(action: UpkeepAction, image_device: str, image_mount: Path) -> list[str]:
+    """Return the command line of a child."""
+    image = str(image_mount / IMAGE)
+    return [sys.executable, "-P", "-m", "dfs.block.upkeep", action, image_device, image]
 
 
 def _hold_frozen(stack: BlockStack) -> None:
@@ -55,6 +64,9 @@ def _perform(action: UpkeepAction, stack: BlockStack, image: Path) -> None:
             trimming.trim(stack)
         case UpkeepAction.RELEASE:
             lifetime.release(stack)
+        case UpkeepAction.SYNC:
+            with stack.opened() as device:
+                loop.write_out(device)
 
 
 def main(action: str, image_device: str, image: str) -> int:

@@ -38,3 +38,8 @@ def is_uploading(pids: Iterable[int]) -> bool:
     with open_outcomes(pids, NAME) as notes:
         renewals = [os.fstat(note.fileno()).st_mtime for note in notes]
     return any(abs(time.monotonic() - renewed) < LIFETIME for renewed in renewals)
+
+
+def is_self_uploading() -> bool:
+    """Whether this process has just renewed one of its notes."""
+    return is_uploading([os.getpid()])

@@ -99,6 +99,11 @@ def syncfs(fd: int) -> None:
     _checked(_libc.syncfs(fd))
 
 
+def unmount(target: os.PathLike[str]) -> None:
+    """Unmount the visible mount at a path; raises `OSError`, with EBUSY if it is in use."""
+    _checked(_libc.umount2(os.fsencode(target), _UMOUNT_NOFOLLOW))
+
+
 def detach_mount(target: os.PathLike[str]) -> None:
     """Unmount the visible mount at a path, even if it is in use; raises `OSError`."""
     _checked(_libc.umount2(os.fsencode(target), _MNT_DETACH | _UMOUNT_NOFOLLOW))

@@ -16,10 +16,8 @@ import contextlib
 import logging
 import socket
 import subprocess
-import sys
 from collections.abc import AsyncIterator, Callable, Sequence
 from itertools import count
-from math import inf
 from pathlib import Path
 
 import trio
@@ -27,10 +25,10 @@ import trio
 from dfs.base.backoff import backoff
 from dfs.block import lifetime
 from dfs.block.stack import stack_over
-from dfs.block.upkeep import UpkeepAction
+from dfs.block.upkeep import UpkeepAction, upkeep_command
 from dfs.client.filesystem import FileSystem
 from dfs.errors import DfsError
-from dfs.volume.block import IMAGE
+from dfs.mounts.upload_note import UploadNote, is_self_uploading
 from dfs.volume.items import QUOTA_KEY
 
 log = logging.getLogger(__name__)
@@ -38,7 +36,6 @@ log = logging.getLogger(__name__)
 POLL = 0.5  # seconds between two looks at the stack
 TRIM_DELAY = 60.0  # seconds; programs that recover from a crash come first
 RETRY_PAUSE = (1.0, 60.0)  # seconds after a failed action: the first and the longest
-COMMITTED_LATELY = 3.0  # seconds for which a commit shows that a flush makes progress
 
 
 class ImageDuties:
@@ -50,11 +47,9 @@ class ImageDuties:
         self._device = device
         self._size_changed = trio.Event()
         self._freeze_lock = trio.Lock()
-        self._committed_at = -inf
-        self._commits = 0
         if not fs.read_only:
             fs.session.set_freezer(self._frozen)
-            fs.session.set_upload_probe(self._is_progressing)
+            fs.session.set_upload_probe(is_self_uploading)
             fs.session.on_change(self._note_change)
 
     async def run(self, stop: Callable[[], None], *, has_predecessor: bool) -> None:
@@ -68,6 +63,7 @@ class ImageDuties:
             if not self._fs.read_only:
                 nursery.start_soon(self._follow_size)
                 nursery.start_soon(self._trim)
+                nursery.start_soon(self._show_progress)
             await self._wait_until_unused()
             nursery.cancel_scope.cancel()
         log.info("no loop device uses the image: unmounting")
@@ -79,6 +75,18 @@ class ImageDuties:
             if lifetime.awaits_release(stack):
                 await self._perform(UpkeepAction.RELEASE)
             await trio.sleep(POLL)
+
+    async def _show_progress(self) -> None:
+        """The kernel may have gigabytes to write, which takes long even if no upload is slow."""
+        stack = stack_over(self._device)
+        before = None
+        with contextlib.closing(UploadNote()) as note:
+            while stack is not None and stack.is_attached():
+                finished = stack.loop.finished_writes()
+                if before not in (None, finished):
+                    note.renew()
+                before = finished
+                await trio.sleep(POLL)
 
     def _note_change(self, keys: Sequence[bytes] | None) -> None:
         if keys is None or QUOTA_KEY in keys:
@@ -93,15 +101,6 @@ class ImageDuties:
     async def _trim(self) -> None:
         await trio.sleep(TRIM_DELAY)
         await self._perform(UpkeepAction.TRIM)
-
-    def _is_progressing(self) -> bool:
-        """Whether the caller of a flush should wait on. The kernel may have gigabytes to write."""
-        files = self._fs.files
-        if files.commits.count != self._commits:
-            self._commits = files.commits.count
-            self._committed_at = trio.current_time()
-        is_committing = trio.current_time() < self._committed_at + COMMITTED_LATELY
-        return is_committing or files.uploads.is_progressing()
 
     async def _thaw_for_predecessor(self) -> None:
         async with self._freeze_lock:
@@ -137,10 +136,9 @@ class ImageDuties:
             await trio.sleep(backoff(attempt, *RETRY_PAUSE))
 
     async def _start(self, action: UpkeepAction, channel: int) -> trio.Process:
-        arguments = action, self._device, str(self._point / IMAGE)
         try:
             return await trio.lowlevel.open_process(
-                [sys.executable, "-P", "-m", "dfs.block.upkeep", *arguments],
+                upkeep_command(action, self._device, self._point),
                 stdin=channel,
                 stdout=channel,
                 cwd="/",

@@ -50,12 +50,14 @@ class ImageSpace:
 
     async def wait(self) -> bool:
         """Pause before the next attempt of a request. Returns False if the mount is ending."""
+        if not self._quota.may_wait(deadline=inf):
+            return False
         if trio.current_time() >= self._next_warning:
             self._next_warning = trio.current_time() + WARN_EVERY
             reason = self._shortage or self._fs.session.disk_full_reason or "a disk is full"
             log.warning("the block volume waits for space: %s", reason)
         await trio.sleep(RETRY_DELAY)
-        return self._quota.may_wait(deadline=inf)
+        return True
 
     async def run(self) -> None:
         """Open the reserve of the disks while the cluster is full, until cancelled."""

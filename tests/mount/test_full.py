@@ -338,3 +338,21 @@ def test_a_block_volume_deletes_on_full_disks_and_its_writes_wait(small, tmp_pat
             small.remove_ballast()
         assert writer.result(timeout=120) == 0
         small.cluster.dfs("umount", where)
+
+
+@pytest.mark.full
+@pytest.mark.needs("loop")
+def test_the_last_writes_of_a_block_volume_use_the_reserve(small, tmp_path):
+    data = os.urandom(4 * MIB)
+    with closing(BlockVolumes(small.cluster, tmp_path)) as blocks:
+        volume = blocks.create("raw")
+        where = blocks.mount(volume)
+        try:
+            small.fill("chunks", FLOOR * 4 // 5)  # This is beyond the share of running images.
+            with (where / "device").open("wb", buffering=0) as device:
+                device.write(data)
+                small.cluster.dfs("umount", "--force", where)
+        finally:
+            small.remove_ballast()
+        with (blocks.mount(volume) / "device").open("rb") as device:
+            assert device.read(len(data)) == data

@@ -5,6 +5,7 @@ import fcntl
 import logging
 import os
 import secrets
+import select
 import signal
 import subprocess
 import sys
@@ -26,14 +27,16 @@ from dfs.errors import ConfigError, DfsError, InUse
 from dfs.mounts.eviction_note import NOTE_VARIABLE
 from dfs.mounts.mount_users import namespace_of
 from dfs.mounts.serving import serving
+from dfs.mounts.upload_note import is_uploading
 from dfs.system import systemd
-from dfs.system.progress import ProgressDeadline, SoftTimeout
+from dfs.system.progress import ProgressDeadline, SoftTimeout, with_descendants
 from dfs.system.vfs.mountinfo import mounts_at
 
 log = logging.getLogger(__name__)
 
 IMAGE_MOUNTS = Path("/run/dfs-block")  # has a private directory for each image mount
 ORPHAN_TIMEOUT = SoftTimeout(5.0)  # seconds for the mkfs or fsck of a killed command to end
+EXTEND_INTERVAL, EXTENSION = 10, 140  # seconds; the latter is the TimeoutStopSec of dfs-mount@
 _FORWARDED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1)
 
 
@@ -71,7 +74,7 @@ def _mount(request: BlockMountRequest, start: Callable[[Path, str, Path, list[st
             point = held.enter_context(lifetime.reserved(directory))
         try:
             for other in earlier:
-                _end_if_abandoned(other)
+                _end_if_abandoned(other, even_failed=not request.options.read_only)
             try:
                 pid = start(request.cluster_file, name, point, flags)
             except InUse as e:
@@ -105,8 +108,11 @@ def locked_target(target: Path) -> Iterator[None]:
         os.close(directory)
 
 
-def _end_if_abandoned(point: Path) -> None:
-    """End an image mount that has no use. It would end by itself, but too late for a new mount."""
+def _end_if_abandoned(point: Path, *, even_failed: bool) -> None:
+    """End an image mount that has no use. It would end by itself, but too late for a new mount.
+
+    Only a writer replaces a failed stack, because a stopped ext4 can still be read.
+    """
     if lifetime.is_reserved(point):
         return
     servers = serving(point)
@@ -115,7 +121,7 @@ def _end_if_abandoned(point: Path) -> None:
     for mount in mounts_at(point):
         deadline = ProgressDeadline(ORPHAN_TIMEOUT, lambda: servers)
         while lifetime.is_needed(point, mount.device) and (stack := stack_over(mount.device)):
-            if lifetime.has_failed(stack):
+            if even_failed and lifetime.has_failed(stack):
                 break
             if stack.targets() or deadline.expired():
                 return
@@ -167,10 +173,21 @@ class ForegroundBlockMount:
             if signal.getsignal(number) != signal.SIG_IGN:
                 signal.signal(number, lambda received, _: self._child.send_signal(received))
         systemd.notify(systemd.READY, systemd.status("ready"))
-        status = self._child.wait()
+        status = self._wait()
         detach_failed_stack(self._request.target)
         _end(self._point)
         return status if status >= 0 else 1
+
+    def _wait(self) -> int:
+        """Wait for the image mount. systemd must not kill one that is writing out its target."""
+        ended = os.pidfd_open(self._child.pid)
+        try:
+            while not select.select([ended], [], [], EXTEND_INTERVAL)[0]:
+                if is_uploading(with_descendants([self._child.pid])):
+                    systemd.notify(f"EXTEND_TIMEOUT_USEC={EXTENSION * 1_000_000}")
+        finally:
+            os.close(ended)
+        return self._child.wait()
 
     def _launch(
         self,

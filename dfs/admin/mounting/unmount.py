@@ -28,6 +28,7 @@ from dfs.admin.mounting.mounts import forget
 from dfs.base.formatting import printable
 from dfs.block import freezing, lifetime
 from dfs.block.stack import DEVICE_NODE, BlockStack, is_raw, stack_at, stack_over
+from dfs.block.upkeep import UpkeepAction, upkeep_command
 from dfs.errors import ConfigError, DfsError, InUse
 from dfs.mounts.local_daemons import LocalDaemons
 from dfs.mounts.mount_outcome import UNFINISHED, open_outcomes
@@ -57,8 +58,8 @@ INSPECT_AFTER = 0.5  # seconds before looking for other mounts that keep the pro
 REPORT_AFTER = 3.0  # seconds before reporting what the command is waiting for
 SYNC_TIMEOUT = SoftTimeout(10.0)  # seconds to commit through another mount of the file system
 _FAILED_DEVICE = (
-    "its device had failed, because the mount process was fenced or killed; writes that were not"
-    " synced are lost"
+    "its device had failed, because the mount process was fenced or killed, or the kernel had"
+    " stopped the file system (see `dmesg`); writes that were not synced are lost"
 )
 
 
@@ -109,15 +110,29 @@ def _unmount_stack(stack: BlockStack, target: MountEntry, *, lazy: bool, force: 
             freezing.thaw(stack)  # Without its path, a frozen file system would stay for ever.
             _run_umount(target, servers, lazy=lazy or force)
         lifetime.release(stack)
+        if image is not None and not (lazy or force):
+            _sync_if_used(stack, image, path, servers)
         if image is not None and (force or _wait_for_device(stack, target, servers)):
             end_image_mount(Path(image.point))
     if errors:
         raise _lost_writes(path, errors)
 
 
+def _sync_if_used(stack: BlockStack, image: MountEntry, path: Path, servers: list[int]) -> None:
+    """An unmount writes nothing out while a trim or a user of the device keeps the cache alive."""
+    if not stack.is_attached():
+        return
+    command = upkeep_command(UpkeepAction.SYNC, image.device, Path(image.point))
+    if (why := _run_sync(command, TIMEOUT, servers)) and stack.is_attached():
+        raise DfsError(
+            f"{path} is unmounted, but its last writes may not be in the cluster yet: {why}"
+        )
+
+
 def _wait_for_device(stack: BlockStack, target: MountEntry, servers: list[int]) -> bool:
     """Wait until the loop device is freed. Return False, with a warning, if it is still in use."""
-    deadline = _deadline(SoftTimeout(LAZY_TIMEOUT), servers)  # udev opens it for a moment.
+    # udev opens it for a moment. The writes of a remaining user must not prolong the wait.
+    deadline = ProgressDeadline(SoftTimeout(LAZY_TIMEOUT), lambda: with_descendants(servers))
     while stack.is_attached() and not deadline.expired():
         time.sleep(0.02)
     if not stack.is_attached():
@@ -425,20 +440,26 @@ def _flush_elsewhere(mount: MountEntry, servers: list[int], elsewhere: list[Moun
         "system is"
     )
     message += f" mounted elsewhere, too: {summarize(list(map(str, elsewhere)))}"
+    if why := _run_sync(sync_command(mount, elsewhere[0].path), SYNC_TIMEOUT, servers):
+        raise DfsError(f"{message}; the last writes may not be in the cluster yet: {why}")
+    log.warning(f"{message}")
+
+
+def _run_sync(command: list[str], timeout: float, servers: list[int]) -> str:
+    """Run a command that waits for these mount processes, and return its error or ""."""
     sync = subprocess.Popen(  # noqa: S603 - a process, since it may hang in the kernel
-        sync_command(mount, elsewhere[0].path),
+        command,
         stdin=subprocess.DEVNULL,
         stdout=subprocess.DEVNULL,
         stderr=subprocess.PIPE,
     )
     try:
-        _, output = communicate(sync, _deadline(SYNC_TIMEOUT, [sync.pid, *servers]))
-        why = output.decode(errors="replace").strip()
+        _, output = communicate(sync, _deadline(timeout, [sync.pid, *servers]))
     except subprocess.TimeoutExpired:
-        why = f"no answer in {SYNC_TIMEOUT:g} s"
-    if sync.returncode != 0:
-        raise DfsError(f"{message}; the last writes may not be in the cluster yet: {why}")
-    log.warning(f"{message}")
+        return f"no answer in {timeout:g} s"
+    if sync.returncode == 0:
+        return ""
+    return output.decode(errors="replace").strip() or f"status {sync.returncode}"
 
 
 def sync_command(mount: MountEntry, path: str) -> list[str]:

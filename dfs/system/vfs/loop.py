@@ -15,6 +15,8 @@ ATTEMPTS = 100  # Another program can take a free device first.
 READ_ONLY, AUTOCLEAR, DIRECT_IO = 1, 4, 16  # LO_FLAGS_* of <linux/loop.h>
 _CLR_FD, _SET_STATUS64, _SET_CAPACITY = 0x4C01, 0x4C04, 0x4C07
 _CONFIGURE, _CTL_GET_FREE = 0x4C0A, 0x4C82
+_BLKFLSBUF = 0x1261  # <linux/fs.h>
+_WRITES, _DISCARDS = 4, 11  # columns of a device's `stat`
 _CONTROL_NUMBER = "10:237"
 _INFO = Struct("=32xQ12xI176x")  # struct loop_info64: the size limit and the flags
 _CONFIG = Struct(f"=II{_INFO.size}s64x")  # struct loop_config: the file, the block size, the above
@@ -47,6 +49,11 @@ class LoopDevice(NamedTuple):
             if e.errno not in (errno.ENOENT, errno.ENODEV):
                 raise
             return None
+
+    def finished_writes(self) -> int:
+        """Return the number of writes and discards that the device has completed."""
+        columns = (self.sysfs / "stat").read_text().split()
+        return int(columns[_WRITES]) + int(columns[_DISCARDS])
 
     def opened(self, flags: int = os.O_RDONLY) -> contextlib.AbstractContextManager[int]:
         """Open the device, which keeps its file until the end of the block."""
@@ -119,6 +126,12 @@ def keep_attached(loop: OpenLoop) -> None:
 def detach(fd: int) -> None:
     """Let the kernel free an open device when its last user closes it."""
     fcntl.ioctl(fd, _CLR_FD)
+
+
+def write_out(fd: int) -> None:
+    """Sync an open device and its file system, even one that is detached or being unmounted."""
+    fcntl.ioctl(fd, _BLKFLSBUF)
+    os.fsync(fd)
 
 
 def update_capacity(fd: int) -> None:

@@ -12,7 +12,11 @@ from dfs.system.vfs.mountinfo import mounts_at
 from tests.support.services.csidriver import GIB, WRITER, Pod, mode, running
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.mount, pytest.mark.full, pytest.mark.needs("loop", "mkfs.ext4", "mkfs.xfs")]
+pytestmark = [
+    pytest.mark.mount,
+    pytest.mark.full,
+    pytest.mark.needs("loop", "mkfs.ext4", "mkfs.xfs"),
+]
 
 DEVICE = {"block": {}, "access_mode": {"mode": "SINGLE_NODE_WRITER"}}
 EXT4 = mode("SINGLE_NODE_WRITER", fs_type="ext4")

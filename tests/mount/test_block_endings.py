@@ -1,0 +1,119 @@
+"""The end of a block volume's mount stores what the kernel has cached, or reports the loss."""
+
+# ruff: noqa: F811 - the imported fixture
+
+import contextlib
+import fcntl
+import os
+import signal
+import struct
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from dfs.block.stack import stack_at
+from tests.support.clusters.block_volumes import blocks, supervisor_of  # noqa: F401
+from tests.support.clusters.localcluster import wait_gone
+
+pytestmark = [pytest.mark.mount, pytest.mark.full, pytest.mark.needs("loop", "mkfs.ext4")]
+FILE_SYSTEMS = ["ext4", pytest.param("xfs", marks=pytest.mark.needs("mkfs.xfs"))]
+PAGE = b"precious" * 512
+SHUTDOWN, WITHOUT_FLUSH = 0x8004587D, 2
+# With this `sitecustomize`, a few hundred writes outlast the timeout, as gigabytes otherwise do.
+SLOW_MOUNT = """
+import sys
+if "--image" in sys.orig_argv:
+    import trio
+    from dfs.fuse import ending
+    from dfs.fuse.image.handlers import ImageOperations
+
+    async def slowly(*arguments, persist=ImageOperations._persist, turn=trio.Lock()):
+        async with turn:
+            await trio.sleep(0.05)
+        return await persist(*arguments)
+
+    ImageOperations._persist = slowly
+    ending.FLUSH_TIMEOUT = 4.0
+"""
+
+
+@pytest.mark.parametrize("fs_type", FILE_SYSTEMS)
+def test_a_detached_file_system_is_written_out_for_a_snapshot_and_on_sigterm(blocks, fs_type):
+    volume = blocks.create(fs_type)
+    target = blocks.mount(volume)
+    supervisor = supervisor_of(target)
+    with (target / "file").open("wb", buffering=0) as file:
+        blocks.cluster.dfs("umount", "--lazy", target)
+        file.write(PAGE)
+        blocks.cluster.dfs("snapshot", "create", volume, "detached")
+        file.write(PAGE)
+        os.kill(supervisor, signal.SIGTERM)
+        wait_gone(supervisor)
+    assert (blocks.mount(volume) / "file").read_bytes() == 2 * PAGE
+    assert (blocks.mount(volume, "--at", "detached") / "file").read_bytes() == PAGE
+
+
+@pytest.mark.parametrize("fs_type", FILE_SYSTEMS)
+def test_a_forced_unmount_stores_every_write_that_has_succeeded(blocks, fs_type):
+    def append(file):
+        written = 0
+        with contextlib.suppress(OSError, ValueError):  # It has failed, or was closed.
+            while True:
+                written += file.write(b"x")
+                time.sleep(0.005)
+        return written
+
+    volume = blocks.create(fs_type)
+    target = blocks.mount(volume)
+    with ThreadPoolExecutor() as pool, (target / "file").open("wb", buffering=0) as file:
+        writer = pool.submit(append, file)
+        blocks.cluster.dfs("umount", "--force", target)
+    assert (blocks.mount(volume) / "file").stat().st_size == writer.result()
+
+
+def test_a_write_out_may_take_longer_than_its_timeout(blocks, tmp_path, monkeypatch):
+    volume = blocks.create("raw")
+    (tmp_path / "sitecustomize.py").write_text(SLOW_MOUNT)
+    with monkeypatch.context() as patch:
+        patch.setitem(blocks.cluster.env, "PYTHONPATH", str(tmp_path))
+        target = blocks.mount(volume)
+    offsets = range(0, 600 * len(PAGE), 2 * len(PAGE))
+    with (target / "device").open("wb", buffering=0) as device:
+        for offset in offsets:
+            os.pwrite(device.fileno(), PAGE, offset)
+        blocks.cluster.dfs("umount", "--force", target)
+    with (blocks.mount(volume) / "device").open("rb") as device:
+        assert device.read(offsets.stop).count(PAGE) == len(offsets)
+
+
+def test_an_unmount_flushes_a_device_that_stays_in_use(blocks):
+    volume = blocks.create("raw", size="1M")
+    target = blocks.mount(volume)
+    supervisor = supervisor_of(target)
+    with stack_at(target).opened(os.O_RDWR) as device:
+        os.write(device, PAGE)
+        assert "stays in use" in blocks.cluster.dfs("umount", target).stderr
+        assert blocks.cluster.dfs("cat", f"{volume}:/image").stdout[:8] == "precious"
+    wait_gone(supervisor)
+
+
+@pytest.mark.parametrize("fs_type", FILE_SYSTEMS)
+def test_a_file_system_that_the_kernel_has_stopped_is_reported_and_replaced(blocks, fs_type):
+    def stop():
+        with (target / "file").open("wb", buffering=0) as file:
+            file.write(PAGE)
+            if fs_type == "xfs":
+                fcntl.ioctl(file, SHUTDOWN, struct.pack("I", WITHOUT_FLUSH))
+            else:
+                Path("/sys/fs/ext4", stack_at(target).loop.name, "trigger_fs_error").write_text("x")
+
+    volume = blocks.create(fs_type)
+    target = blocks.mount(volume)
+    stop()
+    assert f"{target} has failed" in blocks.cluster.dfs("doctor", check=False).stdout
+    blocks.cluster.dfs("mount", volume, target)
+    stop()
+    assert "are lost" in blocks.cluster.dfs("umount", target, check=False).stderr
+    assert stack_at(target) is None
