@@ -421,6 +421,7 @@ def _start_tasks(
     nursery.start_soon(evict_by_remounting, cache.inodes, cache.invalidator, mountpoint, where)
     if isinstance(operations, ImageOperations):
         nursery.start_soon(operations.space.run)
+        nursery.start_soon(operations.limit_refusals)
     if operations.killed_callers is not None:
         nursery.start_soon(operations.killed_callers.run)
     if atimes is not None:

@@ -1,7 +1,8 @@
 """The request handlers of an image mount, which fail only as a disk can.
 
 A request that finds no space is repeated until it succeeds. That is safe, because a refused write
-has no effect, and a failed sync keeps its data.
+has no effect, and a failed sync keeps its data. So is one whose credential is refused, because the
+kernel would drop its pages, and a new credential would make the device work again without them.
 
 An ordinary mount reports a lost write once, and continues. A file system would then build on blocks
 that do not exist, so an image mount ends its session instead.
@@ -9,21 +10,26 @@ that do not exist, so an image mount ends its session instead.
 
 import errno
 from collections.abc import Awaitable, Callable
+from math import inf
 from typing import Any, TypeVar, Unpack
+
+import trio
 
 from dfs.client.filesystem import FileSystem
 from dfs.errors import FsError
-from dfs.fuse.binding import FUSEError
+from dfs.fuse.binding import EntryAttributes, FUSEError
 from dfs.fuse.cache.coherence import KernelCache
 from dfs.fuse.callers import FuseCaller
 from dfs.fuse.forms import ReplyForms
 from dfs.fuse.handlers.contents import KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE
 from dfs.fuse.handlers.operations import HandlerOptions, Operations
 from dfs.fuse.handlers.wrapper import fuse_handler
-from dfs.fuse.image.space import ImageSpace
+from dfs.fuse.image.space import RETRY_DELAY, ImageSpace
 from dfs.volume.grants.evictions import self_eviction
 
 T = TypeVar("T")
+REFUSAL_TIMEOUT = 300.0  # seconds for a new credential; kubelet may take a minute or two
+REFUSAL_POLL = 5.0  # seconds
 
 
 class ImageOperations(Operations):
@@ -41,15 +47,40 @@ class ImageOperations(Operations):
         fs.serve_image()
 
     async def _persist(self, handler: Callable[..., Awaitable[T]], *args: object) -> T:
-        """Run a handler until it has found space."""
+        """Run a handler until it has found space and access."""
         while True:
             self._end_after_loss()
             try:
                 return await handler(*args)
             except FUSEError as e:
                 self._end_after_loss()
-                if e.errno != errno.ENOSPC or not await self.space.wait():
+                if not await self._wait_for_retry(e.errno):
                     raise
+
+    async def _wait_for_retry(self, error: int) -> bool:
+        if error == errno.ENOSPC:
+            return await self.space.wait()
+        if error == errno.EACCES:
+            await trio.sleep(RETRY_DELAY)
+            return self._fs.quota.may_wait(deadline=inf)
+        self._end_if_refused()
+        return False
+
+    async def limit_refusals(self) -> None:
+        """End the session if access stays revoked, because waiting programs cannot be killed."""
+        accepted_at = trio.current_time()
+        while not self._fs.session.has_ended:
+            await trio.sleep(REFUSAL_POLL)
+            if not self._fs.session.refusal:
+                accepted_at = trio.current_time()
+            elif trio.current_time() > accepted_at + REFUSAL_TIMEOUT:
+                self._end_if_refused()
+
+    def _end_if_refused(self) -> None:
+        session = self._fs.session
+        if session.refusal and not session.has_ended:
+            why = f"the cluster has refused the block volume ({session.refusal}): mount it again"
+            session.end_if_evicted(self_eviction(why))
 
     def _end_after_loss(self) -> None:
         # A loss stays recorded while the loop device has the image open, even in a new process.
@@ -58,6 +89,15 @@ class ImageOperations(Operations):
             if not self._fs.session.has_ended:
                 self._fs.session.end_if_evicted(self_eviction(why))
             raise FsError(why, errno.EIO)
+
+    @fuse_handler
+    async def getattr(
+        self, ino: int, ctx: FuseCaller, opened: bool | None = None
+    ) -> EntryAttributes:
+        """GETATTR. One that comes through a handle precedes a read, which would fail with it."""
+        if opened:
+            return await self._persist(super().getattr, ino, ctx, opened)
+        return await super().getattr(ino, ctx, opened)
 
     @fuse_handler
     async def read(

@@ -19,12 +19,12 @@ from dfs.client.history.purge import purge
 from dfs.client.registry import Registry, create_volume, open_registry, open_volume_by_name
 from dfs.client.session.naming import make_session_name
 from dfs.cluster.map import CHUNK, METADATA
-from dfs.errors import FsError, InvalidArgument
+from dfs.errors import Forbidden, FsError, InvalidArgument
 from dfs.fuse.binding import FUSEError
 from dfs.fuse.cache.coherence import KernelCache
 from dfs.fuse.handlers.contents import KEEP_SIZE, PUNCH_HOLE
 from dfs.fuse.image import space
-from dfs.fuse.image.handlers import ImageOperations
+from dfs.fuse.image.handlers import REFUSAL_TIMEOUT, ImageOperations
 from dfs.fuse.kernel.transport import KernelTransport
 from dfs.geo.linking import become_site, promote
 from dfs.metadata.gc.cycle import GcCycle
@@ -91,6 +91,7 @@ async def attached(world):
         await watch.tell_now(fs.session.volume, fs.refuse)
         handlers = ImageOperations(fs, KernelCache(fs, ModelCaches()), KernelTransport().forms)
         nursery.start_soon(handlers.space.run)
+        nursery.start_soon(handlers.limit_refusals)
         opened, _ = await handlers.create(ROOT_INO, b"image", 0o100600, os.O_RDWR, ROOT)
         device = Device(fs, handlers, opened.fh)
         await device.store(SIZE - 1, b"\0")
@@ -203,6 +204,42 @@ async def test_nothing_is_written_after_a_lost_write():
             await lose_a_write()
         assert ended == [True]
         assert not any(await stored(world))
+
+
+def revoke(device, monkeypatch):
+    async def refuse(*_, **__):
+        await trio.sleep(0.01)
+        raise Forbidden("the credential is no longer valid")
+
+    monkeypatch.setattr(device.fs.session.cluster.rpc, "call", refuse)
+
+
+async def test_a_write_waits_for_a_new_credential(monkeypatch):
+    async with cluster_with_volume() as world, attached(world) as device:
+        async with trio.open_nursery() as nursery:
+            with monkeypatch.context() as until_renewed:
+                revoke(device, until_renewed)
+                await trio.sleep(20)
+                assert device.fs.session.refusal
+                nursery.start_soon(device.store, 0, DATA)
+                await trio.sleep(40)
+        assert await stored(world) == DATA
+
+
+async def test_a_revoked_device_fails_for_good(monkeypatch):
+    async def write():
+        async with attached(world) as device:
+            revoke(device, monkeypatch)
+            await trio.sleep(20)
+            with trio.fail_after(2 * REFUSAL_TIMEOUT), pytest.raises(FUSEError):
+                await device.store(0, DATA)
+            ended.append(device.fs.session.has_ended)
+
+    ended = []
+    async with cluster_with_volume() as world:
+        with contextlib.suppress(FsError):  # Closing reports the end too.
+            await write()
+    assert ended == [True]
 
 
 async def test_a_new_volume_is_sound_and_permits_formatting():

@@ -234,6 +234,11 @@ class Session(OldSessionNames):
         return self._state.end_reason if self._state.fenced else ""
 
     @property
+    def refusal(self) -> str:
+        """Why the cluster refuses this hard session for now, as after a revocation, or ""."""
+        return self._state.freshness.denied if self._state.is_refused else ""
+
+    @property
     def has_ended(self) -> bool:
         """Whether the session has ended for good.  One that is only `over` gets a successor."""
         return bool(self._state.end_reason)

@@ -2,11 +2,13 @@
 
 import contextlib
 import json
+import mmap
 import os
 import signal
 import subprocess
 import time
 import uuid
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 
 import grpc
@@ -184,3 +186,31 @@ def test_no_device_that_a_pod_has_had_goes_to_another_volume(driver, tmp_path):
         time.sleep(PROBE_INTERVAL + 3 * SURVEY_INTERVAL)
         assert second.is_attached()
     wait_until(lambda: not second.is_attached(), TIMEOUT, "the device is free")
+
+
+def test_an_idle_device_waits_for_a_rotated_credential(driver, tmp_path):
+    def secrets(*command):
+        driver.cluster.dfs("user", *command, "--output", tmp_path / command[0])
+        return {"credential": (tmp_path / command[0]).read_text()}
+
+    def write(offset):
+        os.pwrite(device, page, offset)
+        os.fsync(device)
+
+    pod = KubeletPod(driver, "raw")
+    pod.fields["secrets"] = secrets("add", "alice", "--grant", f"pvc-{pod.uid}:rw")
+    data = os.urandom(mmap.PAGESIZE)
+    with pod, mmap.mmap(-1, len(data)) as page, contextlib.ExitStack() as held:
+        held.callback(os.close, device := os.open(pod.publish(), os.O_RDWR | os.O_DIRECT))
+        pool = held.enter_context(ThreadPoolExecutor())
+        page.write(data)
+        write(0)
+        renewed = secrets("rotate", "alice")
+        wait_until(lambda: "denied" in pod.status().problem, TIMEOUT)
+        requests = [pool.submit(os.preadv, device, [page], 0), pool.submit(write, len(data))]
+        wait(requests, timeout=3)
+        pod.publish(secrets=renewed)
+        assert [request.exception(TIMEOUT) for request in requests] == [None, None]
+    pod.fields["secrets"] = renewed
+    with pod, pod.publish().open("rb") as stored:
+        assert stored.read(2 * len(data)) == 2 * data
