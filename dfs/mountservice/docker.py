@@ -74,7 +74,8 @@ class DockerVolumeList(dict[str, DockerVolumeRecord]):
     """Docker's volumes by name, stored in a file.
 
     `receipts` has the names that own their volume in the cluster (see `dockervolume.create`).
-    `earlier` has each volume's IDs from before the engine's start, for which no Unmount may come.
+    `earlier` has each volume's IDs for which no Unmount may come: those from before the engine's
+    start, and those of calls that the engine may have given up on.
     The file stores both apart from the volumes, because 0.2 refuses unknown fields in a volume.
     """
 
@@ -144,10 +145,11 @@ class DockerPlugin:
         self._backend = backend
         self._clock = clock
         self._locks = WeakValueDictionary[str, trio.Lock]()  # only those that calls hold or await
-        self._started = trio.Event()  # set when an engine activates the plugin
+        self._started = trio.Event()  # set when `earlier` gets new IDs
         # The volumes that are still mounted, although they have no ID left, or only IDs from before
         # the engine's start. `run` unmounts each as soon as no container has it.
         self._released: set[str] = set()
+        self._starting_until: dict[str, float] = {}  # A container may follow a late answer.
         there = {mounted.target for mounted in manager.mounts()}
         for name, known in volumes.items():
             if self._target(name) not in there:  # the service died during a mount or unmount
@@ -188,13 +190,15 @@ class DockerPlugin:
     async def run(self) -> None:
         """Unmount the volumes for which no engine will call, until cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._follow_engines)
+            nursery.start_soon(self._follow_engines, nursery)
             while True:
                 await trio.sleep(RELEASE_POLL)
                 for name in sorted(self._released):
-                    await self._clean_up(name)
+                    # The unmount of a block volume can keep its lock for a whole outage.
+                    if not (lock := self._locks.get(name)) or not lock.locked():
+                        nursery.start_soon(self._clean_up, name)
 
-    async def _follow_engines(self) -> None:
+    async def _follow_engines(self, nursery: trio.Nursery) -> None:
         """After each start of an engine, clean up the volumes that have IDs from before it."""
         while True:
             await self._started.wait()
@@ -203,14 +207,14 @@ class DockerPlugin:
             for name, ids in [*self._volumes.earlier.items()]:
                 # If the engine has started again meanwhile, it first gets the full delay again.
                 if ids and not self._started.is_set():
-                    await self._clean_up(name)
+                    nursery.start_soon(self._clean_up, name)
 
     async def _clean_up(self, name: str) -> None:
         """Unless a container has the volume, drop the earlier IDs, and unmount after the last."""
         async with self._locked(name):
             record = self._volumes.get(name)
             try:
-                if record is None or await self._backend.seen(self._target(name)):
+                if record is None or await self._may_be_used(name):
                     return
                 stale = self._volumes.earlier.pop(name, ())
                 record.ids = [mount_id for mount_id in record.ids if mount_id not in stale]
@@ -219,6 +223,12 @@ class DockerPlugin:
                     await self._release(name)
             except DfsError as e:
                 log.warning("volume %s, which no container uses, is not unmounted: %s", name, e)
+
+    async def _may_be_used(self, name: str) -> bool:
+        if name in self._starting_until and trio.current_time() < self._starting_until[name]:
+            return True
+        self._starting_until.pop(name, None)
+        return await self._backend.seen(self._target(name))
 
     async def capabilities(self, _: object) -> DockerReply:
         """Names and options are local: each machine needs its own `docker volume create`."""
@@ -336,6 +346,10 @@ class DockerPlugin:
                 record.ids = [other for other in previous_ids if other != mount_id]
             # The ID is stored last, so that a call which the engine repeats is counted once.
             record.ids = [*record.ids, mount_id]
+            if trio.current_time() > deadline:  # The engine may no longer wait for the answer.
+                self._volumes.earlier.setdefault(name, set()).add(mount_id)
+                self._starting_until[name] = trio.current_time() + ENGINE_START_DELAY
+                self._started.set()
             self._released.discard(name)
             try:
                 self._volumes.write()
@@ -380,7 +394,7 @@ class DockerPlugin:
                         self._released.add(name)
                     self._volumes.write()
             finally:
-                if name in self._released and not await self._backend.seen(self._target(name)):
+                if name in self._released and not await self._may_be_used(name):
                     record.ids.clear()
                     await self._release(name)
             return {}

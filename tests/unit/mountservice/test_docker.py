@@ -340,3 +340,47 @@ async def test_a_restarted_plugin_knows_the_ids_from_before_the_engine(serving, 
         await engine.call("Mount", Name="v", ID="a")
         await engine.call("Unmount", Name="v", ID="a")
         assert machine.there == {}
+
+
+def delay_unmount(machine, slow_target, seconds):
+    """A block volume stays mounted until its cached writes are stored."""
+    end = machine.end
+    until = trio.current_time() + seconds
+
+    async def end_slowly(target):
+        if target == slow_target:
+            await trio.sleep_until(until)
+        await end(target)
+
+    machine.end = end_slowly
+
+
+@pytest.mark.parametrize("starts", [False, True], ids=["given up", "started"])
+async def test_a_mount_that_outlasts_the_engine_stays_only_for_a_container(
+    serving, machine, starts
+):
+    async with serving() as engine:
+        await engine.call("Create", Name="v")
+        where = (await engine.call("Mount", Name="v", ID="a"))["Mountpoint"]
+        delay_unmount(machine, where, 200)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(lambda: engine.call("Unmount", Name="v", ID="a"))
+            await trio.sleep(60)
+            await engine.call("Mount", Name="v", ID="b")
+        await trio.sleep(10)
+        machine.containers = {where} if starts else set()
+        await trio.sleep(30)
+        assert bool(machine.there) == starts
+
+
+async def test_an_unmount_that_waits_does_not_keep_other_volumes_mounted(serving, machine):
+    async with serving() as engine:
+        for name in "ab":
+            await engine.call("Create", Name=name)
+            machine.containers.add((await engine.call("Mount", Name=name, ID="c"))["Mountpoint"])
+            await engine.call("Unmount", Name=name, ID="c")
+        slow = min(machine.containers)
+        delay_unmount(machine, slow, 200)
+        machine.containers = set()
+        await trio.sleep(30)
+        assert list(machine.there) == [slow]
