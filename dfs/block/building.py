@@ -2,6 +2,7 @@
 
 import contextlib
 import errno
+import fcntl
 import logging
 import os
 import stat
@@ -69,6 +70,29 @@ def check_machine() -> None:
             f"block volumes need loop devices, but {loop.CONTROL} cannot be opened ({e.strerror}):"
             " run `modprobe loop`, or make the container privileged"
         ) from e
+
+
+@contextlib.contextmanager
+def locked_target(target: Path) -> Iterator[None]:
+    """Take the lock of `dfs.fuse.mountpoint`, because the kernel would stack two mounts."""
+    _check_unmounted(target)
+    directory = os.open(target, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        try:
+            fcntl.flock(directory, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise ConfigError(f"another process is mounting on {target}: see `lslocks`") from None
+        except OSError as e:  # Not every file system can lock a directory.
+            log.warning("mount point %s cannot be locked: %s", target, e.strerror)
+        _check_unmounted(target)
+        yield
+    finally:
+        os.close(directory)
+
+
+def _check_unmounted(target: Path) -> None:
+    if mounted := mounts_at(target):
+        raise ConfigError(f"{target} has {mounted[-1]} mounted on it already: unmount that first")
 
 
 def build(

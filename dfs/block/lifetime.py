@@ -17,6 +17,7 @@ from dfs.block.upper import has_stopped
 from dfs.mounts.mount_users import other_namespaces
 from dfs.mounts.serving import serving
 from dfs.system.vfs import loop
+from dfs.system.vfs.mountinfo import has_source
 
 MOUNT_POINT = "volume"  # the name of the image mount in its private directory
 
@@ -90,7 +91,8 @@ def has_failed(stack: BlockStack) -> bool:
 
 def awaits_release(stack: BlockStack) -> bool:
     """Whether a raw device is kept attached, although no target has its node."""
-    if stack.loop.setting("autoclear") != 0 or stack.targets():
+    # The mount process polls this, so the cheap checks come first.
+    if stack.loop.setting("autoclear") != 0 or has_source(stack.raw_source) or stack.targets():
         return False
     # A node in a container would come to name the next file that gets the device.
     return all(m.source != stack.raw_source for _, _, table in other_namespaces() for m in table)

@@ -4,6 +4,7 @@
 the cluster's daemons, which run without the privilege for PR_SET_IO_FLUSHER.
 """
 
+import contextlib
 import os
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
@@ -13,7 +14,7 @@ from dfs.block.memory import NO_FLUSHER, shared_limit
 from dfs.errors import ConfigError
 from dfs.mounts.local_daemons import daemons_of
 from dfs.system import linux
-from dfs.system.cgroup import MemoryCgroup, is_version_1, members
+from dfs.system.cgroup import MemoryCgroup, is_version_1, locate_on_host, members
 
 
 def flusher_warning() -> str | None:
@@ -32,11 +33,15 @@ def check_local_files(target: Path, files: Iterable[Path]) -> None:
             )
 
 
-def check_local_daemons(cluster_file: Path) -> None:
+def check_local_daemons(cluster_file: Path, proc: Path = Path("/proc")) -> None:
     """Raise `ConfigError` if a daemon shares a limit of cgroup v1 with the caller's programs."""
-    limited = shared_limit(MemoryCgroup().directories())
+    cgroups = MemoryCgroup(proc / "self").directories()
+    limited = shared_limit(cgroups)
     if limited is None or not is_version_1(limited):
         return
+    if limited == cgroups[-1]:  # The limit may be that of a hidden ancestor, such as `kubepods`.
+        with contextlib.suppress(PermissionError):  # Only a privileged container can see it.
+            limited = shared_limit(locate_on_host("memory", proc)) or limited
     if daemons := members(limited).intersection(daemons_of(cluster_file)):
         raise ConfigError(
             f"a block volume can hang if a daemon of its cluster (process {min(daemons)}) and a"

@@ -55,6 +55,8 @@ STATFS_TIMEOUT = 5.0  # seconds
 POLL = 0.2  # seconds between checks of a mount
 SERVICE_START_TIMEOUT = 30.0  # seconds for a mount service that is also starting
 CLUSTER_START_TIMEOUT = 60.0  # seconds for a cluster that is also starting; kubelet waits for 120
+# Each volume of the node can keep a few threads for a whole outage. Trio's own pool has only 40.
+_threads = trio.CapacityLimiter(1024)
 _RESTAGE = (
     "if the Secret of the class has changed, stop all pods of the claim on this node once, so"
     " that kubelet delivers it"
@@ -481,5 +483,5 @@ def _name(request: messages.NodeUnstageVolumeRequest | messages.NodeUnpublishVol
 async def _in_thread(work: Callable[[], T], seconds: float) -> T:
     """Run a system call that may hang in a thread; raises `DeadlineExceeded`."""
     with trio.move_on_after(seconds):
-        return await trio.to_thread.run_sync(work, abandon_on_cancel=True)
+        return await trio.to_thread.run_sync(work, abandon_on_cancel=True, limiter=_threads)
     raise DeadlineExceeded(f"the mount does not answer within {seconds:g} s")

@@ -13,6 +13,7 @@ A *takeover* moves a running mount from one container of the service to another.
 import contextlib
 import errno
 import logging
+import math
 import os
 import subprocess
 from collections.abc import Callable, Sequence
@@ -28,6 +29,7 @@ from dfs.admin.mounting.mount_points import release, try_to_protect
 from dfs.admin.mounting.mounts import check_mount_point, forget_dead, start_mount
 from dfs.admin.mounting.unmount import is_hard, unmount
 from dfs.block.building import BlockVolumeSpec
+from dfs.block.memory_checks import check_local_daemons
 from dfs.block.options import divide
 from dfs.block.upper import has_stopped
 from dfs.daemon.metrics_socket import SOCKET_VARIABLE
@@ -101,6 +103,9 @@ class LocalMountBackend:
         self._dead: dict[str, list[MountedThere]] = {}  # containers may still have these
         self._containers = ContainerMounts(state / "nested.json", self._files.fenced_devices)
         self._limiter = trio.CapacityLimiter(THREADS)
+        # A block volume can wait for space for days, and must leave `_limiter` to the other mounts.
+        self._starting_stacks = trio.CapacityLimiter(THREADS)
+        self._ending_stacks = trio.CapacityLimiter(math.inf)  # Each target has at most one thread.
         self._encrypted_starts = trio.Semaphore(MAX_ENCRYPTED_STARTS)
         self._takeovers = trio.Semaphore(MAX_TAKEOVERS)
         self._own_supervisors: dict[str, int] = {}  # process IDs by target, which save a search
@@ -149,8 +154,18 @@ class LocalMountBackend:
             file, name, _ = self._command_line(target, mount)
             volume = await look_up(file, name, mount.block, timeout)
             run = partial(self._start_stack, target, mount, volume, timeout)
-        else:
-            run = partial(self._start_mount, target, mount, timeout)
+            return await self._run(run, limiter=self._starting_stacks)
+        return await self._start_in_turn(self._start_mount, target, mount, timeout)
+
+    async def _start_in_turn(
+        self,
+        start: Callable[[str, MountRequest, float], T],
+        target: str,
+        mount: MountRequest,
+        timeout: float,
+    ) -> T:
+        """Call a function that starts a mount process, within the limits on concurrent starts."""
+        run = partial(start, target, mount, timeout)
         if not self._files.path(target, KEY).exists():
             return await self._run(run)
         with trio.move_on_after(timeout) as waiting:
@@ -189,7 +204,10 @@ class LocalMountBackend:
         self, target: str, mount: MountRequest, volume: BlockVolumeSpec, timeout: float
     ) -> ProcessHandle:
         _, options = divide([*mount.arguments(), *self._flags])
-        start_image_mount = partial(self._start_process, target, mount, timeout)
+        if not options.read_only:
+            check_local_daemons(self.access_file(target, mount))
+        start = partial(self._start_in_turn, self._start_process, target, mount, timeout)
+        start_image_mount = partial(trio.from_thread.run, start)
         pid = BlockTarget(self._files, target).start(volume, options, start_image_mount)
         self._drop_probe(target)
         return MountProcess(pid)
@@ -205,6 +223,7 @@ class LocalMountBackend:
             place=self._runtime_dir,
             timeout=timeout,
             launch=self._fork_server.launch,
+            shown=Path(target),
             variables=self._variables(target),
         )
 
@@ -270,6 +289,7 @@ class LocalMountBackend:
                 variables=self._variables(target),
                 launch=partial(self._fork_server.launch, take_over=True),
                 replacing=process,
+                shown=Path(target),
             )
 
         if elsewhere := await self._run(find_elsewhere):
@@ -394,6 +414,7 @@ class LocalMountBackend:
         arguments = [*mount.arguments(), *self._flags]
         if mount.block:
             arguments, _ = divide(arguments)
+            arguments.append(f"--block-target={target}")
         return self.access_file(target, mount), volume, arguments
 
     def access_file(self, target: str, mount: MountRequest) -> Path:
@@ -491,7 +512,8 @@ class LocalMountBackend:
 
         With `lazy`, programs that still use the mount keep it until they exit.
         """
-        await self._run(partial(self._end, target, lazy=lazy))
+        limiter = self._ending_stacks if self._block(target) else self._limiter
+        await self._run(partial(self._end, target, lazy=lazy), limiter=limiter)
 
     def _end(self, target: str, *, lazy: bool) -> None:
         self._dead.pop(target, None)
@@ -574,11 +596,13 @@ class LocalMountBackend:
             block.forget()
         self._files.forget(target)
 
-    async def _run(self, function: Callable[..., T], *args: object) -> T:
+    async def _run(
+        self, function: Callable[..., T], *args: object, limiter: trio.CapacityLimiter | None = None
+    ) -> T:
         """Run in a thread that shutdown abandons; the next service discovers the outcome."""
         try:
             return await trio.to_thread.run_sync(
-                function, *args, abandon_on_cancel=True, limiter=self._limiter
+                function, *args, abandon_on_cancel=True, limiter=limiter or self._limiter
             )
         except OSError as e:
             raise DfsError(f"{e.filename}: {e.strerror}" if e.filename else str(e)) from e

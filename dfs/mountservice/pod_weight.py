@@ -5,11 +5,9 @@ pod without a request has the lowest weight, and its mounts would starve on a bu
 """
 
 import logging
-import os
 from pathlib import Path
 
-from dfs.system.cgroup import locate_cgroup
-from dfs.system.vfs import mountinfo
+from dfs.system.cgroup import locate_on_host
 
 log = logging.getLogger(__name__)
 
@@ -42,14 +40,8 @@ class PodCpuWeight:
             )
 
     def _find(self) -> Path:
-        # Under cgroup v1, a container's own mounts do not show its pod. Process 1 is the node's.
-        mounts = [
-            mount._replace(point=f"{self._proc}/1/root{mount.point}")
-            for mount in mountinfo.parse((self._proc / "1/mountinfo").read_bytes())
-        ]
-        membership = os.fsdecode((self._proc / "self/cgroup").read_bytes())
         names = f"pod{self._uid}", f"-pod{self._uid.replace('-', '_')}.slice"
-        for directory in locate_cgroup("cpu", membership, mounts):
+        for directory in locate_on_host("cpu", self._proc):
             for setting in map(directory.joinpath, ONE_CPU):
                 if directory.name.endswith(names) and setting.exists():
                     return setting

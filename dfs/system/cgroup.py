@@ -134,6 +134,19 @@ def _counters(path: Path) -> dict[str, int]:
     return {name: int(value) for name, value, *_ in map(str.split, path.read_text().splitlines())}
 
 
+def locate_on_host(controller: str, proc: Path = Path("/proc")) -> list[Path]:
+    """Like `locate_cgroup` for this process, but as process 1 sees it. Raises `OSError`.
+
+    Under version 1, a container's own mounts hide its ancestors. If it has the host's PID
+    namespace, the result includes them.
+    """
+    mounts = [
+        mount._replace(point=f"{proc}/1/root{mount.point}")
+        for mount in mountinfo.parse((proc / "1/mountinfo").read_bytes())
+    ]
+    return locate_cgroup(controller, os.fsdecode((proc / "self/cgroup").read_bytes()), mounts)
+
+
 def locate_cgroup(
     controller: str, membership: str, mounts: list[mountinfo.MountEntry]
 ) -> list[Path]:

@@ -1,7 +1,6 @@
 """`dfs mount` for a block volume: starts the image mount, and builds the stack on it."""
 
 import contextlib
-import fcntl
 import logging
 import os
 import secrets
@@ -11,7 +10,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -20,10 +19,10 @@ from dfs.admin.local import LAUNCH, ManagedProcess, environment, locked
 from dfs.admin.mounting.mounts import NAMES_TIMEOUT, check_mount_point, runtime_dir_of, start_mount
 from dfs.admin.mounting.unmount import detach_failed_stack, end_image_mount
 from dfs.block import lifetime
-from dfs.block.building import BlockVolumeSpec, TargetOptions, build, check_machine
+from dfs.block.building import BlockVolumeSpec, TargetOptions, build, check_machine, locked_target
 from dfs.block.memory_checks import check_local_daemons, check_local_files
 from dfs.block.stack import stack_at, stack_over
-from dfs.errors import ConfigError, DfsError, InUse
+from dfs.errors import DfsError, InUse
 from dfs.mounts.eviction_note import NOTE_VARIABLE
 from dfs.mounts.mount_users import namespace_of
 from dfs.mounts.serving import serving
@@ -53,7 +52,7 @@ class BlockMountRequest(NamedTuple):
 
 def mount_block(request: BlockMountRequest, pid_file: Path | None = None) -> int:
     """Mount a block volume, and return the pid of its image mount. Raises `DfsError`."""
-    return _mount(request, partial(start_mount, pid_file=pid_file))
+    return _mount(request, partial(start_mount, pid_file=pid_file, shown=request.target))
 
 
 def _mount(request: BlockMountRequest, start: Callable[[Path, str, Path, list[str]], int]) -> int:
@@ -83,29 +82,12 @@ def _mount(request: BlockMountRequest, start: Callable[[Path, str, Path, list[st
                     " its file system: unmount it there, or use --read-only"
                 ) from e
             detach_failed_stack(request.target)
-            with locked_target(request.target):
+            with locked_target(check_mount_point(request.target)):
                 build(request.volume, point, request.target, request.options)
         except (DfsError, KeyboardInterrupt):
             _end(point)
             raise
     return pid
-
-
-@contextlib.contextmanager
-def locked_target(target: Path) -> Iterator[None]:
-    """Take the lock of `dfs.fuse.mountpoint`, because the kernel would stack two mounts."""
-    directory = os.open(check_mount_point(target), os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        try:
-            fcntl.flock(directory, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise ConfigError(f"another process is mounting on {target}: see `lslocks`") from None
-        except OSError as e:  # Not every file system can lock a directory.
-            log.warning("mount point %s cannot be locked: %s", target, e.strerror)
-        check_mount_point(target)
-        yield
-    finally:
-        os.close(directory)
 
 
 def _end_if_abandoned(point: Path, *, even_failed: bool) -> None:
@@ -158,7 +140,12 @@ class ForegroundBlockMount:
         """Mount, wait for the end of the image mount, and return its status. Raises `DfsError`."""
         with tempfile.TemporaryDirectory(prefix="dfs-mount-") as directory:
             note = Path(directory, "evicted")
-            start = partial(start_mount, launch=self._launch, variables={NOTE_VARIABLE: str(note)})
+            start = partial(
+                start_mount,
+                launch=self._launch,
+                variables={NOTE_VARIABLE: str(note)},
+                shown=self._request.target,
+            )
             try:
                 _mount(self._request, start)
             except DfsError as e:

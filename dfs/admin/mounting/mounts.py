@@ -73,11 +73,13 @@ def start_mount(
     variables: Mapping[str, str] | None = None,
     launch: Launcher = _execute,
     replacing: ManagedProcess | None = None,
+    shown: Path | None = None,
 ) -> int:
     """Start a mount process, wait until it serves, and return its pid.
 
     `place` holds its pid file, log and session records. `variables` are added to its environment.
-    A process that is `replacing` a running one gets the same pid file and log.
+    A process that is `replacing` a running one gets the same pid file and log. An error names
+    `shown`, the target of a block volume, instead of its private image mount.
     Raises the mount's error, or `DeadlineExceeded` if it reports nothing within `timeout` seconds.
     A `SoftTimeout` pauses while the process or a local daemon of the cluster is starved.
     """
@@ -127,7 +129,7 @@ def start_mount(
         child.send_signal(signal.SIGTERM)
         if not ProgressDeadline(STOP_TIMEOUT, family).wait(partial(_has_ended, child)):
             child.send_signal(signal.SIGKILL)
-    raise from_wire(code, f"mounting {volume} on {where} failed: {reason}", ())
+    raise from_wire(code, f"mounting {volume} on {shown or where} failed: {reason}", ())
 
 
 def _has_ended(child: StartedProcess, seconds: float) -> bool:

@@ -3,6 +3,8 @@
 Building accesses the image mount, and cannot be interrupted during an outage. It has no timeout,
 because the check of a large file system would otherwise never finish. A caller that has given up
 finds the stack with a later request.
+
+Many children run at once, outside the memory budget, so they import only what they need.
 """
 
 import json
@@ -11,9 +13,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from dfs.admin.mounting.block_mounts import locked_target
-from dfs.admin.mounting.mounts import parse_failure
-from dfs.block.building import BlockVolumeSpec, TargetOptions, build
+from dfs.block.building import BlockVolumeSpec, TargetOptions, build, locked_target
 from dfs.errors import DeadlineExceeded, DfsError, InvalidArgument, from_wire
 
 
@@ -41,6 +41,8 @@ def build_in_child(
     volume: BlockVolumeSpec, image_mount: Path, target: Path, options: TargetOptions
 ) -> None:
     """Run `dfs.block.building.build`, and raise its error."""
+    from dfs.admin.mounting.mounts import parse_failure
+
     settings = json.dumps(volume._asdict()), json.dumps(options._asdict())
     child = subprocess.run(  # noqa: S603 - our own interpreter and module
         [sys.executable, "-P", "-m", __name__, *settings, image_mount, target],

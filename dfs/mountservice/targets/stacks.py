@@ -29,6 +29,7 @@ from dfs.mounts.eviction_note import read_eviction
 from dfs.mountservice.holders import containers_with_stack, describe_holders, refuse_evicted
 from dfs.mountservice.targets.files import EVICTED, STACKS, TargetFiles
 from dfs.mountservice.targets.stack_builder import build_in_child
+from dfs.system import linux
 from dfs.system.vfs.loop import LoopDevice
 from dfs.system.vfs.mountinfo import mounts_at
 
@@ -106,7 +107,11 @@ class BlockTarget:
         return [record for record in _read_records(self._records) if record.exists()]
 
     def _is_current(self, stack: BlockStack) -> bool:
-        return any(mount.device == stack.image_device for mount in mounts_at(self.image_mount))
+        # Each listing asks this for all targets, so reading the mount table would be too slow.
+        try:
+            return linux.cached_device(str(self.image_mount)) == stack.image_device
+        except OSError:
+            return any(mount.device == stack.image_device for mount in mounts_at(self.image_mount))
 
     def _eviction(self) -> str:
         return read_eviction(self._files.path(self._target, EVICTED))

@@ -50,6 +50,11 @@ def mounts_at(path: str | os.PathLike[str]) -> list[MountEntry]:
     return [mount for mount in candidates if mount.point == wanted]
 
 
+def has_source(source: str) -> bool:
+    """Whether any mount has this source, which needs no escaping. This parses no line."""
+    return os.fsencode(f" {source} ") in Path("/proc/self/mountinfo").read_bytes()
+
+
 def has_block_device(device: str) -> bool:
     """Whether a mount's major:minor is that of a block device."""
     return not device.startswith("0:")

@@ -143,7 +143,7 @@ def test_a_wrong_type_an_occupied_target_and_a_second_writer_are_refused(service
         claim.attach()
     claim.file.rmdir()
     second = claim.attach().target.with_name("second")
-    with pytest.raises(InUse):
+    with pytest.raises(InUse, match="/second failed"):
         service.ask("attach", replace(claim.request, target=str(second)), wait=20)
     second.rmdir()
     claim.detach()

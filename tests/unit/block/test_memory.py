@@ -4,6 +4,7 @@ import os
 
 import pytest
 
+from dfs.block import memory_checks
 from dfs.block.memory import NO_FLUSHER, ReclaimProtection
 from dfs.block.memory_checks import check_local_files
 from dfs.errors import ConfigError
@@ -102,3 +103,23 @@ def test_a_volume_must_not_cover_the_log_of_its_mount(tmp_path):
     check_local_files(tmp_path / "target", [tmp_path, tmp_path / "target2"])
     with pytest.raises(ConfigError, match="would lie on the block volume"):
         check_local_files(tmp_path / "target", [tmp_path / "link/logs"])
+
+
+def test_the_mounts_pod_finds_a_daemon_under_the_hidden_limit_of_all_pods(
+    cgroups, tmp_path, monkeypatch
+):
+    tree = cgroups(1, CONTAINER)
+    tree.limit("kubepods")
+    own = tree.top / CONTAINER
+    (own / "memory.stat").write_text(f"hierarchical_memory_limit {LIMIT}\n")
+    (tmp_path / "self").symlink_to(".")
+    (tmp_path / "1").mkdir()
+    (tmp_path / "1/root").symlink_to("/")
+    (tmp_path / "mountinfo").rename(tmp_path / "1/mountinfo")
+    (tmp_path / "mountinfo").write_text(f"2 1 0:2 /{CONTAINER} {own} rw - cgroup cgroup rw\n")
+    monkeypatch.setattr(memory_checks, "daemons_of", lambda _: [77])
+    (tree.top / "cgroup.procs").write_text("77")
+    memory_checks.check_local_daemons(tmp_path / "cluster.json", tmp_path)
+    (tree.top / "cgroup.procs").rename(tree.top / "kubepods/cgroup.procs")
+    with pytest.raises(ConfigError, match=r"process 77.*kubepods:"):
+        memory_checks.check_local_daemons(tmp_path / "cluster.json", tmp_path)
