@@ -27,7 +27,7 @@ from dfs.mounts.eviction_note import NOTE_VARIABLE
 from dfs.mounts.mount_users import namespace_of
 from dfs.mounts.serving import serving
 from dfs.mounts.upload_note import is_uploading
-from dfs.system import systemd
+from dfs.system import linux, systemd
 from dfs.system.progress import ProgressDeadline, SoftTimeout, with_descendants
 from dfs.system.vfs.mountinfo import mounts_at
 
@@ -167,7 +167,7 @@ class ForegroundBlockMount:
 
     def _wait(self) -> int:
         """Wait for the image mount. systemd must not kill one that is writing out its target."""
-        ended = os.pidfd_open(self._child.pid)
+        ended = linux.pidfd_open(self._child.pid)
         try:
             while not select.select([ended], [], [], EXTEND_INTERVAL)[0]:
                 if is_uploading(with_descendants([self._child.pid])):
