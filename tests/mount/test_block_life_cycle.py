@@ -65,6 +65,8 @@ def test_a_snapshot_is_clean_and_has_unsynced_files(blocks):
     target = blocks.mount(volume)
     (target / "file").write_text("unsynced")
     blocks.cluster.dfs("snapshot", "create", volume, "s")
+    with pytest.raises(subprocess.CalledProcessError):  # A write would hang instead of failing.
+        run("fsfreeze", "--unfreeze", target)
     write_synced(target / "later", b"thawed")
     blocks.cluster.dfs("volume", "clone", "--snapshot", "s", volume, f"{volume}-clone")
     device = blocks.mount(f"{volume}-clone", "--device") / "device"
