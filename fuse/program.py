@@ -67,6 +67,7 @@ from dfs.system.scheduling.poller import current_poller
 from dfs.system.systemd import READY, notify, status
 from dfs.system.usertext import trim_environment
 from dfs.system.vfs.fuse_support import check_system
+from dfs.volume.block import fs_type_of
 from dfs.volume.grants.evictions import eviction_behind
 
 log = logging.getLogger("fuse")
@@ -128,6 +129,8 @@ async def mount(
             async with (
                 opening() if is_successor else entered_under_load(cluster_file, opening) as volume
             ):
+                if not (options.image or is_successor):
+                    _refuse_bare_image(volume.fs, options)
                 _keep_notes(volume.fs, options)
                 if outcome is not None:
                     _publish_losses(volume.fs, outcome, has_successor=recovery is not None)
@@ -239,6 +242,15 @@ def _volume_opener(
         warm=True,
         make=fs_class if recovery is None else recovery.wrap_factory(fs_class),
     )
+
+
+def _refuse_bare_image(fs: FileSystem, options: MountOptions) -> None:
+    """A front end that does not know the type would show programs the image, not their files."""
+    if fs_type := fs_type_of(fs.session.params):
+        raise ConfigError(
+            f"volume {options.volume} is a block volume of type {fs_type}: use `dfs mount`, or name"
+            " the type with Docker's option `block`, or with `csi.fsType` or `volumeMode: Block`"
+        )
 
 
 def _keep_notes(fs: FileSystem, options: MountOptions) -> None:

@@ -19,7 +19,7 @@ from dfs.system import linux
 from dfs.system.vfs import loop
 from dfs.system.vfs.loop import OpenLoop
 from dfs.system.vfs.mountinfo import KIND, mounts_at
-from dfs.volume.block import IMAGE, NEW_IMAGE, RAW, UNFORMATTED, check_size, image_size
+from dfs.volume.block import EXT4, IMAGE, NEW_IMAGE, RAW, UNFORMATTED, check_size, image_size
 
 log = logging.getLogger(__name__)
 
@@ -215,6 +215,17 @@ def _mount_file_system(
         if e.errno in _DAMAGE:
             raise _damaged(volume, f"{e.strerror}; `dmesg` has the details") from e
         raise
+    if volume.fs_type == EXT4 and not options.read_only:
+        _remove_empty_lost_and_found(target)
+
+
+def _remove_empty_lost_and_found(target: Path) -> None:
+    """Each full check makes this directory, as in an offline growth, and initdb would refuse it."""
+    try:
+        (target / "lost+found").rmdir()
+    except OSError as e:
+        if e.errno != errno.ENOENT:
+            log.info("%s stays: %s", e.filename, e.strerror)
 
 
 def _damaged(volume: BlockVolumeSpec, cause: str) -> Corrupt:

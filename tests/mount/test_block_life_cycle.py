@@ -185,6 +185,7 @@ def test_ext4_without_a_free_inode_has_grown_by_the_next_mount(blocks):
     target = blocks.mount(volume)
     assert size_of(target) > 900 * MIB
     assert (target / "file").read_bytes() == data
+    assert not (target / "lost+found").exists()
     assert list(image_mount_of(target).iterdir()) == [image_of(target)]
     assert image_of(target).stat().st_blocks * 512 < 100 * MIB
 

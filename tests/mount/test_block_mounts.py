@@ -268,6 +268,13 @@ def test_a_copy_in_another_namespace_keeps_working_until_it_ends(blocks, fs_type
 
 
 @pytest.mark.full
+def test_a_front_end_that_does_not_know_the_type_cannot_show_the_image(blocks):
+    unaware = "import dfs.client.volumes.block_access as b; b.fs_type_of = lambda params: ''"
+    done = run_patched(blocks, unaware, "mount", "--read-only", blocks.create(), blocks.directory())
+    assert "is a block volume of type ext4" in done.stderr
+
+
+@pytest.mark.full
 def test_what_would_harm_the_image_is_refused_with_the_reason(blocks):
     volume = blocks.create()
     other = blocks.directory()
