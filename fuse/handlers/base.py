@@ -41,6 +41,7 @@ class HandlerBase(binding.Operations):
     root_directory: int = ROOT_INO  # the volume's inode that is mounted
     supports_dot_lookup = True  # see `dfs.fuse.handlers.file_handles`
     idmappable = True  # the kernel may create idmapped mounts of this one; see `dfs.fuse.callers`
+    serves_device = False  # whether the kernel takes a failed request for a fault of a disk
     _groups_of = staticmethod(groups_of)
     _capable = staticmethod(has_capability)
 

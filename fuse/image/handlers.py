@@ -3,20 +3,23 @@
 A request that finds no space is repeated until it succeeds. That is safe, because a refused write
 has no effect, and a failed sync keeps its data. So is one whose credential is refused, because the
 kernel would drop its pages, and a new credential would make the device work again without them.
+Other errors get a few more attempts, unless stored data is damaged.
 
 An ordinary mount reports a lost write once, and continues. A file system would then build on blocks
-that do not exist, so an image mount ends its session instead.
+that do not exist, so an image mount ends its session instead. It does the same before it fails any
+write, discard or flush. A failed read is only a bad sector.
 """
 
 import errno
-from collections.abc import Awaitable, Callable
+import os
+from collections.abc import Awaitable, Callable, Iterator
 from math import inf
 from typing import Any, TypeVar, Unpack
 
 import trio
 
 from dfs.client.filesystem import FileSystem
-from dfs.errors import FsError
+from dfs.errors import Corrupt, DfsError, FsError, NotFound
 from dfs.fuse.binding import EntryAttributes, FUSEError
 from dfs.fuse.cache.coherence import KernelCache
 from dfs.fuse.callers import FuseCaller
@@ -30,10 +33,21 @@ from dfs.volume.grants.evictions import self_eviction
 T = TypeVar("T")
 REFUSAL_TIMEOUT = 300.0  # seconds for a new credential; kubelet may take a minute or two
 REFUSAL_POLL = 5.0  # seconds
+ATTEMPTS = 10  # for an error that may belong to an earlier commit or session
+
+
+def _causes(error: FUSEError) -> Iterator[DfsError]:
+    """Yield the error that `fuse_handler` has translated, and those that led to it."""
+    cause = error.__context__
+    while isinstance(cause, DfsError):
+        yield cause
+        cause = cause.__cause__
 
 
 class ImageOperations(Operations):
     """The handlers for the requests of a loop device."""
+
+    serves_device = True
 
     def __init__(
         self,
@@ -47,23 +61,42 @@ class ImageOperations(Operations):
         fs.serve_image()
 
     async def _persist(self, handler: Callable[..., Awaitable[T]], *args: object) -> T:
-        """Run a handler until it has found space and access."""
+        """Run a handler until it succeeds, or its error has proved to be lasting."""
+        attempts = 0
         while True:
             self._end_after_loss()
             try:
                 return await handler(*args)
             except FUSEError as e:
                 self._end_after_loss()
-                if not await self._wait_for_retry(e.errno):
+                # A handler turns its cancellation into EIO, which says nothing about the device.
+                await trio.lowlevel.checkpoint_if_cancelled()
+                if await self._wait_for_remedy(e):
+                    continue
+                attempts += 1
+                is_damage = any(isinstance(cause, NotFound | Corrupt) for cause in _causes(e))
+                if is_damage or attempts == ATTEMPTS or self._fs.session.has_ended:
+                    self._end_if_refused()
                     raise
+            await trio.sleep(RETRY_DELAY)
 
-    async def _wait_for_retry(self, error: int) -> bool:
-        if error == errno.ENOSPC:
+    async def _change(self, handler: Callable[..., Awaitable[T]], *args: object) -> T:
+        """`_persist` for a request whose failure makes the kernel drop writes."""
+        try:
+            return await self._persist(handler, *args)
+        except FUSEError as e:
+            cause = next(_causes(e), os.strerror(e.errno))
+            self._end(f"a write to the block volume has failed ({cause}): mount it again")
+            raise
+
+    async def _wait_for_remedy(self, error: FUSEError) -> bool:
+        """Pause if space or access is lacking, and return whether the request may go on waiting."""
+        if error.errno == errno.ENOSPC:
             return await self.space.wait()
-        if error == errno.EACCES:
+        # A refused read of a chunk or a tree node has EIO, and only its cause has EACCES.
+        if any(cause.errno == errno.EACCES for cause in _causes(error)):
             await trio.sleep(RETRY_DELAY)
             return self._fs.quota.may_wait(deadline=inf)
-        self._end_if_refused()
         return False
 
     async def limit_refusals(self) -> None:
@@ -77,17 +110,18 @@ class ImageOperations(Operations):
                 self._end_if_refused()
 
     def _end_if_refused(self) -> None:
-        session = self._fs.session
-        if session.refusal and not session.has_ended:
-            why = f"the cluster has refused the block volume ({session.refusal}): mount it again"
-            session.end_if_evicted(self_eviction(why))
+        if refusal := self._fs.session.refusal:
+            self._end(f"the cluster has refused the block volume ({refusal}): mount it again")
+
+    def _end(self, why: str) -> None:
+        if not self._fs.session.has_ended:
+            self._fs.session.end_if_evicted(self_eviction(why))
 
     def _end_after_loss(self) -> None:
         # A loss stays recorded while the loop device has the image open, even in a new process.
         for loss in self._fs.files.errors.losses.values():
             why = f"the block volume has lost a write ({loss.message}): mount it again"
-            if not self._fs.session.has_ended:
-                self._fs.session.end_if_evicted(self_eviction(why))
+            self._end(why)
             raise FsError(why, errno.EIO)
 
     @fuse_handler
@@ -120,18 +154,18 @@ class ImageOperations(Operations):
         while not self.space.admit_nowait(len(data)):
             if not await self.space.wait():
                 break
-        return await self._persist(super().write, fh, offset, data, ctx, kill_privileges, flags)
+        return await self._change(super().write, fh, offset, data, ctx, kill_privileges, flags)
 
     @fuse_handler
     async def fallocate(self, fh: int, mode: int, start: int, length: int, ctx: FuseCaller) -> None:
         """FALLOCATE, for a discard or for zeros. A hole reads as zeros too, and needs no space."""
         if mode == ZERO_RANGE | KEEP_SIZE:
             mode = PUNCH_HOLE | KEEP_SIZE
-        await self._persist(super().fallocate, fh, mode, start, length, ctx)
+        await self._change(super().fallocate, fh, mode, start, length, ctx)
         if mode & PUNCH_HOLE:
             self.space.note_discard(length)
 
     @fuse_handler
     async def fsync(self, fh: int, datasync: bool) -> None:
         """FSYNC, for a flush. Its fast path leaves every failure to this handler."""
-        await self._persist(super().fsync, fh, datasync)
+        await self._change(super().fsync, fh, datasync)

@@ -164,6 +164,11 @@ class RequestLoop:
                 await self._replay_inherited(self._nursery)
                 self._start_worker()
 
+    @property
+    def is_stopped(self) -> bool:
+        """Whether `stop` or an unmount has ended the loop."""
+        return self._stopped
+
     def stop(self) -> None:
         """Stop serving; pending requests get EIO."""
         self._stopped = True

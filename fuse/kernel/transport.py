@@ -4,11 +4,15 @@ import errno
 import os
 from collections.abc import Collection
 from functools import partial
+from math import inf
+
+import trio
 
 from dfs.base.codec import Buffer
 from dfs.base.histogram import LatencyHistogram
 from dfs.fuse import notifications
 from dfs.fuse import protocol as wire
+from dfs.fuse.binding import FUSEError
 from dfs.fuse.handlers.operations import Operations
 from dfs.fuse.kernel import mounting, replies
 from dfs.fuse.kernel.loop import RequestLoop
@@ -20,6 +24,8 @@ from dfs.fuse.transport import FuseTransport
 
 # The SETATTR with which the writeback cache passes on the times of an open file.
 _CACHED_TIMES = wire.SET_MTIME | wire.SET_CTIME | wire.SET_HANDLE
+# The requests of a loop device, which are all idempotent.
+_DEVICE_IO = (Opcode.GETATTR, Opcode.READ, Opcode.WRITE, Opcode.FALLOCATE, Opcode.FSYNC)
 
 
 class KernelTransport(FuseTransport):
@@ -45,6 +51,10 @@ class KernelTransport(FuseTransport):
         table = requests.table()
         if (callers := operations.killed_callers) is not None:
             table = [each and partial(self._serve_killable, callers, each) for each in table]
+        if operations.serves_device:
+            for opcode in _DEVICE_IO:
+                if handler := table[opcode]:
+                    table[opcode] = partial(self._serve_device, handler)
         self._loop = RequestLoop(
             device,
             table,
@@ -57,6 +67,20 @@ class KernelTransport(FuseTransport):
 
     def _agreed(self) -> wire.InitFeature:
         return wire.InitFeature(0) if self._loop is None else self._loop.agreement.features
+
+    async def _serve_device(self, handler: Handler, head: Head, body: memoryview) -> Buffer | None:
+        """Run a handler, but leave its request to the next process if this one is crashing.
+
+        An error in any task cancels the handlers. After their EIO, the kernel would drop its pages,
+        and the next process would make the device work again without them.
+        """
+        assert self._loop is not None  # noqa: S101 - the loop calls this
+        try:
+            return await handler(head, body)
+        except FUSEError:
+            if self._loop.is_stopped or trio.current_effective_deadline() > -inf:
+                raise
+            return None
 
     async def _serve_killable(
         self, callers: KilledCallers, handler: Handler, head: Head, body: memoryview

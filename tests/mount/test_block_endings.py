@@ -37,6 +37,30 @@ if "--image" in sys.orig_argv:
     ImageOperations._persist = slowly
     ending.FLUSH_TIMEOUT = 4.0
 """
+# With this one, a background task fails while a write waits, once the file `crash` exists.
+CRASHING_MOUNT = """
+import sys
+if "--image" in sys.orig_argv:
+    import pathlib, trio
+    from dfs.fuse.image.handlers import ImageOperations
+
+    trigger = pathlib.Path(__file__).with_name("crash")
+    waiting = trio.Event()
+
+    async def wait(*arguments, change=ImageOperations._change):
+        if trigger.exists():
+            trigger.unlink()
+            waiting.set()
+            await trio.sleep_forever()
+        return await change(*arguments)
+
+    async def crash(_):
+        await waiting.wait()
+        raise MemoryError
+
+    ImageOperations._change = wait
+    ImageOperations.limit_refusals = crash
+"""
 
 
 @pytest.mark.parametrize("fs_type", FILE_SYSTEMS)
@@ -86,6 +110,20 @@ def test_a_write_out_may_take_longer_than_its_timeout(blocks, tmp_path, monkeypa
         blocks.cluster.dfs("umount", "--force", target)
     with (blocks.mount(volume) / "device").open("rb") as device:
         assert device.read(offsets.stop).count(PAGE) == len(offsets)
+
+
+def test_a_crashing_process_leaves_its_writes_to_the_next_one(blocks, tmp_path, monkeypatch):
+    volume = blocks.create("raw", size="1M")
+    (tmp_path / "sitecustomize.py").write_text(CRASHING_MOUNT)
+    with monkeypatch.context() as patch:
+        patch.setitem(blocks.cluster.env, "PYTHONPATH", str(tmp_path))
+        target = blocks.mount(volume)
+    (tmp_path / "crash").touch()
+    with stack_at(target).opened(os.O_RDWR) as device:
+        os.write(device, PAGE)
+        os.fsync(device)
+    assert not (tmp_path / "crash").exists()
+    assert blocks.cluster.dfs("cat", f"{volume}:/image").stdout[:8] == "precious"
 
 
 def test_an_unmount_flushes_a_device_that_stays_in_use(blocks):

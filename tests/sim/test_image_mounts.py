@@ -19,7 +19,7 @@ from dfs.client.history.purge import purge
 from dfs.client.registry import Registry, create_volume, open_registry, open_volume_by_name
 from dfs.client.session.naming import make_session_name
 from dfs.cluster.map import CHUNK, METADATA
-from dfs.errors import Forbidden, FsError, InvalidArgument
+from dfs.errors import Forbidden, FsError, InvalidArgument, NotFound
 from dfs.fuse.binding import FUSEError
 from dfs.fuse.cache.coherence import KernelCache
 from dfs.fuse.handlers.contents import KEEP_SIZE, PUNCH_HOLE
@@ -204,6 +204,51 @@ async def test_nothing_is_written_after_a_lost_write():
             await lose_a_write()
         assert ended == [True]
         assert not any(await stored(world))
+
+
+async def test_a_failed_background_commit_refuses_no_write():
+    async with cluster_with_volume() as world, attached(world) as device:
+        await device.write(0, b"x")
+        (file,) = device.fs.files.dirty.files.values()
+        file.failures.write_back_failed(FsError("the session was lost as soon as it was open"))
+        await device.store(0, DATA)
+        assert await stored(world) == DATA
+
+
+@pytest.mark.parametrize("call", ["write", "fsync", "clear"])
+async def test_any_failed_change_is_final(call, monkeypatch):
+    async def fail(*_, **__):
+        raise MemoryError
+
+    async def change(device):
+        await device.discard(0, SIZE)
+        await device.store(0, DATA)
+
+    ended = []
+    async with cluster_with_volume() as world:
+        with contextlib.suppress(FsError):  # Closing reports the end too.
+            async with attached(world) as device:
+                monkeypatch.setattr(type(device.fs), call, fail)
+                with pytest.raises(FUSEError):
+                    await change(device)
+                ended.append(device.fs.session.has_ended)
+    assert ended == [True]
+
+
+@pytest.mark.parametrize(("cause", "seconds"), [(FsError, 2), (Forbidden, 40), (NotFound, 0.1)])
+async def test_a_read_fails_only_if_its_data_is_lost(cause, seconds, monkeypatch):
+    async def read(fs, *arguments):
+        if trio.current_time() < end:
+            raise FsError("a chunk is unreadable") from cause("by a test")
+        return await original(fs, *arguments)
+
+    async with cluster_with_volume() as world, attached(world) as device:
+        original = type(device.fs).read
+        monkeypatch.setattr(type(device.fs), "read", read)
+        end = trio.current_time() + seconds
+        with pytest.raises(FUSEError) if cause is NotFound else contextlib.nullcontext():
+            assert await device.read(0, 1) == b"\0"
+        await device.store(0, DATA)
 
 
 def revoke(device, monkeypatch):
