@@ -56,6 +56,7 @@ log = logging.getLogger(__name__)
 
 FORMAT = 1
 WAIT = 50.0  # seconds; the engine waits for 60
+OVERTIME = 8.0  # seconds after `WAIT` in which an answer still reaches the engine
 RETRY_DELAY = 2.0  # seconds between attempts to mount while the cluster is unavailable
 ENGINE_START_DELAY = 15.0  # seconds for a starting engine to restore its containers
 RELEASE_POLL = 5.0  # seconds between the checks whether a container still has a released mount
@@ -74,8 +75,7 @@ class DockerVolumeList(dict[str, DockerVolumeRecord]):
     """Docker's volumes by name, stored in a file.
 
     `receipts` has the names that own their volume in the cluster (see `dockervolume.create`).
-    `earlier` has each volume's IDs for which no Unmount may come: those from before the engine's
-    start, and those of calls that the engine may have given up on.
+    `earlier` has each volume's IDs from before the engine's start, for which no Unmount may come.
     The file stores both apart from the volumes, because 0.2 refuses unknown fields in a volume.
     """
 
@@ -149,7 +149,6 @@ class DockerPlugin:
         # The volumes that are still mounted, although they have no ID left, or only IDs from before
         # the engine's start. `run` unmounts each as soon as no container has it.
         self._released: set[str] = set()
-        self._starting_until: dict[str, float] = {}  # A container may follow a late answer.
         there = {mounted.target for mounted in manager.mounts()}
         for name, known in volumes.items():
             if self._target(name) not in there:  # the service died during a mount or unmount
@@ -214,7 +213,7 @@ class DockerPlugin:
         async with self._locked(name):
             record = self._volumes.get(name)
             try:
-                if record is None or await self._may_be_used(name):
+                if record is None or await self._backend.seen(self._target(name)):
                     return
                 stale = self._volumes.earlier.pop(name, ())
                 record.ids = [mount_id for mount_id in record.ids if mount_id not in stale]
@@ -223,12 +222,6 @@ class DockerPlugin:
                     await self._release(name)
             except DfsError as e:
                 log.warning("volume %s, which no container uses, is not unmounted: %s", name, e)
-
-    async def _may_be_used(self, name: str) -> bool:
-        if name in self._starting_until and trio.current_time() < self._starting_until[name]:
-            return True
-        self._starting_until.pop(name, None)
-        return await self._backend.seen(self._target(name))
 
     async def capabilities(self, _: object) -> DockerReply:
         """Names and options are local: each machine needs its own `docker volume create`."""
@@ -338,6 +331,12 @@ class DockerPlugin:
             record = self._record(name)
             target = self._target(name)
             await self._attach(parse(name, record.options).mount(target), deadline)
+            if trio.current_time() > deadline + OVERTIME:
+                # An engine that has given up sends no Unmount. One that has not must not start
+                # the container either, because the plugin cannot tell the two apart.
+                if not record.ids:
+                    self._released.add(name)
+                raise DeadlineExceeded(f"mounting {name} took too long: start the container again")
             previous_ids = record.ids
             if mount_id in self._volumes.earlier.get(
                 name, ()
@@ -346,10 +345,6 @@ class DockerPlugin:
                 record.ids = [other for other in previous_ids if other != mount_id]
             # The ID is stored last, so that a call which the engine repeats is counted once.
             record.ids = [*record.ids, mount_id]
-            if trio.current_time() > deadline:  # The engine may no longer wait for the answer.
-                self._volumes.earlier.setdefault(name, set()).add(mount_id)
-                self._starting_until[name] = trio.current_time() + ENGINE_START_DELAY
-                self._started.set()
             self._released.discard(name)
             try:
                 self._volumes.write()
@@ -394,7 +389,7 @@ class DockerPlugin:
                         self._released.add(name)
                     self._volumes.write()
             finally:
-                if name in self._released and not await self._may_be_used(name):
+                if name in self._released and not await self._backend.seen(self._target(name)):
                     record.ids.clear()
                     await self._release(name)
             return {}

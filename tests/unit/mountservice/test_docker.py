@@ -355,22 +355,21 @@ def delay_unmount(machine, slow_target, seconds):
     machine.end = end_slowly
 
 
-@pytest.mark.parametrize("starts", [False, True], ids=["given up", "started"])
-async def test_a_mount_that_outlasts_the_engine_stays_only_for_a_container(
-    serving, machine, starts
+@pytest.mark.parametrize(("delay", "in_time"), [(55, True), (140, False)])
+async def test_a_slow_mount_stays_exactly_if_the_engine_was_told_so(
+    serving, machine, delay, in_time
 ):
     async with serving() as engine:
         await engine.call("Create", Name="v")
         where = (await engine.call("Mount", Name="v", ID="a"))["Mountpoint"]
-        delay_unmount(machine, where, 200)
+        delay_unmount(machine, where, 60 + delay)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(lambda: engine.call("Unmount", Name="v", ID="a"))
             await trio.sleep(60)
-            await engine.call("Mount", Name="v", ID="b")
-        await trio.sleep(10)
-        machine.containers = {where} if starts else set()
-        await trio.sleep(30)
-        assert bool(machine.there) == starts
+            ask = engine.call if in_time else engine.refused
+            await ask("Mount", Name="v", ID="b")
+        await trio.sleep(120)  # The container may wait for further volumes.
+        assert bool(machine.there) == in_time
 
 
 async def test_an_unmount_that_waits_does_not_keep_other_volumes_mounted(serving, machine):
