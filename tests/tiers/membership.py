@@ -49,7 +49,7 @@ GATE_SEEDS = 1 / 5  # the share of a test's seeds that the gate runs, rounded up
 OLD_RELEASE = "old_release"  # It has this mark, or uses one of the fixtures `released*`.
 LATER_SEED = "later seed"  # Its parameter `seed` is not among the first `GATE_SEEDS`.
 
-MODULE_MARKS = re.compile(r"^pytestmark = ([^#\n]*)", re.MULTILINE)
+MODULE_MARKS = re.compile(r"^pytestmark = (\[\n[^\]]*|[^#\n]*)", re.MULTILINE)
 
 
 class Tier(enum.IntEnum):
