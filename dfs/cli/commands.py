@@ -59,9 +59,9 @@ SECTIONS = {
         "cat": ("files.file_cmd", "Write files of a volume to standard output."),
         "stat": ("files.file_cmd", "Show the attributes of a file in a volume."),
         "where": ("files.where_cmd", "Show which servers have the data of a file."),
-        "mkdir": ("files.file_cmd", "Create directories in a volume."),
-        "mv": ("files.file_cmd", "Rename or move a file within a volume."),
-        "rm": ("files.file_cmd", "Remove files or directories from a volume."),
+        "mkdir": ("files.entry_cmd", "Create directories in a volume."),
+        "mv": ("files.entry_cmd", "Rename or move a file within a volume."),
+        "rm": ("files.entry_cmd", "Remove files or directories from a volume."),
         "du": ("files.file_cmd", "Show the total size of the files under a path."),
     },
     "Snapshot and backup commands": {

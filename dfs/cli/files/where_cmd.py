@@ -10,10 +10,10 @@ import click
 
 from dfs.base.formatting import human_size
 from dfs.cli.common.at import at_option
+from dfs.cli.common.each_operand import on_each
 from dfs.cli.common.invocation import cluster_option, json_option
 from dfs.cli.common.location import LOCATION, VolumeLocation
 from dfs.cli.display.tables import print_table
-from dfs.cli.files.file_cmd import on_each
 
 if TYPE_CHECKING:
     from dfs.cli.display.problems import ErrorReporter

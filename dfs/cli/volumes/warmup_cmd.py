@@ -9,10 +9,10 @@ import click
 
 from dfs.base.formatting import count, human_size
 from dfs.cli.common.at import at_option
+from dfs.cli.common.each_operand import on_each
 from dfs.cli.common.invocation import cluster_file, cluster_option, echo_json, json_option, warn
 from dfs.cli.common.location import LOCATION, VolumeLocation
 from dfs.cli.display.progress_line import ProgressLine
-from dfs.cli.files.file_cmd import on_each
 from dfs.cli.volumes.mount_cmd import disk_cache_options, mount
 from dfs.cli.volumes.mount_config import configured_options, use_configured_key
 from dfs.errors import ConfigError
