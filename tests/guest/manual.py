@@ -45,7 +45,7 @@ UPGRADE_FSTAB_MOUNT = Quote(
     "upgrading.md#rolling-upgrade", "--upgrade", {"VOLUME MOUNTPOINT": "photos /mnt/photos"}
 )
 UPGRADE_STORE = Quote("upgrading.md#rolling-upgrade", "kv upgrade")
-RESTART_SERVICES = Quote("upgrading.md#upgrading-from-03", "restart dfs-s3")
+RESTART_SERVICES = Quote("upgrading.md#rolling-upgrade", "restart dfs-s3")
 
 QUICKSTART = Quote("../README.md#install-run-and-test", "# start", line=True)
 QUICKSTART_DOWN = Quote("../README.md#install-run-and-test", "# stop", line=True)
