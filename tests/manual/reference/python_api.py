@@ -25,14 +25,14 @@ The names that this page and the page of [lower-level modules](python-lower-leve
 other name that one of these modules defined in release 0.4 or earlier, unless it begins with an underscore. The same holds for
 the methods and attributes of their classes, except for [five hooks](python-lower-level.md#import-paths-of-release-01) of
 release 0.1. Later releases keep public names importable and accept the same arguments.
-They may add names, optional arguments and fields. Some members of `Session` and `FileSystem` have clearer names since
-release 0.3; their earlier names still work. So do the predicates that `Session.rights` replaces, such as `is_current`
-and `commits_locally`.
+They may add names, optional arguments and fields. A renamed member keeps its earlier name too. The
+[upgrade steps](older-releases.md#upgrading-from-04) name the defaults whose effect has changed.
 
 All other modules are internal, including `dfs.cli`, `dfs.admin`, `dfs.rpc`, `dfs.wire` and the packages of the daemons. To
 automate administration, run the commands with [`--json`](json.md). Commands, flags and JSON fields are as stable as the
 public names. The internal modules, classes and functions of release 0.4 and earlier remain importable under their
-released names, but their members and arguments can change. A name that is new after 0.4 and is not documented can change
+released names, but their members and arguments can change. The top-level names `metadata`, `chunkserver` and `fuse`
+[give way](python-lower-level.md#import-paths-of-release-01) to another project's package of the same name. A name that is new after 0.4 and is not documented can change
 or disappear in any release, even if a public module defines it.
 
 `tests/data/released-*.txt` list the commands, flags, JSON fields, error codes and signatures of each release, and
