@@ -17,6 +17,7 @@ import subprocess
 import time
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from typing import Protocol
 
@@ -25,7 +26,7 @@ from dfs.block.lifetime import has_failed
 from dfs.block.stack import served_path, stack_at
 from dfs.errors import ConfigError, DeadlineExceeded, DfsError, from_wire
 from dfs.mounts.local_daemons import LocalDaemons
-from dfs.mounts.mount_users import pids
+from dfs.mounts.mount_users import namespace_of, pids
 from dfs.mounts.serving import fence_at, fenced_processes, mount_point, servers_of, serving
 from dfs.system.command_line import command_line
 from dfs.system.progress import ProgressDeadline, SoftTimeout, with_descendants
@@ -259,6 +260,27 @@ def forget_dead(directory: ClusterDir) -> None:
         for process, where in directory.mounts():
             if _gone(process, where):
                 forget(process)
+
+
+def unrecorded_mounts(directory: ClusterDir) -> list[tuple[ManagedProcess, str]]:
+    """Like `ClusterDir.mounts`, for the running mounts whose pid file is elsewhere or is lost.
+
+    `start_mount` gives every process the directory in `--sessions`, which identifies it.
+    """
+    recorded = {where for process, where in directory.mounts() if process.pid() is not None}
+    found = {}  # by mount point, because a supervisor and its child have the same arguments
+    for pid in pids():
+        where = mount_point(pid)
+        if where is None or where in recorded or namespace_of(pid) != namespace_of("self"):
+            continue
+        arguments = tuple(map(os.fsdecode, command_line(pid)))
+        sessions = dict(pairwise(arguments)).get("--sessions")
+        is_ours = sessions is not None and canonical(Path(sessions)) == canonical(directory.run)
+        if is_ours and mounts_at(where):
+            name = f"unrecorded-mount-{pid}"
+            absent = directory.run / f"{name}.pid"
+            found[where] = ManagedProcess(name, absent, arguments, directory.log, unique=True)
+    return [(process, where) for where, process in found.items()]
 
 
 def _remove_old_logs(directory: ClusterDir) -> None:

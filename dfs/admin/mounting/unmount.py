@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from dfs.admin.local import ClusterDir, stop
-from dfs.admin.mounting.mounts import forget
+from dfs.admin.mounting.mounts import forget, unrecorded_mounts
 from dfs.base.formatting import printable
 from dfs.block import freezing, lifetime
 from dfs.block.stack import DEVICE_NODE, BlockStack, is_raw, stack_at, stack_over
@@ -224,7 +224,7 @@ def unmount_all(directory: ClusterDir) -> list[DfsError]:
     Returns an error for each mount that has lost writes.
     """
     losses: list[DfsError] = []
-    for process, where in directory.mounts():
+    for process, where in [*directory.mounts(), *unrecorded_mounts(directory)]:
         losses += _unmount_targets(where)
         mounted = _is_volume(where)
         pid = process.pid()

@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from dfs.admin.local import ClusterDir
+from dfs.admin.mounting.mounts import unrecorded_mounts
 from dfs.system.vfs.mountinfo import mounts_at
 from tests.support.clusters.localcluster import LocalCluster, wait_gone
 
@@ -214,6 +216,19 @@ def test_concurrent_mount_commands_keep_track_of_every_mount(cluster, tmp_path):
     assert len({file.read_text() for file in run.glob("mount*.pid")}) == 3
     cluster.down()  # it must find every mount
     assert not any(mounts_at(place) for place in places)
+
+
+@pytest.mark.full
+@pytest.mark.mount
+def test_down_ends_the_mounts_whose_pid_files_are_elsewhere(cluster, tmp_path):
+    cluster.dfs("volume", "create", "v")
+    plain = cluster.mount("v", tmp_path / "a", "--pid-file", tmp_path / "a.pid")
+    surviving = cluster.mount("v", tmp_path / "b", "--survive", "--pid-file", tmp_path / "b.pid")
+    assert unrecorded_mounts(ClusterDir(tmp_path / "another")) == []
+    output = cluster.dfs("cluster", "down", "--dir", cluster.dir).stdout
+    for where in (plain, surviving):
+        assert f"unmounted {where}" in output
+        assert not mounts_at(where)
 
 
 @pytest.mark.mount
