@@ -22,6 +22,7 @@ import trio
 from dfs.admin.processes import bootstrap_cluster
 from dfs.base.clock import Clock, SystemClock
 from dfs.base.formatting import count
+from dfs.cluster.label_spelling import similar_names
 from dfs.cluster.map import ClusterMap, ClusterNode
 from dfs.errors import ConfigError, DfsError
 from dfs.kubernetes.api import LABELS, NODES, KubernetesApi, WriteConflict, collection
@@ -122,7 +123,8 @@ class SetupController:
         identity = self._store.load()
         _check_identity(identity, in_use, groups)
         self._store.ensure_metrics_token()
-        warnings = []
+        advice = f"give their nodes one value of the label {options.zone_label}"
+        warnings = similar_names("zones", (node.zone for node in nodes), advice)
         now = self._clock.time_ns() / 1e9 if in_use else None  # an installation does not wait
         for group in groups:
             warnings += group.storage_warnings() + group.grow(now)

@@ -26,6 +26,7 @@ from dfs.client.connect import Cluster
 from dfs.client.diagnosis import reason
 from dfs.client.membership import Membership
 from dfs.cluster.address import is_local, is_nowhere
+from dfs.cluster.changes.change_plan import spelling_after
 from dfs.cluster.changes.edits import Add, Edit, Replace, SetWeight, UnmeasuredNode
 from dfs.cluster.map import CHUNK, ROLES, ClusterMap, ClusterNode
 from dfs.cluster.sizing import differs, weight_by_size
@@ -69,6 +70,8 @@ async def apply(
         present = await members.newest()
         edits = (await members.staged()).edits
         _check_directories(directory, present, edits)
+        for warning in spelling_after(present, edits):
+            log.warning(warning)
         # An earlier run may have ended after its nodes joined and before they started.
         if present.epoch + 1 == epoch and (empty := _gaining_weight(present, edits)):
             advice = _REPEAT.format(epoch)

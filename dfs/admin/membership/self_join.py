@@ -20,6 +20,7 @@ from dfs.admin.storage.disk_sizes import size_of, weight_for
 from dfs.cluster.changes.amendments import ChangeMustWait
 from dfs.cluster.changes.edits import Edit, NewNode, Replace, SetDomains, replacement_weights
 from dfs.cluster.domains import inherit_domains
+from dfs.cluster.label_spelling import spelling_warnings
 from dfs.cluster.map import METADATA, ROLES, ClusterMap, ClusterNode
 from dfs.daemon.datadir import MARKER, read_map, read_marker
 from dfs.daemon.lifecycle import check_not_removed
@@ -114,6 +115,8 @@ async def _take_in(file: Path, who: JoiningNode, size: int) -> ClusterMap:
                     f"{who.name} has joined, in zone {new.zone}: it receives its share of the "
                     "data once it is running"
                 )
+                for warning in spelling_warnings([new, *(x for x in newest.nodes if x != old)]):
+                    log.warning(warning)
                 continue
             await trio.sleep(_POLL)
 

@@ -245,9 +245,12 @@ def _print_disk_commands(new: "ClusterMap", paths: dict[str, Path]) -> None:
 
 
 def _created(directory: "ClusterDir", join_commands: list[str]) -> JsonObject:
+    from dfs.cluster.label_spelling import spelling_warnings
     from dfs.cluster.map import ROLES
 
     new = directory.load_map()
+    for warning in spelling_warnings(new.nodes):
+        click.echo(f"WARNING: {warning}", err=True)
     kept = min(map(new.copies, ROLES))
     if kept < new.n:
         click.echo(

@@ -21,7 +21,7 @@ from dfs.base.formatting import human_size, local_time
 from dfs.base.hashing import PARTITIONS
 from dfs.cli.common.invocation import JsonObject, echo_json, quorum_timeout
 from dfs.cli.display.tables import print_table
-from dfs.cluster.changes.change_plan import ChangePlan
+from dfs.cluster.changes.change_plan import ChangePlan, spelling_after
 from dfs.cluster.changes.edits import Edit, describe
 from dfs.cluster.forks import GUIDE
 from dfs.cluster.map import ROLES, ClusterMap
@@ -88,6 +88,8 @@ async def stage(file: Path, make: MakeEdits) -> JsonObject:
         edits = make(await members.newest(), before.edits)
         staged = await members.stage(edits)
         epoch = cluster.get_map().epoch + 1
+        for warning in spelling_after(cluster.get_map(), staged.edits):
+            click.echo(f"WARNING: {warning}", err=True)
     return _report_staged(staged.edits, epoch)
 
 

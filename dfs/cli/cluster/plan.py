@@ -8,6 +8,7 @@ from dfs.base.formatting import count
 from dfs.base.hashing import PARTITIONS
 from dfs.cli.common.invocation import echo_json
 from dfs.cli.display.tables import print_table
+from dfs.cluster.label_spelling import spelling_warnings
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterNode, ReplicationParams
 from dfs.cluster.placement import Balance, balance
 from dfs.cluster.tables import candidates as as_candidates
@@ -60,6 +61,8 @@ def show_plan(nodes: list[ClusterNode], params: ReplicationParams | None, *, as_
         index = {node.number: i for i, node in enumerate(members)}
         found = balance(as_candidates(members, role), [[index[x] for x in row] for row in rows])
         plans[role] = (members, found)
+    for warning in spelling_warnings(nodes):
+        click.echo(f"WARNING: {warning}", err=True)
     if as_json:
         echo_json({role: _as_json(plan, role, params) for role, plan in plans.items()})
         return

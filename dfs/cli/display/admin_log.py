@@ -1,4 +1,4 @@
-"""Prints the logs of `dfs.admin` and `dfs.mounts`: warnings on stderr, the rest on stdout."""
+"""Prints the logs that are meant for a command's user: warnings on stderr, the rest on stdout."""
 
 import logging
 
@@ -16,7 +16,7 @@ class _Lines(logging.Handler):
 
 def show_progress() -> None:
     """Install the handler.  Idempotent."""
-    for name in ("dfs.admin", "dfs.mounts"):
+    for name in ("dfs.admin", "dfs.mounts", "dfs.client.cluster.zones"):
         log = logging.getLogger(name)
         log.setLevel(logging.INFO)
         log.propagate = False

@@ -1,13 +1,17 @@
 """The zone of a key-value client, which selects its coordinators and defines `local-quorum`."""
 
+import logging
 from collections.abc import Sequence
 
 from dfs.base.hashing import PARTITIONS
 from dfs.client.cluster.locality import FAR, MACHINE, ZONE
 from dfs.client.connect import Cluster
 from dfs.cluster.keyspaces import LOCAL_QUORUM
+from dfs.cluster.label_spelling import folded, similar_names
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import ConfigError
+
+log = logging.getLogger(__name__)
 
 ZONE_VARIABLE = "DFS_ZONE"
 
@@ -22,11 +26,8 @@ class ClientZone:
         self._epoch = -1  # of the map from which the next two were computed
         self._name = ""
         self._nearness: dict[int, int] = {}
-        if chosen and chosen not in (zones := {node.zone for node in cluster.get_map().nodes}):
-            raise ConfigError(
-                f"the cluster has no zone {chosen!r:.80}: set --zone or {ZONE_VARIABLE} to one of"
-                f" {', '.join(sorted(zones))}"
-            )
+        if chosen:
+            _check_zone(chosen, {node.zone for node in cluster.get_map().nodes})
 
     @property
     def name(self) -> str:
@@ -67,6 +68,18 @@ class ClientZone:
         if not local:
             return "quorum"
         return LOCAL_QUORUM if node in local else "each-zone"
+
+
+def _check_zone(chosen: str, zones: set[str]) -> None:
+    similar = sorted(zone for zone in zones if folded(zone) == folded(chosen))
+    if chosen not in zones:
+        hint = f" ({similar[0]!r} differs only in case or spaces)" if similar else ""
+        raise ConfigError(
+            f"the cluster has no zone {chosen!r:.80}{hint}: set --zone or {ZONE_VARIABLE} to one of"
+            f" {', '.join(sorted(zones))}"
+        )
+    for warning in similar_names("zones", similar, "relabel them with `dfs cluster node place`"):
+        log.warning(warning)
 
 
 def zones_with_one_replica(current: ClusterMap) -> list[str]:

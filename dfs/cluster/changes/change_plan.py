@@ -8,14 +8,15 @@ fragments of a chunk.
 
 from collections import Counter
 from collections.abc import Container, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from dfs.base.disk_limits import DiskLevel, DiskLimits
 from dfs.base.hashing import PARTITIONS
 from dfs.base.ids import Scheme
-from dfs.cluster.changes.edits import Edit, Remove, Replace, apply_edits
+from dfs.cluster.changes.edits import Add, Edit, NewNode, Remove, Replace, SetDomains, apply_edits
 from dfs.cluster.erasure.stripe_domains import StripeSpread, spread_of
 from dfs.cluster.erasure.stripe_safety import incoming_shares, unreadable
+from dfs.cluster.label_spelling import spelling_warnings
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap, ClusterNode
 from dfs.cluster.node import StripeTable
 from dfs.cluster.placement import TOLERANCE, achievable, balance
@@ -147,6 +148,7 @@ def plan(
     if disks:
         warnings += _leaving_while_down(m, edits, disks)
     warnings += _conflicting_labels(after.nodes)
+    warnings += spelling_after(m, edits)
     moves = []
     for former, table in zip(m.stripes, after.stripes, strict=True):
         spread = spread_of(table.rows, after.nodes)
@@ -154,6 +156,23 @@ def plan(
         warnings += _weaker_stripes(m, after, former, spread)
         warnings += _uneven_stripes(after, table)
     return ChangePlan(after, tuple(shares), tuple(spreads), tuple(warnings), tuple(moves))
+
+
+def spelling_after(m: ClusterMap, edits: Sequence[Edit]) -> list[str]:
+    """The `spelling_warnings` for the members after the edits, without the cost of placement."""
+    nodes: dict[str, ClusterNode | NewNode] = {node.name: node for node in m.nodes}
+    for edit in edits:
+        match edit:
+            case Add(node):
+                nodes[node.name] = node
+            case Replace(old, node):
+                nodes.pop(old, None)
+                nodes[node.name] = node
+            case Remove(name):
+                nodes.pop(name, None)
+            case SetDomains(name) if name in nodes:
+                nodes[name] = replace(nodes[name], **edit.labels())  # type: ignore[arg-type]  # only text fields
+    return spelling_warnings(nodes.values())
 
 
 def fragment_bytes(before: ClusterMap, after: ClusterMap, replica_size: float) -> Counter[int]:
