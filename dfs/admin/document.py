@@ -12,15 +12,17 @@ from typing import Any
 import yaml
 
 from dfs.errors import ConfigError
+from dfs.system import inputs
 from dfs.system.usertext import read_text
 
+MAX_VALUES = 250_000  # of a YAML file, in which a few nested aliases can stand for billions
 _NULL, _MERGE = "tag:yaml.org,2002:null", "tag:yaml.org,2002:merge"
 
 
 def read_document(path: Path) -> object:
     """Return dicts, lists, strings, None and JSON booleans. Raises `ConfigError`."""
     try:
-        text = read_text(path)
+        text = read_text(path, inputs.LAYOUT)
     except OSError as e:
         raise ConfigError(f"cannot read {path}: {e.strerror}") from e
     try:
@@ -35,7 +37,7 @@ def read_document(path: Path) -> object:
     except yaml.YAMLError as e:
         raise ConfigError(f"{path} is not valid YAML: {e}") from e
     except RecursionError:
-        raise ConfigError(f"{path} is nested too deeply") from None
+        raise inputs.too_deep(path) from None
     except ValueError as e:
         raise ConfigError(f"{path} is not valid JSON: {e}") from e
 
@@ -59,6 +61,23 @@ class _TextLoader(yaml.SafeLoader):
         first: [(tag, pattern) for tag, pattern in resolvers if tag in {_NULL, _MERGE}]
         for first, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
     }
+
+    def __init__(self, text: str) -> None:
+        super().__init__(text)
+        self._values = 0
+        self._sizes: dict[yaml.Node | None, int] = {}  # the values in each complete node
+
+    def compose_node(self, parent: yaml.Node | None, index: int) -> yaml.Node | None:
+        """See `yaml.composer.Composer`. An alias counts as all the values that it repeats."""
+        before = self._values
+        node = super().compose_node(parent, index)
+        self._values += self._sizes.get(node, 1)
+        self._sizes[node] = self._values - before
+        if self._values > MAX_VALUES:
+            raise yaml.YAMLError(
+                f"it expands to more than {MAX_VALUES:,} values: check that it is the right file"
+            )
+        return node
 
     def compose_mapping_node(self, anchor: Any) -> yaml.MappingNode:
         """See `yaml.composer.Composer`; here merged keys are not among the mapping's own yet."""

@@ -49,7 +49,7 @@ from dfs.daemon.datadir import (
 from dfs.disk.sharedfile import replace_file
 from dfs.errors import ConfigError, DfsError
 from dfs.mounts.upload_note import is_uploading
-from dfs.system import linux
+from dfs.system import inputs, linux
 from dfs.system.command_line import command_line
 from dfs.system.configfile import FILE as CONFIG
 from dfs.system.configfile import VARIABLE
@@ -93,9 +93,9 @@ class ManagedProcess:
     unique: bool = False  # no other process has these arguments: it is found without a pid file
 
     def pid(self) -> int | None:
-        """The pid if the process runs, else None."""
+        """The pid if the process runs, else None. An oversized file raises `ConfigError`."""
         try:
-            pid = int(self.pid_file.read_text())
+            pid = int(inputs.read_file(self.pid_file, inputs.PID_FILE))
         except (OSError, ValueError):
             pid = 0
         if pid > 0 and self._is(pid):
@@ -261,7 +261,7 @@ class ClusterDir:
 
         Raises `OSError`, or `ConfigError` if the credential file is damaged or another cluster's.
         """
-        content = self.file.read_bytes() if self.file.exists() else b""
+        content = inputs.read_file(self.file, inputs.CLUSTER_FILE) if self.file.exists() else b""
         # Other files are not decoded, so that a damaged one can be replaced. UTF-16 has zero bytes.
         if b"-----BEGIN" not in content.replace(b"\0", b""):
             return b""
@@ -476,7 +476,8 @@ def stop(
     killed = []
     with contextlib.ExitStack() as stack:
         running = [(process, fd) for process in processes if (fd := _open(process, stack)) >= 0]
-        pids = [pid for process, _ in running if (pid := process.pid()) is not None]
+        pid_of = {process: process.pid() for process, _ in running}
+        pids = [pid for pid in pid_of.values() if pid is not None]
         for process, fd in running:
             try:
                 _send(fd, signal.SIGTERM)
@@ -497,7 +498,7 @@ def stop(
                 _send(fd, signal.SIGKILL)
                 if not ProgressDeadline(STOP_TIMEOUT, lambda: pids).wait(partial(_wait_ended, fd)):
                     raise DfsError(
-                        f"{process.name} (pid {process.pid_file.read_text().strip()}) cannot be "
+                        f"{process.name} (pid {pid_of[process]}) cannot be "
                         "killed because it is blocked in the kernel: check its disk or mount"
                     )
             process.pid_file.unlink(missing_ok=True)

@@ -11,6 +11,7 @@ from typing import NamedTuple
 import trio
 
 from dfs.admin.nodes import PING_TIMEOUT, reach
+from dfs.base.sizes import is_number
 from dfs.client.connect import Cluster
 from dfs.client.diagnosis import grouped, reached, reason
 from dfs.cluster.map import ROLES, ClusterMap, ClusterNode
@@ -95,7 +96,7 @@ async def drop_safe_hints(file: Path, target: str, name: str | None) -> DroppedH
     async with reached(file) as cluster:
         addresses = metadata_addresses(cluster.get_map(), name)
         numbers = {node.name: node.number for node in cluster.get_map().nodes}
-        number = numbers.get(target, int(target) if target.isdecimal() else -1)
+        number = numbers.get(target, int(target) if is_number(target) else -1)
         if number < 0:
             raise InvalidArgument(
                 f"there is no node {target}; the nodes are {', '.join(numbers)}. For a removed "

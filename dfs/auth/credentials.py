@@ -18,7 +18,7 @@ from urllib.parse import quote, unquote
 
 from dfs.cluster.map import FIRST_OPERATOR, ClusterMap
 from dfs.errors import ConfigError, Forbidden
-from dfs.system import linux
+from dfs.system import inputs, linux
 from dfs.system.usertext import read_pem, variable
 from dfs.wire.arguments import CallerRole
 
@@ -226,7 +226,7 @@ def lasting_path(cluster_file: Path) -> Path:
 def _load_key(context: ssl.SSLContext, path: Path) -> None:
     """Load a credential file, also one that an editor or a form has changed."""
     pem = read_pem(path)
-    if b"\n" + pem in b"\n" + path.read_bytes():
+    if b"\n" + pem in b"\n" + inputs.read_file(path, inputs.PEM_FILE):
         context.load_cert_chain(path)
         return
     # OpenSSL takes keys only from files, and a private key must not be left on a disk.

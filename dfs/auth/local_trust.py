@@ -24,6 +24,7 @@ from struct import Struct
 
 import trio
 
+from dfs.base.sizes import is_number
 from dfs.errors import ConfigError
 
 VARIABLE = "DFS_LOCAL_USERS"  # further trusted users; see `LocalTrust.of`
@@ -70,9 +71,9 @@ class LocalTrust:
             try:
                 if name.startswith("@"):
                     group = name.removeprefix("@")
-                    groups.add(int(group) if group.isdecimal() else grp.getgrnam(group).gr_gid)
+                    groups.add(int(group) if is_number(group) else grp.getgrnam(group).gr_gid)
                 elif name != EVERYBODY:
-                    users.add(int(name) if name.isdecimal() else pwd.getpwnam(name).pw_uid)
+                    users.add(int(name) if is_number(name) else pwd.getpwnam(name).pw_uid)
             except KeyError:
                 raise ConfigError(
                     f"this machine has no user or group {name!r}: list the users and @groups that"

@@ -6,6 +6,7 @@ FROM is the ID on the machine, and TO is the ID that the volume stores. Other ID
 from collections.abc import Sequence
 from itertools import pairwise
 
+from dfs.base.sizes import is_number
 from dfs.errors import ConfigError
 
 LAST = 2**32 - 2  # 2**32 - 1 is (uid_t) -1, which means "no ID"
@@ -57,12 +58,12 @@ def parse_anonymous(text: str) -> tuple[int, int]:
 
 
 def _is_number(text: str) -> bool:
-    return text.isascii() and text.isdigit() and int(text) <= LAST
+    return text.isascii() and is_number(text) and int(text) <= LAST
 
 
 def _parse(text: str) -> Range:
     parts = text.split(":")
-    if len(parts) not in (2, 3) or not all(part.isascii() and part.isdigit() for part in parts):
+    if len(parts) not in (2, 3) or not all(part.isascii() and is_number(part) for part in parts):
         raise ConfigError(f"{text!r} is not a mapping FROM:TO[:COUNT] such as 1000:2000")
     return int(parts[0]), int(parts[1]), int(parts[2]) if parts[2:] else 1
 

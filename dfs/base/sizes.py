@@ -6,7 +6,13 @@ from dfs.errors import InvalidArgument
 
 UNITS = "KMGTPE"
 MAX_LIMIT = (1 << 63) - 1
-_SIZE = re.compile(rf"(\d+)(\.\d+)?\s*(?:([{UNITS}])i?)?B?", re.IGNORECASE)
+MAX_DIGITS = 100
+_SIZE = re.compile(rf"(\d{{1,{MAX_DIGITS}}})(\.\d+)?\s*(?:([{UNITS}])i?)?B?", re.IGNORECASE)
+
+
+def is_number(text: str) -> bool:
+    """Whether the text is a whole number that `int` converts, which refuses very long ones."""
+    return text.isdecimal() and len(text) <= MAX_DIGITS
 
 
 def parse_bytes(text: str) -> int:
@@ -26,7 +32,7 @@ def parse_number(text: str) -> int:
     """Parse a positive count; `none` is 0.  Raises `InvalidArgument`."""
     if text.lower() == "none":
         return 0
-    if not text.isdecimal():
+    if not is_number(text):
         raise InvalidArgument(f"{text!r} is not a number: write a whole number, or none")
     return _limit(text, int(text))
 

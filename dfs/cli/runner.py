@@ -54,8 +54,8 @@ def _failed(error: Exception) -> int:
     if isinstance(error, Interrupted):
         click.echo("dfs: interrupted", err=True)
         return 128 + error.number
-    if isinstance(error, OSError) and error.filename in (None, STANDARD_OUTPUT):
-        error.filename = STANDARD_OUTPUT  # all other files are named where they are used
+    if isinstance(error, OSError) and _is_from_stdout(error):
+        error.filename = STANDARD_OUTPUT
         sys.stdout = None  # do not try to write to it again at exit
     lines = explain(error)
     if lines is None:
@@ -63,6 +63,16 @@ def _failed(error: Exception) -> int:
     for line in lines:
         click.echo(f"dfs: {line}", err=True)
     return 1
+
+
+def _is_from_stdout(error: OSError) -> bool:
+    """A failed read or write names no file, so only the code that raised it can tell."""
+    import traceback
+
+    if error.filename is not None:
+        return bool(error.filename == STANDARD_OUTPUT)
+    frames = traceback.walk_tb(error.__traceback__)
+    return any(frame.f_code is click.echo.__code__ for frame, _ in frames)
 
 
 def _number(status: object) -> int:

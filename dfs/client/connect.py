@@ -30,6 +30,7 @@ from dfs.rpc.grant_cache import UNKNOWN
 from dfs.rpc.hedging import first_answer
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.rpc.unresponsive import AVOIDED, UnresponsiveNodes, unresponsive_nodes_of
+from dfs.system import inputs
 from dfs.system.usertext import split_pem
 from dfs.wire.methods import map_rpc
 
@@ -57,7 +58,8 @@ class ClusterRef:
         path = Path(path)
         try:
             with path.open("rb") as file:
-                text, pem = split_pem(file.read(), f"cluster file {path}")
+                content = inputs.read_open(file, path, inputs.CLUSTER_FILE)
+                text, pem = split_pem(content, f"cluster file {path}")
                 if not text:
                     raise ConfigError(
                         f"cluster file {path} "
@@ -73,6 +75,8 @@ class ClusterRef:
             ) from None
         except OSError as e:
             raise ConfigError(f"cluster file {path} cannot be read: {e.strerror}") from e
+        except RecursionError:
+            raise inputs.too_deep(f"cluster file {path}") from None
         except ValueError as e:
             raise ConfigError(
                 f"cluster file {path} is damaged: {e}; copy it from a machine where it works"

@@ -2,6 +2,8 @@
 
 import ipaddress
 
+from dfs.base.sizes import is_number
+
 ANY_HOST = "*"  # to listen on all addresses of IPv4 and, if the kernel has it, IPv6
 _NOWHERE = "unix:///dev/null/removed-node-"
 
@@ -11,9 +13,7 @@ def is_address(address: str) -> bool:
     if address.startswith("unix:///"):
         return len(address) > len("unix:///")
     host, _, port = address.removeprefix("tcp://").rpartition(":")
-    return (
-        address.startswith("tcp://") and bool(host) and port.isdecimal() and 0 < int(port) < 65536
-    )
+    return address.startswith("tcp://") and bool(host) and is_number(port) and 0 < int(port) < 65536
 
 
 def is_local(address: str) -> bool:

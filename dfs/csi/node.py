@@ -44,6 +44,8 @@ from dfs.errors import (
 )
 from dfs.mountservice.client import MountRequest, MountService, MountStatus
 from dfs.mountservice.mount import describe_fence
+from dfs.system import inputs
+from dfs.system.usertext import read_text
 from dfs.volume.block import fs_type_of
 
 log = logging.getLogger(__name__)
@@ -136,7 +138,7 @@ class NodeService:
             if not await trio.Path(zone_file).exists():
                 zone = await self._own_zone()
                 await trio.to_thread.run_sync(replace_file, zone_file, f"{zone}\n".encode())
-            return (await trio.Path(zone_file).read_text()).strip()
+            return (await trio.to_thread.run_sync(read_text, zone_file, inputs.SETTING)).strip()
         except OSError as e:
             raise ConfigError(
                 f"cannot save this machine's zone in {zone_file}: {e.strerror}; make its directory"

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import NamedTuple, TypeVar
 
 from dfs.base.idmap import LAST
+from dfs.base.sizes import is_number
 from dfs.client.volumes.site_names import check_site_name
 from dfs.csi import messages
 from dfs.csi.protocol import label
@@ -77,7 +78,7 @@ class VolumeAccess:
         mount = capability.mount
         block = RAW if access_type == "block" else block_type_for(mount.fs_type)
         group = mount.volume_mount_group
-        if group and not (group.isascii() and group.isdecimal() and int(group) <= LAST):
+        if group and not (group.isascii() and is_number(group) and int(group) <= LAST):
             raise invalid(f"volume_mount_group {group!r} is not a numeric group ID")
         exclusive, read_only = MODES[mode]
         options = [one for flag in mount.mount_flags for one in flag.split(",") if one]

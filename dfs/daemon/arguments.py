@@ -5,7 +5,7 @@ import os
 from pathlib import Path
 
 from dfs.auth.local_trust import VARIABLE, LocalTrust
-from dfs.base.sizes import parse_bytes
+from dfs.base.sizes import is_number, parse_bytes
 from dfs.cluster.address import is_address
 from dfs.cluster.map import METADATA
 from dfs.daemon.datadir import PROGRAMS
@@ -100,7 +100,7 @@ def metrics_address(option: str) -> tuple[str, int]:
     """Return where to serve metrics. The disks of a machine share the option, and add an offset."""
     host, port = parse_listen(option)
     offset = os.environ.get(METRICS_OFFSET, "0")
-    if not offset.isdecimal() or port + int(offset) > 65535:
+    if not is_number(offset) or port + int(offset) > 65535:
         raise ConfigError(f"{METRICS_OFFSET}={offset} cannot be added to the metrics port {port}")
     return host, port and port + int(offset)
 

@@ -14,6 +14,7 @@ from dfs.cluster.map import CHUNK, METADATA, ClusterMap, ClusterNode
 from dfs.disk.real import RealDisk
 from dfs.env import Disk
 from dfs.errors import ConfigError, DfsError, WrongVersion
+from dfs.system import inputs
 
 MARKER = "MARKER"
 RECOVERED_MAP = "recovered-map"  # left by `dfs cluster recover`, until the daemon has adopted it
@@ -55,7 +56,7 @@ def read_marker(directory: Path, role: str) -> DirectoryMarker:
     """The marker of a directory that must be one of `role`; raises `ConfigError`."""
     path = directory / MARKER
     try:
-        text = path.read_text()
+        text = inputs.read_file(path, inputs.CONFIGURATION)
     except FileNotFoundError:
         raise ConfigError(
             f"{directory} is not a dfs data directory (no {MARKER} file): is its disk mounted?"
@@ -65,7 +66,7 @@ def read_marker(directory: Path, role: str) -> DirectoryMarker:
         raise ConfigError(f"cannot read {path}: {e.strerror}") from e
     try:
         marker = DirectoryMarker(**json.loads(text))
-    except (ValueError, TypeError) as e:
+    except (ValueError, TypeError, RecursionError) as e:
         raise ConfigError(f"{path} is damaged ({e}): restore it, do not format over data") from e
     if marker.format not in (FORMAT, PAGED_FORMAT):
         raise ConfigError(
@@ -80,11 +81,13 @@ def read_marker(directory: Path, role: str) -> DirectoryMarker:
 def read_map(path: Path) -> ClusterMap:
     """The cluster map in a file; raises `ConfigError` naming it, `FileNotFoundError`."""
     try:
-        return ClusterMap.decode(path.read_bytes())
+        content = inputs.read_file(path, inputs.CLUSTER_MAP)
     except FileNotFoundError:
         raise
     except OSError as e:
         raise ConfigError(f"cannot read the cluster map {path}: {e.strerror}") from e
+    try:
+        return ClusterMap.decode(content)
     except WrongVersion as e:
         raise ConfigError(f"cannot read the cluster map {path}: {e}") from e
     except DfsError as e:

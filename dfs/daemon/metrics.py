@@ -21,6 +21,7 @@ import trio
 
 from dfs.base.clock import Clock
 from dfs.base.histogram import BOUNDS, LatencyHistogram
+from dfs.base.sizes import is_number
 from dfs.cluster.map import ROLES, ClusterMap
 from dfs.daemon.listening import open_listeners
 from dfs.daemon.workers import ListedWorker
@@ -216,7 +217,7 @@ def metrics_handler(fill: Callable[[MetricsPage], None], clock: Clock) -> Handle
 def parse_listen(text: str) -> tuple[str, int]:
     """Parse `[HOST:]PORT`; the default host is loopback.  Raises `ConfigError`."""
     host, _, port = text.rpartition(":")
-    if not port.isdigit() or int(port) > 65535:
+    if not is_number(port) or int(port) > 65535:
         raise ConfigError(f"metrics cannot be served at {text!r}: write PORT or HOST:PORT")
     return host.strip("[]") or LOOPBACK, int(port)
 

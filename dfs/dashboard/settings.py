@@ -8,6 +8,7 @@ from pathlib import Path
 
 from dfs.cluster.address import ANY_HOST, is_local
 from dfs.errors import ConfigError
+from dfs.system import inputs
 from dfs.system.network.listen_options import AUTHORITY, listen_address, load_tls
 from dfs.system.usertext import read_text, trim
 
@@ -122,7 +123,7 @@ class TokenFile:
 
 
 def _read_token(file: Path) -> str:
-    token = trim(read_text(file))
+    token = trim(read_text(file, inputs.SETTING))
     if len(token) < MIN_TOKEN or not re.fullmatch("[!-~]+", token):
         raise ConfigError(
             f"{file} must contain one token of at least {MIN_TOKEN} ASCII characters without"

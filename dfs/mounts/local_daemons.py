@@ -17,6 +17,7 @@ from pathlib import Path
 from dfs.daemon.datadir import PROGRAMS, read_marker
 from dfs.errors import ConfigError
 from dfs.mounts.mount_users import pids
+from dfs.system import inputs
 from dfs.system.command_line import command_line
 from dfs.system.usertext import split_pem
 
@@ -76,9 +77,9 @@ def daemons_of(cluster: bytes | Path) -> list[int]:
 def _id_in_file(file: Path) -> str:
     """Return the ID in a cluster file or a credential file, or "" if it cannot be read."""
     try:
-        text, _ = split_pem(file.read_bytes(), str(file))
+        text, _ = split_pem(inputs.read_file(file, inputs.CLUSTER_FILE), str(file))
         return bytes.fromhex(json.loads(text)["cluster_id"]).hex()
-    except (OSError, ConfigError, ValueError, KeyError, TypeError):
+    except (OSError, ConfigError, ValueError, KeyError, TypeError, RecursionError):
         return ""
 
 

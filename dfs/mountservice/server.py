@@ -78,7 +78,7 @@ async def _dispatch(routes: Routes, request: HttpRequest) -> tuple[int, bytes]:
         )
     try:
         value = json.loads(body) if body.strip() else {}
-    except ValueError as e:
+    except (ValueError, RecursionError) as e:
         return 400, _encode_error(InvalidArgument(f"the request is not valid JSON: {e}"))
     try:
         return 200, _encode(await route(value))

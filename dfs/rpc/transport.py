@@ -18,6 +18,7 @@ from typing import Any
 import trio
 from trio.lowlevel import Abort, Task, current_task, reschedule, wait_task_rescheduled
 
+from dfs.base.sizes import is_number
 from dfs.cluster.address import ANY_HOST
 from dfs.errors import ConfigError, DeadlineExceeded, InvalidArgument, Unreachable
 from dfs.rpc.flow.tcp_state import read_tcp_state, set_keepalive, unacknowledged_bytes
@@ -51,7 +52,7 @@ def parse_address(address: str) -> tuple[str, int] | str:
     if scheme == "unix" and rest.startswith("/"):
         return rest
     host, _, port = rest.rpartition(":")
-    if scheme == "tcp" and host and port.isdecimal() and int(port) < 1 << 16:
+    if scheme == "tcp" and host and is_number(port) and int(port) < 1 << 16:
         return host.strip("[]"), int(port)
     raise InvalidArgument(
         f"{address!r} is not a valid address; write tcp://HOST:PORT or unix:///PATH"

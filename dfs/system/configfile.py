@@ -16,11 +16,14 @@ the values; this module parses the file and finds the line numbers for error mes
 import difflib
 import os
 import re
+import sys
 import tomllib
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
+from typing import Any
 
 from dfs.errors import ConfigError
+from dfs.system import inputs
 from dfs.system.usertext import read_text
 
 FILE = "dfs.toml"
@@ -32,8 +35,9 @@ SHOWN = 60  # characters of a value in a message
 # A check translates a value into a command line flag, or raises `ConfigError`.
 Check = Callable[[object], str]
 
-_TABLE = re.compile(r"\s*\[\s*([^\[\]]+?)\s*\]\s*(#.*)?$")
+_TABLE = re.compile(r"\s*\[([^\[\]]+)\]\s*(#.*)?$")
 _KEY = re.compile(r"""\s*("[^"]+"|'[^']+'|[\w-]+)\s*=""")
+_DEEP_KEY = re.compile(rf"""(?:\.[ \t]*(?:[\w-]+|"[^"\n]*"|'[^'\n]*')[ \t]*){{{inputs.DEPTH}}}""")
 
 
 class ConfigFile:
@@ -42,17 +46,14 @@ class ConfigFile:
     def __init__(self, path: Path, text: str) -> None:
         """Raises `ConfigError` if the text is not valid TOML."""
         self.path = path
-        try:
-            self.content = tomllib.loads(text)
-        except tomllib.TOMLDecodeError as e:
-            raise ConfigError(f"{path} cannot be parsed: {e}") from None
+        self.content = _parse(path, text)
         # Line numbers by (table, key). The key "" stands for the table's header, and the table ""
         # for the part of the file before the first header.
         self._lines: dict[tuple[str, str], int] = {}
         table = ""
         for number, line in enumerate(text.splitlines(), 1):
             if found := _TABLE.match(line):
-                table = _plain(found[1])
+                table = _plain(found[1].strip())
                 self._lines.setdefault((table, ""), number)
             elif found := _KEY.match(line):
                 self._lines.setdefault((table, _plain(found[1])), number)
@@ -106,6 +107,22 @@ class ConfigFile:
             except ConfigError as e:
                 problems.append(f"{where}: {e}")
         return flags, problems
+
+
+def _parse(path: Path, text: str) -> dict[str, Any]:
+    if _DEEP_KEY.search(text):  # The parser needs quadratic time and memory for the parts of a key.
+        raise inputs.too_deep(path)
+    try:
+        content = tomllib.loads(text)
+        repr(content)  # A hexadecimal number can be too long to become a flag or a message.
+    except tomllib.TOMLDecodeError as e:
+        raise ConfigError(f"{path} cannot be parsed: {e}") from None
+    except RecursionError:
+        raise inputs.too_deep(path) from None
+    except ValueError:
+        digits = sys.get_int_max_str_digits()
+        raise ConfigError(f"{path} has a number of more than {digits} digits: correct it") from None
+    return content
 
 
 def read(path: Path) -> ConfigFile:

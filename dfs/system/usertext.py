@@ -10,6 +10,7 @@ import re
 from pathlib import Path
 
 from dfs.errors import ConfigError
+from dfs.system import inputs
 
 PREFIX = "DFS_"  # of the environment variables that dfs reads
 _MARKS = (
@@ -18,8 +19,9 @@ _MARKS = (
     (b"\xff\xfe", "utf-16"),
     (b"\xfe\xff", "utf-16"),
 )
-_INVISIBLE = r"[\s\ufeff\u200b]+"  # white space, byte-order marks and zero-width spaces
-_MARGINS = re.compile(rf"\A{_INVISIBLE}|{_INVISIBLE}\Z")
+_INVISIBLE = r"[\s\ufeff\u200b]"  # white space, byte-order marks and zero-width spaces
+# Without the look-behind, a run of spaces within the text would take quadratic time.
+_MARGINS = re.compile(rf"\A{_INVISIBLE}+|(?<!{_INVISIBLE}){_INVISIBLE}+\Z")
 _PEM_BLOCK = re.compile(r"-----BEGIN ([A-Z ]+)-----([A-Za-z0-9+/=\s]*)-----END \1-----")
 _PEM_LINE = 64
 
@@ -54,9 +56,9 @@ def _encoding(data: bytes) -> str:
     return "utf-8"
 
 
-def read_text(path: Path) -> str:
+def read_text(path: Path, limit: inputs.InputLimit = inputs.CONFIGURATION) -> str:
     """`decode` of a file; raises `OSError` and `ConfigError`."""
-    return decode(path.read_bytes(), path)
+    return decode(inputs.read_file(path, limit), path)
 
 
 def trim(text: str) -> str:
@@ -94,7 +96,7 @@ def read_pem(path: Path) -> bytes:
     Raises `OSError` and `ConfigError`.
     """
     blocks = []
-    for label, body in _PEM_BLOCK.findall(read_text(path)):
+    for label, body in _PEM_BLOCK.findall(read_text(path, inputs.PEM_FILE)):
         digits = "".join(body.split())
         lines = (digits[at : at + _PEM_LINE] for at in range(0, len(digits), _PEM_LINE))
         blocks.append("\n".join((f"-----BEGIN {label}-----", *lines, f"-----END {label}-----\n")))
@@ -107,7 +109,9 @@ def with_cluster(credential: bytes, cluster_file: Path) -> bytes:
     Raises `OSError` and `ConfigError`.
     """
     cluster, pem = split_pem(credential, "the credential")
-    return (cluster or split_pem(cluster_file.read_bytes(), cluster_file)[0]) + b"\n" + pem
+    if not cluster:
+        cluster, _ = split_pem(inputs.read_file(cluster_file, inputs.CLUSTER_FILE), cluster_file)
+    return cluster + b"\n" + pem
 
 
 def split_pem(data: bytes, source: object) -> tuple[bytes, bytes]:

@@ -11,6 +11,7 @@ from dfs.auth.credentials import FILE, NODE, OPERATOR, Credential, PeerIdentity
 from dfs.cluster.map import FIRST_OPERATOR, METADATA, ROLES, ClusterMap, ClusterNode
 from dfs.daemon.datadir import DIRECTORIES, MARKER
 from dfs.disk.sharedfile import replace_file
+from dfs.system import inputs
 
 
 class NodeCredentials(NamedTuple):
@@ -77,10 +78,14 @@ def store_role(data: Path, role: str, papers: NodeCredentials) -> None:
     An existing credential from the same CA is kept, because a new one would restart the daemon.
     """
     own = data / FILE
-    if not own.exists() or _authority(own.read_bytes()) != _authority(papers.credential):
+    if not own.exists() or _authority(_read(own)) != _authority(papers.credential):
         _write(own, papers.credential)
     if role == METADATA and papers.authority:
         _write(data / authority.FILE, papers.authority)
+
+
+def _read(path: Path) -> bytes:
+    return inputs.read_file(path, inputs.PEM_FILE)
 
 
 def _authority(credential: bytes) -> bytes:
@@ -94,9 +99,7 @@ def read(directory: Path) -> NodeCredentials | None:
         data = directory / DIRECTORIES[role]
         if (data / FILE).exists():
             key = data / authority.FILE
-            return NodeCredentials(
-                (data / FILE).read_bytes(), key.read_bytes() if key.exists() else b""
-            )
+            return NodeCredentials(_read(data / FILE), _read(key) if key.exists() else b"")
     return None
 
 

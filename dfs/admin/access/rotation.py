@@ -26,6 +26,7 @@ from dfs.base.hashing import digest
 from dfs.client.connect import ClusterRef
 from dfs.disk.sharedfile import replace_file
 from dfs.errors import ConfigError, DfsError, Forbidden, StaleEpoch, Unreachable
+from dfs.system import inputs
 from dfs.system.usertext import read_pem, split_pem
 
 NOTE = "operator credential rotated"
@@ -69,7 +70,7 @@ async def rotate(
         replace_file(output, portable_credential_file(known, made), secret=True)
         written.append(output)
     if own is not None:
-        before, _ = split_pem(own.read_bytes(), own)
+        before, _ = split_pem(inputs.read_file(own, inputs.PEM_FILE), own)
         replace_file(own, (before and before + b"\n") + made, secret=True)
         written.append(own)
     if not keep_old:

@@ -35,8 +35,10 @@ from dfs.disk.sharedfile import replace_file
 from dfs.errors import ConfigError, DfsError
 from dfs.mounts.local_daemons import daemons_of
 from dfs.mounts.local_waits import until_deadline
+from dfs.system import inputs
 from dfs.system.configfile import DAEMON, find
 from dfs.system.progress import SoftTimeout
+from dfs.system.usertext import read_text
 
 log = logging.getLogger(__name__)
 
@@ -254,7 +256,7 @@ async def _replace_banned_credential(
     if issued is None or not file.exists():
         return
     try:
-        old = subject_of(NodeCredentials(file.read_bytes(), b""))
+        old = subject_of(NodeCredentials(inputs.read_file(file, inputs.PEM_FILE), b""))
         if old.kind != NODE or old == subject_of(issued):
             return
         banned = {node_id for _, node_id in newest.removed} | await _leaving(ref, newest)
@@ -294,7 +296,7 @@ def _write_files(local: ClusterDir, newest: ClusterMap) -> None:
 def _allow_address(node: ClusterNode, *, allow: bool) -> None:
     """Allow the daemons to listen without authentication, or raise `ConfigError`."""
     file = machine.ETC / OPTIONS
-    text = file.read_text() if file.exists() else ""
+    text = read_text(file) if file.exists() else ""
     options = find(ClusterDir(machine.ETC).file)
     allowed = options is not None and options.table(DAEMON).get(ALLOW.strip("-")) is True
     variables = dict(_ASSIGNMENT.findall(text))

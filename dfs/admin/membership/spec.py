@@ -34,6 +34,7 @@ from typing import NamedTuple
 from dfs.admin.document import read_document
 from dfs.admin.local import check_name
 from dfs.admin.storage.disk_paths import check_distinct
+from dfs.base.sizes import MAX_DIGITS
 from dfs.cluster.address import is_address
 from dfs.cluster.disks import disk_name
 from dfs.cluster.domains import inherit_domains
@@ -265,6 +266,8 @@ def _whole(where: str, value: object) -> int:
         text = text.rstrip("0").removesuffix(".")  # a spreadsheet writes 3.0
     if not text.isdecimal():
         raise ConfigError(f"{where} must be a whole number, not {_short(value)}")
+    if len(text) > MAX_DIGITS:
+        raise ConfigError(f"{where} has more than {MAX_DIGITS} digits: write a smaller number")
     return int(text)
 
 

@@ -61,6 +61,7 @@ from dfs.cluster.map import CHUNK, ROLES, ClusterMap, ClusterNode
 from dfs.cluster.sizing import differs, weight_by_size
 from dfs.disk.sharedfile import replace_file
 from dfs.errors import ConfigError, StaleEpoch
+from dfs.system import inputs
 from dfs.system.vfs.mountinfo import canonical
 from dfs.wire.reports.node_status import NodeStatus
 
@@ -118,7 +119,8 @@ def release_credential(file: Path, name: str) -> None:
     disk = local.pop(name, None)
     if disk is None or disk.metadata_addr or not own.exists():
         return
-    subject = node_credentials.subject_of(node_credentials.NodeCredentials(own.read_bytes(), b""))
+    pem = inputs.read_file(own, inputs.PEM_FILE)
+    subject = node_credentials.subject_of(node_credentials.NodeCredentials(pem, b""))
     if subject.name != disk.node_id.hex():
         return
     other = next(filter(None, (node_credentials.read(host.base / x) for x in local)), None)

@@ -16,6 +16,7 @@ import click
 from dfs.base.formatting import printable
 from dfs.cli.common.suggestions import files
 from dfs.errors import ConfigError, DfsError, leaves
+from dfs.system import inputs
 from dfs.system.contexts import chosen_cluster
 
 if TYPE_CHECKING:
@@ -218,12 +219,14 @@ def standard_stream(name: Literal["stdin", "stdout"]) -> BinaryIO:
 
 @contextlib.contextmanager
 def writing_stdout() -> Iterator[None]:
-    """Attribute the block's `OSError`s to standard output, the only file that it may write."""
+    """Attribute the block's `OSError`s to standard output, unless they name another file."""
     try:
         yield
     except BrokenPipeError:
         raise
     except OSError as e:
+        if e.filename is not None:
+            raise
         raise OSError(e.errno, e.strerror, STANDARD_OUTPUT) from e
 
 
@@ -257,7 +260,12 @@ def warn(text: str) -> None:
 
 
 def confirm(question: str) -> bool:
-    """Ask a yes-or-no question.  Without a terminal, the answer is no."""
+    """Ask a yes-or-no question.  A pipe or a file answers with one line, and no line means no."""
+    stdin = standard_stream("stdin")
+    if not stdin.isatty():  # click would read a line of any length, and ask again without end.
+        click.echo(f"{question} [y/N]: ", err=True)
+        answer = inputs.read_line(stdin, "the line on standard input", inputs.ANSWER)
+        return answer.strip().lower() in (b"y", b"yes")
     try:
         return click.confirm(question, err=True)
     except click.Abort:

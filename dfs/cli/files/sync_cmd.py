@@ -14,6 +14,7 @@ from dfs.cli.common.location import LOCATION, VolumeLocation, VolumeLocationType
 from dfs.cli.common.units import limit_of_bytes
 from dfs.cli.files.transfer_cmd import force_option, preserve_option, recursive_option
 from dfs.errors import InvalidArgument, VolumeNotFound
+from dfs.system import inputs
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -132,7 +133,8 @@ def sync(
     excluded = ExcludePatterns(operands=_absolute_names(source, target))
     try:
         for file in exclude_from:
-            excluded.add(pattern_lines(file.read(), file.name), file.name)
+            content = inputs.read_open(file, file.name, inputs.PATTERNS)
+            excluded.add(pattern_lines(content, file.name), file.name)
         excluded.add(given)
     except InvalidArgument as e:
         raise click.UsageError(str(e)) from e

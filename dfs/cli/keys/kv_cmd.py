@@ -35,7 +35,8 @@ from dfs.cli.keys.arguments import (
 from dfs.cli.keys.entries import context_text, entry_json, key_text, print_write, value_text
 from dfs.cli.keys.zone_output import KeyPlacement
 from dfs.cluster.keyspaces import COUNTER, SET
-from dfs.errors import ConditionFailed, NotFound
+from dfs.errors import ConditionFailed, InvalidArgument, NotFound
+from dfs.system import inputs
 
 if TYPE_CHECKING:
     from dfs.client.keys.store import KeyStore
@@ -168,10 +169,7 @@ def put(
       dfs kv put locks/nightly worker-7 --if-absent --ttl 5m
     """
     name = argument_bytes(key, "the key", as_hex=as_hex)
-    if value == "-":
-        content = standard_stream("stdin").read()
-    else:
-        content = argument_bytes(value, "the value", as_hex=as_hex)
+    content = _read_value() if value == "-" else argument_bytes(value, "the value", as_hex=as_hex)
     seen = parse_context(context, name, blind=blind)
 
     async def work(store: "KeyStore") -> "Entry":
@@ -186,6 +184,13 @@ def put(
         )
 
     _write(cluster_path, work, as_json=as_json)
+
+
+def _read_value() -> bytes:
+    from dfs.client.kv import MAX_VALUE
+
+    limit = inputs.InputLimit("a value", MAX_VALUE, "store large data in a volume", InvalidArgument)
+    return inputs.read_open(standard_stream("stdin"), "standard input", limit)
 
 
 def _write(

@@ -257,7 +257,7 @@ def scenarios() -> dict[str, ScenarioModule]:
 
 def parse_seeds(text: str) -> tuple[int, int]:
     """(first, last) of `FIRST..LAST` or of a single number."""
-    match = re.fullmatch(r"(\d+)(?:\.\.(\d+))?", text)
+    match = re.fullmatch(r"(\d{1,100})(?:\.\.(\d{1,100}))?", text)
     first = int(match[1]) if match else 0
     last = int(match[2] or first) if match else -1
     if first > last:

@@ -7,6 +7,7 @@ from pathlib import Path
 import click
 
 from dfs.cli.common.invocation import cluster_file, cluster_option
+from dfs.system import inputs
 
 
 @click.command("kubernetes-failover")
@@ -49,7 +50,7 @@ def kubernetes_failover(
         if automatic or automatic_if is None:
             return automatic
         try:
-            return automatic_if.read_bytes().strip() == b"true"
+            return inputs.read_file(automatic_if, inputs.SETTING).strip() == b"true"
         except FileNotFoundError:
             return False
 

@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 
 from dfs.errors import ConfigError
-from dfs.system import usertext
+from dfs.system import inputs, usertext
 
 DIRECTORY = "DFS_BACKUP_ENV_DIR"
 _CURRENT = "..data"  # kubelet's link to the current version of all files
@@ -49,4 +49,4 @@ def _read_one_version(directory: Path) -> dict[str, str]:
 
 def _read_files(directory: Path) -> dict[str, str]:
     files = (file for file in directory.iterdir() if file.name.isidentifier())
-    return {file.name: usertext.trim(usertext.read_text(file)) for file in files}
+    return {file.name: usertext.trim(usertext.read_text(file, inputs.SETTING)) for file in files}

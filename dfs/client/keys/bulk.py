@@ -2,8 +2,6 @@
 
 import contextlib
 import logging
-import shutil
-import tempfile
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from typing import BinaryIO, NamedTuple, TypeVar
@@ -12,6 +10,7 @@ import trio
 
 from dfs.client.keys.copying import EXPIRED, UNCHANGED, WRITTEN, SavedEntry, write_saved
 from dfs.client.keys.export_format import ExportEncoder, ExportReader
+from dfs.client.keys.import_copy import rereadable
 from dfs.client.keys.import_plan import plan_import
 from dfs.client.keys.operations import TypedKeyClient
 from dfs.client.keys.pinned import PinnedKeyClient
@@ -90,8 +89,7 @@ async def import_keys(
                 refusals.append(f"{saved.key!r:.100} in line {number}: {e}")
         outcomes[outcome] += 1
 
-    with tempfile.TemporaryFile() as copy:  # The source may be a pipe, or may change.
-        await trio.to_thread.run_sync(shutil.copyfileobj, source, copy)
+    with rereadable(source) as copy:
         existing = await store.find_keyspaces()
         targets, missing, needs = await trio.to_thread.run_sync(plan_import, copy, existing)
         # A keyspace may have been above its quota, so that is raised until its keys are back.

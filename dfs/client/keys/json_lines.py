@@ -3,13 +3,18 @@
 import codecs
 import io
 import json
+import re
 from collections.abc import Iterator
 from functools import partial
+from itertools import islice
 from typing import BinaryIO, NamedTuple, NoReturn
 
 from dfs.errors import Corrupt
 
 MAX_LINE = 64 << 20  # characters of an object; JSON takes up to six for each byte of a value
+MAX_BLANK = 1 << 20  # characters of consecutive blank lines
+MAX_PARTS = 1 << 21  # of an object: twice as many as fit into the values of a key
+_PART = re.compile(r'"(?:[^"\\]++|\\.)*+"?|[,\[{]')  # a string, a comma or an opening bracket
 _MAX_DIGITS = 100
 _COMPRESSED = {b"\x1f\x8b": "gzip", b"\x28\xb5\x2f\xfd": "zstd", b"\xfd7zXZ": "xz", b"BZh": "bzip2"}
 _USE_JQ = "unpack a list with `jq -c '.[]'`"
@@ -38,8 +43,13 @@ def invalid_line(number: int, why: object) -> Corrupt:
 def read_objects(file: BinaryIO) -> Iterator[JsonLine]:
     """Yield the objects of a seekable file. Raises `Corrupt` at any point."""
     lines = enumerate(_lines(file), 1)
+    blank = 0
     for number, line in lines:
-        if line.strip():
+        blank = blank + len(line) if line.isspace() else 0
+        if blank > MAX_BLANK:
+            why = f"the blank lines up to it have more than {MAX_BLANK} characters; remove them"
+            raise invalid_line(number, why)
+        if not blank:
             text = _indented(number, line, lines) if line.rstrip() == "{" else line
             yield _parse(number, text)
 
@@ -99,7 +109,9 @@ def _indented(number: int, first: str, lines: Iterator[tuple[int, str]]) -> str:
     """The text of an object, up to the brace in the first column."""
     text = io.StringIO()
     text.write(first)
-    for _, line in lines:
+    for at, line in lines:
+        if at - number > MAX_PARTS:
+            raise _too_many(number, "lines")
         text.write(line)
         if line.startswith("}") or text.tell() > MAX_LINE:
             return text.getvalue()
@@ -108,10 +120,14 @@ def _indented(number: int, first: str, lines: Iterator[tuple[int, str]]) -> str:
 
 def _parse(number: int, line: str) -> JsonLine:
     if len(line) > MAX_LINE:
-        raise invalid_line(number, f"its object has more than {MAX_LINE} characters")
+        why = f"its object has more than {MAX_LINE} characters; write one key on each line"
+        raise invalid_line(number, why)
     text = line.rstrip("\r\n")
     if text.lstrip().startswith("["):
         raise invalid_line(number, f"it is not a JSON object; {_USE_JQ}")
+    # Decoding needs up to 30 times the memory of the text.
+    if len(text) > MAX_PARTS and any(islice(_PART.finditer(text), MAX_PARTS, None)):
+        raise _too_many(number, "parts")
     try:
         data = text.encode()
         fields = _DECODER.decode(text)
@@ -130,6 +146,11 @@ def _parse(number: int, line: str) -> JsonLine:
     if not isinstance(fields, dict):
         raise invalid_line(number, 'it is not a JSON object such as {"key": ..., "value": ...}')
     return JsonLine(number, data, fields)
+
+
+def _too_many(number: int, what: str) -> Corrupt:
+    why = f"its object has more than {MAX_PARTS} {what}; write one key on each line"
+    return invalid_line(number, why)
 
 
 def _unique_fields(pairs: list[tuple[str, object]]) -> dict[str, object]:

@@ -5,13 +5,16 @@ The secret is the content of the file that `DFS_KEY_FILE` names, or the output o
 """
 
 import re
+import select
 import shlex
 import subprocess
+import time
 import unicodedata
 from pathlib import Path, PurePath
+from typing import BinaryIO, cast
 
 from dfs.errors import ConfigError
-from dfs.system import usertext
+from dfs.system import inputs, usertext
 
 FILE, COMMAND = "DFS_KEY_FILE", "DFS_KEY_COMMAND"
 COMMAND_TIMEOUT = 60.0  # seconds; the command may prompt for a passphrase
@@ -49,7 +52,7 @@ def read_secret(*, new: bool = False) -> bytes:
 def read_file(path: Path) -> bytes:
     """The content of a key file; raises `ConfigError`."""
     try:
-        return path.read_bytes()
+        return inputs.read_file(path, inputs.KEY)
     except OSError as e:
         raise ConfigError(f"the key {path} cannot be read: {e.strerror}") from e
 
@@ -58,9 +61,7 @@ def _run(command: str, *, new: bool) -> bytes:
     if new and (problem := command_problem()):
         raise ConfigError(problem)
     try:
-        return subprocess.run(  # noqa: S603 - it is the user's
-            shlex.split(command), stdout=subprocess.PIPE, check=True, timeout=COMMAND_TIMEOUT
-        ).stdout
+        return _output_of(shlex.split(command))
     except subprocess.CalledProcessError as e:
         cause = f"it exited with status {e.returncode}"
     except subprocess.TimeoutExpired:
@@ -71,6 +72,30 @@ def _run(command: str, *, new: bool) -> bytes:
         cause = str(e)
     # The exceptions of `subprocess` are not chained: they show the arguments, which may be secret.
     raise ConfigError(with_hint(f"the command in {COMMAND} gave no key: {cause}"))
+
+
+def _output_of(words: list[str]) -> bytes:
+    """Like `subprocess.check_output`, but with the limit for a key."""
+    deadline = time.monotonic() + COMMAND_TIMEOUT
+    with subprocess.Popen(words, stdout=subprocess.PIPE, bufsize=0) as child:  # noqa: S603 - it is the user's
+        pipe = cast("BinaryIO", child.stdout)
+        poll = select.poll()
+        poll.register(pipe, select.POLLIN)
+
+        def read(size: int) -> bytes:
+            left = deadline - time.monotonic()
+            if left <= 0 or not poll.poll(left * 1000):
+                raise subprocess.TimeoutExpired(words, COMMAND_TIMEOUT)
+            return pipe.read(size)
+
+        try:
+            output = inputs.read_stream(read, f"the output of {COMMAND}", inputs.KEY)
+            status = child.wait(deadline - time.monotonic())
+        finally:
+            child.kill()  # does nothing if it has exited
+    if status:
+        raise subprocess.CalledProcessError(status, words)
+    return output
 
 
 def with_hint(message: str) -> str:

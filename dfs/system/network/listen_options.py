@@ -1,11 +1,14 @@
 """The options `--listen`, `--tls-cert` and `--tls-key` of the dashboard and the gateways."""
 
+import contextlib
 import logging
+import os
 import re
 import ssl
 from pathlib import Path
 
 from dfs.errors import ConfigError
+from dfs.system import inputs, linux
 
 log = logging.getLogger(__name__)
 
@@ -60,10 +63,21 @@ def _version(path: Path) -> tuple[int, ...]:
     return found.st_ino, found.st_ctime_ns, found.st_size
 
 
+def _bounded_copy(path: Path, stack: contextlib.ExitStack) -> str:
+    """The path of a copy in memory. OpenSSL takes only paths, and would read without a limit."""
+    memory = stack.enter_context(os.fdopen(linux.memfd_create("tls"), "wb"))
+    memory.write(inputs.read_file(path, inputs.PEM_FILE))
+    memory.flush()
+    return f"/proc/self/fd/{memory.fileno()}"
+
+
 def _load_context(certificate: Path, key: Path | None) -> ssl.SSLContext:
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     try:
-        context.load_cert_chain(certificate, key, password="")  # never prompt
+        with contextlib.ExitStack() as stack:
+            chain = _bounded_copy(certificate, stack)
+            private = None if key is None else _bounded_copy(key, stack)
+            context.load_cert_chain(chain, private, password="")  # never prompt
     except OSError as e:
         raise ConfigError(
             f"the certificate {certificate} cannot be used with the key in {key or certificate}"
