@@ -15,8 +15,9 @@ class VolumeLocation(NamedTuple):
     """A path in a volume."""
 
     volume: str
-    path: bytes  # absolute, without a slash at its end (the root is b"/")
-    directory: bool  # the operand ended in a slash, so it must be a directory
+    path: bytes  # absolute, perhaps with `..`, without a slash at its end (the root is b"/")
+    directory: bool  # the operand ended in a slash or in `/.`, so it must be a directory
+    dot: bool = False  # its last part was `.`, which `path` omits
 
     def __str__(self) -> str:
         """The text with control characters escaped, for messages."""
@@ -26,6 +27,18 @@ class VolumeLocation(NamedTuple):
     def text(self) -> str:
         """The unescaped `VOLUME:/PATH`, for JSON."""
         return f"{self.volume}:{os.fsdecode(self.path)}"
+
+    @property
+    def spelling(self) -> bytes:
+        """The path with its ending, to which `dfs.client.transfer.operands` gives a meaning."""
+        if not self.directory:
+            return self.path
+        return (self / (b"." if self.dot else b"")).path
+
+    @property
+    def lookup_path(self) -> bytes:
+        """The path for functions that ignore a trailing slash, which therefore becomes `/.`."""
+        return (self / b".").path if self.directory else self.path
 
     def __truediv__(self, name: bytes) -> "VolumeLocation":
         """The entry `name` of this directory."""
@@ -60,7 +73,9 @@ class VolumeLocationType(click.ParamType):  # type: ignore[type-arg]  # no gener
                 ctx,
             )
         parts = [part for part in os.fsencode(path).split(b"/") if part and part != b"."]
-        return VolumeLocation(volume, b"/" + b"/".join(parts), not parts or path.endswith("/"))
+        dot = path.rstrip("/").rpartition("/")[2] == "."
+        directory = dot or not parts or path.endswith("/")
+        return VolumeLocation(volume, b"/" + b"/".join(parts), directory, dot)
 
     def shell_complete(
         self, ctx: click.Context, param: click.Parameter, incomplete: str
@@ -72,6 +87,20 @@ class VolumeLocationType(click.ParamType):  # type: ignore[type-arg]  # no gener
 
 
 LOCATION = VolumeLocationType()
+
+
+class SourcesCommand(click.Command):
+    """A command with the arguments `sources` and `target`."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Report that a lone operand lacks its target. click takes that operand for the target."""
+        try:
+            return super().parse_args(ctx, [*args])
+        except click.MissingParameter as e:
+            given, _, _ = self.make_parser(ctx).parse_args(args)
+            if isinstance(given.get("target"), str):
+                e.param = next(param for param in self.params if param.name == "target")
+            raise
 
 
 def is_location(text: str) -> bool:

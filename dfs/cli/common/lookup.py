@@ -10,11 +10,12 @@ from collections.abc import Iterator, Sequence
 from dfs.base.formatting import local_time
 from dfs.cli.common.location import VolumeLocation
 from dfs.client.filesystem import FileSystem
-from dfs.client.paths import exists, resolve
+from dfs.client.paths import resolve
 from dfs.client.posix.attributes import Attr, fs_error
 from dfs.client.session.view.fixed import FixedSession
 from dfs.client.transfer.globs import glob_matches, has_wildcards
-from dfs.errors import DiskFull, FsError, caused_by
+from dfs.client.transfer.operands import entry_name, new_entry
+from dfs.errors import DiskFull, FsError, InvalidArgument, caused_by
 from dfs.system.scheduling.pacing import Paced
 from dfs.system.scratch_list import ScratchList
 
@@ -29,7 +30,7 @@ async def expand_locations(fs: FileSystem, *places: VolumeLocation) -> Sequence[
     for place in places:
         before = len(found)
         with prefix_errors(place):
-            if has_wildcards(place.path) and not await exists(fs, place.path):
+            if has_wildcards(place.path) and not await find_location(fs, place, follow=False):
                 async for path, attr in Paced(await glob_matches(fs, place.path)):
                     if attr.is_dir or not place.directory:
                         found.append(place._replace(path=path))
@@ -41,6 +42,18 @@ async def expand_locations(fs: FileSystem, *places: VolumeLocation) -> Sequence[
 async def stat_location(fs: FileSystem, place: VolumeLocation, *, follow: bool = True) -> Attr:
     """Return the attributes at a location; a trailing slash requires a directory (ENOTDIR)."""
     return await _resolve(fs, place, follow=follow or place.directory)
+
+
+async def find_location(
+    fs: FileSystem, place: VolumeLocation, *, follow: bool = True
+) -> Attr | None:
+    """Return the attributes at a path whatever its ending, or None if it leads nowhere."""
+    try:
+        return await resolve(fs, place.path, follow=follow)
+    except FsError as e:
+        if e.errno not in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG):
+            raise
+        return None
 
 
 async def _resolve(fs: FileSystem, place: VolumeLocation, *, follow: bool) -> Attr:
@@ -75,8 +88,27 @@ def time_of(fs: FileSystem) -> int:
 
 
 async def lstat_location(fs: FileSystem, place: VolumeLocation) -> Attr:
-    """Like `stat_location`, but never follow a final link, as moving and removing require."""
+    """Like `stat_location`, but never follow a final link, even before a slash."""
     return await _resolve(fs, place, follow=False)
+
+
+async def stat_entry(fs: FileSystem, place: VolumeLocation) -> Attr:
+    """Return the attributes of the directory entry that is to be moved or removed.
+
+    Raises `InvalidArgument` for `dir/.`, `dir/..` and `link/`, which lead to a directory but are
+    not its entry.
+    """
+    attr = await stat_location(fs, place, follow=False)
+    if not entry_name(place.spelling):
+        raise InvalidArgument(
+            f"{place}{'/.' if place.dot else ''} ends in `.` or `..`: name the directory itself,"
+            " or its entries"
+        )
+    if place.directory and (await resolve(fs, place.path, follow=False)).is_symlink:
+        raise InvalidArgument(
+            f"{place} is a symbolic link: omit the slash, or name the directory that it leads to"
+        )
+    return attr
 
 
 async def final_target(
@@ -86,15 +118,14 @@ async def final_target(
 
     Raises ENOTDIR if `target` ends in a slash and neither it nor `moved` is a directory.
     """
-    try:
-        into = await resolve(fs, target.path)
-    except FsError as e:
-        if e.errno not in (errno.ENOENT, errno.ELOOP):
-            raise
-        into = None  # a new name, or a dangling link
-    if target.directory and not (into or moved).is_dir:
+    into = await find_location(fs, target)
+    if into is None:  # a new name, or a dangling link
+        new_entry(target.spelling, is_dir=moved.is_dir)
+    elif into.is_dir:
+        return target / name
+    elif target.directory:
         raise fs_error(errno.ENOTDIR)
-    return target / name if into is not None and into.is_dir else target
+    return target
 
 
 @contextlib.contextmanager

@@ -12,9 +12,10 @@ if TYPE_CHECKING:
 class ProgressMeter(progress_line.ProgressLine):
     """A progress line that counts files and bytes, and shows the rate and the remaining time."""
 
-    def __init__(self, verb: str) -> None:
-        """`verb` is the label of the bar."""
+    def __init__(self, verb: str, *, quiet: bool = False) -> None:
+        """`verb` is the label of the bar. A `quiet` meter only counts."""
         super().__init__(verb)
+        self.on_terminal = self.on_terminal and not quiet
         self._bar: Progress | None = None
         self._total = self.files = self.bytes = 0
 

@@ -1,8 +1,5 @@
 """The commands that create, rename and remove directory entries: mkdir, mv and rm."""
 
-import errno
-import os
-from functools import partial
 from typing import TYPE_CHECKING
 
 import click
@@ -13,10 +10,8 @@ from dfs.cli.common.invocation import (
     cluster_option,
     run_async,
 )
-from dfs.cli.common.location import LOCATION, VolumeLocation
-from dfs.cli.display.progress_line import ProgressLine
+from dfs.cli.common.location import LOCATION, SourcesCommand, VolumeLocation
 from dfs.cli.files.file_cmd import print_name
-from dfs.errors import AlreadyExists, FsError, InvalidArgument
 
 if TYPE_CHECKING:
     from dfs.cli.display.problems import ErrorReporter
@@ -39,63 +34,62 @@ def mkdir(cluster_path: str | None, parents: bool, places: tuple[VolumeLocation,
     Example:
       dfs mkdir -p photos:/2026/summer
     """
-    from dfs.client.paths import make_directories, resolve_parent
-    from dfs.client.transfer.preserve import caller
-    from dfs.system.umask import current_umask
+    from dfs.cli.files.entry_changes import make_directory
 
     async def work(fs: "FileSystem", place: VolumeLocation, _: "ErrorReporter") -> None:
-        if parents:
-            await make_directories(fs, place.path, caller=caller())
-            return
-        if place.path == b"/":
-            raise AlreadyExists(f"{place} is the root of the volume, which always exists")
-        parent, name = await resolve_parent(fs, place.path)
-        await fs.mkdir(parent, name, 0o777, caller(), umask=current_umask())
+        await make_directory(fs, place, parents=parents)
 
     on_each(cluster_path, places, work, mode="rw", adds=True, globs=False).finish()
 
 
-@click.command()
+@click.command(cls=SourcesCommand)
 @cluster_option
-@click.argument("source", type=LOCATION)
+@click.option("-f", "--force", is_flag=True, help="Replace existing files without a warning.")
+@click.option(
+    "-n", "--no-clobber", is_flag=True, help="Replace nothing: an existing name is an error."
+)
+@click.option("-g", "--glob", is_flag=True, help="Expand patterns such as *.jpg in the sources.")
+@click.argument("sources", type=LOCATION, nargs=-1, required=True, metavar="SOURCE...")
 @click.argument("target", type=LOCATION)
-def mv(cluster_path: str | None, source: VolumeLocation, target: VolumeLocation) -> None:
-    """Rename SOURCE to TARGET, or move it into the directory TARGET.
+def mv(
+    cluster_path: str | None,
+    sources: tuple[VolumeLocation, ...],
+    target: VolumeLocation,
+    force: bool,
+    no_clobber: bool,
+    glob: bool,
+) -> None:
+    """Rename SOURCE to TARGET, or move each SOURCE into the directory TARGET.
 
-    Both paths must be in the same volume.
+    All paths must be in the same volume. Like mv(1), and unlike `dfs put`, the command replaces an
+    existing file unless you pass -n. A SOURCE that cannot be moved is reported and skipped, and
+    the exit status is 1.
 
     \b
-    Example:
+    Examples:
       dfs mv photos:/report.pdf photos:/docs/
+      dfs mv -n --glob 'photos:/inbox/*.jpg' photos:/2026/
     """
     from dfs.cli.common.client import volume
-    from dfs.cli.common.lookup import final_target, lstat_location, prefix_errors
-    from dfs.client.paths import resolve_parent
+    from dfs.cli.display.problems import ErrorReporter
+    from dfs.cli.files.entry_changes import OperandMover
 
-    if source.volume != target.volume:
+    if any(source.volume != target.volume for source in sources):
         raise click.UsageError(
             "mv works within one volume: to move files between volumes, use dfs cp and dfs rm"
         )
-
-    if source.path == b"/":
-        raise InvalidArgument(f"{source} is the root of the volume, which cannot be moved")
-
+    if force and no_clobber:
+        raise click.UsageError("-f and -n contradict each other: omit one")
     file = cluster_file(cluster_path)
+    problems = ErrorReporter()
 
     async def work() -> None:
-        async with volume(file, source.volume) as (fs, _):
-            await move(fs)
-
-    async def move(fs: "FileSystem") -> None:
-        with prefix_errors(source):
-            moved = await lstat_location(fs, source)
-            parent, name = await resolve_parent(fs, source.path)
-        with prefix_errors(target):
-            into = await final_target(fs, moved, name, target)
-            new_parent, new_name = await resolve_parent(fs, into.path)
-            await fs.rename(parent, name, new_parent, new_name)
+        async with volume(file, target.volume) as (fs, _):
+            mover = OperandMover(fs, force=force, no_clobber=no_clobber, glob=glob)
+            await mover.run(sources, target, problems)
 
     run_async(work)
+    problems.finish()
 
 
 @click.command()
@@ -118,48 +112,17 @@ def rm(
     Snapshots and restore points keep the removed files. `dfs restore` brings them back, and
     `dfs history purge` removes them from the history.
 
+    A pattern is taken literally unless you pass --glob. A path that ends in `.` or `..` is refused.
+    Unlike in rm(1), so is LINK/, a symbolic link to a directory with a trailing slash.
+
     \b
     Examples:
       dfs rm -r photos:/docs photos:/old.txt
       dfs rm --glob --dry-run 'photos:/**/*.tmp'
     """
+    from dfs.cli.files.entry_changes import OperandRemover
 
-    from dfs.cli.common.lookup import lstat_location
-    from dfs.client.paths import resolve_parent
-    from dfs.client.transfer.globs import has_wildcards
-    from dfs.client.treeremoval import remove_tree
-
-    last_tree: str | None = None
-
-    async def work(fs: "FileSystem", place: VolumeLocation, problems: "ErrorReporter") -> None:
-        nonlocal last_tree
-        if glob and last_tree is not None and place.text.startswith(last_tree):
-            return  # it went with the previous match
-        if place.path == b"/":
-            raise InvalidArgument(
-                f"{place} is the root of the volume: name the entries in it, or use `dfs volume "
-                f"delete {place.volume}`"
-            )
-        try:
-            attr = await lstat_location(fs, place)
-            if attr.is_dir:
-                if not recursive:
-                    raise InvalidArgument(f"{place} is a directory: use -r")
-                last_tree = f"{place.text}/"
-            if dry_run:
-                print_name(os.fsencode(place.text))
-            elif recursive:
-                with ProgressLine(f"removing {place}") as line:
-                    await remove_tree(
-                        fs, place.path, problems.below(place), partial(line.update, "files")
-                    )
-            else:
-                await fs.unlink(*await resolve_parent(fs, place.path))
-        except FsError as e:
-            if force and e.errno == errno.ENOENT:
-                return
-            if e.errno == errno.ENOENT and not glob and has_wildcards(place.path):
-                raise FsError(f"{os.strerror(e.errno)}; --glob expands patterns", e.errno) from e
-            raise
-
-    on_each(cluster_path, places, work, mode="ro" if dry_run else "rw", globs=glob).finish()
+    preview = print_name if dry_run else None
+    remover = OperandRemover(recursive=recursive, force=force, glob=glob, preview=preview)
+    mode = "ro" if dry_run else "rw"
+    on_each(cluster_path, places, remover.remove, mode=mode, globs=glob).finish()

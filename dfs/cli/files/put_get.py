@@ -21,10 +21,9 @@ from dfs.client.filesystem import FileSystem
 from dfs.client.transfer.files import PIECE
 from dfs.client.transfer.job import SyncJob, SyncOptions
 from dfs.client.transfer.local import LocalTree, reachable
-from dfs.client.transfer.operands import resolve_if_present
+from dfs.client.transfer.operands import CopyTarget
 from dfs.client.transfer.preserve import local_permissions
 from dfs.client.transfer.remote import VolumeTree
-from dfs.client.transfer.resumption import is_unfinished_copy
 from dfs.client.transfer.single_files import StreamedContent, settle_permissions
 from dfs.client.transfer.sync import TreeSync
 from dfs.client.transfer.tree import FileTree, TreeEntry, TreeSlot, target_exists
@@ -43,6 +42,7 @@ class _Transfer:
         recursive: bool,
         force: bool,
         preserve: bool = False,
+        quiet: bool = False,
     ) -> None:
         """A file that cannot be copied is reported to `problems`, and the copy continues."""
         self._fs = fs
@@ -50,7 +50,9 @@ class _Transfer:
         self._recursive = recursive
         self._force = force
         self._options = SyncOptions("replace" if force else "refuse", preserve, lenient=True)
-        self._printer = SyncPrinter(self._verb, verbose=False, as_json=False, problems=problems)
+        self._printer = SyncPrinter(
+            self._verb, verbose=False, as_json=False, problems=problems, quiet=quiet
+        )
 
     @property
     def files(self) -> int:
@@ -64,11 +66,6 @@ class _Transfer:
 
     def _job(self, source: FileTree, target: FileTree) -> SyncJob:
         return SyncJob(source, target, self._options, self._printer, self._printer.totals)
-
-    async def _slot(self, tree: FileTree, path: bytes, present: TreeEntry | None) -> TreeSlot:
-        """Return the place of a target that is no directory. `-f` writes through a link."""
-        above, name = os.path.split(present.path if present and self._force else path)
-        return TreeSlot(await tree.resolve(os.path.join(above or b".", b"")), name)
 
 
 class PutTransfer(_Transfer):
@@ -85,8 +82,11 @@ class PutTransfer(_Transfer):
         recursive: bool,
         force: bool,
         preserve: bool = False,
+        quiet: bool = False,
     ) -> None:
-        super().__init__(fs, problems, recursive=recursive, force=force, preserve=preserve)
+        super().__init__(
+            fs, problems, recursive=recursive, force=force, preserve=preserve, quiet=quiet
+        )
         self._chunks = chunks
 
     @property
@@ -102,28 +102,20 @@ class PutTransfer(_Transfer):
         `several` means that the user named several sources, so the target must be a directory.
         """
         volume = VolumeTree(target.volume, self._fs, self._chunks, b".dfs-put-", resumable=True)
+        job = self._job(LocalTree(b"/", operands=sources), volume)
         with prefix_errors(target):
-            if target.directory:
-                await volume.resolve(target.path + b"/")
-            present = await resolve_if_present(volume, target.path)
-        into = present if present and present.is_dir else None
-        local = LocalTree(b"/", operands=sources)
-        if into and len(sources) == 1 and await _is_resumed(volume, into, local, sources[0]):
-            into = None
-        elif (several or len(sources) > 1) and not into:
+            found = await CopyTarget.find(job, target.spelling, several=several or len(sources) > 1)
+        if found.several and not found.is_dir:
             raise InvalidArgument(f"{target} is not a directory: copying several files needs one")
-        if sources == [b"-"] and into:
+        if sources == [b"-"] and found.is_dir:
             raise InvalidArgument(f"{target} is a directory: name the file")
-        job = self._job(local, volume)
         pairs = []
         with self._printer.meter:
             for source in sources:
                 with self._problems.reporting(), prefix_errors(target):
-                    if into:
-                        slot = TreeSlot(into, os.path.basename(os.path.abspath(source)))
-                    else:
-                        slot = await self._slot(volume, target.path, present)
-                    if original := await self._original(job.source, source):
+                    original = await self._original(job.source, source)
+                    slot = await found.slot_of(source, original)
+                    if original:
                         pairs.append((original, slot))
                     else:
                         with job.attempt(slot.path):
@@ -197,7 +189,7 @@ class GetTransfer(_Transfer):
     async def run(self, sources: Sequence[VolumeLocation], target: bytes) -> None:
         """Copy the sources to or into the target; raises only errors that affect all of them."""
         into = os.path.isdir(target)
-        if not into and (len(sources) > 1 or target.endswith(b"/")):
+        if not into and len(sources) > 1:
             raise InvalidArgument(f"{shown_path(target)} is not a directory")
         above = os.path.dirname(target.rstrip(b"/")) or b"."
         if not into and not os.path.isdir(above):
@@ -206,7 +198,8 @@ class GetTransfer(_Transfer):
             raise InvalidArgument("the target is empty: use . for the current directory")
         volume = VolumeTree(sources[0].volume, self._fs, None)
         local = LocalTree(target, b".dfs-get-", operands=[target])
-        present = await resolve_if_present(local, target)
+        job = self._job(volume, local)
+        found = await CopyTarget.find(job, target, several=len(sources) > 1)
         pairs = ScratchList[tuple[TreeEntry, TreeSlot]]()
         for source in sources:
             with self._problems.reporting(), prefix_errors(source):
@@ -218,18 +211,10 @@ class GetTransfer(_Transfer):
                         f"{source} is a device, pipe or socket: it has no content"
                     )
                 original = await volume.resolve(source.path)
-                is_resumed = (
-                    present
-                    and len(sources) == 1
-                    and await is_unfinished_copy(local, present, volume, original)
-                )
-                if present and into and not is_resumed:
-                    slot = TreeSlot(present, b"" if source.name == b".." else source.name)
-                else:
-                    slot = await self._slot(local, target, present)
-                pairs.append((original, slot))
+                with job.attempt(target):
+                    pairs.append((original, await found.slot_of(source.spelling, original)))
         with self._printer.meter:
-            await TreeSync(self._job(volume, local), SystemClock()).copy(pairs)
+            await TreeSync(job, SystemClock()).copy(pairs)
 
 
 class LocalSource:
@@ -247,12 +232,6 @@ class LocalSource:
     async def first(self) -> bytes:
         """COMPAT(0.3): return the first bytes."""
         return await self.next()
-
-
-async def _is_resumed(volume: FileTree, target: TreeEntry, local: FileTree, source: bytes) -> bool:
-    if source == b"-" or not os.path.isdir(source):
-        return False
-    return await is_unfinished_copy(volume, target, local, await local.resolve(source))
 
 
 async def _open_stream(path: bytes) -> tuple[LocalSource, int | None]:

@@ -10,9 +10,15 @@ import click
 from dfs.cli.common.at import time_option
 from dfs.cli.common.completion import local_or_remote
 from dfs.cli.common.invocation import cluster_file, cluster_option, json_option, run_async, warn
-from dfs.cli.common.location import LOCATION, VolumeLocation, VolumeLocationType, is_location
+from dfs.cli.common.location import (
+    LOCATION,
+    SourcesCommand,
+    VolumeLocation,
+    VolumeLocationType,
+    is_location,
+)
 from dfs.cli.common.units import limit_of_bytes
-from dfs.cli.files.transfer_cmd import force_option, preserve_option, recursive_option
+from dfs.cli.files.transfer_cmd import force_option, preserve_option, quiet_option, recursive_option
 from dfs.errors import InvalidArgument, VolumeNotFound
 from dfs.system import inputs
 
@@ -48,6 +54,7 @@ def _rate(text: str) -> int:
 @json_option
 @_AT
 @_VERBOSE
+@quiet_option
 @click.option("-n", "--dry-run", is_flag=True, help="List the changes without making them.")
 @click.option("--delete", is_flag=True, help="Delete what only TARGET has, unless it is excluded.")
 @click.option(
@@ -102,6 +109,7 @@ def sync(
     delete_before: bool = False,
     max_delete: int | None = None,
     update: bool = False,
+    quiet: bool = False,
 ) -> None:
     """Make TARGET equal to SOURCE, and copy only the files that differ.
 
@@ -149,7 +157,7 @@ def sync(
         bandwidth=bwlimit or 0,
         exclude=excluded,
     )
-    printer = SyncPrinter("sync", verbose=verbose or dry_run, as_json=as_json)
+    printer = SyncPrinter("sync", verbose=verbose or dry_run, as_json=as_json, quiet=quiet)
     totals = printer.totals
 
     async def work() -> None:
@@ -165,11 +173,12 @@ def sync(
     )
 
 
-@click.command()
+@click.command(cls=SourcesCommand)
 @cluster_option
 @json_option
 @_AT
 @_VERBOSE
+@quiet_option
 @recursive_option
 @force_option
 @preserve_option
@@ -185,6 +194,7 @@ def cp(
     preserve: bool,
     sources: tuple[VolumeLocation, ...],
     target: VolumeLocation,
+    quiet: bool = False,
 ) -> None:
     """Copy files within a volume or to another volume.
 
@@ -192,6 +202,10 @@ def cp(
     its clones, the copies share the chunks of the originals, so no file data is transferred.
     Modification times, links, extended attributes and holes are preserved. A source can be a
     pattern. For local files, use `dfs put`, `dfs get` or `dfs sync`.
+
+    As with cp(1), DIR/. stands for the contents of DIR. Unlike cp(1), the command replaces files
+    only with -f, and follows a source that is a symbolic link even with -r. A file replaces a
+    symbolic link in the target directory instead of being written through it.
 
     \b
     Examples:
@@ -208,7 +222,7 @@ def cp(
     if len({source.volume for source in sources}) > 1:
         raise click.UsageError("dfs cp copies from one volume at a time")
     options = SyncOptions(existing="replace" if force else "refuse", preserve=preserve)
-    printer = SyncPrinter("cp", verbose=verbose, as_json=as_json)
+    printer = SyncPrinter("cp", verbose=verbose, as_json=as_json, quiet=quiet)
 
     async def work() -> None:
         async with _trees(cluster_path, sources[0], target, at, writes=True) as trees:
@@ -222,7 +236,7 @@ def cp(
                 with printer.problems.reporting(), prefix_errors(place):
                     if (await stat_location(origin, place)).is_dir and not recursive:
                         raise InvalidArgument(f"{place} is a directory: use -r")
-                    paths.append(place.path)
+                    paths.append(place.spelling)
             with printer.meter:
                 job = SyncJob(*trees, options, printer, printer.totals)
                 await TreeSync(job, SystemClock()).run(paths, _path(target), into=True)
@@ -242,9 +256,7 @@ def _absolute_names(*operands: Operand) -> list[str]:
 
 
 def _path(operand: Operand) -> bytes:
-    if isinstance(operand, bytes):
-        return operand
-    return operand.path.rstrip(b"/") + b"/" if operand.directory else operand.path
+    return operand if isinstance(operand, bytes) else operand.spelling
 
 
 @contextlib.asynccontextmanager

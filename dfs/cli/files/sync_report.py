@@ -20,12 +20,19 @@ class SyncPrinter:
     """A `SyncObserver` for the command line."""
 
     def __init__(
-        self, verb: str, *, verbose: bool, as_json: bool, problems: ErrorReporter | None = None
+        self,
+        verb: str,
+        *,
+        verbose: bool,
+        as_json: bool,
+        problems: ErrorReporter | None = None,
+        quiet: bool = False,
     ) -> None:
-        self.meter = ProgressMeter(verb)
+        self.meter = ProgressMeter(verb, quiet=quiet)
         self.problems = problems or ErrorReporter()
         self.totals = SyncTotals()
         self._verbose = verbose
+        self._quiet = quiet
         self._as_json = as_json
         self._changes = ScratchList[dict[str, str]]()
 
@@ -70,7 +77,7 @@ class SyncPrinter:
             click.echo("}")
         elif self._as_json:
             echo_json(dataclasses.asdict(totals))
-        elif not totals.errors or totals != SyncTotals(errors=totals.errors):
+        elif not self._quiet and (not totals.errors or totals != SyncTotals(errors=totals.errors)):
             shared = f" ({human_size(totals.bytes_shared)} by reference)"
             click.echo(
                 f"{'dry run: ' if dry_run else ''}copied {count(totals.files, 'file')}, "

@@ -16,7 +16,7 @@ from dfs.cli.common.invocation import (
     json_option,
     run_async,
 )
-from dfs.cli.common.location import LOCATION, VolumeLocation, is_location
+from dfs.cli.common.location import LOCATION, SourcesCommand, VolumeLocation, is_location
 from dfs.cli.common.suggestions import files
 from dfs.errors import InvalidArgument
 
@@ -26,15 +26,17 @@ recursive_option = click.option(
 preserve_option = click.option(
     "-p", "--preserve", is_flag=True, help="Preserve owner, group and all mode bits, as cp -p does."
 )
+quiet_option = click.option("-q", "--quiet", is_flag=True, help="Show no progress and no summary.")
 force_option = click.option("-f", "--force", is_flag=True, help="Overwrite existing files.")
 
 
-@click.command()
+@click.command(cls=SourcesCommand)
 @cluster_option
 @json_option
 @recursive_option
 @force_option
 @preserve_option
+@quiet_option
 @click.argument(
     "sources", nargs=-1, required=True, metavar="SOURCE...", shell_complete=sources_to_put
 )
@@ -47,6 +49,7 @@ def put(
     preserve: bool,
     sources: tuple[str, ...],
     target: VolumeLocation,
+    quiet: bool = False,
 ) -> None:
     """Copy local files into a volume.
 
@@ -58,10 +61,15 @@ def put(
     Chunks that the cluster already has are not sent again. When the command returns, all data
     is durable. A file that cannot be copied is reported and skipped, and the exit status is 1.
 
+    As with cp(1), DIR/. stands for the contents of DIR. Unlike cp(1), the command replaces files
+    only with -f, and follows a source that is a symbolic link even with -r. A file replaces a
+    symbolic link in the target directory instead of being written through it.
+
     \b
     Examples:
       dfs put report.pdf photos:/docs/
       dfs put -r ~/Pictures photos:/
+      dfs put -rf build/. photos:/www
       tar c src | dfs put - photos:/src.tar
       dfs put -- -odd-name photos:/
     """
@@ -89,7 +97,13 @@ def put(
     async def work() -> PutTransfer:
         async with volume(file, target.volume, adds=True) as (fs, chunks):
             upload = PutTransfer(
-                fs, chunks, problems, recursive=recursive, force=force, preserve=preserve
+                fs,
+                chunks,
+                problems,
+                recursive=recursive,
+                force=force,
+                preserve=preserve,
+                quiet=quiet,
             )
             await upload.run(there, target, several=len(sources) > 1)
         return upload
@@ -97,7 +111,7 @@ def put(
     upload = run_async(work)
     if as_json:
         echo_json({"files": upload.files, "bytes": upload.size, "bytes_known": upload.known_bytes})
-    elif upload.files or not problems.count:
+    elif not quiet and (upload.files or not problems.count):
         known = f", {human_size(upload.known_bytes)} of it deduplicated"
         click.echo(
             f"put {count(upload.files, 'file')}, {human_size(upload.size)}"
@@ -106,12 +120,13 @@ def put(
     problems.finish()
 
 
-@click.command()
+@click.command(cls=SourcesCommand)
 @cluster_option
 @json_option
 @recursive_option
 @force_option
 @preserve_option
+@quiet_option
 @at_option
 @click.argument(
     "sources",
@@ -131,6 +146,7 @@ def get(
     at: str | None,
     sources: tuple[VolumeLocation, ...],
     target: str,
+    quiet: bool = False,
 ) -> None:
     """Copy files from a volume to the local file system.
 
@@ -138,6 +154,10 @@ def get(
     output; a pipe or device is written to, not replaced. Modification times are preserved, and
     all data is verified against its hash. A file that cannot be copied is reported and skipped,
     and the exit status is 1.
+
+    As with cp(1), DIR/. stands for the contents of DIR. Unlike cp(1), the command replaces files
+    only with -f, and follows a source that is a symbolic link even with -r. A file replaces a
+    symbolic link in the target directory instead of being written through it.
 
     \b
     Examples:
@@ -168,7 +188,7 @@ def get(
     async def work() -> GetTransfer:
         async with volume(file, sources[0].volume, mode="ro", at=at) as (fs, _):
             download = GetTransfer(
-                fs, problems, recursive=recursive, force=force, preserve=preserve
+                fs, problems, recursive=recursive, force=force, preserve=preserve, quiet=quiet
             )
             places = await expand_locations(fs, *sources)
             if into is None:
@@ -184,6 +204,6 @@ def get(
         return
     if as_json:
         echo_json({"files": download.files, "bytes": download.size})
-    elif download.files or not problems.count:
+    elif not quiet and (download.files or not problems.count):
         click.echo(f"got {count(download.files, 'file')}, {human_size(download.size)}")
     problems.finish()

@@ -1,5 +1,6 @@
 """`dfs watch`, which prints the changes below a path as they happen."""
 
+import errno
 import json
 from typing import TYPE_CHECKING
 
@@ -17,8 +18,10 @@ from dfs.cli.common.invocation import (
 from dfs.cli.common.location import LOCATION, VolumeLocation
 from dfs.cli.common.units import SecondsType
 from dfs.cli.files.file_cmd import KINDS
+from dfs.errors import FsError
 
 if TYPE_CHECKING:
+    from dfs.client.connect import Cluster
     from dfs.client.watch.events import WatchEvent
 
 
@@ -57,6 +60,9 @@ def watch(
 
     It reports net changes, so it can miss a short-lived file. It is not an audit log.
 
+    The command watches a name. It follows symbolic links only in a path that contains `..` or ends
+    in a slash, and only when it starts.
+
     \b
     Examples:
       dfs watch photos:/inbox
@@ -75,7 +81,7 @@ def watch(
             events = watch_path(
                 cluster,
                 info.volume_id,
-                place.path,
+                await _watched_path(cluster, info.volume_id, place, resumes=since is not None),
                 since=since,
                 settle=settle,
                 list_files=list_files,
@@ -92,6 +98,30 @@ def watch(
                         click.echo(json.dumps(_as_dict(event)) if as_json else _line(event))
 
     run_async(work)
+
+
+async def _watched_path(
+    cluster: "Cluster", volume: bytes, place: VolumeLocation, *, resumes: bool
+) -> bytes:
+    """Resolve `..` and a trailing slash. Other paths need no session, and stay as they are."""
+    from dfs.cli.common.client import session_name
+    from dfs.cli.common.lookup import prefix_errors
+    from dfs.client.check.lock_paths import SessionTree
+    from dfs.client.paths import real_path, split
+    from dfs.client.session.session import open_session
+
+    if not place.name or not (place.directory or b".." in split(place.path)):
+        return place.path
+    name = session_name(cluster)
+    reading = open_session(cluster, volume, mode="ro", name=name, deadline=quorum_timeout())
+    async with reading as session:
+        try:
+            with prefix_errors(place):
+                return await real_path(SessionTree(session), place.lookup_path)
+        except FsError as e:
+            if not resumes or e.errno not in (errno.ENOENT, errno.ENOTDIR):
+                raise
+            return place.path  # Its removal is among the events after the cursor.
 
 
 def _line(event: "WatchEvent") -> str:

@@ -279,7 +279,8 @@ async def _find_locks(file: Path, place: VolumeLocation) -> tuple[Locks, list["U
         reading = open_session(cluster, info.volume_id, mode="ro", name=name, deadline=timeout)
         async with reading as session:
             with interruptible(), prefix_errors(place):
-                paths = await paths_below(session, {lock.inode for lock in found}, place.path)
+                inodes = {lock.inode for lock in found}
+                paths = await paths_below(session, inodes, place.lookup_path)
     shown = [(paths[lock.inode], lock) for lock in found if lock.inode in paths]
     return sorted(shown, key=lambda each: (each[0], each[1].state, each[1].start)), unreported
 

@@ -94,7 +94,7 @@ def purge(cluster_path: str | None, as_json: bool, place: VolumeLocation) -> Non
         async with connect_registry(cluster_file(cluster_path)) as volumes:
             info = await volumes.find(place.volume)
             try:
-                return await purge_path(volumes, info, place.path)
+                return await purge_path(volumes, info, place.lookup_path)
             except DfsError as e:
                 raise type(e)(f"{place}: {e}", *e.details) from e
 

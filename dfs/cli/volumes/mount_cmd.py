@@ -202,7 +202,9 @@ def mount(
     named = volume
     folder = b"/"
     if is_location(volume):
-        volume, folder, _ = LOCATION.convert(volume, None, None)
+        place = LOCATION.convert(volume, None, None)
+        volume = place.volume
+        folder = place.path
     where = check_mount_point(mountpoint)
     if fence := fence_at(where):
         warn(f"replacing the fenced mount on {click.format_filename(mountpoint)}: {fence.reason}")

@@ -98,7 +98,7 @@ def set_(
     Example:
       dfs quota set photos:/docs --bytes 10GiB --files 50000
     """
-    from dfs.cli.common.lookup import stat_location
+    from dfs.cli.common.lookup import prefix_errors, stat_location
     from dfs.cli.files.fast_du import read_answer
     from dfs.client.volumes.quota_settings import set_quota
 
@@ -107,7 +107,8 @@ def set_(
 
     async def work() -> DirectoryQuotaJson:
         async with _changing(cluster_path, place.volume) as fs:
-            attr = await stat_location(fs, place)
+            with prefix_errors(place):
+                attr = await stat_location(fs, place)
             if not attr.is_dir:
                 raise InvalidArgument(f"{place} is not a directory, so it cannot have a quota")
             answer = await read_answer(fs, place.volume, [attr.ino])
@@ -127,12 +128,13 @@ def set_(
 @click.argument("place", type=LOCATION, metavar="VOLUME:/DIR")
 def remove(cluster_path: str | None, place: VolumeLocation) -> JsonObject:
     """Remove the quota of a directory."""
-    from dfs.cli.common.lookup import stat_location
+    from dfs.cli.common.lookup import prefix_errors, stat_location
     from dfs.client.volumes.quota_settings import read_quotas, set_quota
 
     async def work() -> None:
         async with _changing(cluster_path, place.volume) as fs:
-            attr = await stat_location(fs, place)
+            with prefix_errors(place):
+                attr = await stat_location(fs, place)
             if attr.ino not in await fs.session.read(read_quotas):
                 raise NotFound(f"{place} has no quota; `dfs quota list {place.volume}` shows all")
             await set_quota(fs.session, attr.ino, 0, 0)

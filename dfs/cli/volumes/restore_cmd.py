@@ -22,16 +22,18 @@ from dfs.cli.display.json_array import echo_json_items
 from dfs.cli.display.progress_line import ProgressLine
 from dfs.cli.files.file_cmd import KINDS
 from dfs.cli.volumes.oldcopies import warn_of_old_copies
-from dfs.errors import AlreadyExists, FsError, NotFound
+from dfs.errors import AlreadyExists, FsError, InvalidArgument, NotFound
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from dfs.client.connect import Cluster
+    from dfs.client.filesystem import FileSystem
     from dfs.client.history.changes import PathChange
     from dfs.client.history.restore_points import RestorePoints
     from dfs.client.history.tree_paths import Names
     from dfs.client.history.versions import PathHistory, PathVersion
+    from dfs.client.posix.attributes import Attr
     from dfs.client.posix.permissions import FilePermissions
     from dfs.client.session.view.fixed import FixedSession
     from dfs.client.states import State
@@ -98,6 +100,7 @@ def log(cluster_path: str | None, as_json: bool, place: VolumeLocation) -> None:
     Example:
       dfs log photos:/docs/report.pdf
     """
+    from dfs.cli.common.lookup import prefix_errors
     from dfs.client.diagnosis import reached
     from dfs.client.history.restore_points import current_state
     from dfs.client.history.tree_paths import names_of
@@ -109,7 +112,8 @@ def log(cluster_path: str | None, as_json: bool, place: VolumeLocation) -> None:
             past, session = await open_history(cluster, place.volume)
             now = await current_state(cluster, session.volume, deadline=quorum_timeout())
             states = [*past.by_time(), now]
-            names = await names_of(session, place.path, reversed(states))
+            with prefix_errors(place):
+                names = await names_of(session, place.lookup_path, reversed(states))
             found = await history_of(session, names, states)
             if not found.versions:
                 raise NotFound(f"{place} does not exist, and no restore point contains it: {past}")
@@ -288,7 +292,8 @@ def restore(
     does not matter. Missing parent directories are recreated, without their other contents.
 
     A file whose data is lost is reported and skipped, and the exit status is 1. In that case -f
-    replaces nothing.
+    replaces nothing. Unlike cp(1), the command never merges directories, so DIR/. cannot be
+    restored into an existing directory with --to.
 
     \b
     Examples:
@@ -296,17 +301,13 @@ def restore(
       dfs restore photos:/docs/report.pdf --at release --to photos:/docs/old.pdf
     """
     from dfs.cli.common.client import volume
-    from dfs.cli.common.lookup import final_target, prefix_errors, stat_location, time_of
+    from dfs.cli.common.lookup import prefix_errors, stat_location, time_of
     from dfs.cli.display.problems import ErrorReporter
     from dfs.client.history.restore import Restore, RestoreProgress
     from dfs.client.history.restored_permissions import RestoredEntry, without_new_readers
-    from dfs.client.paths import real_path
 
     if not place.name and (target is None or not target.name):
-        raise click.UsageError(
-            f"{place} is the whole volume: name a new directory with --to, or use `dfs snapshot "
-            "rollback` to restore the volume in place"
-        )
+        raise _whole_volume(place)
     file = cluster_file(cluster_path)
     done = RestoreProgress()
     problems = ErrorReporter()
@@ -337,15 +338,11 @@ def restore(
         async with volume(file, place.volume, at=at) as (past, _):
             with prefix_errors(place):
                 source = await stat_location(past, place, follow=False)
-                above = place.path.rpartition(b"/")[0]
-                into = target or place._replace(path=await real_path(past, above))
+                into = target or await _original_place(past, place)
             async with volume(file, into.volume, adds=True) as (fs, chunks):
                 job = Restore(past, fs, chunks, done, unreadable=unreadable, rule=rule)
-                if target is None:
-                    into = into / place.name
-                elif place.name:
-                    with prefix_errors(target):
-                        into = await final_target(fs, source, place.name, target)
+                if target is not None and place.name:
+                    into = await _chosen_place(fs, source, place, target)
                 try:
                     with prefix_errors(into), ProgressLine(f"restoring {into}", restored):
                         copies = await job.restore(
@@ -386,3 +383,40 @@ def restore(
         what += f" and {done.directories} director{'y' if done.directories == 1 else 'ies'}"
     click.echo(f"restored {into} as of {local_time(then)}: {what}, {human_size(done.bytes)}")
     problems.finish()
+
+
+def _whole_volume(place: VolumeLocation) -> click.UsageError:
+    return click.UsageError(
+        f"{place} is the whole volume: name a new directory with --to, or use `dfs snapshot "
+        "rollback` to restore the volume in place"
+    )
+
+
+async def _original_place(past: "FileSystem", place: VolumeLocation) -> VolumeLocation:
+    """Return where the restored entry was, as a path without symbolic links and `..`."""
+    from dfs.client.paths import real_path
+
+    if not place.directory and place.name != b"..":
+        above = place.path.rpartition(b"/")[0]
+        return place._replace(path=await real_path(past, above)) / place.name
+    directory = place._replace(path=await real_path(past, place.path))
+    if not directory.name:
+        raise _whole_volume(place)
+    return directory
+
+
+async def _chosen_place(
+    fs: "FileSystem", source: "Attr", place: VolumeLocation, target: VolumeLocation
+) -> VolumeLocation:
+    """Return the path that the restored entry gets with `--to`."""
+    from dfs.cli.common.lookup import final_target, prefix_errors
+    from dfs.client.transfer.operands import entry_name
+
+    with prefix_errors(target):
+        into = await final_target(fs, source, place.name, target)
+    if into != target and not entry_name(place.spelling):
+        raise InvalidArgument(
+            f"the contents of {place} cannot be merged into {target}: name a new directory, or"
+            " use `dfs cp -r --at`"
+        )
+    return into

@@ -138,16 +138,22 @@ async def names_of(session: FixedSession, path: bytes, states: Iterable[State]) 
     """Split a path into names, resolving `..` and symbolic links in all but the last one.
 
     The first restore point that has the parent directory decides. If none has, the names stay.
+    Raises ENOTDIR if the path ends in `.` and has only ever led to a file.
     """
     names = tuple(split(path))
-    above, last = (names, ()) if names[-1:] == (b"..",) else (names[:-1], names[-1:])
+    has_dot = names[-1:] == (b".",)
+    above, last = (names, ()) if has_dot or names[-1:] == (b"..",) else (names[:-1], names[-1:])
+    errors = set()
     for state in states if above else ():
         try:
             real = await real_path(TreePaths(session, state.root, {}), b"/" + b"/".join(above))
-        except FsError:
+        except FsError as e:
+            errors.add(e.errno)
             continue  # absent in this restore point; read errors are reported later
         return (*split(real), *last)
-    return names
+    if has_dot and errors - {errno.ENOENT} == {errno.ENOTDIR}:
+        raise fs_error(errno.ENOTDIR)
+    return names[:-1] if has_dot else names
 
 
 async def prefetch_path(session: FixedSession, names: Names, states: Iterable[State]) -> None:

@@ -78,5 +78,5 @@ async def _add_matches(
         else:
             visit((part, await resolve(fs, part, follow=not last, start=directory.ino)))
     except FsError as e:
-        if e.errno not in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP):
+        if e.errno not in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG):
             raise

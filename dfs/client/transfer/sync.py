@@ -11,6 +11,8 @@ import contextlib
 import errno
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
+from itertools import groupby
+from operator import itemgetter
 from typing import NamedTuple
 
 import trio
@@ -38,7 +40,7 @@ from dfs.client.transfer.tree import TreeEntry, TreeSlot
 from dfs.client.transfer.workers import LOCAL_WORKERS, WORKERS
 from dfs.errors import FsError
 from dfs.system.scheduling.pacing import Paced
-from dfs.system.scratch import Scratch, ScratchSet
+from dfs.system.scratch import Scratch, ScratchMap, ScratchSet
 from dfs.system.scratch_list import ScratchList
 
 LOOKAHEAD = 10_000  # files by which the walk may be ahead of the copies
@@ -108,7 +110,10 @@ class TreeSync:
         options = self._options
         looks_ahead = options.delete_before or options.max_delete is not None
         has_deleted = options.delete and looks_ahead and await self._prepare_deletion(tops)
-        await self._copy_files(tops)
+        for number, numbered in groupby(await self._in_rounds(tops), itemgetter(0)):
+            if number:  # This round may replace the earlier copies, so nothing links to them.
+                self._files = FileSync(self._job)
+            await self._copy_files(pair for _, pair in numbered)
         if self._extras and self._job.totals.errors:
             if not has_deleted:
                 self._explain_skipped_deletion()
@@ -123,22 +128,50 @@ class TreeSync:
         self, sources: Sequence[bytes], target: bytes, *, into: bool
     ) -> ScratchList[_Pair]:
         pairs = ScratchList[_Pair]()
-        taken = ScratchSet[bytes](self._scratch)
+        several = len(sources) > 1
         async for source in Paced(sources):
             with self._job.attempt(target):
-                pair = _Pair(*await resolve_operands(self._job, source, target, into=into))
+                pair = _Pair(
+                    *await resolve_operands(self._job, source, target, into=into, several=several)
+                )
                 directory, name = pair.slot
                 if name in RESERVED and is_volume_root(self._job.target, directory):
                     raise FsError(
                         f"the name {name.decode()} is reserved in a volume's root: choose another",
                         errno.EINVAL,
                     )
-                with self._job.reading(source):
-                    if (place := self._scratch.tag(pair.slot.path)) in taken:
-                        raise FsError("not copied: an earlier source has its name", errno.EEXIST)
-                taken.add(place)
                 pairs.append(pair)
         return pairs
+
+    async def _in_rounds(self, tops: Iterable[_Pair]) -> ScratchList[tuple[int, _Pair]]:
+        """Give each operand the number of its round. The files of a round are copied in parallel.
+
+        As with cp(1), directories with one place are merged, and the later one wins. An operand
+        therefore starts a new round if an earlier one may write to the same names. A repeated
+        operand is dropped, and so is a file that would replace the copy of an earlier operand.
+        """
+        job = self._job
+        numbered = ScratchList[tuple[int, _Pair]]()
+        seen = ScratchSet[bytes](self._scratch)
+        has_file = ScratchMap[bytes, bool](self._scratch)  # by the places that are taken
+        number = 0
+        async for top in Paced(tops):
+            source = top.original.path
+            place = self._scratch.tag(top.slot.path)
+            if (both := place + self._scratch.tag(source)) in seen:
+                job.observer.notice(f"{job.source.describe(source)} is named more than once")
+                continue
+            seen.add(both)
+            with job.attempt(top.slot.path), job.reading(source):
+                if has_file.get(place) and not top.original.is_dir:
+                    raise FsError("not copied: an earlier source has its name", errno.EEXIST)
+                if numbered and (place in has_file or not top.slot.name):
+                    number += 1
+                numbered.append((number, top._replace(present=None) if number else top))
+                has_file[place] = has_file.get(place) or not top.original.is_dir
+                if not top.slot.name:  # Its entries may have the name of any later operand.
+                    number += 1
+        return numbered
 
     # ------------------------------------------------------------------ copying
 

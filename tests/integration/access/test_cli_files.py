@@ -12,6 +12,7 @@ from click.testing import CliRunner
 from dfs.cli.commands import cli
 from dfs.cli.common.invocation import explain
 from dfs.client.chunks.client import ChunkClient
+from dfs.client.watch.events import READY, WatchEvent
 from dfs.errors import NotFound
 
 pytestmark = pytest.mark.realtime
@@ -344,6 +345,30 @@ def test_history_commands_follow_symlinks(dfs, past, tmp_path):
     ]
     output = dfs("history", "purge", "past:/links/link/secret", status=1)
     assert "still in snapshots: delete them with `dfs snapshot delete past then`" in output
+
+
+@pytest.mark.full
+def test_history_commands_and_watch_resolve_dots_and_slashes(dfs, past, tmp_path, monkeypatch):
+    async def watch_path(_cluster, _volume, path, **_):
+        yield WatchEvent(READY, path.decode(), "", 0)
+
+    monkeypatch.setattr("dfs.client.watch.stream.watch_path", watch_path)
+    (tmp_path / "link").symlink_to("real/sub")
+    (tmp_path / "file").touch()
+    dfs("mkdir", "past:/real/sub")
+    dfs("put", "-r", f"{tmp_path}/.", "past:/")
+    dfs("snapshot", "create", "--sync", "past", "linked")
+    restore = "restore", "-f", "--json", "--at", "linked"
+    for operand, meant in ("link/", "/real/sub"), ("link/.", "/real/sub"), ("link/..", "/real"):
+        place = f"past:/{operand}"
+        assert json.loads(dfs("log", "--json", place))[0]["path"] == f"past:{meant}"
+        assert json.loads(dfs(*restore, place))["path"] == f"past:{meant}"
+        assert json.loads(dfs("watch", "--json", place))["path"] == meant
+    for command in restore, ["log"], ["watch"], ["locks"], ["stat"], ["quota", "remove"]:
+        assert "past:/file: Not a directory" in dfs(*command, "past:/file/.", status=1)
+    assert "Not a directory" in dfs("history", "purge", "past:/file/", status=1)
+    assert "cannot be merged" in dfs(*restore, "past:/link/.", "--to", "past:/real", status=1)
+    assert "whole volume" in dfs(*restore, "past:/real/..", status=2)
 
 
 @pytest.mark.full

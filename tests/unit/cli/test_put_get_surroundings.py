@@ -97,13 +97,15 @@ async def test_file_with_a_temporary_name_of_sync_is_copied():
 
 async def test_hard_link_keeps_its_content_if_another_operand_replaces_its_first_name():
     async with filesystem(new_leader()) as fs:
-        others = [f"c/{number}" for number in range(40)]  # They keep the copies apart in time.
-        for name in "a/x", "b/x", *others:
+        for name in "a/d/x", "b/d/x":
             write(name, name)
-        os.link("a/x", "a/y")
+        os.link("a/d/x", "a/y")
+        others = [f"c/{number}" for number in range(20)]  # They keep the copies apart in time.
+        for name in others:
+            write(name)
         await put(fs, "a", "b", "c")
-        await get(fs, "a/x", *others[:20], "b/x", *others[20:], "a/y", to=".")
-        assert Path("y").read_text() == "a/x"
+        await get(fs, "a/d", "b/d", *others, "a/y", to=".")
+        assert (Path("d/x").read_text(), Path("y").read_text()) == ("b/d/x", "a/d/x")
 
 
 async def test_file_that_becomes_private_after_the_listing_stays_private(monkeypatch):
@@ -196,13 +198,13 @@ async def test_get_keeps_access_times_and_counts_the_bytes_of_each_name():
             assert (transfer.files, transfer.size) == (2, 10)
 
 
-async def test_put_of_two_operands_with_one_name_suggests_force(capsys):
+async def test_put_of_two_operands_with_one_name_reports_the_second(capsys):
     async with filesystem(new_leader()) as fs:
         write("a/x")
         write("b/x")
         run = PutTransfer(fs, fs._chunks, ErrorReporter(), recursive=False, force=False).run
         await run([b"a/x", b"b/x"], place(""))
-        assert "v:/x exists already: -f replaces it" in capsys.readouterr().err
+        assert "b/x: not copied: an earlier source has its name" in capsys.readouterr().err
 
 
 async def test_default_acl_adds_no_readers_to_a_deleted_file_that_is_still_open():
