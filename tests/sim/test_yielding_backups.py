@@ -122,6 +122,14 @@ async def test_a_backup_shares_the_link_if_servers_do_not_count(monkeypatch):
         assert await s.share_of_backup() > 0.4
 
 
+async def test_a_whole_chunk_measures_its_server_by_its_true_size():
+    async with scene(["program"]) as s:
+        await s.program.read_encoded(s.chunk_id)
+        speeds = scheduler_of(s.program.rpc, s.program.clock).speeds
+        (node,) = speeds.last_served
+        assert speeds.expected(node, SIZE) == pytest.approx(SIZE / RATE, rel=0.1)
+
+
 async def test_a_pause_holds_only_background_reads_and_is_no_standstill():
     async with scene(["program"]) as s, trio.open_nursery() as nursery:
         lane = scheduler_of(s.program.rpc, s.program.clock).down

@@ -49,7 +49,9 @@ class ReadRace(Generic[RequestT, ReplyT]):
         request: RequestT,
         speeds: ServerSpeeds,
         unresponsive: UnresponsiveNodes,
+        size_of: Callable[[ReplyT], int] | None = None,
     ) -> None:
+        """`size_of` returns the bytes that a reply delivers, if the transfer's size is a guess."""
         self.transfer = transfer
         self.waiting: dict[int, TransferLeg] = {}  # by node
         self.answers: deque[tuple[int, tuple[ReplyT, Buffer] | DfsError]] = deque()
@@ -60,6 +62,7 @@ class ReadRace(Generic[RequestT, ReplyT]):
         self._probes: dict[int, float] = {}  # this read's part of `ServerSpeeds.probed_at`
         self._speeds = speeds
         self._unresponsive = unresponsive
+        self._size_of = size_of
 
     def ask(self, cluster: ClusterMap, node: int) -> None:
         """Send the request to a server, unless its answer is still expected."""
@@ -93,7 +96,9 @@ class ReadRace(Generic[RequestT, ReplyT]):
             link_share = leg.on_link / leg.age if leg.age else 0.0
             served = ServedRead(self._sent[node], trio.current_time(), link_share)
             self._speeds.last_served[node] = served
-            self._speeds.note(node, self.transfer.size, served.answered - served.sent)
+            reply, _ = answer
+            size = self._size_of(reply) if self._size_of else self.transfer.size
+            self._speeds.note(node, size, served.answered - served.sent)
         elif not isinstance(answer, NotFound | StaleEpoch):
             self._unresponsive.failed(CHUNK, node)
             return

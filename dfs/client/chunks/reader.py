@@ -234,6 +234,7 @@ class ChunkReader:
         chunk_id = request.chunk_id
         is_whole = request.blocks < 0
         size = self._typical_chunk if is_whole else most
+        size_of = _plain_length if is_whole else None
         order = partial(self.order, chunk_id, everywhere=everywhere)
         inherited = replaced_standstill.get()
         is_hedge = inherited is not None or (detour is not None and detour.is_hedge)
@@ -242,7 +243,9 @@ class ChunkReader:
                 transfer.standstill += detour.standstill
             if inherited:
                 transfer.standstill = max(transfer.standstill, inherited)
-            race = ReadRace(transfer, chunk_rpc.GET, request, self._speeds, self._unresponsive)
+            race = ReadRace(
+                transfer, chunk_rpc.GET, request, self._speeds, self._unresponsive, size_of
+            )
             try:
                 reply, data = await self._search(race, chunk_id, order, verified, detour)
             finally:
@@ -406,6 +409,10 @@ async def read_pieces(reads: Sequence[Callable[[], Awaitable[Buffer]]], length: 
 def learn_map(get_map: Callable[[], ClusterMap], error: DfsError) -> bool:
     """Pass the map of a `StaleEpoch` to the map keeper, if any. Returns whether it was newer."""
     return isinstance(get_map, MapKeeper) and get_map.learn(error)
+
+
+def _plain_length(reply: ChunkGetReply) -> int:
+    return reply.plain_length
 
 
 def _failure(cluster: ClusterMap, chunk_id: bytes, failures: dict[int, DfsError]) -> DfsError:
