@@ -59,6 +59,11 @@ class _RecentTraffic:
     def rate(self) -> float:
         return self.size / self.seconds
 
+    @property
+    def highest_rate(self) -> float:
+        """The rate if the counters have just missed a chunk, which can be as large as a turn."""
+        return (self.size + TURN_BYTES) / self.seconds
+
     def add(self, start: _CounterReading, end: _CounterReading) -> None:
         self.size += end.bytes_since(start)
         self.seconds += end.time - start.time
@@ -116,17 +121,28 @@ class BackupPacer:
             await trio.sleep(min(turn / 2, MAX_PAUSE))
             after = await self._read_counters()
             self._in_pauses.add(before, after)
-            if self._in_pauses.rate < (hindered + faster) / 2:
+            # A first pause refutes nothing if one more chunk would show a gain. Nor does it if
+            # the programs were slower, because a pause cannot cause that.
+            is_reliable = count > 1 or hindered <= self._in_pauses.highest_rate < faster
+            if is_reliable and self._in_pauses.rate < (hindered + faster) / 2:
                 self._note_no_gain()
                 return after
             if count >= self._pauses and self._in_pauses.rate >= faster:
-                if count > 1:  # A single one may be a burst of the programs.
-                    self._spacing = MIN_SPACING
-                self._pauses = min(2 * count, MAX_PAUSES)
+                self._note_gain(count)
                 return after
             before = after
         self._pauses = max(1, self._pauses // 2)  # An unclear result needs another trial.
         return after
+
+    def _note_gain(self, pauses: int) -> None:
+        """Plan a longer trial, after one in which so many pauses have helped."""
+        self._pauses = min(2 * pauses, MAX_PAUSES)
+        if pauses > 1:
+            self._spacing = MIN_SPACING
+        else:
+            # One pause may have met a burst of the programs, which must not confirm itself.
+            self._in_turns = _RecentTraffic()
+            self._in_pauses = _RecentTraffic()
 
     def _note_no_gain(self) -> None:
         """Make trials rare, unless several pauses have helped: the programs may have stalled."""
