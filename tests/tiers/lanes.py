@@ -4,13 +4,18 @@ import os
 from collections.abc import Mapping
 
 from tests.tiers.durations import Duration
+from tests.tiers.membership import Tier
 
 MAX_LANES = 8  # each lane pays for its own imports and shared clusters
 
 
-def lane_count() -> int:
-    """One lane for each core, and one more, because tests on real clusters also wait."""
-    return min(len(os.sched_getaffinity(0)) + 1, MAX_LANES)
+def lane_count(tier: Tier) -> int:
+    """One lane for each core, and one more, because tests on real clusters also wait.
+
+    The tiers after the gate wait out many real timeouts, so they have two lanes for each core.
+    """
+    per_core = 2 if tier > Tier.GATE else 1
+    return min(per_core * len(os.sched_getaffinity(0)) + 1, MAX_LANES)
 
 
 def divide(table: Mapping[str, Duration], count: int) -> list[list[str]]:

@@ -182,7 +182,7 @@ def main() -> int:
     scratch = Path(tempfile.mkdtemp(prefix="dfs-tests-"))
     try:
         run = TierRun(Planner(tier, scratch, record=arguments.record))
-        trio.run(run.run, table, lanes.lane_count())
+        trio.run(run.run, table, lanes.lane_count(tier))
         if arguments.record:
             store_durations(tier, run.outcomes)
         failed, total = summarize(run.outcomes)
