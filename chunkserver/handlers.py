@@ -25,6 +25,7 @@ from dfs.base.gc_epochs import CYCLE_BASE, gc_epoch_of
 from dfs.base.hashing import DIGEST_SIZE, PARTITIONS, partition_of
 from dfs.base.ids import WHOLE, index_of, is_paged, scheme_of
 from dfs.chunks import format as chunks
+from dfs.chunks.fingerprints import range_digests
 from dfs.chunkserver import older_clients
 from dfs.chunkserver.accounts import UserAccounts
 from dfs.chunkserver.disk_queue import DiskQueueProgress
@@ -50,6 +51,8 @@ from dfs.wire.methods.chunk_rpc import (
     ChunkAccountsRequest,
     ChunkDeleteReply,
     ChunkDeleteRequest,
+    ChunkDigestReply,
+    ChunkDigestRequest,
     ChunkFenceReply,
     ChunkFenceRequest,
     ChunkGatherReply,
@@ -81,6 +84,7 @@ from dfs.wire.older_callers import refusal_of_older_caller
 INLINE = 72 << 10  # bytes (a block and its header) that are verified without a thread
 LIST_LIMIT = 10_000
 LOCATE_LIMIT = 1000
+DIGEST_LIMIT = 2048
 REUSE_LIMIT = 16
 CHECKS = 3  # of one copy before a write gives up
 MAX_CLOCK_SKEW = 3600 * 10**9  # ns; a stamp further in the future comes from a broken clock
@@ -136,6 +140,7 @@ class ChunkHandlers:
                 calls.serve(chunk_rpc.SYNC, self._sync),
                 calls.serve(chunk_rpc.GATHER, self._gather),
                 calls.serve(chunk_rpc.GET, self._begin_get),
+                calls.serve(chunk_rpc.DIGEST, self._digest),
                 calls.serve(chunk_rpc.QUEUE, self._describe_queue),
                 calls.serve(chunk_rpc.LOCATE, self._locate),
                 calls.serve(chunk_rpc.REPORT, self._report),
@@ -362,6 +367,23 @@ class ChunkHandlers:
         self.served_bytes += len(payload)
         self._note_finished(ctx, len(payload), arrived)
         return ChunkGatherReply(tuple(sizes)), payload
+
+    async def _digest(
+        self, ctx: RequestContext, request: ChunkDigestRequest, _data: memoryview
+    ) -> Answer[ChunkDigestReply]:
+        """Hash ranges of verified blocks. The client reports a corrupt copy, as after a get."""
+        chunk_id, ranges = request
+        size = sum(length for _, length in ranges)
+        if len(ranges) > DIGEST_LIMIT or not 0 < size <= chunks.MAX_CHUNK:
+            raise InvalidArgument(f"cannot hash {len(ranges)} ranges of {size} bytes at once")
+        arrived = self.env.clock.monotonic()
+        blocks = [offset // chunks.BLOCK for offset, _ in ranges]
+        first = min(blocks)
+        _, buffers = await self.store.read(chunk_id, first, max(blocks) + 1 - first)
+        stored = b"".join(buffers)
+        digests = await self.env.disk.run(range_digests, stored, chunk_id, first, ranges)
+        self._note_finished(ctx, len(stored), arrived)
+        return ChunkDigestReply(tuple(digests)), b""
 
     def _note_finished(self, ctx: RequestContext, size: int, arrived: float) -> None:
         self._count_bytes(ctx, size)

@@ -53,5 +53,14 @@ class Sealer:
         except InvalidTag:
             raise Corrupt(f"block {number} of a chunk was encrypted with another key") from None
 
+    def digest_ciphertext(self, number: int, seed: bytes, offset: int, data: bytes) -> bytes:
+        """Hash what `data` would encrypt to at an offset of the uncompressed block with this seed.
+
+        That uses the block's key for other content, so the result must never leave the process.
+        """
+        key = self._key(seed, _PLACE.pack(number, False))
+        sealed = key.encrypt(_NONCE, bytes(offset) + data, None)
+        return blake3(sealed[offset : offset + len(data)]).digest()
+
     def _key(self, seed: bytes, place: bytes) -> AESGCM:
         return AESGCM(blake3(seed + place, key=self._keys).digest())

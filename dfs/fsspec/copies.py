@@ -43,14 +43,19 @@ class StagedCopy(NamedTuple):
         self.fs.rm_file(self.staged)
 
 
-class _RaisingObserver:
+class RaisingObserver:
+    """A `SyncObserver` that ends the copy at its first error."""
+
     def changed(self, action: Action, path: str) -> None:
+        """Log the change."""
         log.debug("%s %s", action, path)
 
     def failed(self, path: str, error: FsError | OSError) -> None:
+        """Raise the error."""
         raise error
 
     def notice(self, text: str) -> None:
+        """Log a warning."""
         log.warning("%s", text)
 
     def progress(self, expected: int, done: int) -> None:
@@ -84,7 +89,7 @@ async def copy_entry(
     present = await other.find(slot)
     is_replaced = present is not None and present.kind == stat.S_IFREG
     options = SyncOptions("replace", preserve=preserve or not is_replaced)
-    job = SyncJob(one, other, options, _RaisingObserver())
+    job = SyncJob(one, other, options, RaisingObserver())
     around = (await AttributeSync(job).surroundings(slot.directory))._replace(gates=gates)
     original = await (
         one.resolve(os.fsencode(source)) if follow else one.find(await _slot(one, source))

@@ -50,6 +50,7 @@ from dfs.client.transfer.tree import source_changed
 from dfs.client.volume import File, Volume
 from dfs.errors import Forbidden, FsError, VolumeNotFound
 from dfs.fsspec.copies import TEMPORARY, StagedCopy, copy_entry, copy_within
+from dfs.fsspec.downloads import download_file, is_replaceable
 from dfs.fsspec.file import DfsFile
 from dfs.fsspec.permissions import (
     TreeGates,
@@ -612,6 +613,10 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
             source = self._call(permissions_of, rpath) if original["name"] else None
             present = local_permissions(local) if is_dir and local.is_dir() else None
             content = gates.content(original["name"], str(local), source, present, is_dir=is_dir)
+            if original["type"] == "file" and is_replaceable(local):
+                download = partial(download_file, target=local, content=content, callback=callback)
+                self._call(download, rpath)
+                return
             prepare_locally(local, content)
         super().get_file(rpath, lpath, callback, outfile, **options)
 

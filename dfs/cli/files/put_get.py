@@ -19,7 +19,7 @@ from dfs.cli.files.sync_report import SyncPrinter
 from dfs.client.chunks.dedup import DedupChunkClient
 from dfs.client.filesystem import FileSystem
 from dfs.client.transfer.files import PIECE
-from dfs.client.transfer.job import SyncJob, SyncOptions
+from dfs.client.transfer.job import SyncJob, SyncOptions, SyncTotals
 from dfs.client.transfer.local import LocalTree, reachable
 from dfs.client.transfer.operands import CopyTarget
 from dfs.client.transfer.preserve import local_permissions
@@ -176,6 +176,11 @@ class GetTransfer(_Transfer):
 
     _verb = "get"
 
+    @property
+    def totals(self) -> SyncTotals:
+        """What was copied, fetched and reused."""
+        return self._printer.totals
+
     async def run_to_stream(self, source: VolumeLocation, outlet: OutputStream) -> None:
         """Write one file to standard output, a pipe or a device."""
         with self._printer.meter as meter, prefix_errors(source):
@@ -185,6 +190,7 @@ class GetTransfer(_Transfer):
             meter.expect(attr.size)
             await outlet.write_file(self._fs, attr.ino, meter.done)
             self._printer.totals.files, self._printer.totals.bytes = 1, meter.bytes
+            self.totals.bytes_fetched = meter.bytes
 
     async def run(self, sources: Sequence[VolumeLocation], target: bytes) -> None:
         """Copy the sources to or into the target; raises only errors that affect all of them."""

@@ -16,6 +16,14 @@ from dfs.errors import AlreadyExists, FsError
 from dfs.system.scratch_list import ScratchList
 
 
+def describe_savings(totals: SyncTotals) -> str:
+    """Return a remark on the bytes that needed no transfer, if there were any."""
+    if totals.bytes_reused:
+        fetched = human_size(totals.bytes_fetched)
+        return f" ({fetched} fetched, {human_size(totals.bytes_reused)} reused)"
+    return f" ({human_size(totals.bytes_shared)} by reference)" if totals.bytes_shared else ""
+
+
 class SyncPrinter:
     """A `SyncObserver` for the command line."""
 
@@ -78,9 +86,8 @@ class SyncPrinter:
         elif self._as_json:
             echo_json(dataclasses.asdict(totals))
         elif not self._quiet and (not totals.errors or totals != SyncTotals(errors=totals.errors)):
-            shared = f" ({human_size(totals.bytes_shared)} by reference)"
             click.echo(
                 f"{'dry run: ' if dry_run else ''}copied {count(totals.files, 'file')}, "
-                f"{human_size(totals.bytes)}{shared if totals.bytes_shared else ''}{details}"
+                f"{human_size(totals.bytes)}{describe_savings(totals)}{details}"
             )
         self.problems.finish()

@@ -159,6 +159,9 @@ def get(
     only with -f, and follows a source that is a symbolic link even with -r. A file replaces a
     symbolic link in the target directory instead of being written through it.
 
+    If the command is interrupted, repeat it: it continues where it stopped. With -f, it fetches
+    only the parts in which an existing file differs.
+
     \b
     Examples:
       dfs get photos:/docs/report.pdf .
@@ -172,6 +175,7 @@ def get(
     from dfs.cli.display.output import output_stream
     from dfs.cli.display.problems import ErrorReporter
     from dfs.cli.files.put_get import GetTransfer
+    from dfs.cli.files.sync_report import describe_savings
 
     volumes = {source.volume for source in sources}
     if len(volumes) > 1:
@@ -202,8 +206,12 @@ def get(
     download = run_async(work)
     if into is not None and into.is_stdout:
         return
+    totals = download.totals
     if as_json:
-        echo_json({"files": download.files, "bytes": download.size})
+        fields = "files", "bytes", "bytes_fetched", "bytes_reused", "unchanged"
+        echo_json({name: getattr(totals, name) for name in fields})
     elif not quiet and (download.files or not problems.count):
-        click.echo(f"got {count(download.files, 'file')}, {human_size(download.size)}")
+        size = human_size(download.size) + describe_savings(totals)
+        finished = f"; {totals.unchanged} complete already" if totals.unchanged else ""
+        click.echo(f"got {count(download.files, 'file')}, {size}{finished}")
     problems.finish()

@@ -28,6 +28,7 @@ from dfs.base.gc_epochs import gc_cycle_of
 from dfs.base.ids import Redundancy, redundancy_for, scheme_in, scheme_of, with_copies
 from dfs.chunks import format as chunks
 from dfs.client.chunks.batch_reader import BatchReader
+from dfs.client.chunks.fingerprint_reader import FingerprintReader
 from dfs.client.chunks.put import ChunkPut
 from dfs.client.chunks.quorum_watch import QuorumWatch
 from dfs.client.chunks.reader import ChunkReader
@@ -548,6 +549,10 @@ class ChunkClient:
     async def read_encoded(self, chunk_id: bytes) -> Buffer:
         """A whole encoded chunk, also for a stripe; see `ChunkReader.read_encoded`."""
         return await self._reader_for(chunk_id).read_encoded(chunk_id)
+
+    def fingerprints(self) -> FingerprintReader:
+        """Return a reader of hashes for the download of one file."""
+        return FingerprintReader(self.rpc, self.get_map, self._reader)
 
     def read_nowait(self, chunk_id: bytes, offset: int, length: int) -> Buffer | None:
         """Return verified plain bytes if that needs no wait, otherwise None."""

@@ -5,7 +5,7 @@ import errno
 import itertools
 import os
 import stat
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from typing import NamedTuple
 from weakref import WeakValueDictionary
 
@@ -17,7 +17,9 @@ from dfs.client.posix.attributes import fs_error
 from dfs.client.posix.namespace import Caller
 from dfs.client.posix.permission_rule import adds_readers
 from dfs.client.transfer.attributes import AttributeSync, EntryState, Surroundings
+from dfs.client.transfer.download.reuse import ReusingContent, reusing
 from dfs.client.transfer.job import SourceError, SyncJob
+from dfs.client.transfer.local import LocalTree
 from dfs.client.transfer.preserve import SET_ID, caller, preserved
 from dfs.client.transfer.remote import VolumeTree
 from dfs.client.transfer.tree import (
@@ -37,6 +39,7 @@ ATTEMPTS = 10  # to copy a file that keeps being replaced
 ORDINARY = (stat.S_IFREG, stat.S_IFLNK, stat.S_IFDIR)
 
 Reached = Callable[[int], None]  # receives the offset up to which a file is dealt with
+_Pieces = AsyncGenerator[tuple[int, Buffer], None]
 
 
 class _Place(NamedTuple):
@@ -47,11 +50,21 @@ class _Place(NamedTuple):
     surroundings: Surroundings
 
 
+def download_target(job: SyncJob) -> LocalTree | None:
+    """Return the target of a job that copies from a volume to local files."""
+    target = job.target
+    if not (isinstance(job.source, VolumeTree) and isinstance(target, LocalTree)):
+        return None
+    # COMPAT(0.5): a program's override of `draft` must see every file.
+    return target if type(target).draft is LocalTree.draft else None
+
+
 class FileSync:
     """Compares and copies the files of one job. Several tasks may use it at once."""
 
     def __init__(self, job: SyncJob) -> None:
         self._job = job
+        self._downloads_to = download_target(job)
         self._attributes = AttributeSync(job)
         self._scratch = scratch = Scratch()
         # The first name of a source file is copied, and the others are linked to the copy.
@@ -72,6 +85,7 @@ class FileSync:
     ) -> None:
         """Make `slot`, which holds `present`, equal to the original. Neither is a directory."""
         job = self._job
+        is_resumed = surroundings is not None and surroundings.is_resumed
         reported = 0
 
         def reached(offset: int) -> None:
@@ -82,7 +96,7 @@ class FileSync:
         with job.attempt(slot.path):
             if job.options.lenient and original.kind not in ORDINARY:
                 self._notice(original, "is not a file or directory, skipped")
-            elif present is not None and job.options.existing == "refuse":
+            elif present is not None and job.options.existing == "refuse" and not is_resumed:
                 raise target_exists()
             elif job.options.lenient and present is not None and present.kind not in ORDINARY:
                 raise FsError("it is a device, pipe or socket: remove it first", errno.EEXIST)
@@ -165,6 +179,40 @@ class FileSync:
         replace = self._job.options.existing != "refuse"
         async with self._job.target.draft(slot, replace=replace) as draft:
             yield draft
+        self._forget_replaced(slot)
+
+    @contextlib.asynccontextmanager
+    async def copying(
+        self, original: TreeEntry, slot: TreeSlot, reached: Reached
+    ) -> AsyncIterator[TreeEntry]:
+        """Yield a private copy of the content, which gets its name when the block succeeds."""
+        if self._downloads_to is None or original.kind != stat.S_IFREG:
+            async with self._draft(slot) as draft:
+                yield await self._create(original, draft, reached)
+            return
+        size = 0  # without holes
+
+        async def counted(pieces: _Pieces) -> _Pieces:
+            nonlocal size
+            async with contextlib.aclosing(pieces):
+                async for offset, data in pieces:
+                    size += len(data)
+                    yield offset, data
+
+        replace = self._job.options.existing != "refuse"
+        async with self._downloads_to.resume(slot, replace=replace) as (draft, bases):
+            async with contextlib.AsyncExitStack() as stack:
+                content = await self._open(stack, original, bases)
+                pieces = counted(self._pieces(original, content, reached))
+                async with contextlib.aclosing(pieces):
+                    copy = await draft.write(0, pieces)
+            yield copy
+        self._forget_replaced(slot)
+        reused = content.reused if isinstance(content, ReusingContent) else 0
+        self._job.totals.bytes_reused += reused
+        self._job.totals.bytes_fetched += size - reused
+
+    def _forget_replaced(self, slot: TreeSlot) -> None:
         place = self._scratch.tag(slot.path)
         if key := self._linked.get(place):  # Two operands have the same name.
             self._linked.discard(place)
@@ -242,6 +290,12 @@ class FileSync:
     ) -> TreeEntry:
         job = self._job
         (slot, present, surroundings) = place
+        if present is not None and job.options.existing == "refuse":
+            # The interrupted run has finished this file, unless either side has changed since.
+            if not await self._same_content(original, present, reached):
+                raise target_exists()
+            job.totals.unchanged += 1
+            return present
         if (
             present is not None
             and job.options.existing == "update"
@@ -256,8 +310,7 @@ class FileSync:
                 if (newest := await job.source.refresh(original)).kind == original.kind:
                     original = newest
             source = await self._attributes.as_listed(original)  # It may be removed meanwhile.
-            async with self._draft(slot) as draft:
-                copy = await self._create(original, draft, reached)
+            async with self.copying(original, slot, reached) as copy:
                 inherited = {} if job.options.xattrs else await job.target.xattrs(copy)
                 fresh = EntryState(copy.mode, copy.owner, inherited)
                 replaced = await self._replaced(place)
@@ -323,10 +376,12 @@ class FileSync:
             return original.rdev == copy.rdev
         if original.size != copy.size:
             return False
-        if not job.options.checksum:
+        if job.options.existing == "update" and not job.options.checksum:
             return original.mtime == copy.mtime
         async with contextlib.AsyncExitStack() as stack, job.target.open(copy) as other:
-            content = await self._open(stack, original)
+            local = self._downloads_to
+            bases = stack.enter_context(local.basis(copy)) if local else ()
+            content = await self._open(stack, original, bases)
             if content.size != other.size:
                 return False
             pieces = self._pieces(original, content, reached, other)
@@ -340,9 +395,17 @@ class FileSync:
         with self._job.reading(original.path):
             return await self._job.source.readlink(original)
 
-    async def _open(self, stack: contextlib.AsyncExitStack, original: TreeEntry) -> FileContent:
+    async def _open(
+        self, stack: contextlib.AsyncExitStack, original: TreeEntry, bases: Sequence[int] = ()
+    ) -> FileContent:
+        """Open an original. `bases` are the descriptors of local files that may resemble it."""
         with self._job.reading(original.path):
-            return await stack.enter_async_context(self._job.source.open(original))
+            content = await stack.enter_async_context(self._job.source.open(original))
+        return reusing(content, bases, self._pace, self._piece)
+
+    async def _pace(self, size: int) -> None:
+        if self._limit is not None:
+            await trio.sleep(self._limit.delay(trio.current_time(), size))
 
     async def _pieces(
         self,
@@ -350,7 +413,7 @@ class FileSync:
         content: FileContent,
         reached: Reached,
         other: FileContent | None = None,
-    ) -> AsyncGenerator[tuple[int, Buffer], None]:
+    ) -> _Pieces:
         """Yield (offset, data), and skip holes. With `other`, skip only the holes of both files.
 
         The last piece is empty, and marks the end of the file.
@@ -364,8 +427,8 @@ class FileSync:
                 at, end = min([await content.next_data(at), *ranges])
                 while at < end:
                     length = min(end - at, self._piece - at % self._piece)
-                    if self._limit is not None:
-                        await trio.sleep(self._limit.delay(trio.current_time(), length))
+                    if not isinstance(content, ReusingContent):  # That paces only its fetches.
+                        await self._pace(length)
                     if not (data := await content.read(at, length)):
                         if not lenient:
                             raise source_changed()

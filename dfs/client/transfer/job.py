@@ -48,6 +48,8 @@ class SyncTotals:
     bytes: int = 0  # the sizes of the copied files
     bytes_shared: int = 0  # the part of `bytes` that was copied by reference
     errors: int = 0
+    bytes_fetched: int = 0  # the part of `bytes` that downloads read from the volume; no holes
+    bytes_reused: int = 0  # the part that they found on the local disk instead
 
 
 class SyncObserver(Protocol):

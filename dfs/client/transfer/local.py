@@ -2,10 +2,11 @@
 
 import contextlib
 import errno
+import logging
 import os
 import stat
 from collections import Counter
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from itertools import groupby
 
 import trio
@@ -14,10 +15,12 @@ from dfs.base.codec import Buffer
 from dfs.client.posix import acl
 from dfs.client.posix.attributes import fs_error
 from dfs.client.posix.namespace import Caller
+from dfs.client.transfer.download.partial_files import PartialFile, partial_file
 from dfs.client.transfer.preserve import keeps_xattr
 from dfs.client.transfer.staging import staged_locally
 from dfs.client.transfer.tree import (
     TEMPORARY,
+    FileDraft,
     FileTree,
     TreeEntry,
     TreeListing,
@@ -28,6 +31,8 @@ from dfs.client.transfer.tree import (
 from dfs.errors import FsError
 from dfs.system.scratch import Scratch, ScratchSet, ScratchSorter
 from dfs.system.vfs.mountinfo import KIND, mounts
+
+log = logging.getLogger(__name__)
 
 SMALL = 256 << 10  # bytes up to which a read or write is cheaper than a thread
 
@@ -139,6 +144,44 @@ class LocalTree:
                 raise target_exists()
             if stat.S_ISLNK((made := os.lstat(temporary)).st_mode):
                 self._new_links.add(_entry(path, made).key)
+
+    @contextlib.asynccontextmanager
+    async def resume(
+        self, slot: TreeSlot, *, replace: bool
+    ) -> AsyncIterator[tuple[FileDraft, Sequence[int]]]:
+        """Like `draft`, for a regular file whose incomplete content is kept for the next run.
+
+        Also yields the descriptors of the files that may hold some of the content already.
+        """
+        present = await self.find(slot)
+        with (
+            self.basis(present) as old,
+            self._changing(slot) as path,
+            partial_file(path) as partial,
+        ):
+            if partial is None:
+                async with self.draft(slot, replace=replace) as draft:
+                    yield draft, old
+                return
+            staged = slot._replace(name=os.path.basename(partial.path))
+            yield _ResumedDraft(partial, staged.path), [partial.descriptor, *old]
+            if present is not None:  # or a power failure could destroy both versions
+                await trio.to_thread.run_sync(os.fdatasync, partial.descriptor)
+            if not replace and os.path.lexists(path):
+                raise target_exists()
+
+    @contextlib.contextmanager
+    def basis(self, entry: TreeEntry | None) -> Iterator[Sequence[int]]:
+        """Yield the descriptor of an older copy, unless it is unreadable or itself in a volume."""
+        descriptors = []
+        with contextlib.ExitStack() as stack:
+            if entry and entry.kind == stat.S_IFREG and self.volume_of(entry) is None:
+                opened = _opened(entry.path, os.O_RDONLY | os.O_NONBLOCK)
+                try:
+                    descriptors.append(stack.enter_context(opened))
+                except (FsError, OSError) as e:
+                    log.debug("%r is not reused: %s", entry.path, e)
+            yield descriptors
 
     async def mkdir(self, slot: TreeSlot, mode: int, owner: Caller) -> TreeEntry:
         with self._changing(slot) as path:
@@ -269,6 +312,41 @@ class _Draft:
 
     def _created(self) -> TreeEntry:
         return _entry(self._path, os.lstat(self._pinned))
+
+
+class _ResumedDraft(_Draft):
+    """Writes over whatever an earlier run has left, so that a download needs its room only once."""
+
+    def __init__(self, partial: PartialFile, path: bytes) -> None:
+        super().__init__(partial.path, path)
+        self._descriptor = partial.descriptor
+        self._left = _Content(partial.descriptor)
+
+    async def write(self, size: int, pieces: AsyncIterator[tuple[int, Buffer]]) -> TreeEntry:
+        end = 0
+        async for offset, data in pieces:
+            await self._clear(end, offset)
+            await self._update(offset, data)
+            end = offset + len(data)
+        await self._clear(end, size)
+        size = max(size, end)
+        if os.fstat(self._descriptor).st_size != size:
+            os.ftruncate(self._descriptor, size)
+        os.close(os.dup(self._descriptor))  # A network file system reports failed writes here.
+        return self._created()
+
+    async def _update(self, offset: int, data: Buffer) -> None:
+        if offset >= self._left.size or await self._left.read(offset, len(data)) != bytes(data):
+            await write_at(self._descriptor, offset, data)
+
+    async def _clear(self, start: int, end: int) -> None:
+        """Zero old data where the source has a hole."""
+        while start < min(end, self._left.size):
+            first, stop = await self._left.next_data(start)
+            start = min(stop, end)
+            for at in range(first, start, SMALL):
+                await self._update(at, bytes(min(SMALL, start - at)))
+                await trio.lowlevel.checkpoint()
 
 
 async def write_at(descriptor: int, offset: int, data: Buffer) -> None:

@@ -8,6 +8,7 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
 from typing import NamedTuple
 
 from dfs.base.ids import ROOT_INO
+from dfs.client.transfer.download.partial_files import PARTIAL_NAME
 from dfs.client.transfer.job import SyncJob
 from dfs.client.transfer.tree import (
     TEMPORARY,
@@ -34,6 +35,7 @@ class NameRole(enum.Enum):
     COPIED = "copied"
     EXTRA = "extra"  # Only the target has it, so `delete` removes it.
     TEMPORARY = "temporary"  # An incomplete file that only the target has.
+    PARTIAL = "partial"  # Likewise, but a download may still continue it.
     EXCLUDED = "excluded"
     RESERVED = "reserved"
 
@@ -121,7 +123,8 @@ class NameMatcher:
             is_temporary = (
                 not job.options.lenient and _TEMPORARY.fullmatch(name) and not entry.is_dir
             )
-            if is_temporary and original:
+            is_partial = PARTIAL_NAME.fullmatch(name) and not entry.is_dir
+            if (is_temporary or is_partial) and original:
                 continue
             if self.excludes(relative, original):
                 role = NameRole.EXCLUDED
@@ -130,6 +133,8 @@ class NameMatcher:
                 role = NameRole.RESERVED
             elif self._protects(pair.relative, name, present):
                 role = NameRole.EXCLUDED
+            elif is_partial:
+                role = NameRole.PARTIAL
             elif is_temporary:
                 role = NameRole.TEMPORARY
             else:

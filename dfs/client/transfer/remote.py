@@ -113,10 +113,10 @@ class VolumeTree:
         return {name: await self.fs.getxattr(entry.ino, name) for name in names}
 
     @contextlib.asynccontextmanager
-    async def open(self, entry: TreeEntry) -> AsyncIterator["_Content"]:
+    async def open(self, entry: TreeEntry) -> AsyncIterator["VolumeContent"]:
         handle = await self.fs.open(entry.ino)
         try:
-            yield _Content(self.fs, await self.fs.getattr(entry.ino), handle)
+            yield VolumeContent(self.fs, await self.fs.getattr(entry.ino), handle)
         finally:
             await self.fs.release(handle)
 
@@ -211,10 +211,12 @@ class VolumeTree:
         return self.fs.session.cluster.clock.time_ns()
 
 
-class _Content:
+class VolumeContent:
+    """The `FileContent` of a file in a volume."""
+
     def __init__(self, fs: FileSystem, attr: Attr, handle: int) -> None:
-        self._fs = fs
-        self._ino = attr.ino
+        self.fs = fs
+        self.ino = attr.ino
         self._dataver = attr.dataver
         self._data = range(0)  # found last; a comparison asks again at each hole of the other file
         self.handle = handle
@@ -222,26 +224,31 @@ class _Content:
         _, opened = fs.open_file(handle)
         opened.announce_reads(0, attr.size)
 
+    def is_dirty(self) -> bool:
+        """Whether this client has changes to the file that its extents do not show yet."""
+        file = self.fs.handles.file(self.handle).file
+        return bool(file.buffer) or file.truncating_to >= 0
+
     async def changed(self) -> bool:
-        now = await self._fs.getattr(self._ino)
+        now = await self.fs.getattr(self.ino)
         return (now.size, now.dataver) != (self.size, self._dataver)
 
     async def next_data(self, offset: int) -> tuple[int, int]:
         if self.size <= BLOCK:
             return offset, self.size
         try:
-            start = await self._fs.find_data(self.handle, offset)
+            start = await self.fs.find_data(self.handle, offset)
             if start not in self._data:
-                self._data = range(start, await self._fs.find_hole(self.handle, start))
+                self._data = range(start, await self.fs.find_hole(self.handle, start))
         except FsError as e:
             if e.errno != errno.ENXIO:
                 raise
-            only_holes = (await self._fs.getattr(self._ino)).size >= self.size
+            only_holes = (await self.fs.getattr(self.ino)).size >= self.size
             return self.size if only_holes else offset, self.size
         return min(start, self.size), min(self._data.stop, self.size)
 
     async def read(self, offset: int, length: int) -> Buffer:
-        return await self._fs.read(self.handle, offset, length)
+        return await self.fs.read(self.handle, offset, length)
 
 
 class _Draft:

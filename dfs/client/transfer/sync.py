@@ -9,6 +9,7 @@ sets the attributes of directories, because the other phases change their times.
 
 import contextlib
 import errno
+import os
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from itertools import groupby
@@ -22,7 +23,7 @@ from dfs.base.formatting import count
 from dfs.client.transfer.attributes import AttributeSync, Surroundings
 from dfs.client.transfer.deletion import ExtraEntry, ExtraRemover
 from dfs.client.transfer.directories import DirectorySync
-from dfs.client.transfer.files import FileSync
+from dfs.client.transfer.files import FileSync, download_target
 from dfs.client.transfer.job import SourceError, SyncJob
 from dfs.client.transfer.local import LocalTree
 from dfs.client.transfer.matching import (
@@ -35,6 +36,7 @@ from dfs.client.transfer.matching import (
 )
 from dfs.client.transfer.operands import resolve_operands, type_conflict
 from dfs.client.transfer.overlap import refuse_link_to_itself
+from dfs.client.transfer.resumption import is_unfinished_copy
 from dfs.client.transfer.staging import CLEANUP_TIMEOUT
 from dfs.client.transfer.tree import TreeEntry, TreeSlot
 from dfs.client.transfer.workers import LOCAL_WORKERS, WORKERS
@@ -71,6 +73,7 @@ class TreeSync:
         self._directories = DirectorySync(job, self._matcher, scratch)
         self._remover = ExtraRemover(job, self._matcher, scratch)
         self._extras = ScratchList[ExtraEntry]()
+        self._partial_files = ScratchList[ExtraEntry]()
         self._blocked = ScratchList[_Pair]()  # files whose place is taken by one of the extras
 
     async def run(self, sources: Sequence[bytes], target: bytes, *, into: bool = False) -> None:
@@ -119,6 +122,8 @@ class TreeSync:
                 self._explain_skipped_deletion()
         elif has_deleted or await self._delete_extras(self._extras):
             await self._copy_blocked()
+        if not self._job.totals.errors:
+            await self._remove_partial_files()
         if not options.dry_run:
             await self._directories.finish()
             if not self._job.totals.errors:
@@ -234,6 +239,7 @@ class TreeSync:
             both = DirectoryPair(original, copy, pair.relative)
             is_new = False
             copy, inside = await self._directories.enter(both, around)
+            inside = inside._replace(is_resumed=around.is_resumed or await self._resumes(both))
         else:
             try:
                 (copy, inside), is_new = await self._make_directory(pair, around), True
@@ -251,6 +257,12 @@ class TreeSync:
                 await self._pass_over(name)
         return pairs
 
+    async def _resumes(self, pair: DirectoryPair) -> bool:
+        job = self._job
+        if pair.relative or download_target(job) is None:
+            return False
+        return await is_unfinished_copy(job.target, pair.copy, job.source, pair.original)
+
     async def _pass_over(self, name: NameMatch) -> None:
         """Deal with a name that is not copied."""
         if name.original is not None:
@@ -263,6 +275,19 @@ class TreeSync:
                 self._extras.append(extra)
             elif name.role is NameRole.TEMPORARY and self._is_abandoned(name.present):
                 await self._remover.remove(extra)
+            elif name.role is NameRole.PARTIAL:
+                self._partial_files.append(extra)
+
+    async def _remove_partial_files(self) -> None:
+        """Remove the abandoned files of downloads that this run has not continued."""
+        is_download = download_target(self._job) is not None
+        for extra in self._partial_files:
+            with self._job.attempt(extra.slot.path):
+                left = await self._job.target.find(extra.slot)
+                if left is None or not self._is_abandoned(left):
+                    continue
+                if self._options.delete or (is_download and left.owner.uid == os.geteuid()):
+                    await self._remover.remove(extra)
 
     def _is_abandoned(self, temporary: TreeEntry) -> bool:
         """Without `delete`, another copy may be writing into the same directory."""

@@ -261,6 +261,39 @@ GATHER = Method(
 )
 
 
+def _is_span(value: object) -> bool:
+    if type(value) is not tuple or tuple(map(type, value)) != (int, int):
+        return False
+    offset, length = value
+    return bool(offset >= 0 and length > 0)
+
+
+_SPANS = many("(offset, length)", ArgumentType("a range of bytes", _is_span))
+
+
+class ChunkDigestRequest(NamedTuple):
+    chunk_id: Hash
+    ranges: Annotated[tuple[tuple[int, int], ...], _SPANS]
+
+
+class ChunkDigestReply(NamedTuple):
+    digests: tuple[bytes, ...]
+
+
+DIGEST = Method(
+    "chunk.digest",
+    ChunkDigestRequest,
+    ChunkDigestReply,
+    senders=ANYBODY,
+    needs=Permission.NOTHING,
+    repeatable=True,
+    about="Returns a digest for each of up to 2,048 ranges of a chunk or data fragment, of 4 MiB in"
+    " all. Each range lies within one block or page (`dfs/chunks/fingerprints.py`). Errors:"
+    " NotFound, Corrupt, InvalidArgument. Servers of release 0.5 or older reply with"
+    " UnknownMethod.",
+)
+
+
 class ChunkQueueRequest(NamedTuple):
     writes: Flag
 

@@ -209,7 +209,7 @@ def test_transfers_between_volumes_lose_no_concurrent_write(cluster, fs, top, mo
     fs.chmod(f"{top}/a", 0o600)
     with pytest.raises(FileNotFoundError, match="no volume"):
         fs.copy(top, "misspelled/d", recursive=True)
-    read, last = remote._Content.read, fs.info(f"{top}/b")["ino"]
+    read, last = remote.VolumeContent.read, fs.info(f"{top}/b")["ino"]
     for name, code in ("a", errno.EBUSY), ("b", errno.EBUSY), ("new", errno.ENOTEMPTY):
 
         async def read_and_write(content, *args, name=name):
@@ -218,7 +218,7 @@ def test_transfers_between_volumes_lose_no_concurrent_write(cluster, fs, top, mo
                 await write_path(content._fs, f"{top}/{name}".removeprefix("data").encode(), b"2")
             return data
 
-        monkeypatch.setattr(remote._Content, "read", read_and_write)
+        monkeypatch.setattr(remote.VolumeContent, "read", read_and_write)
         with pytest.raises(OSError, match=top) as raised:
             fs.mv(top, f"far/{name}")
         assert (raised.value.errno, fs.cat(f"{top}/{name}")) == (code, b"2")

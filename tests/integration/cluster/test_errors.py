@@ -73,14 +73,16 @@ def test_an_interrupted_put_leaves_nothing(volume, number, status):
 
 
 @pytest.mark.full
-def test_an_interrupted_get_leaves_nothing(volume, tmp_path):
+def test_an_interrupted_get_leaves_only_its_partial_file(volume, tmp_path):
     volume.dfs("put", "-", "v:/big", input=os.urandom(64 << 20), text=False)
     with started(volume, "get", "v:/big", tmp_path / "big") as getting:
         wait_until(lambda: list(tmp_path.iterdir()) or getting.poll() is not None, what="a file")
         getting.send_signal(signal.SIGTERM)
         if getting.wait(15):  # it may have been done already
             assert getting.returncode == 143
-            assert list(tmp_path.iterdir()) == []
+            assert list(tmp_path.iterdir()) == list(tmp_path.glob(".dfs-get-*"))
+    volume.dfs("get", "-f", "v:/big", tmp_path / "big")
+    assert list(tmp_path.iterdir()) == [tmp_path / "big"]
 
 
 @pytest.mark.full

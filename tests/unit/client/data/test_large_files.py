@@ -11,7 +11,7 @@ import trio
 
 from dfs.client.data import contents
 from dfs.client.locations import first_chunks
-from dfs.client.transfer.remote import _Content
+from dfs.client.transfer.remote import VolumeContent
 from dfs.errors import FsError
 from dfs.metadata.leader.checkpoints.checkpoint import build_tree
 from dfs.volume import entries, extents, holes, items
@@ -84,7 +84,7 @@ async def test_seeking_a_hole_needs_no_room_for_the_whole_file():
 async def test_a_comparison_with_a_sparse_file_seeks_through_a_dense_one_once():
     async with large_file() as (leader, fs, handle):
         leader.blobs.stored.fetches_left = 2 * len(dense_tree().nodes)
-        content = _Content(fs, await fs.getattr(INO), handle)
+        content = VolumeContent(fs, await fs.getattr(INO), handle)
         for at in range(5):
             assert await content.next_data(at) == (at, SIZE)
 

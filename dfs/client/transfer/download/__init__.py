@@ -1,0 +1,1 @@
+"""Lets a download fetch only the bytes that the local disk lacks."""

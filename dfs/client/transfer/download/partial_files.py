@@ -1,0 +1,136 @@
+"""The incomplete file of a download, which outlives a failure so that the next run can reuse it.
+
+Its name depends only on the user and on the final name, so a run finds it after a reboot too. The
+writer holds an flock(2) on it. Concurrent downloads to one name each take the next of a few names.
+
+Nothing records how far the file has got or what its source was, because the next run verifies every
+byte that it reuses. The file therefore needs no fsync.
+"""
+
+import contextlib
+import fcntl
+import logging
+import os
+import re
+import stat
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from dfs.base.hashing import digest
+
+log = logging.getLogger(__name__)
+
+PREFIX = b".dfs-get-"
+PARTIAL_NAME = re.compile(re.escape(PREFIX) + b"[0-9a-f]{16}")
+NAMES = 4  # for one target
+WORTH_KEEPING = 64 << 10  # bytes; less than a block can rarely be verified
+
+
+class PartialFile(NamedTuple):
+    """A locked file that only this user can open."""
+
+    path: bytes
+    descriptor: int
+
+
+def partial_paths(target: bytes) -> list[bytes]:
+    """Return the paths that this user's partial files for a target can have."""
+    directory, name = os.path.split(target)
+    stem = PREFIX + digest(b"%d/%s" % (os.geteuid(), name)).hex()[:15].encode()
+    return [os.path.join(directory, b"%s%x" % (stem, number)) for number in range(NAMES)]
+
+
+@contextlib.contextmanager
+def partial_file(target: bytes) -> Iterator[PartialFile | None]:
+    """Yield a leftover or a new file, which becomes `target` if the block succeeds.
+
+    Yields None if all names are taken, or if the file system has no locks.
+    """
+    paths = partial_paths(target)
+    file = next(filter(None, map(_adopt, paths)), None)
+    file = file or next(filter(None, map(_create, paths)), None)
+    if file is None:
+        yield None
+        return
+    try:
+        yield file
+        os.rename(file.path, target)
+    except BaseException:
+        status = os.fstat(file.descriptor)
+        if _has_its_name(file) and (status.st_size < WORTH_KEEPING or not _is_private(status)):
+            os.unlink(file.path)
+        raise
+    finally:
+        os.close(file.descriptor)
+    for leftover in filter(None, map(_adopt, paths)):
+        try:
+            os.unlink(leftover.path)
+        finally:
+            os.close(leftover.descriptor)
+
+
+def _create(path: bytes) -> PartialFile | None:
+    try:
+        file = PartialFile(path, os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600))
+    except FileExistsError:
+        return None
+    with contextlib.ExitStack() as cleanup:
+        cleanup.callback(os.close, file.descriptor)
+        try:
+            if _lock(file):
+                cleanup.pop_all()
+                return file
+        except OSError as e:
+            log.debug("%r cannot be locked: %s", path, e)
+            os.unlink(path)
+    return None
+
+
+def _adopt(path: bytes) -> PartialFile | None:
+    """Lock a leftover of this user. Anything else under the name is left alone."""
+    if not os.access(path, os.F_OK, effective_ids=True):
+        return None
+    with contextlib.ExitStack() as cleanup:
+        try:
+            found = os.lstat(path)
+            if not _is_ours(found):
+                return None
+            access = os.O_RDWR if found.st_mode & stat.S_IWUSR else os.O_RDONLY
+            file = PartialFile(path, os.open(path, access | os.O_NOFOLLOW | os.O_NONBLOCK))
+            cleanup.callback(os.close, file.descriptor)
+            if not _is_ours(os.fstat(file.descriptor)) or not _lock(file):
+                return None
+            if _is_private(os.fstat(file.descriptor)):
+                cleanup.pop_all()
+                return file
+            # Its run was killed just before the rename. Other users may have opened it since, and
+            # would see whatever is written to it now.
+            os.unlink(path)
+        except OSError as e:
+            log.debug("%r is not reused: %s", path, e)
+    return None
+
+
+def _lock(file: PartialFile) -> bool:
+    try:
+        fcntl.flock(file.descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    # Between the open and the lock, the previous holder may have made this file the target.
+    return _has_its_name(file)
+
+
+def _has_its_name(file: PartialFile) -> bool:
+    try:
+        return os.path.samestat(os.lstat(file.path), os.fstat(file.descriptor))
+    except FileNotFoundError:
+        return False
+
+
+def _is_ours(status: os.stat_result) -> bool:
+    """A second link may be another user's attempt to have one of our files overwritten."""
+    return stat.S_ISREG(status.st_mode) and status.st_uid == os.geteuid() and status.st_nlink == 1
+
+
+def _is_private(status: os.stat_result) -> bool:
+    return _is_ours(status) and stat.S_IMODE(status.st_mode) == 0o600
