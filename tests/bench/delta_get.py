@@ -1,4 +1,4 @@
-"""Bytes on the client's link when `dfs get` finds an older or incomplete local copy.
+"""Bytes on the client's link when `dfs get` finds an older local copy.
 
 Three nodes with TLS and a client have a network namespace each. The file is incompressible. Each
 change covers 1 % of it, in ten unaligned places. The optional argument is the file's size in MiB.
@@ -6,7 +6,6 @@ change covers 1 % of it, in ten unaligned places. The optional argument is the f
 
 import filecmp
 import os
-import resource
 import sys
 import tempfile
 from pathlib import Path
@@ -36,17 +35,16 @@ def measure(cluster, top, size):
     original = top / "original"
     copy = top / "copy"
 
-    def counters():
+    def link_bytes():
         traffic = cluster.rig["client"].traffic()
-        usage = resource.getrusage(resource.RUSAGE_CHILDREN)
-        return traffic.sent + traffic.received, usage.ru_utime + usage.ru_stime
+        return traffic.sent + traffic.received
 
     def get(label):
-        before = counters()
+        before = link_bytes()
         report = cluster.dfs("get", "-f", "v:/f", copy, beside="client", timeout=600).stdout
-        moved, seconds = (now - then for now, then in zip(counters(), before, strict=True))
+        moved = link_bytes() - before
         assert filecmp.cmp(original, copy, shallow=False)
-        print(f"{label}: {moved / MIB:.1f} MiB, {seconds:.1f} CPU s; {report.strip()}", flush=True)
+        print(f"{label}: {moved / MIB:.1f} MiB; {report.strip()}", flush=True)
 
     with original.open("wb") as file:
         file.writelines(os.urandom(MIB) for _ in range(size // MIB))

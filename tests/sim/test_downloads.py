@@ -1,5 +1,7 @@
 """Downloads onto older and incomplete local copies, from simulated chunkservers."""
 
+# ruff: noqa: ASYNC230, ASYNC240 - blocking calls keep the virtual clock still
+
 import errno
 import os
 from contextlib import asynccontextmanager
