@@ -197,11 +197,11 @@ async def test_planted_files_are_never_written():
     os.link("other", hard)
     os.chown(foreign := leave(b"", 2), 7, 7)
     (exposed := leave(b"", 3)).chmod(0o644)
-    with exposed.open("rb") as spy:
+    with exposed.open("rb") as spy, foreign.open("rb") as owner:
         async with stored(b"secret") as source:
             await source.get()
-        assert not spy.read()
-    assert not any(Path(path).read_bytes() for path in ("one", "other", foreign))
+        assert spy.read() == owner.read() == b""
+    assert not any(Path(path).read_bytes() for path in ("one", "other"))
     assert (TARGET.read_bytes(), TARGET.stat().st_uid) == (b"secret", 0)
 
 

@@ -158,12 +158,14 @@ def test_flipped_bytes_in_a_segment_are_never_read(cluster, tmp_path):
         flip_a_byte(big, at)
     cluster.up("node2")
     for _ in range(4):
+        (tmp_path / "out").unlink(missing_ok=True)  # or its data would be reused, and not read
         cluster.dfs("get", "v:/in", tmp_path / "out", "--force")
         assert (tmp_path / "out").read_bytes() == data
 
     # Each reader chooses its own replica, so force one to read from node2.
     for n in ("node1", "node3"):
         cluster.kill(n, ["chunkserver"])
+    (tmp_path / "out").unlink(missing_ok=True)  # or its data would be reused, and not read
     cluster.dfs("get", "v:/in", tmp_path / "out", "--force", check=False, timeout=200)
     cluster.up()
 
@@ -176,6 +178,7 @@ def test_flipped_bytes_in_a_segment_are_never_read(cluster, tmp_path):
     wait_until(
         lambda: cluster.dfs("fsck", "v", "--all-copies", check=False).returncode == 0, 60, "repair"
     )
+    (tmp_path / "out").unlink(missing_ok=True)  # or its data would be reused, and not read
     cluster.dfs("get", "v:/in", tmp_path / "out", "--force")
     assert (tmp_path / "out").read_bytes() == data
 

@@ -87,24 +87,24 @@ def _create(path: bytes) -> PartialFile | None:
 
 
 def _adopt(path: bytes) -> PartialFile | None:
-    """Lock a leftover of this user. Anything else under the name is left alone."""
+    """Lock a private leftover of this user. Any other unused file is removed if possible."""
     if not os.access(path, os.F_OK, effective_ids=True):
         return None
     with contextlib.ExitStack() as cleanup:
         try:
             found = os.lstat(path)
-            if not _is_ours(found):
+            if not stat.S_ISREG(found.st_mode):
                 return None
-            access = os.O_RDWR if found.st_mode & stat.S_IWUSR else os.O_RDONLY
+            access = os.O_RDWR if _is_private(found) else os.O_RDONLY
             file = PartialFile(path, os.open(path, access | os.O_NOFOLLOW | os.O_NONBLOCK))
             cleanup.callback(os.close, file.descriptor)
-            if not _is_ours(os.fstat(file.descriptor)) or not _lock(file):
+            if not _lock(file):
                 return None
-            if _is_private(os.fstat(file.descriptor)):
+            if access == os.O_RDWR and _is_private(os.fstat(file.descriptor)):
                 cleanup.pop_all()
                 return file
-            # Its run was killed just before the rename. Other users may have opened it since, and
-            # would see whatever is written to it now.
+            # It was planted, or its run was killed after setting the final owner and mode. Other
+            # users may have it open, and would see whatever is written to it now.
             os.unlink(path)
         except OSError as e:
             log.debug("%r is not reused: %s", path, e)
@@ -127,10 +127,10 @@ def _has_its_name(file: PartialFile) -> bool:
         return False
 
 
-def _is_ours(status: os.stat_result) -> bool:
-    """A second link may be another user's attempt to have one of our files overwritten."""
-    return stat.S_ISREG(status.st_mode) and status.st_uid == os.geteuid() and status.st_nlink == 1
-
-
 def _is_private(status: os.stat_result) -> bool:
-    return _is_ours(status) and stat.S_IMODE(status.st_mode) == 0o600
+    """A second link may be another user's attempt to have one of our files overwritten."""
+    return (
+        status.st_mode == stat.S_IFREG | 0o600
+        and status.st_uid == os.geteuid()
+        and status.st_nlink == 1
+    )
