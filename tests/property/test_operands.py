@@ -13,6 +13,7 @@ import glob
 import os
 import subprocess
 import tempfile
+from itertools import permutations
 from pathlib import Path
 from unittest import mock
 
@@ -35,7 +36,7 @@ PATHS = st.builds(str.__add__, st.sampled_from(NAMES), st.sampled_from(ENDINGS))
 SOURCES = st.sampled_from(NAMES) | PATHS | st.sampled_from([".", "[ab]/f", "[ab]/.", "a/*", "*.no"])
 TARGETS = st.sampled_from(["empty", "b", "b/", "to-sub", "."]) | PATHS
 COPIES = ["put -f", "put -rf", "get -f", "get -rf", "cp -f", "cp -rf"]
-COMMANDS = [*COPIES, "mv -g", "rm -g", "rm -g -r", "rm -g -rf", "mkdir", "mkdir -p"]
+COMMANDS = [*COPIES, "mv", "rm", "rm -r", "rm -rf", "mkdir", "mkdir -p"]
 
 
 def build_locally(root, label):
@@ -107,13 +108,17 @@ def expanded(top, operands):
 
 def gnu_words(verb, flags, operands):
     if verb in ("mv", "rm", "mkdir"):
-        return [verb, *(flag for flag in flags if flag != "-g"), *operands]
+        return [verb, *flags, *operands]
     writes_through = os.path.isfile(operands[-1])
     return ["cp", "-H", *flags, *([] if writes_through else ["--remove-destination"]), *operands]
 
 
-def is_comparable(verb, operands):
+def is_comparable(verb, operands, has_patterns):
     *sources, target = operands
+    if verb == "rm" and has_patterns:  # It skips a match that it has removed already.
+        real = [Path(path).resolve() for path in operands]
+        if any(one.is_relative_to(other) for one, other in permutations(real, 2)):
+            return False
     if verb == "rm":  # rm(1) empties the directory behind `link/`.
         return not any(path.endswith("to-sub/") for path in operands)
     if verb in ("mv", "mkdir"):
@@ -127,6 +132,8 @@ def is_comparable(verb, operands):
         return True
     if target.endswith("dangling"):  # Like cp(1) without --remove-destination, it refuses.
         return False
+    if os.path.islink(f"{target}/to-f") and any(path.endswith("to-f") for path in sources):
+        return False  # --remove-destination would remove the source.
     # cp(1) leaves a partial copy of a directory in itself.
     into = Path(target).resolve()
     return not any(map(into.is_relative_to, directories))
@@ -143,11 +150,14 @@ def compare(command, sources, target, require=assume):
         untouched = look_locally(home / "gnu-volume")
         operands = expanded(local if verb == "put" else volume, sources)
         operands += [f"{local if verb == 'get' else volume}/{path}" for path in targets]
-        require(is_comparable(verb, operands))
+        has_patterns = any(map(glob.has_magic, sources))
+        require(is_comparable(verb, operands, has_patterns))
         gnu = subprocess.run(gnu_words(verb, flags, operands), capture_output=True, check=False)
 
         words = expanded(ours, sources) if verb == "put" else [f"v:{path}" for path in sources]
         words += [f"{ours}/{path}" if verb == "get" else f"v:{path}" for path in targets]
+        if has_patterns and verb in ("mv", "rm"):
+            flags.append("--glob")
         status, tree = dfs(verb, *flags, *words)
         assert status == gnu.returncode, gnu.stderr
         assert (tree or untouched) == look_locally(home / "gnu-volume")
@@ -166,7 +176,7 @@ def must_compare(is_possible):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("command", ["put -rf", "get -rf", "cp -rf", "mv -g"])
+@pytest.mark.parametrize("command", ["put -rf", "get -rf", "cp -rf", "mv"])
 @pytest.mark.parametrize(
     "operands",
     [
@@ -196,6 +206,7 @@ def test_well_known_forms_agree_with_coreutils(command, operands):
         ("rm -f v:a/*", 0, "--glob expands patterns"),
         ("mv v:to-f v:f", 1, "are the same file"),
         ("mv -n v:f v:a", 1, "a/f exists already"),
+        ("cp -f v:to-f v:", 1, "onto itself"),
         ("cp -rf v:a/. v:a/sub", 1, "overlaps"),
     ],
 )

@@ -9,11 +9,12 @@ from typing import TYPE_CHECKING
 import click
 
 from dfs.cli.common.at import at_option
+from dfs.cli.common.each_operand import on_each
 from dfs.cli.common.invocation import cluster_option, json_option, writing_stdout
 from dfs.cli.common.location import LOCATION, VolumeLocation
 from dfs.cli.common.units import limit_of_bytes, parse_value
 from dfs.cli.display.json_array import json_array
-from dfs.cli.files.file_cmd import attributes_json, on_each, print_name
+from dfs.cli.files.file_cmd import attributes_json, print_name
 
 if TYPE_CHECKING:
     from dfs.cli.display.problems import ErrorReporter

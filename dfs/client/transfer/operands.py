@@ -97,6 +97,10 @@ async def resolve_operands(
         raise FsError("it is a symbolic link to nothing: remove it first", errno.EEXIST)
     if slot.name and slot.directory == present:
         present = await job.target.find(slot)
+        if present and present.kind == stat.S_IFLNK and job.source is job.target:
+            holder = await job.source.resolve(os.path.dirname(source.rstrip(b"/")) or b".")
+            if holder.identity == slot.directory.identity:
+                raise FsError("a symbolic link cannot be copied onto itself", errno.EINVAL)
     if present is not None and present.is_dir != original.is_dir:
         raise type_conflict(present)
     if present is not None and present.kind not in (original.kind, stat.S_IFREG, stat.S_IFLNK):
