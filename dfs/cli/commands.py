@@ -57,11 +57,15 @@ SECTIONS = {
         "watch": ("files.watch_cmd", "Print the changes below a path as they happen."),
         "ls": ("files.file_cmd", "List a directory of a volume."),
         "cat": ("files.file_cmd", "Write files of a volume to standard output."),
+        "tail": ("files.tail_cmd", "Print the end of files, or follow their growth."),
         "stat": ("files.file_cmd", "Show the attributes of a file in a volume."),
         "where": ("files.where_cmd", "Show which servers have the data of a file."),
         "mkdir": ("files.entry_cmd", "Create directories in a volume."),
         "mv": ("files.entry_cmd", "Rename or move a file within a volume."),
         "rm": ("files.entry_cmd", "Remove files or directories from a volume."),
+        "chmod": ("files.permission_cmd", "Change the permissions of files in a volume."),
+        "chown": ("files.permission_cmd", "Change the owner or the group of files in a volume."),
+        "df": ("files.df_cmd", "Show the size and the free space of volumes."),
         "du": ("files.file_cmd", "Show the total size of the files under a path."),
     },
     "Snapshot and backup commands": {
@@ -121,6 +125,7 @@ SECTIONS = {
     },
     "Other commands": {
         "sim": ("monitoring.sim_cmd", "Run the deterministic simulator of the protocols."),
+        "help": ("help_cmd", "Describe a command."),
         "version": ("commands", "Show the release number and the commit."),
     },
 }
@@ -233,7 +238,7 @@ def cli(cluster_path: str | None, timeout: float | None, zone: str | None) -> No
     Select the cluster with --cluster or the environment variable DFS_CLUSTER. Without either,
     dfs tries ./.demo/cluster.json, ./cluster.json, the current context (`dfs context`) and
     /etc/dfs/cluster.json, in that order. A path in a volume is written VOLUME:/PATH.
-    `dfs COMMAND --help` describes a command.
+    `dfs help COMMAND` describes a command.
 
     A DURATION is written as 90s, 15m or 1h30m, and a bare number means seconds. In a group such as
     `dfs volume`, `delete`, `remove` and `rm` mean the same, and so do `list` and `ls`.

@@ -59,6 +59,7 @@ ROOT = Caller(0, 0)
 SPACE_RETRY_DELAY = 0.5  # seconds between the attempts of an unmount that waits for free space
 NEWS = 1_500_000_000  # COMPAT(0.3): nanoseconds by which a view may lag
 HELD = 4096  # open orphans that are listed to the leader; with more, it must assume any
+STATFS_BLOCK = 4096  # bytes; programs see the sizes of `FsStats` rounded down to this
 SCAN = 256  # directory entries per read
 
 

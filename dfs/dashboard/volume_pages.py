@@ -27,7 +27,7 @@ _ORDERS: dict[str, Callable[[VolumeSummary], str | float | tuple[str, int]]] = {
     "name": lambda volume: volume.name.lower(),
     "state": lambda volume: [*VolumeCondition].index(volume.health.state),
     "scheme": lambda volume: (volume.erasure or "", volume.copies),
-    "size": lambda volume: volume.bytes or 0,
+    "size": lambda volume: volume.counted_bytes,
     "quota": _quota_share,
     "files": lambda volume: volume.inodes or 0,
     "mounts": lambda volume: len(volume.clients),

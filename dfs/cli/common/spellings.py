@@ -10,7 +10,6 @@ GUESSES = {
     ("cli", "status"): "cluster status",
     ("cli", "init"): "cluster init",
     ("cli", "unmount"): "umount",
-    ("cli", "help"): "--help",
     ("cli", "list"): "ls",
     ("cli", "delete"): "rm",
     ("cli", "remove"): "rm",
@@ -50,6 +49,8 @@ class CommandGroup(click.Group):
     def _advice(self, ctx: click.Context, word: str) -> str:
         from difflib import get_close_matches
 
+        if word == "help":
+            return f" Did you mean `{ctx.command_path} --help`?"
         for synonym in _synonyms(word):
             if command := GUESSES.get((self.name or "", synonym)):
                 return f" Did you mean `dfs {command}`?"

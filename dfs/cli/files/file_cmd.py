@@ -1,6 +1,5 @@
 """The commands that show a volume's files without a mount: ls, cat, stat and du."""
 
-import errno
 import os
 import stat as stat_bits
 import sys
@@ -22,12 +21,12 @@ from dfs.cli.common.invocation import (
 from dfs.cli.common.location import LOCATION, VolumeLocation
 from dfs.cli.display.json_array import echo_json_items
 from dfs.cli.display.progress_line import ProgressLine
-from dfs.errors import FsError
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from dfs.cli.display.problems import ErrorReporter
+    from dfs.cli.files.listing import ListingSection
     from dfs.client.filesystem import FileSystem
     from dfs.client.posix.attributes import Attr
 
@@ -99,7 +98,22 @@ def _on_volume(
     "-h", "--human-readable", is_flag=True, help="With -l: print sizes with units, such as 1.5 MiB."
 )
 @click.option("-R", "--recursive", is_flag=True, help="List subdirectories too, as relative paths.")
+@click.option(
+    "-a",
+    "--all",
+    "dots",
+    is_flag=True,
+    help="Also list . and .. of each operand. Other names with a leading dot are always listed.",
+)
+@click.option(
+    "-t",
+    "by_time",
+    is_flag=True,
+    help="Sort by modification time, newest first. With -R, the whole tree is sorted as one list.",
+)
+@click.option("-r", "--reverse", is_flag=True, help="Reverse the order of the entries.")
 @click.argument("place", type=LOCATION, metavar="VOLUME:/PATH")
+@click.argument("others", type=LOCATION, nargs=-1, metavar="[VOLUME:/PATH]...")
 def ls(
     cluster_path: str | None,
     as_json: bool,
@@ -108,70 +122,66 @@ def ls(
     directory: bool,
     human_readable: bool,
     recursive: bool,
+    dots: bool,
+    by_time: bool,
+    reverse: bool,
     place: VolumeLocation,
+    others: tuple[VolumeLocation, ...],
 ) -> None:
-    """List a directory of a volume, or show one file.
+    """List directories of a volume, or show single files.
 
-    For a pattern, the matches themselves are listed, with their paths.
+    For a pattern, the matches themselves are listed, with their paths. With several operands, the
+    files come first, and then each directory under a heading, in the order given.
 
     \b
     Examples:
-      dfs ls -l photos:/docs
+      dfs ls -ltrh photos:/docs
       dfs ls 'photos:/**/*.jpg'
       dfs ls --at "2 hours ago" photos:/docs
     """
+    from dfs.cli.files.listing import ListingOptions, OperandListing
 
-    from dfs.cli.common.lookup import expand_locations, lstat_location, prefix_errors, stat_location
-    from dfs.client.paths import walk
-    from dfs.system.scratch import Scratch, ScratchSet
-    from dfs.system.scratch_list import ScratchList
+    listing = OperandListing(
+        ListingOptions(
+            dots=dots, directory=directory, recursive=recursive, by_time=by_time, reverse=reverse
+        )
+    )
 
-    entries: ScratchList[tuple[bytes, Attr]] = ScratchList()
+    async def work(fs: "FileSystem", operand: VolumeLocation, _: "ErrorReporter") -> None:
+        await listing.add(fs, operand)
 
-    async def work(fs: "FileSystem") -> None:
-        line = ProgressLine(f"listing {place}", lambda: count(len(entries), "name"))
-        with prefix_errors(place), line:
-            matches = await expand_locations(fs, place)
-            if len(matches) > 1 or matches[0] != place:
-                depth = None if recursive and not directory else 0
-                walked = ScratchSet[bytes](scratch := Scratch())
-                for match in matches:
-                    if scratch.tag(match.path) not in walked:
-                        attr = await lstat_location(fs, match)
-                        async for entry in walk(fs, match.path, attr, max_depth=depth):
-                            entries.append(entry)
-                            if depth is None:  # A later match may be below this one.
-                                walked.add(scratch.tag(entry[0]))
-                return
-            try:
-                attr = await stat_location(fs, place, follow=not directory)
-            except FsError as e:
-                if e.errno not in (errno.ENOENT, errno.ELOOP):
-                    raise
-                attr = await lstat_location(fs, place)  # a dangling link
-            if directory or not attr.is_dir:
-                entries.append((place.name or b"/", attr))
-                return
-            async for entry in walk(fs, b"", attr, max_depth=None if recursive else 1):
-                if entry[0]:
-                    entries.append(entry)
+    problems = on_each(cluster_path, (place, *others), work, at=at, globs=False)
+    if not as_json:
+        for number, section in enumerate(listing.sections()):
+            if number:
+                click.echo()
+            _print_section(section, several=bool(others), long=long, with_units=human_readable)
+    elif not listing.is_empty:
+        echo_json_items(
+            {"name": os.fsdecode(name), **attributes_json(attr), "path": path}
+            for section in listing.sections()
+            for name, path, attr in section.entries
+        )
+    problems.finish()
 
+
+def _print_section(
+    section: "ListingSection", *, several: bool, long: bool, with_units: bool
+) -> None:
     def size(attr: "Attr") -> str:
-        return human_size(attr.size) if human_readable and not attr.is_dir else str(attr.size)
+        return human_size(attr.size) if with_units and not attr.is_dir else str(attr.size)
 
-    _on_volume(cluster_path, place.volume, work, at=at)
-    if as_json:
-        echo_json_items({"name": os.fsdecode(name), **attributes_json(a)} for name, a in entries)
-        return
-    width = max((len(size(attr)) for _, attr in entries), default=0) if long else 0
-    for name, attr in entries:
+    if several and section.directory is not None:
+        print_name(os.fsencode(f"{section.directory.text}:"))
+    width = max((len(size(entry.attr)) for entry in section.entries), default=0) if long else 0
+    for name, path, attr in section.entries:
         if long:
             click.echo(
                 f"{stat_bits.filemode(attr.st_mode)} {attr.nlink:3} {attr.uid:5} {attr.gid:5} "
                 f"{size(attr):>{width}} {local_time(attr.mtime)} ",
                 nl=False,
             )
-        print_name(name)
+        print_name(os.fsencode(path) if several and section.directory is None else name)
 
 
 @click.command()
@@ -245,6 +255,9 @@ def stat(cluster_path: str | None, as_json: bool, at: str | None, place: VolumeL
     help="Accepted for compatibility with du(1). Sizes always have units.",
 )
 @click.option(
+    "-s", "--summarize", is_flag=True, help="Show only the total of each path. This is the default."
+)
+@click.option(
     "-d",
     "--max-depth",
     type=click.IntRange(0),
@@ -264,6 +277,7 @@ def du(
     as_json: bool,
     at: str | None,
     human_readable: bool,
+    summarize: bool,
     max_depth: int,
     fast: bool,
     places: tuple[VolumeLocation, ...],
@@ -282,6 +296,8 @@ def du(
     from dfs.system.scheduling.pacing import Paced
     from dfs.system.scratch_list import ScratchList
 
+    if summarize and max_depth:
+        raise click.UsageError("--summarize and --max-depth exclude each other")
     if fast and at is not None:
         raise click.UsageError("--fast knows only the present state of a volume: omit it or --at")
     sums = ScratchList[DirectoryUsageJson]()

@@ -4,6 +4,7 @@ import contextlib
 import os
 from collections.abc import Callable
 from fnmatch import fnmatchcase
+from functools import partial
 from typing import TYPE_CHECKING
 
 import click
@@ -38,9 +39,12 @@ def _time(text: str) -> int:
     from dfs.base.clock import SystemClock
     from dfs.client.history import timespec
 
-    moment = parse_value(lambda typed: timespec.parse(typed, SystemClock().time_ns()), text)
+    parse = partial(timespec.parse, now=SystemClock().time_ns())
+    moment = parse_value(parse, text)
     if moment is None:
-        raise click.BadParameter(f'{text!r} is not a time, such as "2 days ago" or 2026-12-23')
+        moment = parse_value(parse, f"{text} ago")
+    if moment is None:
+        raise click.BadParameter(f'{text!r} is not a time, such as 30d, "2 days ago" or 2026-12-23')
     return moment
 
 
@@ -75,7 +79,7 @@ def _time(text: str) -> int:
     multiple=True,
     type=_time,
     metavar="TIME",
-    help='Modified after TIME, such as "2 days ago".',
+    help='Modified after TIME, such as 2026-12-23, "2 days ago" or just 2d.',
 )
 @click.option("--older", multiple=True, type=_time, metavar="TIME", help="Not modified after TIME.")
 @click.option("--max-depth", type=click.IntRange(0), metavar="N", help="Descend at most N levels.")
@@ -101,7 +105,7 @@ def find(
     \b
     Examples:
       dfs find photos:/ --name '*.jpg' --size +10M
-      dfs find photos:/tmp --type f --older "30 days ago" --print0 | xargs -0r dfs rm
+      dfs find photos:/tmp --type f --older 30d --print0 | xargs -0r dfs rm
     """
     from dfs.cli.common.lookup import stat_location
     from dfs.client.paths import walk

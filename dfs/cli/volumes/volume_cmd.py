@@ -235,22 +235,26 @@ def list_(cluster_path: str | None, as_json: bool) -> None:
     """List volumes with their usage and quotas.
 
     A user sees only the granted volumes. Sizes are the sum of the file sizes, before
-    compression and replication. A size that cannot be determined is shown as `?`, and a warning
-    gives the cause. For operators, the line of a volume that is not healthy ends with its state.
+    compression and replication. Beside a quota, the size is what the quota counts, which leaves
+    out holes. A size that cannot be determined is shown as `?`, and a warning gives the cause. For
+    operators, the line of a volume that is not healthy ends with its state.
     """
     from dfs.client.diagnosis import reached
     from dfs.client.opening import list_volumes
+    from dfs.client.volumes.quota_usage import survey_held_bytes
     from dfs.client.volumes.usage import survey
     from dfs.monitor.poller import ClusterMonitor
 
     health: dict[str, str] = {}
     unknown: dict[str, str] = {}  # name -> why its size is not known
+    held: dict[str, int] = {}  # name -> what its quota counts
 
     async def work() -> "list[tuple[VolumeInfo, VolumeUsage | None]]":
         async with reached(cluster_file(cluster_path)) as cluster:
             found = await list_volumes(cluster, timeout=quorum_timeout())
             created = [v.volume_id for v in found if v.state == "created"]
             answers = await survey(cluster, created, timeout=quorum_timeout())
+            counted = await survey_held_bytes(cluster, answers, timeout=quorum_timeout())
             if created:
                 assessed = await ClusterMonitor(cluster).volume_states()
                 health.update((v.name, v.health.state.value) for v in assessed)
@@ -259,6 +263,11 @@ def list_(cluster_path: str | None, as_json: bool) -> None:
             used = answers.get(entry.volume_id)
             if isinstance(used, DfsError):
                 unknown[entry.name], used = str(used), None
+            size = counted.get(entry.volume_id)
+            if isinstance(size, DfsError):
+                warn(f"the size of volume {entry.name} may include holes: {size}")
+            elif size is not None:
+                held[entry.name] = size
             rows.append((with_default_copies(entry, cluster.get_map()), used))
         return rows
 
@@ -269,7 +278,7 @@ def list_(cluster_path: str | None, as_json: bool) -> None:
         echo_json(
             [
                 {**entry_as_dict(entry), **usage_as_dict(used), **as_fields(copies_of(entry, used))}
-                | {"health": health.get(entry.name)}
+                | {"health": health.get(entry.name), "held_bytes": held.get(entry.name)}
                 | ({"usage_error": unknown[entry.name]} if entry.name in unknown else {})
                 for entry, used in found
             ]
@@ -278,7 +287,7 @@ def list_(cluster_path: str | None, as_json: bool) -> None:
     if not found:
         click.echo("there are no volumes: create one with `dfs volume create NAME`", err=True)
         return
-    click.echo("\n".join(table(found, health)))
+    click.echo("\n".join(table(found, health, held)))
 
 
 @volume.command()

@@ -48,9 +48,14 @@ def quota_in_words(size: int | None, files: int | None) -> str:
 
 
 def table(
-    found: "list[tuple[VolumeInfo, VolumeUsage | None]]", health: dict[str, str] | None = None
+    found: "list[tuple[VolumeInfo, VolumeUsage | None]]",
+    health: dict[str, str] | None = None,
+    held: dict[str, int] | None = None,
 ) -> list[str]:
-    """Return the lines of `dfs volume list`.  `?` means unknown, and `-` means no limit."""
+    """Return the lines of `dfs volume list`.  `?` means unknown, and `-` means no limit.
+
+    `held` has the bytes that quotas count, by name. They take the place of the file sizes.
+    """
     has_claims = any(claim_of(entry) for entry, _ in found)
     has_blocks = any(fs_type_of(entry.params) for entry, _ in found)
     # The padding of the headings gives the numbers a minimum width.
@@ -60,7 +65,7 @@ def table(
         numbers = ["?"] * 4
         if used is not None:
             numbers = [
-                human_size(used.bytes),
+                human_size((held or {}).get(entry.name, used.bytes)),
                 human_size(used.quota_bytes) if used.quota_bytes else "-",
                 str(used.inodes),
                 str(used.quota_inodes or "-"),

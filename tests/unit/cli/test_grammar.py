@@ -112,7 +112,8 @@ def test_every_group_accepts_the_synonyms_of_its_commands(words):
 
 def test_options_have_their_other_spellings():
     for name, option in OPTIONS.items():
-        assert ("-f" in option.opts) == ("--force" in option.opts), name
+        meaning = "--follow" if name.startswith("tail ") else "--force"
+        assert ("-f" in option.opts) == (meaning in option.opts), name
         assert "--expires" in option.opts or not {"--valid", "--for"} & set(option.opts), name
     assert OPTIONS["hints drop --node"] is OPTIONS["hints drop --at"]
 
@@ -134,7 +135,7 @@ def test_every_mistyped_command_is_suggested(capsys):
     [
         ("status", "cluster status"),
         ("unmount", "umount"),
-        ("help", "--help"),
+        ("volume help", "volume --help"),
         ("node add", "cluster node add"),
         ("node rm", "cluster node remove"),
         ("snapshot restore", "snapshot rollback"),

@@ -165,6 +165,11 @@ class UsageEstimate:
         return directory in self._sums
 
     @property
+    def is_renewing(self) -> bool:
+        """Whether a background task is reading new sums."""
+        return self._renewal is not None
+
+    @property
     def covers_view(self) -> bool:
         """Whether the sums contain every journal entry of the view."""
         return self._session.view.seq <= self._own.covered
