@@ -122,7 +122,7 @@ class TailPrinter:
             while self._interval is not None and self._followed:
                 await trio.sleep(self._interval)
                 _require_reader()
-                self._followed = [file for file in self._followed if await self._follow(file)]
+                await self._print_growth()
 
     async def _print_end(
         self, fs: FileSystem, place: VolumeLocation, until_exit: contextlib.AsyncExitStack
@@ -139,18 +139,20 @@ class TailPrinter:
                 self._followed.append(file)
                 until_exit.push_async_exit(closing.pop_all())
 
-    async def _follow(self, file: _TailedFile) -> bool:
-        """Print what is new; returns False after an error."""
-        with self._problems.reporting(), prefix_errors(file.place):
-            await file.fs.session.refresh(file.ino)
-            size = (await file.fs.getattr(file.ino)).size
-            if size < file.offset:
-                warn(f"{file.place}: file truncated")
-                file.offset = 0
-            await self._print_up_to(file, size)
-            self._problems.note_progress()
-            return True
-        return False
+    async def _print_growth(self) -> None:
+        """Check each file once, and stop following those that fail."""
+        readable = []
+        for file in self._followed:
+            with self._problems.reporting(), prefix_errors(file.place):
+                await file.fs.session.refresh(file.ino)
+                size = (await file.fs.getattr(file.ino)).size
+                if size < file.offset:
+                    warn(f"{file.place}: file truncated")
+                    file.offset = 0
+                await self._print_up_to(file, size)
+                self._problems.note_progress()
+                readable.append(file)
+        self._followed = readable
 
     async def _print_up_to(self, file: _TailedFile, size: int) -> None:
         """Stop at `size`, so that a file that grows quickly does not hold up the others."""

@@ -241,8 +241,7 @@ def list_(cluster_path: str | None, as_json: bool) -> None:
     """
     from dfs.client.diagnosis import reached
     from dfs.client.opening import list_volumes
-    from dfs.client.volumes.quota_usage import survey_held_bytes
-    from dfs.client.volumes.usage import survey
+    from dfs.client.volumes.usage import survey, survey_held_bytes
     from dfs.monitor.poller import ClusterMonitor
 
     health: dict[str, str] = {}
