@@ -203,7 +203,11 @@ async def survey_held_bytes(
     with trio.move_on_after(timeout):
         async with trio.open_nursery() as nursery:
             for volume, used in surveyed.items():
-                if isinstance(used, VolumeUsage) and used.quota_bytes:
+                if isinstance(used, DfsError) or not used.quota_bytes:
+                    continue
+                if not used.bytes and used.inodes <= 1:  # An empty volume needs no count.
+                    found[volume] = 0
+                else:
                     found[volume] = DeadlineExceeded(f"it was not counted within {timeout:g} s")
                     nursery.start_soon(ask, volume, used.bytes)
     return found
