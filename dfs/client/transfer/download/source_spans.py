@@ -78,7 +78,8 @@ class SourceSpans:
         await self._load_headers(blocks, ahead)
         for part in blocks:
             header = self._headers[part.chunk_id]
-            fingerprint = header and self._reader.of_block(header, part.chunk_offset, part.length)
+            place = part.chunk_offset, part.length
+            fingerprint = self._reader.of_block(header, *place) if header else None
             spans.append(SourceSpan(part, fingerprint))
         return sorted(spans, key=lambda span: span.extent.offset), stop
 
