@@ -457,7 +457,8 @@ def spawn(
         process.pid_file.write_text(f"{child.pid}\n")
     except OSError as e:  # A daemon must start on a full disk, and is found by its arguments.
         if e.errno != errno.ENOSPC or not process.unique:
-            raise
+            child.terminate()  # It must not come up after the command has failed.
+            raise OSError(e.errno, e.strerror, str(process.pid_file)) from e
     # The kernel shows the command line shortly after exec. Until then `pid` finds nothing.
     while process.pid() is None and child.poll() is None:
         time.sleep(0.001)

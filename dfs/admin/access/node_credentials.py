@@ -12,6 +12,7 @@ from dfs.cluster.map import FIRST_OPERATOR, METADATA, ROLES, ClusterMap, Cluster
 from dfs.daemon.datadir import DIRECTORIES, MARKER
 from dfs.disk.sharedfile import replace_file
 from dfs.system import inputs
+from dfs.system.durable import errors_named
 
 
 class NodeCredentials(NamedTuple):
@@ -30,7 +31,8 @@ def issue(authority: CertificateAuthority, node: ClusterNode) -> NodeCredentials
 def for_requests(issued: NodeCredentials) -> Credential:
     """Load a credential that is not stored yet. It works only for outgoing connections."""
     with tempfile.NamedTemporaryFile(prefix="dfs-", buffering=0) as file:
-        file.write(issued.credential)
+        with errors_named(file.name):
+            file.write(issued.credential)
         return Credential(Path(file.name))
 
 

@@ -37,6 +37,7 @@ from dfs.mounts.local_daemons import daemons_of
 from dfs.mounts.local_waits import until_deadline
 from dfs.system import inputs
 from dfs.system.configfile import DAEMON, find
+from dfs.system.durable import errors_named
 from dfs.system.progress import SoftTimeout
 from dfs.system.usertext import read_text
 
@@ -83,7 +84,8 @@ async def join(
             data = (directory or machine.DATA) / name
             credentials = read(data) or await accept(invitation)
             file = Path(private, FILE)
-            await trio.Path(file).write_bytes(credentials.credential)
+            with errors_named(file):
+                await trio.Path(file).write_bytes(credentials.credential)
             seeds = (invitation.address,)
             ref = ClusterRef(seeds, invitation.cluster_id, credential=Credential(file))
         if directory is not None:

@@ -28,6 +28,7 @@ from dfs.mounts.mount_users import namespace_of
 from dfs.mounts.serving import serving
 from dfs.mounts.upload_note import is_uploading
 from dfs.system import linux, systemd
+from dfs.system.durable import errors_named
 from dfs.system.progress import ProgressDeadline, SoftTimeout, with_descendants
 from dfs.system.vfs.mountinfo import mounts_at
 
@@ -194,5 +195,6 @@ class ForegroundBlockMount:
             pass_fds=[ready],
             start_new_session=True,  # Ctrl-C must not reach the children that flush the target.
         )
-        process.pid_file.write_text(f"{self._child.pid}\n")
+        with errors_named(process.pid_file):
+            process.pid_file.write_text(f"{self._child.pid}\n")
         return self._child

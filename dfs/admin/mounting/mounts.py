@@ -29,6 +29,7 @@ from dfs.mounts.local_daemons import LocalDaemons
 from dfs.mounts.mount_users import namespace_of, pids
 from dfs.mounts.serving import fence_at, fenced_processes, mount_point, servers_of, serving
 from dfs.system.command_line import command_line
+from dfs.system.durable import errors_named
 from dfs.system.progress import ProgressDeadline, SoftTimeout, with_descendants
 from dfs.system.vfs.mountinfo import KIND, canonical, mounts_at
 
@@ -96,7 +97,9 @@ def start_mount(
             log_start = process.log.stat().st_size if process.log.exists() else 0
             child = launch(process, arguments, writer, variables or {})
             if replacing is None:
-                process.pid_file.with_suffix(".mountpoint").write_bytes(os.fsencode(where) + b"\n")
+                record = process.pid_file.with_suffix(".mountpoint")
+                with errors_named(record):
+                    record.write_bytes(os.fsencode(where) + b"\n")
                 _remove_old_logs(directory)
         os.close(writer)
         writer = -1  # so that it is not closed again below

@@ -38,6 +38,7 @@ from dfs.mounts.mount_users import (
     describe_process,
     fuse_devices,
     is_stopped,
+    namespace_of,
     pids,
     summarize,
     users,
@@ -225,6 +226,11 @@ def unmount_all(directory: ClusterDir) -> list[DfsError]:
     """
     losses: list[DfsError] = []
     for process, where in [*directory.mounts(), *unrecorded_mounts(directory)]:
+        if process.pid() is None and namespace_of("self") in map(
+            namespace_of, serving(Path(where))
+        ):
+            forget(process)  # The mount has ended, and its successor may be another cluster's.
+            continue
         losses += _unmount_targets(where)
         mounted = _is_volume(where)
         pid = process.pid()

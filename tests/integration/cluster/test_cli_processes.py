@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from dfs.admin.local import ClusterDir
-from dfs.admin.mounting.mounts import unrecorded_mounts
+from dfs.admin.mounting.unmount import unmount_all
 from dfs.system.vfs.mountinfo import mounts_at
 from tests.support.clusters.localcluster import LocalCluster, wait_gone
 
@@ -224,7 +224,13 @@ def test_down_ends_the_mounts_whose_pid_files_are_elsewhere(cluster, tmp_path):
     cluster.dfs("volume", "create", "v")
     plain = cluster.mount("v", tmp_path / "a", "--pid-file", tmp_path / "a.pid")
     surviving = cluster.mount("v", tmp_path / "b", "--survive", "--pid-file", tmp_path / "b.pid")
-    assert unrecorded_mounts(ClusterDir(tmp_path / "another")) == []
+    another = ClusterDir(tmp_path / "another")  # Its mount there was ended with plain `umount`.
+    another.run.mkdir(parents=True)
+    (another.run / "mount-v.pid").write_text("0\n")
+    (another.run / "mount-v.mountpoint").write_text(f"{plain}\n")
+    assert unmount_all(another) == []
+    assert mounts_at(plain)
+    assert mounts_at(surviving)
     output = cluster.dfs("cluster", "down", "--dir", cluster.dir).stdout
     for where in (plain, surviving):
         assert f"unmounted {where}" in output
