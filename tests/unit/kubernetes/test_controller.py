@@ -460,3 +460,9 @@ def test_further_disks_count_as_host_directories_in_a_drain(monkeypatch):
     model.objects[f"{SETS}/chunkserver"]["spec"]["template"]["spec"]["volumes"] = [{"hostPath": {}}]
     model.settle()
     assert budgets.call_args.args[-1] == {"host-a"}
+
+
+def test_zones_that_differ_only_in_case_get_a_warning():
+    ready, (warning,) = KubernetesModel(a="North", b="north", c="south").settle()
+    assert ready
+    assert warning.startswith("the zones 'North' and 'north' differ only in case")

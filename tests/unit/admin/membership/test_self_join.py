@@ -168,3 +168,10 @@ def test_a_replacement_whose_vote_is_needed_is_not_replaced_again(cluster, forma
     cluster.answers["node.status"] = ({"version": VERSION, "problems": ()},)
     assert "made" in format_("pod", "metadata", "--relocate", "--host=new")
     assert cluster.proposed == []
+
+
+@pytest.mark.full
+def test_a_node_that_joins_a_misspelled_zone_warns(cluster, format_):
+    zone = cluster.map.node(1).zone
+    output = format_("chunks-4", "chunkserver", f"--zone={zone.upper()}")
+    assert f"the zones {zone.upper()!r} and {zone!r} differ only in case" in output
