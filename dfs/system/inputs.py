@@ -5,11 +5,15 @@ one byte after the limit. `docs/reference/limits.md` states the limits, and
 `tests/unit/test_bounded_reads.py` keeps other ways to read a whole input out of the source.
 """
 
+import io
+import os
+import select
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
-from dfs.errors import ConfigError, DfsError, InvalidArgument
+from dfs.errors import ConfigError, DfsError, InvalidArgument, StoreFailed
 
 DEPTH = 100  # levels of nesting that every parser accepts; Python's stack allows some more
 _KIB = 1 << 10
@@ -32,6 +36,9 @@ class InputLimit(NamedTuple):
 
 
 ANSWER = InputLimit("an answer", 4 * _KIB, "answer y or n")
+BACKUP_OBJECT = InputLimit(
+    "an object of a backup", 512 * _MIB, "check that no other program writes there", StoreFailed
+)
 CLUSTER_FILE = InputLimit(
     "a cluster file", 4 * _MIB, "name a cluster.json, or a file from `dfs user add`"
 )
@@ -72,10 +79,28 @@ def read_stream(read: Callable[[int], bytes], name: object, limit: InputLimit) -
     return b"".join(pieces)
 
 
+def read_some(file: BinaryIO, size: int) -> bytes:
+    """Wait for up to `size` bytes of an open file. Only its end gives b"". Raises `OSError`."""
+    # The `read` of a buffer would swallow the first Ctrl-D on a terminal.
+    read: Callable[[int], bytes] = getattr(file, "read1", file.read)
+    piece = read(size)
+    if piece or _is_blocking(file):
+        return piece
+    # Another program has made a shared pipe non-blocking, and so a pause looks like the end.
+    poll = select.poll()
+    poll.register(file, select.POLLIN)
+    poll.poll()
+    return read(size)
+
+
+def _is_blocking(file: BinaryIO) -> bool:
+    raw = getattr(file, "raw", file)
+    return not isinstance(raw, io.FileIO) or os.get_blocking(raw.fileno())
+
+
 def read_open(file: BinaryIO, name: object, limit: InputLimit) -> bytes:
     """The rest of an open file. See `read_stream`."""
-    # The `read` of a buffer would swallow the first Ctrl-D on a terminal.
-    return read_stream(getattr(file, "read1", file.read), name, limit)
+    return read_stream(partial(read_some, file), name, limit)
 
 
 def read_file(path: Path, limit: InputLimit) -> bytes:
@@ -85,8 +110,13 @@ def read_file(path: Path, limit: InputLimit) -> bytes:
 
 
 def read_line(file: BinaryIO, name: object, limit: InputLimit) -> bytes:
-    """The next line of an open file, or b"" at its end. Raises `limit.error` or `OSError`."""
-    line = file.readline(limit.size + 1)
-    if len(line) > limit.size:
-        raise limit.refusal(name)
-    return line
+    """The next short line of an open file, without its line feed. See `read_stream`."""
+    return read_stream(lambda _: read_some(file, 1).removesuffix(b"\n"), name, limit)
+
+
+def name_of(file: BinaryIO) -> str:
+    """What messages call an open file."""
+    name = getattr(file, "name", None)
+    if not isinstance(name, str):
+        return "the input"
+    return "standard input" if name == "<stdin>" else name

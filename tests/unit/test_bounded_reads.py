@@ -37,7 +37,7 @@ WRITTEN_BY_DFS = {  # its own state, logs, replies and backups
     "dfs/admin/mounting/mounts.py": 1,
     "dfs/admin/mounting/unmount.py": 2,
     "dfs/client/backup/sinks.py": 1,
-    "dfs/client/backup/stores.py": 1,
+    "dfs/client/backup/stores.py": 1,  # after a check of the size
     "dfs/daemon/lifecycle.py": 1,
     "dfs/healthcheck.py": 2,
     "dfs/mounts/client_note.py": 2,

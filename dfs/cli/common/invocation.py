@@ -2,6 +2,7 @@
 
 import contextlib
 import contextvars
+import errno
 import functools
 import json
 import os
@@ -9,7 +10,7 @@ import re
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO, Literal, TextIO, TypeVar, TypeVarTuple
+from typing import IO, TYPE_CHECKING, BinaryIO, Literal, TextIO, TypeVar, TypeVarTuple
 
 import click
 
@@ -217,6 +218,22 @@ def standard_stream(name: Literal["stdin", "stdout"]) -> BinaryIO:
     return stream.buffer
 
 
+class InputFileType(click.File):
+    """A binary file to read, or `-` for standard input, which may be closed."""
+
+    def __init__(self) -> None:
+        super().__init__("rb")
+
+    def convert(
+        self,
+        value: str | os.PathLike[str] | IO[bytes],
+        param: click.Parameter | None,
+        ctx: click.Context | None,
+    ) -> IO[bytes]:
+        """See `click.ParamType`."""
+        return standard_stream("stdin") if value == "-" else super().convert(value, param, ctx)
+
+
 @contextlib.contextmanager
 def writing_stdout() -> Iterator[None]:
     """Attribute the block's `OSError`s to standard output, unless they name another file."""
@@ -240,13 +257,29 @@ def explain(error: BaseException) -> list[str] | None:
             names = [os.fspath(n) for n in (leaf.filename, leaf.filename2) if n is not None]
             shown = " -> ".join(printable(os.fsdecode(n)) for n in names)
             reason = os.strerror(leaf.errno)
-            text = f"{shown}: {reason}" if shown else reason
+            text = f"{shown}: {reason}" if shown else _with_advice(leaf.errno)
         else:
             return None
         line = printable(_LINE_BREAK.sub(" ", text.strip()))
         if line not in lines:
             lines.append(line)
     return lines
+
+
+def _with_advice(number: int) -> str:
+    """The message for an error that names no file, as that of a write to a temporary one."""
+    reason = os.strerror(number)
+    places = "$TMPDIR and the local files that the command uses"
+    match number:
+        case errno.ENOSPC | errno.EDQUOT:
+            return f"cannot write a local file: {reason}; make room for {places}"
+        case errno.EFBIG:
+            return f"cannot write a local file: {reason}; check `ulimit -f`"
+        case errno.EIO | errno.EROFS | errno.ESTALE:
+            return f"cannot use a local file: {reason}; check `dmesg` for the disks of {places}"
+        case errno.EMFILE:
+            return f"cannot open a file or connection: {reason}; raise `ulimit -n`"
+    return reason
 
 
 def say(text: str) -> None:

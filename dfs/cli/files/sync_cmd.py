@@ -9,7 +9,14 @@ import click
 
 from dfs.cli.common.at import time_option
 from dfs.cli.common.completion import local_or_remote
-from dfs.cli.common.invocation import cluster_file, cluster_option, json_option, run_async, warn
+from dfs.cli.common.invocation import (
+    InputFileType,
+    cluster_file,
+    cluster_option,
+    json_option,
+    run_async,
+    warn,
+)
 from dfs.cli.common.location import (
     LOCATION,
     SourcesCommand,
@@ -75,7 +82,7 @@ def _rate(text: str) -> int:
 )
 @click.option(
     "--exclude-from",
-    type=click.File("rb"),
+    type=InputFileType(),
     multiple=True,
     metavar="FILE",
     help="Read patterns from a file, one per line.",
@@ -141,8 +148,9 @@ def sync(
     excluded = ExcludePatterns(operands=_absolute_names(source, target))
     try:
         for file in exclude_from:
-            content = inputs.read_open(file, file.name, inputs.PATTERNS)
-            excluded.add(pattern_lines(content, file.name), file.name)
+            name = inputs.name_of(file)
+            content = inputs.read_open(file, name, inputs.PATTERNS)
+            excluded.add(pattern_lines(content, name), name)
         excluded.add(given)
     except InvalidArgument as e:
         raise click.UsageError(str(e)) from e

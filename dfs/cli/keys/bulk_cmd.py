@@ -7,6 +7,7 @@ import click
 
 from dfs.base.formatting import count
 from dfs.cli.common.invocation import (
+    InputFileType,
     JsonObject,
     cluster_option,
     json_result,
@@ -42,7 +43,7 @@ def export(cluster_path: str | None, prefix: str, **options: Unpack[QuorumFlags]
 @click.command("import")
 @cluster_option
 @json_result
-@click.argument("file", type=click.File("rb"))
+@click.argument("file", type=InputFileType())
 def import_(cluster_path: str | None, file: BinaryIO) -> JsonObject:
     """Give the keys in FILE their values.
 

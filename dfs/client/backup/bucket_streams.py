@@ -1,9 +1,11 @@
 """Writes and reads a single stream in a bucket, with the same part names as in a directory."""
 
 import contextlib
+from collections import deque
 from collections.abc import AsyncIterator
 from itertools import count
 
+from dfs.client.backup.decayed import ObjectRange
 from dfs.client.backup.format import TAIL, PartEnd, StreamReader
 from dfs.client.backup.parts import PART_SIZE, BufferedSink, StoredParts, part_name, read_parts
 from dfs.client.backup.s3 import BucketStore
@@ -26,9 +28,13 @@ class BucketStream:
         self.parts = await self._count_parts()
         if not self.parts:
             return StoredParts(0, None, None)
-        last = await self._store.get(part_name(self.parts))
-        where = f"{self.location}/{part_name(self.parts)}"
-        if (end := PartEnd.of_tail(last[-TAIL:])) is None:
+        name = part_name(self.parts)
+        last, size = await self._store.get_start(name)
+        tail = last[-TAIL:]
+        if len(last) < size:
+            tail = await self._store.get_range(ObjectRange(name, size - TAIL, size))
+        where = f"{self.location}/{name}"
+        if (end := PartEnd.of_tail(tail)) is None:
             raise Corrupt(f"{where} is not a complete part: delete it, or choose another prefix")
 
         async def fetch() -> bytes:
@@ -39,7 +45,7 @@ class BucketStream:
     async def _count_parts(self) -> int:
         try:  # A new stream needs no listing, however much else is under its prefix.
             with contextlib.suppress(Forbidden):  # The sender may be allowed to list but not read.
-                await self._store.get(part_name(1))
+                await self._store.get_start(part_name(1))
         except NotFound:
             return 0
         numbers = ScratchSorter[int](Scratch())
@@ -67,14 +73,20 @@ class BucketStream:
     def reader(self) -> StreamReader:
         """Return a reader that starts at the first part."""
         numbers = count(1)
+        rest = deque[ObjectRange]()  # A part that was copied from a directory can have any size.
 
         async def fetch() -> bytes:
+            if rest:
+                return await self._store.get_range(rest.popleft())
+            number = next(numbers)
             try:
-                return await self._store.get(part_name(number := next(numbers)))
+                start, size = await self._store.get_start(part_name(number))
             except NotFound as e:
                 if number > 1:
                     return b""  # The reader knows whether the stream may end here.
                 raise InvalidArgument(f"{self.location} holds no stream of `dfs send`: {e}") from e
+            rest.extend(ObjectRange(part_name(number), len(start), size).split(PART_SIZE))
+            return start
 
         return read_parts(fetch, self.location)
 

@@ -11,7 +11,15 @@ import trio
 
 from dfs.client.backup.decayed import DecayedObject, ObjectRange
 from dfs.client.backup.environment import load_variables
-from dfs.client.backup.stores import PAGE, TIMEOUT, StoreListing, VisitPage, run_blocking
+from dfs.client.backup.parts import PART_SIZE
+from dfs.client.backup.stores import (
+    PAGE,
+    TIMEOUT,
+    StoreListing,
+    VisitPage,
+    check_size,
+    run_blocking,
+)
 from dfs.errors import (
     AlreadyExists,
     ConfigError,
@@ -22,7 +30,7 @@ from dfs.errors import (
     StoreFailed,
     Unreachable,
 )
-from dfs.system import usertext
+from dfs.system import inputs, usertext
 from dfs.system.extras import extra_advice
 
 T = TypeVar("T")
@@ -91,6 +99,7 @@ class BucketStore:
 
     async def put(self, name: str, data: bytes, *, exclusive: bool = False) -> None:
         """See `ObjectStore`. With `exclusive`, a different object raises `AlreadyExists`."""
+        check_size(f"{self.location}/{name}", len(data))
         put = partial(self._bucket.put, name, data, use_multipart=False)
         if not exclusive:
             await self._run(name, put)
@@ -116,8 +125,27 @@ class BucketStore:
 
     async def get(self, name: str) -> bytes:
         """See `ObjectStore`."""
+        data, size = await self.get_start(name)
+        check_size(f"{self.location}/{name}", size)
+        return data
+
+    async def get_range(self, wanted: ObjectRange) -> bytes:
+        """Read a range of an object."""
+        get = partial(self._bucket.get_range, wanted.name, start=wanted.start, end=wanted.end)
+        return bytes(await self._run(wanted.name, get))
+
+    async def get_start(self, name: str) -> tuple[bytes, int]:
+        """Return an object and its size, but only the start of one that `get` would refuse."""
+
+        def download() -> tuple[bytes, int]:
+            reply = self._bucket.get(name)
+            size = reply.meta["size"]
+            if size > inputs.BACKUP_OBJECT.size:
+                return bytes(self._bucket.get_range(name, start=0, end=min(size, PART_SIZE))), size
+            return bytes(reply.bytes()), size
+
         try:
-            return await self._run(name, lambda: bytes(self._bucket.get(name).bytes()))
+            return await self._run(name, download)
         except (StoreFailed, Unreachable) as e:
             failure = e
         once = await self._run(name, lambda: self._client(0))
@@ -125,7 +153,7 @@ class BucketStore:
             size = await self._run(name, lambda: once.head(name)["size"])
         except DfsError:
             size = 0
-        if not size:
+        if not 0 < size <= inputs.BACKUP_OBJECT.size:
             raise failure
 
         async def fetch(wanted: ObjectRange) -> bytes:
@@ -133,7 +161,7 @@ class BucketStore:
             return bytes(await self._run(wanted.name, get))
 
         whole = ObjectRange(name, 0, size)
-        return await DecayedObject(self.location, whole, fetch, self._some_objects).read()
+        return await DecayedObject(self.location, whole, fetch, self._some_objects).read(), size
 
     async def _some_objects(self) -> dict[str, int]:
         page = await self._run("", lambda: [*next(self._bucket.list(chunk_size=PAGE), ())])

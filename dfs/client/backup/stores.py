@@ -6,6 +6,7 @@ leaves no multipart state in a bucket.
 
 import errno
 import os
+import stat
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
@@ -16,6 +17,7 @@ import trio
 
 from dfs.base.buffers import write_all
 from dfs.errors import DeadlineExceeded, DiskFull, NotFound, StoreFailed
+from dfs.system import inputs
 from dfs.system.durable import make_directory, replacing
 
 T = TypeVar("T")
@@ -52,7 +54,10 @@ class ObjectStore(Protocol):
         ...
 
     async def get(self, name: str) -> bytes:
-        """Read an object, with zeros where the storage has lost a part. Raises `NotFound`."""
+        """Read an object, with zeros where the storage has lost a part.
+
+        Raises `NotFound`, and `StoreFailed` for one that exceeds `inputs.BACKUP_OBJECT`.
+        """
         ...
 
     async def list(self, folder: str) -> StoreListing:
@@ -78,6 +83,12 @@ async def run_blocking(where: str, work: Callable[[*Args], T], *args: *Args) -> 
     raise DeadlineExceeded(f"{where} did not respond in {TIMEOUT:g} s: check its disk or server")
 
 
+def check_size(where: object, size: int) -> None:
+    """Raise `StoreFailed` for an object that is too large to read, and therefore also to write."""
+    if size > inputs.BACKUP_OBJECT.size:
+        raise inputs.BACKUP_OBJECT.refusal(where)
+
+
 class DirectoryStore:
     """An `ObjectStore` in a directory that only its owner can read."""
 
@@ -91,6 +102,7 @@ class DirectoryStore:
 
     async def put(self, name: str, data: bytes) -> None:
         """See `ObjectStore`."""
+        check_size(self._root / name, len(data))
         await self._run(self._put, name, data)
 
     async def get(self, name: str) -> bytes:
@@ -136,6 +148,10 @@ class DirectoryStore:
 
 def _read(path: Path) -> bytes:
     """Read a file, with zeros for its bad sectors. The checksums of backups detect these."""
+    found = path.stat()
+    if not stat.S_ISREG(found.st_mode):  # A pipe would block, and a device has no size.
+        raise StoreFailed(f"{path} is not a regular file: {inputs.BACKUP_OBJECT.advice}")
+    check_size(path, found.st_size)
     try:
         return path.read_bytes()
     except OSError as e:

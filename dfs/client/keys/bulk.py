@@ -11,7 +11,7 @@ import trio
 from dfs.client.keys.copying import EXPIRED, UNCHANGED, WRITTEN, SavedEntry, write_saved
 from dfs.client.keys.export_format import ExportEncoder, ExportReader
 from dfs.client.keys.import_copy import rereadable
-from dfs.client.keys.import_plan import plan_import
+from dfs.client.keys.import_plan import ImportPlan, plan_import
 from dfs.client.keys.operations import TypedKeyClient
 from dfs.client.keys.pinned import PinnedKeyClient
 from dfs.client.kv import Entry, Options
@@ -20,7 +20,16 @@ from dfs.cluster.keyspaces import (
     Keyspace,
     KeyspaceCatalog,
 )
-from dfs.errors import ConditionFailed, DfsError, InvalidArgument, KeyspaceChanged, TooManySiblings
+from dfs.errors import (
+    ConditionFailed,
+    Corrupt,
+    DfsError,
+    InvalidArgument,
+    KeyspaceChanged,
+    TooManySiblings,
+    WrongVersion,
+)
+from dfs.system import inputs
 
 log = logging.getLogger(__name__)
 
@@ -90,8 +99,7 @@ async def import_keys(
         outcomes[outcome] += 1
 
     with rereadable(source) as copy:
-        existing = await store.find_keyspaces()
-        targets, missing, needs = await trio.to_thread.run_sync(plan_import, copy, existing)
+        existing, (targets, missing, needs) = await _plan(store, copy, inputs.name_of(source))
         # A keyspace may have been above its quota, so that is raised until its keys are back.
         raised = {k.prefix: (need, k.quota) for k, need in needs.items() if 0 < k.quota < need}
         created = list[Keyspace]()
@@ -117,6 +125,31 @@ async def import_keys(
     ids = {k.id for k in created}
     created = [k for k in await store.find_keyspaces() if k.id in ids]
     return ImportReport(created, outcomes[WRITTEN], outcomes[UNCHANGED], outcomes[EXPIRED])
+
+
+async def _plan(
+    store: TypedKeyClient, file: BinaryIO, name: str
+) -> tuple[list[Keyspace], ImportPlan]:
+    """Verify a file. Return the keyspaces that exist after it has arrived, and the plan for them.
+
+    The program that fills a pipe may create or drop keyspaces first. The result of a pass, whether
+    a plan or an error, is then out of date, and a second pass replaces it.
+    """
+
+    def verify(keyspaces: list[Keyspace]) -> ImportPlan | DfsError:
+        try:
+            return plan_import(file, keyspaces)
+        except (Corrupt, InvalidArgument, WrongVersion) as e:
+            return type(e)(f"{name}: {e}")
+
+    before = await store.find_keyspaces()
+    result = await trio.to_thread.run_sync(verify, before)
+    existing = await store.find_keyspaces()
+    if existing != before:
+        result = await trio.to_thread.run_sync(verify, existing)
+    if isinstance(result, DfsError):
+        raise result
+    return existing, result
 
 
 async def delete_prefix(store: TypedKeyClient, prefix: bytes, options: Options) -> int:

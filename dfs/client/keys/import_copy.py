@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, BinaryIO
 
 from dfs.base.buffers import write_all
 from dfs.errors import DiskFull, StoreFailed
+from dfs.system import inputs
 from dfs.system.durable import errors_named
 
 if TYPE_CHECKING:
@@ -54,8 +55,8 @@ class _CopyingReader(io.RawIOBase):
             size = self._copy.readinto(view)
         if size or self._source is None:
             return size
-        with errors_named(getattr(self._source, "name", "the imported file")):
-            data = self._source.read(len(view))
+        with errors_named(inputs.name_of(self._source)):
+            data = inputs.read_some(self._source, len(view))
         if not data:
             self._source = None
         with _errors_of_the_copy():

@@ -37,7 +37,7 @@ class JsonLine(NamedTuple):
 
 def invalid_line(number: int, why: object) -> Corrupt:
     """The error for a line."""
-    return Corrupt(f"line {number} of the file is not valid: {why}")
+    return Corrupt(f"line {number} is not valid: {why}")
 
 
 def read_objects(file: BinaryIO) -> Iterator[JsonLine]:

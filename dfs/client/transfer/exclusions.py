@@ -13,6 +13,9 @@ from dfs.client.transfer.pattern_mistakes import find_mistake
 from dfs.errors import ConfigError, InvalidArgument
 from dfs.system import usertext
 
+MAX_LINES = 100_000  # of a file; each is compiled, and then tried on every path
+MAX_LINE = 16 << 10  # bytes; the longest path with every character escaped has half of that
+
 # A pattern of pathspec also matches everything below a match, which gives `!` the wrong meaning in
 # a walk. With this mark after both pattern and path, it matches only the path itself.
 _END = "\0"
@@ -93,8 +96,18 @@ def pattern_lines(content: bytes, name: str) -> list[str]:
         raise InvalidArgument(
             f"cannot read the patterns in {name!r}: save it as UTF-8, with one pattern per line"
         )
+    if max(text.count("\n"), text.count("\r")) > MAX_LINES:
+        raise InvalidArgument(
+            f"{name} has more than {MAX_LINES:,} lines: use wildcards, or exclude whole directories"
+        )
+    lines = text.encode().splitlines()
+    for number, line in enumerate(lines, start=1):
+        if len(line) > MAX_LINE:
+            raise InvalidArgument(
+                f"{name}, line {number} has more than {MAX_LINE:,} bytes: write one pattern on it"
+            )
     # Concatenated files have byte order marks on later lines too.
-    return [os.fsdecode(line.removeprefix(codecs.BOM_UTF8)) for line in text.encode().splitlines()]
+    return [os.fsdecode(line.removeprefix(codecs.BOM_UTF8)) for line in lines]
 
 
 def _readings(line: str) -> list[str]:

@@ -3,6 +3,7 @@
 import errno
 import io
 import os
+import sys
 import tempfile
 from pathlib import Path
 
@@ -16,6 +17,7 @@ from dfs.client.connect import ClusterRef
 from dfs.client.keys import json_lines
 from dfs.client.keys.import_copy import rereadable
 from dfs.client.keys.import_plan import plan_import
+from dfs.client.transfer.exclusions import pattern_lines
 from dfs.client.volumes import keysource
 from dfs.daemon.datadir import read_map
 from dfs.errors import ConfigError, Corrupt, DiskFull, InvalidArgument
@@ -143,4 +145,36 @@ def test_an_error_without_a_file_is_not_blamed_on_standard_output(monkeypatch, c
 
     monkeypatch.setattr("dfs.cli.cluster.plan.show_plan", fail)
     assert run(["cluster", "plan", "--nodes", "1"]) == 1
-    assert capsys.readouterr().err == "dfs: File too large\n"
+    assert capsys.readouterr().err.startswith("dfs: cannot write a local file: File too large; ")
+
+
+@pytest.mark.parametrize("whole", [True, False])
+def test_a_pause_in_a_non_blocking_pipe_is_not_its_end(whole):
+    reader, writer = os.pipe2(os.O_NONBLOCK)
+
+    class Pausing(io.BufferedReader):
+        def read1(self, size):
+            piece = super().read1(size)
+            if not piece and not sender.closed:
+                sender.write(b"second")
+                sender.close()
+            return piece
+
+    with io.FileIO(writer, "w") as sender, Pausing(io.FileIO(reader)) as file:
+        sender.write(b"first ")
+        with rereadable(file) as copy:
+            found = inputs.read_open(file, "f", inputs.KEY) if whole else copy.read()
+    assert found == b"first second"
+
+
+@pytest.mark.parametrize("command", ["kv import -", "sync --exclude-from - a v:/"])
+def test_closed_standard_input_is_reported(command, monkeypatch, capsys):
+    monkeypatch.setattr(sys, "stdin", None)
+    assert run(command.split()) == 1
+    assert "standard input is closed" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("piece", [b"a\n", b"a\r", b"?"])
+def test_patterns_that_are_costly_to_compile_are_refused(piece):
+    with pytest.raises(InvalidArgument, match="has more than"):
+        pattern_lines(piece * 100_001, "f")

@@ -7,14 +7,15 @@ import sys
 import threading
 from unittest.mock import Mock
 
+import obstore.store
 import pytest
 
 from dfs.cli.runner import run
-from dfs.client.backup import environment, stores
+from dfs.client.backup import bucket_streams, environment, s3, stores
 from dfs.client.backup.s3 import INSTANCE_CREDENTIALS, BucketStore
 from dfs.client.backup.stores import DirectoryStore
-from dfs.errors import ConfigError, DeadlineExceeded, DiskFull, NotFound
-from dfs.system import usertext
+from dfs.errors import ConfigError, DeadlineExceeded, DiskFull, NotFound, StoreFailed
+from dfs.system import inputs, usertext
 from dfs.testing.simulator.object_store import MemoryStore
 from tests.support.services.objectstores import check_store_contract
 
@@ -92,7 +93,7 @@ def test_each_command_uses_one_current_version_of_a_mounted_secret(monkeypatch, 
         BucketStore("s3://bucket")
         return [client.call_args.kwargs[name] for name in ("access_key_id", "secret_access_key")]
 
-    def read_before_a_change(file):
+    def read_before_a_change(file, limit):
         text = file.read_text()
         if text.startswith("old"):
             deliver(tmp_path, 3, AWS_ACCESS_KEY_ID="new", AWS_SECRET_ACCESS_KEY="new-secret")
@@ -118,3 +119,42 @@ def test_the_variables_of_a_secret_reach_the_options_of_every_command(
     monkeypatch.setattr(os, "environ", {environment.DIRECTORY: str(tmp_path)})
     assert run(["volume", "list"]) != 0
     assert "no-duration" in capsys.readouterr().err
+
+
+@pytest.fixture
+def bucket(monkeypatch):
+    """Replace every bucket with one in memory, and limit objects to 1 KiB."""
+    memory = obstore.store.MemoryStore()
+    monkeypatch.setattr(obstore.store, "S3Store", Mock(return_value=memory))
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "key")
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "secret")
+    monkeypatch.setattr(inputs, "BACKUP_OBJECT", inputs.BACKUP_OBJECT._replace(size=1024))
+    return memory
+
+
+async def test_an_oversized_object_is_neither_read_nor_written(bucket, tmp_path):
+    bucket.put("big", bytes(1025))
+    (tmp_path / "big").write_bytes(bytes(1025))
+    for store in (DirectoryStore(tmp_path), BucketStore("s3://bucket")):
+        await store.put("fits", bytes(1024))
+        assert await store.get("fits") == bytes(1024)
+        with pytest.raises(StoreFailed, match="/big is larger than 1 KiB"):
+            await store.get("big")
+        with pytest.raises(StoreFailed, match="/new is larger than 1 KiB"):
+            await store.put("new", bytes(1025))
+
+
+async def test_a_device_in_a_target_is_not_read(tmp_path):
+    (tmp_path / "part").symlink_to(os.devnull)
+    with pytest.raises(StoreFailed, match="not a regular file"):
+        await DirectoryStore(tmp_path).get("part")
+
+
+async def test_an_oversized_part_of_a_stream_is_read_in_pieces(bucket, monkeypatch):
+    for module in (s3, bucket_streams):
+        monkeypatch.setattr(module, "PART_SIZE", 500)
+    monkeypatch.setattr(bucket_streams, "read_parts", lambda fetch, _: fetch)
+    bucket.put("000001.dfs", b"a" * 500 + b"b" * 500 + b"c" * 25)
+    bucket.put("000002.dfs", b"d" * 600)
+    fetch = bucket_streams.BucketStream("s3://bucket").reader()
+    assert [await fetch() for _ in range(4)] == [b"a" * 500, b"b" * 500, b"c" * 25, b"d" * 600]

@@ -308,3 +308,27 @@ async def test_a_counter_is_not_imported_while_a_replica_may_have_an_earlier_att
         with pytest.raises(NoQuorum):
             await keys.import_keys(io.BytesIO(saved.getvalue()))
         assert (await keys.get(b"counter/stock")).values == (b"101",)
+
+
+@pytest.mark.full
+async def test_an_import_uses_a_keyspace_that_was_created_while_its_input_arrived(monkeypatch):
+    file = io.BytesIO(b'{"key": "counter/k", "value": 3}')
+    async with running("counter") as (_, keys):
+        find = keys.find_keyspaces
+
+        async def none_before_the_input(*prefix):
+            return await find(*prefix) if file.tell() else []
+
+        monkeypatch.setattr(keys, "find_keyspaces", none_before_the_input)
+        assert (await keys.import_keys(file)).written == 1
+
+
+@pytest.mark.full
+async def test_an_invalid_line_is_reported_with_its_file(tmp_path):
+    (tmp_path / "keys.jsonl").write_text("\nx\n")
+    async with running() as (_, keys):
+        with (
+            (tmp_path / "keys.jsonl").open("rb") as file,
+            pytest.raises(Corrupt, match=r"/keys\.jsonl: line 2 is not valid"),
+        ):
+            await keys.import_keys(file)
