@@ -39,6 +39,8 @@ spec:
               valueFrom: {secretKeyRef: {name: postgres, key: password}}
           ports:
             - {name: postgres, containerPort: 5432}
+          resources:  # a pod without requests gets almost no CPU time on a busy node, and is evicted first
+            requests: {cpu: 250m, memory: 256Mi}
           readinessProbe:
             exec: {command: [pg_isready, -U, postgres]}
             periodSeconds: 2  # the longest delay between recovery and receiving clients

@@ -291,3 +291,11 @@ def test_the_host_resolves_every_compose_daemon_to_its_fixed_address():
     nodes = yaml.safe_load((docker / "cluster.yaml").read_text())["nodes"]
     addresses = [node[key] for node in nodes for key in ("metadata_addr", "chunk_addr")]
     assert {host_of(address) for address in addresses} == set(fixed.values())
+
+
+@pytest.mark.parametrize("name", ["postgres.yaml", "active-active/pair.yaml"])
+def test_an_example_database_requests_cpu_time_and_memory(name):
+    example = documents(DEPLOY / "k8s" / "example" / name)
+    (database,) = (each for each in example if each["kind"] == "StatefulSet")
+    for container in database["spec"]["template"]["spec"]["containers"]:
+        assert container["resources"]["requests"].keys() == {"cpu", "memory"}

@@ -54,6 +54,8 @@ spec:
               valueFrom: {secretKeyRef: {name: pair, key: password}}
           ports:
             - {name: postgres, containerPort: 5432}
+          resources:
+            requests: {cpu: 250m, memory: 256Mi}
           readinessProbe:
             exec: {command: [pg_isready, -U, postgres]}
             periodSeconds: 2
