@@ -97,9 +97,13 @@ spec:
           readinessProbe:  # stops the rollout of an image whose driver does not start
             httpGet: {path: /healthz, port: 9808}
             timeoutSeconds: 10
+          startupProbe:  # a busy node, or the download of the sidecars' images, can delay the first answer by minutes
+            httpGet: {path: /healthz, port: 9808}
+            periodSeconds: 2
+            timeoutSeconds: 10
+            failureThreshold: 300
           livenessProbe:
             httpGet: {path: /healthz, port: 9808}  # served by the container `probe`, which queries the driver
-            initialDelaySeconds: 10
             periodSeconds: 20
             timeoutSeconds: 10
             failureThreshold: 5

@@ -167,6 +167,14 @@ def test_the_chart_runs_the_same_containers_as_the_manifests():
             assert container == expected, name
 
 
+def test_no_liveness_probe_kills_a_container_that_starts_slowly():
+    for name, pod in pods(render(EVERYTHING)).items():
+        for container in pod["containers"]:
+            if "livenessProbe" in container:
+                probe = container["startupProbe"]
+                assert probe["periodSeconds"] * probe["failureThreshold"] >= 600, name
+
+
 def test_no_pod_takes_a_secret_or_config_map_in_a_way_that_kubelet_never_updates():
     for file in (*K8S.glob("base/*.yaml"), *K8S.glob("chart/templates/*.*")):
         for field in ("envFrom", "secretKeyRef", "configMapKeyRef", "subPath"):

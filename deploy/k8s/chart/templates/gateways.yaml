@@ -95,9 +95,10 @@ spec:
           ports:
             - {name: {{ $name }}, containerPort: {{ $port }}}
             - {name: metrics, containerPort: 9100}
-          {{- range $probe, $failures := dict "readinessProbe" 3 "livenessProbe" 12 }}
+          {{- range $probe, $failures := dict "startupProbe" 300 "readinessProbe" 3 "livenessProbe" 12 }}
           {{ $probe }}:
             httpGet: {path: /-/healthz, port: {{ $name }}, scheme: {{ if $gateway.tlsSecret }}HTTPS{{ else }}HTTP{{ end }}}
+            periodSeconds: {{ eq $probe "startupProbe" | ternary 2 10 }}
             timeoutSeconds: 5
             failureThreshold: {{ $failures }}
           {{- end }}
