@@ -2,6 +2,7 @@
 
 import os
 import stat
+from functools import partial
 from pathlib import Path
 
 from fsspec.callbacks import Callback
@@ -18,10 +19,27 @@ from dfs.client.transfer.single_files import StreamedContent
 from dfs.client.transfer.tree import TreeEntry, TreeSlot
 from dfs.client.volume import Volume
 from dfs.fsspec.copies import RaisingObserver
+from dfs.system.scheduling.trio_thread import RelayedCalls
 from dfs.system.umask import current_umask
 from dfs.system.vfs.mountinfo import mounts_at
 
 DESCRIPTORS = ("/dev/std", "/dev/fd/", "/proc/")  # paths of files that a process has open
+
+
+class RelayedProgress:
+    """Queues the calls of a callback for the program's thread, where it may block or use dfs."""
+
+    def __init__(self, callback: Callback) -> None:
+        self._callback = callback
+        self.calls = RelayedCalls()
+
+    def set_size(self, size: int) -> None:
+        """See `Callback`."""
+        self.calls.put(partial(self._callback.set_size, size))
+
+    def relative_update(self, size: int) -> None:
+        """See `Callback`."""
+        self.calls.put(partial(self._callback.relative_update, size))
 
 
 def is_replaceable(path: Path) -> bool:
@@ -45,7 +63,12 @@ def is_replaceable(path: Path) -> bool:
 
 
 async def download_file(
-    volume: Volume, source: str, *, target: Path, content: StreamedContent, callback: Callback
+    volume: Volume,
+    source: str,
+    *,
+    target: Path,
+    content: StreamedContent,
+    callback: RelayedProgress,
 ) -> None:
     """Create or replace a local file."""
     path = os.path.realpath(os.fsencode(target))  # noqa: ASYNC240 - as quick as the other steps

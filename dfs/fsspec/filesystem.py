@@ -50,7 +50,7 @@ from dfs.client.transfer.tree import source_changed
 from dfs.client.volume import File, Volume
 from dfs.errors import Forbidden, FsError, VolumeNotFound
 from dfs.fsspec.copies import TEMPORARY, StagedCopy, copy_entry, copy_within
-from dfs.fsspec.downloads import download_file, is_replaceable
+from dfs.fsspec.downloads import RelayedProgress, download_file, is_replaceable
 from dfs.fsspec.file import DfsFile
 from dfs.fsspec.permissions import (
     TreeGates,
@@ -61,6 +61,7 @@ from dfs.fsspec.permissions import (
 )
 from dfs.fsspec.pool import VolumeChoice, VolumeLoan, pool_thread
 from dfs.system.contexts import ClusterChoice, find_cluster
+from dfs.system.scheduling.trio_thread import RelayedCalls
 
 log = logging.getLogger(__name__)
 
@@ -170,7 +171,13 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
             raise FsError("an earlier state is read-only: omit the option `at`", errno.EROFS)
         return self._choice._replace(volume=volume, mode="rw" if write else "ro")
 
-    def _call(self, fn: Callable[..., Awaitable[T]], *paths: str, write: bool = False) -> T:
+    def _call(
+        self,
+        fn: Callable[..., Awaitable[T]],
+        *paths: str,
+        write: bool = False,
+        relayed: RelayedCalls | None = None,
+    ) -> T:
         """Return `fn(volume, *paths in the volume)`, from the background thread."""
         thread = pool_thread()
         volumes, inside = zip(*map(self._split, paths), strict=True)
@@ -185,7 +192,7 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
                 loan.release()
 
         with self._errors(*paths):
-            return thread.run(call)
+            return thread.run(call) if relayed is None else thread.run_relaying(call, relayed)
 
     # ------------------------------------------------------------------ attributes and listings
 
@@ -614,8 +621,9 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
             present = local_permissions(local) if is_dir and local.is_dir() else None
             content = gates.content(original["name"], str(local), source, present, is_dir=is_dir)
             if original["type"] == "file" and is_replaceable(local):
-                download = partial(download_file, target=local, content=content, callback=callback)
-                self._call(download, rpath)
+                progress = RelayedProgress(callback)
+                download = partial(download_file, target=local, content=content, callback=progress)
+                self._call(download, rpath, relayed=progress.calls)
                 return
             prepare_locally(local, content)
         super().get_file(rpath, lpath, callback, outfile, **options)

@@ -13,15 +13,18 @@ import trio
 from fsspec.callbacks import Callback
 
 from dfs.base.clock import SystemClock
+from dfs.base.hashing import digest
 from dfs.base.ids import Scheme
 from dfs.chunks.format import BLOCK, PAGE
 from dfs.chunks.sealing import Sealer
+from dfs.chunkserver import handlers
 from dfs.chunkserver.handlers import ChunkHandlers
 from dfs.cli.common.location import VolumeLocation
 from dfs.cli.display.problems import ErrorReporter
 from dfs.cli.files.put_get import GetTransfer, PutTransfer
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.paths import make_directories, read_path, resolve, write_path
+from dfs.client.transfer.download import reuse
 from dfs.client.transfer.download.partial_files import partial_paths
 from dfs.client.transfer.job import SyncJob, SyncOptions
 from dfs.client.transfer.local import LocalTree
@@ -118,6 +121,12 @@ async def stored(data=NOISE, form=""):
             yield Source(cluster, leader, fs)
 
 
+def tamper(path, data):
+    before = path.stat()
+    path.write_bytes(data)
+    os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+
+
 def leave(data, number=0):
     path = Path(os.fsdecode(partial_paths(b"f")[number]))
     path.touch(0o600)
@@ -136,7 +145,7 @@ async def test_only_differences_are_fetched_whichever_side_has_changed(data, for
         await source.expect(at_most=BLOCK)
         await source.overwrite(range(PAGE, MIB, 2 * BLOCK), PAGE)
         await source.expect(at_most=BLOCK)
-        needs_dead_bytes = form == "sealed" and data is TEXT
+        needs_dead_bytes = "coded" in form or (form == "sealed" and data is TEXT)
         await source.expect(at_most=MIB if needs_dead_bytes else 0)
         with TARGET.open("r+b") as file:
             file.write(b"rot")
@@ -179,10 +188,10 @@ async def test_tree_continues_without_force_after_a_full_disk(monkeypatch):
             await source.get(b"/d", force=False, errors=1)
         assert not Path("d/large").exists()
         assert [path.stat().st_mode & 0o777 for path in Path("d").glob(".dfs-*")] == [0o600]
-        Path("d/e/done").write_bytes(NOISE[:200_000])
+        tamper(Path("d/e/done"), NOISE[:200_000])
         totals = await source.get(b"/d", force=False, errors=1)
         assert (totals.bytes_reused, totals.bytes_fetched) == (MIB // 2, len(NOISE) - MIB // 2)
-        Path("d/e/done").write_bytes(TEXT[:200_000])
+        tamper(Path("d/e/done"), TEXT[:200_000])
         assert (await source.get(b"/d", force=False)).unchanged == 2
         assert source.received == 0
         assert sorted(os.listdir("d")) == ["e", "large"]
@@ -280,3 +289,82 @@ async def test_server_refuses_impossible_ranges():
         for ranges in (), ((-1, 1),), ((1, BLOCK),), ((1 << 40, 1),), ((0, 1),) * 3000:
             with pytest.raises(InvalidArgument):
                 await cluster.call(1, "chunk.digest", chunk_id, ranges)
+
+
+@pytest.mark.parametrize("has_partial_file", [True, False])
+async def test_new_file_is_synced_before_it_gets_its_mode_and_name(monkeypatch, has_partial_file):
+    synced = []
+
+    def note(descriptor):
+        status = os.fstat(descriptor)
+        synced.append((status.st_size, status.st_mode & 0o777, TARGET.exists()))
+
+    if not has_partial_file:
+        for path in partial_paths(b"f"):
+            os.mkdir(path)
+    monkeypatch.setattr(os, "fdatasync", note)
+    async with stored(b"data") as source:
+        await source.get()
+    assert synced == [(4, 0o600, False)]
+
+
+async def test_data_that_the_disk_has_refused_is_not_reused(monkeypatch):
+    def fail(_descriptor):
+        raise OSError(errno.EIO, "lost")
+
+    monkeypatch.setattr(os, "fdatasync", fail)
+    async with stored(NOISE[: 2 * BLOCK]) as source:
+        await source.get(errors=1)
+    assert os.listdir() == []
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("paths", [(b"/f", b"/g"), (b"/",)])
+async def test_download_into_an_existing_directory_continues_without_force(paths):
+    async def errors(paths):
+        problems = ErrorReporter()
+        transfer = GetTransfer(source.fs, problems, recursive=True, force=False)
+        await transfer.run([VolumeLocation("v", path, directory=False) for path in paths], b".")
+        return problems.count
+
+    async with stored(b"data") as source:
+        await source.fs.setattr((await resolve(source.fs, b"/f")).ino, mode=0o600)
+        await write_path(source.fs, b"/g", b"more")
+        assert await errors([b"/f"]) == 0
+        assert await errors([b"/f"]) == 1
+        assert await errors(paths) == 0
+        TARGET.chmod(0o644)
+        tamper(Path("g"), b"mine")
+        assert await errors(paths) == 2
+        assert Path("g").read_bytes() == b"mine"
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("fault", ["lie", "decay"])
+async def test_one_bad_server_cannot_vouch_for_wrong_bytes(monkeypatch, fault):
+    asked = []
+
+    def first_is_bad(blocks, chunk_id, first, ranges, honest=handlers.range_digests):
+        asked.append(chunk_id)
+        if asked.count(chunk_id) > 1:
+            return honest(blocks, chunk_id, first, ranges)
+        if fault == "decay":
+            return honest(blocks[:-4] + b"rust", chunk_id, first, ranges)
+        return [digest(bytes(length)) for _, length in ranges]
+
+    monkeypatch.setattr(handlers, "range_digests", first_is_bad)
+    async with stored(NOISE[: 2 * BLOCK]) as source:
+        await source.overwrite([PAGE], PAGE)
+        TARGET.write_bytes(bytes(2 * BLOCK))
+        await source.expect(at_most=3 * BLOCK)
+    assert len(asked) == 3
+
+
+@pytest.mark.full
+async def test_reuse_starts_again_after_a_long_stretch_without_a_match():
+    changed = reuse.STREAMING + 4 * MIB
+    data = Random(2).randbytes(changed + 8 * MIB)
+    async with stored(data) as source:
+        TARGET.write_bytes(bytes(changed) + data[changed:])
+        assert (await source.get()).bytes_reused == 8 * MIB
+        assert digest(TARGET.read_bytes()) == digest(data)

@@ -1,14 +1,13 @@
 """Asks chunkservers for the hashes of data instead of the data (`dfs.chunks.fingerprints`)."""
 
 import logging
-from collections import defaultdict
 from collections.abc import Callable, Sequence
 
 import trio
 
-from dfs.base.ids import fragment_id, rows_of, scheme_of
+from dfs.base.ids import fragment_id, scheme_of
 from dfs.chunks.fingerprints import Fingerprint, block_fingerprint, range_fingerprint
-from dfs.chunks.header import BLOCK, ChunkHeader, FragmentHeader
+from dfs.chunks.header import ChunkHeader, FragmentHeader
 from dfs.client.chunks.reader import ChunkReader
 from dfs.client.chunks.stripe_quorum import require_homes
 from dfs.cluster.map import CHUNK, ClusterMap
@@ -76,21 +75,19 @@ class FingerprintReader:
     async def of_ranges(
         self, chunk_id: bytes, chunk_length: int, ranges: Sequence[_Range]
     ) -> dict[_Range, Fingerprint]:
-        """Return the fingerprints of those ranges for which a server computes a digest."""
-        by_holder = defaultdict[bytes, list[_Range]](list)
-        for offset, length in ranges:
-            holder = chunk_id
-            if scheme_of(chunk_id):
-                holder = fragment_id(chunk_id, offset // BLOCK // rows_of(chunk_id))
-            by_holder[holder].append((offset, length))
-        sealer = self._reader.sealer
-        found = {}
-        for holder, places in by_holder.items():
-            for place, value in zip(places, await self._digests(holder, places), strict=False):
-                found[place] = range_fingerprint(value, chunk_id, chunk_length, place, sealer)
-        return found
+        """Return the fingerprints of the ranges, or none unless two servers agree on them.
 
-    async def _digests(self, chunk_id: bytes, ranges: list[_Range]) -> Sequence[bytes]:
+        Each server verifies its replica against the chunk's ID. The client cannot repeat that
+        check, so it does not rely on a single server, such as the holder of a fragment.
+        """
+        digests = () if scheme_of(chunk_id) else await self._agreed_digests(chunk_id, ranges)
+        return {
+            place: range_fingerprint(value, chunk_id, chunk_length, place, self._reader.sealer)
+            for place, value in zip(ranges, digests, strict=False)
+        }
+
+    async def _agreed_digests(self, chunk_id: bytes, ranges: Sequence[_Range]) -> Sequence[bytes]:
+        answers: list[Sequence[bytes]] = []
         request = chunk_rpc.ChunkDigestRequest(chunk_id, tuple(ranges))
         for node in self._servers(chunk_id, self._no_digests):
             address = self._get_map().address(CHUNK, node)
@@ -105,7 +102,9 @@ class FingerprintReader:
                 elif not isinstance(e, NotFound):
                     self._no_digests.add(node)
             else:
-                return reply.digests
+                if reply.digests in answers:
+                    return reply.digests
+                answers.append(reply.digests)
         return ()
 
     def _servers(self, chunk_id: bytes, failed: set[int]) -> list[int]:

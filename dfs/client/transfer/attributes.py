@@ -64,8 +64,6 @@ class Surroundings(NamedTuple):
     inheritance: Inheritance
     gates: tuple[FilePermissions, ...] = ()
     """Directories of the source that keep out users whom their copies let in."""
-    is_resumed: bool = False
-    """Whether an interrupted run of the same download has created the directory."""
 
     def new_owner(self) -> Caller:
         """Return the owner that a new file gets."""

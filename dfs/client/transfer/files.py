@@ -36,6 +36,7 @@ from dfs.system.scratch import Scratch, ScratchMap, ScratchSet
 
 PIECE = 4 << 20  # bytes read at once: one chunk
 ATTEMPTS = 10  # to copy a file that keeps being replaced
+TIME_GRAIN = 2 * 10**9  # ns by which a file system may round a time; FAT is the coarsest
 ORDINARY = (stat.S_IFREG, stat.S_IFLNK, stat.S_IFDIR)
 
 Reached = Callable[[int], None]  # receives the offset up to which a file is dealt with
@@ -62,9 +63,11 @@ def download_target(job: SyncJob) -> LocalTree | None:
 class FileSync:
     """Compares and copies the files of one job. Several tasks may use it at once."""
 
-    def __init__(self, job: SyncJob) -> None:
+    def __init__(self, job: SyncJob, *, continues: bool = False) -> None:
+        """With `continues`, a download does not refuse the files that an earlier run finished."""
         self._job = job
         self._downloads_to = download_target(job)
+        self._continues = continues and self._downloads_to is not None
         self._attributes = AttributeSync(job)
         self._scratch = scratch = Scratch()
         # The first name of a source file is copied, and the others are linked to the copy.
@@ -85,7 +88,6 @@ class FileSync:
     ) -> None:
         """Make `slot`, which holds `present`, equal to the original. Neither is a directory."""
         job = self._job
-        is_resumed = surroundings is not None and surroundings.is_resumed
         reported = 0
 
         def reached(offset: int) -> None:
@@ -96,7 +98,7 @@ class FileSync:
         with job.attempt(slot.path):
             if job.options.lenient and original.kind not in ORDINARY:
                 self._notice(original, "is not a file or directory, skipped")
-            elif present is not None and job.options.existing == "refuse" and not is_resumed:
+            elif present is not None and job.options.existing == "refuse" and not self._continues:
                 raise target_exists()
             elif job.options.lenient and present is not None and present.kind not in ORDINARY:
                 raise FsError("it is a device, pipe or socket: remove it first", errno.EEXIST)
@@ -291,8 +293,8 @@ class FileSync:
         job = self._job
         (slot, present, surroundings) = place
         if present is not None and job.options.existing == "refuse":
-            # The interrupted run has finished this file, unless either side has changed since.
-            if not await self._same_content(original, present, reached):
+            is_copy = await self._looks_copied(original, present, surroundings)
+            if not (is_copy and await self._same_content(original, present, reached)):
                 raise target_exists()
             job.totals.unchanged += 1
             return present
@@ -321,6 +323,21 @@ class FileSync:
             job.totals.bytes += copy.size
         job.record("copy", slot.path)
         return copy._replace(path=slot.path)
+
+    async def _looks_copied(
+        self, original: TreeEntry, copy: TreeEntry, surroundings: Surroundings
+    ) -> bool:
+        """Whether a file has the time and the owner of a new copy, and no further readers."""
+        if copy.kind != original.kind or abs(copy.mtime - original.mtime) > TIME_GRAIN:
+            return False
+        source = await self._attributes.as_listed(original)
+        present = await self._attributes.of_copy(copy)
+        fresh = EntryState(0o600, surroundings.new_owner(), {})
+        wanted = self._attributes.wanted(copy.kind, source, fresh, surroundings)
+        if copy.owner.uid not in (fresh.owner.uid, wanted.owner.uid):
+            return False
+        is_link = copy.kind == stat.S_IFLNK
+        return is_link or not adds_readers(present.permissions, wanted.permissions)
 
     async def _keep(self, original: TreeEntry, copy: TreeEntry, surroundings: Surroundings) -> bool:
         """Update the attributes of a copy with the right content, unless it needs a new inode."""

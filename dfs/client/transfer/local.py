@@ -15,7 +15,7 @@ from dfs.base.codec import Buffer
 from dfs.client.posix import acl
 from dfs.client.posix.attributes import fs_error
 from dfs.client.posix.namespace import Caller
-from dfs.client.transfer.download.partial_files import PartialFile, partial_file
+from dfs.client.transfer.download.partial_files import PartialFile, make_durable, partial_file
 from dfs.client.transfer.preserve import keeps_xattr
 from dfs.client.transfer.staging import staged_locally
 from dfs.client.transfer.tree import (
@@ -161,12 +161,11 @@ class LocalTree:
         ):
             if partial is None:
                 async with self.draft(slot, replace=replace) as draft:
+                    draft.is_synced = True
                     yield draft, old
                 return
             staged = slot._replace(name=os.path.basename(partial.path))
             yield _ResumedDraft(partial, staged.path), [partial.descriptor, *old]
-            if present is not None:  # or a power failure could destroy both versions
-                await trio.to_thread.run_sync(os.fdatasync, partial.descriptor)
             if not replace and os.path.lexists(path):
                 raise target_exists()
 
@@ -280,6 +279,7 @@ class _Draft:
     def __init__(self, pinned: bytes, path: bytes) -> None:
         self._pinned = pinned
         self._path = path
+        self.is_synced = False  # whether `write` waits for the disk
 
     async def write(self, size: int, pieces: AsyncIterator[tuple[int, Buffer]]) -> TreeEntry:
         descriptor = os.open(self._pinned, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
@@ -290,6 +290,8 @@ class _Draft:
                 size, end = max(size, offset), offset + len(data) if data else end
             if end < size:
                 os.ftruncate(descriptor, size)
+            if self.is_synced:
+                await make_durable(descriptor)
         finally:
             os.close(descriptor)
         return self._created()
@@ -332,7 +334,7 @@ class _ResumedDraft(_Draft):
         size = max(size, end)
         if os.fstat(self._descriptor).st_size != size:
             os.ftruncate(self._descriptor, size)
-        os.close(os.dup(self._descriptor))  # A network file system reports failed writes here.
+        await make_durable(self._descriptor)
         return self._created()
 
     async def _update(self, offset: int, data: Buffer) -> None:

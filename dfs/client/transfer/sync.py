@@ -36,7 +36,6 @@ from dfs.client.transfer.matching import (
 )
 from dfs.client.transfer.operands import resolve_operands, type_conflict
 from dfs.client.transfer.overlap import refuse_link_to_itself
-from dfs.client.transfer.resumption import is_unfinished_copy
 from dfs.client.transfer.staging import CLEANUP_TIMEOUT
 from dfs.client.transfer.tree import TreeEntry, TreeSlot
 from dfs.client.transfer.workers import LOCAL_WORKERS, WORKERS
@@ -113,9 +112,10 @@ class TreeSync:
         options = self._options
         looks_ahead = options.delete_before or options.max_delete is not None
         has_deleted = options.delete and looks_ahead and await self._prepare_deletion(tops)
-        for number, numbered in groupby(await self._in_rounds(tops), itemgetter(0)):
-            if number:  # This round may replace the earlier copies, so nothing links to them.
-                self._files = FileSync(self._job)
+        has_several_files = len(tops) > 1 or any(top.original.is_dir for top in tops)
+        for _, numbered in groupby(await self._in_rounds(tops), itemgetter(0)):
+            # This round may replace the earlier copies, so nothing links to them.
+            self._files = FileSync(self._job, continues=has_several_files)
             await self._copy_files(pair for _, pair in numbered)
         if self._extras and self._job.totals.errors:
             if not has_deleted:
@@ -239,7 +239,6 @@ class TreeSync:
             both = DirectoryPair(original, copy, pair.relative)
             is_new = False
             copy, inside = await self._directories.enter(both, around)
-            inside = inside._replace(is_resumed=around.is_resumed or await self._resumes(both))
         else:
             try:
                 (copy, inside), is_new = await self._make_directory(pair, around), True
@@ -256,12 +255,6 @@ class TreeSync:
             else:
                 await self._pass_over(name)
         return pairs
-
-    async def _resumes(self, pair: DirectoryPair) -> bool:
-        job = self._job
-        if pair.relative or download_target(job) is None:
-            return False
-        return await is_unfinished_copy(job.target, pair.copy, job.source, pair.original)
 
     async def _pass_over(self, name: NameMatch) -> None:
         """Deal with a name that is not copied."""

@@ -7,8 +7,10 @@ import sys
 import threading
 import weakref
 from collections.abc import Awaitable, Callable
+from queue import SimpleQueue
 from typing import TYPE_CHECKING, Generic, TypeVar, TypeVarTuple
 
+import outcome
 import trio
 
 from dfs.errors import ConfigError
@@ -22,6 +24,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 S_co = TypeVar("S_co", covariant=True)
+RelayedCalls = SimpleQueue[Callable[[], object] | None]  # None marks the end
 CLOSED = "this object is closed: use it inside its `with` block"
 
 _running: "set[TrioThread[object]]" = set()
@@ -70,6 +73,42 @@ class TrioThread(Generic[S_co]):
             return trio.from_thread.run(fn, *args, trio_token=self._token)
         except (trio.RunFinishedError, trio.Cancelled):
             raise ConfigError(CLOSED) from self._error
+
+    def run_relaying(self, fn: Callable[[], Awaitable[T]], calls: RelayedCalls) -> T:
+        """Like `run`, but the waiting thread makes the calls that `fn` puts into the queue.
+
+        An exception in that thread cancels `fn`.
+        """
+        result: outcome.Outcome[T] = outcome.Error(ConfigError(CLOSED))
+        scope = trio.CancelScope()
+        ended = trio.Event()
+
+        async def work() -> None:
+            nonlocal result
+            try:
+                with scope:
+                    result = outcome.Value(await fn())
+            except Exception as e:  # raised in the calling thread
+                result = outcome.Error(e)
+            finally:
+                ended.set()
+                calls.put(None)
+
+        async def start() -> None:
+            trio.lowlevel.spawn_system_task(work)  # As with `run`, `close` does not wait for it.
+
+        async def stop() -> None:
+            scope.cancel()
+            await ended.wait()
+
+        self.run(start)
+        try:
+            while call := calls.get():
+                call()
+        except BaseException:
+            self.clean_up(stop)
+            raise
+        return result.unwrap()
 
     def clean_up(self, fn: Callable[[*Ts], Awaitable[object]], *args: *Ts) -> None:
         """`run` for releasing a resource, which a thread that is not usable no longer holds.

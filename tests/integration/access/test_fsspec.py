@@ -9,11 +9,13 @@ import random
 import re
 import subprocess
 import sys
+import threading
 import zipfile
 from concurrent.futures import ThreadPoolExecutor
 
 import fsspec
 import pytest
+import trio
 from fsspec.tests import abstract
 from manual.pages import ROOT
 
@@ -215,7 +217,7 @@ def test_transfers_between_volumes_lose_no_concurrent_write(cluster, fs, top, mo
         async def read_and_write(content, *args, name=name):
             data = await read(content, *args)
             if content._ino == last:
-                await write_path(content._fs, f"{top}/{name}".removeprefix("data").encode(), b"2")
+                await write_path(content.fs, f"{top}/{name}".removeprefix("data").encode(), b"2")
             return data
 
         monkeypatch.setattr(remote.VolumeContent, "read", read_and_write)
@@ -446,3 +448,20 @@ def test_a_write_that_failed_in_an_outage_does_not_overwrite_its_retry(cluster, 
     fs.pipe(path, b"retry")
     pool.pool_thread().close()
     assert fs.cat(path) == b"retry"
+
+
+@pytest.mark.full
+def test_download_callback_runs_in_the_callers_thread_and_can_abort(fs, top, tmp_path, monkeypatch):
+    seen = set()
+
+    def note(*_):
+        seen.add((threading.get_ident(), fs.cat(f"{top}/f")))
+
+    fs.pipe(f"{top}/f", b"data")
+    callback = fsspec.Callback(hooks={"note": note})
+    fs.get_file(f"{top}/f", tmp_path / "f", callback)
+    assert (seen, callback.value) == ({(threading.get_ident(), b"data")}, 4)
+    monkeypatch.setattr(remote.VolumeContent, "read", lambda *_: trio.Event().wait())
+    with pytest.raises(ZeroDivisionError):
+        fs.get_file(f"{top}/f", tmp_path / "g", fsspec.Callback(hooks={"fail": lambda *_: 1 / 0}))
+    assert [path.name for path in tmp_path.iterdir()] == ["f"]

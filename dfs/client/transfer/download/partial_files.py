@@ -4,10 +4,11 @@ Its name depends only on the user and on the final name, so a run finds it after
 writer holds an flock(2) on it. Concurrent downloads to one name each take the next of a few names.
 
 Nothing records how far the file has got or what its source was, because the next run verifies every
-byte that it reuses. The file therefore needs no fsync.
+byte that it reuses. The file therefore needs no fsync until it is complete.
 """
 
 import contextlib
+import errno
 import fcntl
 import logging
 import os
@@ -15,6 +16,8 @@ import re
 import stat
 from collections.abc import Iterator
 from typing import NamedTuple
+
+import trio
 
 from dfs.base.hashing import digest
 
@@ -67,6 +70,23 @@ def partial_file(target: bytes) -> Iterator[PartialFile | None]:
             os.unlink(leftover.path)
         finally:
             os.close(leftover.descriptor)
+
+
+async def make_durable(descriptor: int) -> None:
+    """Sync a complete file, so that no power failure leaves a part of it under its final name.
+
+    This can be slow. It must precede the final mode, with which a killed run's file is not reused.
+    """
+    try:
+        os.close(os.dup(descriptor))  # A network file system reports failed writes here.
+        if os.fstat(descriptor).st_size:
+            await trio.to_thread.run_sync(os.fdatasync, descriptor)
+    except OSError as e:
+        if e.errno not in (errno.EINVAL, errno.ENOTSUP):
+            # The next run would verify cached pages that the kernel will never write again.
+            os.ftruncate(descriptor, 0)
+            raise
+        log.debug("the file system cannot sync: %s", e)
 
 
 def _create(path: bytes) -> PartialFile | None:
