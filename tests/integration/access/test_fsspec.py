@@ -216,7 +216,7 @@ def test_transfers_between_volumes_lose_no_concurrent_write(cluster, fs, top, mo
 
         async def read_and_write(content, *args, name=name):
             data = await read(content, *args)
-            if content._ino == last:
+            if content.ino == last:
                 await write_path(content.fs, f"{top}/{name}".removeprefix("data").encode(), b"2")
             return data
 
