@@ -235,13 +235,14 @@ def list_(cluster_path: str | None, as_json: bool) -> None:
     """List volumes with their usage and quotas.
 
     A user sees only the granted volumes. Sizes are the sum of the file sizes, before
-    compression and replication. Beside a quota, the size is what the quota counts, which leaves
-    out holes. A size that cannot be determined is shown as `?`, and a warning gives the cause. For
-    operators, the line of a volume that is not healthy ends with its state.
+    compression and replication. Beside a quota, the size leaves out the holes that the last count
+    has found, as the quota does. A size that cannot be determined is shown as `?`, and a warning
+    gives the cause. For operators, the line of a volume that is not healthy ends with its state.
     """
+    from dfs.cli.volumes.held_survey import survey_held_bytes
     from dfs.client.diagnosis import reached
     from dfs.client.opening import list_volumes
-    from dfs.client.volumes.usage import survey, survey_held_bytes
+    from dfs.client.volumes.usage import survey
     from dfs.monitor.poller import ClusterMonitor
 
     health: dict[str, str] = {}
@@ -253,7 +254,7 @@ def list_(cluster_path: str | None, as_json: bool) -> None:
             found = await list_volumes(cluster, timeout=quorum_timeout())
             created = [v.volume_id for v in found if v.state == "created"]
             answers = await survey(cluster, created, timeout=quorum_timeout())
-            counted = await survey_held_bytes(cluster, answers, timeout=quorum_timeout())
+            counted = await survey_held_bytes(cluster, answers)
             if created:
                 assessed = await ClusterMonitor(cluster).volume_states()
                 health.update((v.name, v.health.state.value) for v in assessed)
@@ -262,11 +263,8 @@ def list_(cluster_path: str | None, as_json: bool) -> None:
             used = answers.get(entry.volume_id)
             if isinstance(used, DfsError):
                 unknown[entry.name], used = str(used), None
-            size = counted.get(entry.volume_id)
-            if isinstance(size, DfsError):
-                warn(f"the size of volume {entry.name} may include holes: {size}")
-            elif size is not None:
-                held[entry.name] = size
+            if entry.volume_id in counted:
+                held[entry.name] = counted[entry.volume_id]
             rows.append((with_default_copies(entry, cluster.get_map()), used))
         return rows
 

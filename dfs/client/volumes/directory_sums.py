@@ -50,7 +50,9 @@ class SumsAnswer(NamedTuple):
 class SumsReader:
     """Asks the replicas of one volume in the order of the map, so that one of them has a table."""
 
-    def __init__(self, cluster: Cluster, volume: bytes) -> None:
+    def __init__(self, cluster: Cluster, volume: bytes, *, fails_over: bool = True) -> None:
+        """Without `fails_over`, only the first replica is asked, so no other starts to count."""
+        self._fails_over = fails_over
         self._cluster = cluster
         self._volume = volume
         self._failed: dict[int, float] = {}  # node -> until when it is asked last
@@ -90,6 +92,8 @@ class SumsReader:
         now = self._cluster.clock.monotonic
         failures: dict[str, DfsError] = {}
         replicas = current.volume_replicas(self._volume)
+        if not self._fails_over:
+            replicas = replicas[:1]
         for node in sorted(replicas, key=lambda n: n in self._failed and now() < self._failed[n]):
             is_suspect = node in self._failed and now() >= self._failed[node]
             self._failed[node] = now() + 60  # also if the caller gives up first

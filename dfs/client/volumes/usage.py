@@ -1,7 +1,6 @@
 """Reads the usage and quotas of volumes, and changes the quotas."""
 
 import errno
-from collections.abc import Mapping
 from itertools import chain
 from typing import NamedTuple
 
@@ -13,7 +12,6 @@ from dfs.client.data.replication import read_copies
 from dfs.client.diagnosis import grouped, ping_all, reason
 from dfs.client.registry import Registry
 from dfs.client.session.session import open_session
-from dfs.client.volumes.directory_sums import SumsReader
 from dfs.client.volumes.links import check_mode
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import (
@@ -29,14 +27,12 @@ from dfs.errors import (
 )
 from dfs.rpc import calls
 from dfs.volume import items
-from dfs.volume.held import WHOLE_VOLUME
 from dfs.volume.parameters import parse_params, stored_limit
 from dfs.wire.methods import volume_rpc
 
 TIMEOUT = 10.0  # seconds for one request
 BATCH = 128  # volumes in one request
-PARALLEL = 16  # volumes at once, where each needs a request or a session of its own
-SUMS_WAIT = 3.0  # seconds for which a node may update its sums, before it returns older ones
+PARALLEL = 16  # sessions at once, where daemons are older
 _ELSEWHERE = (Unreachable, DeadlineExceeded, NotHome, Busy)  # another replica may succeed
 
 
@@ -172,45 +168,6 @@ async def _by_session(cluster: Cluster, volume: bytes, timeout: float) -> Volume
             return VolumeUsage(*used, *limits, await read_copies(session))
     except DfsError as e:
         return e
-
-
-async def survey_held_bytes(
-    cluster: Cluster, surveyed: Mapping[bytes, VolumeUsage | DfsError], *, timeout: float
-) -> dict[bytes, int | DfsError]:
-    """Return the held bytes, or an error, for each volume of a `survey` that has a byte quota.
-
-    `timeout` is in seconds, for all volumes together.
-    """
-    found: dict[bytes, int | DfsError] = {}
-    limit = trio.CapacityLimiter(PARALLEL)
-
-    async def ask(volume: bytes, size: int) -> None:
-        try:
-            async with limit:
-                answer = await SumsReader(cluster, volume).read_first(
-                    [WHOLE_VOLUME], wait=SUMS_WAIT
-                )
-        except UnknownMethod:  # COMPAT(0.3): its quotas count the sizes of files.
-            found[volume] = size
-        except DfsError as e:
-            found[volume] = e
-        else:
-            held = answer.held_in(WHOLE_VOLUME)
-            if answer.sums and not answer.is_current:  # Later growth counts as data.
-                held = max(0, held + size - answer.sums[WHOLE_VOLUME].bytes)
-            found[volume] = held
-
-    with trio.move_on_after(timeout):
-        async with trio.open_nursery() as nursery:
-            for volume, used in surveyed.items():
-                if isinstance(used, DfsError) or not used.quota_bytes:
-                    continue
-                if not used.bytes and used.inodes <= 1:  # An empty volume needs no count.
-                    found[volume] = 0
-                else:
-                    found[volume] = DeadlineExceeded(f"it was not counted within {timeout:g} s")
-                    nursery.start_soon(ask, volume, used.bytes)
-    return found
 
 
 async def change_limits(
