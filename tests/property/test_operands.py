@@ -11,6 +11,7 @@ and the tree lies deeper than the `..` of an operand can climb.
 import contextlib
 import glob
 import os
+import re
 import subprocess
 import tempfile
 from itertools import permutations
@@ -109,8 +110,23 @@ def expanded(top, operands):
 def gnu_words(verb, flags, operands):
     if verb in ("mv", "rm", "mkdir"):
         return [verb, *flags, *operands]
+    source, *_, target = operands
+    if verb != "get" and re.search(r"/\.\.?/*$", source) and not os.path.exists(target):
+        operands = [*operands[:-1], re.sub(r"/\./*$", "/", target)]  # dfs creates `missing/.`.
     writes_through = os.path.isfile(operands[-1])
     return ["cp", "-H", *flags, *([] if writes_through else ["--remove-destination"]), *operands]
+
+
+def expected_status(gnu):
+    """dfs accepts the move of an entry onto itself."""
+
+    def is_accepted(line):
+        same = re.fullmatch("mv: '(.*)' and '(.*)' are the same file", line)
+        if same is None or same[1].rstrip("/").endswith(".") or same[1].endswith("to-sub/"):
+            return False
+        return Path(same[1]).name == Path(same[2]).name  # The tree has no hard links.
+
+    return 0 if all(map(is_accepted, gnu.stderr.decode().splitlines())) else gnu.returncode
 
 
 def is_comparable(verb, operands, has_patterns):
@@ -152,14 +168,19 @@ def compare(command, sources, target, require=assume):
         operands += [f"{local if verb == 'get' else volume}/{path}" for path in targets]
         has_patterns = any(map(glob.has_magic, sources))
         require(is_comparable(verb, operands, has_patterns))
-        gnu = subprocess.run(gnu_words(verb, flags, operands), capture_output=True, check=False)
+        gnu = subprocess.run(
+            gnu_words(verb, flags, operands),
+            env=os.environ | {"LC_ALL": "C"},
+            capture_output=True,
+            check=False,
+        )
 
         words = expanded(ours, sources) if verb == "put" else [f"v:{path}" for path in sources]
         words += [f"{ours}/{path}" if verb == "get" else f"v:{path}" for path in targets]
         if has_patterns and verb in ("mv", "rm"):
             flags.append("--glob")
         status, tree = dfs(verb, *flags, *words)
-        assert status == gnu.returncode, gnu.stderr
+        assert status == expected_status(gnu), gnu.stderr
         assert (tree or untouched) == look_locally(home / "gnu-volume")
         assert look_locally(home / "local") == look_locally(home / "gnu-local")
 
@@ -185,6 +206,7 @@ def must_compare(is_possible):
         "to-sub/.. empty",
         "a new/",
         "a new/.",
+        "a/. new/.",
         "f new/",
         "f/. new",
         "f f empty",
@@ -205,6 +227,8 @@ def test_well_known_forms_agree_with_coreutils(command, operands):
         ("rm -rf v:to-sub/", 1, "is a symbolic link"),
         ("rm -f v:a/*", 0, "--glob expands patterns"),
         ("mv v:to-f v:f", 1, "are the same file"),
+        ("mv v:f v:f", 0, "at its target already"),
+        ("mv v:a/sub v:a", 0, "at its target already"),
         ("mv -n v:f v:a", 1, "a/f exists already"),
         ("cp -f v:to-f v:", 1, "onto itself"),
         ("cp -rf v:a/. v:a/sub", 1, "overlaps"),
@@ -246,3 +270,8 @@ def test_mv_replaces_a_file_with_a_warning(capsys):
 def test_a_lone_operand_lacks_its_target(capsys, verb):
     assert run([verb, "v:/file"]) == 2
     assert "Missing argument 'TARGET'" in capsys.readouterr().err
+
+
+def test_sync_creates_a_target_that_ends_in_a_dot():
+    status, tree = dfs("sync", "v:a", "v:new/.")
+    assert (status, tree[f"{TOP}/new/f"]) == (0, "volume a/f")

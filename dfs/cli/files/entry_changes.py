@@ -83,6 +83,9 @@ class OperandMover:
             into = await final_target(fs, moved, name, target)
         with prefix_errors(into):
             new_parent, new_name = await resolve_parent(fs, into.path)
+            if (new_parent, new_name) == (parent, name) and not self._no_clobber:
+                warn(f"{source} is at its target already")  # COMPAT(0.5): mv(1) fails here.
+                return
             if present := await fs.find(new_parent, new_name):
                 await self._require_replaceable(source, moved, into, present)
             # Another client may have taken the name since the lookup.

@@ -63,7 +63,7 @@ def mv(
 
     All paths must be in the same volume. Like mv(1), and unlike `dfs put`, the command replaces an
     existing file unless you pass -n. A SOURCE that cannot be moved is reported and skipped, and
-    the exit status is 1.
+    the exit status is 1. Unlike in mv(1), moving a path onto itself is no error.
 
     \b
     Examples:

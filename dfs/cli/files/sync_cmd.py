@@ -213,7 +213,8 @@ def cp(
 
     As with cp(1), DIR/. stands for the contents of DIR. Unlike cp(1), the command replaces files
     only with -f, and follows a source that is a symbolic link even with -r. A file replaces a
-    symbolic link in the target directory instead of being written through it.
+    symbolic link in the target directory instead of being written through it. A missing TARGET/.
+    is created for the contents of a directory.
 
     \b
     Examples:

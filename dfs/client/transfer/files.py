@@ -51,6 +51,13 @@ class _Place(NamedTuple):
     surroundings: Surroundings
 
 
+class _LinkKeys(NamedTuple):
+    """The keys of a copy to which further names can be linked."""
+
+    original: bytes
+    copy: bytes
+
+
 def download_target(job: SyncJob) -> LocalTree | None:
     """Return the target of a job that copies from a volume to local files."""
     target = job.target
@@ -73,7 +80,7 @@ class FileSync:
         # The first name of a source file is copied, and the others are linked to the copy.
         self._copies = ScratchMap[bytes, TreeEntry](scratch)  # by the key of the original
         self._turns = WeakValueDictionary[bytes, trio.Lock]()  # likewise
-        self._linked = ScratchMap[bytes, bytes](scratch)  # those keys, by the path of the copy
+        self._linked = ScratchMap[bytes, _LinkKeys](scratch)  # by the path of the copy
         self._reused = ScratchSet[bytes](scratch)  # kept target files that have several names
         rate = job.options.bandwidth
         self._limit = BandwidthLimit(rate) if rate else None
@@ -133,6 +140,8 @@ class FileSync:
             raise FsError("it was replaced each time that it was read", errno.EAGAIN)
 
     async def _copy_or_link(self, original: TreeEntry, place: _Place, reached: Reached) -> None:
+        if place.present is not None:
+            await self._stop_links_to(place.slot, original)
         if original.nlink <= 1:
             await self._keep_or_copy(original, place, reached)
             return
@@ -149,7 +158,18 @@ class FileSync:
                     if e.errno != errno.EXDEV:
                         raise
             self._copies[key] = await self._keep_or_copy(original, place, reached)
-            self._linked[self._scratch.tag(place.slot.path)] = key
+            self._linked[self._scratch.tag(place.slot.path)] = _LinkKeys(original.key, key)
+
+    async def _stop_links_to(self, slot: TreeSlot, successor: TreeEntry) -> None:
+        """Prepare to replace a copy from an earlier operand.
+
+        Another task may be linking to that copy by its path, and would get the successor's content.
+        This waits for that task. The caller holds no turn yet, so two tasks cannot deadlock.
+        """
+        keys = self._linked.get(self._scratch.tag(slot.path))
+        if keys and keys.original != successor.key:
+            async with self._turns.setdefault(keys.original, trio.Lock()):
+                self._forget_replaced(slot)
 
     async def _link_group(self, original: TreeEntry, place: _Place) -> bytes:
         """Return a key for the names that can share a copy, because they need equal permissions."""
@@ -216,9 +236,9 @@ class FileSync:
 
     def _forget_replaced(self, slot: TreeSlot) -> None:
         place = self._scratch.tag(slot.path)
-        if key := self._linked.get(place):  # Two operands have the same name.
+        if keys := self._linked.get(place):  # Two operands have the same name.
             self._linked.discard(place)
-            self._copies.discard(key)
+            self._copies.discard(keys.copy)
 
     def _notice(self, original: TreeEntry, text: str) -> None:
         self._job.observer.notice(f"{self._job.source.describe(original.path)} {text}")

@@ -17,6 +17,7 @@ from typing import NamedTuple, Self
 from dfs.client.posix.attributes import fs_error
 from dfs.client.transfer.job import SyncJob
 from dfs.client.transfer.overlap import refuse_overlap
+from dfs.client.transfer.remote import VolumeTree
 from dfs.client.transfer.resumption import is_unfinished_copy
 from dfs.client.transfer.tree import FileTree, TreeEntry, TreeSlot
 from dfs.errors import FsError
@@ -65,7 +66,11 @@ class CopyTarget(NamedTuple):
         """
         is_dir = original is not None and original.is_dir
         if self.present is None:
-            above, name = new_entry(self.path, is_dir=is_dir)
+            path = self.path
+            gets_contents = is_dir and not (into and entry_name(source))
+            if gets_contents and isinstance(self.job.target, VolumeTree):
+                path = path.removesuffix(b"/.")  # COMPAT(0.5): it creates `missing/.`.
+            above, name = new_entry(path, is_dir=is_dir)
         elif self.is_dir and (into or not is_dir) and not await self._resumes(original):
             return TreeSlot(self.present, entry_name(source))
         else:

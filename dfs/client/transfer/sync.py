@@ -113,9 +113,8 @@ class TreeSync:
         looks_ahead = options.delete_before or options.max_delete is not None
         has_deleted = options.delete and looks_ahead and await self._prepare_deletion(tops)
         has_several_files = len(tops) > 1 or any(top.original.is_dir for top in tops)
+        self._files = FileSync(self._job, continues=has_several_files)
         for _, numbered in groupby(await self._in_rounds(tops), itemgetter(0)):
-            # This round may replace the earlier copies, so nothing links to them.
-            self._files = FileSync(self._job, continues=has_several_files)
             await self._copy_files(pair for _, pair in numbered)
         if self._extras and self._job.totals.errors:
             if not has_deleted:

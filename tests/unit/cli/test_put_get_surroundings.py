@@ -14,6 +14,7 @@ from dfs.cli.display.problems import ErrorReporter
 from dfs.cli.files.put_get import GetTransfer, PutTransfer
 from dfs.client.paths import resolve
 from dfs.client.posix import acl
+from dfs.client.transfer.files import FileSync
 from tests.unit.client.support import filesystem, new_leader
 
 GROUPS = [(acl.GROUP_OBJ, 5, 0), (acl.GROUP, 7, 9), (acl.MASK, 7, 0)]
@@ -106,6 +107,25 @@ async def test_hard_link_keeps_its_content_if_another_operand_replaces_its_first
         await put(fs, "a", "b", "c")
         await get(fs, "a/d", "b/d", *others, "a/y", to=".")
         assert (Path("d/x").read_text(), Path("y").read_text()) == ("b/d/x", "a/d/x")
+
+
+async def test_merged_directories_keep_hard_links_while_a_name_is_replaced(monkeypatch):
+    link = FileSync._link
+
+    async def slow_link(*args):
+        await trio.sleep(0.2)  # The replacement of d/x could finish meanwhile.
+        await link(*args)
+
+    async with filesystem(new_leader()) as fs:
+        for name in "a/d/kept", "a/d/x", "b/d/x":
+            write(name, name)
+        os.link("a/d/kept", "b/d/also")
+        os.link("a/d/x", "b/d/early")
+        await put(fs, "a", "b")
+        monkeypatch.setattr(FileSync, "_link", slow_link)
+        await get(fs, "a/d", "b/d", to=".")
+        assert Path("d/kept").samefile("d/also")
+        assert (Path("d/x").read_text(), Path("d/early").read_text()) == ("b/d/x", "a/d/x")
 
 
 async def test_file_that_becomes_private_after_the_listing_stays_private(monkeypatch):
