@@ -109,6 +109,7 @@ async def test_hard_link_keeps_its_content_if_another_operand_replaces_its_first
         assert (Path("d/x").read_text(), Path("y").read_text()) == ("b/d/x", "a/d/x")
 
 
+@pytest.mark.realtime
 async def test_merged_directories_keep_hard_links_while_a_name_is_replaced(monkeypatch):
     link = FileSync._link
 
