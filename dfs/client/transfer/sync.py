@@ -10,7 +10,7 @@ sets the attributes of directories, because the other phases change their times.
 import contextlib
 import errno
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
 from dataclasses import replace
 from itertools import groupby
 from operator import itemgetter
@@ -38,7 +38,7 @@ from dfs.client.transfer.operands import resolve_operands, type_conflict
 from dfs.client.transfer.overlap import refuse_link_to_itself
 from dfs.client.transfer.staging import CLEANUP_TIMEOUT
 from dfs.client.transfer.tree import TreeEntry, TreeSlot
-from dfs.client.transfer.workers import LOCAL_WORKERS, WORKERS
+from dfs.client.transfer.workers import LOCAL_WORKERS, WORKERS, WorkOrder, WorkTurn
 from dfs.errors import FsError
 from dfs.system.scheduling.pacing import Paced
 from dfs.system.scratch import Scratch, ScratchMap, ScratchSet
@@ -56,6 +56,11 @@ class _Pair(NamedTuple):
     present: TreeEntry | None
     relative: bytes = b""  # the path that patterns see; empty for an operand
     surroundings: Surroundings | None = None  # None for an operand
+
+    def shared_inodes(self) -> list[Hashable]:
+        """Return a key for each of the two files that has further names."""
+        sides = enumerate((self.original, self.present))
+        return [(side, entry.key) for side, entry in sides if entry and entry.nlink > 1]
 
 
 class TreeSync:
@@ -180,18 +185,29 @@ class TreeSync:
     # ------------------------------------------------------------------ copying
 
     async def _copy_files(self, tops: Iterable[_Pair]) -> None:
-        send, receive = trio.open_memory_channel[_Pair](LOOKAHEAD)
+        send, receive = trio.open_memory_channel[tuple[_Pair, WorkTurn]](LOOKAHEAD)
+        order = WorkOrder()
+
+        async def submit(pair: _Pair) -> None:
+            # The first name of an inode decides which copy is kept. If workers raced for that, a
+            # run could change other names than its dry run has listed.
+            await send.send((pair, order.append(pair.shared_inodes())))
 
         async def work() -> None:
-            async for pair in receive:
+            async for pair, turn in receive:
+                for event in turn.earlier:
+                    await event.wait()
                 await self._files.sync(pair.original, pair.slot, pair.present, pair.surroundings)
+                turn.done.set()
 
         async with trio.open_nursery() as nursery, send:
             for _ in range(LOCAL_WORKERS if isinstance(self._job.target, LocalTree) else WORKERS):
                 nursery.start_soon(work)
-            await self._walk(tops, send)
+            await self._walk(tops, submit)
 
-    async def _walk(self, tops: Iterable[_Pair], files: "trio.MemorySendChannel[_Pair]") -> None:
+    async def _walk(
+        self, tops: Iterable[_Pair], submit: Callable[[_Pair], Awaitable[None]]
+    ) -> None:
         levels = [iter(tops)]  # the remaining entries of each directory on the current path
         while levels:
             if (pair := next(levels[-1], None)) is None:
@@ -214,7 +230,7 @@ class TreeSync:
                 if pair.present is not None and pair.present.is_dir:
                     self._replace_directory(pair, pair.present)
                 else:
-                    await files.send(pair)
+                    await submit(pair)
 
     def _yields_to_newer_file(self, directory: _Pair) -> bool:
         if directory.present is None or not self._options.skips(

@@ -1,8 +1,9 @@
 """Runs the operations of a copy side by side, so that their commits are batched."""
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Hashable, Iterable
 from itertools import chain, islice
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
+from weakref import WeakValueDictionary
 
 import trio
 
@@ -25,3 +26,25 @@ async def for_each(items: Iterable[T], function: Callable[[T], Awaitable[None]])
     async with trio.open_nursery() as nursery:
         for _ in first:
             nursery.start_soon(work)
+
+
+class WorkTurn(NamedTuple):
+    """A worker waits for the `earlier` events, does its operation, and sets `done`."""
+
+    earlier: list[trio.Event]
+    done: trio.Event
+
+
+class WorkOrder:
+    """Keeps operations with a common key in order. Workers must take them from one queue."""
+
+    def __init__(self) -> None:
+        self._last = WeakValueDictionary[Hashable, trio.Event]()
+
+    def append(self, keys: list[Hashable]) -> WorkTurn:
+        """Return the turn of the next operation."""
+        earlier = [event for event in map(self._last.get, keys) if event is not None]
+        done = trio.Event()
+        for key in keys:
+            self._last[key] = done
+        return WorkTurn(earlier, done)

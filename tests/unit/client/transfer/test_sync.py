@@ -18,6 +18,7 @@ from dfs.cli.runner import run
 from dfs.client.paths import make_directories, read_path, resolve, write_path
 from dfs.client.posix import acl
 from dfs.client.transfer.exclusions import ExcludePatterns
+from dfs.client.transfer.files import FileSync
 from dfs.client.transfer.job import SyncJob, SyncOptions
 from dfs.client.transfer.local import LocalTree
 from dfs.client.transfer.remote import VolumeTree
@@ -121,6 +122,33 @@ async def test_random_trees_in_every_direction(tmp_path, seed):
                 assert (await sync(fs, *hop, **options)).changes == []
                 assert await state() == after
             assert differences(source, last) == []
+
+
+@pytest.mark.realtime
+@pytest.mark.parametrize("action", ["link", "copy"])
+async def test_the_first_name_of_an_inode_keeps_its_copy_even_if_its_worker_is_late(
+    tmp_path, monkeypatch, action
+):
+    source = make(tmp_path / "source", "a")
+    target = tmp_path / "target"
+    await sync(None, source, target)
+    if action == "link":
+        os.link(source / "a", source / "b")
+    else:
+        shutil.copy2(source / "a", source / "b")
+        os.link(target / "a", target / "b")
+    shutil.copystat(source, target)
+    sync_file = FileSync.sync
+
+    async def late(self, original, slot, *rest):
+        if slot.name == b"a":
+            await trio.sleep(0.05)
+        await sync_file(self, original, slot, *rest)
+
+    monkeypatch.setattr(FileSync, "sync", late)
+    for dry_run in (True, False):
+        seen = await sync(None, source, target, dry_run=dry_run)
+        assert seen.changes == [(action, str(target / "b"))]
 
 
 @pytest.mark.needs("root")
