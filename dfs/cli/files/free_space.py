@@ -1,7 +1,9 @@
 """Reads the figures of `dfs df` through `FileSystem.statfs`, which also answers a mount."""
 
 import contextlib
+from collections import defaultdict
 from collections.abc import AsyncIterator, Sequence
+from itertools import chain
 from pathlib import Path
 from typing import TypedDict
 
@@ -20,6 +22,8 @@ from dfs.client.lifetime import open_filesystem
 from dfs.client.opening import find_volume, list_volumes
 from dfs.client.registry import CREATED
 from dfs.client.session.session import Session
+from dfs.client.transfer.workers import for_each
+from dfs.errors import DfsError
 
 
 class FreeSpaceJson(TypedDict):
@@ -38,19 +42,40 @@ async def read_free_space(
     file: Path, places: Sequence[VolumeLocation], problems: ErrorReporter
 ) -> list[FreeSpaceJson]:
     """Return a row for each location, or for each volume if there are none."""
-    rows = []
     async with reached(file) as cluster:
         if not places:
             volumes = await list_volumes(cluster, timeout=quorum_timeout())
             names = [entry.name for entry in volumes if entry.state == CREATED]
             places = [VolumeLocation(name, b"/", directory=True) for name in names]
-        for operand in places:
-            with problems.reporting():
-                async with _open_metadata(cluster, operand.volume) as fs:
-                    for place in await expand_locations(fs, operand):
-                        with problems.reporting(), prefix_errors(place):
-                            rows.append(await _read_row(fs, place))
-    return rows
+        with interruptible():
+            return await _read_rows(cluster, places, problems)
+
+
+async def _read_rows(
+    cluster: Cluster, operands: Sequence[VolumeLocation], problems: ErrorReporter
+) -> list[FreeSpaceJson]:
+    """Open several volumes at once, and return the rows in the order of the operands."""
+    rows: list[list[FreeSpaceJson]] = [[] for _ in operands]
+    positions = defaultdict[str, list[int]](list)  # of the operands, by volume
+    for position, operand in enumerate(operands):
+        positions[operand.volume].append(position)
+
+    async def read_operand(fs: FileSystem, position: int) -> None:
+        with problems.reporting():
+            for place in await expand_locations(fs, operands[position]):
+                with problems.reporting(), prefix_errors(place):
+                    rows[position].append(await _read_row(fs, place))
+
+    async def read_volume(name: str) -> None:
+        try:
+            async with _open_metadata(cluster, name) as fs:
+                for position in positions[name]:
+                    await read_operand(fs, position)
+        except DfsError as e:  # Even if it has no quorum, the other volumes may have one.
+            problems.report(e)
+
+    await for_each(positions, read_volume)
+    return list(chain.from_iterable(rows))
 
 
 @contextlib.asynccontextmanager
@@ -79,12 +104,11 @@ async def _open_metadata(cluster: Cluster, name: str) -> AsyncIterator[FileSyste
             capacity=watch.capacity,
         )
         async with answered(cluster, f"volume {name}", info.volume_id, opening, timeout) as fs:
-            with interruptible():
-                copies = await read_copies(fs.session)
-                watch.use_copies(lambda: copies)
-                await watch.wait_looked()
-                watch.tell(info.volume_id, fs.refuse)
-                yield fs
+            copies = await read_copies(fs.session)
+            watch.use_copies(lambda: copies)
+            await watch.wait_looked()
+            watch.tell(info.volume_id, fs.refuse)
+            yield fs
 
 
 async def _read_row(fs: FileSystem, place: VolumeLocation) -> FreeSpaceJson:

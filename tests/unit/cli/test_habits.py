@@ -1,5 +1,6 @@
-"""The parts of `help`, `tail`, `ls`, `chmod` and `chown` that need no daemons."""
+"""The parts of `help`, `df`, `tail`, `ls`, `chmod` and `chown` that need no daemons."""
 
+import contextlib
 from itertools import product
 
 import pytest
@@ -9,12 +10,14 @@ from click.shell_completion import ShellComplete
 from dfs.base.ids import ROOT_INO
 from dfs.cli.commands import cli
 from dfs.cli.common.location import VolumeLocation
-from dfs.cli.files import tailing
+from dfs.cli.display.problems import ErrorReporter
+from dfs.cli.files import free_space, tailing
 from dfs.cli.files.listing import ListingOptions, OperandListing
 from dfs.cli.files.tailing import TailAmount, find_start
 from dfs.cli.files.tree_change import change_mode
 from dfs.cli.runner import run
 from dfs.client.posix.mode_change import ModeChange
+from dfs.errors import NoQuorum
 from dfs.system import scratch
 from tests.unit.client.support import filesystem, new_leader
 
@@ -111,3 +114,23 @@ async def test_concurrent_symbolic_modes_both_take_effect():
             nursery.start_soon(change_mode, second, ROOT_INO, ModeChange("g+w", 0))
         await first.session.refresh()
         assert (await first.getattr(ROOT_INO)).mode == 0o770
+
+
+async def test_df_opens_volumes_at_once_and_goes_on_without_one(monkeypatch):
+    delays = {"slow": 3, "down": 2, "fast": 1}
+
+    @contextlib.asynccontextmanager
+    async def open_volume(_cluster, name):
+        await trio.sleep(delays.pop(name))
+        if name == "down":
+            raise NoQuorum("no quorum")
+        yield fs
+
+    monkeypatch.setattr(free_space, "_open_metadata", open_volume)
+    places = [VolumeLocation(name, b"/", directory=True) for name in (*delays, "slow")]
+    problems = ErrorReporter()
+    async with filesystem(new_leader()) as fs:
+        with trio.fail_after(4):
+            rows = await free_space._read_rows(None, places, problems)
+    assert [row["path"] for row in rows] == ["slow:/", "fast:/", "slow:/"]
+    assert problems.count == 1
