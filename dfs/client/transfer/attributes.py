@@ -64,6 +64,8 @@ class Surroundings(NamedTuple):
     inheritance: Inheritance
     gates: tuple[FilePermissions, ...] = ()
     """Directories of the source that keep out users whom their copies let in."""
+    is_provisional: bool = False
+    """Whether a second pass lifts the gates after the deletion."""
 
     def new_owner(self) -> Caller:
         """Return the owner that a new file gets."""
@@ -163,6 +165,15 @@ class AttributeSync:
         elif is_dir and (options.lenient or not options.preserve):
             state = state._replace(xattrs=copy.xattrs | state.xattrs).having(state.permissions)
         return state.having(permission_rule.behind(state.permissions, gates, is_dir=is_dir))
+
+    def predicts_widening(
+        self, kind: int, original: EntryState, copy: EntryState, surroundings: Surroundings
+    ) -> bool:
+        """Whether this is a dry run, and the second pass of a real run would open the copy."""
+        if not (self._options.dry_run and surroundings.is_provisional):
+            return False
+        final = self.wanted(kind, original, copy, Surroundings(surroundings.inheritance))
+        return final != self.wanted(kind, original, copy, surroundings)
 
     def _as_far_as_permitted(self, permissions: FilePermissions, us: Caller) -> FilePermissions:
         """Only root may give a local file away."""

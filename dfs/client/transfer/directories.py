@@ -10,6 +10,7 @@ stopped.
 
 The top directory of the target keeps permissions that its owner has chosen for as long as it has
 extras. After a successful deletion, the copy runs a second time, and the directory then adopts.
+A dry run has only one pass, in which it also lists what the second would change.
 """
 
 import contextlib
@@ -117,7 +118,11 @@ class DirectorySync:
             self._marked.append(pair)
         is_changed = plan is not _Plan.KEEP and wanted != present
         is_reported = options.existing == "update" or options.lenient
-        if is_reported and (is_changed or pair.copy.mtime != pair.original.mtime):
+        is_waiting = self.awaits_deletion and not pair.relative and plan is _Plan.KEEP
+        is_predicted = (options.dry_run and is_waiting) or self._attributes.predicts_widening(
+            stat.S_IFDIR, source, present, surroundings
+        )
+        if is_reported and (is_changed or is_predicted or pair.copy.mtime != pair.original.mtime):
             job.record("update", pair.copy.path)
         if plan is not _Plan.KEEP and await self._narrow(pair.copy, present, wanted):
             copy = await job.target.refresh(pair.copy) if is_changed else pair.copy
@@ -135,7 +140,7 @@ class DirectorySync:
                 f"{path} lets in more users than its original, so the copies in it get narrower"
                 " modes: change the mode of either directory to avoid that"
             )
-        return pair.copy, Surroundings(present.inheritance, tuple(filter(None, gates)))
+        return pair.copy, Surroundings(present.inheritance, tuple(filter(None, gates)), is_waiting)
 
     async def _plan(self, pair: DirectoryPair, present: EntryState, wanted: EntryState) -> _Plan:
         options = self._options
@@ -158,7 +163,8 @@ class DirectorySync:
             self._notice(pair, "because it holds files that only the target has")
             return _Plan.KEEP
         # An error or a kill can prevent the deletion, and the extras would then have lost readers.
-        may_wait = is_guarded and options.delete and not options.dry_run
+        would_be_gone = options.dry_run and options.delete_before
+        may_wait = is_guarded and options.delete and not would_be_gone
         if may_wait and await self._has_own_files(pair, counts_extras=True):
             self.awaits_deletion = True
             return _Plan.KEEP

@@ -150,6 +150,9 @@ class FileSync:
             # No link can cross a mount point or the border of a quota, so each side gets a copy.
             for side in itertools.count():
                 copy = self._copies.get(key := group + side.to_bytes(4))
+                if copy and self._must_stay_apart(place.present, copy):
+                    await self._keep_or_copy(original, place, reached)
+                    return
                 try:
                     if copy and await self._attributes.tolerate(self._link(copy, place)):
                         return
@@ -159,6 +162,11 @@ class FileSync:
                         raise
             self._copies[key] = await self._keep_or_copy(original, place, reached)
             self._linked[self._scratch.tag(place.slot.path)] = _LinkKeys(original.key, key)
+
+    def _must_stay_apart(self, present: TreeEntry | None, copy: TreeEntry) -> bool:
+        """Whether no link to `copy` may replace a file. An earlier run may have finished it."""
+        is_other_file = present is not None and present.identity != copy.identity
+        return is_other_file and self._job.options.existing == "refuse"
 
     async def _stop_links_to(self, slot: TreeSlot, successor: TreeEntry) -> None:
         """Prepare to replace a copy from an earlier operand.
@@ -370,12 +378,14 @@ class FileSync:
         if differs:
             source = await attributes.of_original(original)
             wanted = attributes.wanted(copy.kind, source, present, surroundings)
+        is_widened_later = attributes.predicts_widening(copy.kind, source, present, surroundings)
         if copy.nlink > 1:
+            opens = is_widened_later or adds_readers(wanted.permissions, present.permissions)
             # Its other names may be files that only the target has, or copies of other originals.
-            if copy.key in self._reused or adds_readers(wanted.permissions, present.permissions):
+            if copy.key in self._reused or opens:
                 return False
             self._reused.add(copy.key)
-        if not differs:
+        if not (differs or is_widened_later):
             job.totals.unchanged += 1
             return True
         if not job.options.dry_run:

@@ -88,7 +88,7 @@ class TreeSync:
         if self._job.totals.errors:
             path = self._job.target.describe(target)
             self._job.observer.notice(f"{path} keeps its owner, mode and ACL until a run succeeds")
-        else:
+        elif not self._options.dry_run:
             await self._adopt_permissions(sources, target, into=into)
 
     async def _adopt_permissions(

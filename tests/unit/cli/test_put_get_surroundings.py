@@ -3,6 +3,7 @@
 # ruff: noqa: ASYNC230, ASYNC240 - the local files are tiny
 
 import os
+import shutil
 from pathlib import Path
 
 import pytest
@@ -127,6 +128,22 @@ async def test_merged_directories_keep_hard_links_while_a_name_is_replaced(monke
         await get(fs, "a/d", "b/d", to=".")
         assert Path("d/kept").samefile("d/also")
         assert (Path("d/x").read_text(), Path("d/early").read_text()) == ("b/d/x", "a/d/x")
+
+
+@pytest.mark.parametrize(("content", "errors"), [("same", 0), ("mine", 1)])
+async def test_repeated_get_judges_a_later_name_of_a_hard_link_by_its_content(content, errors):
+    async with filesystem(new_leader()) as fs:
+        write("source/d/a", "same")
+        os.link("source/d/a", "source/d/b")
+        await put(fs, "source/d")
+        await get(fs, "d", to=".")
+        Path("d/a").unlink()
+        Path("d/b").write_text(content)
+        shutil.copystat("source/d/b", "d/b")
+        problems = ErrorReporter()
+        await GetTransfer(fs, problems, recursive=True, force=False).run([place("d")], b".")
+        assert problems.count == errors
+        assert (Path("d/a").read_text(), Path("d/b").read_text()) == ("same", content)
 
 
 async def test_file_that_becomes_private_after_the_listing_stays_private(monkeypatch):

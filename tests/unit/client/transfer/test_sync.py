@@ -151,6 +151,28 @@ async def test_the_first_name_of_an_inode_keeps_its_copy_even_if_its_worker_is_l
         assert seen.changes == [(action, str(target / "b"))]
 
 
+@pytest.mark.realtime
+@pytest.mark.parametrize("delete_before", [False, True])
+@pytest.mark.parametrize("is_narrowed", [False, True])
+async def test_a_dry_run_lists_the_copies_that_are_narrowed_until_the_deletion(
+    tmp_path, delete_before, is_narrowed
+):
+    source = make(tmp_path / "source", "a", "d/f", "d/extra", "single")
+    target = tmp_path / "target"
+    os.link(source / "a", source / "b")
+    source.chmod(0o775)
+    await sync(None, source, target)
+    source.chmod(0o700)
+    (source / "d/extra").unlink()
+    if is_narrowed:
+        await sync(None, source, target)
+    options = {"delete": True, "delete_before": delete_before}
+    planned = await sync(None, source, target, dry_run=True, **options)
+    done = await sync(None, source, target, **options)
+    assert {path for _, path in planned.changes} == {path for _, path in done.changes}
+    assert differences(source, target) == []
+
+
 @pytest.mark.needs("root")
 async def test_an_unreadable_source_deletes_nothing():
     async with filesystem(new_leader()) as fs:
