@@ -110,7 +110,7 @@ groups:
           runbook: docs/troubleshooting.md#a-fenced-mount
       - alert: DfsMountSessionLost
         # A remount resets the counter to 1, which `increase` alone would count.
-        # An exclusive mount ends with its session, so only the mount service can report that.
+        # Only the mount service can report a mount whose process has died.
         expr: (increase(dfs_mount_sessions_total[10m]) > 0 and dfs_mount_sessions_total > 1) or time() - (dfs_mount_died_timestamp_seconds > 0) < 600
         labels: {severity: warning}
         annotations:

@@ -76,7 +76,7 @@ def _start_pod(session, cleanup):
         session.cluster.apply(
             {"apiVersion": "v1", "kind": kind, "metadata": metadata, "spec": spec}
         )
-        cleanup.callback(session.run, f"kubectl -n dfs delete {kind} {name}")
+        cleanup.callback(session.run, f"kubectl -n dfs delete --ignore-not-found {kind} {name}")
 
     storage = {"storageClassName": "dfs", "resources": {"requests": {"storage": "1Gi"}}}
     for name, mode in CLAIMS.items():
@@ -142,5 +142,8 @@ def _check_mount_alerts(session, query):
             session.wait("another writer", partial(cluster.succeeds, *write.split()))
     finally:
         cluster.run(*inside, "kill", "-CONT", *pids)
-    session.wait("DfsMountSessionLost", lambda: alerted("DfsMountSessionLost") == len(CLAIMS))
+    # The shared mount opens a new session. The exclusive one stays fenced until its pod ends.
+    session.wait("DfsMountSessionLost", lambda: alerted("DfsMountSessionLost"))
+    session.wait("DfsMountFenced", lambda: alerted("DfsMountFenced"))
+    session.run(f"kubectl -n dfs delete --ignore-not-found pod {NAME}")
     session.wait("the mounts to recover", lambda: not alerted("DfsMountDown"))
