@@ -877,7 +877,7 @@ class FileSystem:
         h = self.handles.file(handle)
         if owner is not None:
             await self.locks.descriptor_closed(h, owner)
-        h.end_append()
+        self._commits.end_lone_append(h.file)
         try:
             if not self._commits.commit_nowait(h.file, finished=not self.durable_close):
                 await self._writeback.flush(h.file)
@@ -927,7 +927,7 @@ class FileSystem:
 
     def _begin_fsync(self, h: FileHandle) -> bool:
         """Do the part of an fsync that needs no wait. Returns whether the writes are committed."""
-        h.file.end_append()
+        h.file.end_append()  # The kernel lets no fsync overlap a write(2).
         self.files.predictor.synced(h.file)
         return self._commits.commit_nowait(h.file, syncing=True)
 

@@ -337,6 +337,7 @@ class RequestDecoder:
         kill = how & wire.WRITE_KILL_PRIVILEGES != 0
         self._operations.cache.appends.set_flags(handle, flags)
         if caller is not None:  # The write-back of pages carries no flags.
+            self._operations.cache.appends.note_writer(handle, head[PID])
             self._operations.cache.direct_reads.set_flags(handle, flags)
         written = await self._operations.write(handle, offset, data, caller, kill, flags)
         return wire.WRITE_OUT.pack(written)
@@ -344,6 +345,7 @@ class RequestDecoder:
     async def flush(self, head: Head, body: memoryview) -> Buffer:
         """Close one descriptor, which also ends its process's range locks on the file."""
         handle, owner = wire.FLUSH_IN.unpack_from(body)
+        self._operations.cache.appends.note_caller(handle, head[PID])
         try:
             await self._operations.flush(handle)
         finally:
@@ -459,6 +461,7 @@ class RequestDecoder:
         if (locks := self._operations.locks) is None:
             raise FUSEError(errno.ENOSYS)
         flock = bool(flags & wire.LOCK_FLOCK)
+        self._operations.cache.appends.note_caller(handle, head[PID])
 
         def attempt() -> Awaitable[None]:
             return locks.set(head[NODE], handle, owner, KernelLock(*lock), flock=flock, wait=wait)

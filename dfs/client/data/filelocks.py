@@ -211,7 +211,7 @@ class FileLocks:
 
     def _commit_nowait(self, handle: FileHandle, target: LockTarget, owner: int) -> bool:
         """Fast path of `_commit`. A local commit suffices; see `LockClient`."""
-        handle.end_append()
+        self._files.commits.end_lone_append(handle.file)
         if not (self._files.dirty.files or self._errors.losses or handle.file.queued):
             return True
         if not self._locks.holds(target, owner):

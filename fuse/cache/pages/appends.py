@@ -11,9 +11,11 @@ may have for each file: a write at any other offset is not an append.
 """
 
 import os
+from contextlib import suppress
 
 from dfs.base.codec import Buffer
 from dfs.client.filesystem import FileSystem
+from dfs.errors import FsError
 from dfs.fuse.cache.invalidator import Invalidator
 from dfs.fuse.cache.pages.appended_pages import AppendedPages
 from dfs.fuse.cache.pages.stale_sizes import StaleSizes
@@ -31,8 +33,8 @@ class AppendTracker:
     """The handles that are in append mode; it is true while there are any."""
 
     __slots__ = (
-        "_ends", "_fs", "_handles", "_inodes", "_invalidator", "_moved", "_sizes", "known_sizes",
-        "pages",
+        "_ends", "_fs", "_handles", "_inodes", "_invalidator", "_moved", "_sizes", "_writers",
+        "known_sizes", "pages",
     )  # fmt: skip
 
     def __init__(
@@ -43,6 +45,7 @@ class AppendTracker:
         self._sizes = sizes
         self._invalidator = invalidator
         self._handles: dict[int, int] = {}  # handle -> inode
+        self._writers: dict[int, int] = {}  # handle -> the thread of its latest write, or 0
         self._ends: dict[int, set[int]] = {}  # inode -> the sizes that the kernel may have for it
         # inode -> the size that the kernel had after its last append, or was raised to since
         self.known_sizes: dict[int, int] = {}
@@ -68,6 +71,7 @@ class AppendTracker:
 
     def released(self, handle: int) -> None:
         """A handle was closed."""
+        self._writers.pop(handle, None)
         ino = self._handles.pop(handle, None)
         if ino is not None and ino not in self._handles.values():
             del self._ends[ino]
@@ -77,6 +81,17 @@ class AppendTracker:
     def is_appending(self, handle: int) -> bool:
         """Return whether a handle is in append mode."""
         return handle in self._handles
+
+    def note_writer(self, handle: int, thread: int) -> None:
+        """Record who sends a WRITE, before its data is buffered. 0 is an unknown thread."""
+        if handle in self._handles:
+            self._writers[handle] = thread
+
+    def note_caller(self, handle: int, thread: int) -> None:
+        """Record who closes or unlocks. If that is the writer, its write(2) has no further part."""
+        if thread and self._writers.get(handle) == thread:
+            with suppress(FsError):  # The call itself reports a revoked handle.
+                self._fs.handles.file(handle).end_append()
 
     def contested(self, ino: int) -> bool:
         """Return whether this mount appends to a file while other clients may do so too.

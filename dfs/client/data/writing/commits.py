@@ -184,10 +184,19 @@ class FileCommitter:
             and self._session.intent_log_has_room
         )
 
+    def end_lone_append(self, file: OpenFile) -> None:
+        """Spare the next commit the wait for the rest of an append, if no other client exists.
+
+        Calls such as close(2) do not take the inode's lock. One from another thread or process can
+        thus arrive between the parts of a write(2), even on the same handle.
+        """
+        if file.append_rest is not None and not self._session.has_peers:
+            file.end_append()
+
     async def commit_inode(self, ino: int, *, finished: bool = False) -> None:
         """Commit the inode's writes, if any, so that they cannot undo the change that follows."""
         if file := self._dirty.files.get(ino):
-            file.end_append()
+            self.end_lone_append(file)
             if not self.commit_nowait(file, finished=finished):
                 await self.commit(file)
 
@@ -209,7 +218,7 @@ class FileCommitter:
         if file is None or self._session.rights(ino).writable:
             await self.commit_inode(ino, finished=True)
         else:
-            file.end_append()
+            self.end_lone_append(file)
             if await self._queues.run(file, partial(commit_both, file)):
                 return results[-1]
         return await self._session.transact(change)

@@ -61,7 +61,7 @@ class EarlierWrites:
                 continue
             for file in files:
                 self._files.pop(file.ino, None)
-                file.end_append()
+                self._commits.end_lone_append(file)
                 # Not `commit_nowait`: a `--survive` mount takes the first operation of the
                 # caller's task for the rename itself, and would not repeat it after a kill.
                 await self._commits.commit(file)

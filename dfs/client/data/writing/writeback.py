@@ -101,7 +101,8 @@ class WriteBack:
             raise fs_error(errno.EFBIG)
         if not length:
             return 0
-        file.end_append()
+        if not cached:  # The write-back of a page can arrive in the middle of a write(2).
+            file.end_append()
         if not cached and self._must_wait(file, length, paced=True):
             await self._throttle(file, length, paced=True)
         growth = 0
@@ -138,7 +139,8 @@ class WriteBack:
             file.failures.refuse_write()
         self._session.check()
         paced = file.append_rest is None  # A pause inside a split append lets a commit cut it.
-        if not cached and self._must_wait(file, len(data), paced=paced):
+        completes = not (paced or more)
+        if not (cached or completes) and self._must_wait(file, len(data), paced=paced):
             file.end_append()
             await self._throttle(file, len(data), paced=paced)
         length = len(data)

@@ -5,6 +5,7 @@ import random
 import pytest
 import trio
 
+from dfs.client.data.filelocks import LockSpec
 from dfs.errors import FsError
 from tests.unit.client.support import VOLUME, filesystem, new_leader, read_file, write_file
 
@@ -109,6 +110,39 @@ async def test_an_append_split_into_two_requests_stays_contiguous():
         assert (await read_file(b, ino)).endswith(b"whole!")
         await a.release(one)
         await b.release(two)
+
+
+@pytest.mark.parametrize("call", ["close", "unlock", "rename", "copy", "page"])
+async def test_a_call_of_another_process_does_not_cut_a_split_append(call):
+    leader = new_leader()
+    async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
+        directory = await a.mkdir(1, b"logs", 0o755)
+        ino = await write_file(a, directory.ino, b"log", b">")
+        _, copy = await a.create(1, b"copy", 0o644)
+        await b.session.refresh(ino)
+        one = await a.open(ino, writable=True)
+        two = await b.open(ino, writable=True)
+        calls = {
+            "close": lambda: a.flush(one),
+            "unlock": lambda: a.unlock(one, LockSpec(owner=7)),
+            "rename": lambda: a.rename(1, b"logs", 1, b"moved"),
+            "copy": lambda: a.copy(one, 0, copy, 0, 1),
+            "page": lambda: a.write(one, 0, b">", cached=True),
+        }
+
+        async def others():
+            await calls[call]()
+            await a.files.writeback.commit_all()
+            await b.append(two, b"other")
+            await b.fsync(two)
+
+        async with trio.open_nursery() as nursery:
+            await a.append(one, b"begin ", more=True)
+            nursery.start_soon(others)
+            await trio.sleep(0.1)
+            await a.append(one, b"end")
+        await a.fsync(one)
+        assert await read_file(a, ino) == b">begin endother"
 
 
 async def test_large_appends_are_whole():

@@ -2,6 +2,7 @@
 
 import os
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -145,3 +146,13 @@ def test_a_file_with_local_and_remote_appends_is_opened_without_kernel_caching()
     file.session.has_peers = True
     appends.released(HANDLE)
     assert not appends.contested(INO)
+
+
+@pytest.mark.parametrize(("writer", "closer", "ends"), [(5, 5, True), (5, 6, False), (0, 0, False)])
+def test_only_a_call_of_the_writer_proves_that_an_append_is_complete(writer, closer, ends):
+    fs, inodes = Mock(), OpenInodes()
+    appends = AppendTracker(fs, inodes, StaleSizes(), Mock())
+    appends.opened(HANDLE, INO)
+    appends.note_writer(HANDLE, writer)
+    appends.note_caller(HANDLE, closer)
+    assert fs.handles.file(HANDLE).end_append.called == ends
