@@ -8,6 +8,7 @@ has only buffered do not count.  Afterwards another mount must see everything th
 import math
 import multiprocessing
 import os
+import signal
 import subprocess
 import tarfile
 import time
@@ -253,7 +254,11 @@ def measure(workload, client, mounts, run, scale):
         drop_caches()
     system = client.system
     pids, requests = system.pids(), system.requests()
-    with multiprocessing.get_context("fork").Pool(len(roots)) as pool:
+    # The pool ends its workers with SIGTERM. An inherited Python handler misses a signal that
+    # arrives just before the worker blocks, and the pool then waits forever.
+    default_action = signal.SIGTERM, signal.SIG_DFL
+    fork = multiprocessing.get_context("fork")
+    with fork.Pool(len(roots), signal.signal, default_action) as pool:
         before = link_bytes(client.link_command)
         cpu, start = cpu_seconds(pids), time.monotonic() + 0.02 * len(roots)
         end = start + SECONDS * scale * (2 if workload.mounts == MANY else 1)
