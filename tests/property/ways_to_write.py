@@ -21,6 +21,7 @@ from dfs.client.transfer.remote import VolumeTree
 from dfs.client.transfer.sync import TreeSync
 from dfs.fsspec.filesystem import DfsFileSystem
 from dfs.s3.store.bucket import Bucket
+from dfs.system.scheduling.trio_thread import TrioThread
 from tests.unit.s3.store.support import put as put_object
 
 
@@ -131,6 +132,7 @@ async def with_fsspec(action, c):
 
     run = partial(trio.from_thread.run, run_now)
     pool = SimpleNamespace(run=run, clean_up=run, check=lambda: None, usable=True, files=set())
+    pool.run_relaying = partial(TrioThread.run_relaying, pool)
     pool.value = SimpleNamespace(borrow=borrow)
     for module in "filesystem", "file":
         c.patch.setattr(f"dfs.fsspec.{module}.pool_thread", lambda: pool)
