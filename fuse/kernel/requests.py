@@ -335,9 +335,8 @@ class RequestDecoder:
         data = bytes(body[wire.WRITE_IN.size :])
         caller = None if how & wire.WRITE_CACHE else _caller(head)
         kill = how & wire.WRITE_KILL_PRIVILEGES != 0
-        self._operations.cache.appends.set_flags(handle, flags)
+        self._operations.cache.appends.set_flags(handle, flags, head[PID])
         if caller is not None:  # The write-back of pages carries no flags.
-            self._operations.cache.appends.note_writer(handle, head[PID])
             self._operations.cache.direct_reads.set_flags(handle, flags)
         written = await self._operations.write(handle, offset, data, caller, kill, flags)
         return wire.WRITE_OUT.pack(written)

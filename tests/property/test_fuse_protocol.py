@@ -230,9 +230,7 @@ class Operations:
 
     enable_acl = enable_writeback_cache = xattrs = False
     locks = None
-    ignoring_flags = SimpleNamespace(
-        **dict.fromkeys(["set_flags", "note_writer", "note_caller"], lambda *_: None)
-    )
+    ignoring_flags = SimpleNamespace(set_flags=lambda *_: None, note_caller=lambda *_: None)
     cache = SimpleNamespace(appends=ignoring_flags, direct_reads=ignoring_flags)
     listings = ListingCache.NOTHING
 

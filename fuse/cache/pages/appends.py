@@ -52,11 +52,12 @@ class AppendTracker:
         self._moved: set[int] = set()  # inodes with pages at wrong offsets
         self.pages = AppendedPages(fs.session, inodes, invalidator)
 
-    def set_flags(self, handle: int, flags: int) -> None:
-        """Update a handle's append mode from the open flags that come with a WRITE."""
+    def set_flags(self, handle: int, flags: int, thread: int = 0) -> None:
+        """Record the open flags and the thread that come with a WRITE. 0 is an unknown thread."""
         appends = bool(flags & os.O_APPEND) and not self._fs.session.exclusive
         if appends:
             self.opened(handle, self._inodes.inode(handle))
+            self._writers[handle] = thread
         elif handle in self._handles:
             self.released(handle)
 
@@ -81,11 +82,6 @@ class AppendTracker:
     def is_appending(self, handle: int) -> bool:
         """Return whether a handle is in append mode."""
         return handle in self._handles
-
-    def note_writer(self, handle: int, thread: int) -> None:
-        """Record who sends a WRITE, before its data is buffered. 0 is an unknown thread."""
-        if handle in self._handles:
-            self._writers[handle] = thread
 
     def note_caller(self, handle: int, thread: int) -> None:
         """Record who closes or unlocks. If that is the writer, its write(2) has no further part."""

@@ -152,7 +152,8 @@ def test_a_file_with_local_and_remote_appends_is_opened_without_kernel_caching()
 def test_only_a_call_of_the_writer_proves_that_an_append_is_complete(writer, closer, ends):
     fs, inodes = Mock(), OpenInodes()
     appends = AppendTracker(fs, inodes, StaleSizes(), Mock())
-    appends.opened(HANDLE, INO)
-    appends.note_writer(HANDLE, writer)
+    fs.session.exclusive = False
+    inodes.opened(HANDLE, INO)
+    appends.set_flags(HANDLE, os.O_APPEND, writer)
     appends.note_caller(HANDLE, closer)
     assert fs.handles.file(HANDLE).end_append.called == ends
