@@ -416,6 +416,7 @@ def _start_tasks(
     nursery.start_soon(cache.grown.run)
     nursery.start_soon(cache.kept.run, StatProber(mountpoint), where)
     nursery.start_soon(cache.short_reads.run, StatProber(mountpoint), where)
+    nursery.start_soon(cache.append_ends.run, StatProber(mountpoint), where)
     nursery.start_soon(cache.sizes.clock.run, cache.is_held_up)
     nursery.start_soon(operations.idle_commits.run)
     nursery.start_soon(evict_by_remounting, cache.inodes, cache.invalidator, mountpoint, where)

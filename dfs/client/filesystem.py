@@ -948,6 +948,8 @@ class FileSystem:
             return
         if h.pattern is not None:
             self.files.reader.read_ahead.end(h.pattern)
+        if h.file.append_rest is not None:
+            h.end_append()
         if h.file.failures.fate is WriteFate.FAILED:
             self._drop_failed_writes(h)
         self._errors.closed(h.ino)

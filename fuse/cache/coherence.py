@@ -30,6 +30,7 @@ from dfs.fuse.cache.invalidator import Invalidator
 from dfs.fuse.cache.lingering import LingeringFiles
 from dfs.fuse.cache.nested_mounts import NestedMountGuard
 from dfs.fuse.cache.outdated import OutdatedInodes
+from dfs.fuse.cache.pages.append_ends import AppendEnds
 from dfs.fuse.cache.pages.appends import AppendTracker
 from dfs.fuse.cache.pages.direct_reads import DirectReads
 from dfs.fuse.cache.pages.direct_writes import DirectWrites
@@ -118,6 +119,7 @@ class KernelCache:
         self.kept = KeptPages(fs, invalidator, self.outdated)
         self.sizes = StaleSizes(hooks.on_retry, on_changed=self.kept.doubt)
         self.appends = AppendTracker(fs, self.open_inodes, self.sizes, invalidator)
+        self.append_ends = AppendEnds(fs, self.outdated, self.is_held_up)
         self.short_reads = ShortReads(fs, self.sizes, self.appends, self.outdated, invalidator)
         self.grown = GrownFiles(fs, invalidator, self.sizes, self.appends, self.short_reads)
         self.direct_reads = DirectReads(fs.session, self.open_inodes, invalidator)

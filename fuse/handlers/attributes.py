@@ -7,6 +7,8 @@ import errno
 import stat
 from collections.abc import Sequence
 
+import trio
+
 from dfs.base.ids import HISTORY_INO, ROOT_INO
 from dfs.client.filesystem import Attr
 from dfs.client.history.access import REACH, READ
@@ -16,6 +18,7 @@ from dfs.client.posix.attributes import get_attr
 from dfs.client.posix.privileges import CAPABILITY
 from dfs.errors import FsError
 from dfs.fuse.binding import EntryAttributes, FUSEError, StatvfsData
+from dfs.fuse.cache.pages.append_ends import COMMIT_HEAD_START
 from dfs.fuse.cache.pages.kept_pages import is_delivery
 from dfs.fuse.callers import FuseCaller
 from dfs.fuse.forms import SetattrSelection
@@ -120,6 +123,8 @@ class AttributeHandlers(HandlerBase):
         """SETATTR: chmod, chown, truncate, utimens."""
         if self._failed_lookups.deferred and ctx is not None and fh is None:
             self._failed_lookups.raise_deferred(ctx.pid, ino)
+        if self.cache.append_ends.inode_locked(ino):
+            await trio.sleep(COMMIT_HEAD_START)  # The reply lets the writer begin its next append.
         if is_delivery(attr, fields):
             return await self._delivered_attributes(ino)
         if self._atimes is not None and fields.update_atime:
@@ -244,6 +249,7 @@ class AttributeHandlers(HandlerBase):
         groups = self._groups_of(ctx) if may_lose_set_gid else None
         if self._on_target:
             self._on_target(ino)
+        self.cache.append_ends.inode_locked(ino)
         await self._fs.setxattr(ino, name, value, flags & ~KEEP_SET_GID, groups=groups)
         self._privileges.unprivileged.discard(ino)
 

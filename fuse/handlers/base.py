@@ -126,6 +126,7 @@ class HandlerBase(binding.Operations):
             or fs.outages.is_waiting()
             or self.cache.outdated.awaits_helper
             or self._short_reads.awaits_helper
+            or self.cache.append_ends.awaits_helper
         )
 
     @property

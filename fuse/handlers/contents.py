@@ -9,6 +9,7 @@ from collections.abc import Callable
 from math import inf
 from typing import Any
 
+from dfs.base.codec import Buffer
 from dfs.client.posix.attributes import fs_error
 from dfs.errors import DfsError, FsError
 from dfs.fuse.binding import FUSEError
@@ -40,14 +41,24 @@ class ContentHandlers(HandlerBase):
             await self._direct_reads.before_read(fh)
         if self._overdraft.is_reached:
             await self._overdraft.before_read(fh, offset, size)
-        reader = self._fs if direct else self._repeated_reads
-        data = await reader.read(fh, offset, size)
-        if len(data) < size and not direct:
+        if direct:
+            data = await self._fs.read(fh, offset, size)
+        elif self._appends.known_sizes:  # This mount appends to some file.
             ino = self.cache.open_inodes.inode(fh)
-            wanted = range(offset, offset + size)
-            data = await self._short_reads.safe_reply(fh, ino, wanted, data, thread)
+            read = self._read_pages(fh, offset, size, thread)
+            data = await self.cache.append_ends.read_pages(ino, read)
+        else:
+            data = await self._read_pages(fh, offset, size, thread)
         self._appends.pages.was_read(fh)
         return data
+
+    async def _read_pages(self, fh: int, offset: int, size: int, thread: int | None) -> Buffer:
+        data = await self._repeated_reads.read(fh, offset, size)
+        if len(data) == size:
+            return data
+        ino = self.cache.open_inodes.inode(fh)
+        wanted = range(offset, offset + size)
+        return await self._short_reads.safe_reply(fh, ino, wanted, data, thread)
 
     @fuse_handler
     async def write(
@@ -103,6 +114,7 @@ class ContentHandlers(HandlerBase):
         if not mode & PUNCH_HOLE:
             await self._fs.require_room(fh, start, end)
         ino = self.cache.open_inodes.inode(fh)
+        self.cache.append_ends.inode_locked(ino)
         await self._privileges.drop(ino, ctx)
         keep_size = bool(mode & KEEP_SIZE)
         self._kept.before_write(ino, 0 if keep_size else end)
@@ -125,6 +137,7 @@ class ContentHandlers(HandlerBase):
         """
         fs = self._fs
         ino = self.cache.open_inodes.inode(fh)
+        self.cache.append_ends.inode_locked(ino)
         timeout = inf if self.enable_writeback_cache else SEEK_WAIT
         if await self.cache.invalidator.write_back(ino, timeout):
             find = fs.find_data if whence == os.SEEK_DATA else fs.find_hole
@@ -140,6 +153,7 @@ class ContentHandlers(HandlerBase):
     ) -> int:
         """COPY_FILE_RANGE; the two files share the chunks afterwards."""
         ino = self.cache.open_inodes.inode(fh)
+        self.cache.append_ends.inode_locked(ino)
         await self._privileges.drop(ino, ctx)
         with self._kept.doubt_on_failure(ino):
             copied = await self._fs.copy(source, start, fh, at, length)

@@ -162,6 +162,7 @@ class NameHandlers(HandlerBase):
     @fuse_handler
     async def link(self, ino: int, parent: int, name: bytes, _ctx: FuseCaller) -> EntryAttributes:
         """LINK."""
+        self.cache.append_ends.inode_locked(ino)
         await self.cache.dirty_pages.before_link(ino)
         attr = await self._inside(self._fs.link(ino, parent, name), parent)
         self.cache.lingering.release_if_linked(ino)
@@ -255,6 +256,9 @@ class NameHandlers(HandlerBase):
         # The inodes that the kernel has under the two names, or 0 if the table has none.
         moved = inodes.find(old_key, name)
         other = inodes.find(new_key, new_name)
+        if self._appends.known_sizes:
+            self.cache.append_ends.inode_locked(moved)
+            self.cache.append_ends.inode_locked(other)
         if self._on_target:
             self._on_target(moved)
         replaced = None

@@ -126,10 +126,21 @@ def lower_size(*arguments):
             return sizes.get(timeout=0.05 * 2**attempt)
     return UNREACHABLE
 
+def pass_inode_lock(path, ino, device, atime):
+    for fd in open_candidates(path, 0, ino):
+        identity, _ = identity_and_size(fd, AT_STATX_DONT_SYNC)
+        is_wanted = identity == (device, ino)
+        if is_wanted:
+            set_atime_of(fd, atime)
+        os.close(fd)
+        if is_wanted:
+            return True
+    return False
+
 def prepare(path):
     import ctypes
 
-ACTIONS = {b"stat": stat, b"set_atime": set_atime, b"lower_size": lower_size, b"prepare": prepare}
+ACTIONS = {f.__name__.encode(): f for f in (stat, set_atime, lower_size, pass_inode_lock, prepare)}
 while message := os.read(0, 1 << 16):
     head, path = message.split(b":", 1)
     action, *numbers = head.split()
@@ -189,6 +200,14 @@ class StatProber:
         command = b"lower_size %d %d %d %d %d" % (pid, ino, number, limit, atime)
         answer = await self._call(command, path)
         return int(answer) if answer.isdigit() else None
+
+    async def pass_inode_lock(self, ino: int, path: bytes, device: str, atime: int) -> bool:
+        """Wait for a file's lock in the kernel, by trying to set its `atime`.
+
+        Return False if the file is out of reach. It is found as for `lower_size`.
+        """
+        number = os.makedev(*map(int, device.split(":")))
+        return await self._call(b"pass_inode_lock %d %d %d" % (ino, number, atime), path) == b"True"
 
     async def wait_started(self) -> None:
         """Start the process if there is none, so that the next `set_atime` acts at once."""

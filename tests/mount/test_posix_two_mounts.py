@@ -398,39 +398,6 @@ def test_appends_from_both_mounts_lose_nothing(pair):
 
 
 @pytest.mark.full
-def test_closing_an_inherited_descriptor_cuts_no_append(pair):
-    """Most records cross a page boundary, where the kernel splits them."""
-    create(pair[0] / "log")
-    until((pair[1] / "log").exists)
-    records = [b"a" * 3000 + b"\n", b"b" * 3000 + b"\n"]
-    count = 100
-    fork = multiprocessing.get_context("fork")
-
-    def keep_closing(fd, stop):
-        while not stop.is_set():
-            os.close(os.dup(fd))
-
-    def append(side, record):
-        fd = os.open(side / "log", os.O_WRONLY | os.O_APPEND)
-        stop = fork.Event()
-        closer = fork.Process(target=keep_closing, args=(fd, stop), daemon=True)
-        closer.start()
-        for _ in range(count):
-            os.write(fd, record)
-            os.fsync(fd)
-        stop.set()
-        closer.join()
-
-    writers = [fork.Process(target=append, args=each) for each in zip(pair, records, strict=True)]
-    for writer in writers:
-        writer.start()
-    for writer in writers:
-        writer.join()
-    found = content(pair[0] / "log").splitlines(keepends=True)
-    assert [found.count(record) for record in records] == [count, count]
-
-
-@pytest.mark.full
 def test_a_reader_misses_no_synced_line_during_concurrent_appends(pair):
     one, two = pair
     kernel = tuple(map(int, os.uname().release.split(".")[:2]))

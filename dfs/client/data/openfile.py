@@ -17,7 +17,7 @@ class OpenFile(OldFailureNames):
 
     __slots__ = (
         "_turn",
-        "append_rest", "append_start", "appender", "buffer", "cached_extents",
+        "append_length", "append_rest", "append_start", "appender", "buffer", "cached_extents",
         "dirty_since", "expected_writes", "failures", "handles", "ino", "mtime", "orphan",
         "previous_writes", "queued", "quotas", "removed_elsewhere", "replaced_path", "reserved",
         "rewritten", "size", "sync_count", "truncating_to", "unnamed", "writes", "written",
@@ -48,6 +48,7 @@ class OpenFile(OldFailureNames):
         # Appends; see `dfs.client.data.writing.commits`.
         self.append_start = -1  # provisional offset of the appended data; -1: there is none
         self.appender: object = None  # the `FileHandle` that appended last
+        self.append_length = 0  # of the latest part of a split append
         self.append_rest: trio.Event | None = None  # present while a split append is incomplete
         # Counters of `SyncPredictor`.
         self.writes = 0  # since the last fsync

@@ -21,8 +21,8 @@ from dfs.fuse.cache.pages.appended_pages import AppendedPages
 from dfs.fuse.cache.pages.stale_sizes import StaleSizes
 from dfs.fuse.handles import OpenInodes
 
-# The kernel splits one write(2) into several requests only at a page boundary: after a page that it
-# has filled in part, or when the request is long.
+# The kernel splits one write(2) into several requests at a page boundary: after a page that it has
+# filled in part, or when the request is long. A split at a page fault cannot be recognized.
 PAGE = 4096
 LONG_WRITE = 64 << 10  # bytes; kernels take 128 KiB at least
 MAX_SIZES = 100  # sizes that the kernel may have for a file; beyond that it may have any

@@ -71,7 +71,8 @@ SCAN_EVERY = 32  # under the write lease, one commit in so many checks for fragm
 # opened for each write, all get their share.
 _GOLDEN_RATIO = (1 + 5**0.5) / 2
 SAMPLE_EVERY = 16  # of scattered writes, one in so many has compaction examine its window
-APPEND_REST_TIMEOUT = 0.25  # seconds that a commit waits for the rest of a split append
+APPEND_REST_TIMEOUT = 0.25  # seconds after which a commit doubts that a split append has a rest
+APPEND_STALL_LIMIT = 20.0  # seconds that it waits for a writer that is still inside its write(2)
 APPEND_LOCK_TIMEOUT = 2.0  # seconds
 UNKNOWN_APPEND = "the outcome of an append is unknown"
 _APPEND_LOCK = RangeLock(0, END, EXCLUSIVE, (0, 1))
@@ -109,6 +110,8 @@ class FileCommitter:
         queues: ChangeQueues,
     ) -> None:
         self.count = 0  # of successful commits
+        # A mount sets this. It makes the mount call `end_append` when the write(2) has returned.
+        self.find_append_end: Callable[[OpenFile], None] | None = None
         self._inline = True
         self._in_flight: dict[OpenFile, CommitInDoubt] = {}
         self._session = session
@@ -246,7 +249,7 @@ class FileCommitter:
         try:
             while True:
                 if file.append_rest is not None:
-                    await _wait_for_whole_append(file)
+                    await self._wait_for_whole_append(file)
                 position = self._dirty.recorder.position(file.ino)
                 segments, oldest = await self._store_chunks(file, buffer)
                 try:
@@ -274,6 +277,19 @@ class FileCommitter:
         self._finish(file, last, began, *done)
         self._dirty.recorder.data_committed(file.ino, position)
         return True
+
+    async def _wait_for_whole_append(self, file: OpenFile) -> None:
+        """Wait for the rest of a split append, so that no other client can append in between."""
+        with trio.move_on_after(APPEND_REST_TIMEOUT):
+            while file.append_rest is not None:
+                await file.append_rest.wait()
+        with trio.move_on_after(APPEND_STALL_LIMIT) as limit:
+            while file.append_rest is not None and self.find_append_end and self._session.has_peers:
+                self.find_append_end(file)
+                await file.append_rest.wait()
+        if limit.cancelled_caught:
+            log.warning("an append to inode %x has stalled, and is committed in parts", file.ino)
+        file.end_append()
 
     def _cached_inode(self, ino: int) -> items.Inode | None:
         try:
@@ -582,14 +598,6 @@ def _retain_uploads(uploads: list[ChunkUpload], txn: Txn) -> None:
 def _mark_staged(txn: Txn) -> None:
     if isinstance(txn, LocalTxn):
         txn.is_staged = True
-
-
-async def _wait_for_whole_append(file: OpenFile) -> None:
-    """Wait for the rest of a split append, so that no other client can append in between."""
-    with trio.move_on_after(APPEND_REST_TIMEOUT):
-        while file.append_rest is not None:
-            await file.append_rest.wait()
-    file.end_append()
 
 
 def _rebase_appended(file: OpenFile, size: int) -> None:

@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 import trio
 
+from dfs.base.buffers import PAGE
 from dfs.base.codec import Buffer
 from dfs.client.data.openfile import OpenFile
 from dfs.client.data.orphans import OrphanPurger
@@ -139,8 +140,10 @@ class WriteBack:
             file.failures.refuse_write()
         self._session.check()
         paced = file.append_rest is None  # A pause inside a split append lets a commit cut it.
-        completes = not (paced or more)
-        if not (cached or completes) and self._must_wait(file, len(data), paced=paced):
+        # A wait for memory cuts it too. That never precedes the last part, or follows a short first
+        # part, so an append with the size of one request always stays whole.
+        continues = not paced and (not more or file.append_length < PAGE <= len(data))
+        if not (cached or continues) and self._must_wait(file, len(data), paced=paced):
             file.end_append()
             await self._throttle(file, len(data), paced=paced)
         length = len(data)
@@ -170,6 +173,7 @@ class WriteBack:
             self._buffer(file, end, data, growth)
             file.end_append()
             if more:
+                file.append_length = length
                 file.append_rest = trio.Event()
         return end
 

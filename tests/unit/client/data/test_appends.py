@@ -145,6 +145,28 @@ async def test_a_call_of_another_process_does_not_cut_a_split_append(call):
         assert await read_file(a, ino) == b">begin endother"
 
 
+@pytest.mark.parametrize("cause", ["stall", "full buffer"])
+async def test_a_split_append_outlasts_the_write_back(cause):
+    leader = new_leader()
+    rest = b"." * (64 << 10)
+    async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
+        ino = await write_file(a, 1, b"log", b">")
+        await b.session.refresh(ino)
+        one = await a.open(ino, writable=True)
+        two = await b.open(ino, writable=True)
+        a.files.commits.find_append_end = lambda _file: None  # The writer keeps the inode's lock.
+        await a.append(one, b"begin", more=True)
+        if cause == "stall":
+            await trio.sleep(10)
+        else:
+            a.files.dirty.allowance.limit = 1000
+        await a.append(one, rest, more=True)
+        await b.append(two, b"other")
+        await b.fsync(two)
+        await a.fsync(one)
+        assert await read_file(a, ino) == b">otherbegin" + rest
+
+
 async def test_large_appends_are_whole():
     leader = new_leader()
     parts = [bytes([65 + n]) * 3_000_001 for n in range(4)]

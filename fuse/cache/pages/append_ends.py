@@ -1,0 +1,125 @@
+"""Finding out whether the write(2) of a split append has ended.
+
+The kernel does not mark the last part of a write, and a writer can stall between two parts for any
+time. A commit in that pause would let another client's append land inside the write.
+
+The writer holds the inode's lock throughout. Any other request that the kernel sends under that
+lock therefore proves the end. If none arrives, a helper process causes one: the SETATTR of
+`dfs.fuse.cache.pages.kept_pages`, which changes nothing.
+"""
+
+import errno
+import logging
+from collections.abc import Awaitable, Callable
+
+import trio
+
+from dfs.base.codec import Buffer
+from dfs.client.data.openfile import OpenFile
+from dfs.client.filesystem import FileSystem
+from dfs.errors import DfsError
+from dfs.fuse.binding import FUSEError
+from dfs.fuse.cache.outdated import OutdatedInodes
+from dfs.fuse.cache.pages.kept_pages import DELIVERY_ATIME, HELPER_IDLE
+from dfs.fuse.processes.prober import StatProber
+
+log = logging.getLogger(__name__)
+
+READ_TIMEOUT = 2.0  # seconds for which a READ may keep its pages locked behind a split append
+COMMIT_HEAD_START = 0.001  # seconds; any sleep lets a task that is already awake run first
+
+
+class AppendEnds:
+    """The split appends for whose end a commit is waiting."""
+
+    def __init__(
+        self, fs: FileSystem, outdated: OutdatedInodes, is_held_up: Callable[[], bool]
+    ) -> None:
+        """`outdated` knows the paths of inodes. See `KernelCache` for `is_held_up`."""
+        self._fs = fs
+        self._outdated = outdated
+        self._is_held_up = is_held_up
+        self._wanted: dict[OpenFile, None] = {}  # oldest first
+        self._became_wanted = trio.Event()
+        self._reads: dict[trio.CancelScope, int] = {}  # READs that have locked pages -> inode
+        self.awaits_helper = False  # Its requests must then be served.
+
+    def inode_locked(self, ino: int) -> bool:
+        """Note a request whose caller has the inode's lock. Return whether that ends an append.
+
+        Each such request that may wait for a commit must call this, because it blocks the helper.
+        """
+        file = self._fs.files.dirty.files.get(ino)
+        if file is None or file.append_rest is None:
+            return False
+        file.end_append()
+        return True
+
+    async def read_pages(self, ino: int, read: Awaitable[Buffer]) -> Buffer:
+        """Await a READ for the page cache, unless it may be part of a deadlock.
+
+        The READ waits for the commit, and the holder of the inode's lock may need one of its pages.
+        Only a failure unlocks those. The kernel repeats a failed read-ahead by itself.
+        """
+        with trio.CancelScope() as scope:
+            self._reads[scope] = ino
+            try:
+                return await read
+            finally:
+                del self._reads[scope]
+        log.warning("a read of inode %x waited for a stalled append: repeat the failed read", ino)
+        raise FUSEError(errno.EINTR)
+
+    async def run(self, helper: StatProber, device: str) -> None:
+        """Serve the commits until cancelled. `device` is the mount's, as MAJOR:MINOR."""
+        commits = self._fs.files.commits
+        commits.find_append_end = self._want
+        try:
+            while True:
+                with trio.move_on_after(HELPER_IDLE):
+                    await self._became_wanted.wait()
+                if not self._wanted:
+                    helper.close()
+                    await self._became_wanted.wait()
+                self.awaits_helper = True
+                while self._wanted:
+                    file = next(iter(self._wanted))
+                    del self._wanted[file]
+                    await self._probe(file, helper, device)
+                self.awaits_helper = False
+                self._became_wanted = trio.Event()
+        finally:
+            commits.find_append_end = None
+            helper.close()
+
+    def _want(self, file: OpenFile) -> None:
+        self._wanted[file] = None
+        self._became_wanted.set()
+
+    async def _probe(self, file: OpenFile, helper: StatProber, device: str) -> None:
+        rest = file.append_rest
+        if rest is None:
+            return
+        try:
+            path = await self._outdated.path_of(file.ino)
+        except DfsError as e:  # The helper has other ways to the file.
+            log.debug("path of inode %x: %s", file.ino, e)
+            path = b""
+        await helper.wait_started()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._fail_stuck_reads, file)
+            is_reached = await helper.pass_inode_lock(file.ino, path, device, DELIVERY_ATIME)
+            nursery.cancel_scope.cancel()
+        # The kernel may have refused the SETATTR by itself, but only after taking the lock. That
+        # proves nothing about a part that has arrived since, which may begin the next write.
+        if file.append_rest is rest or not is_reached:
+            file.end_append()
+
+    async def _fail_stuck_reads(self, file: OpenFile) -> None:
+        while True:
+            rest = file.append_rest
+            reads = [scope for scope, ino in self._reads.items() if ino == file.ino]
+            await trio.sleep(READ_TIMEOUT)
+            if rest is not None and file.append_rest is rest and not self._is_held_up():
+                for scope in reads:
+                    scope.cancel()
