@@ -5,14 +5,17 @@ the last one has finished.  Writers sync their directory before they finish, so 
 has only buffered do not count.  Afterwards another mount must see everything that a writer made.
 """
 
+import contextlib
 import math
 import multiprocessing
 import os
 import signal
 import subprocess
 import tarfile
+import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from functools import cache
 from pathlib import Path
 from random import Random
@@ -25,6 +28,7 @@ from tests.support.waiting import wait_until
 SECONDS = 8  # for which a workload runs, at scale 1
 MANY = 16  # mounts; they run twice as long, because each gets only a small share of the time
 GRACE = 120  # seconds after its deadline at which a workload counts as hung
+FLUSH_PAUSE = 0.01  # seconds; see `flushing_journal`
 BLOCK = 4096
 ARCHIVE_FILES = 200
 
@@ -239,6 +243,31 @@ def work_from(start, work, *args):
     return work(*args), time.monotonic()
 
 
+@contextlib.contextmanager
+def flushing_journal(path):
+    """Keep the servers flushing their journal, with synced appends to an unrelated file.
+
+    On CephFS, opening a file that another mount has written can wait for the next flush of the
+    metadata journal, which an idle server does only every 5 s.  Parallel opens still take minutes,
+    and a sync on the writers' mounts would hide changes that they had only buffered.
+    """
+    finished = threading.Event()
+
+    def append():
+        with open(path, "ab", buffering=0) as file:
+            while not finished.wait(FLUSH_PAUSE):
+                file.write(b"x")
+                os.fsync(file)
+
+    with ThreadPoolExecutor(1) as pool:
+        appending = pool.submit(append)
+        try:
+            yield
+        finally:
+            finished.set()
+        appending.result()
+
+
 def measure(workload, client, mounts, run, scale):
     """Run a workload on the first of `mounts`, and return a row like those of `workload.py`."""
     roots = [mount / f"{workload.name}-{client.name}-{run}" for mount in mounts[: workload.mounts]]
@@ -271,9 +300,9 @@ def measure(workload, client, mounts, run, scale):
     cpu, requests = cpu_seconds(pids) - cpu, system.requests() - requests
     done, seconds = sum(counts), max(ends) - start
     if workload.count:
-        wait_until(
-            lambda: workload.count(roots[-1]) == done, what=f"{roots[-1]} shows {done} operations"
-        )
+        last = roots[-1]
+        with flushing_journal(f"{last}-flushes"):
+            wait_until(lambda: workload.count(last) == done, what=f"{last} shows {done} operations")
     return {
         "w": workload.name,
         "rate": round(done / seconds, 2),
