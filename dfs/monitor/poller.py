@@ -99,11 +99,12 @@ class ClusterMonitor:
                 volume.backups.append(replace(backup, volume=volume.name, last_success=last))
         if listed := has_quorum and "volumes" not in seen.failures:
             await self._name_lost_files(seen)
-            await self._held_bytes.update(seen.volumes)
+            seen.failures.update(await self._held_bytes.update(seen.volumes))
             if quotas := self._volumes.directory_quotas:
                 await _attempt(seen, "directories", partial(self._directories.check, quotas=quotas))
         elif isinstance(seen.failures.get("volumes"), Forbidden):
             await _attempt(seen, "clients", partial(read_granted_sessions, self._cluster))
+        self._held_bytes.fill_in(seen.volumes)
         checks = self._track(evaluate(seen), now)
         return ClusterReport(now, status, checks, movements(seen), seen.volumes, seen.mutes, listed)
 

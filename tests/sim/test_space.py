@@ -205,6 +205,9 @@ async def test_a_sparse_volume_can_be_written_while_no_node_has_its_sums(monkeyp
         await limit(cluster, 100_000)
         async with cluster.client() as client, client.open("sparse", "wb") as file:
             await file.truncate(1 << 40)
+        report = await ClusterMonitor(cluster.world.connect("monitor")).poll()
+        codes = {check.code for check in report.checks}
+        assert codes & {"QUOTA_REACHED", "CHECK_INCOMPLETE"} == {"CHECK_INCOMPLETE"}
         async with cluster.client() as client:
             await client.write_bytes("fits", bytes(100_000))
             with fails(errno.EDQUOT):

@@ -181,7 +181,7 @@ def _stripes(seen: ClusterObservation) -> Iterator[Finding]:
 def _quota(volume: VolumeSummary) -> Iterator[tuple[str, str]]:
     if volume.block:  # Its quota is the size of its image, which may be written completely.
         return
-    used = volume.counted_bytes, volume.inodes or 0
+    used = volume.held_bytes or 0, volume.inodes or 0  # `bytes` includes holes.
     for reached, text in fullness(*used, volume.quota_bytes, volume.quota_inodes):
         yield "QUOTA_REACHED" if reached else "QUOTA_NEAR", text
 

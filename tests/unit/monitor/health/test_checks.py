@@ -209,7 +209,8 @@ CASES = [
     ("", {"volume": {"quota_bytes": 70 * GIB}}),
     ("SETTING_INVALID v", {"volume": {"invalid_settings": ["history is 7"]}}),
     ("QUOTA_NEAR v", {"volume": {"quota_inodes": 100, "inodes": 90}}),
-    ("QUOTA_REACHED v", {"volume": {"quota_bytes": 10 << 20, "bytes": 19 << 19}}),
+    ("QUOTA_REACHED v", {"volume": {"quota_bytes": 10 << 20, "held_bytes": 19 << 19}}),
+    ("", {"volume": {"quota_bytes": 1000, "bytes": 2000}}),  # They may be holes.
     ("", {"m1": keyspace(bytes=899)}),
     ("", {"m1": keyspace(bytes=5000, quota=0), "m2": keyspace(state="creating")}),
     ("KEYSPACE_FULL k/", {"m1": keyspace(bytes=10), "m2": keyspace(bytes=900)}),
