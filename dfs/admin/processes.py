@@ -9,6 +9,7 @@ import contextlib
 import logging
 import os
 import re
+import shlex
 import subprocess
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -18,6 +19,7 @@ from pathlib import Path
 import trio
 
 from dfs.admin.local import ClusterDir, ManagedProcess, stop
+from dfs.admin.mounting.mounts import mounts_of_cluster
 from dfs.admin.mounting.unmount import unmount_all
 from dfs.admin.nodes import (
     bootstrap,
@@ -28,7 +30,7 @@ from dfs.admin.nodes import (
     wait_until_serving,
     waits_for_others,
 )
-from dfs.base.formatting import count
+from dfs.base.formatting import count, printable
 from dfs.client.diagnosis import reason
 from dfs.cluster.disks import disks_of, owner_of
 from dfs.cluster.map import METADATA, ROLES, ClusterMap, ClusterNode
@@ -288,6 +290,8 @@ def stop_nodes(path: Path, names: tuple[str, ...]) -> list[str]:
     cluster = directory.load_map()
     nodes = _choose(directory, cluster, names)
     losses = [] if names else unmount_all(directory)
+    # These belong to a terminal, a service manager or another user, and may outlast a restart.
+    remaining = [] if names else mounts_of_cluster(cluster.cluster_id)
     # also those whose data directories were removed meanwhile
     processes = [
         directory.process(node, role) for node in nodes for role in ROLES if node.address(role)
@@ -301,6 +305,12 @@ def stop_nodes(path: Path, names: tuple[str, ...]) -> list[str]:
     log.info(
         f"down: {', '.join(node.name for node in nodes)} ({count(len(running), 'process')} stopped)"
     )
+    for where in map(printable, remaining):
+        log.warning(
+            f"{where} stays mounted, because it runs in the foreground or uses another cluster"
+            " file, and it cannot save writes while the cluster is down: to end it safely, run"
+            f" `dfs cluster up`, then `dfs umount {shlex.quote(where)}`"
+        )
     if losses:
         raise DfsError(f"the nodes are stopped; {'; '.join(map(str, losses))}")
     return [node.name for node in nodes]

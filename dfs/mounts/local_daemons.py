@@ -42,9 +42,8 @@ class LocalDaemons:
     def of_mount(cls, processes: Iterable[int]) -> "LocalDaemons":
         """Return the daemons of the cluster that the command line of a mount process names."""
         for pid in processes:
-            for option, value in pairwise(command_line(pid)):
-                if option == b"--cluster":
-                    return cls(_path_in(pid, value))
+            if file := _cluster_file_of(pid):
+                return cls(file)
         return cls(b"")
 
     def __call__(self) -> list[int]:
@@ -72,6 +71,19 @@ def daemons_of(cluster: bytes | Path) -> list[int]:
             if role and not _is_foreign(_path_in(pid, data), role, wanted):
                 found.append(pid)
     return found
+
+
+def uses_cluster(pid: int, cluster_id: bytes) -> bool:
+    """Whether the command line of a mount process is known to name a file of this cluster."""
+    file = _cluster_file_of(pid)
+    return file is not None and _id_in_file(file) == cluster_id.hex()
+
+
+def _cluster_file_of(pid: int) -> Path | None:
+    for option, value in pairwise(command_line(pid)):
+        if option == b"--cluster":
+            return _path_in(pid, value)
+    return None
 
 
 def _id_in_file(file: Path) -> str:

@@ -23,9 +23,9 @@ from typing import Protocol
 
 from dfs.admin.local import STOP_TIMEOUT, ClusterDir, ManagedProcess, locked, spawn, stop
 from dfs.block.lifetime import has_failed
-from dfs.block.stack import served_path, stack_at
+from dfs.block.stack import served_path, stack_at, stack_over
 from dfs.errors import ConfigError, DeadlineExceeded, DfsError, from_wire
-from dfs.mounts.local_daemons import LocalDaemons
+from dfs.mounts.local_daemons import LocalDaemons, uses_cluster
 from dfs.mounts.mount_users import namespace_of, pids
 from dfs.mounts.serving import fence_at, fenced_processes, mount_point, servers_of, serving
 from dfs.system.command_line import command_line
@@ -284,6 +284,19 @@ def unrecorded_mounts(directory: ClusterDir) -> list[tuple[ManagedProcess, str]]
             absent = directory.run / f"{name}.pid"
             found[where] = ManagedProcess(name, absent, arguments, directory.log, unique=True)
     return [(process, where) for where, process in found.items()]
+
+
+def mounts_of_cluster(cluster_id: bytes) -> list[str]:
+    """Return where a cluster's volumes are mounted in this namespace, by whichever command."""
+    found: set[str] = set()
+    for pid in pids():
+        where = mount_point(pid)
+        if where is None or namespace_of(pid) != namespace_of("self"):
+            continue
+        if (mounted := mounts_at(where)) and uses_cluster(pid, cluster_id):
+            stack = stack_over(mounted[-1].device)
+            found.update([target.point for target in stack.targets()] if stack else [where])
+    return sorted(found)
 
 
 def _remove_old_logs(directory: ClusterDir) -> None:

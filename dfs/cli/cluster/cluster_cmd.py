@@ -463,6 +463,9 @@ def down(directory: Path | None, cluster_path: str | None, nodes: tuple[str, ...
 
     Without NODE, the command first unmounts the mounts that were started from this cluster
     directory, then stops all nodes in it. It then exits with status 1 if a mount has lost writes.
+
+    Mounts that run in the foreground or use another cluster file stay, with a warning. End them
+    first with `dfs umount`.
     """
     from dfs.admin.local import ClusterDir
     from dfs.admin.processes import LOCK_TIMEOUT, stop_nodes

@@ -23,6 +23,7 @@ from dfs.admin.local import (
     stop,
 )
 from dfs.admin.membership.spec import local_nodes
+from dfs.admin.mounting import mounts
 from dfs.admin.processes import replacement_advice, stop_nodes
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap
 from dfs.daemon.datadir import MARKER, DirectoryMarker, read_marker
@@ -339,6 +340,27 @@ def test_stopping_the_whole_cluster_includes_removed_members(tmp_path, cluster):
         assert removed.poll() is None
         stop_nodes(directory.path, ())
         assert removed.wait(60) == -signal.SIGTERM
+
+
+def test_stopping_the_whole_cluster_names_its_foreground_mounts(
+    tmp_path, cluster, monkeypatch, caplog
+):
+    ClusterDir(tmp_path / "c").create(cluster, cluster.nodes)
+    other = ClusterMap.create(bytes(range(1, 17)), cluster.nodes)
+    ClusterDir(tmp_path / "other").create(other, other.nodes)
+    monkeypatch.setattr(mounts, "mounts_at", lambda _: mountinfo.mounts_at("/proc"))
+    where = tmp_path / "my files"
+    words = ["-m", "fuse", "--cluster", "c/cluster.json", "--foreground", where]
+    command = ["sh", "-c", "echo; read line", "sh", *words]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(command, cwd=tmp_path, **pipes) as mount:
+        mount.stdout.readline()
+        stop_nodes(tmp_path / "other", ())
+        stop_nodes(tmp_path / "c", ("node1",))
+        assert str(where) not in caplog.text
+        stop_nodes(tmp_path / "c", ())
+        assert f"`dfs umount '{where}'`" in caplog.text
+        assert mount.poll() is None
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
