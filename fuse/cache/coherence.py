@@ -119,7 +119,7 @@ class KernelCache:
         self.kept = KeptPages(fs, invalidator, self.outdated)
         self.sizes = StaleSizes(hooks.on_retry, on_changed=self.kept.doubt)
         self.appends = AppendTracker(fs, self.open_inodes, self.sizes, invalidator)
-        self.append_ends = AppendEnds(fs, self.outdated, self.is_held_up)
+        self.append_ends = AppendEnds(fs, self.appends, self.outdated, self.is_held_up)
         self.short_reads = ShortReads(fs, self.sizes, self.appends, self.outdated, invalidator)
         self.grown = GrownFiles(fs, invalidator, self.sizes, self.appends, self.short_reads)
         self.direct_reads = DirectReads(fs.session, self.open_inodes, invalidator)

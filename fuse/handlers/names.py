@@ -216,6 +216,16 @@ class NameHandlers(HandlerBase):
             self._on_target(ino)
         return ino
 
+    async def _name_locked(self, parent: int, name: bytes) -> None:
+        """Report that the caller has the lock of the inode with this name."""
+        namespace = self._fs.namespace
+        ino = self.cache.inodes.find(items.entry_key(parent, namespace.cookie(name)), name)
+        # The table has only one name of each inode, and none from a previous process.
+        if not ino and parent < TOP:
+            entry = await self._fs.session.peek(lambda txn: namespace.find(txn, parent, name))
+            ino = 0 if entry is None else entry[1]
+        self.cache.append_ends.inode_locked(ino)
+
     def _creator(self, ctx: FuseCaller) -> Caller:
         """Return the owner of a whiteout, with the volume's IDs."""
         return Caller(ctx.uid, ctx.gid)
@@ -244,6 +254,9 @@ class NameHandlers(HandlerBase):
         fs = self._fs
         inodes = self.cache.inodes
         cookie = self._fs.namespace.cookie
+        if fs.files.dirty.files and self.cache.append_ends.has_unfinished():
+            await self._name_locked(parent, name)
+            await self._name_locked(new_parent, new_name)
         await self.cache.dirty_pages.before_rename(parent, name)
         if flags & RENAME_EXCHANGE:
             await self.cache.dirty_pages.before_rename(new_parent, new_name)
@@ -256,9 +269,6 @@ class NameHandlers(HandlerBase):
         # The inodes that the kernel has under the two names, or 0 if the table has none.
         moved = inodes.find(old_key, name)
         other = inodes.find(new_key, new_name)
-        if self._appends.known_sizes:
-            self.cache.append_ends.inode_locked(moved)
-            self.cache.append_ends.inode_locked(other)
         if self._on_target:
             self._on_target(moved)
         replaced = None

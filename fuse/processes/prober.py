@@ -126,8 +126,8 @@ def lower_size(*arguments):
             return sizes.get(timeout=0.05 * 2**attempt)
     return UNREACHABLE
 
-def pass_inode_lock(path, ino, device, atime):
-    for fd in open_candidates(path, 0, ino):
+def pass_inode_lock(path, pid, ino, device, atime):
+    for fd in open_candidates(path, pid, ino):
         identity, _ = identity_and_size(fd, AT_STATX_DONT_SYNC)
         is_wanted = identity == (device, ino)
         if is_wanted:
@@ -201,13 +201,16 @@ class StatProber:
         answer = await self._call(command, path)
         return int(answer) if answer.isdigit() else None
 
-    async def pass_inode_lock(self, ino: int, path: bytes, device: str, atime: int) -> bool:
+    async def pass_inode_lock(
+        self, ino: int, path: bytes, pid: int, device: str, atime: int
+    ) -> bool:
         """Wait for a file's lock in the kernel, by trying to set its `atime`.
 
         Return False if the file is out of reach. It is found as for `lower_size`.
         """
         number = os.makedev(*map(int, device.split(":")))
-        return await self._call(b"pass_inode_lock %d %d %d" % (ino, number, atime), path) == b"True"
+        command = b"pass_inode_lock %d %d %d %d" % (pid, ino, number, atime)
+        return await self._call(command, path) == b"True"
 
     async def wait_started(self) -> None:
         """Start the process if there is none, so that the next `set_atime` acts at once."""

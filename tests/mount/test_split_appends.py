@@ -141,3 +141,20 @@ def test_a_complete_append_that_ends_with_a_page_is_committed_without_a_close(bo
         calls[call]()
         wait_until(lambda: os.fstat(other.fileno()).st_size == PAGE, timeout=60)
         assert time.monotonic() - began < APPEND_STALL_LIMIT, "only the timeout has ended the wait"
+
+
+@pytest.mark.parametrize("has", ["another name", "a dirty page"])
+def test_a_rename_does_not_wait_for_the_lock_that_it_holds(logs, has):
+    path = logs[0]
+    with open(path, "a+b", buffering=0) as log:
+        log.write(b">")
+        os.fsync(log)
+        with mmap.mmap(log.fileno(), 1) as mapping:
+            if has == "another name":
+                os.link(path, path.with_suffix(".link"))
+            else:
+                mapping[:] = b"<"
+            began = time.monotonic()
+            log.write(bytes(PAGE - 1))
+            path.rename(path.with_suffix(".old"))
+            assert time.monotonic() - began < APPEND_STALL_LIMIT

@@ -20,6 +20,7 @@ from dfs.client.filesystem import FileSystem
 from dfs.errors import DfsError
 from dfs.fuse.binding import FUSEError
 from dfs.fuse.cache.outdated import OutdatedInodes
+from dfs.fuse.cache.pages.appends import AppendTracker
 from dfs.fuse.cache.pages.kept_pages import DELIVERY_ATIME, HELPER_IDLE
 from dfs.fuse.processes.prober import StatProber
 
@@ -33,16 +34,25 @@ class AppendEnds:
     """The split appends for whose end a commit is waiting."""
 
     def __init__(
-        self, fs: FileSystem, outdated: OutdatedInodes, is_held_up: Callable[[], bool]
+        self,
+        fs: FileSystem,
+        appends: AppendTracker,
+        outdated: OutdatedInodes,
+        is_held_up: Callable[[], bool],
     ) -> None:
         """`outdated` knows the paths of inodes. See `KernelCache` for `is_held_up`."""
         self._fs = fs
+        self._appends = appends
         self._outdated = outdated
         self._is_held_up = is_held_up
         self._wanted: dict[OpenFile, None] = {}  # oldest first
         self._became_wanted = trio.Event()
         self._reads: dict[trio.CancelScope, int] = {}  # READs that have locked pages -> inode
         self.awaits_helper = False  # Its requests must then be served.
+
+    def has_unfinished(self) -> bool:
+        """Return whether an append to any file may have a further part."""
+        return any(file.append_rest is not None for file in self._fs.files.dirty.files.values())
 
     def inode_locked(self, ino: int) -> bool:
         """Note a request whose caller has the inode's lock. Return whether that ends an append.
@@ -97,8 +107,7 @@ class AppendEnds:
         self._became_wanted.set()
 
     async def _probe(self, file: OpenFile, helper: StatProber, device: str) -> None:
-        rest = file.append_rest
-        if rest is None:
+        if file.append_rest is None:
             return
         try:
             path = await self._outdated.path_of(file.ino)
@@ -106,9 +115,15 @@ class AppendEnds:
             log.debug("path of inode %x: %s", file.ino, e)
             path = b""
         await helper.wait_started()
+        if not self._fs.files.is_open(file.ino):  # The helper alone would keep the mount busy.
+            file.end_append()
+            return
+        rest = file.append_rest
+        # The writer's descriptor spares a lookup, for which a waiting rename may have the lock.
+        pid = self._appends.writer_of(file.ino)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._fail_stuck_reads, file)
-            is_reached = await helper.pass_inode_lock(file.ino, path, device, DELIVERY_ATIME)
+            is_reached = await helper.pass_inode_lock(file.ino, path, pid, device, DELIVERY_ATIME)
             nursery.cancel_scope.cancel()
         # The kernel may have refused the SETATTR by itself, but only after taking the lock. That
         # proves nothing about a part that has arrived since, which may begin the next write.

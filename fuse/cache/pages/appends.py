@@ -23,6 +23,7 @@ from dfs.fuse.handles import OpenInodes
 
 # The kernel splits one write(2) into several requests at a page boundary: after a page that it has
 # filled in part, or when the request is long. A split at a page fault cannot be recognized.
+# With O_DIRECT, it counts the pages of the program's memory, so a long request ends anywhere.
 PAGE = 4096
 LONG_WRITE = 64 << 10  # bytes; kernels take 128 KiB at least
 MAX_SIZES = 100  # sizes that the kernel may have for a file; beyond that it may have any
@@ -33,8 +34,8 @@ class AppendTracker:
     """The handles that are in append mode; it is true while there are any."""
 
     __slots__ = (
-        "_ends", "_fs", "_handles", "_inodes", "_invalidator", "_moved", "_sizes", "_writers",
-        "known_sizes", "pages",
+        "_ends", "_flags", "_fs", "_handles", "_inodes", "_invalidator", "_moved", "_sizes",
+        "_writers", "known_sizes", "pages",
     )  # fmt: skip
 
     def __init__(
@@ -46,6 +47,7 @@ class AppendTracker:
         self._invalidator = invalidator
         self._handles: dict[int, int] = {}  # handle -> inode
         self._writers: dict[int, int] = {}  # handle -> the thread of its latest write, or 0
+        self._flags: dict[int, int] = {}  # handle -> the flags of that write
         self._ends: dict[int, set[int]] = {}  # inode -> the sizes that the kernel may have for it
         # inode -> the size that the kernel had after its last append, or was raised to since
         self.known_sizes: dict[int, int] = {}
@@ -58,6 +60,7 @@ class AppendTracker:
         if appends:
             self.opened(handle, self._inodes.inode(handle))
             self._writers[handle] = thread
+            self._flags[handle] = flags
         elif handle in self._handles:
             self.released(handle)
 
@@ -72,7 +75,8 @@ class AppendTracker:
 
     def released(self, handle: int) -> None:
         """A handle was closed."""
-        self._writers.pop(handle, None)
+        if handle in self._writers:
+            del self._writers[handle], self._flags[handle]
         ino = self._handles.pop(handle, None)
         if ino is not None and ino not in self._handles.values():
             del self._ends[ino]
@@ -82,6 +86,11 @@ class AppendTracker:
     def is_appending(self, handle: int) -> bool:
         """Return whether a handle is in append mode."""
         return handle in self._handles
+
+    def writer_of(self, ino: int) -> int:
+        """Return a thread that has appended to an open file, or 0 if none is known."""
+        threads = (thread for h, thread in self._writers.items() if self._handles[h] == ino)
+        return max(threads, default=0)
 
     def note_caller(self, handle: int, thread: int) -> None:
         """Record who closes or unlocks. If that is the writer, its write(2) has no further part."""
@@ -134,6 +143,8 @@ class AppendTracker:
         right = not (self._fs.session.has_peers or self._sizes.may_be_stale(ino))
         at = offset if right else -1
         more = not end % PAGE and (offset % PAGE > 0 or len(data) >= LONG_WRITE)
+        if end - offset >= LONG_WRITE and handle in self._flags:
+            more |= self._flags[handle] & os.O_DIRECT != 0
         if await self._fs.append(handle, data, at=at, more=more) != offset:
             self.moved(ino)
         await self.pages.hide(ino, offset, end)

@@ -134,6 +134,26 @@ async def test_whole_pages_are_a_complete_write_unless_they_fill_a_request(lengt
     assert file.more == [more]
 
 
+@pytest.mark.parametrize(("flags", "more"), [(0, False), (os.O_DIRECT, True)])
+async def test_a_long_direct_append_may_continue_within_a_page(flags, more):
+    file, inodes = File(b">"), OpenInodes()
+    appends = AppendTracker(file, inodes, StaleSizes(), file)
+    inodes.opened(HANDLE, INO)
+    appends.set_flags(HANDLE, os.O_APPEND | flags)
+    await appends.write(HANDLE, 1, bytes(128 << 10))
+    assert file.more == [more]
+
+
+def test_the_writer_of_a_file_is_known_until_its_handle_is_closed():
+    file, inodes = File(b""), OpenInodes()
+    appends = AppendTracker(file, inodes, StaleSizes(), file)
+    inodes.opened(HANDLE, INO)
+    appends.set_flags(HANDLE, os.O_APPEND, 5)
+    assert (appends.writer_of(INO), appends.writer_of(INO + 1)) == (5, 0)
+    appends.released(HANDLE)
+    assert appends.writer_of(INO) == 0
+
+
 def test_a_file_with_local_and_remote_appends_is_opened_without_kernel_caching():
     """The kernel does not accept a new size during an append."""
     file = File(b"")
