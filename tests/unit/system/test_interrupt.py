@@ -7,6 +7,7 @@ import pytest
 
 STARTER = """
 import runpy, sys
+import dfs  # Its finder for moved names must not come before this one.
 
 class Finder:
     def find_spec(self, name, path=None, target=None):
