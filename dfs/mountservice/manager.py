@@ -66,6 +66,7 @@ class MountCondition(NamedTuple):
 
     problem: str  # "" if it answered the last probe
     died: float  # Unix time at which it was last found dead, or 0
+    fenced: bool = False
 
 
 class MountManager:
@@ -154,7 +155,11 @@ class MountManager:
     def conditions(self) -> dict[str, MountCondition]:
         """Return the condition of each mount by its resolved target."""
         return {
-            target: MountCondition(self._problems.get(target, ""), self._died.get(target, 0))
+            target: MountCondition(
+                problem=self._problems.get(target, ""),
+                died=self._died.get(target, 0),
+                fenced=bool(self._backend.fence_reason(target)),
+            )
             for target in self._watches
         }
 

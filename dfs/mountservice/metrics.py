@@ -49,6 +49,13 @@ class MountMetrics:
         page.gauge("mount_up", text, families is not None and not condition.problem, **labels)
         text = "Unix time at which this service last found the mount dead; 0 if never"
         page.gauge("mount_died_timestamp_seconds", text, condition.died, **labels)
+        if condition.fenced and "mount_fenced" not in (families or {}):
+            # An exclusive mount exits when it is fenced, so it cannot report that itself.
+            text = (
+                "1 if every call fails, because the mount has lost changes or locks"
+                " to another client"
+            )
+            page.gauge("mount_fenced", text, 1, **labels)
         page.include(families or {}, labels)
 
     async def _fetch(self, target: str) -> dict[str, MetricFamily] | None:

@@ -47,6 +47,28 @@ async def test_failing_mounts_cost_only_their_own_metrics(tmp_path, monkeypatch)
     }
 
 
+async def test_a_fence_is_reported_once_even_if_the_process_has_ended(tmp_path):
+    def fill_fenced(page):
+        page.gauge("mount_fenced", "Fenced", 1)
+
+    conditions = dict.fromkeys(("running", "ended", "gone"), MountCondition("", 0, fenced=True))
+    conditions["crashed"] = MountCondition("", 5)
+    for name in ("ended", "crashed"):
+        listen_in_place(tmp_path / name, socket.SOCK_STREAM).close()
+    collector = metrics.MountMetrics(lambda: conditions, tmp_path.joinpath)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(metrics_socket.offer_metrics, tmp_path / "running", "ID", fill_fenced)
+        await trio.testing.wait_all_tasks_blocked()
+        await collector.gather(page := MetricsPage())
+        nursery.cancel_scope.cancel()
+    lines = render(page.families)[0].decode().splitlines()
+    assert sorted(line for line in lines if line.startswith("dfs_mount_fenced")) == [
+        'dfs_mount_fenced{mount="ended",volume_id=""} 1.0',
+        'dfs_mount_fenced{mount="gone",volume_id=""} 1.0',
+        'dfs_mount_fenced{mount="running",volume_id="ID"} 1.0',
+    ]
+
+
 async def test_a_mount_continues_without_its_socket(tmp_path, caplog):
     await metrics_socket.offer_metrics(tmp_path / "missing" / "socket", "", fill)
     assert "exports no metrics" in caplog.text
