@@ -22,10 +22,12 @@ def test_a_cluster_is_restored_around_a_broken_volume_folder(seoul, busan, tmp_p
     seoul.dfs("backup", "run")
     seoul.dfs("volume", "delete", "--yes", "deleted")
     (folder,) = tmp_path.glob("cluster/volumes/broken.*")
-    shutil.rmtree(folder / "catalog")
+    shutil.rmtree(folder)
+    folder.touch()  # The runner would rebuild a folder or a catalog that is only missing.
     assert "1 of 2 volumes could not" in seoul.refused("backup", "run", "--now")
-    assert not any(tmp_path.glob("cluster/volumes/deleted.*"))
+    assert any(tmp_path.glob("cluster/volumes/deleted.*")), "the last complete backup needs it"
     assert "broken:" in seoul.dfs("health", check=False).stdout
+    folder.unlink()
     assert "cannot be restored" in seoul.refused("backup", "check", "cluster")
 
     restore = "backup", "restore", "cluster", "--from", tmp_path
@@ -38,8 +40,8 @@ def test_a_cluster_is_restored_around_a_broken_volume_folder(seoul, busan, tmp_p
     manifest = yaml.safe_load(busan.dfs("backup", "claims").stdout)
     assert manifest["spec"]["claimRef"] == {"namespace": "shop", "name": "data"}
 
-    shutil.rmtree(folder)
     seoul.dfs("backup", "run")
+    assert not any(tmp_path.glob("cluster/volumes/deleted.*"))
     (listed,) = busan.json("backup", "list", "--from", tmp_path)
     assert (listed["kind"], listed["problem"]) == ("cluster", "")
     assert busan.json(*restore, "--all")["volumes"] == ["broken", "pvc-1"]
