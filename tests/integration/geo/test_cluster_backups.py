@@ -25,7 +25,7 @@ def test_a_cluster_is_restored_around_a_broken_volume_folder(seoul, busan, tmp_p
     shutil.rmtree(folder)
     folder.touch()  # The runner would rebuild a folder or a catalog that is only missing.
     assert "1 of 2 volumes could not" in seoul.refused("backup", "run", "--now")
-    assert any(tmp_path.glob("cluster/volumes/deleted.*")), "the last complete backup needs it"
+    assert any(tmp_path.glob("cluster/volumes/deleted.*")), "a damaged backup expires no other"
     assert "broken:" in seoul.dfs("health", check=False).stdout
     folder.unlink()
     assert "cannot be restored" in seoul.refused("backup", "check", "cluster")
