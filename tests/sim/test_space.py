@@ -1,14 +1,17 @@
 """The quota and the stored bytes of a simulated cluster, compared with a model of the files."""
 
 import errno
+from functools import partial
 from random import Random
 
 import pytest
 import trio
 
 from dfs.base.ids import ROOT_INO
+from dfs.client.data.contents import scan_extents
 from dfs.client.data.rewriting import cleaning
 from dfs.client.fsck import fsck
+from dfs.client.posix.attributes import MAX_SIZE
 from dfs.client.registry import open_registry
 from dfs.client.snapshots import clone_volume, create_snapshot, list_snapshots
 from dfs.client.volumes.directory_sums import SumsReader
@@ -20,6 +23,7 @@ from dfs.metadata.sums.service import SumsService
 from dfs.metadata.sums.stores import SumsInMemory
 from dfs.monitor.poller import ClusterMonitor
 from dfs.volume.held import WHOLE_VOLUME
+from dfs.volume.items import MAX_EXTENT
 from tests.sim.quota_cluster import fails, quota_cluster
 from tests.sim.space_support import ALLOWANCE, leave_dead_pages, limit, shrink_allowance, sums
 from tests.support.plugins.pinned import violates
@@ -46,6 +50,18 @@ async def stored(cluster):
     return report.totals["chunk_bytes"]
 
 
+async def zero_chunk_bytes(fs, names):
+    """What the chunk of reserved ranges adds to the totals, which ignore its compression."""
+    zeros = await fs.chunk_store.prepare([bytes(MAX_EXTENT)])
+    assert sum(map(len, zeros.buffers)) < ALLOWANCE
+    for name in names:
+        attr = await fs.lookup(ROOT_INO, name)
+        found = await fs.session.read(partial(scan_extents, ino=attr.ino, start=0, end=MAX_SIZE))
+        if any(extent.chunk_id == zeros.chunk_id for extent in found):
+            return MAX_EXTENT
+    return 0
+
+
 @pytest.mark.parametrize("seed", tiered(range(20), 1, 4))
 async def test_quota_and_stored_bytes_follow_the_model_through_snapshots_clones_and_a_crash(seed):
     random, options = Random(seed), {"delegate": seed % 2 == 0}
@@ -62,19 +78,20 @@ async def test_quota_and_stored_bytes_follow_the_model_through_snapshots_clones_
             await trio.sleep(10)  # for the cleaner
             await client.fs.session.commit_pending()
             answer = await sums(cluster, client.fs.session.volume)
+            zeros = await zero_chunk_bytes(client.fs, model.files)
         assert answer.held[WHOLE_VOLUME] == model.held
         live = sum(file.live for file in model.files.values())
-        return model.files, live, answer.space
+        return model.files, 2 * live + 2 * ALLOWANCE + zeros, answer.space
 
     async with quota_cluster(seed) as cluster, open_registry(cluster.operator) as volumes:
         await limit(cluster, LIMIT)
-        files, live, _ = await change("v", {})
-        assert await stored(cluster) <= 2 * live + 2 * ALLOWANCE
+        files, bound, _ = await change("v", {})
+        assert await stored(cluster) <= bound
         await create_snapshot(volumes, "v", "early")
         early = {name: file.copy() for name, file in files.items()}
         cluster.first_replica().crash()
-        _, live, space = await change("v", files)
-        assert space.in_chunks <= 2 * live + 2 * ALLOWANCE
+        _, bound, space = await change("v", files)
+        assert space.in_chunks <= bound
         await cluster.first_replica().start()
         await stored(cluster)  # The collector must leave the snapshot whole.
         (snapshot,) = await list_snapshots(volumes, "v")
