@@ -97,7 +97,6 @@ def stalling(memory):
         os.close(faults)
 
 
-@pytest.mark.full_only
 @pytest.mark.parametrize(("start", "flags"), [(1, 0), (0, os.O_DIRECT)], ids=["cached", "direct"])
 def test_a_writer_that_stalls_inside_its_write_is_not_interleaved(logs, start, flags):
     """The cached write stalls at a page boundary of the file, and the direct one within a page."""

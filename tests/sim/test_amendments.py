@@ -91,7 +91,6 @@ async def cancelled_move(monkeypatch):
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.full_only
 @pytest.mark.parametrize("mutant", [False, pytest.param(True, marks=pytest.mark.mutant)])
 async def test_an_undecided_move_of_a_journal_is_not_chosen_after_the_cancellation(
     monkeypatch, mutant
@@ -109,7 +108,6 @@ async def test_an_undecided_move_of_a_journal_is_not_chosen_after_the_cancellati
         assert (4 in journal.members) == mutant
 
 
-@pytest.mark.full_only
 @pytest.mark.parametrize("mutant", [False, pytest.param(True, marks=pytest.mark.mutant)])
 async def test_a_node_with_the_abandoned_map_does_not_move_a_journal(monkeypatch, mutant):
     async with cancelled_move(monkeypatch) as (cluster, abandoned, leader):

@@ -10,9 +10,9 @@ pytestmark = pytest.mark.filterwarnings("ignore")
 
 # The two large seeds found bugs.  In one, a segment was sealed while its sync failed.  In the other,
 # clients with different replication factors wrote the same data.
-@pytest.mark.parametrize("seed", tiered([14394648687, 276803340019, 0, 1, 2], default=0, full=2))
-def test_invariants_hold(seed):
-    assert scenario.run(seed) == [], f"replay with scenario_chunks.run({seed})"
+@pytest.mark.parametrize("case", tiered([14394648687, 276803340019, 0, 1, 2], default=0, full=2))
+def test_invariants_hold(case):
+    assert scenario.run(case) == [], f"replay with scenario_chunks.run({case})"
 
 
 @pytest.mark.slow
@@ -21,6 +21,5 @@ def test_invariants_hold_for_many_seeds(seed):
     assert scenario.run(seed) == [], f"replay with scenario_chunks.run({seed})"
 
 
-@pytest.mark.full_only
 def test_one_seed_gives_one_run():
     assert scenario.fingerprint(3) == scenario.fingerprint(3)

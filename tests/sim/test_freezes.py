@@ -11,9 +11,9 @@ VIOLATIONS = {"no_freeze": "F1:", "thaw_first": "F2:"}
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("seed", range(2))
-def test_states_are_complete_and_clean(seed):
-    assert scenario_freezes.run(seed) == []
+@pytest.mark.parametrize("case", range(2))
+def test_states_are_complete_and_clean(case):
+    assert scenario_freezes.run(case) == []
 
 
 @pytest.mark.mutant

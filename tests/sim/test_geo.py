@@ -73,7 +73,6 @@ def chunks_at(site):
 
 @full
 @pytest.mark.parametrize("replays_intents", [False, True])
-@pytest.mark.full_only
 async def test_a_lone_mount_keeps_its_lease_and_syncs_in_one_round_trip(
     replays_intents, monkeypatch
 ):
@@ -95,7 +94,6 @@ async def test_a_lone_mount_keeps_its_lease_and_syncs_in_one_round_trip(
 
 
 @full
-@pytest.mark.full_only
 async def test_changes_that_arrive_in_another_directory_cost_a_writer_no_round_trip():
     delay = (ROUND_TRIP / 2,) * 2
     async with linked(delay=delay) as (a, b), a.mount() as here, b.mount() as there:
@@ -111,7 +109,6 @@ async def test_changes_that_arrive_in_another_directory_cost_a_writer_no_round_t
 
 @full
 @pytest.mark.parametrize("role", [SITE, MIRROR])
-@pytest.mark.full_only
 async def test_a_change_is_visible_within_seconds_and_an_idle_group_writes_nothing(role):
     async with linked(role) as (a, b), b.mount("ro") as reader:
         await write(a, f=Random(1).randbytes(100_000))

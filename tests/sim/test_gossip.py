@@ -27,9 +27,9 @@ ONLY_DIRECTED = {"nobuddy"}  # tests/unit/gossip/test_swim.py
 
 
 @pytest.mark.parametrize("act", sorted(ACTS))
-@pytest.mark.parametrize("seed", tiered(range(4), default=2))
-def test_each_fault_script_keeps_the_invariants(act, seed):
-    assert play(seed, acts=[act], size=(5, 7, 12, 20)[seed]).violations == []
+@pytest.mark.parametrize("case", tiered(range(4), default=2))
+def test_each_fault_script_keeps_the_invariants(act, case):
+    assert play(case, acts=[act], size=(5, 7, 12, 20)[case]).violations == []
 
 
 @pytest.mark.slow
@@ -45,7 +45,6 @@ def test_seeds(seed):
     assert run(seed) == []
 
 
-@pytest.mark.full_only
 def test_the_failure_of_a_member_that_all_probe_last_is_detected_later():
     assert run(375489533532) == []
 

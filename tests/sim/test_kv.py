@@ -42,7 +42,6 @@ def test_fresh_seeds():
         assert run(seed) == [], f"dfs sim --scenario kv --seeds {seed}"
 
 
-@pytest.mark.full_only
 def test_the_same_seed_gives_the_same_schedule():
     first, second = run_cores(5), run_cores(5)
     assert first.network.sent == second.network.sent

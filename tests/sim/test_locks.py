@@ -21,10 +21,10 @@ SEEDS = range(len(scenario_locks.LIVES) + 1)  # each mix of faults, and a seed t
 traced = functools.cache(scenario_locks.trace)
 
 
-@pytest.mark.parametrize("seed", tiered(SEEDS, default=0))
-def test_locks_are_mutually_exclusive(seed):
-    assert traced(seed).violations == []
-    assert traced(seed).counts["exclusive"]
+@pytest.mark.parametrize("case", tiered(SEEDS, default=0))
+def test_locks_are_mutually_exclusive(case):
+    assert traced(case).violations == []
+    assert traced(case).counts["exclusive"]
 
 
 @pytest.mark.full

@@ -42,13 +42,12 @@ def checked_events(seed):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("seed", range(3 * len(WORKLOADS)))
-def test_programs_meet_only_the_failures_of_a_local_disk(seed):
-    checked_events(seed)
+@pytest.mark.parametrize("case", range(3 * len(WORKLOADS)))
+def test_programs_meet_only_the_failures_of_a_local_disk(case):
+    checked_events(case)
 
 
 @pytest.mark.full
-@pytest.mark.full_only
 @pytest.mark.parametrize("event", [*(mechanism.value for mechanism in Mechanism), *FAULTS])
 def test_each_mechanism_and_fault_occurs(event):
     expect_case(lambda seed: checked_events(seed)[event], 0, event)
@@ -86,7 +85,6 @@ def test_an_append_that_is_recorded_too_early_is_lost_with_its_process():
 
 
 @pytest.mark.full
-@pytest.mark.full_only
 def test_an_append_that_waits_for_omitted_changes_is_kept():
     run_seeded(append_waits_for_omitted_changes_and_dies, seed=1)
 

@@ -27,9 +27,9 @@ def describe(seed):
     return f"{seed}-{'+'.join(troubles_of(seed))}"
 
 
-@pytest.mark.parametrize("seed", tiered(SEEDS, 0, len(COVERING)), ids=describe)
-def test_the_advice_of_health_ends_overlapping_troubles(seed):
-    assert scenario_operator.run(seed) == []
+@pytest.mark.parametrize("case", tiered(SEEDS, 0, len(COVERING)), ids=describe)
+def test_the_advice_of_health_ends_overlapping_troubles(case):
+    assert scenario_operator.run(case) == []
 
 
 def test_the_full_tier_stages_every_trouble():

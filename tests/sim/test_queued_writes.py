@@ -15,7 +15,7 @@ from dfs.testing.simulator.network import SimEndpoint
 from dfs.wire.methods import chunk_rpc
 from tests.sim.relay_scene import FAST, SIZE, Scene, encoded, scene
 
-pytestmark = [pytest.mark.full, pytest.mark.full_only]
+pytestmark = pytest.mark.full
 
 SEEK = 1.5  # seconds for each operation of a crowded disk
 

@@ -33,7 +33,6 @@ def test_fresh_seeds():
         assert run(seed) == [], f"dfs sim --scenario ranges --seeds {seed}"
 
 
-@pytest.mark.full_only
 async def test_a_group_of_many_pages_is_repaired_moved_counted_and_dropped():
     keyspace = Keyspace(bytes(8), ACTIVE, b"q/", SIBLINGS, separator=b"/")
     keys = [b"q/g/%05d" % n for n in range(SCAN_ROWS + 500)]

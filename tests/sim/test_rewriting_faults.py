@@ -23,8 +23,6 @@ from tests.sim.client_scene import play
 from tests.sim.staged_files import extract, get_lease
 from tests.sim.succession_stories import SurvivingMount, contents
 
-pytestmark = pytest.mark.full_only
-
 
 class FaultyRewrites:
     """A `--survive` mount, and the files that it must show after each fault."""

@@ -8,13 +8,12 @@ from dfs.testing.client import scenario_rivals
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("seed", range(len(scenario_rivals.CASES)))
-def test_only_a_rival_ends_a_client(seed):
-    assert scenario_rivals.run(seed) == []
+@pytest.mark.parametrize("case", range(len(scenario_rivals.CASES)))
+def test_only_a_rival_ends_a_client(case):
+    assert scenario_rivals.run(case) == []
 
 
 @pytest.mark.full
-@pytest.mark.full_only
 def test_an_exclusive_client_ends_if_the_leader_cannot_rule_out_a_writer(monkeypatch):
     async def unknown(*_):
         raise UnknownMethod("vol.resume")

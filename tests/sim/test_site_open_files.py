@@ -175,13 +175,11 @@ async def test_writes_at_every_offset_from_an_update_keep_both_versions():
     await sweep(1, FAST)
 
 
-@pytest.mark.full_only
 @pytest.mark.parametrize(("seed", "rate"), [(2, FAST), (3, 250_000), (4, SLOW)])
 async def test_the_sweep_holds_for_other_seeds_and_links(seed, rate):
     await sweep(seed, rate)
 
 
-@pytest.mark.full_only
 @pytest.mark.parametrize("case", ["overwrite", "append", "deletion", "new mount"])
 async def test_a_write_between_the_barrier_and_the_update_survives(case):
     async with slow_mount() as (a, b, volume, _), AsyncExitStack() as stack:
@@ -201,7 +199,6 @@ async def test_a_write_between_the_barrier_and_the_update_survives(case):
         assert found == expected.get(case, {b"Bld", b"other"}), "a version is lost"
 
 
-@pytest.mark.full_only
 async def test_the_first_mount_of_a_site_is_not_overtaken_by_an_update():
     async with linked() as (a, b):
         await write(a, report=b"old")
@@ -231,7 +228,6 @@ async def test_a_mount_that_is_cut_off_during_an_update_saves_its_version():
             await stack.aclose()
 
 
-@pytest.mark.full_only
 async def test_a_mount_whose_flush_fails_delays_only_the_files_that_it_writes():
     async def fail():
         raise FsError("no space", errno.ENOSPC)
@@ -243,7 +239,6 @@ async def test_a_mount_whose_flush_fails_delays_only_the_files_that_it_writes():
         assert await b.files() == {"report": b"old", "notes": b"new"}
 
 
-@pytest.mark.full_only
 async def test_no_file_is_overwritten_while_a_mount_recovers_its_buffered_writes():
     recovery = SessionRecovery()
     async with (
@@ -259,7 +254,6 @@ async def test_no_file_is_overwritten_while_a_mount_recovers_its_buffered_writes
         assert (await b.files())["report"] == b"other"
 
 
-@pytest.mark.full_only
 async def test_no_file_is_overwritten_between_a_reintegration_and_the_next_session():
     attempt = Reintegration.attempt
 
@@ -279,7 +273,6 @@ async def test_no_file_is_overwritten_between_a_reintegration_and_the_next_sessi
         assert {*(await b.files()).values()} == {b"old", b"Bld", b"other"}
 
 
-@pytest.mark.full_only
 async def test_a_leader_without_barriers_still_flushes_the_mounts(monkeypatch):
     async def refuse(*_):
         raise UnknownMethod("vol.barrier")

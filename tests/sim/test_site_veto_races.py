@@ -74,7 +74,6 @@ async def versions(site):
     return {*(await site.files()).values()}
 
 
-@pytest.mark.full_only
 async def test_a_change_of_times_does_not_stand_in_for_a_veto():
     async with open_report() as (a, b, fs, ino, handle):
         await begin_slow_update(a, b)
@@ -83,7 +82,6 @@ async def test_a_change_of_times_does_not_stand_in_for_a_veto():
         assert await versions(b) == BOTH
 
 
-@pytest.mark.full_only
 async def test_a_cached_write_whose_veto_meets_an_outage_is_kept():
     async with open_report() as (a, b, fs, _, handle):
         await begin_slow_update(a, b)
@@ -94,7 +92,6 @@ async def test_a_cached_write_whose_veto_meets_an_outage_is_kept():
 
 
 @pytest.mark.parametrize("update_is_first", [True, False])
-@pytest.mark.full_only
 async def test_a_mount_stays_readable_after_a_veto_has_met_full_disks(update_is_first):
     pwrite = SimFile.pwrite
 
@@ -138,14 +135,12 @@ async def test_an_update_leaves_a_surviving_mount_the_time_to_replace_its_proces
         assert await b.files() == {"report": b"Bld", "notes": b"new"}
 
 
-@pytest.mark.full_only
 async def test_a_mount_that_never_returns_does_not_hold_up_an_update_for_ever():
     async with dead_process() as (b, _):
         await trio.sleep(MOUNT_SILENCE + 10)
         assert await b.files() == {"report": b"old", "notes": b"new"}
 
 
-@pytest.mark.full_only
 async def test_a_write_between_two_sessions_is_checked_too():
     async with open_report() as (a, b, fs, _, handle):
         await reintegrate_and_cut_off(b, fs)
@@ -156,7 +151,6 @@ async def test_a_write_between_two_sessions_is_checked_too():
         assert await versions(b) == BOTH
 
 
-@pytest.mark.full_only
 async def test_a_mount_returns_after_it_has_given_up_the_writes_that_it_had_checked():
     async with open_report() as (a, b, fs, ino, handle):
         await fs.write(handle, 0, b"B")
@@ -168,7 +162,6 @@ async def test_a_mount_returns_after_it_has_given_up_the_writes_that_it_had_chec
         assert (await fs.getattr(ino)).size == len(b"other")
 
 
-@pytest.mark.full_only
 async def test_a_mount_with_buffered_writes_returns_to_a_leader_of_release_0_1(monkeypatch):
     ask_any = VolumeRouter.ask_any
 

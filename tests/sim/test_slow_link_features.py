@@ -18,7 +18,7 @@ from dfs.testing.client.scenario_links import MBIT
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.volume import items
 
-pytestmark = [pytest.mark.full, pytest.mark.full_only, pytest.mark.parametrize("mbit", [2, 20])]
+pytestmark = [pytest.mark.full, pytest.mark.parametrize("mbit", [2, 20])]
 
 MIB = 1 << 20
 BLOCK = Random(1).randbytes(MIB - 8)

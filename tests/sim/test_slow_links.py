@@ -39,7 +39,6 @@ def test_a_copy_small_files_and_a_log_share_a_link():
 
 
 @pytest.mark.full
-@pytest.mark.full_only
 def test_twenty_clients_share_two_megabits():
     shape = LinkShape(
         mbit=2, programs=(PROGRAMS * 7)[:20], volumes=2, size=150_000, delay=0.05, fast_share=0.3
@@ -88,7 +87,6 @@ async def test_a_commit_that_moves_without_a_quorum_fails_at_the_deadline():
 
 
 @pytest.mark.full
-@pytest.mark.full_only
 async def test_a_holder_keeps_its_session_while_the_reply_to_its_watch_crawls():
     async with lease_holder() as (world, fs, link):
         await fs.setxattr(ROOT_INO, b"user.a", VALUE)
@@ -103,7 +101,6 @@ async def test_a_holder_keeps_its_session_while_the_reply_to_its_watch_crawls():
 
 
 @pytest.mark.full
-@pytest.mark.full_only
 async def test_a_fast_client_waits_for_a_holder_whose_link_has_collapsed():
     async with lease_holder() as (world, fs, link):
         await fs.setxattr(ROOT_INO, b"user.a", VALUE)
@@ -123,7 +120,6 @@ async def test_a_fast_client_waits_for_a_holder_whose_link_has_collapsed():
 
 
 @pytest.mark.full
-@pytest.mark.full_only
 @pytest.mark.parametrize("is_evicted", [False, True], ids=["cut", "evicted"])
 async def test_reports_do_not_delay_the_end_of_a_holder(is_evicted):
     async def end_holder():
@@ -152,7 +148,6 @@ async def test_reports_do_not_delay_the_end_of_a_holder(is_evicted):
 
 
 @pytest.mark.full
-@pytest.mark.full_only
 @pytest.mark.parametrize(("mode", "files"), [("ro", 25), ("rw", 25), ("ro", 60)])
 async def test_a_holder_that_lags_behind_the_journal_makes_way_for_a_fast_writer(mode, files):
     async with make_whole_cluster(Random(1)) as world:
@@ -191,7 +186,6 @@ async def test_a_holder_that_lags_behind_the_journal_makes_way_for_a_fast_writer
 
 
 @pytest.mark.full
-@pytest.mark.full_only
 @pytest.mark.parametrize("size", [15_000, 100_000], ids=["inline", "chunk"])
 @pytest.mark.parametrize("is_cut", [False, True])
 async def test_a_flush_waits_for_as_long_as_the_writes_of_a_mount_move(size, is_cut):
@@ -214,7 +208,6 @@ async def test_a_flush_waits_for_as_long_as_the_writes_of_a_mount_move(size, is_
 
 
 @pytest.mark.full
-@pytest.mark.full_only
 async def test_a_session_opens_and_reopens_while_a_long_journal_crawls():
     async with lease_holder() as (world, fs, link):
         link.set_rate(FAST)
@@ -236,7 +229,6 @@ async def test_a_session_opens_and_reopens_while_a_long_journal_crawls():
 
 
 @pytest.mark.full
-@pytest.mark.full_only
 async def test_a_sync_after_many_small_files_waits_only_for_the_last():
     async with lease_holder() as (_, fs, link):
         link.set_rate(2 * SMALL_FILE)
@@ -261,7 +253,6 @@ async def test_blobs_cross_a_slow_link_once_and_fail_without_a_quorum():
 
 
 @pytest.mark.full
-@pytest.mark.full_only
 @pytest.mark.parametrize("key", [b"plain", b"strict/key"])
 async def test_a_large_value_is_replaced_over_a_slow_link_and_fails_without_a_quorum(key):
     old, new = (Random(seed).randbytes(1_000_000) for seed in (1, 2))

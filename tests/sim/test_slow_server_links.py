@@ -15,7 +15,7 @@ from dfs.testing.client.scenario_links import FAST, PROGRAMS, LinkShape
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from tests.unit.client.support import write_file
 
-pytestmark = [pytest.mark.full, pytest.mark.full_only]
+pytestmark = pytest.mark.full
 
 VALUE = Random(1).randbytes(80_000)
 

@@ -7,15 +7,15 @@ from tests.support.plugins.pinned import expect_case
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("seed", [24, 10, 26], ids=["no faults", "nodes fail", "clients fail"])
-def test_programs_in_shared_directories_keep_the_guarantees(seed):
+@pytest.mark.parametrize("case", [24, 10, 26], ids=["no faults", "nodes fail", "clients fail"])
+def test_programs_in_shared_directories_keep_the_guarantees(case):
     def trial(seed):
         found = scenario_spool.trace(seed)
         assert found.violations == [], f"seed {seed}"
         return found.oplocks > 20
 
-    same_faults = range(seed, 1000, len(scenario_spool.SpoolFaults))
-    expect_case(trial, seed, "many oplocks", seeds=same_faults)
+    same_faults = range(case, 1000, len(scenario_spool.SpoolFaults))
+    expect_case(trial, case, "many oplocks", seeds=same_faults)
 
 
 @pytest.mark.slow

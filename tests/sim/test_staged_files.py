@@ -59,8 +59,8 @@ def reader(world):
     ("mode", "size"),
     [
         ("rw", 17 * KIB),
-        pytest.param("rwx", 100 * KIB, marks=pytest.mark.full_only),
-        pytest.param("rw", MAX_STAGED_FILE, marks=pytest.mark.full_only),
+        ("rwx", 100 * KIB),
+        ("rw", MAX_STAGED_FILE),
     ],
 )
 async def test_files_share_round_trips_but_no_chunks_and_stay_out_of_the_journal(mode, size):
@@ -76,7 +76,6 @@ async def test_files_share_round_trips_but_no_chunks_and_stay_out_of_the_journal
             await require_own_chunks(other, files)
 
 
-@pytest.mark.full_only
 @pytest.mark.parametrize("is_shared", [False, True])
 async def test_another_mount_finds_chunks_when_it_recalls_staged_files(is_shared):
     async with sharing() as (_, directory, _, holder, other):
@@ -88,7 +87,6 @@ async def test_another_mount_finds_chunks_when_it_recalls_staged_files(is_shared
         await require_own_chunks(other, files)
 
 
-@pytest.mark.full_only
 async def test_files_that_change_during_their_upload_keep_the_change():
     async with writing(delay=(0.01, 0.01)) as (world, fs):
         await stage(fs)
@@ -118,7 +116,6 @@ async def test_without_chunkservers_staged_files_are_committed_and_the_next_one_
             await extract_many(fs, 1)
 
 
-@pytest.mark.full_only
 @pytest.mark.parametrize("rate", [60_000, 1_000_000])
 async def test_a_slow_link_puts_no_file_into_the_journal(rate):
     async with writing() as (world, fs):
@@ -130,7 +127,6 @@ async def test_a_slow_link_puts_no_file_into_the_journal(rate):
         assert all([await chunks_of(fs, ino) != [None, None] for ino in files])
 
 
-@pytest.mark.full_only
 @pytest.mark.parametrize("is_replaced", [False, True])
 async def test_staged_files_survive_the_death_of_the_mount_process(is_replaced):
     async with (
@@ -247,9 +243,7 @@ def trial(seed):
     return run_seeded(copy_and_crash, seed, seed=seed)
 
 
-@pytest.mark.parametrize(
-    "seed", [1, *(pytest.param(seed, marks=pytest.mark.full_only) for seed in range(2, 25))]
-)
+@pytest.mark.parametrize("seed", range(1, 25))
 def test_a_power_cut_leaves_a_prefix_of_a_copy(seed):
     assert trial(seed) == []
 

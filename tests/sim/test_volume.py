@@ -39,7 +39,6 @@ def test_seeds_cover_the_intended_situations():
     assert sum(len(diary.looks) for history in histories for diary in history.diaries) > 100
 
 
-@pytest.mark.full_only
 def test_a_seed_gives_one_run():
     first, second = traced(4), scenario_volume.trace(4)
     assert (first.done, first.failed) == (second.done, second.failed)

@@ -7,14 +7,12 @@ from tests.support.plugins.pinned import expect_case
 from tests.support.plugins.tiers import tiered
 
 
-@pytest.mark.full_only
 def test_a_busy_volume_thins_out_only_its_own_history_at_the_first_visit():
     visit = scenario_year.trace(13, days=1)
     assert visit.violations == []
     assert visit.thinned == {"database"}  # All history of the ledger is within its minimum.
 
 
-@pytest.mark.full_only
 @pytest.mark.parametrize("seed", tiered(range(20), default=0, full=2))
 def test_history_keeps_its_promises_for_a_year(seed):
     def trial(seed):

@@ -3,8 +3,8 @@
 - The default tier has the tests in `END_TO_END` that lack the marks `full` and `slow`.
 - The gate adds all other tests without these marks, and those in `losses.toml`.  It also adds the
   scenarios, the tests in `GATE_PATHS` and the tests that run an old release, but not their later
-  seeds.
-- The full tier adds the other tests marked `full`, and all those marked `mutant` or `full_only`.
+  seeds.  A parameter that selects distinct cases is therefore called `case`, and not `seed`.
+- The full tier adds the other tests marked `full`, and all those marked `mutant`.
 - The slow tier adds the tests marked `slow`.
 """
 
@@ -80,7 +80,7 @@ def tier_of_test(test_id: str, marks: Container[str]) -> Tier:
     """The first tier that runs a test."""
     if "slow" in marks:
         return Tier.SLOW
-    if "mutant" in marks or "full_only" in marks:
+    if "mutant" in marks:
         return Tier.FULL
     if "full" not in marks:
         return Tier.DEFAULT if test_id.startswith(END_TO_END) else Tier.GATE

@@ -4,8 +4,6 @@ import ast
 import re
 from pathlib import Path
 
-import pytest
-
 ROOT = Path(__file__).resolve().parents[2]
 WITHOUT_SIZE = {"read", "readall", "readline", "readlines", "read_bytes", "read_text"}
 ALWAYS = {"input", "json.load", "tomllib.load", "click.prompt", "subprocess.check_output"}
@@ -91,7 +89,6 @@ def reads_by_module():
     return {name: count for name, count in counts.items() if count}
 
 
-@pytest.mark.full_only
 def test_no_module_has_a_new_unbounded_read():
     allowed = FROM_THE_SYSTEM | WRITTEN_BY_DFS | NOT_FILES
     assert reads_by_module() == allowed, "use dfs.system.inputs for everything that a user names"

@@ -293,7 +293,6 @@ def project(directory, cluster_file, credential):
 
 
 @pytest.mark.full
-@pytest.mark.full_only
 def test_a_planned_rotation_revokes_the_old_credential_after_its_last_user(machines, tmp_path):
     made, _ = machines
     first, laptop = made["node1"], made["laptop"]

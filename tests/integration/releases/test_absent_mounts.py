@@ -12,7 +12,7 @@ from dfs.mounts.serving import fence_at, servers_of
 from tests.support.clusters.mixedversions import ROOT, Versions
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.mount, pytest.mark.full, pytest.mark.full_only]
+pytestmark = [pytest.mark.mount, pytest.mark.full]
 
 
 def is_free(path):

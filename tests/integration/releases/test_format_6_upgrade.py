@@ -117,7 +117,6 @@ def check_older_daemons(cluster, tree):
 
 
 @pytest.mark.mount
-@pytest.mark.full_only
 def test_a_cluster_of_release_05_gets_format_6_at_the_command(
     seoul, released_with_fences, tmp_path
 ):
@@ -162,7 +161,6 @@ def test_a_cluster_of_release_05_gets_format_6_at_the_command(
         assert not any(" is bad" in cluster.log(node, "chunkserver") for node in cluster.nodes)
 
 
-@pytest.mark.full_only
 def test_a_volume_waits_for_the_upgrade_of_its_mirror(seoul, released_with_fences, tmp_path):
     for volume in ("mirrored", "alone"):
         seoul.dfs("volume", "create", volume)

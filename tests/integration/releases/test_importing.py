@@ -115,7 +115,6 @@ def test_short_names_do_not_shadow_other_projects(python, tmp_path):
     assert output.split() == ["fuse", "metadata", "metadata.node", "chunkserver.boot"]
 
 
-@pytest.mark.full_only
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_short_names_still_start_the_programs(python, tmp_path, program):
     (tmp_path / "fuse.py").touch()
@@ -129,7 +128,6 @@ def examples():
             yield f"{page.stem}_{number}.py", code
 
 
-@pytest.mark.full_only
 @pytest.mark.parametrize(
     ("checker", "option"), [("mypy", "--python-executable"), ("basedpyright", "--pythonpath")]
 )

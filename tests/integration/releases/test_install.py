@@ -207,7 +207,6 @@ def lowest_versions():
 
 
 @pytest.mark.full
-@pytest.mark.full_only
 @pytest.mark.mount
 def test_the_lowest_declared_versions_work(wheel, tmp_path):
     """The main job runs from the wheel.  The checkout's own tests then use each library."""

@@ -95,7 +95,7 @@ def test_without_the_right_to_mount_a_file_is_copied_and_all_advice_agrees(quick
         assert "--cap-add SYS_ADMIN" in advice
 
 
-@pytest.mark.full_only
+@pytest.mark.full
 @pytest.mark.mount
 def test_each_run_gets_past_the_step_at_which_the_last_one_was_killed(quickstart):
     def until(file):

@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.clusters.netcluster import NetCluster
 
-pytestmark = [pytest.mark.mount, pytest.mark.full_only]
+pytestmark = [pytest.mark.mount, pytest.mark.full]
 
 SIZE = 24 << 20
 

@@ -81,7 +81,6 @@ def write_under_leases(wanted, mounts, prefix):
             (mount / name).write_text(name)
 
 
-@pytest.mark.full_only
 def test_old_and_new_mounts_write_through_an_upgrade_and_a_downgrade(old_cluster, tmp_path):
     cluster, released, wanted = old_cluster, old_cluster.tree, {}
     # An old mount keeps all subtrees of its volume from being leased. Only a volume without one

@@ -10,7 +10,7 @@ from tests.mount.differential import content
 from tests.support.clusters.netcluster import NetCluster
 from tests.support.workloads.syncedwriter import Writer
 
-pytestmark = [pytest.mark.mount, pytest.mark.full_only]
+pytestmark = [pytest.mark.mount, pytest.mark.full]
 
 
 def status(net):

@@ -319,7 +319,7 @@ def reservations_and_watches(cluster):
     ("release", "programs"),
     [
         ("0.3", "released_with_sites"),
-        pytest.param("0.4", "released_with_keyspaces", marks=pytest.mark.full_only),
+        ("0.4", "released_with_keyspaces"),
         ("0.5", "released_with_fences"),
     ],
     ids=["0.3", "0.4", "0.5"],

@@ -252,7 +252,6 @@ def test_two_lost_disks_are_rebuilt(cluster):
     read_without(cluster, ("node2-disk1", "node2-disk2"))  # this needs every rebuilt fragment
 
 
-@pytest.mark.full_only
 def test_releases_work_until_a_volume_is_erasure_coded(tmp_path, released, released_with_survive):
     c = Versions(tmp_path)
     create = "volume", "create", "--erasure", "2+1", "coded"

@@ -74,7 +74,6 @@ def test_an_s3_object_gets_the_extents_that_its_mark_describes(sites):
     assert b.run(is_marked, b.ino("f"))
 
 
-@pytest.mark.full_only
 @pytest.mark.parametrize("seed", range(20))
 def test_sites_with_different_layouts_have_the_same_content(sites, seed):
     random = Random(seed)

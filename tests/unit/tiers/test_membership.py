@@ -34,7 +34,6 @@ OTHER = "tests/integration/cluster/test_x.py::test_x"
         (SCENARIO, {"full"}, Tier.GATE),
         (SCENARIO, {"full", LATER_SEED}, Tier.FULL),
         (SCENARIO, {"mutant"}, Tier.FULL),
-        (SCENARIO, {"full_only"}, Tier.FULL),
         (SCENARIO, {"slow"}, Tier.SLOW),
         ("tests/integration/releases/test_x.py::test_x[a]", {"full"}, Tier.GATE),
     ],

@@ -95,7 +95,6 @@ async def test_an_older_release_may_convert_a_volume_only_before_the_switch():
                 pass
 
 
-@pytest.mark.full_only
 async def test_each_leader_names_a_dead_session_that_holds_the_format_back_once(caplog):
     async with staged(True) as stage, stage.session("dead", older=True, mode="ro"):
         stage.world.network.isolate("dead")
