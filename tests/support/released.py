@@ -114,6 +114,9 @@ quota prune --json v
 locks --json v
 client unfence --json lost
 volume set --json --history-minimum 2d v
+volume set --json --history-budget 1G v
+volume create --json --block 64M --fs-type raw disk
+df --json v
 hints discard --json --all
 hints restore --json --all
 snapshot delete --json v first
@@ -138,6 +141,8 @@ user grant --json alice clone:ro
 user list --json
 user key add --json alice
 user key list --json
+user rotate --json --keep-old --output rotated.dfs alice
+user finish --json alice
 user revoke --json alice clone
 user delete --json alice
 node list --json
