@@ -20,7 +20,7 @@ import trio.testing
 
 from dfs.system.interrupt import is_interrupt
 from tests.support.clusters.localcluster import LocalCluster
-from tests.support.plugins import fasttrio, preloaded
+from tests.support.plugins import fasttrio, preloaded, sweeps
 from tests.support.plugins.cputime import CpuTimes
 from tests.support.plugins.needs import Needs
 from tests.support.plugins.randomness import Randomness
@@ -50,9 +50,10 @@ os.environ["PATH"] = f"{CONDA_LINKS}:{os.environ['PATH']}"
 def pytest_addoption(parser):
     parser.addoption("--quick", action="store_true", help="run only the default tier")
     parser.addoption("--gate", action="store_true", help="run only the gate")
-    parser.addoption("--slow", action="store_true", help="also run the soak tests")
+    parser.addoption("--slow", action="store_true", help="also run the slow tests")
     parser.addoption("--files", metavar="LIST", help="collect only the files that LIST names")
     parser.addoption("--cpu-times", metavar="FILE", help="append each test's CPU time to FILE")
+    sweeps.add_options(parser)
 
 
 def pytest_configure(config):
@@ -65,6 +66,7 @@ def pytest_configure(config):
     config.addinivalue_line("markers", "realtime: a coroutine test that needs the real clock")
     selection = TierSelection(config)
     config.pluginmanager.register(selection, "tier-selection")
+    config.pluginmanager.register(sweeps.plugin_for(config), "seeds")
     config.pluginmanager.register(Needs(), "needs")
     if is_ci():
         config.pluginmanager.register(StrictSkips(selection.tier), "strict-skips")

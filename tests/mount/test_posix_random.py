@@ -93,7 +93,7 @@ def test_random_operations_match_tmpfs(same, seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(100, 160))
+@pytest.mark.sweep([100])
 def test_many_random_operations_match_tmpfs(same, seed):
     same(lambda s: program(random.Random(seed), s, 1000))
 

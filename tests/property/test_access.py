@@ -32,7 +32,6 @@ pytestmark = [
 ]
 
 SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(2, 6))]
-SEEDS += [pytest.param(seed, marks=pytest.mark.slow) for seed in range(6, 100)]
 LOCAL_CHANGES = "chmod", "chown", "setxattr", "removexattr", "rename", "mkdir", "unlink", "rmdir"
 SOURCE_SIZES = range(1, 100)  # The files of the target are larger.
 
@@ -200,7 +199,7 @@ def comparable(seen):
     return seen._replace(mtime=0) if seen and seen.mtime > 10**13 else seen
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.sweep(SEEDS)
 @pytest.mark.parametrize("name", WAYS)
 async def test_no_step_adds_a_reader_and_a_repeated_copy_ends_alike(tmp_path, name, seed):
     way, seed = WAYS[name], f"{name} {seed}"

@@ -591,11 +591,10 @@ async def test_only_writes_whose_sync_has_failed_may_end_with_the_last_handle(st
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("first", range(1000, 2000, 100))
+@pytest.mark.sweep([1000])
 @pytest.mark.parametrize("mode", MODES)
-def test_concurrent_reads_and_stored_data_match_the_writes_for_many_seeds(first, mode):
-    for seed in range(first, first + 100):
-        run_noted(seed, mode)
+def test_concurrent_reads_and_stored_data_match_the_writes_for_any_seed(seed, mode):
+    run_noted(seed, mode)
 
 
 # ------------------------------------------------------------------------------------ mutants

@@ -82,10 +82,8 @@ def test_a_host_with_conflicting_labels_still_counts_once():
     assert spread_of(first_table(servers, Scheme(2, 1)).rows, servers).host == 1
 
 
-@pytest.mark.parametrize(
-    "seed",
-    [pytest.param(x, marks=pytest.mark.full if x < 4 else pytest.mark.slow) for x in range(40)],
-)
+@pytest.mark.full
+@pytest.mark.sweep(range(4))
 def test_random_changes_keep_tables_spread_balanced_and_stable(seed):
     random = Random(seed)
     scheme = random.choice(SCHEMES)

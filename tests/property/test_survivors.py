@@ -159,9 +159,9 @@ MUTANTS = {
 
 
 @pytest.mark.slow
-async def test_many_lives():
-    for seed in range(1000, 2000):
-        assert await live(seed) is None, seed
+@pytest.mark.sweep([1000])
+async def test_any_life(seed):
+    assert await live(seed) is None
 
 
 SEEDS = {

@@ -57,7 +57,7 @@ async def collect(cluster):
     counts.close()
 
 
-@pytest.mark.parametrize("seed", tiered(range(18), 1, 6))
+@pytest.mark.sweep(tiered(range(6), default=1))
 async def test_a_writer_bounds_the_inline_bytes_of_all_its_files(monkeypatch, seed):
     monkeypatch.setattr(stray_extents, "LIMIT", LIMIT)
     options = [{"mode": "rwx"}, {"delegate": False}, {}][seed % 3]

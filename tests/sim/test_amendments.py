@@ -41,12 +41,6 @@ def test_invariants_hold_under_faults(seed):
     assert scenario_amendments.run(seed) == []
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(1, 6))
-def test_more_runs(seed):
-    assert scenario_amendments.run(seed) == []
-
-
 @pytest.mark.mutant
 @pytest.mark.slow
 @pytest.mark.parametrize("mutant", scenario_amendments.MUTANTS)

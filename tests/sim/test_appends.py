@@ -26,9 +26,3 @@ def test_seeds_cover_the_intended_situations():
 
     assert sum(len(traced(seed).synced) for seed in SEEDS) > 100
     expect_case(loses, 0, "a client loses appended lines")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(100, 300))
-def test_soak(seed):
-    assert scenario_appends.run(seed) == []

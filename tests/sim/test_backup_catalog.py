@@ -141,12 +141,18 @@ async def simulate(seed):
     return world.seen
 
 
-@pytest.mark.parametrize("first", tiered(range(0, 2000, 10), default=0, full=3))
+@pytest.mark.parametrize("first", tiered([0, 10, 20], default=0))
 async def test_no_chain_breaks(first):
     seen = Counter()
     for seed in range(first, first + 10):
         seen += await simulate(seed)
     assert seen.keys() >= {"incremental", "resumed", "expired", "Killed", "RunnerSuperseded"}
+
+
+@pytest.mark.slow
+@pytest.mark.sweep([30])
+async def test_no_chain_breaks_for_any_seed(seed):
+    await simulate(seed)  # It asserts the invariants.
 
 
 async def only_the_newest_chain(store, chains, keep):

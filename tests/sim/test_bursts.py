@@ -14,9 +14,3 @@ def test_readers_see_what_the_holder_has_closed():
         return found.local and found.recalls
 
     expect_case(trial, 1, "a lease is used and recalled")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(100, 300))
-def test_soak(seed):
-    assert scenario_bursts.run(seed) == []

@@ -15,11 +15,5 @@ def test_invariants_hold(case):
     assert scenario.run(case) == [], f"replay with scenario_chunks.run({case})"
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(1000, 1200))
-def test_invariants_hold_for_many_seeds(seed):
-    assert scenario.run(seed) == [], f"replay with scenario_chunks.run({seed})"
-
-
 def test_one_seed_gives_one_run():
     assert scenario.fingerprint(3) == scenario.fingerprint(3)

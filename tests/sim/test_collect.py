@@ -25,15 +25,3 @@ def test_stripes_are_collected_and_converted():
         return history.counts["deleted"] > 50 and history.counts["converted"] > 5
 
     expect_case(trial, 2, "many deletions beside conversions")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(2, 12))
-def test_stripes_are_collected_for_many_seeds(seed):
-    assert scenario_collect_stripes.run(seed) == []
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(100, 300))
-def test_more_runs(seed):
-    assert scenario_collect.run(seed) == []

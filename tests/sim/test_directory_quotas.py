@@ -107,7 +107,7 @@ async def change_randomly(client, random, steps):
             await random.choice(operations)()
 
 
-@pytest.mark.parametrize("seed", tiered(range(20), 1, 2))
+@pytest.mark.sweep(tiered(range(2), default=1))
 async def test_sums_equal_the_walk_through_changes_a_rollback_and_a_dead_node(seed):
     random = Random(seed)
 
@@ -138,7 +138,7 @@ async def test_sums_equal_the_walk_through_changes_a_rollback_and_a_dead_node(se
         await change_and_compare()
 
 
-@pytest.mark.parametrize("seed", tiered(range(20), 1, 2))
+@pytest.mark.sweep(tiered(range(2), default=1))
 async def test_a_client_knows_the_usage_exactly_while_sums_arrive_at_random_times(seed):
     random = Random(seed)
 

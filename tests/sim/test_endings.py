@@ -15,9 +15,3 @@ def test_invariants_hold_under_faults(seed):
         return history.alive and history.forgotten and history.refused
 
     expect_case(trial, seed, "every outcome of a deletion", seeds=range(seed, seed + 100))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(100, 160))
-def test_more_runs(seed):
-    assert scenario_endings.run(seed) == []

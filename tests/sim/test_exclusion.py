@@ -35,8 +35,3 @@ def test_schedules_cover_the_intended_situations():
     assert counts["way"] > 15
     assert counts["grants"] > 40
     assert counts["served"] > 1000
-
-
-@pytest.mark.slow
-def test_many_schedules():
-    assert [v for seed in range(10_000, 20_000) for v in scenario_exclusion.run(seed)] == []

@@ -21,9 +21,3 @@ def test_states_are_complete_and_clean(case):
 @pytest.mark.parametrize("mutant", scenario_freezes.MUTANTS)
 def test_a_mutant_is_detected(mutant):
     expect_violation(partial(scenario_freezes.run, mutant=mutant), 0, VIOLATIONS[mutant])
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(2, 100))
-def test_soak(seed):
-    assert scenario_freezes.run(seed) == []

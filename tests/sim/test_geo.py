@@ -48,13 +48,13 @@ full = pytest.mark.full
 
 
 @pytest.mark.parametrize(
-    "seed", tiered([3, 21, 30132, 30133, 30293, 20382, *range(22, 400)], default=3, full=20)
+    "seed", tiered([3, 21, 30132, 30133, 30293, 20382, *range(22, 36)], default=3)
 )
 def test_the_merge_agrees_with_the_oracle(seed):
     assert scenario_merge.run(seed) == []
 
 
-@pytest.mark.parametrize("seed", tiered(range(1, 30), default=0, full=1))
+@pytest.mark.parametrize("seed", tiered([1], default=0))
 def test_whole_clusters_under_faults(seed):
     found = scenario_sites.trace(seed)
     assert found.violations == []

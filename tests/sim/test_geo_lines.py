@@ -95,7 +95,7 @@ async def test_data_crosses_a_slow_line_once_and_the_status_counts_it(
         assert slow.longest_queue < 2.5
 
 
-@pytest.mark.parametrize("seed", tiered(range(12), default=0, full=2))
+@pytest.mark.sweep(tiered(range(2), default=0))
 async def test_a_source_node_that_stops_replying_costs_one_timeout(seed):
     random = Random(seed)
     files = {f"f{n}": random.randbytes(MIB // 4) for n in range(12)}

@@ -40,7 +40,7 @@ def test_fifty_members():
     assert world.suspicions > 100
 
 
-@pytest.mark.parametrize("seed", tiered(range(1, 21), full=3))
+@pytest.mark.parametrize("seed", tiered(range(1, 4)))
 def test_seeds(seed):
     assert run(seed) == []
 
@@ -97,9 +97,3 @@ def test_no_member_is_suspected_without_faults():
         counts = process.core.counts
         assert counts["probes"] > 290
         assert (counts["failed"], counts["suspected"], counts["pauses"]) == (0, 0, 0)
-
-
-@pytest.mark.slow
-def test_soak():
-    for seed in range(1000, 3000):
-        assert run(seed) == [], f"seed {seed}"

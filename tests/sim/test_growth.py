@@ -13,9 +13,3 @@ def test_invariants_hold_under_faults(case):
 
 def test_the_first_node_dies_before_it_announces_the_last_map():
     assert scenario_growth.run(28) == []
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(2, 9))
-def test_more_runs(seed):
-    assert scenario_growth.run(seed) == []

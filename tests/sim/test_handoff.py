@@ -33,12 +33,6 @@ def test_invariants_hold_under_faults(seed):
     assert scenario_handoff.run(seed) == []
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(100, 160))
-def test_more_runs(seed):
-    assert scenario_handoff.run(seed) == []
-
-
 def crash(world, numbers):
     for number in numbers:
         world.machines[number - 1].crash()

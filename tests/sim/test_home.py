@@ -40,8 +40,3 @@ def test_the_same_seed_gives_the_same_schedule():
     first, second = (scenario_home.play(7)[0] for _ in range(2))
     assert first.ledger.log == second.ledger.log
     assert first.time == second.time
-
-
-@pytest.mark.slow
-def test_many_schedules():
-    assert [v for seed in range(10_000, 40_000) for v in scenario_home.run(seed)] == []

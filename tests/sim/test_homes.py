@@ -12,9 +12,3 @@ def test_invariants_hold_under_faults(seed):
     assert found == []
     assert world.ledger.answers > 20
     assert len(world.ledger.log) > 10
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(100, 200))
-def test_more_runs(seed):
-    assert scenario_homes.run(seed) == []

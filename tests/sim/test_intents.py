@@ -16,9 +16,3 @@ def test_synced_data_is_in_every_later_state(seed):
         return witnessed > 100 and all(volume.kept for volume in world.volumes)
 
     expect_case(trial, seed, "many witnessed syncs", seeds=range(seed, seed + 100))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(100, 200))
-def test_more_runs(seed):
-    assert scenario_intents.run(seed) == []

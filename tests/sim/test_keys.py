@@ -1,7 +1,5 @@
 """Calls of the real KV client under faults; see `dfs.testing.kv.calls.scenario_keys`."""
 
-import secrets
-
 import pytest
 
 from dfs.testing.kv.calls.scenario_keys import run
@@ -11,10 +9,3 @@ from tests.support.plugins.tiers import tiered
 @pytest.mark.parametrize("seed", tiered(range(8), default=2))
 def test_no_value_is_lost_or_comes_back(seed):
     assert run(seed) == []
-
-
-@pytest.mark.slow
-def test_fresh_seeds():
-    first = secrets.randbelow(1 << 30)
-    for seed in range(first, first + 100):
-        assert run(seed) == [], f"dfs sim --scenario keys --seeds {seed}"

@@ -1,6 +1,5 @@
 """Keyspaces of every leaderless type under faults; see `dfs.testing.kv.calls.scenario_keyspaces`."""
 
-import secrets
 from random import Random
 from types import SimpleNamespace
 
@@ -54,10 +53,3 @@ async def test_a_write_beyond_the_quota_is_refused_while_a_node_is_down():
     with pytest.raises(QuotaExceeded):
         raise error
     assert not error.outcome_unknown
-
-
-@pytest.mark.slow
-def test_fresh_seeds():
-    first = secrets.randbelow(1 << 30)
-    for seed in range(first, first + 100):
-        assert run(seed) == [], f"dfs sim --scenario keyspaces --seeds {seed}"

@@ -1,7 +1,5 @@
 """Registers under faults; see `dfs.testing.kv.simulation`."""
 
-import secrets
-
 import pytest
 
 from dfs.testing.kv.scenario_kv import run
@@ -35,13 +33,6 @@ def test_registers_keep_their_promises_under_faults():
     assert sum(w.purged for w in worlds) > 5
 
 
-@pytest.mark.slow
-def test_fresh_seeds():
-    first = secrets.randbelow(1 << 30)
-    for seed in range(first, first + 24):
-        assert run(seed) == [], f"dfs sim --scenario kv --seeds {seed}"
-
-
 def test_the_same_seed_gives_the_same_schedule():
     first, second = run_cores(5), run_cores(5)
     assert first.network.sent == second.network.sent
@@ -49,9 +40,3 @@ def test_the_same_seed_gives_the_same_schedule():
     assert [n.store.rows() for n in first.nodes.values()] == [
         n.store.rows() for n in second.nodes.values()
     ]
-
-
-@pytest.mark.slow
-def test_soak():
-    for seed in range(1000, 6000):
-        assert run(seed) == [], seed

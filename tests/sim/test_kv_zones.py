@@ -119,7 +119,7 @@ async def test_local_quorum_is_a_quorum_of_the_clients_zone():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(1, 13))
+@pytest.mark.sweep(range(1, 13))
 async def test_local_quorum_holds_in_every_layout(seed):
     assert await broken_rules(seed, 10) == set()
 

@@ -130,9 +130,3 @@ def test_a_late_failure_of_a_lost_session_keeps_the_writes_under_a_new_lock():
             assert await read_file(other, attr.ino) == b"\0x"
 
     run_seeded(story, seed=1)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(100, 300))
-def test_soak(seed):
-    assert scenario_locks.run(seed) == []

@@ -16,9 +16,3 @@ def test_invariants_hold_under_faults(seed):
     assert max(world.cluster.maps) >= 7
     assert all(client.acked for client in world.clients)
     assert any(client.stored for client in world.clients)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(100, 140))
-def test_more_runs(seed):
-    assert scenario_maps.run(seed) == []

@@ -64,7 +64,7 @@ async def test_a_poll_opens_no_session_and_adds_no_journal_entry(count, monkeypa
         assert journals() == before
 
 
-@pytest.mark.parametrize("seed", tiered(range(40), 1, 4))
+@pytest.mark.sweep(tiered(range(4), default=1))
 async def test_a_monitor_follows_changes_through_crashes_and_checkpoints(seed):
     random, sizes, ids = Random(seed), {}, [SYSTEM_VOLUME]
 

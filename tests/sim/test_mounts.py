@@ -87,9 +87,3 @@ def test_an_append_that_is_recorded_too_early_is_lost_with_its_process():
 @pytest.mark.full
 def test_an_append_that_waits_for_omitted_changes_is_kept():
     run_seeded(append_waits_for_omitted_changes_and_dies, seed=1)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(100, 400))
-def test_soak(seed):
-    assert scenario_mounts.run(seed) == []

@@ -17,9 +17,3 @@ def test_open_files_outlive_their_names_and_then_are_gone(seed):
         return found.outlived > 50
 
     expect_case(trial, seed, "many files outlive their names", seeds=range(seed, seed + 100))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(100, 300))
-def test_soak(seed):
-    assert scenario_orphans.run(seed) == []

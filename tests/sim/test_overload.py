@@ -25,9 +25,3 @@ def test_fixed_timeouts_stop_the_writers():
         return [f"stopped: {line}" if line.startswith(("O1", "O2")) else line for line in found]
 
     expect_violation(trial, 1, "stopped: O")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(10))
-def test_soak(seed):
-    assert scenario_overload.run(seed) == []

@@ -1,6 +1,5 @@
 """Ranges of ordered keyspaces under faults; see `dfs.testing.kv.calls.scenario_ranges`."""
 
-import secrets
 from random import Random
 
 import pytest
@@ -24,13 +23,6 @@ from dfs.testing.simulator.network import SimNetwork
 @pytest.mark.parametrize("seed", [1, 2])
 def test_ranges_skip_no_key_and_revive_none_under_faults(seed):
     assert run(seed) == []
-
-
-@pytest.mark.slow
-def test_fresh_seeds():
-    first = secrets.randbelow(1 << 30)
-    for seed in range(first, first + 50):
-        assert run(seed) == [], f"dfs sim --scenario ranges --seeds {seed}"
 
 
 async def test_a_group_of_many_pages_is_repaired_moved_counted_and_dropped():

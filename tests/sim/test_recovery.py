@@ -8,9 +8,3 @@ from dfs.testing.maps import scenario_recovery
 @pytest.mark.full
 def test_invariants_hold_under_faults():
     assert scenario_recovery.run(0) == []
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(1, 30))
-def test_more_runs(seed):
-    assert scenario_recovery.run(seed) == []

@@ -25,9 +25,3 @@ def test_a_returning_writer_keeps_its_files_beside_another_writer():
         0,
         "an interrupted reintegration that makes copies",
     )
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(100, 300))
-def test_soak(seed):
-    assert scenario_reintegration.run(seed) == []

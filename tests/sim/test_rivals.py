@@ -21,9 +21,3 @@ def test_an_exclusive_client_ends_if_the_leader_cannot_rule_out_a_writer(monkeyp
     monkeypatch.setattr(SessionHandlers, "_resume", unknown)
     (violation,) = scenario_rivals.run(1)
     assert "too old to rule out another writer" in violation
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(100, 300))
-def test_soak(seed):
-    assert scenario_rivals.run(seed) == []

@@ -20,9 +20,3 @@ def test_invariants_hold_for_many_seeds(scenario, event):
     played = [scenario.play(seed) for seed in range(SEEDS)]
     assert [v for _, violations in played for v in violations] == []
     assert sum(world.counts[event] for world, _ in played) > SEEDS
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("scenario", [scenario_rollback, scenario_rounds])
-def test_many_schedules(scenario):
-    assert [v for seed in range(10_000, 20_000) for v in scenario.run(seed)] == []

@@ -196,7 +196,7 @@ class Scenario:
             self.violations += [f"S4: {p}" for p in (await fsck(fs.session.cluster, "v")).problems]
 
 
-@pytest.mark.parametrize("seed", tiered(range(100), default=0, full=2))
+@pytest.mark.sweep(tiered(range(2), default=0))
 def test_nothing_acknowledged_is_lost_and_conditions_agree(seed):
     run = Scenario(seed)
     assert run.violations == []

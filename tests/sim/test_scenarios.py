@@ -27,6 +27,13 @@ def test_every_scenario_has_the_interface(name):
     assert parameters["mutant"].default is None
 
 
+@pytest.mark.slow
+@pytest.mark.sweep([100, 101])
+@pytest.mark.parametrize("name", SCENARIOS)
+def test_a_scenario_finds_no_violation(name, seed):
+    assert SCENARIOS[name].run(seed) == []
+
+
 @pytest.mark.full
 def test_the_joint_scenario_plays_every_shape():
     assert [scenario_joint.run(seed) for seed in range(3)] == [[], [], []]

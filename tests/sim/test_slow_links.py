@@ -46,12 +46,6 @@ def test_twenty_clients_share_two_megabits():
     assert scenario_links.run_shape(1, shape) == []
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(10))
-def test_soak(seed):
-    assert scenario_links.run(seed) == []
-
-
 @asynccontextmanager
 async def lease_holder(**options):
     """Yield a cluster, a file system that has the write lease, and its link, which crawls."""

@@ -62,7 +62,7 @@ async def zero_chunk_bytes(fs, names):
     return 0
 
 
-@pytest.mark.parametrize("seed", tiered(range(20), 1, 4))
+@pytest.mark.sweep(tiered(range(4), default=1))
 async def test_quota_and_stored_bytes_follow_the_model_through_snapshots_clones_and_a_crash(seed):
     random, options = Random(seed), {"delegate": seed % 2 == 0}
 
@@ -158,7 +158,7 @@ async def test_the_cluster_frees_dead_pages_once_their_exclusive_writer_has_gone
             assert await client.read_bytes("table") == content
 
 
-@pytest.mark.parametrize("seed", tiered(range(10), 1, 2))
+@pytest.mark.sweep(tiered(range(2), default=1))
 async def test_cleaning_never_undoes_the_writes_of_another_client(seed):
     async def clean():
         while True:

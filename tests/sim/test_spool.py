@@ -16,9 +16,3 @@ def test_programs_in_shared_directories_keep_the_guarantees(case):
 
     same_faults = range(case, 1000, len(scenario_spool.SpoolFaults))
     expect_case(trial, case, "many oplocks", seeds=same_faults)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(100, 300))
-def test_soak(seed):
-    assert scenario_spool.run(seed) == []

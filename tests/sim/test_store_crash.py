@@ -122,8 +122,8 @@ async def test_acknowledged_writes_survive(seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(100, 600))
-async def test_acknowledged_writes_survive_soak(seed):
+@pytest.mark.sweep([100])
+async def test_acknowledged_writes_survive_many_crashes(seed):
     await lives(seed, crashes=25)
 
 

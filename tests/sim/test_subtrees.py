@@ -21,9 +21,3 @@ def test_clients_that_share_a_tree_keep_the_invariants(seed):
         return fetched.called and found.local and found.audit.most_writers > 1
 
     expect_case(trial, seed, "several leases and an omitted part", seeds=range(seed, seed + 100))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(100, 300))
-def test_soak(seed):
-    assert scenario_subtrees.run(seed) == []

@@ -33,8 +33,3 @@ def test_schedules_cover_the_intended_situations():
     assert counts["delegated"] > 20
     assert counts["outcomes"] > 40
     assert counts["exclusive"] > 30
-
-
-@pytest.mark.slow
-def test_many_schedules():
-    assert [v for seed in range(10_000, 20_000) for v in scenario_succession.run(seed)] == []

@@ -21,10 +21,3 @@ def test_many_seeds_keep_the_invariants_and_cover_all_situations():
     for what in ("writes", "outdated", "snapshots", "clones", "rollbacks", "deleted", "maps"):
         assert counts[what] > 10, what
     assert counts["collected"] > 500
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("start", range(1000, 3000, 100))
-def test_more_runs(start):
-    for seed in range(start, start + 100):
-        assert scenario_sweep.run(seed) == [], f"seed {seed}"

@@ -20,12 +20,6 @@ def test_no_violation(seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(100, 300))
-def test_soak(seed):
-    assert scenario_volume.run(seed) == []
-
-
-@pytest.mark.slow
 def test_seeds_cover_the_intended_situations():
     def loses(seed):
         assert traced(seed).violations == []

@@ -133,7 +133,7 @@ async def staged(machines=3, seed=1, **volumes):
         yield stage
 
 
-@pytest.mark.parametrize("seed", tiered(range(100), 0, 4))
+@pytest.mark.sweep(tiered(range(4), default=0))
 async def test_health_and_ok_to_stop_agree_with_reads_and_writes(seed):
     random = Random(seed)
     async with staged(5, seed, one=1, two=2, three=0, coded=CODED.redundancy()) as stage:

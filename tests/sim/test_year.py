@@ -13,7 +13,7 @@ def test_a_busy_volume_thins_out_only_its_own_history_at_the_first_visit():
     assert visit.thinned == {"database"}  # All history of the ledger is within its minimum.
 
 
-@pytest.mark.parametrize("seed", tiered(range(20), default=0, full=2))
+@pytest.mark.parametrize("seed", tiered(range(2), default=0))
 def test_history_keeps_its_promises_for_a_year(seed):
     def trial(seed):
         year = scenario_year.trace(seed)

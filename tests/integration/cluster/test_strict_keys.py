@@ -1,6 +1,5 @@
 """A strict keyspace is linearizable while its metadata daemons are killed and restarted."""
 
-import secrets
 from collections import Counter
 from dataclasses import replace
 from itertools import count
@@ -155,7 +154,7 @@ async def test_history_is_linearizable_under_kills(cluster):
 
 
 @pytest.mark.slow
-async def test_long_history_is_linearizable_under_kills(cluster):
-    seed = secrets.randbelow(1 << 30)
+@pytest.mark.sweep([1])
+async def test_long_history_is_linearizable_under_kills(cluster, seed):
     victims = Random(seed).choices(("leader", "leader", "follower", "all"), k=25)
     judge(await record_history(cluster, seed, victims), seed)

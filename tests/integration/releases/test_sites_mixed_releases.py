@@ -24,6 +24,6 @@ def old_replica(tmp_path_factory):
         yield importlib.import_module("released_merge.replica").SiteReplica
 
 
-@pytest.mark.parametrize("seed", tiered(range(300), default=0, full=10))
+@pytest.mark.sweep(tiered(range(10), default=0))
 def test_a_group_of_both_releases_loses_no_write_and_converges(seed, old_replica):
     assert scenario_merge.run_beside(old_replica, seed) == []

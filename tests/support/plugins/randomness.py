@@ -1,9 +1,8 @@
-"""A pytest plugin that makes the tests repeatable, except with `--slow`.
+"""A pytest plugin that makes the tests repeatable.
 
-In the other tiers, Hypothesis derives its examples from the test alone and keeps no example
-database, and each test starts with the `random` module seeded by its ID.  A test therefore fails
-because of a change, and not by chance.  The default tier and the gate run fewer examples.  `--slow`
-draws fresh seeds, to find new failures.
+Hypothesis derives its examples from the test alone and keeps no example database, and each test
+starts with the `random` module seeded by its ID.  A test therefore fails because of a change, and
+not by chance.  The default tier and the gate run fewer examples.  `sweeps.py` tries fresh seeds.
 """
 
 import random
@@ -20,17 +19,15 @@ class Randomness:
     """Create this before collection: `@settings` copies the profile when a module is imported."""
 
     def __init__(self, config):
-        self.fresh = config.getoption("--slow")
         self.quick = config.getoption("--quick") or config.getoption("--gate")
-        source = {"derandomize": False} if self.fresh else {"derandomize": True, "database": None}
         # The time that an example takes depends on the load of the machine, so it is not judged.
         settings.register_profile(
             "dfs",
             settings.get_profile("default"),
             deadline=None,
             suppress_health_check=[HealthCheck.too_slow],
-            print_blob=self.fresh,
-            **source,
+            derandomize=True,
+            database=None,
         )
         settings.load_profile("dfs")
         # Hypothesis mixes the literals of all imported project modules into its examples.  What a
@@ -50,5 +47,4 @@ class Randomness:
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_setup(self, item):
-        if not self.fresh:
-            random.seed(item.nodeid)
+        random.seed(item.nodeid)

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.plugins.sweeps import is_sweeping
 from tests.tiers.membership import (
     GATE_SEEDS,
     LATER_SEED,
@@ -26,7 +27,8 @@ class TierSelection:
         chosen = [tier for tier, option in OPTIONS.items() if config.getoption(option)]
         if len(chosen) > 1:
             raise pytest.UsageError(f"give only one of {', '.join(OPTIONS.values())}")
-        self.tier = chosen[0] if chosen else Tier.FULL
+        default = Tier.SLOW if is_sweeping(config) else Tier.FULL
+        self.tier = chosen[0] if chosen else default
         self._listed = None  # the files of --files, and the directories above them
         if listing := config.getoption("--files"):
             files = [ROOT / name for name in Path(listing).read_text().splitlines()]

@@ -85,7 +85,7 @@ def check_pair(before, after):
             assert sets[1][1] in map(set, before.write_sets(role, p)) or after.phase(role)
 
 
-@pytest.mark.parametrize("seed", tiered(range(12), default=0, full=4))
+@pytest.mark.sweep(tiered(range(4), default=0))
 def test_random_changes_give_a_valid_chain_of_maps(seed):
     rng = Random(seed)
     m = ClusterMap.create(bytes(16), [member(i) for i in range(1, rng.randint(4, 7))])

@@ -1,95 +1,14 @@
 """The runner, in a copy of the test machinery that has a few small tests of its own."""
 
-import os
-import shutil
 import signal
-import subprocess
 import sys
 
 import pytest
 
 from tests.support.waiting import wait_until
 from tests.tiers import durations
-from tests.tiers.membership import ROOT
 
 pytestmark = pytest.mark.full
-
-CONFTEST = """
-from tests.support.plugins.cputime import CpuTimes
-from tests.support.plugins.needs import Needs
-from tests.support.plugins.skips import StrictSkips, is_ci
-from tests.support.plugins.tiers import TierSelection
-
-def pytest_addoption(parser):
-    for name in ("--quick", "--gate", "--slow"):
-        parser.addoption(name, action="store_true")
-    parser.addoption("--files")
-    parser.addoption("--cpu-times")
-
-def pytest_configure(config):
-    config.pluginmanager.register(selection := TierSelection(config))
-    config.pluginmanager.register(Needs())
-    if is_ci():
-        config.pluginmanager.register(StrictSkips(selection.tier))
-    if report := config.getoption("--cpu-times"):
-        config.pluginmanager.register(CpuTimes(report))
-"""
-HEADER = """
-import os, subprocess, time
-import pytest
-
-@pytest.fixture
-def released(): ...
-
-def note(text):
-    with open("ran", "a") as file:
-        print(text, file=file)
-"""
-
-
-class Project:
-    def __init__(self, root):
-        self.root = root
-        shutil.copytree(ROOT / "tests/tiers", root / "tests/tiers")
-        shutil.copytree(ROOT / "tests/support/plugins", root / "tests/support/plugins")
-        for tier in ("default", "gate", "full"):
-            self.write(f"tests/tiers/durations/{tier}.tsv", "")
-        self.write("pytest.ini", "[pytest]\ntestpaths = tests\npythonpath = .\n")
-        self.write("tests/conftest.py", CONFTEST)
-        self.write("tests/lint.sh", "#!/bin/sh\necho linters >> ran\n").chmod(0o755)
-        self.write("tests/mount/test_posix_io.py", "")
-        self.add("mount/test_posix_files.py", "note(os.getenv('DFS_FUSE_TRANSPORT', 'kernel'))")
-
-    def write(self, name, text):
-        path = self.root / name
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(text)
-        return path
-
-    def add(self, name, body, marks=(), arguments=""):
-        decorators = "".join(f"@pytest.mark.{mark}\n" for mark in marks)
-        self.write(
-            f"tests/{name}", f"{HEADER}\n{decorators}def test_shared({arguments}):\n    {body}\n"
-        )
-
-    def start(self, tier, *arguments):
-        command = [sys.executable, "-m", "tests.tiers.run", "--tier", tier, *arguments]
-        env = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-        return subprocess.Popen(command, cwd=self.root, env=env, stdout=subprocess.PIPE, text=True)
-
-    def run(self, tier, *arguments):
-        with self.start(tier, *arguments) as process:
-            output, _ = process.communicate()
-        return process.returncode, output
-
-    def ran(self):
-        path = self.root / "ran"
-        return sorted(path.read_text().split()) if path.exists() else []
-
-
-@pytest.fixture
-def project(tmp_path):
-    return Project(tmp_path)
 
 
 def test_the_gate_runs_each_of_its_parts_once_and_repeats_no_failure(project):

@@ -109,7 +109,7 @@ def is_named(path, losses):
     return any(path == lost or path.startswith(lost.rstrip("/") + "/") for lost in losses)
 
 
-@pytest.mark.parametrize("seed", tiered(range(200), default=0, full=4))
+@pytest.mark.sweep(tiered(range(4), default=0))
 async def test_random_damage_of_a_chain_costs_only_the_damaged_files(seed):
     random, seen = Random(seed), Counter()
     async with make_site() as site:

@@ -122,7 +122,7 @@ async def change_at_random(volume, random, new_name):
             await volume.write_bytes(new, b"new")
 
 
-@pytest.mark.parametrize("seed", tiered(range(100), default=1, full=4))
+@pytest.mark.sweep(tiered(range(4), default=1))
 async def test_each_restored_path_has_its_true_permissions_or_is_private_to_root(seed):
     # `closed` counts the paths that a restore left private to root and reported as losses.
     random, closed = Random(seed), 0

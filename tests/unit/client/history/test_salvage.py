@@ -429,7 +429,7 @@ async def short_backlog(session):
     return covered, [(seq, entry) for seq, entry in found if seq > covered]
 
 
-@pytest.mark.parametrize("seed", tiered(range(6), default=0, full=2))
+@pytest.mark.sweep(tiered(range(2), default=0))
 async def test_every_difference_after_a_salvage_is_reported(seed, monkeypatch):
     random = Random(seed)
     if seed % 3:

@@ -31,7 +31,6 @@ from tests.unit.client.support import filesystem, names, new_leader
 from tests.unit.client.tiny_pages import use_tiny_pages
 
 SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(2, 6))]
-SEEDS += [pytest.param(seed, marks=pytest.mark.slow) for seed in range(6, 60)]
 
 
 @pytest.fixture(autouse=True)
@@ -95,7 +94,7 @@ def as_nobody():
 
 @pytest.mark.needs("root")
 @pytest.mark.realtime  # a virtual clock would race through the timers while threads wait for the disk
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.sweep(SEEDS)
 async def test_random_trees_in_every_direction(tmp_path, seed):
     random = Random(seed)
     source, fetched, last = tmp_path / "source", tmp_path / "fetched", tmp_path / "last"

@@ -40,7 +40,7 @@ def expected(keys, prefix, delimiter, after):
     return sorted(row for row in rows if row > after)
 
 
-@pytest.mark.parametrize("seed", tiered(range(200), default=0, full=6))
+@pytest.mark.sweep(tiered(range(6), default=0))
 async def test_random_listings_equal_a_sorted_list(seed, monkeypatch):
     random, leader, keys = Random(seed), new_leader(), set()
     for name, small in {"SMALL": 2, "RUN": 3, "BUDGET": 300, "MAX_CHANGES": 2}.items():
