@@ -69,6 +69,7 @@ from dfs.system.usertext import trim_environment
 from dfs.system.vfs.fuse_support import check_system
 from dfs.volume.block import fs_type_of
 from dfs.volume.grants.evictions import eviction_behind
+from dfs.volume.records.session_kinds import MOUNT_PREFIX
 
 log = logging.getLogger("fuse")
 
@@ -228,7 +229,7 @@ def _volume_opener(
         hard=arguments.hard,
         at=arguments.at,
         image=arguments.image,
-        user=f"mount {_shown_path(arguments, options)}",
+        user=MOUNT_PREFIX + _shown_path(arguments, options),
         succession=succession if recovery is None else recovery.succession(succession),
         watch=True,
         require_encryption=arguments.require_encryption,

@@ -12,9 +12,9 @@ from dfs.client.session.session import open_session
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import DfsError
 from dfs.metadata.gc.dead_pages import may_rewrite
-from dfs.metadata.leader.clients.exclusion import YIELDING_SESSION
 from dfs.metadata.recode_job import require_yielding_sessions
 from dfs.rpc import calls
+from dfs.volume.records.session_kinds import WorkerName
 from dfs.wire.methods import gc_rpc
 
 log = logging.getLogger(__name__)
@@ -28,7 +28,7 @@ async def clean(map_bytes: bytes, number: int, volume: bytes) -> None:
     """The job of the metadata node `number`."""
     known = ClusterMap.decode(map_bytes)
     ref = ClusterRef((known.address(METADATA, number),), known.cluster_id)
-    async with connect(ref, name=YIELDING_SESSION) as cluster:
+    async with connect(ref, name=WorkerName.YIELDING) as cluster:
         await clean_volume(cluster, volume)
 
 
@@ -39,14 +39,14 @@ async def clean_volume(cluster: Cluster, volume: bytes) -> None:
         if info.volume_id != volume or SEALED_KEY in info.params:
             continue
         await require_yielding_sessions(cluster, volume)
-        async with open_session(cluster, volume, name=YIELDING_SESSION, deadline=PROBE_TIMEOUT):
+        async with open_session(cluster, volume, name=WorkerName.YIELDING, deadline=PROBE_TIMEOUT):
             log.debug("volume %s has no exclusive writer", info.name)
         async with open_volume(
             cluster,
             info.name,
             timeout=TIMEOUT,
             watch=False,
-            session_name=YIELDING_SESSION,
+            session_name=WorkerName.YIELDING,
             image=True,
         ) as opened:
             # The volume may have received a stream since the collector named it.

@@ -22,10 +22,10 @@ from dfs.client.session.session import open_session
 from dfs.client.volumes.links import is_mirror
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import Busy, DeadlineExceeded, DfsError, InUse, Unreachable
-from dfs.metadata.leader.clients.exclusion import YIELDING_SESSION
 from dfs.rpc import calls
 from dfs.system.scheduling.threads import Offload
 from dfs.volume.entries import JOURNALED
+from dfs.volume.records.session_kinds import WorkerName
 from dfs.wire.methods import node_rpc
 
 log = logging.getLogger(__name__)
@@ -63,7 +63,7 @@ class ClusterRecoder:
     async def _convert(self, info: VolumeInfo, found: list[ExtentToRecopy]) -> int:
         cluster = self._cluster
         await require_yielding_sessions(cluster, info.volume_id)
-        async with open_session(cluster, info.volume_id, name=YIELDING_SESSION) as session:
+        async with open_session(cluster, info.volume_id, name=WorkerName.YIELDING) as session:
             salt = session.params["salt"]
             chunks = ChunkClient(
                 cluster.rpc, cluster.get_map, cluster.clock,
@@ -92,5 +92,5 @@ async def recode(map_bytes: bytes, number: int) -> None:
     """Work for the metadata node `number` until the process is killed."""
     known = ClusterMap.decode(map_bytes)
     ref = ClusterRef((known.address(METADATA, number),), known.cluster_id)
-    async with connect(ref, name=YIELDING_SESSION) as cluster:
+    async with connect(ref, name=WorkerName.YIELDING) as cluster:
         await run_paced(ClusterRecoder(cluster).step)

@@ -9,6 +9,7 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from pathlib import Path
 from random import SystemRandom
+from typing import Any, cast
 
 import trio
 
@@ -39,7 +40,7 @@ from dfs.errors import (
 from dfs.rpc import calls
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.rpc.latency import MAX_TIMEOUT, SLOW
-from dfs.volume.entries import GENESIS, encode
+from dfs.volume.records.entry_types import pack_genesis
 from dfs.wire.methods import journal_rpc, node_rpc
 from dfs.wire.reports.node_status import NodeStatus
 
@@ -246,7 +247,7 @@ def system_genesis(cluster: ClusterMap) -> bytes:
         "name": "",
     }
     replicas = tuple(sorted(cluster.volume_replicas(SYSTEM_VOLUME)))
-    return encode(GENESIS, 1, params, 1, replicas)
+    return pack_genesis(cast("Any", params), replicas, stamp=1)
 
 
 async def bootstrap(rpc: Rpc, cluster: ClusterMap, *, timeout: float) -> bool:

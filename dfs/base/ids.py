@@ -28,6 +28,7 @@ NodeNumber = int  # 0..8191
 VolumeId = NewType("VolumeId", bytes)  # 16 bytes
 Digest = NewType("Digest", bytes)  # 32 bytes, BLAKE3
 SessionId = int
+NO_SESSION = SessionId(0)
 Ino = int
 Redundancy = int  # a redundancy class
 

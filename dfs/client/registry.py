@@ -20,7 +20,7 @@ import contextlib
 import re
 from collections.abc import AsyncIterator, Callable, Mapping
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar, cast
 
 import trio
 
@@ -56,6 +56,8 @@ from dfs.volume.block import UNFORMATTED, check_limits, fs_type_of
 from dfs.volume.history_budget import AUTO, BUDGET
 from dfs.volume.items import DIR, Inode
 from dfs.volume.parameters import KEYSPACE, parse_params
+from dfs.volume.records.entry_types import pack_genesis
+from dfs.volume.records.session_kinds import CREATION_NAME
 from dfs.volume.redundancy import stored_params
 from dfs.volume.view import Txn
 from dfs.wire.methods import journal_rpc
@@ -215,7 +217,7 @@ class Registry:
         """
         await self.genesis(info)
         async with open_session(
-            self.cluster, info.volume_id, name="volume create", deadline=self.session.deadline
+            self.cluster, info.volume_id, name=CREATION_NAME, deadline=self.session.deadline
         ) as session:
             await session.transact(partial(_make_first_tree, session=session, info=info))
             if settings is not None:
@@ -341,7 +343,9 @@ class Registry:
         # In 0.1, `dfs volume create` would take a "creating" volume for its own and finish it. It
         # sends all parameters, so the replicas see a different genesis entry and refuse.
         params = {key: value for key, value in info.params.items() if key != RECEIVING}
-        entry = entries.encode(entries.GENESIS, info.params["created"], params, 1, replicas)
+        entry = pack_genesis(
+            cast("entries.JournalParams", params), replicas, stamp=info.params["created"]
+        )
         majority = len(replicas) // 2 + 1
 
         async def ask(replica: int) -> None:

@@ -20,8 +20,10 @@ from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.errors import ConfigError, FsError
 from dfs.system.scheduling.future import ResultCallback, ResultWaiter
 from dfs.volume import entries, extents, items
+from dfs.volume.records.session_kinds import WorkerName
 
 UPLOAD_SLOTS = 4  # COMPAT(0.1): it has no effect, because the scheduler admits uploads
+YIELDING_SESSION = WorkerName.YIELDING  # COMPAT(0.4)
 IsOwn = Callable[[entries.JournalEntry, int], bool]  # COMPAT(0.4): an argument of `JournalFeed`
 
 

@@ -15,6 +15,7 @@ from dfs.errors import DfsError, NoQuorum, from_wire
 from dfs.monitor.replicas import TIMEOUT
 from dfs.monitor.volumes import SESSION_TIMEOUT
 from dfs.rpc import calls
+from dfs.volume.records.session_kinds import SessionKind, session_kind
 from dfs.wire.methods import session_rpc, volume_rpc
 
 PARALLEL = 16  # volumes
@@ -71,7 +72,7 @@ async def _flush_volume(cluster: Cluster, volume: bytes) -> dict[str, bool]:
     return {
         session.name: session.name not in unconfirmed
         for session in summary.sessions
-        if session.name.startswith("mount ")
+        if session_kind(session.name) is SessionKind.MOUNT
         and session.idle is not None
         and session.idle <= SESSION_TIMEOUT
     }

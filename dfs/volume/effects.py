@@ -24,7 +24,6 @@ from collections.abc import Iterable, Sequence
 from typing import Final, Literal, Protocol
 
 from dfs.base.codec import pack, unpack
-from dfs.volume import entries
 from dfs.volume.items import F_USAGE_BYTES, F_USAGE_INODES, GROUP_SIZE, USAGE_KEY
 
 PUT: Final = 0
@@ -50,7 +49,6 @@ OMITTED_GROUPS: Final = 3
 OMITTED_ENTRY_KEYS: Final = 4
 TYPE_BYTE = 8  # the position of an item's type in its key, after the inode number
 CHARGE_NUMBER = 0  # the position of the operation's number in a `Charge`
-_PART_EFFECTS = 3  # the position of the effects in one session's part of a DATA entry
 
 Change = tuple[int, int, object]  # (field, op, operand)
 Charge = tuple[int, int, int]  # an operation's number, and the bytes and inodes that it adds
@@ -171,14 +169,3 @@ def writes(effects: Iterable[Effect]) -> tuple[list[bytes], list[bytes]]:
 def commutes(patch: PatchEffect) -> bool:
     """Whether a PATCH is free of conflicts, because `writes` counts none of its operations."""
     return all(op != SET for _, op, _ in patch[CHANGES])
-
-
-def of_entry(entry: entries.JournalEntry) -> tuple[Effect, ...]:
-    """All effects of a journal entry, in order; none for control entries."""
-    if entry.kind != entries.DATA:
-        return ()
-    parts = entry.body[entries.DATA_PARTS]
-    if len(parts) == 1:
-        only: tuple[Effect, ...] = parts[0][_PART_EFFECTS]
-        return only
-    return tuple(effect for part in parts for effect in part[_PART_EFFECTS])

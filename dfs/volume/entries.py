@@ -14,6 +14,7 @@ acceptors, the log files and the clients. It is a tuple that starts with
     FLUSH       (..., (), -1)                      sessions must commit their buffered changes
     EVICTION    (..., (), -3, (client, (sid, ...)))   a client is evicted (`grants/evictions.py`)
     SURVEY      (..., (), -4)                      sessions must describe their locks
+    HOST FENCE  (..., (), -5, (host, seq, active, (sid, ...)))   see `grants/host_fences.py`
     WATCH       (..., (), -6)                      sets the parameter "watched"
     GRANTS      (..., (), -7, ((ino, flock, start, end, kind), ...))   locks were granted while a
                 client was absent (`metadata/leader/locking/absences.py`)
@@ -30,6 +31,8 @@ acceptors, the log files and the clients. It is a tuple that starts with
 The entries from MARK to FORMAT, and a succession, are encoded as CLOSE, so that older releases can
 read them. The lease epoch grows with each grant, return, revocation and close of a holder.
 `stamp_ns` is the leader's wall clock, adjusted to increase strictly along the journal.
+
+Other modules build and read entries as the named tuples of `dfs.volume.records.entry_types`.
 """
 
 from typing import Any, Final, NamedTuple, TypedDict
@@ -50,15 +53,6 @@ KNOWS_OPLOCKS = b"clm"
 # A parameter of volumes whose inode numbers may be those of another cluster (`dfs/client/backup`).
 FOREIGN: Final = "foreign"
 DATA, CONFIG, SESSION, CLOSE, GENESIS, CHECKPOINT, DELEGATION = range(7)
-MARK = FLUSH = CLOSE
-FLUSH_BODY = ((), -1)
-SUCCEEDED = -2  # marks a succession, in the position of a MARK's GC cycle
-EVICTED = -3  # likewise marks an eviction
-SURVEY_BODY = ((), -4)
-HOST_FENCED = -5  # likewise marks that the fence of a host is set or lifted
-WATCH_BODY = ((), -6)
-GRANTED = -7  # likewise marks a GRANTS entry
-FORMAT_SET = -8  # likewise marks a FORMAT entry
 FORMAT_6: Final = "format_6"  # the parameter that allows paged chunks
 # Turns a session's ID into that of its placeholder, which no client uses. Real IDs have 39 bits.
 PLACEHOLDER_BIT = 1 << 39
@@ -71,15 +65,6 @@ SAME, NEXT, BARRIER = 0, -1, -2
 JOURNALED = -3  # like SAME, but without the synced changes that only the intent log has yet
 TIMELINE: Final = "timeline"  # the parameter that names the entry of the last rollback
 OWNER_SEPARATOR = "\x1f"  # between the name of a session and its user, in the journal
-
-# Positions in the bodies of entries. Another release may have written more fields or fewer.
-DATA_PARTS = 0
-GENESIS_PARAMS = 0
-SESSION_SID, SESSION_NAME = 0, 3
-CLOSE_SIDS, MARK_CYCLE, FORMAT_ALLOWED = 0, 1, 2
-CHECKPOINT_COVERED, CHECKPOINT_ROOT, CHECKPOINT_CONTROL = range(3)
-DELEGATION_EPOCH, DELEGATION_HOLDER, DELEGATION_CLOSED, DELEGATION_SUBTREES = range(4)
-CONTROL_PARAMS, CONTROL_SESSIONS = 1, 2  # in the control state of a CHECKPOINT
 
 
 class JournalParams(TypedDict, total=False):
@@ -99,6 +84,7 @@ class JournalParams(TypedDict, total=False):
     quota_bytes: int
     quota_inodes: int
     foreign: bool
+    map: bytes  # only in the journal of cluster maps: the first map
     # The leader maintains the others.
     round: int  # the GC cycle
     timeline: int
@@ -121,7 +107,7 @@ class JournalParams(TypedDict, total=False):
 
 
 class JournalEntry(NamedTuple):
-    """A decoded entry; `body` is the kind's own fields as listed in the module's docstring."""
+    """An entry as it is stored. `entry_types.typed_entry` names the fields of its `body`."""
 
     kind: int
     stamp: int
@@ -151,45 +137,3 @@ def decode(data: Buffer) -> JournalEntry:
 def has_stamp(data: bytes, stamp: int) -> bool:
     """Whether an encoded entry has this timestamp, which follows three fields of one byte."""
     return data.startswith(pack(stamp), 3)
-
-
-def marked(entry: JournalEntry) -> int:
-    """The GC cycle in a MARK; negative for any other entry."""
-    kind, _, body = entry
-    return body[MARK_CYCLE] if kind == CLOSE and len(body) > MARK_CYCLE else -1
-
-
-def flushes(entry: JournalEntry) -> bool:
-    """Whether the entry asks sessions to commit their buffered changes."""
-    return entry.kind == FLUSH and entry.body == FLUSH_BODY
-
-
-def surveys(entry: JournalEntry) -> bool:
-    """Whether the entry asks sessions to describe their locks."""
-    return entry.kind == CLOSE and entry.body == SURVEY_BODY
-
-
-def sets_format_6(entry: JournalEntry) -> bool | None:
-    """The value that an entry gives to `FORMAT_6`, or None if it says nothing about it."""
-    kind, _, body = entry
-    if kind == CHECKPOINT:
-        return bool(body[CHECKPOINT_CONTROL][CONTROL_PARAMS].get(FORMAT_6))
-    return bool(body[FORMAT_ALLOWED]) if marked(entry) == FORMAT_SET else None
-
-
-def rolls_back(entry: JournalEntry, seq: int) -> bool:
-    """Whether entry `seq` replaces the volume's state by an older one."""
-    if entry.kind != CHECKPOINT:
-        return False
-    params: JournalParams = entry.body[CHECKPOINT_CONTROL][CONTROL_PARAMS]
-    return params.get(TIMELINE) == seq
-
-
-def closed(entry: JournalEntry) -> tuple[SessionId, ...]:
-    """Sessions that end with this entry."""
-    kind, _, body = entry
-    if kind == CLOSE:
-        return tuple(body[CLOSE_SIDS])
-    if kind == DELEGATION and len(body) > DELEGATION_CLOSED and body[DELEGATION_CLOSED]:
-        return (body[DELEGATION_CLOSED],)
-    return ()

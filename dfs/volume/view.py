@@ -24,7 +24,7 @@ from operator import itemgetter
 from typing import Protocol
 
 from dfs.base.codec import Buffer
-from dfs.volume import effects, entries, items
+from dfs.volume import effects, items
 from dfs.volume.conflict_window import ConflictWindow
 from dfs.volume.effects import (
     CHANGES,
@@ -44,6 +44,7 @@ from dfs.volume.effects import (
 from dfs.volume.gaps import Gaps
 from dfs.volume.items import GROUP_SIZE, group_end
 from dfs.volume.overlay import ITEM_SEQ, ITEM_VALUE, Item, Overlay
+from dfs.volume.records.entry_types import CheckpointEntry, MarkEntry, effects_in, unpack_entry
 from dfs.volume.trees import tree
 from dfs.volume.trees.node import Missing
 from dfs.volume.trees.nodecache import NodeCache
@@ -116,16 +117,20 @@ class View:
         """
         if seq != self.seq + 1:
             raise ValueError(f"entry {seq} is not the next one after {self.seq}")
-        decoded = entries.decode(entry)
-        changed = self.apply_effects(seq, effects.of_entry(decoded))
-        if entries.rolls_back(decoded, seq):
-            self.reset(decoded.body[entries.CHECKPOINT_ROOT], seq)
-        elif decoded.kind == entries.CHECKPOINT:
-            covered, root = decoded.body[:2]
-            self.rebase(root, covered)
-        elif entries.marked(decoded) >= 0:
+        decoded = unpack_entry(entry)
+        changed = self.apply_effects(seq, effects_in(decoded))
+        if isinstance(decoded, CheckpointEntry):
+            self.apply_checkpoint(seq, decoded)
+        elif isinstance(decoded, MarkEntry):
             self.mark(seq)
         return changed
+
+    def apply_checkpoint(self, seq: int, entry: CheckpointEntry) -> None:
+        """Move the view, which has reached entry `seq`, to the tree of that entry."""
+        if entry.rolls_back(seq):
+            self.reset(entry.root, seq)
+        else:
+            self.rebase(entry.root, entry.covered)
 
     def apply_effects(self, seq: int, wanted: Sequence[Effect]) -> list[bytes]:
         """Apply the effects of entry `seq`; as `apply_entry`."""

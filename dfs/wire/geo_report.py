@@ -10,10 +10,11 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, NotRequired, TypedDict
 
 from dfs.errors import WrongVersion
+from dfs.volume.records.session_kinds import WorkerName
 
 FORMAT = 1
 IN_USE_KEY = b"geo"  # a key in the cluster's KV namespace, present while any volume has links
-SESSION_NAME = "geo-replication"  # of the worker's sessions
+SESSION_NAME: str = WorkerName.GEO  # of the worker's sessions
 # What the other end of a link is.
 SITE, MIRROR, SOURCE = "site", "mirror", "source"
 OPPOSITE = {SITE: SITE, MIRROR: SOURCE, SOURCE: MIRROR}

@@ -2,10 +2,10 @@
 
 from math import inf
 
-from dfs.client.session.naming import parse_session_name
 from dfs.client.session.requests.sessionless import ask_until_answered
 from dfs.client.session.session import Session
 from dfs.errors import UnknownMethod
+from dfs.volume.records.session_kinds import SessionKind, session_kind
 from dfs.wire.methods import volume_rpc
 from dfs.wire.volume_fields import VolumeRequest
 
@@ -26,5 +26,5 @@ async def has_exclusive_mount(session: Session) -> bool:
 
 
 def _is_live_exclusive_mount(listed: volume_rpc.ListedSession) -> bool:
-    is_mount = parse_session_name(listed.name).program.startswith("mount ")
+    is_mount = session_kind(listed.name) is SessionKind.MOUNT
     return is_mount and listed.mode == "rwx" and (listed.idle or 0.0) <= UNRESPONSIVE

@@ -63,10 +63,10 @@ from dfs.metadata.gc.quotas import QuotaEnforcer, writable
 from dfs.metadata.gc.refcounts import AT_REPLICAS, Garbage, RefCounts
 from dfs.metadata.gc.report import GcReport
 from dfs.metadata.gc.retentionclock import CycleTime
-from dfs.metadata.leader.clients.exclusion import COLLECTOR_SESSION
 from dfs.rpc import calls
 from dfs.volume.dates import TOLERANCE, next_date
 from dfs.volume.entries import BARRIER, NEXT
+from dfs.volume.records.session_kinds import WorkerName
 from dfs.volume.retention import policy_of, surplus
 from dfs.volume.watching import KEPT_FOR_WATCHES
 from dfs.wire.method import Method, ReplyT, RequestT
@@ -182,7 +182,7 @@ class GcCycle:
         await self._survey.sample(self._answered, self._counts.note(TOOK))
         self._needs_space = report.need or self._survey.is_tight
         async with open_session(
-            self._cluster, SYSTEM_VOLUME, name=COLLECTOR_SESSION, deadline=ANNOUNCE_TIMEOUT
+            self._cluster, SYSTEM_VOLUME, name=WorkerName.COLLECTOR, deadline=ANNOUNCE_TIMEOUT
         ) as session:
             registry = Registry(self._cluster, session)
             volumes = await registry.list()

@@ -47,9 +47,9 @@ from dfs.metadata.gc.history_space import FamilySpace, Holders, VolumeHistory, h
 from dfs.metadata.gc.promised_space import PromisedSpace
 from dfs.metadata.gc.refcounts import RefCounts
 from dfs.metadata.gc.report import GcReport
-from dfs.metadata.leader.clients.exclusion import COLLECTOR_SESSION
 from dfs.volume import retention
 from dfs.volume.history_budget import BUDGET
+from dfs.volume.records.session_kinds import WorkerName
 from dfs.volume.retention import EarlyExpiryRecord, ThinnedPeriod
 from dfs.volume.view import Txn
 from dfs.wire.reports.node_status import NodeSpace
@@ -394,7 +394,7 @@ class EarlyExpiry:
         if not expiries:
             return
         async with open_session(
-            self.cluster, SYSTEM_VOLUME, name=COLLECTOR_SESSION, deadline=TIMEOUT
+            self.cluster, SYSTEM_VOLUME, name=WorkerName.COLLECTOR, deadline=TIMEOUT
         ) as session:
             for expiry in expiries:
                 await self._expire_one(session, expiry, cause)

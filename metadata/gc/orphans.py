@@ -13,8 +13,8 @@ from dfs.client.data.quotas.quota import Quota
 from dfs.client.posix.namespace import Namespace
 from dfs.client.registry import VolumeInfo
 from dfs.client.session.session import Session, open_session
-from dfs.metadata.leader.clients.exclusion import COLLECTOR_SESSION
 from dfs.volume import items
+from dfs.volume.records.session_kinds import WorkerName
 from dfs.volume.trees import tree
 from dfs.volume.trees.node import Missing
 from dfs.volume.trees.nodecache import NodeCache
@@ -41,7 +41,7 @@ async def purge(cluster: Cluster, info: VolumeInfo, inos: list[int]) -> int:
     """Remove those of the orphans that no session has open, and return their number."""
     purged = 0
     async with open_session(
-        cluster, info.volume_id, name=COLLECTOR_SESSION, deadline=TIMEOUT
+        cluster, info.volume_id, name=WorkerName.COLLECTOR, deadline=TIMEOUT
     ) as session:
         namespace = Namespace(session.params["salt"], quota=Quota(session.params, session))
         free = await _free(session, inos)

@@ -32,10 +32,10 @@ from dfs.errors import DfsError
 from dfs.metadata.gc.budget import PhaseBudget, unlimited
 from dfs.metadata.gc.refcounts import OVER, RELEASE, RefCounts
 from dfs.metadata.gc.sizes import Size, measure
-from dfs.metadata.leader.clients.exclusion import COLLECTOR_SESSION
 from dfs.rpc import calls
 from dfs.volume import items
 from dfs.volume.effects import ADD, INT_MIN
+from dfs.volume.records.session_kinds import WorkerName
 from dfs.volume.trees import tree
 from dfs.volume.trees.node import Missing
 from dfs.volume.trees.nodecache import NodeCache
@@ -208,7 +208,7 @@ class QuotaEnforcer:
             txn.patch(items.USAGE_KEY, changes)
 
         async with open_session(
-            self._cluster, info.volume_id, name=COLLECTOR_SESSION, deadline=TIMEOUT
+            self._cluster, info.volume_id, name=WorkerName.COLLECTOR, deadline=TIMEOUT
         ) as session:
             if changes:
                 await session.transact(add)

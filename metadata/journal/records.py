@@ -23,6 +23,7 @@ from blake3 import blake3
 
 from dfs.errors import Corrupt, RemoteProtocolError
 from dfs.volume import entries
+from dfs.volume.records.entry_types import ConfigEntry, GenesisEntry, typed_entry
 
 Ballot = tuple[int, int]  # (round, node): compared as tuples
 PromisedRecord = tuple[Literal[1], Ballot]
@@ -94,18 +95,21 @@ def config_of(payload: bytes) -> tuple[int, int, tuple[int, ...]] | None:
     if payload[2] not in (entries.GENESIS, entries.CONFIG):
         return None
     try:
-        kind, _, body = entries.decode(payload)
-        if kind == entries.GENESIS:
-            _params, version, members = body[:3]
-        else:
-            version, members = body
-    except (Corrupt, RemoteProtocolError, ValueError, TypeError):
+        stored = entries.decode(payload)
+        entry = typed_entry(stored)
+    except (Corrupt, RemoteProtocolError):
         return None
+    if not isinstance(entry, GenesisEntry | ConfigEntry):
+        return None
+    if isinstance(entry, ConfigEntry) and len(stored.body) > len(entry):
+        return None  # Replicas of all releases must agree on which entries change the members.
+    version: object = entry.version
+    members: object = entry.members
     if not isinstance(version, int) or not isinstance(members, tuple) or not members:
         return None
     if not all(isinstance(m, int) for m in members) or len(set(members)) != len(members):
         return None
-    return kind, version, members
+    return stored.kind, version, members
 
 
 class RecoveredState:

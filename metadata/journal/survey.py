@@ -16,6 +16,7 @@ from dfs.metadata.journal.records import (
     F_SEQ,
 )
 from dfs.volume import entries
+from dfs.volume.records.entry_types import unpack_genesis
 
 
 class JournalEnd(NamedTuple):
@@ -64,5 +65,5 @@ def survey(directory: Path) -> dict[bytes, JournalEnd]:
 
 
 def _name(genesis: bytes) -> str:
-    params = entries.decode(genesis).body[0]
+    params = unpack_genesis(genesis).params
     return str(params.get("name", ""))

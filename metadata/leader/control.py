@@ -5,9 +5,7 @@ on chosen entries, so every leader makes the same one. These functions do no I/O
 do not modify the core.
 
 An answer is a value, an error, or () for a success without a value. `core.seq + 1` is the sequence
-number that the planned entry will get. `dfs.volume.entries` lists the bodies of entries. Evictions,
-host fences, surveys and watches are encoded as CLOSE entries that close no session, so that older
-releases can read them.
+number that the planned entry will get.
 """
 
 from typing import NamedTuple
@@ -50,6 +48,21 @@ from dfs.metadata.leader.sessions import DELETED, EXCLUSIVE
 from dfs.volume import entries
 from dfs.volume.grants.evictions import refusal_of_open
 from dfs.volume.items import COMPANY_KEY
+from dfs.volume.records.entry_types import (
+    CheckpointEntry,
+    CloseEntry,
+    ConfigEntry,
+    EvictionEntry,
+    FlushEntry,
+    FormatEntry,
+    GrantsEntry,
+    HostFenceEntry,
+    KnownEntry,
+    MarkEntry,
+    SessionEntry,
+    SurveyEntry,
+    WatchEntry,
+)
 from dfs.volume.watching import WATCHED
 
 MAX_SESSIONS = 4096
@@ -59,8 +72,7 @@ class ControlPlan(NamedTuple):
     """The answer to a request, and the entry that must be chosen first, if any."""
 
     answer: Answer
-    kind: int = 0
-    body: tuple[object, ...] | None = None  # None: no entry
+    entry: KnownEntry | None = None
 
 
 def plan(core: CoreView, request: Request) -> ControlPlan | None:
@@ -73,20 +85,18 @@ def plan(core: CoreView, request: Request) -> ControlPlan | None:
         if core.sessions and not request.force:
             return ControlPlan(Excluded(client_sessions(core.sessions.values())))
         nonce = request.sid.to_bytes(NONCE_SIZE)
-        return ControlPlan(
-            request.sid, entries.SESSION, (request.sid, DELETED, nonce, request.name)
-        )
+        marker = SessionEntry(request.sid, mode=DELETED, nonce=nonce, label=request.name)
+        return ControlPlan(request.sid, marker)
     if isinstance(request, Close):
         sids = _closing(core, request)
-        return ControlPlan((), entries.CLOSE, (sids,)) if sids else None
+        return ControlPlan((), CloseEntry(sids)) if sids else None
     if isinstance(request, Succeed):
         succession = _succession(core, request)
         return None if succession is None else ControlPlan(*succession)
     if isinstance(request, LeaseChange):
-        body = lease_entry(request, core)
-        if body is not None:
-            # The answer is the new epoch of the lease table.
-            return ControlPlan(core.leases.epoch + 1, entries.DELEGATION, body)
+        change = lease_entry(request, core)
+        if change is not None:
+            return ControlPlan(change.epoch, change)
         # Epoch 0 refuses a subtree lease. That says nothing about the current state, so it needs
         # no confirmation.
         return ControlPlan(0) if isinstance(request, GrantSubtree) else None
@@ -101,28 +111,25 @@ def plan(core: CoreView, request: Request) -> ControlPlan | None:
                 )
             )
         control = core.control_state(request.tree_bytes)
-        return ControlPlan((), entries.CHECKPOINT, (request.covered, request.root, control))
+        return ControlPlan((), CheckpointEntry(request.covered, root=request.root, control=control))
     if isinstance(request, Flush):
-        return ControlPlan(core.seq + 1, entries.FLUSH, entries.FLUSH_BODY)
+        return ControlPlan(core.seq + 1, FlushEntry())
     if isinstance(request, NoteWatch):
-        return ControlPlan(
-            (), entries.CLOSE, None if WATCHED in core.params else entries.WATCH_BODY
-        )
+        return ControlPlan((), None if WATCHED in core.params else WatchEntry())
     if isinstance(request, SetFormat):
-        return ControlPlan((), entries.CLOSE, ((), entries.FORMAT_SET, request.allowed))
+        return ControlPlan((), FormatEntry(request.allowed))
     if isinstance(request, NoteAbsence | NoteGrants):
         return _plan_lock_history(core, request)
     if isinstance(request, Survey):
-        return ControlPlan(core.seq + 1, entries.CLOSE, entries.SURVEY_BODY)
+        return ControlPlan(core.seq + 1, SurveyEntry())
     if isinstance(request, Evict):
         evicted = eviction.sessions_to_record(core, request)
-        body = (), entries.EVICTED, (request.client, evicted)
-        return None if evicted is None else ControlPlan((), entries.CLOSE, body)
+        return None if evicted is None else ControlPlan((), EvictionEntry(request.client, evicted))
     if isinstance(request, FenceHost):
         fence = eviction.fence_to_record(core, request)
         if fence is None:
             return None
-        return ControlPlan((), entries.CLOSE, ((), entries.HOST_FENCED, tuple(fence)))
+        return ControlPlan((), HostFenceEntry(fence))
     if isinstance(request, Replay):  # `IntentGenerations` has held it back if a replay was needed
         return ControlPlan(())
     if isinstance(request, Rollback):
@@ -136,24 +143,24 @@ def plan(core: CoreView, request: Request) -> ControlPlan | None:
             return ControlPlan(core.gc_cycle)
         if request.round >= 0 and not core.needs_mark(request):
             return None
-        return ControlPlan(cycle, entries.MARK, ((), cycle))
+        return ControlPlan(cycle, MarkEntry(cycle))
     if isinstance(request, Configure):
         if core.leases.partitioned and not request.keeps_leases:  # COMPAT(0.2)
             return ControlPlan(lease_busy(next(iter(core.leases.by_session))))
         if core.leases.shared and not request.keeps_shared:  # COMPAT(0.3)
             return ControlPlan(lease_busy(min(core.leases.sharers)))
-        return ControlPlan((), entries.CONFIG, (request.version, request.members))
+        return ControlPlan((), ConfigEntry(request.version, request.members))
     raise TypeError(f"unknown request {type(request).__name__}")
 
 
 def _plan_lock_history(core: CoreView, request: NoteAbsence | NoteGrants) -> ControlPlan:
     if isinstance(request, NoteGrants):
         grants = core.absences.unrecorded(request.grants)
-        return ControlPlan((), entries.CLOSE, ((), entries.GRANTED, grants) if grants else None)
+        return ControlPlan((), GrantsEntry(grants) if grants else None)
     exists = request.sid | entries.PLACEHOLDER_BIT in core.absences.placeholders
     if exists or request.sid not in core.sessions:
         return ControlPlan(())
-    return ControlPlan((), entries.SESSION, placeholder_of(request.sid))
+    return ControlPlan((), placeholder_of(request.sid))
 
 
 def _plan_open(core: CoreView, request: Open) -> ControlPlan | None:
@@ -177,8 +184,8 @@ def _plan_open(core: CoreView, request: Open) -> ControlPlan | None:
         return ControlPlan(lease_busy(min(core.leases.sharers)))
     if len(core.sessions) >= MAX_SESSIONS:
         return ControlPlan(Busy(_TOO_MANY_SESSIONS))
-    body = (request.sid, request.mode, request.nonce, request.name)
-    return ControlPlan(request.sid, entries.SESSION, body)
+    entry = SessionEntry(request.sid, mode=request.mode, nonce=request.nonce, label=request.name)
+    return ControlPlan(request.sid, entry)
 
 
 def _held_by_others(core: CoreView, request: Open, sid: SessionId | None) -> bool:
@@ -187,7 +194,7 @@ def _held_by_others(core: CoreView, request: Open, sid: SessionId | None) -> boo
     return holder not in (0, sid) and not replaces(request, holder, core.sessions)
 
 
-def _succession(core: CoreView, request: Succeed) -> tuple[Answer, int, tuple[object, ...]] | None:
+def _succession(core: CoreView, request: Succeed) -> tuple[Answer, KnownEntry] | None:
     """The fields of the plan that replaces a dead session, or None if no entry is needed."""
     old = core.nonces.get(request.nonce)
     if old is None or core.deletion is not None:  # a deletion closes all sessions
@@ -224,7 +231,7 @@ def _plan_rollback(core: CoreView, request: Rollback) -> ControlPlan | None:
     ):  # a lease holder's commits are not validated
         return ControlPlan(InvalidArgument(_NOT_ALONE))
     control = core.control_state(core.tree_bytes, timeline=core.seq + 1)
-    return ControlPlan((), entries.CHECKPOINT, (core.seq, request.root, control))
+    return ControlPlan((), CheckpointEntry(core.seq, root=request.root, control=control))
 
 
 def confirmed_answer(core: CoreView, request: Request) -> Answer:

@@ -36,13 +36,12 @@ batch is formed. Nothing here waits or does I/O; `term.py` does that.
 
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import Any
 
 from dfs.base.gc_epochs import CYCLE_BASE, gc_cycle_of
 from dfs.base.ids import SessionId
 from dfs.errors import Corrupt, DfsError, InvalidArgument, Outdated
 from dfs.metadata.leader.clients import final_commits
-from dfs.metadata.leader.clients.exclusion import HOUSEKEEPING_SESSIONS, conflicting
+from dfs.metadata.leader.clients.exclusion import conflicting
 from dfs.metadata.leader.commit.batches import (
     Answer,
     Answers,
@@ -76,14 +75,35 @@ from dfs.volume.entries import JournalParams
 from dfs.volume.grants import evictions, host_fences, leases
 from dfs.volume.grants.leases import LeaseTable
 from dfs.volume.grants.sharing import DirectorySums
+from dfs.volume.records.entry_types import (
+    CheckpointEntry,
+    CloseEntry,
+    ConfigEntry,
+    DataEntry,
+    EvictionEntry,
+    FormatEntry,
+    GenesisEntry,
+    GrantsEntry,
+    HostFenceEntry,
+    KnownEntry,
+    LeaseEntry,
+    MarkEntry,
+    SessionEntry,
+    TypedEntry,
+    UnknownEntry,
+    WatchEntry,
+    closed_by,
+    pack_entry,
+    typed_entry,
+)
 from dfs.volume.validation import sets_limits
 from dfs.volume.watching import WATCHED
 
 BATCH_BYTES = 1 << 20  # of effects in one entry; a larger request has an entry to itself
 MAX_CHUNK_AGE = 12 * 3600 * 10**9  # ns; half of the time that unreferenced chunks are kept
-_KINDS = frozenset(range(entries.DELEGATION + 1))
 UNBOUNDED = 1 << 62  # only checkpoints shorten the conflict window
 WRITERS = 100  # session names that are kept for display
+_UPGRADE = "a newer version wrote it, upgrade this node"
 
 
 class LeaderCore:
@@ -164,43 +184,50 @@ class LeaderCore:
         commits = zip(flight.answers, flight.parts, strict=False)  # `take_pending` leaves none.
         return [(request, (seq, results)) for (request, _), (_, _, results, _) in commits]
 
-    def _decode_and_apply(self, seq: int, entry: bytes) -> None:
+    def _decode_and_apply(self, seq: int, data: bytes) -> None:
+        stored = entries.decode(data)
         try:
-            self._apply(seq, *entries.decode(entry))
+            entry = typed_entry(stored)
+        except Corrupt as e:
+            raise Corrupt(f"journal entry {seq}: {e}") from e
+        if isinstance(entry, CheckpointEntry) and len(stored.body) > len(entry):
+            raise Corrupt(f"journal entry {seq} is a checkpoint with unknown fields: {_UPGRADE}")
+        try:
+            self._apply(seq, stored.stamp, entry)
         except (TypeError, ValueError, IndexError, AttributeError) as e:
             raise Corrupt(f"journal entry {seq} is malformed: {e}") from e
 
-    def _apply(self, seq: int, kind: int, stamp: int, body: tuple[Any, ...]) -> None:
+    def _apply(self, seq: int, stamp: int, entry: TypedEntry) -> None:
         self.seq = seq
         self.stamp = max(self.stamp, stamp)
-        if kind == entries.DATA:
-            self._apply_data(body[0])
-        elif kind == entries.CHECKPOINT:
-            self._apply_checkpoint(*body)
-        elif kind == entries.MARK and entries.marked(entries.JournalEntry(kind, stamp, body)) >= 0:
-            self._apply_mark(seq, body[1])
-        elif kind == entries.SESSION:
+        if isinstance(entry, DataEntry):
+            self._apply_data(entry.parts)
+        elif isinstance(entry, CheckpointEntry):
+            self._apply_checkpoint(entry.covered, entry.root, entry.control)
+        elif isinstance(entry, MarkEntry):
+            self._apply_mark(seq, entry.cycle)
+        elif isinstance(entry, SessionEntry):
             self._window.opened(seq)  # even before `complete`; see `_apply_mark`
             if self.complete:
-                self._apply_open(SessionRecord(*body))
-        elif kind not in _KINDS:
+                self._apply_open(SessionRecord(entry.sid, entry.mode, entry.nonce, entry.label))
+        elif isinstance(entry, UnknownEntry):
             raise Corrupt(
-                f"journal entry {seq} is of kind {kind}, which this program does not know:"
-                " a newer version wrote it, upgrade this node"
+                f"journal entry {seq} is of kind {entry.kind}, which this program does not know:"
+                f" {_UPGRADE}"
             )
         else:
-            if kind == entries.CONFIG:
+            if isinstance(entry, ConfigEntry):
                 self.intents.note_configured(seq)
-            if leases.grants_subtree(kind, body):
+            if leases.grants_subtree(entry):
                 self._window.leased(seq)  # even before `complete`; see `_apply_mark`
             if self.complete:  # otherwise the next checkpoint repeats the result
-                self._apply_control(seq, kind, body)
+                self._apply_control(seq, entry)
 
     def _apply_open(self, session: SessionRecord) -> None:
         self._add(session)
         if session.mode == EXCLUSIVE:
             self.absences.apply_exclusive_open()
-        if session.writes and session.name not in HOUSEKEEPING_SESSIONS:
+        if session.writes and not session.kind.is_housekeeping:
             exclusive = session.mode == EXCLUSIVE
             if exclusive and not self.params.get(evictions.EXCLUSIVE_CLIENT):
                 # Checkpoints have omitted the value so far, so a rebuilt core may have another one.
@@ -214,31 +241,28 @@ class LeaderCore:
         last_writer = self.params.get(evictions.EXCLUSIVE_CLIENT)
         return session.mode == EXCLUSIVE and last_writer == evictions.client_of(session.name)
 
-    def _apply_control(self, seq: int, kind: int, body: tuple[Any, ...]) -> None:
-        """Apply an entry to the control state. `dfs.volume.entries` lists the bodies."""
-        self.leases.apply(seq, kind, body)
-        if kind == entries.CLOSE and body[1:2] == (entries.EVICTED,):
-            self.params = evictions.with_eviction(self.params, *body[2])
+    def _apply_control(self, seq: int, entry: KnownEntry) -> None:
+        """Apply an entry to the control state."""
+        self.leases.apply(seq, entry)
+        if isinstance(entry, EvictionEntry):
+            self.params = evictions.with_eviction(self.params, entry.client, entry.sids)
             self.evicted = evictions.evicted_sessions(self.params)
-        elif kind == entries.CLOSE and body[1:2] == (entries.HOST_FENCED,):
-            self.params = host_fences.with_host_fence(self.params, host_fences.HostFence(*body[2]))
+        elif isinstance(entry, HostFenceEntry):
+            self.params = host_fences.with_host_fence(self.params, entry.fence)
             self.evicted = evictions.evicted_sessions(self.params)
-        elif kind == entries.CLOSE and body[1:2] == (entries.GRANTED,):
-            self.absences.apply_grants(seq, body[2])
-        elif kind == entries.CLOSE and body == entries.WATCH_BODY:
+        elif isinstance(entry, GrantsEntry):
+            self.absences.apply_grants(seq, entry.grants)
+        elif isinstance(entry, WatchEntry):
             self.params = {**self.params, WATCHED: True}
-        elif kind == entries.CLOSE and body[1:2] == (entries.FORMAT_SET,):
-            self.params = {**self.params, entries.FORMAT_6: body[entries.FORMAT_ALLOWED]}
-        elif kind == entries.CLOSE:
-            # The body is (sids,), or (sids, SUCCEEDED, successor).
-            self._close_sessions(body[0], *body[2:])
-        elif kind == entries.DELEGATION:
-            # The body is (epoch, holder of `/`[, closed session[, (sid, step, roots)]]). The
-            # session that gets the leases, if any, is the successor of the closed one.
-            self._close_sessions(body[2:3], body[3][0] if len(body) > 3 else body[1])
-        elif kind == entries.GENESIS:
-            self._set_gc_cycle(body[0].get("round", 0), body[0])
-            self.root = body[0].get("root", b"")
+        elif isinstance(entry, FormatEntry):
+            self.params = {**self.params, entries.FORMAT_6: entry.allowed}
+        elif isinstance(entry, CloseEntry):
+            self._close_sessions(entry.sids, entry.successor)
+        elif isinstance(entry, LeaseEntry):
+            self._close_sessions(closed_by(entry), entry.holder)
+        elif isinstance(entry, GenesisEntry):
+            self._set_gc_cycle(entry.params.get("round", 0), entry.params)
+            self.root = entry.params.get("root", b"")
 
     def _apply_data(self, parts: tuple[DataPart, ...]) -> None:
         seq = self.seq
@@ -458,17 +482,12 @@ class LeaderCore:
         return formed
 
     def _start_batch(
-        self,
-        formed: FormedBatch,
-        kind: int,
-        now: int,
-        body: tuple[Any, ...],
-        answers: Answers,
+        self, formed: FormedBatch, entry: KnownEntry, now: int, answers: Answers
     ) -> None:
         # Timestamps increase strictly along the journal, whatever the leaders' clocks do.
         self.stamp = max(now, self.stamp + 1)
-        formed.payload = entries.encode(kind, self.stamp, *body)
-        parts = body[0] if kind == entries.DATA else None
+        formed.payload = pack_entry(entry, stamp=self.stamp)
+        parts = entry.parts if isinstance(entry, DataEntry) else None
         self.batches_proposed += 1
         self._flight = InFlightBatch(formed.payload, answers, parts)
 
@@ -524,7 +543,7 @@ class LeaderCore:
                 formed.answers.append((request, (self.seq, results)))
         queue.extendleft(reversed(deferred))
         if parts:
-            self._start_batch(formed, entries.DATA, now, (tuple(parts),), answers)
+            self._start_batch(formed, DataEntry(tuple(parts)), now, answers)
 
     def _known_result(self, session: SessionRecord, request: Commit) -> Answer:
         """The recorded outcome of a resent request, or None if the journal lacks the request."""
@@ -627,10 +646,10 @@ class LeaderCore:
         planned = plan(self, request)
         if planned is None:
             formed.confirm.append(request)
-        elif planned.body is None:
+        elif planned.entry is None:
             formed.answers.append((request, planned.answer))
         else:
-            self._start_batch(formed, planned.kind, now, planned.body, [(request, planned.answer)])
+            self._start_batch(formed, planned.entry, now, [(request, planned.answer)])
 
     def conflicting_sessions(self, request: Open) -> tuple[SessionRecord, ...]:
         """The open sessions that block this open, except those that it succeeds."""

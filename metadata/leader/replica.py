@@ -24,11 +24,18 @@ from dfs.metadata.leader.core import LeaderCore
 from dfs.metadata.leader.deletion import client_sessions
 from dfs.metadata.leader.leases.support import SHARED_LEASES, ReplicaSupport
 from dfs.metadata.leader.term import LeaderTerm, OwnershipLost
-from dfs.metadata.leader.view.tail import ANSWER_BYTES, JournalTail, Numbered, kind_of
+from dfs.metadata.leader.view.tail import (
+    ANSWER_BYTES,
+    JournalTail,
+    Numbered,
+    checkpoint_in,
+    kind_of,
+)
 from dfs.metadata.leader.view.thin_feed import ThinFeed
 from dfs.rpc.latency import Latency
 from dfs.system.scheduling.future import ResultWaiter
 from dfs.volume import entries
+from dfs.volume.records.entry_types import CheckpointEntry
 
 log = logging.getLogger(__name__)
 
@@ -116,8 +123,8 @@ class VolumeReplica:
                 self.tail.append(seq, entry)
                 committing_holder = term.apply_entry(seq, entry)
             kind = kind_of(entry)
-            if kind == entries.CHECKPOINT:
-                self._checkpointed(entries.decode(entry))
+            if kind == entries.CHECKPOINT and (checkpoint := checkpoint_in(entry)):
+                self._checkpointed(checkpoint)
             elif kind != entries.DATA:  # such as an open or a close
                 self.control_entry_at = self._clock.monotonic()
         except DfsError as e:
@@ -135,8 +142,8 @@ class VolumeReplica:
         self.tail = JournalTail()
         self._wake_watchers()
 
-    def _checkpointed(self, checkpoint: entries.JournalEntry) -> None:
-        if (covered := checkpoint.body[0]) <= self._covered:
+    def _checkpointed(self, checkpoint: CheckpointEntry) -> None:
+        if (covered := checkpoint.covered) <= self._covered:
             return
         self._covered = covered
         self.retention.note(checkpoint)

@@ -25,8 +25,6 @@ from dfs.metadata.leader.checkpoints.checkpointer import Checkpointer
 from dfs.metadata.leader.clients import eviction
 from dfs.metadata.leader.clients.client_service import ClientService
 from dfs.metadata.leader.clients.exclusion import (
-    HOUSEKEEPING_SESSIONS,
-    YIELDING_SESSION,
     Excluded,
     in_use,
 )
@@ -59,9 +57,10 @@ from dfs.metadata.leader.sessions import EXCLUSIVE, READ_ONLY, Outcome, SessionR
 from dfs.metadata.leader.term import LeaderTerm, OwnershipLost
 from dfs.metadata.leader.view.watch_service import MAX_WATCH, WatchService
 from dfs.system.scheduling.future import ResultCallback
-from dfs.volume.entries import JOURNALED, OWNER_SEPARATOR, SAME
+from dfs.volume.entries import JOURNALED, SAME
 from dfs.volume.grants.evictions import FINAL_COMMITS, WRITERS_KNOWN_AFTER
 from dfs.volume.grants.sharing import EVERYTHING
+from dfs.volume.records.session_kinds import SessionKind
 from dfs.volume.validation import validate
 from dfs.wire.methods.intent_rpc import PermitReply
 from dfs.wire.methods.session_rpc import (
@@ -150,7 +149,7 @@ class VolumeService:
         replica = self.replica
         term = self.replica.current_term()
         deadline = self._clock.monotonic() + RECALL_WAIT
-        if request.name.startswith(YIELDING_SESSION) and request.mode != READ_ONLY:
+        if request.kind is SessionKind.YIELDING and request.mode != READ_ONLY:
             self._require_no_absent_owner(term)
         term.recall.touch(sid)
         while request.nonce not in self._closed_nonces:
@@ -226,13 +225,13 @@ class VolumeService:
         """
         rivals = term.core.conflicting_sessions(request)
         mode = request.mode
-        if rivals and request.name.startswith(YIELDING_SESSION):
+        if rivals and request.kind is SessionKind.YIELDING:
             raise in_use(self._name(term.core), mode, rivals[0], None)
         # The first responsive rival fails the open.
         for rival, heard_ago in () if force else self._responsive(term, rivals):
             await term.confirm_leadership()
             raise in_use(self._name(term.core), mode, rival, heard_ago)
-        is_housekeeping = request.name.partition(OWNER_SEPARATOR)[0] in HOUSEKEEPING_SESSIONS
+        is_housekeeping = request.kind.is_housekeeping
         for rival in rivals:
             if rival.mode != EXCLUSIVE or is_housekeeping:  # Any other writer keeps it out.
                 term.recall.expect_return(rival.sid)
@@ -251,7 +250,7 @@ class VolumeService:
             (session, timers.last_seen_ago(session.sid, now))
             for session in found
             if timers.idle_time(session.sid, now) <= SESSION_TIMEOUT
-            and session.name != YIELDING_SESSION
+            and session.kind is not SessionKind.YIELDING
         ]
 
     async def _close_for(
@@ -691,7 +690,7 @@ async def _succeed(term: LeaderTerm, sid: SessionId, old: bytes, request: Open) 
 
 def _barrier_timeout(session: SessionRecord) -> float:
     """The seconds for which a silent session may delay another site's update."""
-    return MOUNT_SILENCE if session.name.startswith("mount ") else SESSION_TIMEOUT
+    return MOUNT_SILENCE if session.kind is SessionKind.MOUNT else SESSION_TIMEOUT
 
 
 def _keep_lock_history(term: LeaderTerm, nonce: bytes) -> None:

@@ -16,6 +16,9 @@ from dfs.volume.entries import (
     REPORTS_ORPHANS,
     JournalParams,
 )
+from dfs.volume.grants.evictions import host_of
+from dfs.volume.records.entry_types import SessionFields, StoredControl
+from dfs.volume.records.session_kinds import SessionKind, session_kind
 from dfs.wire.geo_report import SESSION_NAME
 from dfs.wire.methods.session_rpc import LastCommit
 
@@ -58,12 +61,16 @@ class SessionRecord:
     commits: int = 0  # transactions that this leader has seen; only for monitoring
     owner: str | None = None  # a user's name, "" for an operator, or None if it was not recorded
     knows_format_6: bool | None = None  # only in this leader's memory; see `clients/format_gate.py`
+    kind: SessionKind = field(init=False)
+    host: str | None = field(init=False)  # None if the name identifies no process
 
     def __post_init__(self) -> None:
+        self.kind = session_kind(self.name)
         if _OWNER in self.name:
             self.name, _, self.owner = self.name.partition(_OWNER)
-        elif self.name == SESSION_NAME:  # COMPAT(0.3): see `owned_label`
+        elif self.kind is SessionKind.GEO_WORKER:  # COMPAT(0.3): see `owned_label`
             self.owner = ""
+        self.host = host_of(self.name)
 
     def has_label(self, label: str) -> bool:
         """Whether the label has this session's name, which `owned_label` may have shortened."""
@@ -100,7 +107,7 @@ class SessionRecord:
         known = [*old.predecessors.items(), (old.nonce, old.outcome)]
         self.predecessors = dict([*self.predecessors.items(), *known][-MAX_PREDECESSORS:])
 
-    def encode(self) -> tuple[object, ...]:
+    def encode(self) -> SessionFields:
         """As a codec value, in the order of the constructor."""
         label = self.name if self.owner is None else owned_label(self.name, self.owner)
         return (self.sid, self.mode, self.nonce, label, self.no, self.seq, self.results)
@@ -126,15 +133,15 @@ class ControlState:
         self.holder = holder
         self.tree_bytes = tree_bytes
 
-    def encode(self) -> tuple[object, ...]:
-        """As a codec value: (version, params, sessions, epoch, holder, tree_bytes)."""
-        return (
-            CONTROL_VERSION,
-            self.params,
-            tuple(session.encode() for session in self.sessions),
-            self.epoch,
-            self.holder,
-            self.tree_bytes,
+    def encode(self) -> StoredControl:
+        """As a codec value."""
+        return StoredControl(
+            version=CONTROL_VERSION,
+            params=self.params,
+            sessions=tuple(session.encode() for session in self.sessions),
+            epoch=self.epoch,
+            holder=self.holder,
+            tree_bytes=self.tree_bytes,
         )
 
     @classmethod
@@ -142,8 +149,9 @@ class ControlState:
         """Parse; raises `Corrupt` for anything that is not of this version."""
         if not isinstance(value, tuple) or len(value) != 6 or value[0] != CONTROL_VERSION:
             raise Corrupt(f"control state is not of version {CONTROL_VERSION}: {str(value)[:40]}")
-        _, params, sessions, epoch, holder, tree_bytes = value
+        stored = StoredControl._make(value)
         try:
-            return cls(params, [SessionRecord(*s) for s in sessions], epoch, holder, tree_bytes)
+            sessions = [SessionRecord(*fields) for fields in stored.sessions]
+            return cls(stored.params, sessions, stored.epoch, stored.holder, stored.tree_bytes)
         except TypeError as e:
             raise Corrupt(f"malformed control state: {e}") from e

@@ -13,7 +13,8 @@ from dfs.metadata.leader.deletion import deleted
 from dfs.metadata.leader.replica import READ_BYTES, VolumeReplica
 from dfs.metadata.leader.term import OwnershipLost
 from dfs.rpc.blobs import BlobClient
-from dfs.volume import effects, entries, items
+from dfs.volume import effects, items
+from dfs.volume.records.entry_types import effects_in, unpack_entry
 from dfs.volume.trees import tree
 from dfs.volume.trees.node import Missing
 from dfs.volume.trees.nodecache import NodeCache
@@ -85,7 +86,7 @@ class UsageReader:
                 if known.seq < replica.journal.base:  # `core` no longer follows the journal
                     raise OwnershipLost(f"volume {replica.volume.hex()} has another leader")
                 for seq, entry in replica.journal.entries(known.seq, READ_BYTES):
-                    effects.apply(known, effects.of_entry(entries.decode(entry)))
+                    effects.apply(known, effects_in(unpack_entry(entry)))
                     known.seq = seq
                 await trio.lowlevel.checkpoint()
             else:

@@ -43,6 +43,7 @@ from dfs.rpc import calls
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.system.scheduling.beat import round_to_beat
 from dfs.volume import entries
+from dfs.volume.records.entry_types import ConfigEntry, pack_entry, pack_genesis, unpack_genesis
 from dfs.wire.methods import map_rpc
 from dfs.wire.reports.node_status import MapJournalStatus
 
@@ -63,7 +64,7 @@ def genesis_of(first: ClusterMap) -> bytes:
     """The genesis entry of the map journal: a pure function of the map of epoch 1."""
     if first.epoch != 1:
         raise InvalidArgument("the map journal begins with the map of epoch 1")
-    return entries.encode(entries.GENESIS, 0, {"map": first.encode()}, 1, first.voters)
+    return pack_genesis({"map": first.encode()}, first.voters, stamp=0)
 
 
 def encode_entry(stamp: int, note: str, data: bytes) -> bytes:
@@ -77,7 +78,7 @@ def decode_entry(payload: bytes) -> tuple[int, str, ClusterMap] | None:
     if config is not None:
         if config[0] != entries.GENESIS:
             return None
-        params = entries.decode(payload).body[0]
+        params = unpack_genesis(payload).params
         return 0, "the cluster was made", ClusterMap.decode(params["map"])
     kind, stamp, note, data = unpack(payload)
     if kind != _KIND:
@@ -271,9 +272,8 @@ class MapService:
         newest = self.newest
         if newest is None or set(journal.members) == set(newest.voters):
             return
-        entry = entries.encode(
-            entries.CONFIG, self._env.clock.time_ns(), journal.config_version + 1, newest.voters
-        )
+        config = ConfigEntry(version=journal.config_version + 1, members=newest.voters)
+        entry = pack_entry(config, stamp=self._env.clock.time_ns())
         await journal.propose(entry, ATTEMPT_TIMEOUT)
 
     # ----------------------------------------------------------------------------------- proposing

@@ -28,7 +28,7 @@ from dfs.metadata.journal.records import JournalBase
 from dfs.metadata.maps import lineage
 from dfs.metadata.maps.agreement import encode_entry
 from dfs.rpc.mapkeeper import MapKeeper
-from dfs.volume import entries
+from dfs.volume.records.entry_types import ConfigEntry, pack_entry, pack_genesis
 from dfs.wire.message_format import WireTuple
 
 log = logging.getLogger(__name__)
@@ -88,7 +88,8 @@ class ForcedRecoverySteps:
         if self.rule_stranded(current, journal):  # that entry may have changed the members
             stamp = self._env.clock.time_ns()
             version = journal.config_version + 1
-            journal.force_entry(entries.encode(entries.CONFIG, stamp, version, (self._number,)))
+            alone = ConfigEntry(version=version, members=(self._number,))
+            journal.force_entry(pack_entry(alone, stamp=stamp))
             log.warning(
                 "recovery: volume %s continues from entry %d", journal.volume.hex(), journal.chosen
             )
@@ -99,7 +100,7 @@ class ForcedRecoverySteps:
         Its base lies beyond every entry of the old journal, so a survivor that has the old one
         takes the new one as a snapshot.
         """
-        genesis = entries.encode(entries.GENESIS, 0, {}, 1, current.voters)
+        genesis = pack_genesis({}, current.voters, stamp=0)
         journal = journals.begin(MAP_JOURNAL, genesis)
         if journal.chosen <= current.epoch:
             base = JournalBase(

@@ -10,7 +10,7 @@ import time
 from dfs.compat import tree_diff
 from dfs.volume import effects as fx
 from dfs.volume import entries, items
-from dfs.volume.effects import of_entry
+from dfs.volume.records.entry_types import effects_in, unpack_entry
 from dfs.volume.trees import tree
 from dfs.volume.trees.checkpoint import build_checkpoint
 from dfs.volume.trees.node import Missing
@@ -179,7 +179,7 @@ def main():
         len(found),
         f"{(clock() - t) / pages * 1e6:.0f} us/page",
     )
-    effects = [e for entry in journal for e in of_entry(entries.decode(entry))]
+    effects = [e for entry in journal for e in effects_in(unpack_entry(entry))]
     t = clock()
     _, made = build_checkpoint(cache.get, root3, SALT, effects)
     report("fold 20k creations", clock() - t, len(journal), f"{len(made)} new nodes")

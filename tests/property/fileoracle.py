@@ -10,7 +10,8 @@ from itertools import pairwise
 
 from dfs.base.codec import Buffer
 from dfs.volume import effects as fx
-from dfs.volume import entries, extents, items
+from dfs.volume import extents, items
+from dfs.volume.records.entry_types import effects_in, unpack_entry
 from tests.unit.client.support import VOLUME
 
 
@@ -181,7 +182,7 @@ class Disk:
         """Apply the entries that were committed since the last call."""
         log = self.leader.volumes[VOLUME].log
         for data in log[self.seq :]:
-            fx.apply(self, fx.of_entry(entries.decode(data)))
+            fx.apply(self, effects_in(unpack_entry(data)))
         self.seq = len(log)
 
     def content(self, ino: int) -> bytes | None:

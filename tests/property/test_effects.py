@@ -7,6 +7,7 @@ from dfs.base.codec import pack, unpack
 from dfs.volume import effects as fx
 from dfs.volume import entries
 from dfs.volume.overlay import Overlay
+from dfs.volume.records.entry_types import effects_in, typed_entry, unpack_entry
 from dfs.volume.trees.checkpoint import build_checkpoint
 from dfs.volume.trees.tree import build
 from dfs.volume.view import NodeCache, View
@@ -44,9 +45,9 @@ def test_the_effects_of_an_entry_are_those_of_all_its_sessions():
     first, second = (fx.DELETE, b"a" * 9), (fx.DELETE, b"b" * 9)
     parts = ((7, 1, (True,), (first,)), (8, 3, (True, False), (second, first)))
     decoded = entries.decode(entries.encode(entries.DATA, 1, parts))
-    assert fx.of_entry(decoded) == (first, second, first)
-    assert fx.of_entry(entries.decode(entries.encode(entries.DATA, 1, ()))) == ()
-    assert fx.of_entry(entries.decode(entries.encode(entries.CLOSE, 1, (5,)))) == ()
+    assert effects_in(typed_entry(decoded)) == (first, second, first)
+    assert effects_in(unpack_entry(entries.encode(entries.DATA, 1, ()))) == ()
+    assert effects_in(unpack_entry(entries.encode(entries.CLOSE, 1, (5,)))) == ()
 
 
 @given(st.lists(batch, max_size=6))

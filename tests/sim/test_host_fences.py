@@ -17,6 +17,7 @@ from dfs.client.session.session import open_session
 from dfs.errors import FsError, InUse, leaves
 from dfs.volume.grants.evictions import eviction_behind, host_of
 from dfs.volume.grants.host_fences import fence_covers, session_host
+from dfs.volume.records.session_kinds import WorkerName
 from tests.sim.client_scene import name_on, play, simulated
 from tests.sim.eviction_stories import (
     FAULTS,
@@ -174,10 +175,16 @@ def test_an_exclusive_mount_does_not_return_after_another_writer(host, mode):
 
 
 @pytest.mark.parametrize(
-    ("mode", "name"), [("ro", "a reader"), ("rwx", "erasure conversion"), ("rw", "the collector")]
+    ("mode", "name"),
+    [("ro", "a reader"), ("rwx", WorkerName.YIELDING), ("rw", WorkerName.COLLECTOR)],
 )
 def test_an_exclusive_mount_returns_after_clients_that_change_no_content(mode, name):
     assert displace(mode, name) == ""
+
+
+@pytest.mark.parametrize("name", ["the collector", "erasure conversion"])
+def test_an_exclusive_mount_does_not_return_after_a_program_that_is_named_like_a_worker(name):
+    assert "another client has opened volume v for writing" in displace("rw", name)
 
 
 @simulated

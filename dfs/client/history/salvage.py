@@ -26,8 +26,7 @@ from dfs.client.snapshots import check_there, list_found
 from dfs.client.states import State
 from dfs.errors import Corrupt, FsError, InUse, NotFound
 from dfs.system.scratch import Scratch, ScratchSet
-from dfs.volume import effects, entries, items
-from dfs.volume.effects import of_entry
+from dfs.volume import effects, items
 from dfs.volume.extents import decode
 from dfs.volume.fsck.check import VolumeChecker, check
 from dfs.volume.fsck.inode_names import InodeNames
@@ -44,6 +43,13 @@ from dfs.volume.fsck.salvage import (
     without,
 )
 from dfs.volume.overlay import Item, Overlay
+from dfs.volume.records.entry_types import (
+    CheckpointEntry,
+    SessionEntry,
+    TypedEntry,
+    effects_in,
+    typed_entry,
+)
 from dfs.volume.trees import tree
 from dfs.volume.trees.checkpoint import build_checkpoint
 from dfs.volume.trees.node import ID_SIZE, Missing, TreeNode
@@ -328,15 +334,16 @@ class _Job:
         """Read the remaining journal entries and the checkpoints that they name."""
         floor, backlog = await read_backlog(self._session)
         checkpoints: list[State] = []
-        for seq, entry in backlog:
-            if entry.kind == entries.CHECKPOINT:
-                checkpoints.append(State(entry.body[0], entry.stamp, entry.body[1]))
-                if entries.rolls_back(entry, seq):  # earlier entries no longer apply
-                    floor = entry.body[0]
-        done = [(seq, of_entry(entry)) for seq, entry in backlog if seq > floor]
-        opened = {
-            entry.body[0] for seq, entry in backlog if seq > floor and entry.kind == entries.SESSION
-        }
+        typed: list[tuple[int, TypedEntry]] = []
+        for seq, stored in backlog:
+            entry = typed_entry(stored)
+            typed.append((seq, entry))
+            if isinstance(entry, CheckpointEntry):
+                checkpoints.append(State(entry.covered, stored.stamp, entry.root))
+                if entry.rolls_back(seq):  # earlier entries no longer apply
+                    floor = entry.covered
+        done = [(seq, effects_in(entry)) for seq, entry in typed if seq > floor]
+        opened = {e.sid for seq, e in typed if seq > floor and isinstance(e, SessionEntry)}
         return JournalEffects(floor, done, opened), checkpoints
 
     async def _listed(self) -> list[State]:

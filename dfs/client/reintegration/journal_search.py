@@ -6,8 +6,8 @@ from typing import NamedTuple
 from dfs.client.session.recovery import LastCommit
 from dfs.client.session.router import ATTEMPT_TIMEOUT, VolumeRouter
 from dfs.client.session.session import Session
-from dfs.volume import entries
 from dfs.volume.effects import Effect
+from dfs.volume.records.entry_types import parts_in, unpack_entry
 from dfs.wire.methods import session_rpc, watch_rpc
 
 NO_COMMIT = session_rpc.LastCommit(no=0, seq=0, verdicts=())
@@ -50,9 +50,8 @@ async def read_commits(session: Session, router: VolumeRouter, since: int) -> Re
             since = reply.reset.covered
             found = RecentCommits(since, [])
         for since, data in reply.entries:
-            entry = entries.decode(data)
-            if entry.kind == entries.DATA:
-                found.commits.extend(JournaledCommit(since, *part) for part in entry.body[0])
+            parts = parts_in(unpack_entry(data))
+            found.commits.extend(JournaledCommit(since, *part) for part in parts)
     return found
 
 

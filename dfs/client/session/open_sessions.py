@@ -2,6 +2,13 @@
 
 from dfs.base.ids import SessionId
 from dfs.volume import entries
+from dfs.volume.records.entry_types import (
+    CheckpointEntry,
+    GenesisEntry,
+    SessionEntry,
+    TypedEntry,
+    closed_by,
+)
 
 
 class OpenSessions:
@@ -25,31 +32,29 @@ class OpenSessions:
         self._placeholders.clear()
         self._known = False
 
-    def note(self, entry: entries.JournalEntry) -> None:
+    def note(self, entry: TypedEntry) -> None:
         """Process the next journal entry."""
-        kind, _, body = entry
-        if kind == entries.SESSION:
-            sid, mode, nonce, *_ = body
-            self._add(sid, mode, nonce)
-        elif ended := entries.closed(entry):
+        if isinstance(entry, SessionEntry):
+            self._add(entry)
+        elif ended := closed_by(entry):
             self._writers.difference_update(ended)
             self._reporters.difference_update(ended)
             self._placeholders.difference_update(ended)
-        elif kind == entries.GENESIS:
+        elif isinstance(entry, GenesisEntry):
             self._known = True
-        elif kind == entries.CHECKPOINT and not self._known:
-            # The leader's control state: (version, params, ((sid, mode, nonce, ...), ...), ...)
-            for sid, mode, nonce, *_ in body[2][2]:
-                self._add(sid, mode, nonce)
+        elif isinstance(entry, CheckpointEntry) and not self._known:
+            for session in entry.read_control().open_sessions():
+                self._add(session)
             self._known = True
 
-    def _add(self, sid: SessionId, mode: str, nonce: bytes) -> None:
+    def _add(self, session: SessionEntry) -> None:
+        sid = session.sid
         if sid & entries.PLACEHOLDER_BIT:
             self._placeholders.add(sid)
             return
-        if mode != "ro":
+        if session.mode != "ro":
             self._writers.add(sid)
-        if nonce.startswith(entries.REPORTS_ORPHANS):
+        if session.nonce.startswith(entries.REPORTS_ORPHANS):
             self._reporters.add(sid)
 
     @property

@@ -57,6 +57,7 @@ from dfs.rpc.flow.slow_requests import slow_requests_of
 from dfs.system.scheduling.future import SyncCallback
 from dfs.volume.items import inode_key
 from dfs.volume.localtxn import LocalTxn
+from dfs.volume.records.session_kinds import name_to_send
 from dfs.volume.trees.tree import Missing
 from dfs.volume.view import NodeCache, Txn, View
 
@@ -116,6 +117,7 @@ class Session(OldSessionNames):
         `succession` names the sessions of a dead process that this one replaces.
         An infinite `deadline` makes the session *hard*: it waits out outages.
         """
+        name = name_to_send(name)
         state = SessionState(cluster, volume, mode, deadline, succession or SessionRecovery(), name)
         self._state = state
         self._inodes = InodeAllocator(state)

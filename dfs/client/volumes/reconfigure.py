@@ -15,6 +15,7 @@ from dfs.client.volumes.usage import change_limits
 from dfs.errors import InvalidArgument
 from dfs.volume.history_budget import BUDGET
 from dfs.volume.parameters import PARAMETERS, parse_params
+from dfs.volume.records.session_kinds import RECONFIGURATION_PROGRAM
 from dfs.volume.retention import MINIMUM
 
 # Takes the number of bytes to convert, and yields a function that is called with each step.
@@ -58,7 +59,7 @@ async def change_volume(
                 cluster,
                 name,
                 timeout=timeout,
-                user="dfs volume set",
+                user=RECONFIGURATION_PROGRAM,
                 watch=False,
                 chunks=chunks,
                 image=True,

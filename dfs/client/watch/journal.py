@@ -13,8 +13,18 @@ from dfs.client.session.requests.sessionless import ask_until_answered
 from dfs.client.session.router import VolumeRouter
 from dfs.client.watch.cursor import WatchCursor
 from dfs.errors import DfsError, Forbidden, FsError, NotFound
-from dfs.volume import effects, entries
+from dfs.volume import entries
 from dfs.volume.effects import Effect
+from dfs.volume.records.entry_types import (
+    CheckpointEntry,
+    GenesisEntry,
+    SessionEntry,
+    TypedEntry,
+    closed_by,
+    effects_in,
+    typed_entry,
+    unpack_entry,
+)
 from dfs.volume.trees import tree
 from dfs.volume.view import Missing, NodeCache, View
 from dfs.wire.methods import watch_rpc
@@ -93,14 +103,12 @@ class JournalReader:
             if not received:
                 raise JournalGap
             for _, data in received:
-                entry = entries.decode(data)
+                entry = unpack_entry(data)
                 self._note_sessions(entry)
-                if entry.kind == entries.GENESIS:
-                    start = 0, entry.body[entries.GENESIS_PARAMS].get("root", b"")
-                elif entry.kind == entries.CHECKPOINT:
-                    covered, root = entry.body[:2]
-                    if reply.base <= covered <= target:
-                        start = covered, root
+                if isinstance(entry, GenesisEntry):
+                    start = 0, entry.params.get("root", b"")
+                elif isinstance(entry, CheckpointEntry) and reply.base <= entry.covered <= target:
+                    start = entry.covered, entry.root
             seq, _ = received[-1]
         return start
 
@@ -115,9 +123,10 @@ class JournalReader:
             if not self.backlog:
                 raise JournalGap
             seq = self.view.seq + 1
-            entry = entries.decode(self.backlog.popleft())
-            await self.apply(seq, effects.of_entry(entry))
-            self.finish(seq, entry)
+            stored = entries.decode(self.backlog.popleft())
+            entry = typed_entry(stored)
+            await self.apply(seq, effects_in(entry))
+            self.finish(seq, entry, stamp=stored.stamp)
 
     async def receive(self, wait: float) -> bool:
         """Fill the empty `backlog`, and return whether it reaches the end of the journal."""
@@ -131,26 +140,22 @@ class JournalReader:
         """Apply effects of the next entry, `seq`, to the view."""
         await self.read(partial(self.view.apply_effects, seq, wanted))
 
-    def finish(self, seq: int, entry: entries.JournalEntry) -> None:
+    def finish(self, seq: int, entry: TypedEntry, *, stamp: int) -> None:
         """Advance past the entry `seq`, whose effects were applied."""
         self.view.apply_effects(seq, ())
-        self.stamp = entry.stamp
-        if entries.rolls_back(entry, seq):
-            self.view.reset(entry.body[entries.CHECKPOINT_ROOT], seq)
-        elif entry.kind == entries.CHECKPOINT:
-            covered, root = entry.body[:2]
-            self.view.rebase(root, covered)
+        self.stamp = stamp
+        if isinstance(entry, CheckpointEntry):
+            self.view.apply_checkpoint(seq, entry)
         self._note_sessions(entry)
-        for sid in entries.closed(entry):
+        for sid in closed_by(entry):
             self.labels.pop(sid, None)
 
-    def _note_sessions(self, entry: entries.JournalEntry) -> None:
-        if entry.kind == entries.SESSION:
-            self.labels[entry.body[entries.SESSION_SID]] = entry.body[entries.SESSION_NAME]
-        elif entry.kind == entries.CHECKPOINT:
-            control = entry.body[entries.CHECKPOINT_CONTROL]
-            for session in control[entries.CONTROL_SESSIONS]:
-                self.labels[session[entries.SESSION_SID]] = session[entries.SESSION_NAME]
+    def _note_sessions(self, entry: TypedEntry) -> None:
+        if isinstance(entry, SessionEntry):
+            self.labels[entry.sid] = entry.label
+        elif isinstance(entry, CheckpointEntry):
+            for session in entry.read_control().open_sessions():
+                self.labels[session.sid] = session.label
 
     async def read(self, op: Callable[[], T], keys: Sequence[bytes] = ()) -> T:
         """Run a function that reads the view, fetching the tree nodes that it or `keys` need."""

@@ -36,6 +36,7 @@ from dfs.client.watch.tree_state import NameHints, WatchedTree
 from dfs.errors import InvalidArgument
 from dfs.volume import entries
 from dfs.volume.overlay import Overlay
+from dfs.volume.records.entry_types import CheckpointEntry, parts_in, typed_entry
 from dfs.volume.watching import MAX_CURSOR_LAG
 from dfs.wire.geo_report import SESSION_NAME
 
@@ -160,22 +161,23 @@ class _PathWatch:
         reader = self._reader
         while reader.backlog:
             seq = reader.view.seq + 1
-            entry = entries.decode(reader.backlog.popleft())
-            if entries.rolls_back(entry, seq):
+            stored = entries.decode(reader.backlog.popleft())
+            entry = typed_entry(stored)
+            if isinstance(entry, CheckpointEntry) and entry.rolls_back(seq):
                 raise JournalGap
             resumed = self._resumed
             number = 0
             delivered = resumed.delivered if resumed is not None and resumed.seq == seq else 0
-            for sid, _, _, effects in entry.body[0] if entry.kind == entries.DATA else ():
+            for sid, _, _, effects in parts_in(entry):
                 changes = commit_changes(reader, self._hints, self._path, effects)
                 async with aclosing(changes):
                     async for change in changes:
                         if (number := number + 1) > delivered:
-                            cursor = str(WatchCursor(seq, entry.stamp, number))
-                            yield self._event(change, cursor, entry.stamp, reader.labels.get(sid))
+                            cursor = str(WatchCursor(seq, stored.stamp, number))
+                            yield self._event(change, cursor, stored.stamp, reader.labels.get(sid))
                 await reader.apply(seq, effects)
-            reader.finish(seq, entry)
-            self._known_until = entry.stamp
+            reader.finish(seq, entry, stamp=stored.stamp)
+            self._known_until = stored.stamp
             await trio.lowlevel.checkpoint()
 
     async def _tree(self) -> WatchedTree:

@@ -39,6 +39,7 @@ from dfs.testing.client.fake_volume import F_ANSWER, F_MODE, F_NO, FakeVolume, c
 from dfs.volume import effects as fx
 from dfs.volume import entries
 from dfs.volume.conflict_window import ConflictWindow
+from dfs.volume.records.entry_types import effects_in, unpack_entry
 from dfs.volume.trees import tree
 from dfs.volume.validation import validate
 from dfs.wire.methods.session_rpc import CommitRequest
@@ -157,7 +158,7 @@ class FakeLeader:
         upto = v.seq if upto is None else upto
         state = _Folding(self.blobs.stored, v.root)
         for data in v.log[v.covered : upto]:
-            fx.apply(state, fx.of_entry(entries.decode(data)))
+            fx.apply(state, effects_in(unpack_entry(data)))
         salt = v.params["salt"]
         v.root, nodes = tree.apply(state.node, v.root, sorted(state.edits.items()), salt)
         self.blobs.stored.update(nodes)

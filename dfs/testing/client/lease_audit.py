@@ -12,14 +12,14 @@ from unittest import mock
 
 from dfs.base.ids import ROOT_INO
 from dfs.metadata.leader.replica import VolumeReplica
-from dfs.volume import effects, entries, items
+from dfs.volume import effects, items
 from dfs.volume.effects import OP
 from dfs.volume.fsck.check import check
 from dfs.volume.grants.leases import LeaseStep, LeaseTable
+from dfs.volume.records.entry_types import DataEntry, SubtreeLeaseEntry, unpack_entry
 
 CHECK_EVERY = 16  # entries; a broken state stays broken
 _INO_SIZE = 8  # A key begins with the inode number. The next byte is the kind of the item.
-_SUBTREE_CHANGE = 3  # the optional last field of a DELEGATION entry
 
 Journals = dict[bytes, dict[int, bytes]]  # volume -> sequence number -> entry
 
@@ -63,17 +63,15 @@ class JournalAudit:
 
     def violations(self, journal: Mapping[int, bytes], salt: bytes) -> Iterator[str]:
         for seq in range(2, max(journal) + 1):
-            kind, _, body = entries.decode(journal[seq])
-            if kind == entries.DATA:
-                for sid, _, _, changes in body[0]:
+            entry = unpack_entry(journal[seq])
+            if isinstance(entry, DataEntry):
+                for sid, _, _, changes in entry.parts:
                     yield from self._apply(seq, sid, changes)
             else:
-                self.table.apply(seq, kind, body)
+                self.table.apply(seq, entry)
                 self.most_writers = max(self.most_writers, len(self.table.writers))
-                if kind == entries.DELEGATION and len(body) > _SUBTREE_CHANGE:
-                    _sid, step, *_ = body[_SUBTREE_CHANGE]
-                    if step == LeaseStep.READ:
-                        self.read_grants += 1
+                if isinstance(entry, SubtreeLeaseEntry) and entry.step == LeaseStep.READ:
+                    self.read_grants += 1
             if self.table.partitioned:
                 yield from self._overlaps(seq)
             if self.items and (seq % CHECK_EVERY == 0 or seq == max(journal)):

@@ -28,6 +28,12 @@ from dfs.testing.leader.journal_model import ModelState
 from dfs.volume import effects, entries, items
 from dfs.volume.effects import Effect
 from dfs.volume.localtxn import LocalTxn
+from dfs.volume.records.entry_types import (
+    CheckpointEntry,
+    MarkEntry,
+    effects_in,
+    unpack_entry,
+)
 from dfs.volume.trees import tree
 from dfs.volume.trees.checkpoint import build_checkpoint
 from dfs.volume.trees.node import Missing, decode
@@ -95,7 +101,7 @@ class SweepVolume:
         """Act as a `TreeBuilder` that is sometimes slow."""
         cluster = self.leaders.cluster
         nodes = NodeCache()
-        wanted = [e for entry in data for e in effects.of_entry(entries.decode(entry))]
+        wanted = [e for entry in data for e in effects_in(unpack_entry(entry))]
         while True:
             try:
                 root, made = build_checkpoint(nodes.get, root, salt, wanted, NODE)
@@ -139,13 +145,13 @@ class SweepVolume:
         self.log.append(entry)
         seq = len(self.log)
         answers = self.core.apply_entry(seq, entry)
-        decoded = entries.decode(entry)
-        if decoded.kind == entries.CHECKPOINT:
+        decoded = unpack_entry(entry)
+        if isinstance(decoded, CheckpointEntry):
             self.checkpoint_at = self.leaders.loop.now
-        if entries.rolls_back(decoded, seq):
+        if isinstance(decoded, CheckpointEntry) and decoded.rolls_back(seq):
             self.state = ModelState(self.leaders.holds(self.core.root))
         else:
-            effects.apply(self.state, effects.of_entry(decoded))
+            effects.apply(self.state, effects_in(decoded))
         return answers
 
     def take_over(self) -> None:
@@ -401,7 +407,8 @@ class SweepSession:
             except Missing as e:
                 await self._fetch(e)
             else:
-                self._gc_cycle = max(self._gc_cycle, entries.marked(entries.decode(entry)))
+                if isinstance(mark := unpack_entry(entry), MarkEntry):
+                    self._gc_cycle = max(self._gc_cycle, mark.cycle)
 
     async def _fetch(self, missing: Missing) -> None:
         """Fetch tree nodes, or switch to the newest tree if they were collected."""

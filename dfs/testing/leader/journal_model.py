@@ -38,6 +38,7 @@ from dfs.volume.items import (
     group,
     inode_key,
 )
+from dfs.volume.records.entry_types import closed_by, typed_entry
 
 
 class Violation(Exception):
@@ -308,7 +309,7 @@ class JournalModel:
             if nonce in self.nonces:
                 raise Violation("one open made two sessions")
             self.nonces[nonce] = sid
-        elif ended := entries.closed(entry):
+        elif ended := closed_by(typed_entry(entry)):
             self.nonces = {n: sid for n, sid in self.nonces.items() if sid not in ended}
         elif kind == entries.CHECKPOINT:
             covered, *_ = body

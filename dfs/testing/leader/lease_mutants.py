@@ -7,7 +7,7 @@ from dfs.errors import DfsError
 from dfs.metadata.leader.commit.requests import Commit, Open, Request
 from dfs.metadata.leader.core import LeaderCore
 from dfs.metadata.leader.leases.write_lease import Delegated, LeaseTimers
-from dfs.volume import entries
+from dfs.volume.records.entry_types import CloseEntry, KnownEntry, TypedEntry, VolumeLeaseEntry
 
 MUTANTS = {
     "no_epoch": "a commit of the holder is accepted whatever its epoch",
@@ -37,18 +37,18 @@ class _NoEpoch(LeaderCore):
 
 
 class _EpochKept(LeaderCore):
-    def _start_batch(self, formed: Any, kind: int, now: int, body: Any, answers: Any) -> None:
-        if kind == entries.DELEGATION and body[1:] == (0,):
-            body = (self.epoch, 0)
-        super()._start_batch(formed, kind, now, body, answers)
+    def _start_batch(self, formed: Any, entry: KnownEntry, now: int, answers: Any) -> None:
+        if isinstance(entry, VolumeLeaseEntry) and not (entry.holder or entry.closed):
+            entry = entry._replace(epoch=self.epoch)
+        super()._start_batch(formed, entry, now, answers)
 
 
 class _SurvivesClose(LeaderCore):
-    def _apply(self, seq: int, kind: int, stamp: int, body: tuple[Any, ...]) -> None:
+    def _apply(self, seq: int, stamp: int, entry: TypedEntry) -> None:
         epoch = self.epoch
         holder = self.holder
-        super()._apply(seq, kind, stamp, body)
-        if kind == entries.CLOSE:
+        super()._apply(seq, stamp, entry)
+        if isinstance(entry, CloseEntry):
             self.leases.restore(seq, {}, epoch, holder)
 
 

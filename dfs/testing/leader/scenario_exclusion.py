@@ -21,6 +21,7 @@ from dfs.testing.leader.journal_model import Violation, judged
 from dfs.testing.leader.scenario_delegation import LEASE, LeaseWorld, ModelLeaseHolder
 from dfs.testing.leader.scenario_home import ModelReplica
 from dfs.volume import entries
+from dfs.volume.records.entry_types import closed_by, typed_entry
 
 NAME = "exclusion"
 STEPS = 4000
@@ -105,7 +106,7 @@ class ExclusionWorld(LeaseWorld):
             if EXCLUSIVE in modes and len(modes) > 1:
                 raise Violation("an exclusive session is not the only one that writes")
             self.counts["exclusive"] += mode == EXCLUSIVE
-        for sid in entries.closed(entry):
+        for sid in closed_by(typed_entry(entry)):
             self.modes.pop(sid, None)
             if sid in self.way and sid not in self.dead:
                 self.made_way(sid)

@@ -49,6 +49,7 @@ from dfs.testing.simulator.network import SimNetwork
 from dfs.testing.simulator.seeded import run_judged
 from dfs.volume import effects, entries, items
 from dfs.volume.overlay import Overlay
+from dfs.volume.records.entry_types import effects_in, unpack_entry
 from dfs.volume.view import Txn
 from dfs.wire.method import by_name
 
@@ -218,7 +219,7 @@ class VolumeWriters:
         volume = Overlay(lambda _key: None)
         has = dict[int, int]()
         for seq in sorted(chosen):
-            if done := effects.of_entry(entries.decode(chosen[seq])):
+            if done := effects_in(unpack_entry(chosen[seq])):
                 effects.apply(volume, done)
                 state = {key: value for key, (_, value) in volume.items.items() if value}
                 sid, number = name = _name(state)

@@ -16,6 +16,7 @@ from dfs.testing.leader.scenario_exclusion import ExclusionWorld
 from dfs.testing.leader.scenario_home import ModelReplica
 from dfs.volume import entries
 from dfs.volume.conflict_window import ConflictWindow
+from dfs.volume.records.entry_types import CheckpointEntry
 
 NAME = "rollback"
 STEPS = 4000
@@ -32,8 +33,9 @@ class _Broken(LeaderCore):
     def _form_control(self, request: Request, now: int, formed: Any) -> None:
         session = self.sessions.get(request.sid) if isinstance(request, Rollback) else None
         if isinstance(request, Rollback) and session is not None and self._may(session.mode):
-            body = (self.seq, request.root, self.control_state(0, timeline=self.seq + 1))
-            self._start_batch(formed, entries.CHECKPOINT, now, body, [(request, ())])
+            control = self.control_state(0, timeline=self.seq + 1)
+            entry = CheckpointEntry(self.seq, root=request.root, control=control)
+            self._start_batch(formed, entry, now, [(request, ())])
         else:
             super()._form_control(request, now, formed)
 

@@ -12,9 +12,9 @@ from dfs.metadata.leader.commit.requests import Mark
 from dfs.metadata.leader.core import LeaderCore
 from dfs.testing.leader.journal_model import Op, judged
 from dfs.testing.leader.scenario_home import LeaderWorld, ModelClient, ModelReplica
-from dfs.volume import entries
 from dfs.volume.conflict_window import ConflictWindow
 from dfs.volume.items import ROUND_KEY
+from dfs.volume.records.entry_types import MarkEntry, unpack_entry
 
 NAME = "rounds"
 STEPS = 2500
@@ -63,7 +63,8 @@ class GcCycleWorld(LeaderWorld):
     def choose(self, payload: bytes) -> None:
         """If the chosen entry is a MARK, change the model's GC cycle."""
         super().choose(payload)
-        number = entries.marked(entries.decode(payload))
+        entry = unpack_entry(payload)
+        number = entry.cycle if isinstance(entry, MarkEntry) else -1
         if number >= 0:
             self.counts["rounds"] += 1
             self.ledger.states[-1] = {**self.ledger.states[-1], ROUND_KEY: pack((1, number))}

@@ -22,6 +22,7 @@ from dfs.testing.leader.scenario_delegation import ModelLeaseHolder
 from dfs.testing.leader.scenario_exclusion import ExclusionWorld
 from dfs.testing.leader.scenario_home import ModelClient, ModelReplica
 from dfs.volume import entries
+from dfs.volume.records.entry_types import KnownEntry, VolumeLeaseEntry, closed_by, typed_entry
 from dfs.wire.methods.session_rpc import LastCommit
 
 # Fields of a DELEGATION entry: the new lease holder, and optionally the session that it closes.
@@ -55,12 +56,10 @@ class _PastWriters(LeaderCore):
 
 
 class _OldEpoch(LeaderCore):
-    def _start_batch(
-        self, formed: FormedBatch, kind: int, now: int, body: Any, answers: Any
-    ) -> None:
-        if kind == entries.DELEGATION and len(body) > _CLOSED and body[_HOLDER]:
-            body = (self.epoch, *body[_HOLDER:])
-        super()._start_batch(formed, kind, now, body, answers)
+    def _start_batch(self, formed: FormedBatch, entry: KnownEntry, now: int, answers: Any) -> None:
+        if isinstance(entry, VolumeLeaseEntry) and entry.closed and entry.holder:
+            entry = entry._replace(epoch=self.epoch)
+        super()._start_batch(formed, entry, now, answers)
 
 
 class _TakenOver(LeaderCore):
@@ -153,9 +152,9 @@ class SuccessionWorld(ExclusionWorld):
             if self.holder != entry.body[_CLOSED]:
                 raise Violation("a delegation was handed on by who did not have it")
             self.counts["delegated"] += 1
-        self.counts["succeeded"] += len(self.leaving.intersection(entries.closed(entry)))
+        self.counts["succeeded"] += len(self.leaving.intersection(closed_by(typed_entry(entry))))
         super().choose(payload)
-        self.leaving.difference_update(entries.closed(entry))
+        self.leaving.difference_update(closed_by(typed_entry(entry)))
 
     # ------------------------------------------------------------------------------ replicas
 

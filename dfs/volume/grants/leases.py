@@ -11,11 +11,17 @@ the table's epoch. Older releases read the entry of a subtree lease as one that 
 
 from collections.abc import Iterable
 from enum import IntEnum
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from dfs.base.ids import ROOT_INO, Ino, SessionId
-from dfs.volume import entries
 from dfs.volume.entries import JournalParams
+from dfs.volume.records.entry_types import (
+    CloseEntry,
+    ConfigEntry,
+    SubtreeLeaseEntry,
+    TypedEntry,
+    VolumeLeaseEntry,
+)
 
 MAX_LEASES = 16  # of one session
 PARAMETER: Final = "leases"  # holds the subtree leases in the control state of a checkpoint
@@ -87,20 +93,20 @@ class LeaseTable:
         self.supported = False  # whether the present members have granted a subtree lease before
         self.version = 0  # changes whenever the rows do
 
-    def apply(self, seq: int, kind: int, body: tuple[Any, ...]) -> None:
+    def apply(self, seq: int, entry: TypedEntry) -> None:
         """Apply journal entry `seq`, of any kind but CHECKPOINT."""
-        if kind == entries.DELEGATION:
-            self.epoch = body[entries.DELEGATION_EPOCH]
-            holder = body[entries.DELEGATION_HOLDER]
-            if len(body) > entries.DELEGATION_SUBTREES:
-                self._step(seq, body[entries.DELEGATION_CLOSED], *body[entries.DELEGATION_SUBTREES])
-            elif holder or self.holder:
-                self.lease_whole_volume(seq, holder)
-        elif kind == entries.CLOSE:
-            if ended := [row for sid in body[entries.CLOSE_SIDS] for row in self.of(sid)]:
+        if isinstance(entry, SubtreeLeaseEntry):
+            self.epoch = entry.epoch
+            self._step(seq, entry)
+        elif isinstance(entry, VolumeLeaseEntry):
+            self.epoch = entry.epoch
+            if entry.holder or self.holder:
+                self.lease_whole_volume(seq, entry.holder)
+        elif isinstance(entry, CloseEntry):
+            if ended := [row for sid in entry.sids for row in self.of(sid)]:
                 self.epoch += 1
                 self._remove(ended)
-        elif kind == entries.CONFIG:  # The journal's replicas (its members) change.
+        elif isinstance(entry, ConfigEntry):
             self.supported = False
             self.granted_at = self.write_granted_at = seq  # Earlier requests checked other members.
 
@@ -110,17 +116,16 @@ class LeaseTable:
         if holder:
             self._add(seq, Lease(holder, ROOT_INO, True, self.epoch), self.epoch)
 
-    def _step(
-        self, seq: int, closed: SessionId, sid: SessionId, step: int, roots: tuple[Ino, ...]
-    ) -> None:
-        """Apply a `LeaseStep` of `sid`; `closed` is the session that it succeeds, or 0."""
+    def _step(self, seq: int, entry: SubtreeLeaseEntry) -> None:
+        sid = entry.holder
+        step = entry.step
         if step == LeaseStep.RETURN:
-            self._remove([row for row in self.of(sid) if row.root in roots])
+            self._remove([row for row in self.of(sid) if row.root in entry.roots])
             return
-        inherited = {row.root for row in self.of(closed) if row.shared}
-        self._remove(self.of(closed))
+        inherited = {row.root for row in self.of(entry.closed) if row.shared}
+        self._remove(self.of(entry.closed))
         self.supported |= step != LeaseStep.INHERIT
-        for root in roots:
+        for root in entry.roots:
             kind = SharedLease if step == LeaseStep.SHARED or root in inherited else Lease
             self._add(seq, kind(sid, root, step != LeaseStep.READ, self.epoch), self.epoch)
 
@@ -199,9 +204,6 @@ class LeaseTable:
             self._add(seq, kind(sid, root, bool(mode), granted), commit_epoch)
 
 
-def grants_subtree(kind: int, body: tuple[Any, ...]) -> bool:
+def grants_subtree(entry: TypedEntry) -> bool:
     """Whether the entry grants a subtree lease, which counts as a write of `items.LEASES_KEY`."""
-    if kind != entries.DELEGATION or len(body) <= entries.DELEGATION_SUBTREES:
-        return False
-    step: int = body[entries.DELEGATION_SUBTREES][1]
-    return step != LeaseStep.RETURN
+    return isinstance(entry, SubtreeLeaseEntry) and entry.step != LeaseStep.RETURN

@@ -3,7 +3,7 @@
 from typing import Annotated, Literal, NamedTuple, TypedDict
 
 from dfs.errors import DfsError
-from dfs.volume import entries
+from dfs.volume.records.entry_types import unpack_genesis
 from dfs.wire.arguments import many
 from dfs.wire.fields import Bytes, Count, Id, VolumeIds
 from dfs.wire.message_format import NO_FIELDS
@@ -55,9 +55,8 @@ class JournalGenesisReply(NamedTuple):
 
 def _created(request: JournalGenesisRequest) -> dict[str, object]:
     try:
-        genesis = entries.decode(request.entry)
-        params = genesis.body[entries.GENESIS_PARAMS]
-    except (DfsError, IndexError):  # The handler refuses it.
+        params = unpack_genesis(request.entry).params
+    except DfsError:  # The handler refuses it.
         params = {}
     name = params.get("name", "") if params else ""
     return {"volume": request.volume.hex(), "name": name}

@@ -24,8 +24,8 @@ from dfs.metadata.leader.checkpoints.spool import Spooled, spool
 from dfs.rpc.blobs import BlobClient
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.rpc.mapkeeper import MapKeeper
-from dfs.volume import entries as journal
-from dfs.volume.effects import Effect, of_entry
+from dfs.volume.effects import Effect
+from dfs.volume.records.entry_types import effects_in, unpack_entry
 from dfs.volume.trees.checkpoint import build_checkpoint as fold_effects
 from dfs.volume.trees.node import GetNode, Missing, TreeNode
 from dfs.volume.trees.nodecache import NodeCache
@@ -51,7 +51,7 @@ class _Effects:
 
     def __iter__(self) -> Iterator[Effect]:
         for entry in self._entries:
-            yield from of_entry(journal.decode(entry))
+            yield from effects_in(unpack_entry(entry))
 
 
 async def build_tree(

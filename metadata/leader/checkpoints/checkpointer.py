@@ -24,6 +24,7 @@ from dfs.metadata.leader.replica import READ_BYTES, VolumeReplica
 from dfs.metadata.leader.term import LeaderTerm
 from dfs.metadata.leader.view.tail import kind_of
 from dfs.volume import entries
+from dfs.volume.records.entry_types import MarkEntry, unpack_entry
 
 log = logging.getLogger(__name__)
 
@@ -114,7 +115,7 @@ class Checkpointer:
                 kind = kind_of(entry)
                 if kind == entries.DATA:
                     data.append(entry)
-                elif kind == entries.MARK and entries.marked(entries.decode(entry)) >= 0:
+                elif kind == entries.CLOSE and isinstance(unpack_entry(entry), MarkEntry):
                     return upto, size, data
             await trio.lowlevel.checkpoint()  # reading may touch the disk
         return upto, size, data

@@ -14,9 +14,10 @@ from typing import NamedTuple
 import trio
 
 from dfs.base.clock import Clock
+from dfs.errors import Corrupt
 from dfs.metadata.journal.host import JournalHandle
-from dfs.metadata.leader.view.tail import kind_of
-from dfs.volume import entries
+from dfs.metadata.leader.view.tail import checkpoint_in
+from dfs.volume.records.entry_types import CheckpointEntry
 from dfs.volume.watching import KEPT_FOR_WATCHES, WATCHED
 
 MAX_KEPT_BYTES = 1 << 30  # of one journal, beyond which its oldest entries go early
@@ -50,10 +51,10 @@ class JournalRetention:
         """Whether a valid cursor may need a tree that a checkpoint has replaced."""
         return self.watched and not self._is_old(self._checkpoints[-1].seen_at)
 
-    def note(self, checkpoint: entries.JournalEntry) -> None:
+    def note(self, checkpoint: CheckpointEntry) -> None:
         """Record a CHECKPOINT entry that was just chosen."""
         self.watched = _is_watched(checkpoint)
-        self._checkpoints.append(_SeenCheckpoint(checkpoint.body[0], self._clock.monotonic()))
+        self._checkpoints.append(_SeenCheckpoint(checkpoint.covered, self._clock.monotonic()))
 
     def needs_search(self, *, short_of_space: bool) -> bool:
         """Whether the checkpoints from before the restart may now allow a trim."""
@@ -73,10 +74,9 @@ class JournalRetention:
         watched = False
         while seq > journal.base and len(found) < (2 if watched else 1):
             ((_, data),) = journal.entries(seq - 1, 1)
-            if kind_of(data) == entries.CHECKPOINT:
-                entry = entries.decode(data)
+            if (entry := checkpoint_in(data)) is not None:
                 watched = watched or _is_watched(entry)
-                found.append(_SeenCheckpoint(entry.body[0], self._began))
+                found.append(_SeenCheckpoint(entry.covered, self._began))
             seq = seq - 1
             size = size + len(data)
             if size > SEARCH_BYTES:
@@ -109,8 +109,9 @@ class JournalRetention:
         return self._clock.monotonic() - seen_at > KEPT_FOR_WATCHES
 
 
-def _is_watched(checkpoint: entries.JournalEntry) -> bool:
-    match checkpoint.body:
-        case (_, _, (_, dict(params), *_), *_):
-            return WATCHED in params
-    return False  # The leader reports a control state that it cannot read.
+def _is_watched(checkpoint: CheckpointEntry) -> bool:
+    try:
+        params: object = checkpoint.read_control().params
+    except Corrupt:  # The leader reports a control state that it cannot read.
+        return False
+    return isinstance(params, dict) and WATCHED in params

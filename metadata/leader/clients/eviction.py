@@ -21,11 +21,9 @@ from dfs.metadata.leader.sessions import EXCLUSIVE, SessionRecord
 from dfs.volume.entries import OWNER_SEPARATOR
 from dfs.volume.grants.evictions import (
     MAX_EVICTIONS,
-    PROCESS_SUFFIX,
     client_id,
     client_of,
     evicted_clients,
-    host_of,
     is_same_client,
     refusal_of_displaced,
 )
@@ -41,7 +39,7 @@ def sessions_of(core: CoreView, client: bytes) -> list[SessionRecord]:
 def sessions_on(core: CoreView, host: str) -> list[SessionRecord]:
     """The open sessions of a host's clients."""
     sessions = client_sessions(core.sessions.values())
-    return [session for session in sessions if fence_covers(host, host_of(session.name))]
+    return [session for session in sessions if fence_covers(host, session.host)]
 
 
 def fence_to_record(core: CoreView, request: FenceHost) -> HostFence | None:
@@ -94,7 +92,7 @@ def refusal(core: CoreView, request: Evict) -> DfsError | None:
         return None
     name = client_id(volume, request.client)
     found = sessions_of(core, request.client)
-    if found and not PROCESS_SUFFIX.search(found[0].name):  # Other processes use the same name.
+    if found and found[0].host is None:  # Other processes use the same name.
         return InvalidArgument(
             f"client {name} cannot be evicted, because its name {found[0].name!r} identifies no"
             " process: stop the command or worker that has opened the session"

@@ -12,14 +12,8 @@ from collections.abc import Iterable
 
 from dfs.errors import DfsError, InUse
 from dfs.metadata.leader.sessions import EXCLUSIVE, READ_ONLY, SessionRecord
-from dfs.volume.grants.evictions import PROCESS_SUFFIX, client_id, client_of
-from dfs.wire.geo_report import SESSION_NAME
-
-# The name of a background session that gives way to any other request, and displaces no session.
-YIELDING_SESSION = "erasure conversion"
-COLLECTOR_SESSION = "the collector"
-# These workers open a volume for writing, but change nothing that a program could read by name.
-HOUSEKEEPING_SESSIONS = frozenset((YIELDING_SESSION, COLLECTOR_SESSION))
+from dfs.volume.grants.evictions import client_id, client_of
+from dfs.volume.records.session_kinds import SessionKind
 
 
 class Excluded(DfsError):
@@ -44,7 +38,7 @@ def in_use(volume: str, mode: str, rival: SessionRecord, idle: float | None) -> 
     """The error for a blocked open; `idle` is the rival's idle time in seconds, if known."""
     who = f"session {rival.sid} ({rival.name or 'without a name'})"
     heard = "" if idle is None else f", last seen {idle:.1f} s ago"
-    if rival.name == SESSION_NAME:
+    if rival.kind is SessionKind.GEO_WORKER:
         text = f"volume {volume} cannot be opened exclusively while other sites write to it"
         if rival.mode == EXCLUSIVE:
             text = (
@@ -61,7 +55,7 @@ def in_use(volume: str, mode: str, rival: SessionRecord, idle: float | None) -> 
             f"volume {volume} cannot be opened exclusively, {who} has it open for writing{heard}:"
             " unmount it there first"
         )
-    if PROCESS_SUFFIX.search(rival.name):
+    if rival.host is not None:
         client = client_id(volume, client_of(rival.name, rival.owner))
         text += f"; if that client cannot be stopped, run `dfs client evict {client}`"
     return InUse(text, rival.sid, idle)

@@ -22,13 +22,13 @@ from collections.abc import Callable
 from dfs.base.ids import SYSTEM_VOLUME, SessionId
 from dfs.env import RequestContext
 from dfs.errors import DfsError
-from dfs.metadata.leader.clients.exclusion import HOUSEKEEPING_SESSIONS
 from dfs.metadata.leader.commit.requests import SetFormat
 from dfs.metadata.leader.core import LeaderCore
 from dfs.metadata.leader.leases.write_lease import SESSION_TIMEOUT
 from dfs.metadata.leader.sessions import SessionRecord
 from dfs.metadata.leader.term import LeaderTerm
 from dfs.system.scheduling.future import ResultCallback
+from dfs.volume.records.session_kinds import SessionKind, session_kind
 from dfs.wire.methods.session_rpc import OpenRequest
 from dfs.wire.older_callers import refusal_of_older_caller
 
@@ -36,7 +36,6 @@ log = logging.getLogger(__name__)
 
 # Whether all clusters that store the volume with this ID accept format 6; None if it is unknown.
 FormatPermit = Callable[[bytes], bool | None]
-_CONVERSION = "dfs volume set on "  # begins the name of a session that changes the redundancy
 
 
 def unknown_permit(_volume: bytes) -> None:
@@ -54,13 +53,13 @@ def check_older_open(request: OpenRequest, permit: FormatPermit) -> None:
     That release takes every paged chunk for one with the cluster's replication factor. It would
     report a conversion to that factor as complete, without asking a chunkserver that could refuse.
     """
-    converts = request.volume != SYSTEM_VOLUME and request.name.startswith(_CONVERSION)
-    if converts and permit(SYSTEM_VOLUME) is not False:
+    converts = session_kind(request.name) is SessionKind.RECONFIGURATION
+    if converts and request.volume != SYSTEM_VOLUME and permit(SYSTEM_VOLUME) is not False:
         raise refusal_of_older_caller("the cluster")
 
 
 def _is_new_writer(session: SessionRecord) -> bool:
-    is_program = session.name not in HOUSEKEEPING_SESSIONS
+    is_program = not session.kind.is_housekeeping
     return is_program and session.writes and bool(session.knows_format_6)
 
 

@@ -19,8 +19,13 @@ from collections.abc import Mapping
 from dfs.base.ids import SessionId
 from dfs.metadata.leader.commit.requests import Open, Succeed
 from dfs.metadata.leader.sessions import Outcome, SessionRecord
-from dfs.volume import entries
 from dfs.volume.grants.leases import LeaseStep, LeaseTable
+from dfs.volume.records.entry_types import (
+    CloseEntry,
+    KnownEntry,
+    SubtreeLeaseEntry,
+    VolumeLeaseEntry,
+)
 
 Sessions = Mapping[SessionId, SessionRecord]
 
@@ -33,8 +38,8 @@ def replaces(request: Open, sid: SessionId, sessions: Sessions) -> bool:
 
 def hand_over(
     request: Succeed, old: SessionId, sessions: Sessions, table: LeaseTable
-) -> tuple[Outcome, int, tuple[object, ...]] | None:
-    """Return the last outcome of `old`, and the kind and body of the entry that closes it.
+) -> tuple[Outcome, KnownEntry] | None:
+    """Return the last outcome of `old`, and the entry that closes it.
 
     Returns None if either session is not open, or if they are the same.
     """
@@ -43,12 +48,13 @@ def hand_over(
     outcome = sessions[old].outcome
     successor = sessions[request.sid]
     if old == table.holder and successor.writes:
-        return outcome, entries.DELEGATION, (table.epoch + 1, successor.sid, old)
+        return outcome, VolumeLeaseEntry(table.epoch + 1, holder=successor.sid, closed=old)
     if old in table.writers and successor.writes:
         roots = tuple(row.root for row in table.of(old) if row.write)
-        step = successor.sid, int(LeaseStep.INHERIT), roots
-        return outcome, entries.DELEGATION, (table.epoch + 1, 0, old, step)
-    return outcome, entries.CLOSE, ((old,), entries.SUCCEEDED, successor.sid)
+        return outcome, SubtreeLeaseEntry(
+            table.epoch + 1, holder=successor.sid, step=LeaseStep.INHERIT, roots=roots, closed=old
+        )
+    return outcome, CloseEntry((old,), successor=successor.sid)
 
 
 def predecessor_outcome(request: Succeed, sessions: Sessions) -> Outcome:

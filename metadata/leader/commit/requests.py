@@ -12,6 +12,7 @@ from dfs.errors import InvalidArgument
 from dfs.volume.commitsize import MAX_READS, MAX_REQUEST, size_of
 from dfs.volume.entries import GrantFields
 from dfs.volume.items import GROUP_SIZE, LEASES_KEY, MAX_KEY
+from dfs.volume.records.session_kinds import SessionKind, session_kind
 from dfs.volume.validation import MAX_EFFECTS, validate
 from dfs.wire.methods.session_rpc import CommitRequest, WireTxn
 
@@ -72,6 +73,10 @@ class Open(Request):
     before: tuple[bytes, ...] = ()  # nonces of the sessions that this one will `Succeed`
     since: int = 0  # the entry at which the client was first admitted; 0 for a new client
     knows_format_6: bool | None = None  # see `../clients/format_gate.py`
+    kind: SessionKind = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.kind = session_kind(self.name)
 
 
 @dataclass(slots=True, eq=False)

@@ -5,7 +5,6 @@ from functools import partial
 from dfs.env import Answer, Deferred, Handler, HandlerResult, RequestContext
 from dfs.errors import DfsError
 from dfs.metadata.leader.clients import session_owners
-from dfs.metadata.leader.clients.exclusion import HOUSEKEEPING_SESSIONS
 from dfs.metadata.leader.clients.foreign import UnusedSessionIds
 from dfs.metadata.leader.clients.format_gate import (
     FormatPermit,
@@ -23,7 +22,7 @@ from dfs.metadata.leader.sessions import EXCLUSIVE, READ_ONLY
 from dfs.metadata.leader.view.watch_service import MAX_WATCH
 from dfs.rpc import calls
 from dfs.volume.block import fs_type_of
-from dfs.wire.geo_report import SESSION_NAME
+from dfs.volume.records.session_kinds import SessionKind, session_kind
 from dfs.wire.methods import session_rpc
 from dfs.wire.methods.session_rpc import (
     CommitReply,
@@ -193,7 +192,8 @@ def _is_older_writer(ctx: RequestContext, request: OpenRequest) -> bool:
     if client_knows_format_6(ctx, request.hops) is not False or request.mode == READ_ONLY:
         return False
     # Older nodes still maintain and mirror the volume, and a begun clone must be completed.
-    return request.name not in (*HOUSEKEEPING_SESSIONS, SESSION_NAME, "volume create")
+    kind = session_kind(request.name)
+    return not kind.is_housekeeping and kind not in (SessionKind.GEO_WORKER, SessionKind.CREATION)
 
 
 def _label(

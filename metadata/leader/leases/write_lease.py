@@ -33,6 +33,7 @@ from dfs.metadata.leader.commit.requests import (
 from dfs.metadata.leader.core_view import CoreView
 from dfs.volume.entries import knows_oplocks
 from dfs.volume.grants.leases import MAX_LEASES, Lease, LeaseStep, LeaseTable
+from dfs.volume.records.entry_types import LeaseEntry, SubtreeLeaseEntry, VolumeLeaseEntry
 from dfs.wire.methods.session_rpc import HOLDER_IS_SENDING
 
 SESSION_TIMEOUT = 15.0  # seconds without a request after which a session's view has expired
@@ -51,31 +52,31 @@ class Delegated(Busy):
     """Another session holds a lease, which is being recalled. Try again."""
 
 
-def lease_entry(request: LeaseChange, core: CoreView) -> tuple[object, ...] | None:
-    """The body of the request's DELEGATION entry, or None if the request changes nothing.
-
-    The body is (new epoch, holder of `/` or 0[, session to close or 0[, (sid, step, roots)]]). Only
-    a change of subtree leases has the last field.
-    """
+def lease_entry(request: LeaseChange, core: CoreView) -> LeaseEntry | None:
+    """The entry for the request, or None if the request changes nothing."""
     table = core.leases
     epoch = table.epoch
     holder = table.holder
     if isinstance(request, GrantLease):
         free = not table.by_session and request.sid in core.sessions
-        return (epoch + 1, request.sid) if free else None
+        return VolumeLeaseEntry(epoch + 1, holder=request.sid) if free else None
     if isinstance(request, ReturnLease):
-        return (epoch + 1, 0) if (holder, epoch) == (request.sid, request.epoch) else None
+        holds = (holder, epoch) == (request.sid, request.epoch)
+        return VolumeLeaseEntry(epoch + 1) if holds else None
     if isinstance(request, RevokeLease):
-        return (epoch + 1, 0, holder) if holder and epoch == request.epoch else None
+        is_held = holder and epoch == request.epoch
+        return VolumeLeaseEntry(epoch + 1, closed=holder) if is_held else None
     if isinstance(request, GrantSubtree):
         step = int(LeaseStep.WRITE if request.write else LeaseStep.READ)
         step = int(LeaseStep.SHARED) if request.shared else step
-        grant = epoch + 1, 0, 0, (request.sid, step, (request.root,))
+        grant = SubtreeLeaseEntry(epoch + 1, holder=request.sid, step=step, roots=(request.root,))
         return grant if is_still_free(request, core) else None
     if isinstance(request, ReturnSubtrees):
         rows = () if holder else table.of(request.sid)
         roots = tuple(row.root for row in rows if request.epochs.get(row.root) == row.epoch)
-        return (epoch + 1, 0, 0, (request.sid, int(LeaseStep.RETURN), roots)) if roots else None
+        if not roots:
+            return None
+        return SubtreeLeaseEntry(epoch + 1, holder=request.sid, step=LeaseStep.RETURN, roots=roots)
     raise TypeError(f"{type(request).__name__} does not change a lease")
 
 

@@ -27,6 +27,7 @@ from dfs.volume.entries import (
     GrantFields,
     JournalParams,
 )
+from dfs.volume.records.entry_types import SessionEntry
 
 PARAMETER: Final = "absences"
 _LABEL = owned_label("the locks of an absent client", "")
@@ -40,10 +41,10 @@ class ClosingEntry(NamedTuple):
     stamp: int  # ns
 
 
-def placeholder_of(sid: SessionId) -> tuple[SessionId, str, bytes, str]:
-    """The body of the SESSION entry that opens the placeholder of a session."""
+def placeholder_of(sid: SessionId) -> SessionEntry:
+    """The entry that opens the placeholder of a session."""
     nonce = _NONCE_PREFIX + sid.to_bytes(NONCE_SIZE - len(_NONCE_PREFIX))
-    return sid | PLACEHOLDER_BIT, READ_ONLY, nonce, _LABEL
+    return SessionEntry(SessionId(sid | PLACEHOLDER_BIT), mode=READ_ONLY, nonce=nonce, label=_LABEL)
 
 
 class ClientAbsences:

@@ -8,6 +8,7 @@ from itertools import islice
 from typing import Final
 
 from dfs.volume import entries
+from dfs.volume.records.entry_types import CheckpointEntry, unpack_entry
 
 Numbered = tuple[int, bytes]  # (seq, entry)
 TAIL_BYTES = 2 << 20  # kept in memory; the journal has more
@@ -26,6 +27,12 @@ def kind_of(entry: bytes) -> int:
     if len(entry) < 3 or entry[0] & 0xF0 != _SHORT_ARRAY or entry[1] != entries.VERSION:
         return -1
     return entry[2]
+
+
+def checkpoint_in(data: bytes) -> CheckpointEntry | None:
+    """Decode an entry if it is a checkpoint."""
+    entry = unpack_entry(data) if kind_of(data) == entries.CHECKPOINT else None
+    return entry if isinstance(entry, CheckpointEntry) else None
 
 
 class JournalTail:

@@ -19,6 +19,13 @@ from dfs.metadata.leader.core_view import CoreView
 from dfs.metadata.leader.view.tail import ANSWER_BYTES, Numbered, kind_of
 from dfs.volume import entries, thin
 from dfs.volume.gaps import PartId
+from dfs.volume.records.entry_types import (
+    DataEntry,
+    pack_entry,
+    parts_in,
+    typed_entry,
+    unpack_entry,
+)
 from dfs.wire.methods.watch_rpc import FullPart
 
 CACHE_BYTES = 1 << 20  # of thin entries
@@ -99,7 +106,8 @@ class ThinFeed:
             full = self._read_one(seq) if 0 < seq <= self._core.seq else b""
             if kind_of(full) != entries.DATA or decoded > ANSWER_BYTES or size > PARTS_BYTES:
                 break
-            part = [(seq, author, p[3]) for p in entries.decode(full).body[0] if p[0] == author]
+            parts = parts_in(unpack_entry(full))
+            part = [(seq, author, effects) for writer, _, _, effects in parts if writer == author]
             found += part
             decoded = decoded + len(full)
             size = size + len(pack(part))
@@ -135,18 +143,18 @@ class ThinFeed:
         parts = []
         authors = set()
         unleased = set()
-        for sid, number, results, effects in entry.body[0]:
+        for sid, number, results, effects in parts_in(typed_entry(entry)):
             if sid in spared:
                 kept = effects
             elif thin.is_private(sid, effects, table):
-                kept = thin.without_files(sid, effects, table.by_root)
+                kept = tuple(thin.without_files(sid, effects, table.by_root))
             else:
-                kept = thin.without_data(sid, effects)
+                kept = tuple(thin.without_data(sid, effects))
                 unleased.add(sid)
             if kept is not effects:
                 authors.add(sid)
             parts.append((sid, number, results, kept))
-        encoded = entries.encode(entry.kind, entry.stamp, tuple(parts)) if authors else full
+        encoded = pack_entry(DataEntry(tuple(parts)), stamp=entry.stamp) if authors else full
         return _ThinEntry(encoded, frozenset(authors), frozenset(unleased & authors), len(parts))
 
 

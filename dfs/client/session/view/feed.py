@@ -11,8 +11,14 @@ from dfs.client.hard.outages import OutageRetrier
 from dfs.client.session.view.warmup import Warmup
 from dfs.errors import DfsError, FsError, NoQuorum, NotFound
 from dfs.volume import effects as fx
-from dfs.volume import entries
 from dfs.volume.grants.leases import grants_subtree
+from dfs.volume.records.entry_types import (
+    CheckpointEntry,
+    MarkEntry,
+    TypedEntry,
+    effects_in,
+    unpack_entry,
+)
 from dfs.volume.trees.tree import Missing
 from dfs.volume.view import NodeCache, View
 
@@ -21,8 +27,8 @@ LOOK_AHEAD = 256  # pending entries whose tree nodes are fetched together
 MAX_AWAITED_NODES = 16
 
 Entries = Iterable[tuple[int, bytes]]  # (seq, encoded entry)
-OnApplied = Callable[[entries.JournalEntry, list[bytes]], None]
-EffectsOf = Callable[[entries.JournalEntry], Sequence[fx.Effect]]
+OnApplied = Callable[[TypedEntry, list[bytes]], None]
+EffectsOf = Callable[[TypedEntry], Sequence[fx.Effect]]
 
 
 class Gone(FsError):
@@ -44,7 +50,7 @@ class JournalFeed:
         nodes: NodeCache,
         timeout: float,
         on_applied: OnApplied,
-        effects_of: EffectsOf = fx.of_entry,
+        effects_of: EffectsOf = effects_in,
         retrier: OutageRetrier | None = None,
     ) -> None:
         """`timeout` is the limit for one attempt to fetch tree nodes, in seconds."""
@@ -98,7 +104,7 @@ class JournalFeed:
             entry = self._pending.get(seq)
             if entry is None:
                 break
-            wanted += fx.of_entry(entries.decode(entry))
+            wanted += effects_in(unpack_entry(entry))
         return self.view.missing_for(wanted) if wanted else ()
 
     def _apply_pending(self) -> Missing | None:
@@ -106,19 +112,20 @@ class JournalFeed:
         pending = self._pending
         while (entry := pending.get(view.seq + 1)) is not None:
             seq = view.seq + 1
-            decoded = entries.decode(entry)
+            decoded = unpack_entry(entry)
             try:
                 changed = view.apply_effects(seq, self._effects_of(decoded))
             except Missing as e:
                 return e
-            if entries.rolls_back(decoded, seq):
-                view.reset(decoded.body[1], seq)
-                self.warmup.begin(view)
-            elif decoded.kind == entries.CHECKPOINT:
-                self.warmup.move(view, decoded.body[1], decoded.body[0])
-            elif entries.marked(decoded) >= 0:
+            if isinstance(decoded, CheckpointEntry):
+                if decoded.rolls_back(seq):
+                    view.reset(decoded.root, seq)
+                    self.warmup.begin(view)
+                else:
+                    self.warmup.move(view, decoded.root, decoded.covered)
+            elif isinstance(decoded, MarkEntry):
                 view.mark(seq)
-            elif grants_subtree(decoded.kind, decoded.body):
+            elif grants_subtree(decoded):
                 view.note_lease_granted(seq)
             del pending[seq]
             self._on_applied(decoded, changed)

@@ -19,6 +19,19 @@ from dfs.volume import effects as fx
 from dfs.volume import entries
 from dfs.volume.effects import OP
 from dfs.volume.gaps import is_gap
+from dfs.volume.records.entry_types import (
+    CheckpointEntry,
+    DataEntry,
+    FlushEntry,
+    FormatEntry,
+    GenesisEntry,
+    MarkEntry,
+    SessionEntry,
+    SurveyEntry,
+    TypedEntry,
+    closed_by,
+    effects_in,
+)
 from dfs.volume.thin import changed_keys, is_private
 from dfs.volume.view import Missing, NodeCache
 from dfs.wire.methods import session_rpc, volume_rpc
@@ -153,15 +166,15 @@ class JournalFollower:
             self._state.freshness.invalidate()
         self._state.hooks.notify_changed(None)
 
-    def _effects_of(self, entry: entries.JournalEntry) -> Sequence[fx.Effect]:
+    def _effects_of(self, entry: TypedEntry) -> Sequence[fx.Effect]:
         """The effects that the view lacks, which excludes those made under own write leases."""
         state = self._state
-        if state.due_loss and entry.kind == entries.DATA:
+        if state.due_loss and isinstance(entry, DataEntry):
             state.lose(state.due_loss)
-        if entry.kind != entries.DATA or not state.pending.batches:
-            return fx.of_entry(entry)
-        found = []
-        for sid, number, _, effects in entry.body[entries.DATA_PARTS]:
+        if not isinstance(entry, DataEntry) or not state.pending.batches:
+            return effects_in(entry)
+        found: list[fx.Effect] = []
+        for sid, number, _, effects in entry.parts:
             if sid == state.sid and state.pending.is_pending(number):
                 found += [effect for effect in effects if effect[OP] == fx.PATCH]  # the sums
                 continue
@@ -208,46 +221,48 @@ class JournalFollower:
             for fn in state.hooks.committed:
                 fn(changed)
 
-    def _note_leases(self, entry: entries.JournalEntry) -> None:
+    def _note_leases(self, entry: TypedEntry) -> None:
         state = self._state
         table = self._state.lease_table
         seq = self._state.view.seq
         version = table.version
         if state.leases_known:
-            table.apply(seq, entry.kind, entry.body)
-        elif entry.kind == entries.CHECKPOINT:
-            _, params, _, epoch, holder, _ = entry.body[entries.CHECKPOINT_CONTROL]
-            table.restore(seq, params, epoch, holder)
-        state.leases_known |= entry.kind in (entries.GENESIS, entries.CHECKPOINT)
+            table.apply(seq, entry)
+        elif isinstance(entry, CheckpointEntry):
+            control = entry.read_control()
+            table.restore(seq, control.params, control.epoch, control.holder)
+        state.leases_known |= isinstance(entry, GenesisEntry | CheckpointEntry)
         if table.version != version:
             state.view.note_leases_changed()
             for fn in state.hooks.leases_changed:
                 fn()
 
-    def _on_applied(self, entry: entries.JournalEntry, changed: list[bytes]) -> None:
+    def _on_applied(self, entry: TypedEntry, changed: list[bytes]) -> None:
         state = self._state
         hooks = self._state.hooks
-        if entry.kind == entries.DATA:
-            self._on_data(entry.body[entries.DATA_PARTS], changed)
+        if isinstance(entry, DataEntry):
+            self._on_data(entry.parts, changed)
             return
-        if entries.rolls_back(entry, state.view.seq):
+        if isinstance(entry, CheckpointEntry) and entry.rolls_back(state.view.seq):
             hooks.notify_changed(None)
-        if entries.flushes(entry) and state.mode == "rw":
+        if isinstance(entry, FlushEntry) and state.mode == "rw":
             for flush in hooks.flush_requested:
                 flush(state.view.seq)
-        if entries.surveys(entry):
+        if isinstance(entry, SurveyEntry):
             for answer in hooks.locks_surveyed:
                 answer(state.view.seq)
         state.open_sessions.note(entry)
-        if entry.kind == entries.SESSION and entry.body[entries.SESSION_SID] == state.sid:
+        if isinstance(entry, SessionEntry) and entry.sid == state.sid:
             state.planner.forget_foreign()
-        state.note_gc_cycle(entries.marked(entry))
-        if entry.kind == entries.CHECKPOINT:  # A jump to it may have skipped the last MARK.
-            params = entry.body[entries.CHECKPOINT_CONTROL][entries.CONTROL_PARAMS]
+        if isinstance(entry, MarkEntry):
+            state.note_gc_cycle(entry.cycle)
+        elif isinstance(entry, FormatEntry):
+            state.allows_format_6 = bool(entry.allowed)
+        elif isinstance(entry, CheckpointEntry):  # A jump to it may have skipped those two.
+            params = entry.read_control().params
             state.note_gc_cycle(params.get("round", 0))
-        if (allowed := entries.sets_format_6(entry)) is not None:
-            state.allows_format_6 = allowed
-        if ended := entries.closed(entry):
+            state.allows_format_6 = bool(params.get(entries.FORMAT_6))
+        if ended := closed_by(entry):
             if state.sid in ended:
                 state.lose("the volume's leader closed it")
             for fn in hooks.closed:

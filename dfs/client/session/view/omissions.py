@@ -15,9 +15,9 @@ from dfs.client.session.state import SessionState
 from dfs.cluster.map import METADATA
 from dfs.errors import DfsError, Fenced, UnknownMethod
 from dfs.rpc import calls
-from dfs.volume import entries
 from dfs.volume.gaps import PartId
 from dfs.volume.grants.leases import LeaseStep
+from dfs.volume.records.entry_types import parts_in, unpack_entry
 from dfs.wire.methods import lease_rpc, watch_rpc
 from dfs.wire.volume_fields import SessionRequest
 
@@ -138,8 +138,10 @@ async def request_parts(
         )
         returned = await router.ask_any(lease_rpc.LEASE, no_leases, timeout=ATTEMPT_TIMEOUT)
         wanted = {seq for seq, _ in parts}
-        bodies = (
-            (seq, entries.decode(full).body) for seq, full in returned.entries if seq in wanted
-        )
-        return [(seq, part[0], part[3]) for seq, body in bodies for part in body[0]]
+        return [
+            (seq, author, effects)
+            for seq, full in returned.entries
+            if seq in wanted
+            for author, _, _, effects in parts_in(unpack_entry(full))
+        ]
     return reply.parts

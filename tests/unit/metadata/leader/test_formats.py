@@ -6,6 +6,7 @@ the session ID with the node number 3 and the counter 1.
 """
 
 from pathlib import Path
+from typing import get_args
 
 import pytest
 
@@ -17,6 +18,21 @@ from dfs.metadata.leader.view.tail import kind_of
 from dfs.volume import entries
 from dfs.volume.effects import ADD, DELETE, DELETE_RANGE, PATCH, PUT
 from dfs.volume.grants.leases import LeaseStep, LeaseTable
+from dfs.volume.records.entry_types import (
+    CloseEntry,
+    GenesisEntry,
+    KnownEntry,
+    MarkEntry,
+    SessionEntry,
+    SubtreeLeaseEntry,
+    UnknownEntry,
+    VolumeLeaseEntry,
+    closed_by,
+    pack_entry,
+    pack_genesis,
+    unpack_entry,
+)
+from tests.unit.metadata.leader import golden_journal
 
 GOLDEN = Path(__file__).parents[3] / "data" / "home-entries-v1.txt"
 
@@ -40,8 +56,8 @@ EFFECTS = (
 
 def with_subtree_leases():
     table = LeaseTable()
-    table.apply(340, entries.DELEGATION, (4, 0, 0, (7, LeaseStep.WRITE, (99,))))
-    table.apply(341, entries.DELEGATION, (5, 0, 0, (8, LeaseStep.READ, (100,))))
+    table.apply(340, SubtreeLeaseEntry(epoch=4, holder=7, step=LeaseStep.WRITE, roots=(99,)))
+    table.apply(341, SubtreeLeaseEntry(epoch=5, holder=8, step=LeaseStep.READ, roots=(100,)))
     return ControlState(table.save(345, {"n": 3}), [], table.epoch, 0, 0).encode()
 
 
@@ -51,11 +67,11 @@ ENTRIES = {
     "session": (entries.SESSION, (3 << 26) + 1, "rw", b"n" * 16, "host:1"),
     "exclusive": (entries.SESSION, (3 << 26) + 3, "rwx", b"x" * 16, "database"),
     "close": (entries.CLOSE, ((3 << 26) + 1,)),
-    "succession": (entries.CLOSE, ((3 << 26) + 1,), entries.SUCCEEDED, (3 << 26) + 2),
+    "succession": (entries.CLOSE, ((3 << 26) + 1,), -2, (3 << 26) + 2),
     "placeholder": (entries.SESSION, *placeholder_of((3 << 26) + 1)),
-    "grants": (entries.CLOSE, (), entries.GRANTED, ((99, True, 0, 9, 1),)),
-    "mark": (entries.MARK, (), 7),
-    "flush": (entries.FLUSH, *entries.FLUSH_BODY),
+    "grants": (entries.CLOSE, (), -7, ((99, True, 0, 9, 1),)),
+    "mark": (entries.CLOSE, (), 7),
+    "flush": (entries.CLOSE, (), -1),
     "genesis": (entries.GENESIS, CONTROL.params, 1, (1, 2, 3)),
     "checkpoint": (entries.CHECKPOINT, 344, b"r" * 32, CONTROL.encode()),
     "delegation": (entries.DELEGATION, 2, 0),
@@ -79,6 +95,7 @@ def test_the_entry_encoding_is_unchanged(name):
     assert encoded.hex() == golden()[name]
     assert entries.decode(encoded) == (kind, 1_700_000_000_000_000_000, tuple(body))
     assert kind_of(encoded) == kind
+    assert pack_entry(unpack_entry(encoded), stamp=1_700_000_000_000_000_000) == encoded
 
 
 def test_control_state_is_read_back():
@@ -102,7 +119,7 @@ def test_an_invalid_entry_has_no_kind():
 
 
 def test_entries_say_which_sessions_end():
-    ended = {name: entries.closed(entries.decode(bytes.fromhex(h))) for name, h in golden().items()}
+    ended = {name: closed_by(unpack_entry(bytes.fromhex(h))) for name, h in golden().items()}
     sid = (3 << 26) + 1
     assert {name: sids for name, sids in ended.items() if sids} == {
         "subtree_inheritance": (7,),
@@ -111,3 +128,32 @@ def test_entries_say_which_sessions_end():
         "revocation": (sid,),
         "inheritance": (sid,),
     }
+
+
+def test_the_leader_writes_and_applies_every_type_of_entry_as_release_0_6_does():
+    recorded = GOLDEN.with_name("leader-journal-v1.txt").read_text().splitlines()
+    assert list(golden_journal.lines()) == recorded
+    written = {type(unpack_entry(bytes.fromhex(line.split()[1]))) for line in recorded}
+    assert written == set(get_args(KnownEntry)) - {GenesisEntry}
+
+
+def test_a_new_journal_begins_with_the_golden_genesis():
+    genesis = pack_genesis(CONTROL.params, (1, 2, 3), stamp=1_700_000_000_000_000_000)
+    assert genesis.hex() == golden()["genesis"]
+
+
+@pytest.mark.parametrize(
+    ("kind", "body", "expected"),
+    [
+        (entries.CLOSE, ((7,),), CloseEntry(sids=(7,), successor=0)),
+        (entries.CLOSE, ((7,), -9, 8), CloseEntry(sids=(7,), successor=0)),
+        (entries.CLOSE, ((), 0, "newer"), MarkEntry(cycle=0)),
+        (entries.DELEGATION, (2, 7), VolumeLeaseEntry(epoch=2, holder=7, closed=0)),
+        (entries.SESSION, (7, "rw", b"n", "a", "newer"), SessionEntry(7, "rw", b"n", "a")),
+        (99, (7,), UnknownEntry(kind=99)),
+    ],
+)
+def test_shorter_and_longer_entries_of_other_releases_are_read(kind, body, expected):
+    entry = unpack_entry(entries.encode(kind, 1, *body))
+    assert type(entry) is type(expected)
+    assert entry == expected

@@ -14,6 +14,7 @@ from dfs.metadata.leader.commit.requests import Checkpoint, Close, Mark, Open
 from dfs.metadata.leader.core import LeaderCore
 from dfs.testing.clusters.metadata_cluster import nonce
 from dfs.volume import entries, items
+from dfs.volume.records.entry_types import closed_by, typed_entry
 from dfs.volume.trees import tree
 from tests.support.protocol import vol
 from tests.support.protocol.changes import inode_item, put, txn
@@ -122,7 +123,7 @@ def test_a_read_of_the_cycle_conflicts_with_the_next_cycle_at_every_replica():
 
 def test_older_programs_read_a_mark_as_closing_no_session():
     entry = entries.decode(entries.encode(entries.CLOSE, 1, (), 7))
-    assert entries.closed(entry) == ()
+    assert closed_by(typed_entry(entry)) == ()
     assert entries.marked(entry) == 7
     assert entries.marked(entries.decode(entries.encode(entries.CLOSE, 1, (5,)))) == -1
 

@@ -16,6 +16,7 @@ from dfs.volume import entries
 from dfs.volume.effects import ADD, DELETE, settle
 from dfs.volume.grants.leases import LeaseStep, LeaseTable
 from dfs.volume.items import F_USAGE_BYTES, F_USAGE_INODES, QUOTA_KEY, USAGE_KEY, inode_key
+from dfs.volume.records.entry_types import typed_entry
 from dfs.volume.validation import validate
 from tests.support.protocol.changes import (
     charge,
@@ -37,7 +38,12 @@ def table_after(*steps):
     """The steps get the epochs 1, 2, ... `table.writers` maps sessions to their commit epochs."""
     table = LeaseTable()
     for seq, make_body in enumerate(steps, 10):
-        table.apply(seq, entries.DELEGATION, make_body(epoch=table.epoch + 1))
+        table.apply(
+            seq,
+            typed_entry(
+                entries.JournalEntry(entries.DELEGATION, 0, make_body(epoch=table.epoch + 1))
+            ),
+        )
     return table
 
 
@@ -63,7 +69,7 @@ def test_a_successor_gets_a_new_epoch_and_no_read_leases():
 
 def test_closing_a_session_ends_its_leases_only():
     table = table_after(step(READ, sid=7, root=ROOT_INO), step(READ, sid=8, root=ROOT_INO))
-    table.apply(20, entries.CLOSE, ((7, 9),))
+    table.apply(20, typed_entry(entries.JournalEntry(entries.CLOSE, 0, ((7, 9),))))
     assert (table.epoch, table.holder, table.partitioned) == (3, 0, True)
     assert [*table.by_session] == [8]
 
@@ -82,7 +88,9 @@ def test_a_checkpoint_restores_the_table_but_a_copy_by_an_older_leader_does_not(
 
 def test_the_checkpoints_of_a_volume_with_one_mount_are_as_in_older_releases():
     table = LeaseTable()
-    table.apply(5, entries.DELEGATION, lease_granted(epoch=1, to=7))
+    table.apply(
+        5, typed_entry(entries.JournalEntry(entries.DELEGATION, 0, lease_granted(epoch=1, to=7)))
+    )
     assert (table.holder, table.partitioned, table.save(6, {"n": 3})) == (7, False, {"n": 3})
 
 

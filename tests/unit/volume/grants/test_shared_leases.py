@@ -11,6 +11,7 @@ from dfs.errors import InvalidArgument
 from dfs.volume import entries, items
 from dfs.volume.grants.leases import LeaseStep, LeaseTable
 from dfs.volume.grants.sharing import DirectorySums, directory_changes
+from dfs.volume.records.entry_types import typed_entry
 from dfs.volume.validation import validate
 from tests.support.protocol.changes import charge, directory_operation, patch, subtree_lease
 
@@ -22,7 +23,7 @@ def shared_root():
     table = LeaseTable()
     for seq, sid in enumerate((FIRST, SECOND), 7):
         grant = subtree_lease(LeaseStep.SHARED, epoch=seq, sid=sid, root=ROOT_INO)
-        table.apply(seq, entries.DELEGATION, grant)
+        table.apply(seq, typed_entry(entries.JournalEntry(entries.DELEGATION, 0, grant)))
     return table
 
 
@@ -36,7 +37,7 @@ def test_leases_stay_shared_through_a_succession_and_a_checkpoint():
     succession = subtree_lease(
         LeaseStep.INHERIT, epoch=9, sid=SUCCESSOR, root=ROOT_INO, predecessor=FIRST
     )
-    table.apply(9, entries.DELEGATION, succession)
+    table.apply(9, typed_entry(entries.JournalEntry(entries.DELEGATION, 0, succession)))
     checkpoint = table.save(seq=10, params={})
 
     restored = LeaseTable()

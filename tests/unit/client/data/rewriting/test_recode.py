@@ -11,9 +11,9 @@ from dfs.client.data.rewriting import recode
 from dfs.client.paths import read_path, write_path
 from dfs.client.session.session import open_session
 from dfs.errors import InUse
-from dfs.metadata.leader.clients.exclusion import YIELDING_SESSION
 from dfs.metadata.recode_job import ClusterRecoder
 from dfs.testing.clusters.chunk_cluster import inline
+from dfs.volume.records.session_kinds import WorkerName
 from tests.support.clusters.redundancy import classes_of
 from tests.unit.client.coded_cluster import coded_cluster
 
@@ -96,10 +96,10 @@ async def test_the_conversion_neither_blocks_nor_ends_an_exclusive_session(monke
     async with coded_cluster() as c:
         volume = (await c.volumes.find("v")).volume_id
         async with (
-            open_session(c.cluster, volume, name=YIELDING_SESSION),
+            open_session(c.cluster, volume, name=WorkerName.YIELDING),
             open_session(c.cluster, volume, mode="rwx"),
         ):
             monkeypatch.setattr("dfs.metadata.leader.service.SESSION_TIMEOUT", -1)
             with pytest.raises(InUse):
-                async with open_session(c.cluster, volume, name=YIELDING_SESSION):
+                async with open_session(c.cluster, volume, name=WorkerName.YIELDING):
                     pass

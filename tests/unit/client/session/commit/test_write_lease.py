@@ -10,8 +10,9 @@ from dfs.client.session.commit.write_lease import LEASE_SECONDS
 from dfs.client.session.session import Session
 from dfs.errors import FsError
 from dfs.volume import effects as fx
-from dfs.volume import entries, items
+from dfs.volume import items
 from dfs.volume.overlay import Overlay
+from dfs.volume.records.entry_types import effects_in, unpack_entry
 from tests.unit.client.session.lease_holders import delegating, holder
 from tests.unit.client.support import (
     VOLUME,
@@ -30,7 +31,7 @@ def prefix_states(leader):
     prefix = items.group(ROOT_INO, items.ENTRY)
     for data in leader.volumes[VOLUME].log:
         overlay = Overlay(state.get)
-        fx.apply(overlay, fx.of_entry(entries.decode(data)))
+        fx.apply(overlay, effects_in(unpack_entry(data)))
         for ranges in overlay.ranges.values():
             for start, end, _ in ranges:
                 state = {k: v for k, v in state.items() if not start <= k < end}

@@ -6,6 +6,7 @@ import trio
 from dfs.errors import Busy, Fenced
 from dfs.testing.client.fake_cluster import FakeLeader
 from dfs.volume import entries
+from dfs.volume.records.entry_types import closed_by, typed_entry
 from tests.support.protocol import vol
 from tests.support.protocol.changes import put, txn
 from tests.support.protocol.vol import VOLUME, no_lease, recalled_from
@@ -59,7 +60,7 @@ async def test_others_get_busy_and_revocation_ends_the_session():
     with pytest.raises(Fenced):
         await ask(vol.watch(sid, have=3, wait=0.0))
     entry = entries.decode(leader.volumes[VOLUME].log[-1])
-    assert entries.closed(entry) == (sid,)
+    assert closed_by(typed_entry(entry)) == (sid,)
 
 
 async def test_revocation_after_a_time():

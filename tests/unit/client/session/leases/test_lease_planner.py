@@ -7,6 +7,7 @@ from dfs.client.session.leases.lease_planner import BUSY, LeasePlanner, Wish
 from dfs.volume import entries, items
 from dfs.volume.effects import PUT
 from dfs.volume.grants.leases import LeaseStep, LeaseTable
+from dfs.volume.records.entry_types import typed_entry
 from dfs.volume.view import NodeCache, View
 from tests.support.protocol.changes import subtree_lease
 
@@ -28,7 +29,7 @@ def planner_beside(*leases):
     table = LeaseTable()
     for sid, step, root in leases:
         grant = subtree_lease(step, epoch=table.epoch + 1, sid=sid, root=root)
-        table.apply(2, entries.DELEGATION, grant)
+        table.apply(2, typed_entry(entries.JournalEntry(entries.DELEGATION, 0, grant)))
     return LeasePlanner(table)
 
 

@@ -2,11 +2,12 @@
 
 import pytest
 
-from dfs.metadata.leader.clients.exclusion import COLLECTOR_SESSION
 from dfs.metadata.leader.commit.requests import Checkpoint, Close, Open
 from dfs.volume import entries
 from dfs.volume.effects import DELETE
 from dfs.volume.items import inode_key
+from dfs.volume.records.entry_types import unpack_entry
+from dfs.volume.records.session_kinds import WorkerName
 from tests.unit.metadata.leader.core_journal import Journal, commit
 
 ROOT = b"r" * 32
@@ -20,7 +21,7 @@ def write(journal, sid):
 
 def checkpoint(journal):
     journal.run(Checkpoint(covered=len(journal.log), root=ROOT, tree_bytes=0))
-    return entries.decode(journal.log[-1]).body[entries.CHECKPOINT_CONTROL]
+    return unpack_entry(journal.log[-1]).control
 
 
 @pytest.fixture
@@ -38,8 +39,8 @@ def journal():
         ("ro", "reader", False, FINAL),
         ("rwx", "database", False, FINAL),
         ("rwx", "database", True, ()),
-        ("rw", COLLECTOR_SESSION, False, FINAL),
-        ("rw", COLLECTOR_SESSION, True, ()),
+        ("rw", WorkerName.COLLECTOR, False, FINAL),
+        ("rw", WorkerName.COLLECTOR, True, ()),
         ("rw", "rival", False, ()),
         ("rwx", "rival", False, ()),
     ],

@@ -10,9 +10,9 @@ from dfs.client.registry import create_volume
 from dfs.client.session.requests.checkpoints import force_checkpoint
 from dfs.client.session.session import open_session
 from dfs.errors import InvalidArgument
-from dfs.metadata.leader.clients.exclusion import COLLECTOR_SESSION
 from dfs.metadata.leader.service import EXPIRY_LOOK
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
+from dfs.volume.records.session_kinds import WorkerName
 
 REVIEW = EXPIRY_LOOK + 3  # seconds after which the leader has looked at an idle volume
 
@@ -79,7 +79,7 @@ async def test_readers_and_housekeeping_do_not_begin_the_format():
     async with (
         staged(True) as stage,
         stage.session("reader", mode="ro") as reader,
-        stage.session(COLLECTOR_SESSION),
+        stage.session(WorkerName.COLLECTOR),
     ):
         await trio.sleep(REVIEW)
         assert not reader.allows_format_6

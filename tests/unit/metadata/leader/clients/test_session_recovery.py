@@ -17,6 +17,7 @@ from dfs.metadata.leader.leases.write_lease import Delegated
 from dfs.metadata.leader.sessions import MAX_PREDECESSORS
 from dfs.testing.clusters.metadata_cluster import nonce
 from dfs.volume import entries
+from dfs.volume.records.entry_types import closed_by, typed_entry
 from dfs.wire.methods.session_rpc import LastCommit
 from tests.support.protocol import vol
 from tests.support.protocol.changes import lease_revoked, put, txn
@@ -68,7 +69,7 @@ def test_older_replicas_derive_the_same_state_from_recovery_entries():
     assert not entries.flushes(close)
     assert revocation.kind == entries.DELEGATION
     assert revocation.body == lease_revoked(epoch=2, closed=2, successor=3)
-    assert [entries.closed(e) for e in (close, revocation)] == [(1,), (2,)]
+    assert [closed_by(typed_entry(e)) for e in (close, revocation)] == [(1,), (2,)]
 
 
 def test_a_late_request_of_the_dead_process_counts_as_long_as_its_session_is_open():

@@ -10,6 +10,7 @@ from dfs.metadata.leader.locking.lock_table import LeaderLockTable
 from dfs.metadata.leader.sessions import ControlState
 from dfs.volume import entries
 from dfs.volume.grants.locks import LockTable, LockTarget, RangeLock
+from dfs.volume.records.entry_types import unpack_entry
 from tests.unit.metadata.leader.core_journal import Journal
 
 LOCK, OTHER_LOCK = (7, True, 0, 9, 1), (8, True, 0, 9, 1)
@@ -26,7 +27,7 @@ def journal():
 
 def checkpoint(journal):
     journal.run(Checkpoint(covered=len(journal.log), root=b"r" * 32, tree_bytes=0))
-    return entries.decode(journal.log[-1]).body[entries.CHECKPOINT_CONTROL]
+    return unpack_entry(journal.log[-1]).control
 
 
 def test_a_checkpoint_repeats_the_record(journal):

@@ -1,0 +1,1 @@
+"""The types of what a volume stores beside its items: entries, sessions and parameters."""
