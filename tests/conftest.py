@@ -20,7 +20,7 @@ import trio.testing
 
 from dfs.system.interrupt import is_interrupt
 from tests.support.clusters.localcluster import LocalCluster
-from tests.support.plugins import fasttrio, preloaded, sweeps
+from tests.support.plugins import fasttrio, preloaded, sweeps, verdicts
 from tests.support.plugins.cputime import CpuTimes
 from tests.support.plugins.needs import Needs
 from tests.support.plugins.randomness import Randomness
@@ -54,6 +54,7 @@ def pytest_addoption(parser):
     parser.addoption("--files", metavar="LIST", help="collect only the files that LIST names")
     parser.addoption("--cpu-times", metavar="FILE", help="append each test's CPU time to FILE")
     sweeps.add_options(parser)
+    verdicts.add_options(parser)
 
 
 def pytest_configure(config):
@@ -71,6 +72,8 @@ def pytest_configure(config):
     if is_ci():
         config.pluginmanager.register(StrictSkips(selection.tier), "strict-skips")
     config.pluginmanager.register(Randomness(config), "repeatable-randomness")
+    if config.getoption("--verdicts"):
+        config.pluginmanager.register(verdicts.Verdicts(config, selection.tier), "verdicts")
     if report := config.getoption("--cpu-times"):
         config.pluginmanager.register(CpuTimes(report), "cputime-recorder")
     if not config.getoption("usepdb"):

@@ -4,14 +4,19 @@
 #   tests/run.sh                     the default tier: every feature end to end
 #   tests/run.sh --gate              what CI runs: also the linters, the simulations, the compatibility tests,
 #                                    and a test for each known way to lose data
-#   tests/run.sh --full              all tests with fixed seeds
-#   tests/run.sh --slow              also soak tests and fresh random seeds (hours)
-#   tests/run.sh --coverage [PATH...]         the branch coverage of the core in the gate's tests
-#   tests/run.sh [TIER] --record [PATH...]    also store the durations of the tier, or of these files in it
-#   tests/run.sh [TIER] PYTEST ARGUMENTS      the linters and one pytest run, for example: tests/run.sh tests/unit -x
+#   tests/run.sh --full              also the expensive tests and the mutants
+#   tests/run.sh --slow              also the soak test, the guest and the other slow tests (hours)
+#   tests/run.sh --all               also the Kubernetes lab
+#   tests/run.sh [TIER] --stale MINUTES [PATH...]   what has not passed on this tree, oldest pass first (default: --all)
+#   tests/run.sh [TIER] --shard K/N                 one of N shards of the tier
+#   tests/run.sh [TIER] --record [PATH...]          also store the durations of the tier, or of these files in it
+#   tests/run.sh --sweep MINUTES [PYTEST ARGUMENTS] the simulations and property tests with fresh seeds
+#   tests/run.sh --coverage [PATH...]               the branch coverage of the core in the gate's tests
+#   tests/run.sh [TIER] PYTEST ARGUMENTS            the linters and one pytest run, for example: tests/run.sh tests/unit -x
 #
 # Without the right to mount, the default tier runs the tests that need no mount. The other tiers refuse to start.
-# The exit status is 0 only if all checks pass. .github/CONTRIBUTING.md has the times and the budgets.
+# The exit status is 0 only if all checks pass. It is 3 if none has failed, but some have yet to pass on this tree.
+# .github/CONTRIBUTING.md has the times and the budgets.
 set -uo pipefail
 ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 # shellcheck source=deploy/lib.sh
@@ -21,20 +26,39 @@ ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 cd "$ROOT" || exit 1
 BIN="$VENV/bin"
 
-tier=default
-mounts=optional
-case "${1:-}" in
---gate | --full | --slow)
-    tier=${1#--}
-    mounts=required
-    shift
-    ;;
---record) mounts=required ;; # Skipped tests would be recorded as free.
---coverage) tier=gate ;;
-"") ;;
-*) tier=full ;; # pytest's own default
+tier=
+action=pytest
+arguments=()
+for argument in "$@"; do
+    case ${argument%%=*} in
+    --gate | --full | --slow | --all)
+        [ -z "$tier" ] || die "--$tier and $argument are two tiers: give only one"
+        tier=${argument#--}
+        continue
+        ;;
+    --coverage)
+        action=coverage
+        continue
+        ;;
+    --sweep) action=sweep ;;
+    --stale) action=stale ;;
+    --record | --shard) [ "$action" = stale ] || action=lanes ;;
+    esac
+    arguments+=("$argument")
+done
+mounts=required
+case $#,$tier,$action in
+0,*) tier=default mounts=optional ;;
+*,,lanes) tier=default ;; # It needs the mounts, because skipped tests would be recorded as free.
+*,,stale) tier=all ;;
+*,,coverage | *,,sweep) tier=gate mounts=optional ;;
+*,,pytest) tier=full mounts=optional ;; # pytest's own default
 esac
-[[ " $* " != *" --slow "* ]] || tier=slow
+set -- "${arguments[@]}"
+if [ "$action" = pytest ] && [ $# -eq 0 ]; then
+    action=lanes
+fi
+[ "$tier,$action" != all,pytest ] || die "--all takes no arguments of pytest: run tests/run.sh --stale MINUTES PATH"
 
 if [ "$mounts" = required ] && [ "$(id -u)" -ne 0 ]; then
     die "this run needs root for its mounts: run it as root, or run tests/run.sh without arguments"
@@ -63,13 +87,16 @@ unset PYTHONDONTWRITEBYTECODE
 "$BIN/python" -m compileall -q -j 0 dfs metadata chunkserver fuse tests/support || exit 1
 say "the set-up took $SECONDS s"
 
-if [ $# -eq 0 ] || [ "$1" = --record ]; then
-    unset PYTEST_ADDOPTS DFS_FUSE_TRANSPORT # Either could leave out tests of the tier.
+if [ "$action" = sweep ]; then
+    exec "$BIN/python" -m pytest -q -o console_output_style=classic "$@" </dev/null
+fi
+if [ "$action" = lanes ] || [ "$action" = stale ]; then
+    # These could leave out or shorten tests of the tier.
+    unset PYTEST_ADDOPTS DFS_FUSE_TRANSPORT DFS_GUEST_TESTS DFS_{CRASH,KILL}_ROUNDS "${!DFS_PG_@}" "${!DFS_SOAK_@}"
     exec "$BIN/python" -m tests.tiers.run --tier "$tier" "$@"
 fi
 status=0
-if [ "$1" = --coverage ]; then
-    shift
+if [ "$action" = coverage ]; then
     [ $# -gt 0 ] || set -- tests/unit tests/property tests/sim # These run the core inside pytest's process.
     "$BIN/coverage" run -m pytest -q --gate "$@" </dev/null || status=1
     "$BIN/coverage" html || status=1

@@ -91,9 +91,21 @@ jobs:
 
   slow:
     needs: build
+    strategy:
+      fail-fast: false
+      matrix:
+        shard: [1/8, 2/8, 3/8, 4/8, 5/8, 6/8, 7/8, 8/8]
     uses: ./.github/workflows/tier.yaml
     with:
       option: --slow
+      arguments: --shard ${{ matrix.shard }}
+
+  sweep:
+    needs: build
+    uses: ./.github/workflows/tier.yaml
+    with:
+      option: --sweep
+      arguments: "60"
 
   newest-python:
     needs: build
@@ -103,7 +115,7 @@ jobs:
       newest-python: true
 
   publish:
-    needs: [image, slow, newest-python]
+    needs: [image, slow, sweep, newest-python]
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     permissions:

@@ -29,6 +29,13 @@ jobs:
     with:
       option: --full
 
+  sweep:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    uses: ./.github/workflows/tier.yaml
+    with:
+      option: --sweep
+      arguments: "60"
+
   newest-python:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     uses: ./.github/workflows/tier.yaml

@@ -8,6 +8,10 @@ on:
         description: The option of tests/run.sh, such as --gate
         type: string
         required: true
+      arguments:
+        description: Further arguments, separated by spaces
+        type: string
+        default: ""
       newest-python:
         description: Use the newest Python of conda-forge instead of Debian's
         type: boolean
@@ -22,6 +26,7 @@ jobs:
     timeout-minutes: ${{ inputs.option == '--slow' && 360 || 150 }}
     env:
       OPTION: ${{ inputs.option }}
+      ARGUMENTS: ${{ inputs.arguments }}
     container:
       image: debian:12
       # The tests mount file systems and create namespaces. An init process reaps their daemons.
@@ -47,7 +52,11 @@ jobs:
           micromamba create -q -y -p /opt/python -c conda-forge python
           /opt/python/bin/python --version
           echo DFS_PYTHON=/opt/python/bin/python >> "$GITHUB_ENV"
-      - run: tests/run.sh "$OPTION"
+      - name: Run the tests
+        shell: bash
+        run: |
+          read -ra arguments <<<"$ARGUMENTS"
+          tests/run.sh "$OPTION" "${arguments[@]}"
       - uses: actions/upload-artifact@v5
         if: ${{ !cancelled() && inputs.option == '--coverage' }}
         with:

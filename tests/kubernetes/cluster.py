@@ -37,6 +37,20 @@ def require(*programs):
     assert not missing, f"not on PATH: {', '.join(missing)}; see tests/kubernetes/README.md"
 
 
+def unmet_requirement():
+    """Say what this machine lacks for a new cluster, or return None."""
+    missing = [name for name in PROGRAMS if not shutil.which(name)]
+    if os.geteuid() != 0:
+        missing.append("root")
+    if not Path("/sys/fs/cgroup/memory").is_dir():
+        missing.append("cgroup v1")
+    if not SNAPSHOT_CRDS:
+        missing.append("DFS_LAB_SNAPSHOT_CRDS")
+    if not missing:
+        return None
+    return f"the lab needs {', '.join(missing)}: see tests/kubernetes/README.md"
+
+
 class Kubernetes:
     """The cluster with a given name.  Clusters with different names are independent."""
 
@@ -49,10 +63,8 @@ class Kubernetes:
     @contextlib.contextmanager
     def running(self, nodes):
         """Start an empty cluster, and remove it at the end of the block."""
-        assert os.geteuid() == 0, "making namespaces needs root"
-        assert Path("/sys/fs/cgroup/memory").is_dir(), "the lab needs a machine with cgroup v1"
-        require(*PROGRAMS)
-        assert SNAPSHOT_CRDS, "DFS_LAB_SNAPSHOT_CRDS is not set; see tests/kubernetes/README.md"
+        lack = unmet_requirement()
+        assert not lack, lack
         assert not self.control.pid, f"{self.directory} is running; run `down` or use another name"
         self.down()
         self.directory.parent.mkdir(mode=0o700, exist_ok=True)

@@ -7,8 +7,9 @@ import re
 import shlex
 from datetime import datetime
 
+import pytest
 from kubernetes import images
-from kubernetes.cluster import Kubernetes, require
+from kubernetes.cluster import Kubernetes, require, unmet_requirement
 from kubernetes.ledger import now
 from kubernetes.session import Session
 from kubernetes.watch import PodWatch
@@ -27,6 +28,8 @@ def open_session(node_count, logs):
     """
     cluster = Kubernetes(os.environ.get("DFS_LAB", "acceptance"))
     borrowed = "DFS_LAB" in os.environ and cluster.control.pid
+    if not borrowed and (lack := unmet_requirement()):
+        pytest.skip(lack)
     with (
         contextlib.nullcontext() if borrowed else cluster.running(node_count),
         PodWatch(cluster).running() as watch,

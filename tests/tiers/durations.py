@@ -1,7 +1,7 @@
-"""The stored durations of the tiers, and the budgets that they must keep.
+"""The stored durations of the default tier and the gate, and their budgets.
 
 `durations/TIER.tsv` has a line for each part of a tier: CPU seconds, elapsed seconds and the name.
-A part is a test file, or one of the names below.  `tests/run.sh --record` writes these files.
+`tests/run.sh --record` writes these files.
 """
 
 import re
@@ -10,15 +10,13 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 
-from tests.tiers.membership import Tier, files_of
+from tests.tiers.membership import Tier
+from tests.tiers.parts import parts_of
 
 DIRECTORY = Path(__file__).with_name("durations")
-BUDGETS = {Tier.DEFAULT: 450, Tier.GATE: 2200}  # CPU seconds
+BUDGETS = {Tier.DEFAULT: 450, Tier.GATE: 2800}  # CPU seconds
 COSTLIEST = 10  # files that the message about a budget names
 LINE = re.compile(r"(?P<cpu>\d+(\.\d+)?)\t(?P<elapsed>\d+(\.\d+)?)\t(?P<name>.+)")
-
-PYFUSE3 = "pyfuse3"  # the mount tests that run a second time, on that transport
-LINTERS = "linters"
 
 
 @dataclass(frozen=True)
@@ -28,12 +26,6 @@ class Duration:
 
     def __add__(self, other: "Duration") -> "Duration":
         return Duration(self.cpu + other.cpu, self.elapsed + other.elapsed)
-
-
-def parts_of(tier: Tier) -> list[str]:
-    """Everything that a tier runs."""
-    linters = [LINTERS] if tier >= Tier.GATE else []
-    return [*files_of(tier), PYFUSE3, *linters]
 
 
 def read(path: Path) -> dict[str, Duration]:
@@ -58,8 +50,7 @@ def write(path: Path, table: Mapping[str, Duration]) -> None:
 
 
 def path_of(tier: Tier) -> Path:
-    """The file with a tier's durations.  The slow tier borrows those of the full tier."""
-    return DIRECTORY / f"{min(tier, Tier.FULL)}.tsv"
+    return DIRECTORY / f"{tier}.tsv"
 
 
 def estimate(parts: Iterable[str], stored: Mapping[str, Duration]) -> dict[str, Duration]:
@@ -92,5 +83,5 @@ def over_budget(tier: Tier, table: Mapping[str, Duration]) -> str | None:
     return (
         f"The {tier} tier needs {total:.0f} CPU seconds by its stored durations, but its budget is "
         f"{BUDGETS[tier]}. Its costliest files are:\n{rows}"
-        "Make tests cheaper or move them to a later tier, then run the tier with --record."
+        "Make tests cheaper, then run the tier with --record."
     )

@@ -1,12 +1,17 @@
-"""Divides the parts of a tier among lanes, which run side by side."""
+"""Hands out the parts of a run to lanes, which run side by side."""
 
 import os
 from collections.abc import Mapping
 
-from tests.tiers.durations import Duration
 from tests.tiers.membership import Tier
+from tests.tiers.parts import LAB, is_file
 
-MAX_LANES = 8  # each lane pays for its own imports and shared clusters
+MAX_LANES = 8
+LAB_LANES = 3  # The lab's clusters mostly wait.
+# These files drop the caches of the whole machine.
+ALONE = ("tests/integration/cluster/test_benchmarks.py",)
+# Each batch pays for its own imports, but the last one leaves the other lanes idle.
+BATCH_SECONDS = 400
 
 
 def lane_count(tier: Tier) -> int:
@@ -18,18 +23,33 @@ def lane_count(tier: Tier) -> int:
     return min(per_core * len(os.sched_getaffinity(0)) + 1, MAX_LANES)
 
 
-def divide(table: Mapping[str, Duration], count: int) -> list[list[str]]:
-    """Cut the parts, in their order, into at most `count` lanes that take about the same time.
+class PartQueue:
+    """Parts that may run side by side, in their order and with their expected seconds."""
 
-    Neighbors stay together for two reasons.  They share imports and clusters.  And some lanes then
-    mostly wait while others mostly compute, whereas lanes with equal mixes would all wait at once.
-    """
-    share = sum(duration.elapsed for duration in table.values()) / count
-    lanes: list[list[str]] = [[] for _ in range(count)]
-    start = 0.0
-    for part, duration in table.items():
-        middle = start + duration.elapsed / 2
-        index = int(middle / share) if share else 0
-        lanes[min(index, count - 1)].append(part)
-        start += duration.elapsed
-    return [lane for lane in lanes if lane]
+    def __init__(self, seconds: Mapping[str, float], lanes: int) -> None:
+        self.lanes = lanes
+        self._pending = dict(seconds)
+        self._batch_seconds = min(sum(seconds.values()) / lanes, BATCH_SECONDS)
+
+    def take(self, time_left: float) -> list[str]:
+        """Remove the next parts that fit into `time_left`, as a batch for one process."""
+        batch: list[str] = []
+        total = 0.0
+        for part, seconds in list(self._pending.items()):
+            if total + seconds > time_left or (batch and not is_file(part)):
+                continue
+            batch.append(part)
+            total += self._pending.pop(part)
+            if total > self._batch_seconds or not is_file(part):
+                break
+        return batch
+
+
+def queues(seconds: Mapping[str, float], lanes: int) -> list[PartQueue]:
+    """The queues of a run, which run one after another, in the order of their first parts."""
+    lab = {part: seconds[part] for part in seconds if part.startswith(LAB)}
+    alone = {part: seconds[part] for part in seconds if part in ALONE}
+    others = {part: seconds[part] for part in seconds if part not in lab and part not in alone}
+    groups = [(others, lanes), (alone, 1), (lab, LAB_LANES)]
+    by_first = {next(iter(group)): PartQueue(group, count) for group, count in groups if group}
+    return [by_first[part] for part in seconds if part in by_first]

@@ -6,6 +6,7 @@
   seeds.  A parameter that selects distinct cases is therefore called `case`, and not `seed`.
 - The full tier adds the other tests marked `full`, and all those marked `mutant`.
 - The slow tier adds the tests marked `slow`.
+- The tier `all` adds the scenarios of the Kubernetes lab.
 """
 
 import enum
@@ -57,6 +58,7 @@ class Tier(enum.IntEnum):
     GATE = enum.auto()
     FULL = enum.auto()
     SLOW = enum.auto()
+    ALL = enum.auto()
 
     def __str__(self) -> str:
         return self.name.lower()

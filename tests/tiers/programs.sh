@@ -3,7 +3,7 @@
 
 # programs_of TIER SOURCE: print "PROGRAM PACKAGE..." for this tier and all tiers before it.
 programs_of() {
-    local -A rank=([default]=1 [gate]=2 [full]=3 [slow]=4)
+    local -A rank=([default]=1 [gate]=2 [full]=3 [slow]=4 [all]=5)
     local tier program source packages
     while read -r tier program source packages; do
         if [ "$source" = "$2" ] && [ "${rank[$tier]}" -le "${rank[$1]}" ]; then

@@ -5,12 +5,9 @@ then has often found a real fault.
 """
 
 import argparse
-import contextlib
-import os
+import math
 import re
-import shutil
 import signal
-import subprocess
 import sys
 import tempfile
 import time
@@ -20,109 +17,35 @@ import pytest
 import trio
 
 from tests.support.plugins.cputime import CpuMeter
-from tests.tiers import durations, lanes
-from tests.tiers.durations import Duration
+from tests.support.plugins.verdicts import Result
+from tests.tiers import durations, lanes, parts
+from tests.tiers.execution import TierRun, say
 from tests.tiers.membership import ROOT, Tier
-from tests.tiers.steps import Outcome, Planner, Step
+from tests.tiers.progress import Progress
+from tests.tiers.steps import Outcome, Planner
 from tests.tiers.totals import Total
 
-# These files drop the caches of the whole machine, so they run after all lanes have ended.
-ALONE = ("tests/integration/cluster/test_benchmarks.py",)
 ERROR_LINE = re.compile(r"^(?:E  |FAILED |ERROR[ :]|INTERNALERROR>|\S+\.py:\d+: ).*", re.MULTILINE)
 REPEATED_LINES = 30  # of each failed step
-
-
-def say(text: str) -> None:
-    print(f"== {text}", flush=True)
-
-
-class TierRun:
-    """One run of a tier."""
-
-    def __init__(self, planner: Planner) -> None:
-        self._planner = planner
-        self._running: set[trio.Process] = set()
-        self.outcomes: list[Outcome] = []
-        self.signal: int | None = None  # the signal that has stopped the run
-
-    async def run(self, table: dict[str, Duration], lane_count: int) -> None:
-        together = {part: duration for part, duration in table.items() if part not in ALONE}
-        async with trio.open_nursery() as listener:
-            await listener.start(self._pass_signals_on)
-            async with trio.open_nursery() as nursery:
-                for number, parts in enumerate(lanes.divide(together, lane_count), start=1):
-                    nursery.start_soon(self._run_lane, f"lane-{number}", parts)
-            await self._run_lane("alone", [part for part in table if part in ALONE])
-            listener.cancel_scope.cancel()
-
-    async def _pass_signals_on(self, task_status: trio.TaskStatus[None]) -> None:
-        """End the steps as Ctrl-C does, so that pytest removes its clusters and shows its failures."""
-        numbers = [signal.SIGINT, signal.SIGTERM]
-        if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # `nohup` has set that
-            numbers.append(signal.SIGHUP)
-        with trio.open_signal_receiver(*numbers) as signals:
-            task_status.started()
-            async for self.signal in signals:
-                say("stopping the tests")
-                for process in self._running:
-                    interrupt(process)
-
-    async def _run_lane(self, name: str, parts: list[str]) -> None:
-        for step in self._planner.steps(name, parts):
-            if self.signal:
-                return
-            outcome = await self._run_step(step)
-            self.outcomes.append(outcome)
-            ended = "ended" if outcome.is_complete else "was cut short"
-            say(f"{step.name} {ended} with status {outcome.status}")
-            print(outcome.output, end="", flush=True)
-
-    async def _run_step(self, step: Step) -> Outcome:
-        log = self._planner.scratch / f"{step.name}.log"
-        span = f" ({step.parts[0]} to {step.parts[-1]})" if len(step.parts) > 1 else ""
-        say(f"started: {step.name}{span}, which writes to {log}")
-        start = time.monotonic()
-        metering = CpuMeter() if self._planner.record else contextlib.nullcontext()
-        with log.open("wb") as output, metering as meter:
-            process = await trio.lowlevel.open_process(
-                meter.wrap(step.command) if meter else step.command,
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=output,
-                cwd=ROOT,
-                env=os.environ | step.variables,
-                process_group=0,
-            )
-            self._running.add(process)
-            if self.signal:  # It arrived while the process was starting.
-                interrupt(process)
-            status = await process.wait()
-            self._running.remove(process)
-            cpu = meter.seconds() if meter else 0
-        duration = Duration(cpu, time.monotonic() - start)
-        return Outcome(step, status, log.read_text(errors="replace"), duration)
-
-
-def interrupt(process: trio.Process) -> None:
-    with contextlib.suppress(ProcessLookupError):  # It has just ended.
-        os.killpg(process.pid, signal.SIGINT)
+INCOMPLETE = 3  # the exit status if nothing has failed, but not everything has passed on this tree
 
 
 def store_durations(tier: Tier, outcomes: list[Outcome]) -> None:
-    """Replace the stored durations of the parts that ran, and drop those of deleted files."""
-    path = durations.path_of(tier)
-    table = durations.read(path)
+    """Store the time of each test.  For a tier with a budget, also update its table of parts."""
     complete = [outcome for outcome in outcomes if outcome.is_complete]
-    for outcome in complete:
-        table |= outcome.measured()
-    parts = set(durations.parts_of(tier))
-    durations.write(path, {part: table[part] for part in table.keys() & parts})
     details = ROOT / f".pytest_cache/{tier}-tests.tsv"
     details.parent.mkdir(exist_ok=True)
     reports = [outcome.step.times for outcome in complete if outcome.step.times]
     details.write_text("".join(report.read_text() for report in reports))
     cpu = sum(outcome.duration.cpu for outcome in outcomes)
     say(f"the run took {cpu:.0f} CPU seconds; {details.relative_to(ROOT)} has each test's time")
+    if tier not in durations.BUDGETS:
+        return
+    path = durations.path_of(tier)
+    table = durations.read(path)
+    for outcome in complete:
+        table |= outcome.measured()
+    durations.write(path, {part: table[part] for part in table.keys() & parts.parts_of(tier)})
     say(f"commit {path.relative_to(ROOT)}")
 
 
@@ -139,11 +62,13 @@ def summarize(outcomes: list[Outcome]) -> tuple[list[str], Total]:
     for outcome in outcomes:
         total.add(outcome)
         print(f"{outcome.duration.elapsed:5.0f} s  {outcome.step.name}")
-    for tier in durations.BUDGETS:
-        if problem := durations.over_budget(tier, durations.expected(tier)):
-            print(problem)
-            names.append(f"the budget of the {tier} tier")
-            total.failed += 1
+    # A hard budget would push tests of lost data out of the gate.
+    if problem := durations.over_budget(Tier.GATE, durations.expected(Tier.GATE)):
+        print(f"WARNING: {problem}")
+    if problem := durations.over_budget(Tier.DEFAULT, durations.expected(Tier.DEFAULT)):
+        print(problem)
+        names.append("the budget of the default tier")
+        total.failed += 1
     if total.skips:
         say("the run left out these numbers of tests:")
     for message, count in total.skips.most_common():
@@ -151,52 +76,79 @@ def summarize(outcomes: list[Outcome]) -> tuple[list[str], Total]:
     return names, total
 
 
-def select(table: dict[str, Duration], paths: list[str]) -> dict[str, Duration]:
-    """The parts in `paths`, or all if there are none.  Raises `ValueError` for a path without any."""
-    chosen = set()
-    for path in paths:
-        found = [part for part in table if (ROOT / part).is_relative_to((ROOT / path).resolve())]
-        if not found:
-            raise ValueError(f"{path} is no test file of this tier, and no directory with one")
-        chosen.update(found)
-    return {part: duration for part, duration in table.items() if part in chosen or not paths}
+def conclude(tier: Tier, run: TierRun, failed: list[str], progress: Progress | None) -> int:
+    """Say what has not passed, and return the exit status."""
+    changed = progress.tree.changed_file() if progress else None
+    missing = progress.missing() if progress else []
+    if changed:
+        say(f"{changed} has changed during the run, so the results do not count for this tree")
+    elif missing:
+        say(f"parts that have not passed on this tree ({progress.tree.digest}): {len(missing)}")
+        print(*progress.report(), sep="\n")
+        say(
+            f"continue with `tests/run.sh --{tier} --stale MINUTES`; name a failed part to repeat it"
+        )
+        failed = list(dict.fromkeys(failed + progress.having(Result.FAILED)))
+    if run.signal:
+        say(f"stopped by {signal.Signals(run.signal).name}")
+        return 128 + run.signal
+    if failed:
+        say(f"FAILED: {', '.join(failed)}")
+        return 1
+    return INCOMPLETE if changed or missing else 0
+
+
+def plan(tier: Tier, arguments: argparse.Namespace) -> tuple[dict[str, float], Progress | None]:
+    """The parts to run with their expected seconds, and the progress if the tier keeps any."""
+    chosen = parts.shard(parts.select(parts.parts_of(tier), arguments.paths), arguments.shard)
+    if tier < Tier.FULL:
+        if arguments.stale is not None:
+            raise ValueError(f"the {tier} tier keeps no results: use --stale with --full or later")
+        table = durations.expected(tier)
+        return {part: table[part].elapsed for part in chosen}, None
+    progress = Progress(tier, chosen)
+    if arguments.stale is not None:
+        chosen = progress.due(named=arguments.paths)
+    return progress.expected(chosen), progress
+
+
+def minutes(text: str) -> float:
+    if not float(text) >= 0:
+        raise ValueError(text)
+    return float(text)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="tests/run.sh", description=__doc__)
-    parser.add_argument("--tier", choices=list(map(str, Tier)), required=True)
-    parser.add_argument("--record", action="store_true", help="store the measured durations")
-    parser.add_argument("paths", nargs="*", help="run only these test files or directories")
+    add = parser.add_argument
+    add("--tier", choices=list(map(str, Tier)), required=True)
+    add("--record", action="store_true", help="measure the CPU time of each test")
+    add("--stale", type=minutes, metavar="MINUTES", help="run what has not passed on this tree")
+    add("--shard", default="1/1", metavar="K/N", help="run only one of N shards")
+    add("paths", nargs="*", help="run only these parts or directories")
     arguments = parser.parse_args()
     tier = Tier[arguments.tier.upper()]
-    if arguments.record and tier is Tier.SLOW:
-        parser.error("the slow tier has no stored durations: record another tier")
     try:
-        table = select(durations.expected(tier), arguments.paths)
+        seconds, progress = plan(tier, arguments)
         if arguments.record:
             CpuMeter().close()  # This fails now, and not in each lane.
     except (ValueError, pytest.UsageError) as error:
         parser.error(str(error))
 
     start = time.monotonic()
-    scratch = Path(tempfile.mkdtemp(prefix="dfs-tests-"))
-    try:
-        run = TierRun(Planner(tier, scratch, record=arguments.record))
-        trio.run(run.run, table, lanes.lane_count(tier))
+    deadline = math.inf if arguments.stale is None else start + 60 * arguments.stale
+    with tempfile.TemporaryDirectory(prefix="dfs-tests-") as scratch:
+        run = TierRun(Planner(tier, Path(scratch), arguments.record, deadline), progress)
+        trio.run(run.run, lanes.queues(seconds, lanes.lane_count(tier)))
         if arguments.record:
             store_durations(tier, run.outcomes)
         failed, total = summarize(run.outcomes)
-    finally:
-        shutil.rmtree(scratch)
-    if run.signal:
-        say(f"stopped by {signal.Signals(run.signal).name}")
-        status = 128 + run.signal
-    elif failed:
-        say(f"FAILED: {', '.join(failed)}")
-        status = 1
-    else:
-        say(f"the {tier} tier passed in {time.monotonic() - start:.0f} s")
-        status = 0
+    status = conclude(tier, run, failed, progress)
+    if status == 0:
+        what = "all tests" if tier is Tier.ALL else f"the {tier} tier"
+        if arguments.paths or arguments.shard != "1/1":
+            what = "the chosen parts"
+        say(f"{what} passed; this run took {time.monotonic() - start:.0f} s")
     print(total)
     return status
 

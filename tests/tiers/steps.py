@@ -1,18 +1,22 @@
 """The commands that run the parts of a tier, and what their results mean."""
 
 import functools
+import itertools
 import subprocess
 import sys
-from collections.abc import Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import pytest
 
+from tests.support.plugins import verdicts
 from tests.support.plugins.tiers import OPTIONS
+from tests.support.plugins.verdicts import Result, Verdict
 from tests.tiers import durations
-from tests.tiers.durations import LINTERS, PYFUSE3, Duration
+from tests.tiers.durations import Duration
 from tests.tiers.membership import ROOT, Tier
+from tests.tiers.parts import LAB, LINTERS, PYFUSE3, is_file
 
 PYFUSE3_SAMPLE = ["tests/mount/test_posix_files.py", "tests/mount/test_posix_io.py", "-k", "shared"]
 PYFUSE3_ARGUMENTS = {
@@ -21,7 +25,7 @@ PYFUSE3_ARGUMENTS = {
     Tier.FULL: ["tests/mount", "-m", "not full or both_transports"],
     Tier.SLOW: ["tests/mount"],
 }
-# All tests of a short lane may belong to later tiers.
+# All tests of a short batch may belong to later tiers.
 PASSED = (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED)
 
 
@@ -36,6 +40,18 @@ class Step:
     good_statuses: tuple[int, ...] = (0,)
     results: Path | None = None  # pytest writes this file when it has finished
     times: Path | None = None  # the CPU times of its files, if it has several
+    progress: Path | None = None  # pytest appends the verdicts of its files
+
+    def file_verdicts(self) -> dict[str, Verdict]:
+        return verdicts.read(self.progress) if self.progress else {}
+
+    def verdicts_so_far(self) -> list[Verdict]:
+        """The verdicts of parts that are known while the command runs."""
+        known = [v for v in self.file_verdicts().values() if v.result is not Result.RUNNING]
+        if is_file(self.parts[0]):
+            return known
+        has_failed = any(verdict.result is Result.FAILED for verdict in known)
+        return [Verdict(self.parts[0], Result.FAILED)] if has_failed else []
 
 
 @dataclass(frozen=True)
@@ -60,6 +76,22 @@ class Outcome:
     def passed(self) -> bool:
         return self.is_complete and self.status in self.step.good_statuses
 
+    def verdicts(self) -> list[Verdict]:
+        """The verdict of each part that has started."""
+        # A file that is still running has ended the process.
+        files = [
+            Verdict(verdict.part, Result.FAILED) if verdict.result is Result.RUNNING else verdict
+            for verdict in self.step.file_verdicts().values()
+        ]
+        results = {verdict.result for verdict in files}
+        if not self.passed and Result.FAILED not in results:
+            # No file explains the failure, so any of them may have caused it.
+            return [Verdict(part, Result.FAILED) for part in self.step.parts]
+        if is_file(self.step.parts[0]):
+            return files
+        worst = next((r for r in (Result.FAILED, Result.SKIPPED) if r in results), Result.PASSED)
+        return [Verdict(self.step.parts[0], worst, self.duration.elapsed)]
+
     def measured(self) -> dict[str, Duration]:
         """The duration of each part.  The parts share the start and the end of the process."""
         parts = self.step.parts
@@ -74,51 +106,56 @@ class Outcome:
 
 @dataclass(frozen=True)
 class Planner:
-    """Turns the parts of a lane into steps, whose temporary files are in `scratch`."""
+    """Turns batches of parts into steps, whose temporary files are in `scratch`."""
 
     tier: Tier
     scratch: Path
     record: bool
+    deadline: float  # on the monotonic clock
+    _numbers: Iterator[int] = field(default_factory=lambda: itertools.count(1))
 
-    def steps(self, lane: str, parts: list[str]) -> list[Step]:
-        steps = []
-        if LINTERS in parts:
-            steps.append(Step(LINTERS, [str(ROOT / "tests/lint.sh")], [LINTERS]))
-        if files := [part for part in parts if part not in (LINTERS, PYFUSE3)]:
-            steps.append(self._files(lane, files))
-        if PYFUSE3 in parts:
-            steps.append(self._pyfuse3())
-        return steps
+    def step(self, batch: list[str]) -> Step:
+        if batch == [LINTERS]:
+            return Step(LINTERS, [str(ROOT / "tests/lint.sh")], batch)
+        if batch == [PYFUSE3]:
+            step = self._pytest(PYFUSE3, batch, PYFUSE3_ARGUMENTS[min(self.tier, Tier.SLOW)])
+            return replace(step, variables={"DFS_FUSE_TRANSPORT": "pyfuse3"})
+        if batch[0].startswith(LAB):
+            return self._lab_cluster(batch[0])
+        return self._files(batch)
 
-    def _files(self, lane: str, files: list[str]) -> Step:
-        listing = self.scratch / f"{lane}.files"
+    def _files(self, files: list[str]) -> Step:
+        name = f"batch-{next(self._numbers)}"
+        listing = self.scratch / f"{name}.files"
         listing.write_text("\n".join(files))
-        arguments = [f"--files={listing}"]
-        if self.tier in OPTIONS:
-            arguments.append(OPTIONS[self.tier])
-        times = self.scratch / f"{lane}.tsv"
+        arguments = [f"--files={listing}", f"--stop-at={self.deadline}"]
+        if option := OPTIONS.get(min(self.tier, Tier.SLOW)):
+            arguments.append(option)
+        times = self.scratch / f"{name}.tsv"
         if self.record:
             arguments.append(f"--cpu-times={times}")
-        results = self.scratch / f"{lane}.xml"
-        command = _pytest_command(results, arguments)
-        return Step(lane, command, files, good_statuses=PASSED, results=results, times=times)
+        return replace(self._pytest(name, files, arguments), good_statuses=PASSED, times=times)
 
-    def _pyfuse3(self) -> Step:
-        results = self.scratch / f"{PYFUSE3}.xml"
-        command = _pytest_command(results, PYFUSE3_ARGUMENTS[self.tier])
-        return Step(PYFUSE3, command, [PYFUSE3], {"DFS_FUSE_TRANSPORT": "pyfuse3"}, results=results)
+    def _lab_cluster(self, part: str) -> Step:
+        name = part.partition("::")[2]
+        logs = ROOT / ".pytest_cache/lab"
+        logs.mkdir(parents=True, exist_ok=True)
+        arguments = ["--slow", "-svv", "--tb=short", f"--basetemp={logs / name}", part]
+        return replace(self._pytest(name, [part], arguments), variables={"DFS_LAB": name})
+
+    def _pytest(self, name: str, parts: list[str], arguments: list[str]) -> Step:
+        results = self.scratch / f"{name}.xml"
+        progress = self.scratch / f"{name}.verdicts"
+        # A test that creates a mount namespace copies all mounts and keeps them alive.  Each step
+        # therefore gets a namespace of its own, so that its mounts end when it unmounts them.
+        command = ["unshare", "--mount"] if _can_isolate() else []
+        command += [sys.executable, "-m", "pytest", "-q", "--durations=10"]
+        command += ["--continue-on-collection-errors", "-o", f"cache_dir=.pytest_cache/{name}"]
+        command += [f"--junit-xml={results}", f"--verdicts={progress}", *arguments]
+        return Step(name, command, parts, results=results, progress=progress)
 
 
 @functools.cache
 def _can_isolate() -> bool:
     trial = subprocess.run(["unshare", "--mount", "true"], capture_output=True, check=False)
     return trial.returncode == 0
-
-
-def _pytest_command(results: Path, arguments: Sequence[str]) -> list[str]:
-    # A test that creates a mount namespace copies all mounts and keeps them alive.  Each step
-    # therefore gets a namespace of its own, so that its mounts end when it unmounts them.
-    isolated = ["unshare", "--mount"] if _can_isolate() else []
-    cache = f"cache_dir=.pytest_cache/{results.stem}"
-    options = ["-q", "--durations=10", "-o", cache, f"--junit-xml={results}"]
-    return [*isolated, sys.executable, "-m", "pytest", *options, *arguments]

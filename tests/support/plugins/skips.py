@@ -1,5 +1,6 @@
 """In CI, a skipped test or module fails unless `tests/tiers/allowed_skips.toml` allows the skip."""
 
+import functools
 import os
 import tomllib
 from collections.abc import Generator
@@ -30,8 +31,19 @@ class AllowedSkip:
         )
 
 
+@functools.cache
 def allowed_skips() -> list[AllowedSkip]:
     return [AllowedSkip(**entry) for entry in tomllib.loads((ROOT / ALLOWED).read_text())["skip"]]
+
+
+def unlisted_skip(report: Report, tier: Tier) -> str | None:
+    """The message of the report, if it is a skip that the list does not allow."""
+    if not report.skipped or hasattr(report, "wasxfail"):
+        return None
+    _path, _line, text = report.longrepr
+    message = text.removeprefix("Skipped: ")
+    is_listed = any(skip.covers(report.nodeid, message, tier) for skip in allowed_skips())
+    return None if is_listed else message
 
 
 def is_ci() -> bool:
@@ -43,7 +55,6 @@ class StrictSkips:
 
     def __init__(self, tier: Tier) -> None:
         self._tier = tier
-        self._allowed = allowed_skips()
 
     @pytest.hookimpl(wrapper=True, tryfirst=True)
     def pytest_runtest_makereport(self) -> Generator[None, Report, Report]:
@@ -55,11 +66,8 @@ class StrictSkips:
 
     def judge(self, report: Report) -> Report:
         """Return the report, as a failure if it is an unlisted skip."""
-        if not report.skipped or hasattr(report, "wasxfail"):
-            return report
-        _path, _line, text = report.longrepr
-        message = text.removeprefix("Skipped: ")
-        if not any(skip.covers(report.nodeid, message, self._tier) for skip in self._allowed):
+        message = unlisted_skip(report, self._tier)
+        if message is not None:
             report.outcome = "failed"
             report.longrepr = f"ERROR: CI allows only the skips in {ALLOWED}, and not: {message}"
         return report

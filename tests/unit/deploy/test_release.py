@@ -88,5 +88,6 @@ def test_actionlint_accepts_the_workflow():
 def test_nothing_is_published_before_the_slow_tier_and_the_newest_python_pass():
     jobs = yaml.safe_load(WORKFLOW.read_text())["jobs"]
     awaited = [jobs[name].get("with") for name in jobs["publish"]["needs"]]
-    assert {"option": "--slow"} in awaited
+    assert {"option": "--slow", "arguments": "--shard ${{ matrix.shard }}"} in awaited
+    assert {"option": "--sweep", "arguments": "60"} in awaited
     assert {"option": "--gate", "newest-python": True} in awaited

@@ -9,8 +9,9 @@ import pytest
 
 from tests.tiers.membership import ROOT
 
+RESULTS = shutil.ignore_patterns("results.tsv*")
 CONFTEST = """
-from tests.support.plugins import sweeps
+from tests.support.plugins import sweeps, verdicts
 from tests.support.plugins.cputime import CpuTimes
 from tests.support.plugins.needs import Needs
 from tests.support.plugins.skips import StrictSkips, is_ci
@@ -22,6 +23,7 @@ def pytest_addoption(parser):
     parser.addoption("--files")
     parser.addoption("--cpu-times")
     sweeps.add_options(parser)
+    verdicts.add_options(parser)
 
 def pytest_configure(config):
     config.pluginmanager.register(selection := TierSelection(config))
@@ -29,6 +31,8 @@ def pytest_configure(config):
     config.pluginmanager.register(Needs())
     if is_ci():
         config.pluginmanager.register(StrictSkips(selection.tier))
+    if config.getoption("--verdicts"):
+        config.pluginmanager.register(verdicts.Verdicts(config, selection.tier), "verdicts")
     if report := config.getoption("--cpu-times"):
         config.pluginmanager.register(CpuTimes(report))
 """
@@ -53,10 +57,12 @@ def _finish(process):
 class Project:
     def __init__(self, root):
         self.root = root
-        shutil.copytree(ROOT / "tests/tiers", root / "tests/tiers")
+        shutil.copytree(ROOT / "tests/tiers", root / "tests/tiers", ignore=RESULTS)
         shutil.copytree(ROOT / "tests/support/plugins", root / "tests/support/plugins")
-        for tier in ("default", "gate", "full"):
+        for tier in ("default", "gate"):
             self.write(f"tests/tiers/durations/{tier}.tsv", "")
+        subprocess.run(["git", "init", "-q", root], check=True)
+        self.write(".gitignore", "ran\nswitch\n__pycache__\n.pytest_cache\n")
         self.write("pytest.ini", "[pytest]\ntestpaths = tests\npythonpath = .\n")
         self.write("tests/conftest.py", CONFTEST)
         self.write("tests/lint.sh", "#!/bin/sh\necho linters >> ran\n").chmod(0o755)

@@ -1,16 +1,13 @@
-"""Stored durations decide the budgets and the lanes.
+"""Stored durations decide the budgets.
 
-A *tier* is a set of tests with a budget of CPU seconds. Its *parts*, mostly test files, are divided
-among *lanes* that run side by side. A `Duration` is (CPU seconds, elapsed seconds).
+A *tier* is a set of tests with a budget of CPU seconds. Its *parts* are mostly test files.
+A `Duration` is (CPU seconds, elapsed seconds).
 """
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from tests.tiers import durations
 from tests.tiers.durations import Duration
-from tests.tiers.lanes import divide
 from tests.tiers.membership import Tier
 
 
@@ -42,7 +39,7 @@ def test_a_new_file_counts_like_its_neighbors_and_a_deleted_one_not_at_all():
     }
 
 
-@pytest.mark.parametrize(("tier", "budget"), [(Tier.DEFAULT, 450), (Tier.GATE, 2200)])
+@pytest.mark.parametrize(("tier", "budget"), [(Tier.DEFAULT, 450), (Tier.GATE, 2800)])
 def test_a_tier_over_its_budget_names_its_costliest_files(tier, budget):
     table = {f"cheap{n}.py": Duration(1, 1000) for n in range(20)}
     table["costly.py"] = Duration(budget - 20, 1)
@@ -51,13 +48,3 @@ def test_a_tier_over_its_budget_names_its_costliest_files(tier, budget):
     lines = durations.over_budget(tier, table).splitlines()
     assert f"needs {budget + 2} CPU seconds" in lines[0]
     assert [line.split()[1] for line in lines[1:3]] == ["costly.py", "second.py"]
-
-
-@given(st.lists(st.integers(0, 300), max_size=40), st.integers(1, 8))
-def test_lanes_run_each_part_once_and_differ_by_at_most_a_part(seconds, count):
-    table = {f"{n}.py": Duration(elapsed=elapsed) for n, elapsed in enumerate(seconds)}
-    lanes = divide(table, count)
-    assert [part for lane in lanes for part in lane] == list(table)
-    assert len(lanes) <= count
-    for lane in lanes:
-        assert sum(table[part].elapsed for part in lane) <= sum(seconds) / count + max(seconds)

@@ -11,12 +11,12 @@ from tests.tiers.membership import (
     OLD_RELEASE,
     ROOT,
     Tier,
-    files_of,
     loss_tests,
     scenario_files,
     tier_of_file,
     tier_of_test,
 )
+from tests.tiers.parts import parts_of
 
 SCENARIO = "tests/sim/test_home.py::test_x"
 OTHER = "tests/integration/cluster/test_x.py::test_x"
@@ -78,10 +78,9 @@ def test_the_last_tier_has_every_file_with_tests():
     with_tests = {
         str(path.relative_to(ROOT))
         for path in (ROOT / "tests").rglob("*.py")
-        if any(start in path.read_text() for start in ("\ndef test_", "\nasync def test_"))
+        if re.search(r"\n(def test_|async def test_|class Test)", path.read_text())
     }
-    lab = "tests/kubernetes/acceptance.py"  # tests/kubernetes/run.sh runs it on a real Kubernetes
-    assert with_tests - set(files_of(Tier.SLOW)) == {lab}
+    assert with_tests <= {part.partition("::")[0] for part in parts_of(Tier.ALL)}
 
 
 @pytest.mark.full

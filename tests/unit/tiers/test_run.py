@@ -25,13 +25,19 @@ def test_the_gate_runs_each_of_its_parts_once_and_repeats_no_failure(project):
     assert output.endswith("\n5 passed, 1 failed, 0 skipped\n")
 
 
-def test_a_tier_over_its_budget_fails_although_its_tests_pass(project):
+def test_the_default_tier_over_its_budget_fails_although_its_tests_pass(project):
     project.add("integration/test_costly.py", "pass")
     assert project.run("default", "tests/integration")[0] == 0
     project.write("tests/tiers/durations/default.tsv", "451\t1\ttests/integration/test_costly.py\n")
     status, output = project.run("default", "tests/integration")
     assert status == 1
     assert "451.0  tests/integration/test_costly.py" in output
+
+
+def test_the_gate_over_its_budget_passes_with_a_warning(project):
+    project.write("tests/tiers/durations/gate.tsv", "2801\t1\tlinters\n")
+    status, output = project.run("gate", "linters")
+    assert (status, "WARNING: The gate tier needs" in output) == (0, True)
 
 
 @pytest.mark.mount  # for root
@@ -43,9 +49,9 @@ def test_recording_counts_detached_processes_and_keeps_the_other_files(project):
     )
     project.add("integration/test_light.py", "pass")
     path = project.write(
-        "tests/tiers/durations/full.tsv", "7\t8\tlinters\n1\t1\ttests/test_gone.py\n"
+        "tests/tiers/durations/gate.tsv", "7\t8\tlinters\n1\t1\ttests/test_gone.py\n"
     )
-    assert project.run("full", "--record", "tests/integration/test_daemon.py")[0] == 0
+    assert project.run("gate", "--record", "tests/integration/test_daemon.py")[0] == 0
     stored = durations.read(path)
     assert stored.keys() == {"linters", "tests/integration/test_daemon.py"}
     assert stored["linters"] == durations.Duration(7, 8)

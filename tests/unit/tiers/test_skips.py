@@ -23,7 +23,7 @@ def shell(script, root=ROOT):
 
 def test_only_the_default_tier_may_lack_privileges():
     outcomes = [outcome_in_ci(tier, "tests/a.py", "needs privileges (root)") for tier in Tier]
-    assert outcomes == ["skipped", "failed", "failed", "failed"]
+    assert outcomes == ["skipped", "failed", "failed", "failed", "failed"]
 
 
 def test_no_tier_may_lack_a_program():
