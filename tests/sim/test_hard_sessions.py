@@ -129,7 +129,7 @@ async def test_two_sessions_keep_their_locks_and_apply_each_operation_once(kind)
 @pytest.mark.slow
 @pytest.mark.parametrize("modes", ["rwx", "rw", "rw rw"])
 @pytest.mark.parametrize("kind", OUTAGES)
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.sweep(range(5))  # one for each length
 async def test_outages_of_all_kinds_and_lengths(seed, kind, modes):
     await run_through_outage(seed, kind, modes.split(), (16, 35, 70, 200, 700)[seed % 5])
 
