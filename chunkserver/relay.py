@@ -228,7 +228,7 @@ class RelayHandlers:
     ) -> ChunkPullReply:
         """Store the bytes as if the caller had sent them. Its map epoch is checked only now."""
         put = ChunkPutRequest(
-            request.chunk_id, request.durable, stamp=0, copy=False, reserve=request.reserve
+            request.chunk_id, durable=request.durable, stamp=0, copy=False, reserve=request.reserve
         )
         ctx = replace(ctx, priority=request.priority)
         pull.size = len(data)
@@ -264,7 +264,7 @@ class RelayHandlers:
             self._rpc,
             address,
             chunk_rpc.TAKE,
-            ChunkTakeRequest(request.chunk_id, request.ticket, request.size),
+            ChunkTakeRequest(request.chunk_id, ticket=request.ticket, size=request.size),
             timeout=SOURCE_SILENCE,
             on_reply=deliver.send_nowait,
             priority=Priority(request.priority),

@@ -133,7 +133,7 @@ class Admission:
             if ctx.grants is None:
                 return auth_rpc.AuthVolumesReply(volumes=None), b""
             granted = tuple(
-                auth_rpc.AuthVolumeGrant(name, volume, writes)
+                auth_rpc.AuthVolumeGrant(name, volume=volume, writes=writes)
                 for volume, (name, writes) in ctx.grants.volumes.items()
             )
             return auth_rpc.AuthVolumesReply(volumes=granted), b""

@@ -3,8 +3,7 @@
 import contextlib
 import logging
 import os
-from collections.abc import AsyncIterator, Mapping
-from typing import Any
+from collections.abc import AsyncIterator
 
 import trio
 
@@ -16,6 +15,7 @@ from dfs.geo.replicator import ClusterAccess
 from dfs.geo.worker import run_worker
 from dfs.system import linux
 from dfs.system.log_level import configure_log_level
+from dfs.volume.records.params import VolumeParams
 
 
 @contextlib.asynccontextmanager
@@ -35,7 +35,7 @@ async def _connect_to_peer(credential: bytes) -> AsyncIterator[Cluster]:
         yield peer
 
 
-def _chunks(cluster: Cluster, params: Mapping[str, Any]) -> ChunkClient:
+def _chunks(cluster: Cluster, params: VolumeParams) -> ChunkClient:
     return ChunkClient(
         cluster.rpc,
         cluster.get_map,

@@ -109,7 +109,7 @@ class UserHistoryService:
                 closing = replace(ctx, deadline=self._env.clock.monotonic() + TIMEOUT)
                 with trio.move_on_after(TIMEOUT, shield=True):
                     try:
-                        withdrawal = WithdrawRequest(SYSTEM_VOLUME, nonce)
+                        withdrawal = WithdrawRequest(SYSTEM_VOLUME, nonce=nonce)
                         await self._volumes.ask(closing, session_rpc.WITHDRAW, withdrawal)
                     except DfsError as e:
                         log.debug("a session on the system volume may stay open: %s", e)
@@ -117,7 +117,7 @@ class UserHistoryService:
     async def _run_in_session(
         self, ctx: RequestContext, mode: str, nonce: bytes, op: Callable[[Txn], T]
     ) -> T:
-        opening = OpenRequest(SYSTEM_VOLUME, mode, nonce, name="history for a user")
+        opening = OpenRequest(SYSTEM_VOLUME, mode=mode, nonce=nonce, name="history for a user")
         opened = await self._volumes.ask(ctx, session_rpc.OPEN, opening)
         received = opened.entries
         view = View(NodeCache(), opened.root, opened.covered, opened.params["salt"])
@@ -126,7 +126,7 @@ class UserHistoryService:
                 await self._fetching(view, partial(view.apply_entry, number, entry))
             if view.seq >= opened.seq:
                 break
-            watch = WatchRequest(SYSTEM_VOLUME, opened.sid, have=view.seq, wait=0.0)
+            watch = WatchRequest(SYSTEM_VOLUME, sid=opened.sid, have=view.seq, wait=0.0)
             news = await self._volumes.ask(ctx, watch_rpc.WATCH, watch)
             received = news.entries
             if news.reset is not None:
@@ -140,7 +140,13 @@ class UserHistoryService:
         if txn.effects:
             sent = ((tuple(txn.keys), tuple(txn.groups), tuple(txn.effects)),)
             commit = CommitRequest(
-                SYSTEM_VOLUME, opened.sid, no=1, base=txn.base, have=view.seq, txns=sent, oldest=0
+                SYSTEM_VOLUME,
+                sid=opened.sid,
+                no=1,
+                base=txn.base,
+                have=view.seq,
+                txns=sent,
+                oldest=0,
             )
             reply = await self._volumes.ask(ctx, session_rpc.COMMIT, commit)
             if reply.verdicts != (True,):

@@ -9,7 +9,7 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from pathlib import Path
 from random import SystemRandom
-from typing import Any, cast
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -43,6 +43,9 @@ from dfs.rpc.latency import MAX_TIMEOUT, SLOW
 from dfs.volume.records.entry_types import pack_genesis
 from dfs.wire.methods import journal_rpc, node_rpc
 from dfs.wire.reports.node_status import NodeStatus
+
+if TYPE_CHECKING:
+    from dfs.volume.records.params import VolumeParams
 
 log = logging.getLogger(__name__)
 
@@ -237,7 +240,7 @@ def system_genesis(cluster: ClusterMap) -> bytes:
 
     It depends only on the map, so every attempt to bootstrap a cluster proposes the same bytes.
     """
-    params = {
+    params: VolumeParams = {
         "salt": digest_parts(b"system volume", cluster.cluster_id)[:16],
         "n": cluster.n,
         "w": cluster.w,
@@ -247,7 +250,7 @@ def system_genesis(cluster: ClusterMap) -> bytes:
         "name": "",
     }
     replicas = tuple(sorted(cluster.volume_replicas(SYSTEM_VOLUME)))
-    return pack_genesis(cast("Any", params), replicas, stamp=1)
+    return pack_genesis(params, replicas, stamp=1)
 
 
 async def bootstrap(rpc: Rpc, cluster: ClusterMap, *, timeout: float) -> bool:
@@ -343,7 +346,9 @@ async def served_before(
             if any(m["boot"] > 0 for m in seen.members if (m["number"], m["role"]) == daemon):
                 witnesses.append(node.name)
             # The boot number 0 records nothing.
-            query = node_rpc.NodeBootRequest(newcomer.number, newcomer.node_id, boot=0, nonce=b"")
+            query = node_rpc.NodeBootRequest(
+                newcomer.number, node_id=newcomer.node_id, boot=0, nonce=b""
+            )
             recorded, _ = await calls.call(
                 records, address, node_rpc.BOOT, query, timeout=JOURNAL_TIMEOUT
             )

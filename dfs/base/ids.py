@@ -27,7 +27,7 @@ NodeId = NewType("NodeId", bytes)  # 16 bytes
 NodeNumber = int  # 0..8191
 VolumeId = NewType("VolumeId", bytes)  # 16 bytes
 Digest = NewType("Digest", bytes)  # 32 bytes, BLAKE3
-SessionId = int
+SessionId = NewType("SessionId", int)
 NO_SESSION = SessionId(0)
 Ino = int
 Redundancy = int  # a redundancy class
@@ -58,7 +58,7 @@ def session_id(node: NodeNumber, counter: int) -> SessionId:
     """Session id of the `counter`-th session that node `node` opened."""
     if not (0 <= node < 1 << NODE_BITS and 0 < counter < 1 << SESSION_BITS):
         raise ValueError(f"session id out of range: node {node}, counter {counter}")
-    return node << SESSION_BITS | counter
+    return SessionId(node << SESSION_BITS | counter)
 
 
 def first_ino(session: SessionId) -> Ino:
@@ -68,7 +68,7 @@ def first_ino(session: SessionId) -> Ino:
 
 def prefix_of(ino: Ino) -> SessionId:
     """The session ID with which an inode number begins."""
-    return ino >> COUNTER_BITS
+    return SessionId(ino >> COUNTER_BITS)
 
 
 def is_paged(chunk_id: bytes) -> bool:

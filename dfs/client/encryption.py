@@ -15,7 +15,7 @@ import hashlib
 import os
 import secrets
 import threading
-from typing import Protocol
+from typing import Final, Protocol
 
 import trio
 from cryptography.exceptions import InvalidTag
@@ -33,7 +33,7 @@ from dfs.errors import ConfigError, Forbidden
 from dfs.volume import items
 
 FILE, COMMAND, COMMAND_TIMEOUT = keysource.FILE, keysource.COMMAND, keysource.COMMAND_TIMEOUT
-STATUS = "seals"  # field of `node.status` of a chunkserver that takes sealed blocks
+STATUS: Final = "seals"  # field of `node.status` of a chunkserver that takes sealed blocks
 _COST = 15  # log2 of scrypt's n: 32 MiB and a tenth of a second
 _SALT, _NONCE = 16, 12
 DERIVATIONS = 2  # scrypt runs at once in a process, however many volumes it creates or opens

@@ -350,7 +350,9 @@ class KV:
         options: KvRequestOptions,
         group: bytes = b"",
     ) -> tuple[list[Entry], bytes]:
-        request = KvScanRequest(self._space, prefix, cursor, limit, options)
+        request = KvScanRequest(
+            self._space, prefix=prefix, cursor=cursor, limit=limit, options=options
+        )
         page = await self._call(KvCall(kv_rpc.SCAN, request, self._deadline()), group)
         entries = []
         for item in page.items:
@@ -372,7 +374,7 @@ class KV:
         return self._cluster.clock.monotonic() + self._timeout
 
     async def _read(self, key: bytes, options: KvRequestOptions, deadline: float) -> KvGetReply:
-        request = KvGetRequest(self._space, key, options)
+        request = KvGetRequest(self._space, key=key, options=options)
         return await self._call(KvCall(kv_rpc.GET, request, deadline), key)
 
     async def _write(
@@ -426,7 +428,7 @@ class KV:
             seen = unseal(key, as_bytes(context, "context"))
         call_id = self._cluster.random.getrandbits(128).to_bytes(16, "big")
         request = KvPutRequest(
-            self._space, key, value, context=seen, options={**options, "request": call_id}
+            self._space, key=key, value=value, context=seen, options={**options, "request": call_id}
         )
         return KvCall(kv_rpc.PUT, request, deadline)
 

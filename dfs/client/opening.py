@@ -40,6 +40,7 @@ from dfs.errors import DfsError, Forbidden, VolumeNotFound
 from dfs.system.contexts import ClusterChoice, find_cluster
 from dfs.system.usertext import switched_on
 from dfs.volume import items
+from dfs.volume.records.params import VolumeParams
 
 if TYPE_CHECKING:
     from dfs.client.encryption import KeyCache
@@ -108,7 +109,7 @@ async def list_volumes(cluster: Cluster, *, timeout: float = TIMEOUT) -> list[Vo
     if granted is None:
         async with registry(cluster, mode="ro", timeout=timeout) as volumes:
             return await volumes.list()
-    params = {"n": cluster.get_map().n}
+    params = VolumeParams(n=cluster.get_map().n)
     return [VolumeInfo(name, granted[name], CREATED, params) for name in sorted(granted)]
 
 
@@ -154,7 +155,7 @@ async def find_history(
     past = RestorePoints(volume, *await granted_history(cluster, info.volume_id, timeout=timeout))
     # Reading a tree needs the volume's salt, which only a session reveals to a user.
     async with open_session(cluster, info.volume_id, mode="ro", deadline=timeout) as session:
-        return info._replace(params=dict(session.params)), past
+        return info._replace(params=session.params.copy()), past
 
 
 def _among_granted(volume: str, granted: dict[str, bytes]) -> VolumeInfo:

@@ -20,7 +20,7 @@ import contextlib
 import re
 from collections.abc import AsyncIterator, Callable, Mapping
 from functools import partial
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Final, NamedTuple, TypeVar
 
 import trio
 
@@ -57,6 +57,7 @@ from dfs.volume.history_budget import AUTO, BUDGET
 from dfs.volume.items import DIR, Inode
 from dfs.volume.parameters import KEYSPACE, parse_params
 from dfs.volume.records.entry_types import pack_genesis
+from dfs.volume.records.params import VolumeParams, as_volume_params
 from dfs.volume.records.session_kinds import CREATION_NAME
 from dfs.volume.redundancy import stored_params
 from dfs.volume.view import Txn
@@ -68,13 +69,14 @@ CREATING, CREATED, DELETING = "creating", "created", "deleting"
 GENESIS_TIMEOUT = 15.0
 MAX_FOUND = 1000  # names that a registry remembers
 CHUNK_SIZE = 4 << 20
-SEALED_KEY = "secret"  # the parameter with an encrypted volume's wrapped key
+SEALED_KEY: Final = "secret"  # the parameter with an encrypted volume's wrapped key
 # Parameters that each attempt generates anew.
 _OWN = frozenset(("salt", "created", "n", "w", SEALED_KEY))
-ROOT = "root"  # the parameter that names the tree a volume starts from, unless it starts empty
-RECEIVING = "receiving"  # names the tree that a volume will have once it is received
-RECEIVED = "received"  # the progress of receiving; see `dfs.client.backup.following`
-PENDING = "pending"  # names a received snapshot that the volume has yet to be rolled to
+# the parameter that names the tree a volume starts from, unless it starts empty
+ROOT: Final = "root"
+RECEIVING: Final = "receiving"  # names the tree that a volume will have once it is received
+RECEIVED: Final = "received"  # the progress of receiving; see `dfs.client.backup.following`
+PENDING: Final = "pending"  # names a received snapshot that the volume has yet to be rolled to
 
 
 class VolumeInfo(NamedTuple):
@@ -83,7 +85,7 @@ class VolumeInfo(NamedTuple):
     name: str
     volume_id: bytes
     state: str
-    params: dict[str, Any]  # Each feature adds its own keys, and decodes their values.
+    params: VolumeParams
 
 
 def check_name(name: str) -> None:
@@ -202,13 +204,14 @@ class Registry:
         """Return the entry for a new volume with these parameters; see `begin`."""
         check_name(name)
         cluster_map = self.cluster.get_map()
-        own = {
+        own: VolumeParams = {
             "n": getattr(cluster_map, "n", 3),
             "w": getattr(cluster_map, "w", 2),
             "name": name,
             "created": self.cluster.clock.time_ns(),
         }
-        return VolumeInfo(name, self.cluster.random.randbytes(16), CREATING, {**own, **params})
+        stored = own | as_volume_params(params)
+        return VolumeInfo(name, self.cluster.random.randbytes(16), CREATING, stored)
 
     async def finish(self, info: VolumeInfo, settings: VolumeSettings | None = None) -> VolumeInfo:
         """Complete the creation of a volume whose name `begin` has written.
@@ -246,7 +249,7 @@ class Registry:
 
         def op(txn: Txn) -> VolumeInfo:
             there = _there(txn, name)
-            new = there._replace(params={**there.params, **params})
+            new = there._replace(params=there.params | as_volume_params(params))
             _put(txn, new)
             return new
 
@@ -266,7 +269,7 @@ class Registry:
             if (taken := _get(txn, new)) is not None:
                 raise _exists(taken)
             txn.delete(items.volume_key(name.encode()))
-            renamed = there._replace(name=new, params={**there.params, **params})
+            renamed = there._replace(name=new, params=there.params | as_volume_params(params))
             _put(txn, renamed)
             return renamed
 
@@ -343,9 +346,7 @@ class Registry:
         # In 0.1, `dfs volume create` would take a "creating" volume for its own and finish it. It
         # sends all parameters, so the replicas see a different genesis entry and refuse.
         params = {key: value for key, value in info.params.items() if key != RECEIVING}
-        entry = pack_genesis(
-            cast("entries.JournalParams", params), replicas, stamp=info.params["created"]
-        )
+        entry = pack_genesis(as_volume_params(params), replicas, stamp=info.params["created"])
         majority = len(replicas) // 2 + 1
 
         async def ask(replica: int) -> None:
@@ -513,7 +514,8 @@ def complete(txn: Txn, info: VolumeInfo, settings: VolumeSettings | None = None)
     there = _still_creating(txn, info)
     # What it started from is its own tree now, or was followed by one.
     params = {k: v for k, v in there.params.items() if k not in (ROOT, RECEIVING)}
-    done = there._replace(state=CREATED, params=settings.in_params(params) if settings else params)
+    params = settings.in_params(params) if settings else params
+    done = there._replace(state=CREATED, params=as_volume_params(params))
     _put(txn, done)
     return done
 
@@ -528,8 +530,8 @@ def change_params(
     there = _get(txn, info.name)
     if there is None or there.volume_id != info.volume_id:
         return {}
-    if (params := change(there.params)) != there.params:
-        _put(txn, there._replace(params=params))
+    if (params := change(dict(there.params))) != there.params:
+        _put(txn, there._replace(params=as_volume_params(params)))
     return params
 
 

@@ -9,13 +9,14 @@ A bare volume name is also accepted as an ID, for manifests that are written man
 
 import re
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, NamedTuple, TypedDict
+from typing import Final, NamedTuple, TypedDict, cast
 
 from dfs.base.hashing import digest
 from dfs.errors import VolumeNotFound
 from dfs.volume.lineage import VolumeLineage
+from dfs.volume.records.params import VolumeParams
 
-RECORD = "csi"  # the volume parameter that records the CreateVolume request
+RECORD: Final = "csi"  # the volume parameter that records the CreateVolume request
 LINKS: Final = "links"  # a key of `RECORD`: the `RequestedLinks`
 ACCESS_MODES: Final = "modes"  # a key of `RECORD`: the names of the requested CSI access modes
 CREATOR = "the CSI driver"  # the author of a snapshot, as `dfs snapshot list` shows
@@ -39,10 +40,9 @@ class CsiRecord(TypedDict, total=False):
     was: str  # see `dfs.csi.deletion`
 
 
-def stored_record(params: Mapping[str, Any]) -> CsiRecord:
+def stored_record(params: Mapping[str, object]) -> CsiRecord:
     """Return the `RECORD` in a volume's parameters, or {}."""
-    record: CsiRecord = params.get(RECORD, {})
-    return record
+    return cast("CsiRecord", params.get(RECORD, {}))
 
 
 def dfs_name(given: str) -> str:
@@ -57,7 +57,7 @@ def linked_name(claim: str) -> str:
     return dfs_name(claim.replace("/", "."))
 
 
-def own_record(name: str, params: Mapping[str, object]) -> CsiRecord:
+def own_record(name: str, params: VolumeParams) -> CsiRecord:
     """Return a volume's `RECORD`, or {} unless the driver created the volume under this name.
 
     A deleted volume keeps its record, and clones that 0.2 makes inherit that of their source.
@@ -88,7 +88,7 @@ class VolumeId(NamedTuple):
             raise VolumeNotFound(f"no volume has the id {text!r}")
         return cls(found[1], found[2] or "")
 
-    def matches(self, volume_id: bytes, params: Mapping[str, object]) -> bool:
+    def matches(self, volume_id: bytes, params: VolumeParams) -> bool:
         """Whether the volume of this name is the one that is meant, or was restored from it."""
         former = VolumeLineage.of(self.name, params).former_ids
         return not self.id or bytes.fromhex(self.id) in (volume_id, *former)

@@ -3,7 +3,7 @@
 import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from dfs.base.idmap import LAST
 from dfs.base.sizes import is_number
@@ -181,7 +181,7 @@ class RequestedSize:
         return self.least <= (size or self.least) and (not self.most or 0 < size <= self.most)
 
 
-ENCRYPT = "encrypt"  # the registry stores the sealed volume key in place of this flag
+ENCRYPT: Final = "encrypt"  # the registry stores the sealed volume key in place of this flag
 _SETTINGS = [row.storage_class for row in PARAMETERS.values() if row.storage_class]
 # A new redundancy converts all data, which outlasts a CSI call.
 _MUTABLE = ["history", "historyMinimum", "historyBudget", "files"]

@@ -24,6 +24,7 @@ from dfs.errors import FsError
 from dfs.volume import items
 from dfs.volume.block import fs_type_of
 from dfs.volume.parameters import stored_limit
+from dfs.volume.records.params import VolumeParams, as_volume_params
 from dfs.volume.view import Txn
 
 SIZES: Final = "sizes"  # in a volume's record: [since (ns), bytes], the oldest first
@@ -50,7 +51,7 @@ async def record_size(volumes: Registry, info: VolumeInfo) -> VolumeInfo:
         return {**params, RECORD: {**record, SIZES: [*sizes, [since, size]]}}
 
     params = await volumes.session.transact(partial(change_params, info=info, change=change))
-    return info._replace(params=params)
+    return info._replace(params=as_volume_params(params))
 
 
 async def clone_size(
@@ -110,7 +111,7 @@ async def grow(volumes: Registry, info: VolumeInfo, least: int) -> int:
 
 
 async def _raise_quota(volumes: Registry, info: VolumeInfo, least: int, mode: str) -> int:
-    def change(txn: Txn, params: dict[str, object]) -> int:
+    def change(txn: Txn, params: VolumeParams) -> int:
         size, inodes = limits_of(params, txn.get(items.QUOTA_KEY))
         if size < least:
             txn.put(items.QUOTA_KEY, items.encode_quota(least, inodes))

@@ -71,6 +71,7 @@ from dfs.errors import AlreadyExists, NotFound, VolumeNotFound
 from dfs.volume import items, retention
 from dfs.volume.block import BLOCK, fs_type_of
 from dfs.volume.parameters import stored_limit
+from dfs.volume.records.params import as_volume_params
 from dfs.volume.redundancy import stored_params
 
 log = logging.getLogger(__name__)
@@ -287,7 +288,7 @@ class VolumeController:
             return {"volume": volume_message(there)}
 
     async def _check_size(self, volumes: Registry, wanted: CsiVolumeSpec) -> None:
-        params = wanted.params
+        params = as_volume_params(wanted.params)
         if wanted.source:
             with contextlib.suppress(NotFound):  # `_create` decides what a missing source means.
                 source, _ = await _find_source(volumes, wanted)
@@ -449,8 +450,8 @@ class VolumeController:
         """Report the free space of the whole cluster, regardless of the zone."""
         for capability in request.volume_capabilities:
             VolumeAccess.of(capability)
-        params: Mapping[str, Any] = stored_params(parameters(request.parameters))
-        copies: int = params.get("copies", 0)
+        params = as_volume_params(stored_params(parameters(request.parameters)))
+        copies = params.get("copies", 0)
         async with connect_as_caller(self._file, {}) as cluster, watching(cluster) as watch:
             watch.use_copies(lambda: copies)
             with trio.move_on_after(CAPACITY_TIMEOUT):

@@ -208,7 +208,9 @@ def metrics_handler(fill: Callable[[MetricsPage], None], clock: Clock) -> Handle
         }
         uptime = clock.monotonic() - started
         cpu_seconds = time.process_time() - cpu_before
-        return node_rpc.NodeMetricsReply(run, uptime, cpu_seconds, families), b""
+        return node_rpc.NodeMetricsReply(
+            run, uptime=uptime, cpu_seconds=cpu_seconds, families=families
+        ), b""
 
     _, handler = calls.serve(node_rpc.METRICS, handle)
     return handler

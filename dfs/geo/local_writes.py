@@ -23,6 +23,7 @@ from functools import partial
 
 import trio
 
+from dfs.base.ids import SessionId
 from dfs.client.data.writing.site_updates import (
     ANNOUNCEMENT_RANGE,
     UpdateAnnouncement,
@@ -118,7 +119,7 @@ class LocalWrites:
         deadline = trio.current_time() + self._patience
         call = 0
         while waiting:
-            reply = await _poll(router, FlushRequest(session.volume, call), session.deadline)
+            reply = await _poll(router, FlushRequest(session.volume, call=call), session.deadline)
             call = reply.call
             silent = dict(reply.unflushed)
             for sid, inodes in reply.writing or ():
@@ -153,7 +154,7 @@ async def _poll(router: VolumeRouter, request: FlushRequest, deadline: float) ->
         return await ask(session_rpc.FLUSH)
 
 
-def _announce(inos: Collection[int], sid: int, txn: Txn) -> dict[int, UpdateAnnouncement]:
+def _announce(inos: Collection[int], sid: SessionId, txn: Txn) -> dict[int, UpdateAnnouncement]:
     """Replace all announcements, also those that a killed worker has left."""
     txn.delete_range(*ANNOUNCEMENT_RANGE)
     announced = {}

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import trio
 
@@ -34,6 +34,7 @@ from dfs.geo.site import SiteRole
 from dfs.geo.storage import ClusterTrees
 from dfs.geo.trees import TreeReader
 from dfs.geo.worker_session import close_dead_sessions
+from dfs.volume.records.params import VolumeParams
 from dfs.volume.trees.tree import EMPTY
 from dfs.wire.geo_report import MIRROR, OPPOSITE, SITE, SOURCE, GeoReport
 
@@ -49,7 +50,7 @@ class ClusterAccess(NamedTuple):
     """How the worker reaches clusters, which the simulator replaces."""
 
     connect: Callable[[bytes], AbstractAsyncContextManager[Cluster]]  # by a credential file
-    chunks: Callable[[Cluster, Mapping[str, Any]], ChunkClient]  # by the volume's parameters
+    chunks: Callable[[Cluster, VolumeParams], ChunkClient]  # by the volume's parameters
 
 
 class VolumeReplicator:

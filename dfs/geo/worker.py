@@ -149,7 +149,7 @@ class GeoWorker:
                     reports[volume_id] = report.encode()
             try:
                 request = GeoReportRequest(
-                    reports, ahead or 0, self._held_back() if is_upgraded else None
+                    reports, ahead=ahead or 0, held_back=self._held_back() if is_upgraded else None
                 )
                 reply, _ = await calls.call(
                     cluster.rpc, self._address, geo_rpc.REPORT, request, timeout=10
@@ -173,7 +173,7 @@ def _first_report(links: VolumeLinks, last: GeoReport) -> GeoReport:
     known = last.own.links if last.progress else {}
     if any(roles.get(name) != role for name, role in known.items()):
         last = GeoReport(links.site)
-    own = SiteProgress(0, roles, last.own.has if last.progress else {})
+    own = SiteProgress(0, links=roles, has=last.own.has if last.progress else {})
     return replace(
         last,
         revision=links.revision,

@@ -89,10 +89,10 @@ class TrafficTable:
         return [
             ClientTotals(
                 name,
-                host,
-                traffic.requests,
-                traffic.received,
-                traffic.sent,
+                host=host,
+                requests=traffic.requests,
+                received=traffic.received,
+                sent=traffic.sent,
                 volumes=tuple(traffic.volumes.items()),
             )
             for (name, host), traffic in self._clients.items()

@@ -1,10 +1,11 @@
 """What makes a volume a block volume: its parameter, its image and its size."""
 
 from collections.abc import Mapping
+from typing import Final
 
 from dfs.errors import InvalidArgument
 
-BLOCK = "block"  # the volume parameter, whose value is one of `FS_TYPES`
+BLOCK: Final = "block"  # the volume parameter, whose value is one of `FS_TYPES`
 EXT4, XFS, RAW = "ext4", "xfs", "raw"
 FS_TYPES = (EXT4, XFS, RAW)
 DEFAULT_FS_TYPE = EXT4

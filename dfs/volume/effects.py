@@ -24,6 +24,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final, Literal, Protocol
 
 from dfs.base.codec import pack, unpack
+from dfs.base.ids import SessionId
 from dfs.volume.items import F_USAGE_BYTES, F_USAGE_INODES, GROUP_SIZE, USAGE_KEY
 
 PUT: Final = 0
@@ -58,9 +59,11 @@ PatchEffect = tuple[Literal[1], bytes, tuple[Change, ...]]
 DeleteEffect = tuple[Literal[2], bytes]
 RangeEffect = tuple[Literal[3], bytes, bytes]
 ChargeEffect = tuple[Literal[4], bytes, tuple[Charge, ...]]
-OmittedEffect = tuple[Literal[15], bytes, int, tuple[bytes, ...], tuple[bytes, ...]]
+OmittedEffect = tuple[Literal[15], bytes, SessionId, tuple[bytes, ...], tuple[bytes, ...]]
 Effect = PutEffect | PatchEffect | DeleteEffect | RangeEffect | ChargeEffect | OmittedEffect
-DataPart = tuple[int, int, tuple[bool, ...], tuple[Effect, ...]]  # (sid, no, results, effects)
+DataPart = tuple[
+    SessionId, int, tuple[bool, ...], tuple[Effect, ...]
+]  # (sid, no, results, effects)
 
 
 class EffectTarget(Protocol):

@@ -35,10 +35,9 @@ read them. The lease epoch grows with each grant, return, revocation and close o
 Other modules build and read entries as the named tuples of `dfs.volume.records.entry_types`.
 """
 
-from typing import Any, Final, NamedTuple, TypedDict
+from typing import Any, Final, NamedTuple
 
 from dfs.base.codec import Buffer, pack, unpack
-from dfs.base.ids import SessionId
 from dfs.errors import Corrupt
 
 VERSION = 1
@@ -56,54 +55,12 @@ DATA, CONFIG, SESSION, CLOSE, GENESIS, CHECKPOINT, DELEGATION = range(7)
 FORMAT_6: Final = "format_6"  # the parameter that allows paged chunks
 # Turns a session's ID into that of its placeholder, which no client uses. Real IDs have 39 bits.
 PLACEHOLDER_BIT = 1 << 39
-GrantFields = tuple[int, bool, int, int, int]  # one lock of a GRANTS entry
-SpanFields = tuple[int, int, int]  # a `GrantedSpan` in a checkpoint
-FinalCommitFields = tuple[bytes, tuple[int, int, tuple[bool, ...]]]  # a nonce, and a `LastCommit`
 # Placeholders for a GC cycle in a request: the current cycle, the next cycle, and the current cycle
 # with a new entry in any case.
 SAME, NEXT, BARRIER = 0, -1, -2
 JOURNALED = -3  # like SAME, but without the synced changes that only the intent log has yet
 TIMELINE: Final = "timeline"  # the parameter that names the entry of the last rollback
 OWNER_SEPARATOR = "\x1f"  # between the name of a session and its user, in the journal
-
-
-class JournalParams(TypedDict, total=False):
-    """The parameters of a volume in its GENESIS, which every checkpoint repeats.
-
-    These are the ones that sessions and the leader read. The map also has the other settings
-    (`dfs.volume.parameters`) and labels with which the volume was created.
-    """
-
-    name: str
-    salt: bytes
-    root: bytes  # the tree with which a clone begins
-    created: int
-    compress: bool
-    acls: bool
-    chunk_size: int
-    quota_bytes: int
-    quota_inodes: int
-    foreign: bool
-    map: bytes  # only in the journal of cluster maps: the first map
-    # The leader maintains the others.
-    round: int  # the GC cycle
-    timeline: int
-    watched: bool
-    format_6: bool
-    exclusive_client: bytes
-    evicted: tuple[tuple[bytes, tuple[SessionId, ...]], ...]  # `grants/evictions.py`
-    fenced_hosts: tuple[tuple[str, int, bool, tuple[SessionId, ...]], ...]  # `HostFence`
-    leases: tuple[int, bool, tuple[tuple[SessionId, int, int, int, int], ...]]  # `LeaseTable.save`
-    absences: tuple[  # `ClientAbsences.save`
-        int,
-        tuple[tuple[SessionId, int, int], ...],
-        tuple[tuple[GrantFields, int], ...],
-        tuple[SpanFields, ...],
-    ]
-    writers_checked: tuple[int, int]  # only in checkpoints; `grants/evictions.py`
-    writers_known_after: int  # only in the reply to an exclusive open; likewise
-    ended_exclusive: tuple[int, tuple[FinalCommitFields, ...]]  # `FinalCommits.save`
-    final_commits: tuple[FinalCommitFields, ...]  # only in the reply to an exclusive open
 
 
 class JournalEntry(NamedTuple):

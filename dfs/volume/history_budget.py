@@ -4,12 +4,12 @@ Sizes are bytes before compression and replication, like those of a quota.
 """
 
 from collections.abc import Mapping
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from dfs.base.sizes import MAX_LIMIT, parse_bytes
 from dfs.errors import InvalidArgument
 
-BUDGET = "history_budget"  # of a volume: `AUTO`, `NONE` or a number of bytes
+BUDGET: Final = "history_budget"  # of a volume: `AUTO`, `NONE` or a number of bytes
 AUTO = "auto"  # New volumes get this value.
 NONE = "none"  # COMPAT(0.5): a volume without the parameter has no budget either.
 # One size holds the state before everything was deleted or overwritten, one the changes until a

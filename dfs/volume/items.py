@@ -39,6 +39,7 @@ from typing import Any, Final, Literal
 from dfs.base.codec import Buffer, pack, unpack
 from dfs.base.hashing import hash64
 from dfs.errors import Corrupt, DfsError
+from dfs.volume.records.params import VolumeParams
 
 VERSION = 1
 MAX_ITEM = 64 << 10  # bytes of key and value together
@@ -429,7 +430,7 @@ def encode_volume(volume_id: bytes, state: str, params: Mapping[str, object]) ->
     return pack((VERSION, volume_id, state, params))
 
 
-def decode_volume(value: Buffer) -> tuple[bytes, str, dict[str, Any]]:
+def decode_volume(value: Buffer) -> tuple[bytes, str, VolumeParams]:
     """(volume_id, state, params)."""
     _, volume_id, state, params = decode(value, 4)
     return volume_id, state, params

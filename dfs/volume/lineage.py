@@ -1,9 +1,10 @@
 """The registry parameter that says which volumes of lost clusters a restored volume replaces."""
 
-from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import Final, NamedTuple
 
-RESTORED = "dfs.restored"
+from dfs.volume.records.params import VolumeParams
+
+RESTORED: Final = "dfs.restored"
 
 
 class VolumeLineage(NamedTuple):
@@ -13,7 +14,7 @@ class VolumeLineage(NamedTuple):
     created: int
 
     @classmethod
-    def of(cls, name: str, params: Mapping[str, Any]) -> "VolumeLineage":
+    def of(cls, name: str, params: VolumeParams) -> "VolumeLineage":
         """Read the parameter. It names its volume, because clones of older releases inherit it."""
         found = params.get(RESTORED)
         if isinstance(found, dict) and found.get("name") == name and "ids" in found:

@@ -11,7 +11,7 @@ import operator
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from numbers import Real
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from dfs.base.idmap import LAST
 from dfs.base.ids import MAX_COPIES, scheme_in
@@ -19,6 +19,7 @@ from dfs.base.sizes import MAX_LIMIT, parse_bytes, parse_number
 from dfs.errors import InvalidArgument
 from dfs.volume import history_budget, retention
 from dfs.volume.block import BLOCK, FS_TYPES, parse_fs_type
+from dfs.volume.records.params import as_volume_params
 from dfs.volume.redundancy import parse_scheme
 
 log = logging.getLogger(__name__)
@@ -198,7 +199,7 @@ _BY_NAME = {
     for name in (row.key, row.flag, row.storage_class, row.docker)
     if name
 } | dict.fromkeys(("encrypted", "encryption"), PARAMETERS["encrypt"])
-KEYSPACE = "keyspace"  # the parameter with the ID of the strict keyspace that owns a volume
+KEYSPACE: Final = "keyspace"  # the parameter with the ID of the strict keyspace that owns a volume
 # The parameters that dfs itself records, with their types.
 _INTERNAL: dict[str, type] = {
     **dict.fromkeys(("salt", "secret", "root", "receiving", KEYSPACE), bytes),
@@ -223,25 +224,25 @@ def parse_params(given: Mapping[str, object]) -> dict[str, Any]:
     None means that a setting is not given. An unknown key is kept and logged, because programs
     store labels of their own. Raises `InvalidArgument`.
     """
-    found: dict[str, object] = {}
+    params: dict[str, object] = {}
     for name, value in given.items():
         if not isinstance(name, str):
             raise InvalidArgument(f"the name of a volume setting must be text, not {name!r}")
         spelling = name.lower().lstrip("-").replace("-", "_")
         if (row := _BY_NAME.get(spelling)) is None:
             _check_other(name, value)
-            found[name] = value
+            params[name] = value
         elif value is not None:
             try:
                 parsed = row.parse(value)
             except InvalidArgument as e:
                 raise InvalidArgument(f"volume setting {name}: {e}") from None
             parsed = not parsed if spelling.startswith("no_") else parsed
-            if found.setdefault(row.key, parsed) != parsed:
+            if params.setdefault(row.key, parsed) != parsed:
                 raise InvalidArgument(f"volume setting {row.key} is given twice: omit {name}")
-    if found.get("copies") and "erasure" in found:
+    if params.get("copies") and "erasure" in params:
         raise InvalidArgument("copies and erasure cannot be used together: omit one of them")
-    return found
+    return params
 
 
 def _check_other(name: str, value: object) -> None:
@@ -294,5 +295,6 @@ def stored_problems(volume: str, stored: Mapping[str, object]) -> Iterator[str]:
         if key in stored and not is_valid(key, stored[key]):
             command = f"dfs volume set {PARAMETERS[key].flag} VALUE {volume}"
             yield f"{key} is {stored[key]!r:.60}: run `{command}`"
-    if stored.get("encrypt") and not stored.get("secret"):
+    params = as_volume_params(stored)
+    if params.get("encrypt") and not params.get("secret"):
         yield "it is not encrypted, although that was requested: copy it to an encrypted volume"

@@ -17,12 +17,12 @@ def parse_scheme(text: str) -> Scheme:
 
 def stored_params(params: Mapping[str, object]) -> dict[str, object]:
     """Turn the volume parameter `erasure` into the class in `copies`. Raises `InvalidArgument`."""
-    stored = dict(params)
-    if (scheme := stored.pop("erasure", None)) is not None:
-        if stored.get("copies"):
+    new_params = dict(params)
+    if (scheme := new_params.pop("erasure", None)) is not None:
+        if new_params.get("copies"):
             raise InvalidArgument("copies and erasure cannot be used together: omit one of them")
-        stored["copies"] = parse_scheme(str(scheme)).redundancy()
-    return stored
+        new_params["copies"] = parse_scheme(str(scheme)).redundancy()
+    return new_params
 
 
 class RedundancyFields(TypedDict):

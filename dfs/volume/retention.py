@@ -11,17 +11,17 @@ import heapq
 import re
 from collections.abc import Mapping, Sequence
 from itertools import groupby, pairwise
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from dfs.base import durations
 from dfs.errors import InvalidArgument
 
-PARAMETER = "history"  # of a volume: its policy, as text
+PARAMETER: Final = "history"  # of a volume: its policy, as text
 DEFAULT = "1m:1h 1h:1d 1d:30d"
 NONE = "none"
-MINIMUM = "history_minimum"  # of a volume: a duration, as text
-EXPIRED_EARLY = "history_expired"  # of a volume: its `EarlyExpiryRecord`
-THINNED = "history_thinned"  # of a volume: its `ThinnedPeriod`
+MINIMUM: Final = "history_minimum"  # of a volume: a duration, as text
+EXPIRED_EARLY: Final = "history_expired"  # of a volume: its `EarlyExpiryRecord`
+THINNED: Final = "history_thinned"  # of a volume: its `ThinnedPeriod`
 EXPIRY_SHOWN = 24 * 3600 * 10**9  # ns for which health reports an early expiry
 _STORED = re.compile(r"\d{1,6}[smhdwy]:\d{1,6}[smhdwy]")
 

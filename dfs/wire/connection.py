@@ -127,7 +127,9 @@ class Connection:
         self.refusal: DfsError | None = None  # if set, the reply to the peer's HELLO
         self.queue = SendQueue()
         self.decoder = frame.FrameDecoder(max_meta=_GREETING_LIMIT, max_data=0, single=True)
-        self._me = Greeting(PROTOCOL, cluster_id, name, secret, release)
+        self._me = Greeting(
+            PROTOCOL, cluster_id=cluster_id, name=name, secret=secret, release=release
+        )
         self._enter(ConnectionState.GREETING)
         if role is ConnectionRole.CLIENT:
             self._greet()

@@ -2,6 +2,7 @@
 
 from typing import Annotated
 
+from dfs.base.ids import SessionId
 from dfs.wire.arguments import BYTES, FLAG, SECONDS, blob, many, number, text
 
 COUNT = number()
@@ -10,6 +11,7 @@ HASH = blob(32)
 ID = blob(16)
 
 Count = Annotated[int, COUNT]
+Sid = Annotated[SessionId, COUNT]
 Integer = Annotated[int, INT]
 Seconds = Annotated[float, SECONDS]
 Flag = Annotated[bool, FLAG]

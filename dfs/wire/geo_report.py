@@ -29,7 +29,9 @@ class SiteProgress(NamedTuple):
 
     def shifted(self, by: int) -> "SiteProgress":
         """The same on a clock that is ahead by so many ns."""
-        return SiteProgress(self.at + by, self.links, {n: at + by for n, at in self.has.items()})
+        return SiteProgress(
+            self.at + by, links=self.links, has={n: at + by for n, at in self.has.items()}
+        )
 
 
 class EncodedGeoReport(TypedDict):

@@ -2,7 +2,7 @@
 
 import inspect
 import textwrap
-from typing import Annotated, Literal, get_args, get_origin
+from typing import Annotated, Literal, NewType, get_args, get_origin
 
 from dfs.wire.arguments import CallerRole
 from dfs.wire.message_format import MessageFormat, MessageT, UnnamedFormat, is_union
@@ -82,6 +82,8 @@ def _type_name(hint: object) -> str:
     origin = get_origin(hint)
     if origin is Annotated:
         return _type_name(parts[0])
+    if isinstance(hint, NewType):
+        return _type_name(hint.__supertype__)
     # `typing` caches equal unions, so the order of their members depends on earlier imports.
     if origin is Literal:
         return " or ".join(sorted(map(repr, parts)))

@@ -6,8 +6,9 @@ that has served the request. A client leaves out `hops`, which a forwarding repl
 
 from typing import Annotated, NamedTuple, Protocol
 
+from dfs.base.ids import SessionId
 from dfs.wire.arguments import many, text
-from dfs.wire.fields import COUNT, Count, Id
+from dfs.wire.fields import COUNT, Count, Id, Sid
 
 Label = Annotated[str, text(256)]
 Inodes = Annotated[tuple[int, ...], many("inodes", COUNT)]
@@ -31,7 +32,7 @@ class SessionRequest(NamedTuple):
     """A request that names only its session."""
 
     volume: Id
-    sid: Count
+    sid: Sid
     hops: Count | None = None
 
 
@@ -52,7 +53,7 @@ class VolumeLeaseState(NamedTuple):
     """The write lease on `/`."""
 
     epoch: int
-    holder: int  # 0 if there is none
+    holder: SessionId  # 0 if there is none
     wanted: bool  # The holder must return the lease, and another session must report its locks.
 
 

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 import trio
 
+from dfs.base.ids import NO_SESSION
 from dfs.client.data.filelocks import LockSpec
 from dfs.client.data.handles import FileHandle
 from dfs.client.filesystem import FileSystem
@@ -61,7 +62,7 @@ class DatabaseClaim:
         opened.locks = frozenset({(target.flock, handle)})
         self._handles.append(handle)
         self.ranges.append(held)
-        return target, RangeLock(held.start, held.end, held.kind, (0, handle))
+        return target, RangeLock(held.start, held.end, held.kind, (NO_SESSION, handle))
 
     def is_valid(self) -> bool:
         """Whether the locks are still held; `--after-conflict reopen` continues without them."""

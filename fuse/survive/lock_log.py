@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from dfs.base.codec import pack, unpack
-from dfs.base.ids import HISTORY_INO
+from dfs.base.ids import HISTORY_INO, NO_SESSION, SessionId
 from dfs.client.filesystem import FileSystem
 from dfs.client.session.commit.stranded import HeldLock
 from dfs.errors import DfsError, FsError
@@ -39,7 +39,7 @@ EncodedLock = tuple[bool, int, int, int, int]  # flock, start, end, kind, owner
 _Locks = list[tuple[LockTarget, table.RangeLock]]
 
 
-def note_heir(handoff: HandoffLog, sid: int) -> None:
+def note_heir(handoff: HandoffLog, sid: SessionId) -> None:
     """Record the session that has succeeded the dead one, if that had the logged locks.
 
     The heir can be closed during the recovery, and the journal then keeps only its history.
@@ -91,7 +91,10 @@ class LoggedLocks(MountLocks):
         def still_held(ino: int, encoded: tuple[EncodedLock, ...]) -> _Locks:
             session_ino = self._files[ino][1]
             return [
-                (LockTarget(session_ino, flock), table.RangeLock(start, end, kind, (0, owner)))
+                (
+                    LockTarget(session_ino, flock),
+                    table.RangeLock(start, end, kind, (NO_SESSION, owner)),
+                )
                 for flock, start, end, kind, owner in encoded
                 if (ino, flock, owner) in open_owners
             ]
@@ -132,7 +135,7 @@ class LoggedLocks(MountLocks):
         session = self._fs.session
         for _ in range(RECLAIM_ATTEMPTS):
             try:
-                return await session.locks.reclaim(self._holder, self._to_reclaim)
+                return await session.locks.reclaim(SessionId(self._holder), self._to_reclaim)
             except DfsError as e:
                 log.warning("cannot reclaim the locks of the previous mount process: %s", e)
                 if isinstance(e, FsError):  # The session has already waited for its deadline.

@@ -49,6 +49,7 @@ from dfs.metadata.gc.refcounts import RefCounts
 from dfs.metadata.gc.report import GcReport
 from dfs.volume import retention
 from dfs.volume.history_budget import BUDGET
+from dfs.volume.records.params import as_volume_params
 from dfs.volume.records.session_kinds import WorkerName
 from dfs.volume.retention import EarlyExpiryRecord, ThinnedPeriod
 from dfs.volume.view import Txn
@@ -422,7 +423,7 @@ class EarlyExpiry:
         for change in HistoryChange(volume.info, successors, gone, ()).parts():
             await session.transact(partial(self._commit, change, thinned, cause))
         params = {**volume.info.params, retention.THINNED: tuple(thinned)}
-        volume.info = volume.info._replace(params=params)
+        volume.info = volume.info._replace(params=as_volume_params(params))
         rewritten = {state.seq: state for state in successors}
         volume.history = [rewritten.get(state.seq, state) for state in volume.history]
         expiry.family.expired(volume, expiry.bits)

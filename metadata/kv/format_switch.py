@@ -97,7 +97,9 @@ class RegisterFormatSwitch:
     ) -> Answer[reg_rpc.RegFormatReply]:
         """Handle `reg.format`."""
         await self._adopt(request.in_use)
-        return reg_rpc.RegFormatReply(self.in_use, self._created_with, NEWEST), b""
+        return reg_rpc.RegFormatReply(
+            self.in_use, created_with=self._created_with, newest=NEWEST
+        ), b""
 
     async def on_upgrade(
         self, ctx: RequestContext, _request: tuple[()], _data: memoryview

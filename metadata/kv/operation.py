@@ -240,7 +240,7 @@ class KvOperation:
             info["expires"] = found.expires
         if found.calls:
             info["calls"] = found.calls
-        self.reply = KvGetReply(found.values, found.context, info)
+        self.reply = KvGetReply(found.values, context=found.context, info=info)
         # While the replicas change (`joint`), even equal copies are written back, because the next
         # read may ask the other set.
         if self.is_lone or (same and (not data or not self.plan.joint or self._weak())):
@@ -284,7 +284,7 @@ class KvOperation:
         # Report the siblings if there are more than this write has added: 1, or 0 without a value.
         if siblings > (self.value is not None):
             info["siblings"] = siblings
-        self.reply = KvPutReply(context, siblings, info)
+        self.reply = KvPutReply(context, siblings=siblings, info=info)
         core.minted(now, self)
         if self.done:  # too late for the caller; a resend sends this register
             self.phase = OVER

@@ -219,7 +219,7 @@ class Scanner:
             self._rpc,
             cluster.address(METADATA, self._core.order(readers)[0]),
             kv_rpc.GET,
-            kv_rpc.KvGetRequest(space, key, options=given),
+            kv_rpc.KvGetRequest(space, key=key, options=given),
             timeout=REPLY_TIMEOUT,
             epoch=cluster.epoch,
         )

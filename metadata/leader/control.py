@@ -43,7 +43,7 @@ from dfs.metadata.leader.commit.requests import (
 from dfs.metadata.leader.core_view import CoreView
 from dfs.metadata.leader.deletion import client_sessions, deleted, session_ended
 from dfs.metadata.leader.leases.write_lease import lease_busy, lease_entry
-from dfs.metadata.leader.locking.absences import placeholder_of
+from dfs.metadata.leader.locking.absences import placeholder_id, placeholder_of
 from dfs.metadata.leader.sessions import DELETED, EXCLUSIVE
 from dfs.volume import entries
 from dfs.volume.grants.evictions import refusal_of_open
@@ -157,7 +157,7 @@ def _plan_lock_history(core: CoreView, request: NoteAbsence | NoteGrants) -> Con
     if isinstance(request, NoteGrants):
         grants = core.absences.unrecorded(request.grants)
         return ControlPlan((), GrantsEntry(grants) if grants else None)
-    exists = request.sid | entries.PLACEHOLDER_BIT in core.absences.placeholders
+    exists = placeholder_id(request.sid) in core.absences.placeholders
     if exists or request.sid not in core.sessions:
         return ControlPlan(())
     return ControlPlan((), placeholder_of(request.sid))

@@ -38,7 +38,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 
 from dfs.base.gc_epochs import CYCLE_BASE, gc_cycle_of
-from dfs.base.ids import SessionId
+from dfs.base.ids import NO_SESSION, SessionId
 from dfs.errors import Corrupt, DfsError, InvalidArgument, Outdated
 from dfs.metadata.leader.clients import final_commits
 from dfs.metadata.leader.clients.exclusion import conflicting
@@ -71,7 +71,6 @@ from dfs.metadata.leader.sessions import DELETED, EXCLUSIVE, ControlState, Sessi
 from dfs.volume import entries
 from dfs.volume.conflict_window import ConflictWindow
 from dfs.volume.effects import DataPart, settle
-from dfs.volume.entries import JournalParams
 from dfs.volume.grants import evictions, host_fences, leases
 from dfs.volume.grants.leases import LeaseTable
 from dfs.volume.grants.sharing import DirectorySums
@@ -96,6 +95,7 @@ from dfs.volume.records.entry_types import (
     pack_entry,
     typed_entry,
 )
+from dfs.volume.records.params import VolumeParams
 from dfs.volume.validation import sets_limits
 from dfs.volume.watching import WATCHED
 
@@ -120,7 +120,7 @@ class LeaderCore:
         self.complete = seq == 0
         self.covered = 0
         self.root = b""  # the hash of the tree that contains the entries up to `covered`
-        self.params: JournalParams = {}
+        self.params: VolumeParams = {}
         self.gc_cycle = 0  # as of the last MARK
         self.marked = 0  # seq of that MARK, if this core has seen it
         self.last_data = 0  # seq of the last DATA entry, likewise
@@ -318,7 +318,7 @@ class LeaderCore:
             self._set_gc_cycle(max(number, self.gc_cycle))
             self.marked = seq
 
-    def _set_gc_cycle(self, number: int, params: JournalParams | None = None) -> None:
+    def _set_gc_cycle(self, number: int, params: VolumeParams | None = None) -> None:
         """Record the GC cycle, also in the parameters, which every checkpoint repeats."""
         self.gc_cycle = number
         known = params or self.params
@@ -354,7 +354,9 @@ class LeaderCore:
         if session.mode == DELETED:
             self.deletion = session
 
-    def _close_sessions(self, sids: Iterable[SessionId], successor_id: SessionId = 0) -> None:
+    def _close_sessions(
+        self, sids: Iterable[SessionId], successor_id: SessionId = NO_SESSION
+    ) -> None:
         """Remove sessions. `successor_id` is the session that replaces them, or 0."""
         for sid in sids:
             self.absences.apply_close(self.seq, self.stamp, sid)
@@ -388,7 +390,9 @@ class LeaderCore:
         """The session that holds the write lease on `/` or has a pending grant, or 0."""
         if self.holder:
             return self.holder
-        return next((r.sid for r in self._pending_control() if isinstance(r, GrantLease)), 0)
+        return next(
+            (r.sid for r in self._pending_control() if isinstance(r, GrantLease)), NO_SESSION
+        )
 
     def is_being_fenced(self, sid: SessionId) -> bool:
         """Whether a pending request closes session `sid` or revokes its write lease.

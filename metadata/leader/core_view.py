@@ -8,8 +8,8 @@ from dfs.metadata.leader.commit.requests import Mark, Open
 from dfs.metadata.leader.leases.grant_paths import GrantPaths
 from dfs.metadata.leader.locking.absences import ClientAbsences
 from dfs.metadata.leader.sessions import SessionRecord
-from dfs.volume.entries import JournalParams
 from dfs.volume.grants.leases import LeaseTable
+from dfs.volume.records.params import VolumeParams
 
 
 class CoreView(Protocol):
@@ -21,7 +21,7 @@ class CoreView(Protocol):
     gc_cycle: int
     leases: LeaseTable
     grants: GrantPaths
-    params: JournalParams
+    params: VolumeParams
     sessions: dict[SessionId, SessionRecord]
     absences: ClientAbsences
     nonces: dict[bytes, SessionId]

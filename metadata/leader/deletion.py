@@ -15,8 +15,8 @@ from dfs.base.ids import SessionId
 from dfs.errors import Fenced, InUse, VolumeDeleted
 from dfs.metadata.leader.routed_methods import SESSION_ARGUMENTS, WITHOUT_RESULT
 from dfs.metadata.leader.sessions import DELETED, SessionRecord
-from dfs.volume.entries import JournalParams
 from dfs.volume.grants.evictions import refusal_of_session
+from dfs.volume.records.params import VolumeParams
 from dfs.wire.message_format import WireTuple
 
 NAMED = 5  # sessions that an error names; the others are only counted
@@ -45,13 +45,13 @@ def _describe(session: SessionRecord, idle: float | None) -> str:
     return name if idle is None else f"{name}, last seen {idle:.1f} s ago"
 
 
-def deleted(params: JournalParams, end: SessionRecord) -> VolumeDeleted:
+def deleted(params: VolumeParams, end: SessionRecord) -> VolumeDeleted:
     """The error for an open of a deleted volume; `end` is the deletion's marker session."""
     by = f" by {end.name}" if end.name else ""
     return VolumeDeleted(f"volume {params.get('name', '')} was deleted{by}")
 
 
-def session_ended(sid: SessionId, params: JournalParams, end: SessionRecord | None) -> Fenced:
+def session_ended(sid: SessionId, params: VolumeParams, end: SessionRecord | None) -> Fenced:
     """The error for a session that is not open; `end` is the deletion's marker, if any."""
     if end is not None:
         return Fenced(f"session {sid} has ended: {deleted(params, end)}")

@@ -61,7 +61,7 @@ class VolumeInspector:
         replica = self._replica(request.volume)
         core = await replica.local_core()
         found = replica.entries_after(max(request.have, core.covered), core.seq) or ()
-        return PeekReply(core.seq, core.covered, core.root, entries=found), b""
+        return PeekReply(core.seq, covered=core.covered, root=core.root, entries=found), b""
 
     async def _summaries(
         self, _ctx: RequestContext, request: VolumesRequest, _data: memoryview
@@ -72,7 +72,7 @@ class VolumeInspector:
             try:
                 replica = self._replica(volume)
                 usage = volume_rpc.USAGE.reply.encode(await self._usage.read_local(replica))
-                found[volume] = ReplicaSummary(usage, self._sessions(replica), error=None)
+                found[volume] = ReplicaSummary(usage, sessions=self._sessions(replica), error=None)
             except DfsError as e:
                 found[volume] = ReplicaSummary(usage=None, sessions=(), error=to_wire(e))
 

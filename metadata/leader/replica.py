@@ -14,7 +14,7 @@ from collections.abc import Callable
 import trio
 
 from dfs.base.clock import Clock
-from dfs.base.ids import SessionId
+from dfs.base.ids import NO_SESSION, SessionId
 from dfs.errors import Busy, Corrupt, DfsError, NoQuorum
 from dfs.metadata.journal.host import JournalHandle, Trimmed
 from dfs.metadata.leader.checkpoints.trimming import JournalRetention
@@ -117,7 +117,7 @@ class VolumeReplica:
     def _on_chosen(self, seq: int, entry: bytes) -> None:
         """Apply a chosen entry, and wake the sessions that watch the volume."""
         term = self.term
-        committing_holder = 0  # the lease holder whose commit this entry is, if any
+        committing_holder = NO_SESSION  # the lease holder whose commit this entry is, if any
         try:
             if term is not None:
                 self.tail.append(seq, entry)
@@ -242,7 +242,7 @@ class VolumeReplica:
         finally:
             del self._pausing[waiter]
 
-    def _wake_watchers(self, own: SessionId = 0) -> None:
+    def _wake_watchers(self, own: SessionId = NO_SESSION) -> None:
         """Wake all watches except those of session `own`, whose commit the new entry is."""
         watchers = self._watchers
         self._watchers = {}

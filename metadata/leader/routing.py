@@ -202,11 +202,13 @@ class VolumeDispatcher:
     ) -> PermitReply:
         """Call `vol.permit` for this node's witness. A `user` must own the lease holder."""
         ctx = self._own_context(PERMIT, user)
-        return await self.ask(ctx, intent_rpc.PERMIT, PermitRequest(volume, epoch))
+        return await self.ask(ctx, intent_rpc.PERMIT, PermitRequest(volume, epoch=epoch))
 
     async def replay(self, volume: bytes, epoch: int, upto: int) -> None:
         """Call `vol.replay` for this node's witness."""
-        await self.ask(self._own_context(), intent_rpc.REPLAY, ReplayRequest(volume, epoch, upto))
+        await self.ask(
+            self._own_context(), intent_rpc.REPLAY, ReplayRequest(volume, epoch=epoch, upto=upto)
+        )
 
     def _own_context(
         self, timeout: float = MAX_HANDLING, user: RestrictedUser | None = None

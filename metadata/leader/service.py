@@ -18,7 +18,7 @@ from typing import NamedTuple
 import trio
 
 from dfs.base.clock import Clock
-from dfs.base.ids import SYSTEM_VOLUME, SessionId
+from dfs.base.ids import NO_SESSION, SYSTEM_VOLUME, SessionId
 from dfs.errors import Busy, Corrupt, DfsError, Fenced, InUse, InvalidArgument
 from dfs.metadata.leader import deletion
 from dfs.metadata.leader.checkpoints.checkpointer import Checkpointer
@@ -443,8 +443,8 @@ class VolumeService:
         term = self.replica.current_term()
         deadline = self._clock.monotonic() + RECALL_WAIT
         await term.confirm_leadership()
-        await term.recall.flush_all(0, deadline)
-        await term.wait_may_answer(0, deadline, Access.CHECKED)
+        await term.recall.flush_all(NO_SESSION, deadline)
+        await term.wait_may_answer(NO_SESSION, deadline, Access.CHECKED)
         return SeqReply(seq=term.core.seq, leader=self.replica.number)
 
     async def permit(self, epoch: int) -> PermitReply:
@@ -483,7 +483,7 @@ class VolumeService:
         wanted = max(marked, core.last_data) if request.round == SAME else marked
         self._checkpoints.tick(self._clock.monotonic())
         while core.covered < marked and (left := until - self._clock.monotonic()) > 0:
-            await self.replica.wait_for_entry(0, left)
+            await self.replica.wait_for_entry(NO_SESSION, left)
             if term.ended:
                 raise OwnershipLost(f"volume {self.replica.volume.hex()} has another leader")
         writers = [s for s in deletion.client_sessions(core.sessions.values()) if s.writes]
@@ -558,7 +558,7 @@ class VolumeService:
                 frozen = self._frozen
                 return FlushReply(
                     call,
-                    unflushed,
+                    unflushed=unflushed,
                     leader=self.replica.number,
                     sending=sending or None,
                     writing=writing or None,
@@ -702,9 +702,11 @@ def _keep_lock_history(term: LeaderTerm, nonce: bytes) -> None:
 
 async def _flush_for_snapshot(term: LeaderTerm) -> None:
     """Have holders commit their batches. Raises `Busy` while the owner of an oplock has not."""
-    await term.oplocks.serve(0, 0, (EVERYTHING,))  # Without a session and serial, it only flushes.
+    await term.oplocks.serve(
+        NO_SESSION, 0, (EVERYTHING,)
+    )  # Without a session and serial, it only flushes.
     with trio.move_on_after(MAX_WATCH):  # A silent holder of a write lease keeps its session.
-        await term.recall.flush_all(0, inf)
+        await term.recall.flush_all(NO_SESSION, inf)
     if term.ended:
         raise OwnershipLost("the volume has another leader")
 

@@ -9,15 +9,10 @@ from dataclasses import dataclass, field
 
 from dfs.base.ids import SessionId
 from dfs.errors import Corrupt
-from dfs.volume.entries import (
-    OWNER_SEPARATOR,
-    REPORTS_GC_CYCLE,
-    REPORTS_LOCKS,
-    REPORTS_ORPHANS,
-    JournalParams,
-)
+from dfs.volume.entries import OWNER_SEPARATOR, REPORTS_GC_CYCLE, REPORTS_LOCKS, REPORTS_ORPHANS
 from dfs.volume.grants.evictions import host_of
 from dfs.volume.records.entry_types import SessionFields, StoredControl
+from dfs.volume.records.params import VolumeParams
 from dfs.volume.records.session_kinds import SessionKind, session_kind
 from dfs.wire.geo_report import SESSION_NAME
 from dfs.wire.methods.session_rpc import LastCommit
@@ -100,7 +95,7 @@ class SessionRecord:
     @property
     def outcome(self) -> Outcome:
         """The outcome of the last request that reached the journal."""
-        return LastCommit(self.no, self.seq, verdicts=self.results)
+        return LastCommit(self.no, seq=self.seq, verdicts=self.results)
 
     def succeed(self, old: "SessionRecord") -> None:
         """Inherit the outcomes of a predecessor; see `clients/session_recovery.py`."""
@@ -120,7 +115,7 @@ class ControlState:
 
     def __init__(
         self,
-        params: JournalParams,
+        params: VolumeParams,
         sessions: Iterable[SessionRecord],
         epoch: int,
         holder: SessionId,

@@ -27,7 +27,7 @@ from typing import overload
 import trio
 
 from dfs.base.clock import Clock
-from dfs.base.ids import SYSTEM_VOLUME, SessionId
+from dfs.base.ids import NO_SESSION, SYSTEM_VOLUME, SessionId
 from dfs.errors import Busy, DfsError, DiskFull, Fenced, InvalidArgument, NoQuorum, NotHome
 from dfs.metadata.journal.host import JournalHandle
 from dfs.metadata.leader.clients.open_orphans import OpenOrphanReports
@@ -153,15 +153,17 @@ class LeaderTerm:
     # ------------------------------------------------------------------------------- requests
 
     @overload
-    async def execute(self, request: Commit, sid: SessionId = 0) -> CommitOutcome: ...
+    async def execute(self, request: Commit, sid: SessionId = NO_SESSION) -> CommitOutcome: ...
     @overload
-    async def execute(self, request: Succeed, sid: SessionId = 0) -> Outcome: ...
+    async def execute(self, request: Succeed, sid: SessionId = NO_SESSION) -> Outcome: ...
     @overload
-    async def execute(self, request: Open | Flush | Mark | Survey, sid: SessionId = 0) -> int: ...
+    async def execute(self, request: Open, sid: SessionId = NO_SESSION) -> SessionId: ...
     @overload
-    async def execute(self, request: Request, sid: SessionId = 0) -> object: ...
+    async def execute(self, request: Flush | Mark | Survey, sid: SessionId = NO_SESSION) -> int: ...
+    @overload
+    async def execute(self, request: Request, sid: SessionId = NO_SESSION) -> object: ...
 
-    async def execute(self, request: Request, sid: SessionId = 0) -> object:
+    async def execute(self, request: Request, sid: SessionId = NO_SESSION) -> object:
         """Submit a request of `sid` and return its answer, recalling the lease if necessary."""
         deadline = 0.0  # It is set when a lease blocks the request for the first time.
         while True:
@@ -225,10 +227,10 @@ class LeaderTerm:
         core = self.core
         table = self.core.leases
         epoch = table.epoch
-        committing_holder = 0
+        committing_holder = NO_SESSION
         answers = core.apply_entry(seq, entry)
         if len(answers) == 1 and type(only := answers[0][0]) is Commit:
-            committing_holder = only.sid if only.sid in table.writers else 0
+            committing_holder = only.sid if only.sid in table.writers else NO_SESSION
         for request, answer in answers:
             request.token.set(answer)
         if table.epoch != epoch:

@@ -420,7 +420,7 @@ class MapService:
         self, _ctx: RequestContext, _request: tuple[()], _data: memoryview
     ) -> Answer[map_rpc.MapHistoryReply]:
         found = tuple(
-            map_rpc.MapHistoryEntry(m.epoch, m.digest, stamp_ns=stamp, note=note)
+            map_rpc.MapHistoryEntry(m.epoch, digest=m.digest, stamp_ns=stamp, note=note)
             for _, stamp, note, m in self._counted
         )
         return map_rpc.MapHistoryReply(entries=found), b""

@@ -127,7 +127,9 @@ class SumsService:
         rows = tuple((size, files, directories) for size, files, directories, _ in sums)
         held = tuple(held for *_, held in sums)
         space = await self._store.space(volume)
-        return SumsReply(is_current, tree.seq, age, problem, sums=rows, held=held, space=space), b""
+        return SumsReply(
+            is_current, seq=tree.seq, age=age, problem=problem, sums=rows, held=held, space=space
+        ), b""
 
     async def _wasteful(
         self, _ctx: RequestContext, request: ReplicaRequest, _data: memoryview

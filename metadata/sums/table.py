@@ -118,7 +118,9 @@ class SumsTable:
             prefixes = self.wasteful()
             places = windows.places_of_chunks(prefixes) if prefixes else []
             stray = windows.stray_places()
-            return WastefulReply(self.space(), tuple(prefixes), tuple(places), tuple(stray))
+            return WastefulReply(
+                self.space(), prefixes=tuple(prefixes), places=tuple(places), stray=tuple(stray)
+            )
 
     def windows(self) -> WindowUse:
         """Return the windows of the summed tree."""

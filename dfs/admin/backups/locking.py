@@ -4,6 +4,7 @@ import contextlib
 from collections.abc import AsyncIterator
 
 from dfs.base.hashing import digest
+from dfs.base.ids import NO_SESSION
 from dfs.client.registry import Registry
 from dfs.errors import InUse
 from dfs.volume.grants.lock_requests import DONE, TAKE
@@ -18,7 +19,7 @@ async def locked(volumes: Registry, name: str) -> AsyncIterator[None]:
     """Lock the byte of the system volume that `name` hashes to. Raises `InUse` at once."""
     offset = int.from_bytes(digest(name.encode())[:7], "big")
     locks = volumes.session.locks
-    lock = RangeLock(offset, offset, EXCLUSIVE, (0, 1))
+    lock = RangeLock(offset, offset, EXCLUSIVE, (NO_SESSION, 1))
     if await locks.request(TAKE, _TARGET, lock) != DONE:
         raise InUse(
             f"another `dfs backup` command is working on {name}: wait until it ends, or for about"

@@ -11,6 +11,7 @@ from dfs.client.filesystem import FileSystem
 from dfs.client.opening import granted_volumes
 from dfs.client.registry import CREATED, VolumeInfo
 from dfs.volume.block import BLOCK, fs_type_of
+from dfs.volume.records.params import as_volume_params
 
 
 class VolumeDetailsJson(EntryWithHistoryJson, VolumeSpaceJson):
@@ -67,4 +68,4 @@ async def _entry(fs: FileSystem, name: str) -> VolumeInfo:
     }
     if fs_type := fs_type_of(params):
         fields[BLOCK] = fs_type
-    return VolumeInfo(name, fs.session.volume, CREATED, fields)
+    return VolumeInfo(name, fs.session.volume, CREATED, as_volume_params(fields))

@@ -1,12 +1,13 @@
 """Formats volumes as text and as JSON."""
 
-from typing import TYPE_CHECKING, Any, TypedDict
+from typing import TYPE_CHECKING, TypedDict
 
 from dfs.base.formatting import count, human_size, local_time, printable
 from dfs.base.ids import scheme_in
 from dfs.cli.display.tables import table_lines
 from dfs.csi.names import own_record
 from dfs.volume.block import fs_type_of
+from dfs.volume.records.params import VolumeParams, as_volume_params
 
 if TYPE_CHECKING:
     from dfs.client.registry import VolumeInfo
@@ -21,7 +22,7 @@ class VolumeEntryJson(TypedDict):
     id: str
     state: str
     claim: str | None
-    params: dict[str, Any]  # as in `VolumeInfo`
+    params: VolumeParams
 
 
 class VolumeUsageJson(TypedDict):
@@ -91,7 +92,8 @@ def with_default_copies(entry: "VolumeInfo", cluster: "ClusterMap") -> "VolumeIn
     from dfs.cluster.map import CHUNK
 
     current = {"n": cluster.copies(CHUNK), "w": min(cluster.w, cluster.copies(CHUNK))}
-    return entry._replace(params={k: current.get(k, v) for k, v in entry.params.items()})
+    params = {k: current.get(k, v) for k, v in entry.params.items()}
+    return entry._replace(params=as_volume_params(params))
 
 
 def copies_of(entry: "VolumeInfo", used: "VolumeUsage | None") -> int:
@@ -120,7 +122,7 @@ def entry_as_dict(info: "VolumeInfo") -> VolumeEntryJson:
         "state": info.state,
         "claim": claim_of(info),
         # The registered quotas and replication factor may be outdated.
-        "params": {
-            k: v for k, v in info.params.items() if k != "copies" and not k.startswith("quota_")
-        },
+        "params": as_volume_params(
+            {k: v for k, v in info.params.items() if k != "copies" and not k.startswith("quota_")}
+        ),
     }

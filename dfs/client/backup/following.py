@@ -9,15 +9,15 @@ separately in the header (`SourceSettings`). The copy's registry entry records w
 - An increment moves the copy once, and never back to an earlier state of the source.
 """
 
-from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import Final, NamedTuple
 
 from dfs.client.backup.format import StreamHead, check_items
 from dfs.client.registry import RECEIVED
 from dfs.client.volumes.settings import CurrentSettings, VolumeSettings
 from dfs.errors import DfsError, InvalidArgument
+from dfs.volume.records.params import VolumeParams
 
-SETTINGS_KEY = "settings"  # the key in `StreamHead.params`; receivers of 0.2 ignore it
+SETTINGS_KEY: Final = "settings"  # the key in `StreamHead.params`; receivers of 0.2 ignore it
 
 
 class SourceSettings(NamedTuple):
@@ -72,7 +72,7 @@ class ReceiveRecord(NamedTuple):
     sent: tuple[VolumeSettings, ...] = ()
 
     @classmethod
-    def of(cls, params: Mapping[str, Any]) -> "ReceiveRecord":
+    def of(cls, params: VolumeParams) -> "ReceiveRecord":
         """The record of a volume; empty if it has received nothing, or only from 0.2."""
         found = params.get(RECEIVED, {})
         record = cls(**{name: found[name] for name in cls._fields if name in found})

@@ -32,7 +32,7 @@ leader would validate those of any client.
 import struct
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from blake3 import blake3
 
@@ -47,7 +47,7 @@ from dfs.volume.effects import DELETE, PUT, Effect
 MAGIC = b"\x89DFS\r\n\x1a\n"
 VERSION, CODED_VERSION, PAGED_VERSION = 1, 2, 3
 VERSIONS = VERSION, CODED_VERSION, PAGED_VERSION
-CODED = "erasure_coded"  # the key in `StreamHead.params` that selects `CODED_VERSION`
+CODED: Final = "erasure_coded"  # the key in `StreamHead.params` that selects `CODED_VERSION`
 HEAD, CHUNK, ITEMS, END = range(4)
 PROOF = 16
 MAX_BODY = {  # bytes of a body

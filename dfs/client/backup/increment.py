@@ -41,6 +41,7 @@ from dfs.client.volumes.settings import KINDS, VolumeSettings, read_settings
 from dfs.errors import AlreadyExists, InUse, NotFound, VolumeNotFound
 from dfs.volume import items
 from dfs.volume.entries import FOREIGN
+from dfs.volume.records.params import as_volume_params
 from dfs.volume.trees.tree import EMPTY
 from dfs.volume.view import Txn
 
@@ -159,7 +160,9 @@ async def _apply(
 
     def applied(params: dict[str, object]) -> dict[str, object]:
         return (
-            params | record.applied().as_params() if ReceiveRecord.of(params) == record else params
+            params | record.applied().as_params()
+            if ReceiveRecord.of(as_volume_params(params)) == record
+            else params
         )
 
     await volumes.session.transact(partial(change_params, info=info, change=applied))
@@ -265,7 +268,7 @@ async def _list(
     )
 
     def arrived(params: dict[str, object]) -> dict[str, object]:
-        record = ReceiveRecord.of(params).with_source_settings(
+        record = ReceiveRecord.of(as_volume_params(params)).with_source_settings(
             SourceSettings.of(head), in_base, in_new
         )
         params = {**params, FOREIGN: True}  # its clones have inode numbers from elsewhere, too

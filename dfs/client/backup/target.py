@@ -4,7 +4,6 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any
 
 from dfs.client import states
 from dfs.client.backup.following import ReceiveRecord, SourceSettings
@@ -40,12 +39,13 @@ from dfs.client.volumes.settings import VolumeSettings, read_settings
 from dfs.errors import AlreadyExists, InvalidArgument, UnknownMethod
 from dfs.volume.entries import FOREIGN
 from dfs.volume.parameters import SENT_PARAMS, is_valid
+from dfs.volume.records.params import VolumeParams
 from dfs.volume.view import Txn
 
 MakeChunks = Callable[[Mapping[str, object]], ChunkClient]  # for a volume with these parameters
 
 
-def chunk_client(cluster: Cluster, params: Mapping[str, Any]) -> ChunkClient:
+def chunk_client(cluster: Cluster, params: VolumeParams) -> ChunkClient:
     """Return a client for the stored chunks of the volume with these parameters."""
     return ChunkClient(
         cluster.rpc, cluster.get_map, cluster.clock, salt=params["salt"], random=cluster.random

@@ -157,7 +157,9 @@ async def evict_client(
     ENOSPC, or `FsError` EIO after `timeout` s without a quorum.
     """
     router = VolumeRouter(cluster, info.volume_id)
-    request = volume_rpc.EvictRequest(info.volume_id, client, force, forget_oldest)
+    request = volume_rpc.EvictRequest(
+        info.volume_id, client=client, force=force, forget_oldest=forget_oldest
+    )
     while True:
         reply = await ask_until_answered(
             router, volume_rpc.EVICT, request, deadline=timeout, waits=0.0, writes=True

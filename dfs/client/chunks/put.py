@@ -270,7 +270,7 @@ class ChunkPut:
     def _send_put(self, node: int) -> TransferLeg:
         copy, reserve = self.client.put_flags or (None, None)
         request = ChunkPutRequest(
-            self.chunk_id, self.durable, stamp=self.time_ns, copy=copy, reserve=reserve
+            self.chunk_id, durable=self.durable, stamp=self.time_ns, copy=copy, reserve=reserve
         )
         return self._transfer.send(
             self.map.address(CHUNK, node),

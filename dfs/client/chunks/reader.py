@@ -182,7 +182,9 @@ class ChunkReader:
         count = chunks.block_count(offset + length) - first
         plain = partial(self._verified, chunk_id=chunk_id, offset=offset, length=length)
         if length <= MAX_EXCERPT and is_paged(chunk_id):
-            request = ChunkGetRequest(chunk_id, first, count, offset, length)
+            request = ChunkGetRequest(
+                chunk_id, first_block=first, blocks=count, offset=offset, length=length
+            )
             size = max(length, chunks.PAGE)
             data = await self._fetch(request, size, plain, detour=detour)
         elif detour:  # see `takes_detours`

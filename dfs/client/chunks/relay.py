@@ -105,7 +105,7 @@ class ChunkRelay:
             if takers <= cost:
                 break
             routes.note_use(source, self._size)
-            request = ChunkOfferRequest(chunk_id, self._ticket, takers, stack=b"")
+            request = ChunkOfferRequest(chunk_id, ticket=self._ticket, takers=takers, stack=b"")
             if await self._send(request, buffers, nodes, tried):
                 self._transfer.note_relayed()
                 return True
@@ -175,12 +175,12 @@ class ChunkRelay:
         """
         return ChunkPullRequest(
             chunk_id,
-            self._ticket,
-            self.source,
-            size,
-            durable,
-            self._reserve,
-            self._priority,
+            ticket=self._ticket,
+            source=self.source,
+            size=size,
+            durable=durable,
+            reserve=self._reserve,
+            priority=self._priority,
             link_timeout=self._link_timeout if needed else 0,
         )
 

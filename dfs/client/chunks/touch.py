@@ -94,7 +94,7 @@ class ChunkTouch:
         if verify:
             send(chunk_rpc.REUSE, ChunkReuseRequest(chunk_ids, stamp))
         else:
-            send(chunk_rpc.TOUCH, ChunkTouchRequest(chunk_ids, stamp))
+            send(chunk_rpc.TOUCH, ChunkTouchRequest(chunk_ids, stamp=stamp))
 
     def _answered(self, node: int, answer: _TouchAnswer) -> None:
         asked = self._pending.pop(node)

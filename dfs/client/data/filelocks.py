@@ -22,6 +22,7 @@ from typing import NamedTuple
 
 import trio
 
+from dfs.base.ids import NO_SESSION
 from dfs.client.data.files import Files
 from dfs.client.data.handles import FileHandle, HandleTable
 from dfs.client.data.openfile import OpenFile
@@ -109,7 +110,7 @@ class FileLocks:
         if isinstance(outcome, int):
             return None
         start, end, kind, owner = outcome
-        return RangeLock(start, end, kind, (0, owner))
+        return RangeLock(start, end, kind, (NO_SESSION, owner))
 
     async def descriptor_closed(self, handle: FileHandle, owner: int) -> None:
         """Release all of a process's fcntl(2) locks on the file, as close(2) requires."""
@@ -256,4 +257,6 @@ def _to_request(
         raise fs_error(errno.EINVAL, f"bytes {spec.start} to {spec.end}")
     kind = SHARED if shared else EXCLUSIVE
     start, end = (0, END) if spec.flock else (spec.start, spec.end)
-    return LockTarget(handle.file.ino, spec.flock), RangeLock(start, end, kind, (0, spec.owner))
+    return LockTarget(handle.file.ino, spec.flock), RangeLock(
+        start, end, kind, (NO_SESSION, spec.owner)
+    )

@@ -9,6 +9,7 @@ replication factor.
 """
 
 from collections.abc import Sequence
+from typing import Final
 
 from dfs.base.ids import MAX_COPIES, Redundancy, Scheme, is_paged, redundancy_of, scheme_in
 from dfs.client.capacity import chunkservers
@@ -20,7 +21,7 @@ from dfs.errors import ConfigError, InvalidArgument
 from dfs.volume import items
 from dfs.volume.trees.tree import Missing
 
-STATUS = "copies"  # field in the `node.status` of chunkservers that support such IDs
+STATUS: Final = "copies"  # field in the `node.status` of chunkservers that support such IDs
 
 
 class ReplicationFactor:

@@ -342,7 +342,7 @@ class TypedKeyClient(KeyspaceClient):
                 node, seen = await self._coordinator_of_increment(key, options, failures, deadline)
                 given: KvRequestOptions = {**options, "request": self.cluster.random.randbytes(16)}
                 request = kv_rpc.KvPutRequest(
-                    USER_SPACE, key, value=pack(amount), context=seen, options=given
+                    USER_SPACE, key=key, value=pack(amount), context=seen, options=given
                 )
                 left = max(deadline - clock.monotonic(), 0.001)
                 limit = backoff(unanswered // 2, kv.ATTEMPT_TIMEOUT, left) if may_resend else left
@@ -369,7 +369,7 @@ class TypedKeyClient(KeyspaceClient):
         """A read finds a live coordinator, and shows it the writes that it has missed."""
         given: KvRequestOptions = {**options, "eventual": True}
         given.pop("request_id", None)
-        request = kv_rpc.KvGetRequest(USER_SPACE, key, options=given)
+        request = kv_rpc.KvGetRequest(USER_SPACE, key=key, options=given)
         reply = await self._call(KvCall(kv_rpc.GET, request, deadline, skipped=skipped), key)
         return reply.info["coordinator"], reply.context
 

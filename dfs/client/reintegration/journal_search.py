@@ -3,6 +3,7 @@
 from collections.abc import Container, Iterator
 from typing import NamedTuple
 
+from dfs.base.ids import SessionId
 from dfs.client.session.recovery import LastCommit
 from dfs.client.session.router import ATTEMPT_TIMEOUT, VolumeRouter
 from dfs.client.session.session import Session
@@ -17,7 +18,7 @@ class JournaledCommit(NamedTuple):
     """One session's part of a DATA entry."""
 
     seq: int
-    sid: int
+    sid: SessionId
     number: int
     results: tuple[bool, ...]
     effects: tuple[Effect, ...]
@@ -44,7 +45,7 @@ async def read_commits(session: Session, router: VolumeRouter, since: int) -> Re
     found = RecentCommits(since, [])
     wanted = session.view.seq
     while since < wanted:
-        request = watch_rpc.WatchRequest(session.volume, session.sid, have=since, wait=0.0)
+        request = watch_rpc.WatchRequest(session.volume, sid=session.sid, have=since, wait=0.0)
         reply = await router.ask_any(watch_rpc.WATCH, request, timeout=ATTEMPT_TIMEOUT)
         if reply.reset is not None:
             since = reply.reset.covered
@@ -55,7 +56,7 @@ async def read_commits(session: Session, router: VolumeRouter, since: int) -> Re
     return found
 
 
-def last_commit_of(sid: int, since: int, recent: RecentCommits) -> LastCommit:
+def last_commit_of(sid: SessionId, since: int, recent: RecentCommits) -> LastCommit:
     """Return the last commit of a closed session after entry `since`, or `NO_COMMIT`.
 
     Returns () if the leader has dropped the entries that would tell.

@@ -5,6 +5,7 @@ from functools import partial
 from itertools import accumulate
 from typing import NamedTuple
 
+from dfs.base.ids import SessionId
 from dfs.client.chunks.renewal import renew_chunks
 from dfs.client.chunks.store import ChunkStore
 from dfs.client.data.contents import nearby_runs
@@ -31,7 +32,7 @@ LOOKUP_BYTES = 2 << 10  # count for each further place in a file, whose tree nod
 class SentOperations(NamedTuple):
     """The first waiting operations, which a session has sent without getting a result."""
 
-    sid: int
+    sid: SessionId
     since: int  # an entry that precedes their commit
     operations: list[StrandedOperation]
     atomic: bool  # They are one transaction. Otherwise the journal may have any prefix of them.

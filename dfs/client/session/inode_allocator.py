@@ -17,6 +17,7 @@ from collections.abc import AsyncIterator
 import trio
 
 from dfs.base import ids
+from dfs.base.ids import NO_SESSION
 from dfs.client.session.requests import closing
 from dfs.client.session.router import ATTEMPT_TIMEOUT, VolumeRouter
 from dfs.client.session.state import SessionPhase, SessionState
@@ -41,8 +42,8 @@ class InodeAllocator:
     def __init__(self, state: SessionState) -> None:
         self._state = state
         self._router = VolumeRouter(state.cluster, state.volume)
-        self._prefix: ids.SessionId = 0
-        self._spare: ids.SessionId = 0
+        self._prefix: ids.SessionId = NO_SESSION
+        self._spare: ids.SessionId = NO_SESSION
         self._nursery: trio.Nursery | None = None
         self._nonce = b""  # of the read-only session, while a reservation is in progress
         self._failure: DfsError | None = None  # of the last attempt to reserve
@@ -62,7 +63,7 @@ class InodeAllocator:
     def _on_opened(self) -> None:
         # A rollback may have ended the last session, and its tree may use the earlier prefixes.
         self._prefix = self._state.sid
-        self._spare = 0
+        self._spare = NO_SESSION
         self._state.inodes_allocated = 0
         self._wake()
 
@@ -97,7 +98,7 @@ class InodeAllocator:
 
     def _use_spare(self) -> None:
         self._prefix = self._spare
-        self._spare = 0
+        self._spare = NO_SESSION
         self._state.inodes_allocated = 0
 
     async def wait(self) -> None:
@@ -136,7 +137,7 @@ class InodeAllocator:
             if self._state.is_current(generation):
                 self._spare = opened.sid
                 self._wake()
-            await self._ask(session_rpc.CLOSE, SessionRequest(volume, opened.sid))
+            await self._ask(session_rpc.CLOSE, SessionRequest(volume, sid=opened.sid))
         except (Fenced, NotFound) as e:  # `close` has withdrawn the request, or the volume is gone.
             self._failure = e
             await trio.sleep(ATTEMPT_TIMEOUT)

@@ -8,11 +8,12 @@ import contextlib
 import errno
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import trio
 
 from dfs.base import ids
+from dfs.base.ids import SessionId
 from dfs.client.connect import Cluster
 from dfs.client.hard import outages
 from dfs.client.scheduler.scheduler import scheduler_of
@@ -57,6 +58,7 @@ from dfs.rpc.flow.slow_requests import slow_requests_of
 from dfs.system.scheduling.future import SyncCallback
 from dfs.volume.items import inode_key
 from dfs.volume.localtxn import LocalTxn
+from dfs.volume.records.params import VolumeParams
 from dfs.volume.records.session_kinds import name_to_send
 from dfs.volume.trees.tree import Missing
 from dfs.volume.view import NodeCache, Txn, View
@@ -80,7 +82,7 @@ class SessionStatistics(CommitCounts):
     pending: int
     fetched: int
     warmed: int
-    sid: int
+    sid: SessionId
     seq: int
     owner: int | None  # the leader
     age: float
@@ -389,7 +391,7 @@ class Session(OldSessionNames):
     # ------------------------------------------------------------------ the view
 
     @property
-    def params(self) -> dict[str, Any]:
+    def params(self) -> VolumeParams:
         """The volume's genesis parameters."""
         return self._state.params
 

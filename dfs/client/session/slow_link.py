@@ -15,6 +15,7 @@ from weakref import WeakSet
 import trio
 
 from dfs.base.clock import Clock
+from dfs.base.ids import NO_SESSION, SessionId
 from dfs.client.session.router import ATTEMPT_TIMEOUT, VolumeRouter
 from dfs.client.session.view.freshness import Freshness
 from dfs.env import Priority
@@ -24,7 +25,6 @@ from dfs.wire.methods import session_rpc
 log = logging.getLogger(__name__)
 
 HEARTBEAT_AFTER = 4.0  # seconds without a confirmed reply; the leader waits for 15 s
-NO_SESSION = 0  # A heartbeat with this ID only asks whether the leader has a majority.
 
 
 class SlowLinkGrace:
@@ -70,7 +70,7 @@ class SlowLinkGrace:
             for scope in self._scopes:
                 scope.deadline = max(scope.deadline, trio.current_time() + left)
 
-    def keep_contact(self, volume: bytes, sid: int) -> None:
+    def keep_contact(self, volume: bytes, sid: SessionId) -> None:
         """Send a heartbeat if one is due."""
         if self._awaits_heartbeat or self.contact_age < HEARTBEAT_AFTER:
             return
@@ -79,6 +79,7 @@ class SlowLinkGrace:
         def answered(reply: session_rpc.HeldReply | DfsError) -> None:
             self._awaits_heartbeat = False
             # The leader refuses that ID to a restricted user, but first confirms its majority.
+            # A heartbeat without a session only asks whether the leader has a majority.
             is_confirmed = sid == NO_SESSION and isinstance(reply, Fenced)
             if isinstance(reply, DfsError) and not is_confirmed:
                 log.debug("heartbeat for volume %s: %s", volume.hex(), reply)
@@ -89,7 +90,7 @@ class SlowLinkGrace:
         try:
             self._router.ask_with_callback(
                 session_rpc.HELD,
-                session_rpc.HeldRequest(volume, sid, seq=0),
+                session_rpc.HeldRequest(volume, sid=sid, seq=0),
                 timeout=ATTEMPT_TIMEOUT,
                 then=answered,
                 priority=Priority.HEARTBEAT,

@@ -4,12 +4,12 @@ import errno
 import logging
 from enum import Enum, auto
 from math import inf
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import trio
 
 from dfs.base.gc_epochs import gc_epoch_of
-from dfs.base.ids import SessionId
+from dfs.base.ids import NO_SESSION, SessionId
 from dfs.client.connect import Cluster
 from dfs.client.hard.outages import OutageRetrier
 from dfs.client.session.commit.stranded import HeldLock, ReintegrationResult, StrandedChanges
@@ -21,13 +21,14 @@ from dfs.client.session.leases.own_oplocks import OwnOplocks
 from dfs.client.session.open_sessions import OpenSessions
 from dfs.client.session.recovery import LastCommit, SessionRecovery
 from dfs.client.session.router import VolumeRouter
-from dfs.client.session.slow_link import NO_SESSION, SlowLinkGrace
+from dfs.client.session.slow_link import SlowLinkGrace
 from dfs.client.session.view.freshness import Freshness
 from dfs.errors import Busy, DfsError, FsError, VolumeDeleted
 from dfs.rpc.flow.slow_requests import slow_requests_of
 from dfs.volume import entries
 from dfs.volume.grants.evictions import EXCLUSIVE_CLIENT, PROCESS_SUFFIX, client_of, eviction_behind
 from dfs.volume.grants.leases import LeaseTable
+from dfs.volume.records.params import VolumeParams
 from dfs.wire.methods import session_rpc, watch_rpc
 
 if TYPE_CHECKING:
@@ -112,8 +113,8 @@ class SessionState:
         self._gc_cycle = 0  # the newest one known to have begun in the volume
         # Written when the `Watcher` opens a session.
         self.generation = 0
-        self.sid: SessionId = 0
-        self.params: dict[str, Any] = {}
+        self.sid: SessionId = NO_SESSION
+        self.params: VolumeParams = {}
         self.view: View  # one object for all generations; `JournalFollower` advances it
         self.allows_format_6 = False  # `JournalFollower` keeps it at the view
         self.nonce = b""  # identifies the open request, and so the session
@@ -149,7 +150,7 @@ class SessionState:
         """Whether the session of this generation is still active."""
         return generation == self.generation and self.active
 
-    def begin(self, sid: SessionId, params: dict[str, Any], view: "View") -> None:
+    def begin(self, sid: SessionId, params: VolumeParams, view: "View") -> None:
         """Record that the leader has opened a session."""
         rolled_back = self.generation > 0 and timeline_of(params) != timeline_of(self.params)
         self.params = params
@@ -157,7 +158,7 @@ class SessionState:
         self.allows_format_6 = bool(params.get(entries.FORMAT_6))
         self.note_gc_cycle(params.get("round", 0))
         self.open_sessions.forget()
-        self.lease_table.restore(0, {}, 0, 0)
+        self.lease_table.restore(0, {}, 0, NO_SESSION)
         self.leases_known = False
         self.generation += 1
         self.sid = sid
@@ -397,6 +398,6 @@ class SessionState:
             raise self.router.no_quorum(self.deadline)
 
 
-def timeline_of(params: dict[str, Any]) -> int:
+def timeline_of(params: VolumeParams) -> int:
     """The volume's timeline, which changes with every rollback."""
     return int(params.get(entries.TIMELINE, 0))

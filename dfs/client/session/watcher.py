@@ -20,7 +20,7 @@ from typing import NamedTuple, NoReturn
 
 import trio
 
-from dfs.base.ids import ROOT_INO, Ino
+from dfs.base.ids import ROOT_INO, Ino, SessionId
 from dfs.client.hard.outages import DEADLINE
 from dfs.client.session.commit.stall import wait_until_disks_full
 from dfs.client.session.commit.stranded import ReintegrationResult
@@ -159,7 +159,7 @@ class Watcher:
         state.recovery.note_admitted(session.seq)
         state.recovery.after_open(commits)
         self._subtrees.renew(asked_at)  # for those that it inherits
-        self.follower.begin(session.sid, session.root, session.covered, dict(session.params))
+        self.follower.begin(session.sid, session.root, session.covered, session.params.copy())
         # Notify before the next await: the session is open even if its tree is unreadable.
         for opened in state.hooks.opened:
             opened()
@@ -171,7 +171,7 @@ class Watcher:
         else:  # A long tail arrives in parts, and `watch` fetches the rest.
             state.router.note_leader(session.leader)
 
-    async def _abandon(self, sid: int, why: str) -> NoReturn:
+    async def _abandon(self, sid: SessionId, why: str) -> NoReturn:
         """Close a new session whose reintegration must be repeated, and raise `FsError`.
 
         This client had locks or buffered writes at a time at which it had no session. Another
@@ -211,10 +211,14 @@ class Watcher:
         retries = _OpenRetries(state, give_up)
         must_be_last_writer = state.exclusive and (state.generation or state.recovery.resumes)
         if self._force and not must_be_last_writer:
-            return await retries.ask(session_rpc.TAKE, session_rpc.TakeRequest(volume, nonce, name))
+            return await retries.ask(
+                session_rpc.TAKE, session_rpc.TakeRequest(volume, nonce=nonce, name=name)
+            )
         if since:
             with suppress(UnknownMethod):  # COMPAT(0.4)
-                resume = session_rpc.ResumeRequest(volume, mode, nonce, name, before, since)
+                resume = session_rpc.ResumeRequest(
+                    volume, mode=mode, nonce=nonce, name=name, before=before, since=since
+                )
                 return await retries.ask(session_rpc.RESUME, resume)
         if must_be_last_writer:
             raise self_eviction(
@@ -223,9 +227,11 @@ class Watcher:
             )
         if since or before:
             with suppress(UnknownMethod):  # A plain open waits for the predecessors to expire.
-                succeed = session_rpc.SucceedRequest(volume, mode, nonce, name, before)
+                succeed = session_rpc.SucceedRequest(
+                    volume, mode=mode, nonce=nonce, name=name, before=before
+                )
                 return await retries.ask(session_rpc.SUCCEED, succeed)
-        request = session_rpc.OpenRequest(volume, mode, nonce, name)
+        request = session_rpc.OpenRequest(volume, mode=mode, nonce=nonce, name=name)
         return await retries.ask(session_rpc.OPEN, request, may_be_unknown=False)
 
     # ------------------------------------------------------------------ following
@@ -502,7 +508,7 @@ class Watcher:
                 return await self._ask(watch_rpc.FOLLOW, follow, timeout, wait, wait)
             except UnknownMethod:  # COMPAT(0.1)
                 self._note_unknown(watch_rpc.FOLLOW.name)
-        watch = watch_rpc.WatchRequest(state.volume, state.sid, have=state.view.seq, wait=wait)
+        watch = watch_rpc.WatchRequest(state.volume, sid=state.sid, have=state.view.seq, wait=wait)
         return await self._ask(watch_rpc.WATCH, watch, timeout, wait, wait)
 
     def _ask(

@@ -63,7 +63,7 @@ class SumsReader:
         The node waits for up to `wait` seconds until its sums are at most `max_age` seconds older
         than the request. Raises `NoQuorum`, `UnknownMethod`, `Forbidden` or `VolumeDeleted`.
         """
-        request = sums_rpc.SumsRequest(self._volume, tuple(inos), max_age, wait)
+        request = sums_rpc.SumsRequest(self._volume, inos=tuple(inos), max_age=max_age, wait=wait)
         reply = await self._call(sums_rpc.GET, request, wait)
         state = reply.is_current, reply.seq, reply.age, reply.problem
         if reply.sums is None:

@@ -3,13 +3,14 @@
 import errno
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
-from typing import Any
+from typing import Final
 
 from dfs.errors import FsError, InvalidArgument
+from dfs.volume.records.params import VolumeParams
 from dfs.wire.geo_report import SOURCE
 
-PARAMETER = "geo"
-COPY_OF = "copy_of"  # marks a volume that was created for a link and has not been linked yet
+PARAMETER: Final = "geo"
+COPY_OF: Final = "copy_of"  # marks a volume that was created for a link and has not been linked yet
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,7 +26,7 @@ class VolumeLinks:
     revision: int = 0  # grows with every change
 
     @classmethod
-    def of(cls, volume_id: bytes, params: Mapping[str, Any]) -> "VolumeLinks | None":
+    def of(cls, volume_id: bytes, params: VolumeParams) -> "VolumeLinks | None":
         """The settings in a volume's registry parameters, or None if it is not replicated."""
         value = params.get(PARAMETER)
         return cls(**value) if value and value["volume"] == volume_id.hex() else None
@@ -44,13 +45,13 @@ class VolumeLinks:
         return next(iter(self.named(SOURCE)), "")
 
 
-def is_mirror(volume_id: bytes, params: Mapping[str, object]) -> bool:
+def is_mirror(volume_id: bytes, params: VolumeParams) -> bool:
     """Whether only the geo-replication worker may change the volume."""
     links = VolumeLinks.of(volume_id, params)
     return links is not None and bool(links.source)
 
 
-def check_mode(name: str, volume_id: bytes, params: Mapping[str, object], mode: str) -> None:
+def check_mode(name: str, volume_id: bytes, params: VolumeParams, mode: str) -> None:
     """Raise an error if the volume's links rule out a session of this mode."""
     links = VolumeLinks.of(volume_id, params)
     if links is not None and links.source and mode != "ro":

@@ -44,17 +44,17 @@ async def change_volume(
     Everything that may refuse the request comes before the first change. `on_change` gets the name
     of each completed step. After a failure, the call can be repeated.
     """
-    wanted = parse_params(params)
+    new_params = parse_params(params)
     mutable = [key for key, row in PARAMETERS.items() if row.mutable]
-    if fixed := [key for key in wanted if key not in mutable]:
+    if fixed := [key for key in new_params if key not in mutable]:
         raise InvalidArgument(f"{fixed[0]} cannot be changed; only {', '.join(mutable)} can")
     cluster = volumes.cluster
     timeout = volumes.session.deadline
     volume_id = (await volumes.find(name)).volume_id
-    if redundancy := wanted.get("copies", 0):
+    if redundancy := new_params.get("copies", 0):
         redundancy = await validate_copies(cluster, redundancy)
     async with AsyncExitStack() as stack:
-        if converts := "copies" in wanted or "erasure" in wanted:
+        if converts := "copies" in new_params or "erasure" in new_params:
             opening = open_volume(
                 cluster,
                 name,
@@ -65,22 +65,25 @@ async def change_volume(
                 image=True,
             )
             volume = await stack.enter_async_context(opening)
-        if scheme := wanted.get("erasure"):
+        if scheme := new_params.get("erasure"):
             redundancy = await prepare_erasure(cluster, scheme)
-        if (quotas := (wanted.get("quota_bytes"), wanted.get("quota_inodes"))) != (None, None):
+        if (quotas := (new_params.get("quota_bytes"), new_params.get("quota_inodes"))) != (
+            None,
+            None,
+        ):
             limits = await change_limits(volumes, name, *quotas)
             on_change("quota")
         else:
             async with open_session(cluster, volume_id, mode="ro", deadline=timeout) as session:
                 limits = await read_limits(session)
-        if "history" in wanted:
-            await volumes.set_retention(name, wanted["history"])
+        if "history" in new_params:
+            await volumes.set_retention(name, new_params["history"])
             on_change("history")
-        if MINIMUM in wanted:
-            await volumes.update_params(name, {MINIMUM: wanted[MINIMUM]})
+        if MINIMUM in new_params:
+            await volumes.update_params(name, {MINIMUM: new_params[MINIMUM]})
             on_change("minimum of history")
-        if BUDGET in wanted:  # after the minimum, which limits what a budget may expire
-            await volumes.update_params(name, {BUDGET: wanted[BUDGET]})
+        if BUDGET in new_params:  # after the minimum, which limits what a budget may expire
+            await volumes.update_params(name, {BUDGET: new_params[BUDGET]})
             on_change("budget of history")
         if not converts:
             return ChangedVolume(*limits)

@@ -178,7 +178,7 @@ async def change_limits(
     Open sessions learn of the change within a second. It uses a read-only session, so it works
     beside an exclusive one. The registry gets a copy for listings. Raises `VolumeNotFound`.
     """
-    wanted = parse_params({"quota_bytes": size, "quota_inodes": inodes})
+    new_params = parse_params({"quota_bytes": size, "quota_inodes": inodes})
     info = await volumes.find(name)
     check_mode(name, info.volume_id, info.params, "rw")
 
@@ -190,7 +190,9 @@ async def change_limits(
             name="dfs volume set",
             deadline=volumes.session.deadline,
         ) as session:
-            return await set_limits(session, wanted.get("quota_bytes"), wanted.get("quota_inodes"))
+            return await set_limits(
+                session, new_params.get("quota_bytes"), new_params.get("quota_inodes")
+            )
 
     try:
         after = await change("ro")

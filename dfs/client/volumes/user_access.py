@@ -57,7 +57,12 @@ async def request_pin(
     cluster: Cluster, volume_id: bytes, token: bytes, root: bytes | None, by: str = ""
 ) -> None:
     """Make or extend the user's pin `token` on a tree, or with None remove it; see `vol.pin`."""
-    await _ask(cluster, volume_rpc.PIN, volume_rpc.PinRequest(volume_id, token, root, by), TIMEOUT)
+    await _ask(
+        cluster,
+        volume_rpc.PIN,
+        volume_rpc.PinRequest(volume_id, token=token, root=root, by=by),
+        TIMEOUT,
+    )
 
 
 async def _ask(

@@ -193,7 +193,7 @@ class JournalReader:
                 return
 
     async def _ask(self, have: int, stamp: int = 0, wait: float = 0.0) -> watch_rpc.ChangesReply:
-        request = watch_rpc.ChangesRequest(self._volume, have, stamp, wait)
+        request = watch_rpc.ChangesRequest(self._volume, have=have, stamp=stamp, wait=wait)
         reply = await ask_until_answered(
             self._router, watch_rpc.CHANGES, request, deadline=self.deadline, waits=wait
         )

@@ -66,7 +66,12 @@ class _LinkInterval:
     def sample(self, now: float) -> TrafficSample:
         age = now - self.end
         return TrafficSample(
-            age, self.received, self.sent, self.from_clients, self.to_clients, self.fastest
+            age,
+            received=self.received,
+            sent=self.sent,
+            from_clients=self.from_clients,
+            to_clients=self.to_clients,
+            fastest=self.fastest,
         )
 
 

@@ -16,6 +16,7 @@ from dfs.base import ids
 from dfs.base.clock import Clock, SystemClock
 from dfs.base.codec import pack, unpack
 from dfs.base.hashing import digest
+from dfs.base.ids import NO_SESSION, SessionId
 from dfs.client.connect import Cluster
 from dfs.env import Buffer, Buffers, Priority
 from dfs.errors import (
@@ -170,7 +171,7 @@ class FakeLeader:
         v.append(entries.CHECKPOINT, upto, v.root, control)
         v.window.forget(upto)
 
-    def fence(self, volume: bytes, sid: int) -> None:
+    def fence(self, volume: bytes, sid: SessionId) -> None:
         """Close a session from the leader's side."""
         self.volumes[volume].close(sid)
 
@@ -183,7 +184,7 @@ class FakeLeader:
         v = self.volumes[volume]
         if v.holder:
             v.sessions.pop(v.holder)
-            v.delegate(0, v.holder)
+            v.delegate(NO_SESSION, v.holder)
 
     def status(self, number: int) -> tuple[dict[str, Any]]:
         """`node.space` of a node."""
@@ -202,7 +203,7 @@ class FakeLeader:
             raise VolumeNotFound(f"no journal of volume {args[0].hex()} here")
         return await handler(volume, *args[1:])
 
-    async def _admit(self, v: FakeVolume, sid: int) -> None:
+    async def _admit(self, v: FakeVolume, sid: SessionId) -> None:
         """Wait until no other session holds the write lease."""
         give_up = trio.current_time() + RECALL_WAIT
         while v.holder not in (0, sid):
@@ -210,7 +211,7 @@ class FakeLeader:
             now = trio.current_time()
             if v.wanted_at is not None and now >= v.wanted_at + self.revoke_after:
                 v.sessions.pop(v.holder)
-                v.delegate(0, v.holder)
+                v.delegate(NO_SESSION, v.holder)
             elif now >= give_up:
                 raise Busy(f"session {v.holder:x} has the delegation of the volume: ask again")
             else:
@@ -263,7 +264,7 @@ class FakeLeader:
             v.close(sid)
         return ()
 
-    async def _delegate(self, v: FakeVolume, sid: int) -> Any:
+    async def _delegate(self, v: FakeVolume, sid: SessionId) -> Any:
         session = v.sessions.get(sid)
         if session is None:
             raise Fenced(f"session {sid:x} is over")
@@ -277,18 +278,18 @@ class FakeLeader:
         seq = v.delegate(sid)
         return v.epoch, seq, 0.0, 1
 
-    async def _return(self, v: FakeVolume, sid: int, epoch: int) -> Any:
+    async def _return(self, v: FakeVolume, sid: SessionId, epoch: int) -> Any:
         if sid not in v.sessions:
             raise Fenced(f"session {sid:x} is over")
         if (v.holder, v.epoch) == (sid, epoch):
             self._check_disks()
-            v.delegate(0)
+            v.delegate(NO_SESSION)
         return v.seq, 1
 
     async def _commit(
         self,
         v: FakeVolume,
-        sid: int,
+        sid: SessionId,
         no: int,
         base: int,
         have: int,
@@ -296,7 +297,9 @@ class FakeLeader:
         oldest: int,
         epoch: int = 0,
     ) -> Any:
-        request = CommitRequest(b"", sid, no, base, have, txns, oldest, epoch)
+        request = CommitRequest(
+            b"", sid=sid, no=no, base=base, have=have, txns=txns, oldest=oldest, epoch=epoch
+        )
         check_commit(request)  # the limits of a real leader
         parse_commit(request)
         if sid in v.sessions:
@@ -346,7 +349,7 @@ class FakeLeader:
                 )
         v.named |= named
 
-    async def _watch(self, v: FakeVolume, sid: int, have: int, wait: float) -> Any:
+    async def _watch(self, v: FakeVolume, sid: SessionId, have: int, wait: float) -> Any:
         if sid in v.sessions:
             await self._admit(v, sid)
             if v.seq <= have and wait > 0 and not self._untold(v, sid):
@@ -364,7 +367,7 @@ class FakeLeader:
         return v.seq, v.after(have), reset, 1, v.delegation
 
     async def _follow(
-        self, v: FakeVolume, sid: int, have: int, wait: float, held: tuple[int, ...]
+        self, v: FakeVolume, sid: SessionId, have: int, wait: float, held: tuple[int, ...]
     ) -> Any:
         if self.older:
             raise UnknownMethod("vol.follow")
@@ -372,7 +375,7 @@ class FakeLeader:
             v.holdings.report(sid, have, held, v.sessions)
         return await self._watch(v, sid, have, wait)
 
-    async def _held(self, v: FakeVolume, sid: int, seq: int) -> Any:
+    async def _held(self, v: FakeVolume, sid: SessionId, seq: int) -> Any:
         if self.older:
             raise UnknownMethod("vol.held")
         sessions = [
@@ -385,15 +388,15 @@ class FakeLeader:
         return *v.holdings.usage(seq, sessions, silence), 1
 
     @staticmethod
-    def _untold(v: FakeVolume, sid: int) -> bool:
+    def _untold(v: FakeVolume, sid: SessionId) -> bool:
         """Whether the session holds a recalled lease and no watch has reported the recall yet."""
         return v.holder == sid and v.wanted_at is not None and v.reported_lease != v.delegation
 
     async def _sync(self, v: FakeVolume) -> Any:
-        await self._admit(v, -1)
+        await self._admit(v, SessionId(-1))
         return v.seq, 1
 
-    async def _close(self, v: FakeVolume, sid: int) -> Any:
+    async def _close(self, v: FakeVolume, sid: SessionId) -> Any:
         v.close(sid)
         return ()
 

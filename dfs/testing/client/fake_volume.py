@@ -5,6 +5,7 @@ from typing import Any
 
 import trio
 
+from dfs.base.ids import NO_SESSION, SessionId
 from dfs.metadata.leader.clients.open_orphans import OpenOrphanReports
 from dfs.volume import effects as fx
 from dfs.volume import entries, items
@@ -40,9 +41,9 @@ class FakeVolume:
         self.log: list[bytes] = [genesis]  # entry of seq n at index n - 1
         self.covered = 0  # the seq of the last entry that the checkpoint includes
         self.root = b""  # the root hash of the checkpoint's tree
-        self.sessions: dict[int, list[Any]] = {}  # sid -> [no, answer, mode, nonce]
+        self.sessions: dict[SessionId, list[Any]] = {}  # sid -> [no, answer, mode, nonce]
         self.epoch = 0  # of the write lease
-        self.holder = 0  # the ID of the session that has the write lease, or 0
+        self.holder = NO_SESSION  # the ID of the session that has the write lease, or 0
         self.wanted_at: float | None = None  # when the write lease was recalled
         # lease state in the holder's last watch
         self.reported_lease: tuple[int, int, bool] | None = None
@@ -72,7 +73,7 @@ class FakeVolume:
         """The lease state as replies carry it: (epoch, holder, recalled)."""
         return self.epoch, self.holder, self.wanted_at is not None
 
-    def delegate(self, holder: int, *closed: int) -> int:
+    def delegate(self, holder: SessionId, *closed: SessionId) -> int:
         """Grant the write lease to `holder` (0: none); the entry also closes `closed`."""
         self.epoch = self.epoch + 1
         self.holder = holder
@@ -85,11 +86,11 @@ class FakeVolume:
             self.wanted_at = trio.current_time()
             self.wake()
 
-    def close(self, sid: int) -> None:
+    def close(self, sid: SessionId) -> None:
         if self.sessions.pop(sid, None) is not None:
             if sid == self.holder:
                 self.epoch = self.epoch + 1
-                self.holder = 0
+                self.holder = NO_SESSION
                 self.wanted_at = None
             self.append(entries.CLOSE, (sid,))
 
@@ -97,6 +98,8 @@ class FakeVolume:
         """Entries after `seq`, with their numbers."""
         return tuple((i + 1, self.log[i]) for i in range(seq, self.seq))
 
-    def opened(self, nonce: bytes) -> int:
+    def opened(self, nonce: bytes) -> SessionId:
         """Return the session that was opened with this nonce, or 0."""
-        return next((sid for sid, session in self.sessions.items() if session[F_NONCE] == nonce), 0)
+        return next(
+            (sid for sid, session in self.sessions.items() if session[F_NONCE] == nonce), NO_SESSION
+        )

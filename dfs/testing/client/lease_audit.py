@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from unittest import mock
 
-from dfs.base.ids import ROOT_INO
+from dfs.base.ids import ROOT_INO, SessionId
 from dfs.metadata.leader.replica import VolumeReplica
 from dfs.volume import effects, items
 from dfs.volume.effects import OP
@@ -78,7 +78,9 @@ class JournalAudit:
                 for _, problem in check(sorted(self.items.items()), salt).problems:
                     yield f"L3: after entry {seq}: {problem}"
 
-    def _apply(self, seq: int, sid: int, changes: tuple[effects.Effect, ...]) -> Iterator[str]:
+    def _apply(
+        self, seq: int, sid: SessionId, changes: tuple[effects.Effect, ...]
+    ) -> Iterator[str]:
         inos = {int.from_bytes(key[:_INO_SIZE]) for _, key, *_ in changes} - {items.ADMIN_INO}
         holders = self._holders(inos)
         effects.apply(self, changes)

@@ -25,7 +25,7 @@ from typing import Any
 
 import trio
 
-from dfs.base.ids import ROOT_INO
+from dfs.base.ids import ROOT_INO, SessionId
 from dfs.client.data.filelocks import FileLocks, LockSpec
 from dfs.client.data.handles import FileHandle
 from dfs.client.filesystem import FileSystem
@@ -361,7 +361,7 @@ async def _leave_alive(_: LockService, term: LeaderTerm, sessions: Any) -> None:
     await trio.lowlevel.checkpoint()
 
 
-def _lend(self: LeaderLockTable, sid: int) -> bool:
+def _lend(self: LeaderLockTable, sid: SessionId) -> bool:
     lent = _LEND(self, sid)
     self._unreported.discard(sid)
     return lent

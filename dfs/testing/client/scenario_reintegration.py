@@ -304,7 +304,7 @@ class _Run:
             self.may_conflict = True
             await fs.setattr(ROOT_INO, mtime=step)
             await fs.session.commit_pending()
-            request = volume_rpc.MarkRequest(fs.session.volume, entries.SAME)
+            request = volume_rpc.MarkRequest(fs.session.volume, round=entries.SAME)
             await fs.session._state.router.ask(volume_rpc.MARK, request, timeout=5)
             await trio.sleep(1)
 

@@ -31,7 +31,7 @@ from typing import Any, NamedTuple
 
 import trio
 
-from dfs.base.ids import ROOT_INO
+from dfs.base.ids import NO_SESSION, ROOT_INO, SessionId
 from dfs.client.data.filelocks import LockSpec
 from dfs.client.filesystem import FileSystem
 from dfs.client.registry import open_volume_by_name
@@ -231,7 +231,7 @@ class _Client:
         self._count += 1
         return b"%d-%d" % (self.number, self._count)
 
-    def _done(self, sid: int) -> _Done:
+    def _done(self, sid: SessionId) -> _Done:
         """Record an operation that began in session `sid`; 0 stands for a session that is lost."""
         done = _Done(sid if sid == self.fs.session.sid else 0, trio.current_time())
         self._unsynced.append(done)
@@ -267,7 +267,7 @@ class _Client:
         finally:
             await self.fs.release(handle)
 
-    async def _store(self, file: _File, handle: int, sid: int) -> None:
+    async def _store(self, file: _File, handle: int, sid: SessionId) -> None:
         version = file.attempts = file.attempts + 1
         await self.fs.write(handle, 0, version.to_bytes(8) + bytes(version))
         await self.fs.flush(handle)
@@ -353,7 +353,7 @@ class _Client:
 
     # ------------------------------------------------------------------ reads
 
-    def _saw(self, text: str, missed: list[_Done], sid: int) -> None:
+    def _saw(self, text: str, missed: list[_Done], sid: SessionId) -> None:
         """Record a stale read, for `judge` to decide whether the missed operations count.
 
         `sid` matters only for S5, which does not apply once the lock's session is lost. Other
@@ -368,7 +368,7 @@ class _Client:
         if not known:
             await self.fs.find(self._directory(area), b"absent")
         elif await self.fs.find(*known[-1][:2]) is None:
-            self._saw(f"S1: {known[-1][1]!r} was not found", [known[-1][2]], 0)
+            self._saw(f"S1: {known[-1][1]!r} was not found", [known[-1][2]], NO_SESSION)
 
     async def _read(self, area: int) -> None:
         file = self.run.files[area % WRITERS]
@@ -378,13 +378,15 @@ class _Client:
             version = int.from_bytes(bytes(await self.fs.read(handle, 0, 8)))
         finally:
             await self.fs.release(handle)
-        self._saw("S2: an open saw an old version", file.missed(version, began), 0)
+        self._saw("S2: an open saw an old version", file.missed(version, began), NO_SESSION)
 
     async def _stat(self, area: int) -> None:
         file = self.run.files[area % WRITERS]
         began = trio.current_time()
         version = (await self.fs.getattr(file.ino)).size - 8
-        self._saw("S2: a stat saw an old version", file.missed(version, began - FRESH_SECONDS), 0)
+        self._saw(
+            "S2: a stat saw an old version", file.missed(version, began - FRESH_SECONDS), NO_SESSION
+        )
 
     async def _stat_by_name(self, area: int) -> None:
         file = self.run.files[area % WRITERS]
@@ -395,7 +397,7 @@ class _Client:
         else:
             listed = await self.fs.list(directory, limit=1 << 20)
             attr = next(each for name, _, each in listed if name == b"file")
-        self._saw("S2: a name showed an old version", file.missed(attr.size - 8, began), 0)
+        self._saw("S2: a name showed an old version", file.missed(attr.size - 8, began), NO_SESSION)
 
     _READS: "tuple[_Step, ...]" = (_look_up, _read, _read, _stat, _stat_by_name)
     _STIRS: "tuple[_Step, ...]" = (_add_scratch, _stir_scratch, _stir_scratch, _move_directory)
@@ -420,7 +422,7 @@ def act_as_older_release(session: Session) -> None:
     session._watcher._unknown_until["vol.tail"] = math.inf
     session._holder.subtrees._unsupported_until = math.inf
     session._follower._note_leases = lambda entry: None  # type: ignore[method-assign]
-    state.lease_table.restore(0, {}, 0, 0)
+    state.lease_table.restore(0, {}, 0, NO_SESSION)
     state.leases_known = False
     state.freshness.invalidate()
 
@@ -476,7 +478,7 @@ async def _mark(run: _Run) -> None:
         await trio.sleep(cluster.random.uniform(0.5, 5))
         began = trio.current_time()
         with suppress(DfsError):  # no leader
-            request = volume_rpc.MarkRequest(info.volume_id, entries.BARRIER)
+            request = volume_rpc.MarkRequest(info.volume_id, round=entries.BARRIER)
             run.marks.append(
                 (began, (await router.ask(volume_rpc.MARK, request, timeout=3)).marked)
             )

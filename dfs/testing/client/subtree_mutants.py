@@ -7,6 +7,7 @@ from dataclasses import asdict, replace
 from typing import Any
 from unittest import mock
 
+from dfs.base.ids import SessionId
 from dfs.client.posix import namespace
 from dfs.client.posix.namespace import Namespace
 from dfs.client.session.commit.committer import Committer
@@ -140,7 +141,7 @@ def _one_log(real: Any, self: IntentRing, volume: bytes, intent: Any) -> Any:
     return real(self, volume, intent)
 
 
-async def _one_replayed(real: Any, self: LeaderTerm, sid: int, *args: Any) -> None:
+async def _one_replayed(real: Any, self: LeaderTerm, sid: SessionId, *args: Any) -> None:
     if sid == next(iter(self.core.leases.writers), sid):
         await real(self, sid, *args)
 
@@ -158,7 +159,7 @@ def _one_root(real: Any, *args: Any) -> Any:
     return *found[:2], (*found[2][:3], (sid, step, roots[:1]))
 
 
-def _old_watch(real: Any, self: LeaseRecall, sid: int, access: Access) -> Any:
+def _old_watch(real: Any, self: LeaseRecall, sid: SessionId, access: Access) -> Any:
     return real(self, sid, Access.CHECKED if access is Access.READ else access)
 
 

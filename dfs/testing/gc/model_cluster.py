@@ -331,7 +331,14 @@ class SweepCluster:
             return
         if method == "ping":
             node_id = maps()[0].node(server.number).node_id
-            reply((node_rpc.PingReply(server.role, server.number, node_id, self.map.epoch), b""))
+            reply(
+                (
+                    node_rpc.PingReply(
+                        server.role, number=server.number, node_id=node_id, map_epoch=self.map.epoch
+                    ),
+                    b"",
+                )
+            )
             return
         ctx = RequestContext("", epoch, self.loop.now + 60, 0)
         whole = memoryview(data if isinstance(data, bytes) else _joined(data))

@@ -6,9 +6,9 @@ After a failover, the new leader recovers its state from that journal.
 
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from dfs.base.ids import SYSTEM_VOLUME
+from dfs.base.ids import NO_SESSION, SYSTEM_VOLUME, SessionId
 from dfs.client.connect import Cluster
 from dfs.client.session.state import SessionState
 from dfs.cluster.map import CHUNK, METADATA
@@ -41,6 +41,9 @@ from dfs.volume.trees.nodecache import NodeCache
 from dfs.volume.view import Txn, View
 from dfs.wire.methods import journal_rpc
 from dfs.wire.volume_fields import SeqReply
+
+if TYPE_CHECKING:
+    from dfs.volume.records.params import VolumeParams
 
 T = TypeVar("T")
 NODE = 400  # bytes of a tree node: a small volume has a tree of several levels
@@ -167,7 +170,7 @@ class SweepVolume:
         """Open a session; `force` closes conflicting sessions."""
         nonce = entries.REPORTS_GC_CYCLE + self.leaders.cluster.random.randbytes(12)
         self.leaders.sids += 1
-        request = Open(self.leaders.sids, mode, nonce, name)
+        request = Open(SessionId(self.leaders.sids), mode, nonce, name)
         try:
             return self._decide_number(request)
         except Excluded as e:
@@ -198,11 +201,11 @@ class SweepVolume:
     def delete(self, name: str) -> None:
         """Delete the volume by force."""
         self.leaders.sids += 1
-        self.decide(Delete(self.leaders.sids, name, force=True))
+        self.decide(Delete(SessionId(self.leaders.sids), name, force=True))
         if left := client_sessions(self.core.sessions.values()):
             self.decide(Close(tuple(session.sid for session in left)))
 
-    def roll_back(self, sid: int, root: bytes) -> None:
+    def roll_back(self, sid: SessionId, root: bytes) -> None:
         """Roll back to an older tree, and close the other sessions if they prevent it."""
         try:
             self.decide(Rollback(sid, root))
@@ -374,14 +377,15 @@ class SweepSession:
         self.mode = mode
         self.deadline = deadline
         self.leader = leaders.find(volume)
-        self.sid = self.no = 0
+        self.sid = NO_SESSION
+        self.no = 0
         self.view: View
-        self.params: entries.JournalParams = {}
+        self.params: VolumeParams = {}
 
     async def open(self, name: str, *, force: bool = False) -> None:
         """Open the session; may raise `InUse` or `VolumeDeleted`."""
         await self._way()
-        self.sid = self.leader.open(self.mode, name, force=force)
+        self.sid = SessionId(self.leader.open(self.mode, name, force=force))
         core = self.leader.core
         self.params = core.params
         self._gc_cycle = core.params.get("round", 0)

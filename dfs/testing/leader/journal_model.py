@@ -16,7 +16,7 @@ from random import Random
 from typing import Any, Protocol
 
 from dfs.base.codec import unpack
-from dfs.base.ids import ROOT_INO
+from dfs.base.ids import ROOT_INO, SessionId
 from dfs.metadata.leader.commit.requests import Txn
 from dfs.volume import entries
 from dfs.volume.effects import ADD, DELETE, PATCH, PUT, SET, Effect, apply
@@ -287,7 +287,9 @@ class JournalModel:
         self.floor = 0  # newest entry that was acknowledged to a client
         self.answers = 0
 
-    def submit(self, sid: int, no: int, ops: list[tuple[int, Op]], txns: Iterable[Txn]) -> None:
+    def submit(
+        self, sid: SessionId, no: int, ops: list[tuple[int, Op]], txns: Iterable[Txn]
+    ) -> None:
         """Record a request of (id, operation) pairs, with one transaction for each."""
         self.requests[sid, no] = ops
         self.effects[sid, no] = tuple(bool(effects) for _, _, effects in txns)
@@ -319,7 +321,7 @@ class JournalModel:
         self.log.append(payload)
         self.states.append(state)
 
-    def check_final(self, sid: int, no: int, verdicts: tuple[bool, ...]) -> None:
+    def check_final(self, sid: SessionId, no: int, verdicts: tuple[bool, ...]) -> None:
         """Check that a request has the same commit results each time it is validated.
 
         Transactions without effects are exempt, because each reply may refer to a different time.
@@ -331,7 +333,7 @@ class JournalModel:
                 raise Violation("a verdict was not final")
 
     def replay(
-        self, state: State, seq: int, sid: int, no: int, verdicts: Any, effects: Any
+        self, state: State, seq: int, sid: SessionId, no: int, verdicts: Any, effects: Any
     ) -> State:
         """Replay one request of an entry on the model, and return the new state."""
         self.check_final(sid, no, verdicts)

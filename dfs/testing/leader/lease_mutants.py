@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from dfs.base.ids import SessionId
+from dfs.base.ids import NO_SESSION, SessionId
 from dfs.errors import DfsError
 from dfs.metadata.leader.commit.requests import Commit, Open, Request
 from dfs.metadata.leader.core import LeaderCore
@@ -62,7 +62,7 @@ class _OpensPast(LeaderCore):
     def _form_control(self, request: Request, now: int, formed: Any) -> None:
         holder = self.holder
         if isinstance(request, Open):
-            self.leases.holder = 0
+            self.leases.holder = NO_SESSION
         super()._form_control(request, now, formed)
         self.leases.holder = holder
 

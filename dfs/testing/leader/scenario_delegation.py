@@ -36,6 +36,7 @@ else a session whose grant is pending. A client is in one of these states:
 from random import Random
 from typing import Any, NamedTuple
 
+from dfs.base.ids import NO_SESSION, SessionId
 from dfs.errors import Fenced
 from dfs.metadata.leader.commit.batches import Answer, CommitOutcome
 from dfs.metadata.leader.commit.requests import (
@@ -68,7 +69,7 @@ class _Acknowledgement(NamedTuple):
     """A holder has answered an operation from its own view."""
 
     step: int
-    sid: int
+    sid: SessionId
     number: int  # counts the operations of the session
 
 
@@ -103,7 +104,8 @@ class LeaseWorld(LeaderWorld):
         self.rates = [1 + Random(f"{seed}/{i}").uniform(-DRIFT, DRIFT) for i in range(8)]
         self.standings: dict[int, LeaseTimers] = {}  # by replica
         self.apart: dict[int, int] = {}  # replica -> step until which it is partitioned
-        self.epoch = self.holder = 0  # by the chosen journal
+        self.epoch = 0  # by the chosen journal
+        self.holder = NO_SESSION  # likewise
         self.epochs: dict[tuple[int, int], int] = {}  # request -> epoch it names
         self.acks: dict[int, _Acknowledgement] = {}  # by operation
         self.flushed: dict[int, int] = {}  # session -> number of its last operation in the journal
@@ -166,7 +168,7 @@ class LeaseWorld(LeaderWorld):
                 raise Violation("an epoch was used twice")
         elif kind == entries.CLOSE and self.holder in body[0]:
             self.epoch = self.epoch + 1
-            self.holder = 0
+            self.holder = NO_SESSION
 
     def accept(self) -> None:
         """Choose the accepted entry, but delay lease changes in a sluggish run."""
@@ -265,7 +267,9 @@ class LeaseWorld(LeaderWorld):
             owners = [h for h in self.replicas if h.core is not None]
             super().turn(self.random.choice(owners or self.replicas))
 
-    def blocked(self, replica: ModelReplica, core: LeaderCore, sid: int, ignored_by: str) -> bool:
+    def blocked(
+        self, replica: ModelReplica, core: LeaderCore, sid: SessionId, ignored_by: str
+    ) -> bool:
         """Whether the lease blocks a linearizable reply to this session; if so, recall it.
 
         `ignored_by` names the mutant that replies nevertheless.
@@ -341,10 +345,10 @@ class LeaseWorld(LeaderWorld):
         elif isinstance(request, ReturnLease):
             self.reply(request, {"k": "returned", "seq": core.seq, "epoch": request.epoch})
         elif type(request).__name__ == "Open" and isinstance(answer, int):
-            if self.blocked(replica, core, answer, "opens_past"):
+            if self.blocked(replica, core, SessionId(answer), "opens_past"):
                 self.reply(request, {"k": "busy"})
             else:
-                self.standing(replica).touch(answer, self.now(replica))
+                self.standing(replica).touch(SessionId(answer), self.now(replica))
                 self.speak(m, "opened", core.seq, self.state(replica, core), new=answer)
         else:
             super().answer(replica, request, answer)

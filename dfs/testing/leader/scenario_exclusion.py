@@ -137,7 +137,7 @@ class ExclusionWorld(LeaseWorld):
         self.sids += 1
         mine = Random(f"{self.seed}/{m['no']}").random() < self.share
         mode = EXCLUSIVE if mine else READ_WRITE
-        opening = Open(self.sids, mode, m["no"], "", m.get("before", ()))
+        opening = Open(SessionId(self.sids), mode, m["no"], "", m.get("before", ()))
         opening.token = {**m, "mark": core.batches_proposed}
         core.submit(opening)
 

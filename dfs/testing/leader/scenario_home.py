@@ -25,6 +25,7 @@ means that the outcome is unknown, and "fenced" that the session has ended.
 from random import Random
 from typing import Any
 
+from dfs.base.ids import NO_SESSION, SessionId
 from dfs.errors import DfsError, Fenced, InvalidArgument
 from dfs.metadata.leader.commit.batches import Answer
 from dfs.metadata.leader.commit.requests import Checkpoint, Close, Commit, Open, Request
@@ -95,7 +96,7 @@ class ModelClient:
         """Crash and start again, under a new nonce."""
         self.opens += 1
         self.nonce = b"%d/%d" % (self.number, self.opens)
-        self.sid = 0  # 0 until its session is open
+        self.sid = NO_SESSION  # until its session is open
         self.no = 0
         self.seq = 0  # the last entry in its view
         self.pause = 0  # the time until which it sends no commit
@@ -122,7 +123,7 @@ class LeaderWorld:
         self.clients = [self.client_type(i) for i in range(4)]
         self.mail: list[tuple[int, dict[str, Any]]] = []  # (replica or ~client, message)
         self.time = self.ids = self.sids = 0
-        self.dead: set[int] = set()  # sessions that the leader may close
+        self.dead: set[SessionId] = set()  # sessions that the leader may close
         self.inos = 1
         self.takeover(self.replicas[0])
 
@@ -237,7 +238,7 @@ class LeaderWorld:
         """Handle a message at a replica that believes that it leads."""
         if m["k"] == "open":
             self.sids += 1
-            opening = Open(self.sids, "rw", m["no"], "")
+            opening = Open(SessionId(self.sids), "rw", m["no"], "")
             opening.token = m
             core.submit(opening)
         elif m["k"] == "watch":

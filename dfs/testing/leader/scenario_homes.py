@@ -17,6 +17,7 @@ from typing import Any
 import trio
 
 from dfs.base.clock import SystemClock
+from dfs.base.ids import NO_SESSION
 from dfs.errors import Busy, DeadlineExceeded, DfsError, NoQuorum, NotHome, Unreachable
 from dfs.metadata.leader.checkpoints import checkpointer
 from dfs.metadata.leader.commit.batches import Answers
@@ -141,7 +142,8 @@ class _Client:
         self.number = number
         self.random = Random(run.random.random())
         self.raw = RawVolumeClient(run.cluster, f"client{number}")
-        self.sid = self.no = self.seq = 0
+        self.sid = NO_SESSION
+        self.no = self.seq = 0
         self.ops: list[list[Any]] = []  # [id, op, floor at its invocation, result]
 
     async def ask(self, method: str, *args: Any) -> tuple[Any, ...]:

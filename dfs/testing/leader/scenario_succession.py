@@ -12,7 +12,7 @@ sessions, which the leader closes without waiting for a timeout.  In addition to
 
 from typing import Any
 
-from dfs.base.ids import SessionId
+from dfs.base.ids import NO_SESSION, SessionId
 from dfs.metadata.leader.commit.batches import Answer, Answers, FormedBatch
 from dfs.metadata.leader.commit.requests import Open, Request, Succeed
 from dfs.metadata.leader.core import LeaderCore
@@ -45,7 +45,7 @@ class _PastHolders(LeaderCore):
     def _form_control(self, request: Request, now: int, formed: FormedBatch) -> None:
         holder = self.holder
         if isinstance(request, Open) and request.before:
-            self.leases.holder = 0
+            self.leases.holder = NO_SESSION
         super()._form_control(request, now, formed)
         self.leases.holder = holder
 
@@ -147,7 +147,7 @@ class SuccessionWorld(ExclusionWorld):
             for sid, no, verdicts, _ in entry.body[0]:
                 if sid in self.over:
                     raise Violation("a late request of a dead process was taken")
-                self.last[sid] = LastCommit(no, len(self.ledger.log) + 1, verdicts)
+                self.last[sid] = LastCommit(no, seq=len(self.ledger.log) + 1, verdicts=verdicts)
         elif entry.kind == entries.DELEGATION and len(entry.body) > _CLOSED and entry.body[_HOLDER]:
             if self.holder != entry.body[_CLOSED]:
                 raise Violation("a delegation was handed on by who did not have it")
@@ -166,8 +166,8 @@ class SuccessionWorld(ExclusionWorld):
     def answer(self, replica: ModelReplica, request: Request, answer: Answer) -> None:
         """Send an answer, but continue an open until all its predecessors are closed."""
         if isinstance(request, Open) and isinstance(answer, int) and self.mutant != "told_early":
-            self.standing(replica).touch(answer, self.now(replica))
-            self.succeed(replica, request, answer, ())
+            self.standing(replica).touch(SessionId(answer), self.now(replica))
+            self.succeed(replica, request, SessionId(answer), ())
         elif isinstance(request, Succeed) and isinstance(answer, tuple) and len(answer) != 2:
             opening = request.token["opening"]
             outcomes = request.token["outcomes"]

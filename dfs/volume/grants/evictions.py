@@ -21,8 +21,9 @@ from typing import Final
 from dfs.base.hashing import digest
 from dfs.base.ids import SessionId
 from dfs.errors import Fenced, Forbidden, causes
-from dfs.volume.entries import OWNER_SEPARATOR, JournalParams
+from dfs.volume.entries import OWNER_SEPARATOR
 from dfs.volume.grants.host_fences import HostFence, fence_covers, host_fences
+from dfs.volume.records.params import VolumeParams
 
 PARAMETER: Final = "evicted"  # ((client, (session ID, ...)), ...), oldest first
 EXCLUSIVE_CLIENT: Final = (
@@ -66,39 +67,37 @@ def client_id(volume_name: str, client: bytes) -> str:
     return f"{volume_name}/{client.hex()}"
 
 
-def evicted_clients(params: JournalParams) -> dict[bytes, tuple[SessionId, ...]]:
+def evicted_clients(params: VolumeParams) -> dict[bytes, tuple[SessionId, ...]]:
     """The evicted clients, with the sessions that each had at the time."""
     return dict(params.get(PARAMETER, ()))
 
 
-def evicted_sessions(params: JournalParams) -> frozenset[SessionId]:
+def evicted_sessions(params: VolumeParams) -> frozenset[SessionId]:
     """The sessions of all evicted clients."""
     groups = [*evicted_clients(params).values()]
     groups += [fence.sids for fence in host_fences(params).values()]
     return frozenset(sid for sids in groups for sid in sids)
 
 
-def with_eviction(
-    params: JournalParams, client: bytes, sids: tuple[SessionId, ...]
-) -> JournalParams:
+def with_eviction(params: VolumeParams, client: bytes, sids: tuple[SessionId, ...]) -> VolumeParams:
     """The parameters after an eviction. In a full list, it replaces the oldest one."""
     others = [row for row in params.get(PARAMETER, ()) if row[0] != client]
     return {**params, PARAMETER: (*others, (client, sids))[-MAX_EVICTIONS:]}
 
 
-def with_writer(params: JournalParams, session_name: str, *, exclusive: bool) -> JournalParams:
+def with_writer(params: VolumeParams, session_name: str, *, exclusive: bool) -> VolumeParams:
     """The parameters after a session was opened for writing."""
     return {**params, EXCLUSIVE_CLIENT: client_of(session_name) if exclusive else b""}
 
 
-def with_writers_checked(params: JournalParams, seq: int, known_after: int) -> JournalParams:
+def with_writers_checked(params: VolumeParams, seq: int, known_after: int) -> VolumeParams:
     """The parameters for checkpoint entry `seq`, from which `writers_known_after` reads."""
     if not params.get(EXCLUSIVE_CLIENT):  # No earlier client can return.
         return params
     return {**params, WRITERS_CHECKED: (seq, known_after)}
 
 
-def writers_known_after(params: JournalParams, seq: int) -> int:
+def writers_known_after(params: VolumeParams, seq: int) -> int:
     """The entry after which the parameters of checkpoint entry `seq` account for all writers."""
     saved_at, known_after = params.get(WRITERS_CHECKED, (0, 0))
     return known_after if saved_at == seq else seq
@@ -113,7 +112,7 @@ def rules_out_writers(reply_params: Mapping[str, object], since: int) -> bool:
     return isinstance(known_after, int) and known_after <= since
 
 
-def refusal_of_open(params: JournalParams, label: str, since: int = 0) -> Forbidden | None:
+def refusal_of_open(params: VolumeParams, label: str, since: int = 0) -> Forbidden | None:
     """The error for a new session with this name and owner, if its client is evicted.
 
     `since` is the journal entry at which the client was first admitted, or 0 for a new client.
@@ -136,7 +135,7 @@ def refusal_of_open(params: JournalParams, label: str, since: int = 0) -> Forbid
     return None
 
 
-def refusal_of_displaced(params: JournalParams, session_name: str) -> Forbidden | None:
+def refusal_of_displaced(params: VolumeParams, session_name: str) -> Forbidden | None:
     """The error for an exclusive client that returns after another client has written."""
     client = client_of(session_name)
     if params.get(EXCLUSIVE_CLIENT, client) == client:  # COMPAT(0.4): its leaders record nothing
@@ -148,7 +147,7 @@ def refusal_of_displaced(params: JournalParams, session_name: str) -> Forbidden 
     )
 
 
-def refusal_of_session(params: JournalParams, sid: SessionId) -> Fenced | None:
+def refusal_of_session(params: VolumeParams, sid: SessionId) -> Fenced | None:
     """The error for a request of this session, if its client is evicted."""
     for client, sids in evicted_clients(params).items():
         if sid in sids:
@@ -170,7 +169,7 @@ def eviction_behind(error: BaseException) -> Fenced | Forbidden | None:
     return next((refusal for refusal in refusals if refusal.details == _EVICTED), None)
 
 
-def _message(params: JournalParams, client: bytes) -> str:
+def _message(params: VolumeParams, client: bytes) -> str:
     return (
         f"an operator has evicted this client ({client_id(params.get('name', ''), client)}), and"
         " changes that were not synced are lost: ask the operator, then mount or open the volume"
@@ -178,7 +177,7 @@ def _message(params: JournalParams, client: bytes) -> str:
     )
 
 
-def _lost_to_fence(params: JournalParams, fence: HostFence) -> str:
+def _lost_to_fence(params: VolumeParams, fence: HostFence) -> str:
     return (
         f"host {fence.host} was fenced off volume {params.get('name', '')}, because it was lost or"
         " out of service, and changes that were not synced are lost: stop the programs, and mount"
@@ -186,7 +185,7 @@ def _lost_to_fence(params: JournalParams, fence: HostFence) -> str:
     )
 
 
-def _refused_by_fence(params: JournalParams, fence: HostFence) -> str:
+def _refused_by_fence(params: VolumeParams, fence: HostFence) -> str:
     return (
         f"host {fence.host} is fenced off volume {params.get('name', '')}: wait until the node has"
         " been ready for a minute without the out-of-service taint, or run `dfs client unfence"

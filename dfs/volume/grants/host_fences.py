@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from dfs.base.hashing import digest
 from dfs.base.ids import SessionId
-from dfs.volume.entries import JournalParams
+from dfs.volume.records.params import VolumeParams
 
 PARAMETER: Final = "fenced_hosts"  # (HostFence, ...), oldest first
 MAX_FENCES = 1024  # hosts that a volume remembers; a further one replaces the oldest
@@ -40,13 +40,13 @@ def fence_covers(fenced_host: str, host: str | None) -> bool:
     return host in (fenced_host, fenced_host[:MAX_HOST])  # COMPAT(0.4): it cuts a long name off
 
 
-def host_fences(params: JournalParams) -> dict[str, HostFence]:
+def host_fences(params: VolumeParams) -> dict[str, HostFence]:
     """The fences by host, including the lifted ones."""
     fences = (HostFence(*row) for row in params.get(PARAMETER, ()))
     return {fence.host: fence for fence in fences}
 
 
-def with_host_fence(params: JournalParams, fence: HostFence) -> JournalParams:
+def with_host_fence(params: VolumeParams, fence: HostFence) -> VolumeParams:
     """The parameters after a fence is set or lifted."""
     others = [(*each,) for each in host_fences(params).values() if each.host != fence.host]
     return {**params, PARAMETER: (*others, (*fence,))[-MAX_FENCES:]}

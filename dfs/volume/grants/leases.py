@@ -13,8 +13,7 @@ from collections.abc import Iterable
 from enum import IntEnum
 from typing import Final, NamedTuple
 
-from dfs.base.ids import ROOT_INO, Ino, SessionId
-from dfs.volume.entries import JournalParams
+from dfs.base.ids import NO_SESSION, ROOT_INO, Ino, SessionId
 from dfs.volume.records.entry_types import (
     CloseEntry,
     ConfigEntry,
@@ -22,6 +21,7 @@ from dfs.volume.records.entry_types import (
     TypedEntry,
     VolumeLeaseEntry,
 )
+from dfs.volume.records.params import VolumeParams
 
 MAX_LEASES = 16  # of one session
 PARAMETER: Final = "leases"  # holds the subtree leases in the control state of a checkpoint
@@ -81,7 +81,7 @@ class LeaseTable:
 
     def __init__(self) -> None:
         self.epoch = 0
-        self.holder: SessionId = 0  # of the write lease on `/`; 0 if there is none
+        self.holder: SessionId = NO_SESSION  # of the write lease on `/`; 0 if there is none
         self.partitioned = False  # whether subtree leases exist; never together with `holder`
         self.by_root: dict[Ino, dict[SessionId, Lease]] = {}  # without the shared leases
         self.shared: dict[Ino, dict[SessionId, Lease]] = {}
@@ -170,12 +170,12 @@ class LeaseTable:
         """The session that holds a write lease with this root, or 0."""
         # A write lease is alone at its root, so the first row decides.
         for row in self.by_root.get(root, {}).values():
-            return row.sid if row.write else 0
-        return 0
+            return row.sid if row.write else NO_SESSION
+        return NO_SESSION
 
     # ----------------------------------------------------------------------------- checkpoints
 
-    def save(self, seq: int, params: JournalParams) -> JournalParams:
+    def save(self, seq: int, params: VolumeParams) -> VolumeParams:
         """Add the subtree leases to the volume's parameters, for the checkpoint entry `seq`.
 
         An older leader copies the parameter into its own checkpoints. The `seq` in it marks those
@@ -190,7 +190,7 @@ class LeaseTable:
         )
         return {**params, PARAMETER: (seq, self.supported, saved)}
 
-    def restore(self, seq: int, params: JournalParams, epoch: int, holder: SessionId) -> None:
+    def restore(self, seq: int, params: VolumeParams, epoch: int, holder: SessionId) -> None:
         """Replace the table by the one in the control state of the checkpoint entry `seq`."""
         self.epoch = epoch
         self.lease_whole_volume(seq, holder)

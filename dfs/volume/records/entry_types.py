@@ -13,8 +13,9 @@ from dfs.base.ids import NO_SESSION, Ino, NodeNumber, SessionId
 from dfs.errors import Corrupt
 from dfs.volume import entries
 from dfs.volume.effects import DataPart, Effect
-from dfs.volume.entries import GrantFields, JournalEntry, JournalParams
+from dfs.volume.entries import JournalEntry
 from dfs.volume.grants.host_fences import HostFence
+from dfs.volume.records.params import GrantFields, VolumeParams
 
 # The fields of a `SessionEntry`, followed by those of the session's `LastCommit`.
 SessionFields = tuple[SessionId, str, bytes, str, int, int, tuple[bool, ...]]
@@ -42,7 +43,7 @@ class DataEntry(NamedTuple):
 class GenesisEntry(NamedTuple):
     """Entry 1 of every journal, with its first replicas."""
 
-    params: JournalParams
+    params: VolumeParams
     version: int
     members: tuple[NodeNumber, ...]
 
@@ -135,7 +136,7 @@ class StoredControl(NamedTuple):
     """The leader's control state in a checkpoint; see `metadata/leader/sessions.py`."""
 
     version: int
-    params: JournalParams
+    params: VolumeParams
     sessions: tuple[SessionFields, ...]
     epoch: int
     holder: SessionId
@@ -236,7 +237,7 @@ def pack_entry(entry: KnownEntry, *, stamp: int) -> bytes:
     return entries.encode(kind, stamp, *body)
 
 
-def pack_genesis(params: JournalParams, members: tuple[NodeNumber, ...], *, stamp: int) -> bytes:
+def pack_genesis(params: VolumeParams, members: tuple[NodeNumber, ...], *, stamp: int) -> bytes:
     """Encode the first entry of a journal."""
     return pack_entry(GenesisEntry(params, version=1, members=members), stamp=stamp)
 

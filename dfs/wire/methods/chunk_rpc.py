@@ -234,7 +234,7 @@ def _is_range(value: object) -> bool:
     return bool(HASH.test(chunk_id) and offset >= 0 and length > 0)
 
 
-_RANGES = many("(chunk id, offset, length)", ArgumentType("a range of a chunk", _is_range))
+_RANGES = many("(chunk id, offset, length)", ArgumentType("a range of a chunk", test=_is_range))
 
 
 class ChunkGatherRequest(NamedTuple):
@@ -268,7 +268,7 @@ def _is_span(value: object) -> bool:
     return bool(offset >= 0 and length > 0)
 
 
-_SPANS = many("(offset, length)", ArgumentType("a range of bytes", _is_span))
+_SPANS = many("(offset, length)", ArgumentType("a range of bytes", test=_is_span))
 
 
 class ChunkDigestRequest(NamedTuple):

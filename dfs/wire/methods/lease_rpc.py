@@ -4,7 +4,7 @@ from typing import Annotated, NamedTuple
 
 from dfs.volume.grants.leases import LeaseStep
 from dfs.wire.arguments import many, number
-from dfs.wire.fields import Count, Id
+from dfs.wire.fields import Count, Id, Sid
 from dfs.wire.message_format import NO_FIELDS
 from dfs.wire.method import NODE, PROGRAM, Method, Permission
 from dfs.wire.volume_fields import Entries, LeaderReply, ReplicaRequest, SeqReply, SessionRequest
@@ -36,7 +36,7 @@ DELEGATE = Method(
 
 class ReturnRequest(NamedTuple):
     volume: Id
-    sid: Count
+    sid: Sid
     epoch: Count
     hops: Count | None = None
 
@@ -56,7 +56,7 @@ RETURN = Method(
 
 class LeaseRequest(NamedTuple):
     volume: Id
-    sid: Count
+    sid: Sid
     have: Count
     step: Count
     roots: Annotated[tuple[int, ...], many("inodes", number(1))]

@@ -4,7 +4,7 @@ from typing import Annotated, NamedTuple
 
 from dfs.volume.grants.lock_requests import LockRequestTuple, LockResult, SurveyedLock
 from dfs.wire.arguments import counts, many, number
-from dfs.wire.fields import COUNT, Count, Id, Seconds
+from dfs.wire.fields import COUNT, Count, Id, Seconds, Sid
 from dfs.wire.message_format import NO_FIELDS
 from dfs.wire.method import NODE, PROGRAM, Method, Permission
 from dfs.wire.volume_fields import Entries, Label, VolumeRequest
@@ -14,7 +14,7 @@ Asks = Annotated[tuple[LockRequestTuple, ...], many("asks")]
 
 class LockRequest(NamedTuple):
     volume: Id
-    sid: Count
+    sid: Sid
     no: Annotated[int, number(1)]
     have: Count
     whole: Count
@@ -57,7 +57,7 @@ LOCK = Method(
 
 class BorrowRequest(NamedTuple):
     volume: Id
-    sid: Count
+    sid: Sid
     no: Annotated[int, number(1)]
     have: Count
     whole: Count
@@ -81,7 +81,7 @@ BORROW = Method(
 
 class GrantedRequest(NamedTuple):
     volume: Id
-    sid: Count
+    sid: Sid
     have: Count
     tickets: Annotated[tuple[int, ...], many("tickets", COUNT)]
     wait: Seconds
@@ -110,8 +110,8 @@ GRANTED = Method(
 
 class ReclaimRequest(NamedTuple):
     volume: Id
-    sid: Count
-    lost: Count
+    sid: Sid
+    lost: Sid
     asks: Asks
     hops: Count | None = None
 
@@ -175,7 +175,7 @@ LOCKS = Method(
 
 class SurveyedRequest(NamedTuple):
     volume: Id
-    sid: Count
+    sid: Sid
     seq: Count
     locks: Annotated[tuple[SurveyedLock, ...], many("locks", counts(7))]
     gap: Label

@@ -361,10 +361,10 @@ FORMAT = Method(
 
 _POINT = ArgumentType(
     "(run, nonce, position)",
-    lambda v: v.__class__ is tuple and [*map(type, v)] == [int, bytes, int],
+    test=lambda v: v.__class__ is tuple and [*map(type, v)] == [int, bytes, int],
 )
 _FORK = ArgumentType(
-    "a fork", lambda v: v.__class__ is tuple and [*map(type, v)] == [bytes, int, int]
+    "a fork", test=lambda v: v.__class__ is tuple and [*map(type, v)] == [bytes, int, int]
 )
 LogPoint = Annotated[tuple[int, bytes, int], _POINT]
 ForkRows = Annotated[tuple[tuple[bytes, int, int], ...], many("forks (volume, node, node)", _FORK)]

@@ -2,10 +2,11 @@
 
 from typing import Annotated, NamedTuple
 
+from dfs.base.ids import SessionId
 from dfs.volume.effects import Effect
-from dfs.volume.entries import JournalParams
+from dfs.volume.records.params import VolumeParams
 from dfs.wire.arguments import ArgumentType, many, number, one_of
-from dfs.wire.fields import ID, Count, Flag, Id, Integer
+from dfs.wire.fields import ID, Count, Flag, Id, Integer, Sid
 from dfs.wire.message_format import NO_FIELDS, WireTuple
 from dfs.wire.method import NODE, OPERATOR, PROGRAM, Method, Permission
 from dfs.wire.volume_fields import (
@@ -26,7 +27,7 @@ LEADER_IS_SENDING = "replicating"  # a detail of `Busy`: a slow link between the
 
 _NONCES = ArgumentType(
     "a tuple of up to 16 nonces",
-    lambda v: v.__class__ is tuple and len(v) <= 16 and all(map(ID.test, v)),
+    test=lambda v: v.__class__ is tuple and len(v) <= 16 and all(map(ID.test, v)),
 )
 # Among the predecessors, it asks for the history of their locks. It is the nonce of no session, so
 # older leaders ignore it.
@@ -73,23 +74,23 @@ class LastCommit(NamedTuple):
 
 
 class OpenReply(NamedTuple):
-    sid: int
+    sid: SessionId
     seq: int
     covered: int
     root: bytes
     entries: Entries
     leader: int
-    params: JournalParams
+    params: VolumeParams
 
 
 class SucceedReply(NamedTuple):
-    sid: int
+    sid: SessionId
     seq: int
     covered: int
     root: bytes
     entries: Entries
     leader: int
-    params: JournalParams
+    params: VolumeParams
     last_commits: tuple[LastCommit | tuple[()], ...]
 
 
@@ -167,7 +168,7 @@ TAKE = Method(
 
 class CommitRequest(NamedTuple):
     volume: Id
-    sid: Count
+    sid: Sid
     no: Annotated[int, number(1)]
     base: Count
     have: Count
@@ -228,7 +229,7 @@ SYNC = Method(
 
 class HeldRequest(NamedTuple):
     volume: Id
-    sid: Count
+    sid: Sid
     seq: Count
     hops: Count | None = None
 
@@ -265,10 +266,10 @@ class FlushRequest(NamedTuple):
 
 class FlushReply(NamedTuple):
     call: int
-    unflushed: tuple[tuple[int, str], ...]
+    unflushed: tuple[tuple[SessionId, str], ...]
     leader: int
-    sending: tuple[int, ...] | None = None
-    writing: tuple[tuple[int, tuple[int, ...]], ...] | None = None
+    sending: tuple[SessionId, ...] | None = None
+    writing: tuple[tuple[SessionId, tuple[int, ...]], ...] | None = None
     frozen: tuple[int, bytes] | None = None
 
 
@@ -300,7 +301,7 @@ BARRIER = Method(
 
 class FlushedRequest(NamedTuple):
     volume: Id
-    sid: Count
+    sid: Sid
     call: Count
     hops: Count | None = None
 
@@ -319,7 +320,7 @@ FLUSHED = Method(
 
 class FrozenRequest(NamedTuple):
     volume: Id
-    sid: Count
+    sid: Sid
     call: Count
     seq: Count
     hops: Count | None = None
@@ -344,7 +345,7 @@ FROZEN = Method(
 
 class WritingRequest(NamedTuple):
     volume: Id
-    sid: Count
+    sid: Sid
     call: Count
     inodes: Inodes
     hops: Count | None = None

@@ -2,9 +2,10 @@
 
 from typing import Annotated, NamedTuple
 
+from dfs.base.ids import SessionId
 from dfs.volume.entries import JOURNALED, SAME
 from dfs.wire.arguments import BYTES, ArgumentType, blob, many, or_none, text
-from dfs.wire.fields import Count, Flag, Hash, Id, Integer, VolumeIds
+from dfs.wire.fields import Count, Flag, Hash, Id, Integer, Sid, VolumeIds
 from dfs.wire.message_format import NO_FIELDS, WireTuple
 from dfs.wire.method import ANYBODY, NODE, OPERATOR, PROGRAM, Method, Permission
 from dfs.wire.volume_fields import (
@@ -17,7 +18,7 @@ from dfs.wire.volume_fields import (
 )
 
 _PAIR = ArgumentType(
-    "a volume id and text", lambda v: v.__class__ is tuple and [*map(type, v)] == [bytes, str]
+    "a volume id and text", test=lambda v: v.__class__ is tuple and [*map(type, v)] == [bytes, str]
 )
 
 Host = Annotated[str, text(64)]
@@ -71,7 +72,7 @@ USAGES = Method(
 
 
 class SummarizedSession(NamedTuple):
-    sid: int
+    sid: SessionId
     name: str
     mode: str
     idle: float | None
@@ -279,7 +280,7 @@ PIN = Method(
 
 class RollbackRequest(NamedTuple):
     volume: Id
-    sid: Count
+    sid: Sid
     root: Hash
     force: Flag
     hops: Count | None = None
@@ -305,7 +306,7 @@ class ListedLease(NamedTuple):
 
 
 class ListedSession(NamedTuple):
-    sid: int
+    sid: SessionId
     name: str
     user: str | None
     mode: str

@@ -2,20 +2,21 @@
 
 from typing import Annotated, NamedTuple
 
+from dfs.base.ids import SessionId
 from dfs.volume.effects import Effect
 from dfs.wire.arguments import BYTES, ArgumentType, counts, many
-from dfs.wire.fields import COUNT, Count, Flag, Id, Integer, Seconds
+from dfs.wire.fields import COUNT, Count, Flag, Id, Integer, Seconds, Sid
 from dfs.wire.message_format import NO_FIELDS
 from dfs.wire.method import NODE, PROGRAM, Method, Permission
 from dfs.wire.volume_fields import Entries, Inodes, LeaderReply, SessionRequest, VolumeLeaseState
 
 _ECHO = ArgumentType(
     "a tuple of 0, 2 or at least 4 integers",
-    lambda v: v.__class__ is tuple and len(v) not in (1, 3) and all(map(COUNT.test, v)),
+    test=lambda v: v.__class__ is tuple and len(v) not in (1, 3) and all(map(COUNT.test, v)),
 )
 
 Need = tuple[int, int, int]  # the root of a lease, the inode that is wanted or 0, a `LeaseNeed`
-FullPart = tuple[int, int, tuple[Effect, ...]]  # (seq, author, effects)
+FullPart = tuple[int, SessionId, tuple[Effect, ...]]  # (seq, author, effects)
 
 
 class CheckpointTree(NamedTuple):
@@ -41,7 +42,7 @@ class UnconfirmedBallot(NamedTuple):
 
 class WatchRequest(NamedTuple):
     volume: Id
-    sid: Count
+    sid: Sid
     have: Count
     wait: Seconds
     hops: Count | None = None
@@ -78,7 +79,7 @@ WATCH = Method(
 
 class FollowRequest(NamedTuple):
     volume: Id
-    sid: Count
+    sid: Sid
     have: Count
     wait: Seconds
     held: Inodes
@@ -100,7 +101,7 @@ FOLLOW = Method(
 
 class TailRequest(NamedTuple):
     volume: Id
-    sid: Count
+    sid: Sid
     have: Count
     wait: Seconds
     held: Inodes
@@ -143,7 +144,7 @@ TAIL = Method(
 
 class LookRequest(NamedTuple):
     volume: Id
-    sid: Count
+    sid: Sid
     have: Count
     held: Inodes
     hops: Count | None = None
@@ -175,7 +176,7 @@ LOOK = Method(
 
 class ClaimRequest(NamedTuple):
     volume: Id
-    sid: Count
+    sid: Sid
     have: Count
     held: Inodes
     serial: Count
@@ -246,8 +247,8 @@ OMIT = Method(
 
 class PartsRequest(NamedTuple):
     volume: Id
-    sid: Count
-    parts: Annotated[tuple[tuple[int, int], ...], many("parts", counts(2))]
+    sid: Sid
+    parts: Annotated[tuple[tuple[int, SessionId], ...], many("parts", counts(2))]
     hops: Count | None = None
 
 

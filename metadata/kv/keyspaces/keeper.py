@@ -351,7 +351,9 @@ class KeyspaceKeeper:
         time = self._env.clock.time_ns() // 1000
         partitions = self._partitions() if ledger.counted else 0
         catalog = data if self.complete else None
-        return reg_rpc.RegKeyspacesReply(catalog, time, partitions, usage), b""
+        return reg_rpc.RegKeyspacesReply(
+            catalog, time=time, partitions=partitions, usage=usage
+        ), b""
 
     async def on_define(
         self, _ctx: RequestContext, request: kv_rpc.KvDefineRequest, _data: memoryview

@@ -48,7 +48,7 @@ class ClientService:
                 mode=session.mode,
                 idle=timers.last_seen_ago(session.sid, now),
                 leases=tuple(
-                    ListedLease(row.root, row.write, row.shared)
+                    ListedLease(row.root, write=row.write, shared=row.shared)
                     for row in core.leases.of(session.sid)
                 ),
                 evicted=session.sid in core.evicted,
@@ -83,7 +83,9 @@ class ClientService:
                 if session.sid in term.core.sessions:
                     fallback = tuple(known.get(session.sid, ())), _why_unknown(term, session)
                     locks, gap = self._answer(session.sid, number) or fallback
-                    rows.append(SurveyedSession(session.name, session.owner, locks, gap))
+                    rows.append(
+                        SurveyedSession(session.name, user=session.owner, locks=locks, gap=gap)
+                    )
             return LocksReply(tuple(rows))
         finally:
             self._surveys -= 1

@@ -12,7 +12,7 @@ from collections.abc import Container
 from typing import Final
 
 from dfs.metadata.leader.sessions import SessionRecord
-from dfs.volume.entries import FinalCommitFields, JournalParams
+from dfs.volume.records.params import FinalCommitFields, VolumeParams
 
 PARAMETER: Final = "ended_exclusive"
 MAX_ENDED_SESSIONS = 16
@@ -37,11 +37,11 @@ class FinalCommits:
         """The entries of the sessions with these nonces."""
         return tuple((nonce, commit) for nonce, commit in self.ended if nonce in nonces)
 
-    def save(self, seq: int, params: JournalParams) -> JournalParams:
+    def save(self, seq: int, params: VolumeParams) -> VolumeParams:
         """The parameters for checkpoint entry `seq`."""
         return {**params, PARAMETER: (seq, self.ended)} if self.ended else params
 
-    def restore(self, seq: int, params: JournalParams) -> None:
+    def restore(self, seq: int, params: VolumeParams) -> None:
         """Load what `save` has put into checkpoint entry `seq`."""
         saved_at, ended = params.get(PARAMETER, (0, ()))
         # COMPAT(0.5): its checkpoints repeat an earlier value, whatever was committed since.

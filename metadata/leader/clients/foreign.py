@@ -43,7 +43,7 @@ class UnusedSessionIds:
             await trio.lowlevel.checkpoint()  # thousands of IDs may be in use
 
     async def _is_free(self, replica: VolumeReplica, sid: SessionId) -> bool:
-        start, end = (first_ino(one).to_bytes(8, "big") for one in (sid, sid + 1))
+        start, end = (first_ino(one).to_bytes(8, "big") for one in (sid, SessionId(sid + 1)))
         while True:
             core = replica.current_term().core
             if not (core.params.get(FOREIGN) or core.params.get(TIMELINE)):

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from dfs.auth.credentials import USER
+from dfs.base.ids import SessionId
 from dfs.env import RequestContext
 from dfs.errors import Busy, Forbidden
 from dfs.metadata.leader.core import LeaderCore
@@ -66,7 +67,7 @@ def label_for(ctx: RequestContext, volume: bytes, name: str, hops: int) -> str:
     return owned_label(name, credential.rpartition("/")[0] if kind == USER else "")
 
 
-def owns_open_session(user: RestrictedUser, core: LeaderCore, sid: int) -> bool:
+def owns_open_session(user: RestrictedUser, core: LeaderCore, sid: SessionId) -> bool:
     """Whether the session is open and belongs to the user."""
     return sid in core.sessions and user.owns(core.sessions[sid])
 
@@ -96,7 +97,7 @@ async def admit(user: RestrictedUser, term: LeaderTerm, method: str, own: WireTu
         raise Busy(f"the volume has no write lease in epoch {value}")
     if method in WITHOUT_RESULT:
         return False
-    raise session_ended(value, core.params, core.deletion)
+    raise session_ended(SessionId(value), core.params, core.deletion)
 
 
 def refuse_evicted(core: LeaderCore, method: str, own: WireTuple) -> None:
@@ -104,7 +105,7 @@ def refuse_evicted(core: LeaderCore, method: str, own: WireTuple) -> None:
     kind, position = SESSION_ARGUMENTS.get(method, ("", 0))
     sid = own[position] if kind == "sid" else None
     if sid in core.evicted and isinstance(sid, int) and method != session_rpc.CLOSE.name:
-        raise session_ended(sid, core.params, core.deletion)
+        raise session_ended(SessionId(sid), core.params, core.deletion)
 
 
 def own_predecessors(
@@ -124,4 +125,4 @@ def _find(core: LeaderCore, kind: str, value: object) -> SessionRecord | None:
         value = core.nonces.get(value)
     elif kind == "epoch":
         value = next((sid for sid, epoch in core.leases.writers.items() if epoch == value), None)
-    return core.sessions.get(value) if isinstance(value, int) else None
+    return core.sessions.get(SessionId(value)) if isinstance(value, int) else None

@@ -10,8 +10,8 @@ from typing import Any
 from dfs.base.ids import Ino, SessionId
 from dfs.errors import InvalidArgument
 from dfs.volume.commitsize import MAX_READS, MAX_REQUEST, size_of
-from dfs.volume.entries import GrantFields
 from dfs.volume.items import GROUP_SIZE, LEASES_KEY, MAX_KEY
+from dfs.volume.records.params import GrantFields
 from dfs.volume.records.session_kinds import SessionKind, session_kind
 from dfs.volume.validation import MAX_EFFECTS, validate
 from dfs.wire.methods.session_rpc import CommitRequest, WireTxn

@@ -188,7 +188,9 @@ class LeaderPreVote:
         """Ask the members that have no current vote, unless they were asked a moment ago."""
         now = self._now()
         votes = tally.votes(now)
-        request = VouchRequest(replica.volume, self._number, replica.journal.leader)
+        request = VouchRequest(
+            replica.volume, candidate=self._number, leader=replica.journal.leader
+        )
         for member in replica.journal.members:
             if member == self._number or member in votes or now < tally.ask_at.get(member, now):
                 continue

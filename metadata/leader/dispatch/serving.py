@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
-from dfs.base.ids import NodeNumber
+from dfs.base.ids import NodeNumber, SessionId
 from dfs.cluster.map import ClusterMap
 from dfs.env import Answer, Env, Handler, RequestContext
 from dfs.errors import Busy, DeadlineExceeded, DfsError, NoQuorum, NotHome, Unreachable
@@ -78,7 +78,9 @@ class LeaderRouter:
             method, lambda ctx, request, _data: self.serve(ctx, method, request, local, waits=waits)
         )
 
-    def service_nowait(self, ctx: RequestContext, volume: bytes, sid: int) -> VolumeService | None:
+    def service_nowait(
+        self, ctx: RequestContext, volume: bytes, sid: SessionId
+    ) -> VolumeService | None:
         """The service for a fast path, if this node leads and the caller may use the session."""
         service = self._volumes.services.get(volume)
         if service is None or not service.replica.is_leader():

@@ -105,7 +105,7 @@ class SessionHandlers:
         reply = session_rpc.OPEN.reply.decode(fields)
         if not fs_type_of(reply.params):
             return
-        withdrawal = session_rpc.WithdrawRequest(request.volume, request.nonce)
+        withdrawal = session_rpc.WithdrawRequest(request.volume, nonce=request.nonce)
         await self._router.serve(
             ctx, session_rpc.WITHDRAW, withdrawal, lambda s, r: s.withdraw(r.nonce)
         )

@@ -58,7 +58,7 @@ class LeaseService:
                 f"the write lease of volume {replica.volume.hex()} is changing hands: try again"
             )
         recall.touch(sid)
-        return DelegateReply(core.epoch, core.seq, wait=0.0, leader=replica.number)
+        return DelegateReply(core.epoch, seq=core.seq, wait=0.0, leader=replica.number)
 
     async def return_volume(self, sid: SessionId, epoch: int) -> SeqReply:
         """Serve `vol.return`: end the write lease on `/`, if that epoch is still current.
@@ -100,7 +100,7 @@ class LeaseService:
         seq = term.core.seq
         # COMPAT(0.3): a return of no leases replaces a `vol.parts` that a node cannot forward.
         missed = replica.entries_for(sid, have, seq) if roots else replica.entries_after(have, seq)
-        return LeaseReply(wait, seq, entries=missed or (), leader=replica.number)
+        return LeaseReply(wait, seq=seq, entries=missed or (), leader=replica.number)
 
     async def _grant(self, term: LeaderTerm, request: GrantSubtree) -> float:
         """Try to grant the lease; returns the seconds for which the client should not ask again."""

@@ -12,7 +12,7 @@ other session gets an oplock until they have released those.
 from collections.abc import Collection, Sequence
 
 from dfs.base.clock import Clock
-from dfs.base.ids import SessionId
+from dfs.base.ids import NO_SESSION, SessionId
 from dfs.errors import InvalidArgument
 from dfs.metadata.leader.core import LeaderCore
 from dfs.metadata.leader.leases.oplock_table import OplockTable
@@ -157,5 +157,5 @@ class OplockService:
         """Wait for news. At the deadline, recall the `stuck` holders, which revokes dead ones."""
         if self._now() >= deadline:
             self._recall.recall_shared(stuck, sid)
-            raise self._recall.busy_error(next(iter(stuck), 0))
+            raise self._recall.busy_error(next(iter(stuck), NO_SESSION))
         await self._recall.wait_for_change(deadline)

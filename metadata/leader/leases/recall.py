@@ -22,7 +22,7 @@ from enum import Enum, auto
 import trio
 
 from dfs.base.clock import Clock
-from dfs.base.ids import ROOT_INO, Ino, SessionId
+from dfs.base.ids import NO_SESSION, ROOT_INO, Ino, SessionId
 from dfs.errors import Busy, DfsError
 from dfs.metadata.leader.clients.open_orphans import REPORT_TIMEOUT
 from dfs.metadata.leader.commit.requests import Close, Request, RevokeLease
@@ -133,11 +133,11 @@ class LeaseRecall:
             must_report = sid in self._report_notified
             if must_report:
                 self._report_notified[sid] = True
-            return VolumeLeaseState(core.epoch, core.holder, wanted=must_report)
+            return VolumeLeaseState(core.epoch, holder=core.holder, wanted=must_report)
         recall = self.timers.recalls.get(sid)
         if recall is not None:
             recall.sent = True
-        return VolumeLeaseState(core.epoch, core.holder, wanted=recall is not None)
+        return VolumeLeaseState(core.epoch, holder=core.holder, wanted=recall is not None)
 
     def notice(self, sid: SessionId) -> LeaseNotice:
         """What a reply to `vol.tail` asks of a lease holder."""
@@ -207,13 +207,13 @@ class LeaseRecall:
     def _blocker(self, sid: SessionId, access: Access) -> SessionId:
         """A session whose lease or pending grant blocks the request, or 0."""
         if access is Access.JOURNAL:
-            return 0
+            return NO_SESSION
         lessee = self._core.lessee
         if lessee not in (0, sid):
             return lessee
         if access is Access.CHECKED or not self._table.partitioned:
-            return 0
-        return next((row.sid for row in self._blocking_rows(sid, access)), 0)
+            return NO_SESSION
+        return next((row.sid for row in self._blocking_rows(sid, access)), NO_SESSION)
 
     def _blocking_rows(self, sid: SessionId, access: Access) -> list[Lease]:
         table = self._table
@@ -255,7 +255,7 @@ class LeaseRecall:
         due: dict[SessionId, int] = {}  # the operation up to which a holder must commit
         while not self._ended:
             late = self._clock.monotonic() >= deadline
-            blocker = 0
+            blocker = NO_SESSION
             for root, want, need in needs:
                 for row in [r for r in table.at(root).values() if r.sid != sid]:
                     holder = row.sid
@@ -351,7 +351,7 @@ class LeaseRecall:
         session = self._core.sessions.get(holder)
         return 0 if session is None else session.no
 
-    def _recall(self, rows: Iterable[Lease], by: SessionId = 0, want: Ino = 0) -> None:
+    def _recall(self, rows: Iterable[Lease], by: SessionId = NO_SESSION, want: Ino = 0) -> None:
         """Recall leases for session `by`, which needs the inode `want`. Each is 0 if unknown."""
         now = self._wanted_at = self._clock.monotonic()
         for row in rows:

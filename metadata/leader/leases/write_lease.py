@@ -19,7 +19,7 @@ This module does no I/O and reads no clock. `now` is the leader's monotonic time
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 
-from dfs.base.ids import ROOT_INO, Ino, SessionId
+from dfs.base.ids import NO_SESSION, ROOT_INO, Ino, SessionId
 from dfs.errors import Busy, DfsError, Fenced
 from dfs.metadata.leader.commit.requests import (
     Commit,
@@ -177,7 +177,9 @@ class LeaseTimers:
         self._sending_at: dict[SessionId, float] = {}
         # The passive sessions, with the time of their last request other than `vol.tail`.
         self._passive: dict[SessionId, float] = {}
-        self._reader: SessionId = 0  # the passive session that began the last recall of `/`
+        self._reader: SessionId = (
+            NO_SESSION  # the passive session that began the last recall of `/`
+        )
         self._recalled_at: dict[Ino, float] = {}  # roots whose recall has just ended
         self._was_shared: set[Ino] = set()  # those of them whose leases were shared
         # These are the earliest times for a grant of `/` and for a grant of a subtree.
@@ -276,7 +278,7 @@ class LeaseTimers:
         self._subtrees_from = now + BACKOFF_MIN
 
     def begin_recall(
-        self, lease: Lease, progress: int, now: float, by: SessionId = 0, want: Ino = 0
+        self, lease: Lease, progress: int, now: float, by: SessionId = NO_SESSION, want: Ino = 0
     ) -> bool:
         """Recall a lease for session `by`; return False if it is being recalled already.
 
@@ -290,7 +292,7 @@ class LeaseTimers:
         if lease.shared:
             recall.shared.add(lease.root)
         if whole:
-            self._reader = by if by in self._passive else 0
+            self._reader = by if by in self._passive else NO_SESSION
         return True
 
     def leases_changed(self, held: Mapping[SessionId, Collection[Ino]], now: float) -> None:
@@ -317,7 +319,7 @@ class LeaseTimers:
     def note_write(self, sid: SessionId, now: float) -> None:
         """Record a commit without the lease. If a writer began the recall, back off after all."""
         if sid == self._reader and not self.recalls:
-            self._reader = 0
+            self._reader = NO_SESSION
             self._back_off(now)
 
     def _back_off(self, now: float) -> None:

@@ -20,14 +20,9 @@ from dfs.base.ids import SessionId
 from dfs.metadata.leader.commit.requests import NONCE_SIZE
 from dfs.metadata.leader.locking.grant_record import GrantRecord, RecordedGrant
 from dfs.metadata.leader.sessions import READ_ONLY, SessionRecord, owned_label
-from dfs.volume.entries import (
-    KNOWS_OPLOCKS,
-    PLACEHOLDER_BIT,
-    REPORTS_LOCKS,
-    GrantFields,
-    JournalParams,
-)
+from dfs.volume.entries import KNOWS_OPLOCKS, PLACEHOLDER_BIT, REPORTS_LOCKS
 from dfs.volume.records.entry_types import SessionEntry
+from dfs.volume.records.params import GrantFields, VolumeParams
 
 PARAMETER: Final = "absences"
 _LABEL = owned_label("the locks of an absent client", "")
@@ -41,10 +36,20 @@ class ClosingEntry(NamedTuple):
     stamp: int  # ns
 
 
+def placeholder_id(sid: SessionId) -> SessionId:
+    """The ID of a session's placeholder."""
+    return SessionId(sid | PLACEHOLDER_BIT)
+
+
+def absent_id(placeholder: SessionId) -> SessionId:
+    """The ID of the session for which a placeholder stands."""
+    return SessionId(placeholder & ~PLACEHOLDER_BIT)
+
+
 def placeholder_of(sid: SessionId) -> SessionEntry:
     """The entry that opens the placeholder of a session."""
     nonce = _NONCE_PREFIX + sid.to_bytes(NONCE_SIZE - len(_NONCE_PREFIX))
-    return SessionEntry(SessionId(sid | PLACEHOLDER_BIT), mode=READ_ONLY, nonce=nonce, label=_LABEL)
+    return SessionEntry(placeholder_id(sid), mode=READ_ONLY, nonce=nonce, label=_LABEL)
 
 
 class ClientAbsences:
@@ -68,9 +73,9 @@ class ClientAbsences:
     def apply_close(self, seq: int, stamp: int, sid: SessionId) -> None:
         """Apply the end of a session or of a placeholder."""
         if self.placeholders.pop(sid, None) is not None:
-            self.ends.pop(sid & ~PLACEHOLDER_BIT, None)
+            self.ends.pop(absent_id(sid), None)
             self.grants.forget_until(min((end.seq for end in self.ends.values()), default=seq))
-        elif sid | PLACEHOLDER_BIT in self.placeholders:
+        elif placeholder_id(sid) in self.placeholders:
             self.ends[sid] = ClosingEntry(seq, stamp)
 
     def apply_exclusive_open(self) -> None:
@@ -78,7 +83,7 @@ class ClientAbsences:
         self.ends.clear()
         self.grants = GrantRecord()
 
-    def save(self, seq: int, params: JournalParams) -> JournalParams:
+    def save(self, seq: int, params: VolumeParams) -> VolumeParams:
         """The parameters for checkpoint entry `seq`, whose sessions include the placeholders."""
         if not self.ends:
             return params
@@ -86,7 +91,7 @@ class ClientAbsences:
         exact = tuple(self.grants.exact.items())
         return {**params, PARAMETER: (seq, ends, exact, tuple(self.grants.spans))}
 
-    def restore(self, seq: int, params: JournalParams) -> None:
+    def restore(self, seq: int, params: VolumeParams) -> None:
         """Load what `save` has put into checkpoint entry `seq`."""
         saved_at, ends, exact, spans = params.get(PARAMETER, (0, (), (), ()))
         # COMPAT(0.5): its checkpoints repeat an earlier value, which lacks the grants since then.

@@ -12,14 +12,14 @@ from collections.abc import Iterable, Iterator
 from itertools import islice, pairwise
 from typing import NamedTuple
 
-from dfs.base.ids import Ino
-from dfs.volume.entries import GrantFields, SpanFields
+from dfs.base.ids import NO_SESSION, Ino
 from dfs.volume.grants.locks import LockTable, LockTarget, RangeLock
+from dfs.volume.records.params import GrantFields, SpanFields
 
 MAX_EXACT = 10_000  # different locks
 MAX_SPANS = 1000
 _FOLDED_SHARE = 8  # A full record turns an eighth of its locks into spans.
-_NOBODY = (0, -1)  # an owner that differs from all owners in a query
+_NOBODY = (NO_SESSION, -1)  # an owner that differs from all owners in a query
 
 
 class RecordedGrant(NamedTuple):

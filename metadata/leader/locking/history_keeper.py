@@ -11,10 +11,10 @@ from dfs.base.ids import SessionId
 from dfs.errors import DfsError
 from dfs.metadata.leader.commit.requests import Close, NoteAbsence, NoteGrants, Request
 from dfs.metadata.leader.core import LeaderCore
+from dfs.metadata.leader.locking.absences import absent_id, placeholder_id
 from dfs.metadata.leader.locking.lock_table import LeaderLockTable
 from dfs.metadata.leader.sessions import EXCLUSIVE
 from dfs.system.scheduling.future import ResultCallback
-from dfs.volume.entries import PLACEHOLDER_BIT
 
 log = logging.getLogger(__name__)
 
@@ -79,7 +79,7 @@ class LockHistoryKeeper:
     def _useless(self) -> list[SessionId]:
         """The sessions whose placeholders are no longer needed, or whose history has a gap."""
         self._table.retain(self._core.sessions)
-        sids = (placeholder & ~PLACEHOLDER_BIT for placeholder in self._absences.placeholders)
+        sids = (absent_id(placeholder) for placeholder in self._absences.placeholders)
         return [sid for sid in sids if not self._is_useful(sid)]
 
     def _is_useful(self, sid: SessionId) -> bool:
@@ -99,4 +99,4 @@ class LockHistoryKeeper:
 
 
 def _closing(sids: Iterable[SessionId]) -> Close:
-    return Close(tuple(sid | PLACEHOLDER_BIT for sid in sids))
+    return Close(tuple(placeholder_id(sid) for sid in sids))

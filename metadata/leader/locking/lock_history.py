@@ -9,7 +9,7 @@ answer is that the locks may have been contested.
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
-from dfs.base.ids import SessionId
+from dfs.base.ids import NO_SESSION, SessionId
 from dfs.metadata.leader.locking.absences import ClientAbsences
 from dfs.metadata.leader.locking.grant_record import GrantRecord, RecordedGrant
 from dfs.volume.grants.locks import APPEND_LOCK_BIT, LockTable, LockTarget, RangeLock
@@ -24,7 +24,7 @@ class _SessionEnd(NamedTuple):
     event: int
     awaited_until: float  # a monotonic time
     recorded_until: float  # likewise
-    heir: SessionId = 0  # the latest session that has got its locks
+    heir: SessionId = NO_SESSION  # the latest session that has got its locks
 
 
 class LockHistory:

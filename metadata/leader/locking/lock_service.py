@@ -111,7 +111,7 @@ class LockService:
         loan = _lend(term, sid) if lends else 0
         if loan != 0 and repeats is None:  # The leader will not see the borrower's grants.
             table.history.note_gap()
-        return LockReply(outcomes, loan, core.seq, entries=missed, leader=replica.number)
+        return LockReply(outcomes, loan=loan, seq=core.seq, entries=missed, leader=replica.number)
 
     async def granted(
         self, sid: SessionId, have: int, tickets: Sequence[int], wait: float

@@ -7,6 +7,7 @@ watched, after which its replicas keep entries for a fixed time (`../checkpoints
 
 from contextlib import suppress
 
+from dfs.base.ids import NO_SESSION
 from dfs.errors import DiskFull
 from dfs.metadata.leader.commit.requests import NoteWatch
 from dfs.metadata.leader.deletion import deleted
@@ -24,7 +25,7 @@ async def read_changes(replica: VolumeReplica, have: int, stamp: int, wait: floa
         with suppress(DiskFull):  # Full disks keep nothing, and the next request tries again.
             await term.execute(NoteWatch())
     if have == core.seq and wait:
-        await replica.wait_for_entry(0, wait)
+        await replica.wait_for_entry(NO_SESSION, wait)
     # Chosen entries are final. Only a statement about the end of the journal needs a majority.
     if term.ended or not 0 <= have < core.seq:
         await term.confirm_leadership()

@@ -222,4 +222,6 @@ class WatchService:
         if entries is None:
             reset = CheckpointTree(core.covered, core.root)
             entries = replica.entries_for(sid, core.covered, core.seq) or ()
-        return WatchReply(core.seq, entries, reset, leader=replica.number, lease=lease)
+        return WatchReply(
+            core.seq, entries=entries, reset=reset, leader=replica.number, lease=lease
+        )

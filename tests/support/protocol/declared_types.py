@@ -12,7 +12,7 @@ from typing import (
     is_typeddict,
 )
 
-from dfs.volume.entries import JournalParams
+from dfs.volume.records.params import VolumeParams
 from dfs.wire.message_format import is_union
 
 
@@ -31,7 +31,7 @@ def mismatches(value, hint, path=""):
     elif is_typeddict(hint):
         hints = get_type_hints(hint)
         yield from (f"{path} lacks {key}" for key in hint.__required_keys__ - value.keys())
-        if hint is not JournalParams:  # It also has the labels of the volume.
+        if hint is not VolumeParams:  # It also has the labels of the volume.
             yield from (f"{path}.{key} is not declared" for key in value.keys() - hints.keys())
         for key in value.keys() & hints.keys():
             yield from mismatches(value[key], hints[key], f"{path}.{key}")

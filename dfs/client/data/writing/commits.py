@@ -22,6 +22,7 @@ from typing import TypeVar
 
 import trio
 
+from dfs.base.ids import NO_SESSION
 from dfs.client.data.contents import (
     INLINE,
     FileContents,
@@ -75,7 +76,7 @@ APPEND_REST_TIMEOUT = 0.25  # seconds after which a commit doubts that a split a
 APPEND_STALL_LIMIT = 20.0  # seconds that it waits for a writer that is still inside its write(2)
 APPEND_LOCK_TIMEOUT = 2.0  # seconds
 UNKNOWN_APPEND = "the outcome of an append is unknown"
-_APPEND_LOCK = RangeLock(0, END, EXCLUSIVE, (0, 1))
+_APPEND_LOCK = RangeLock(0, END, EXCLUSIVE, (NO_SESSION, 1))
 
 _Result = tuple[int, bool]  # (the file's new size, whether the written range is fragmented)
 

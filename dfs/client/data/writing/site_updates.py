@@ -11,6 +11,7 @@ from functools import partial
 from typing import NamedTuple
 
 from dfs.base.codec import pack, unpack
+from dfs.base.ids import SessionId
 from dfs.client.posix.attributes import patch_inode
 from dfs.client.session.session import Session
 from dfs.errors import FsError
@@ -28,7 +29,7 @@ class UpdateAnnouncement(NamedTuple):
 
     ctime: int
     dataver: int
-    sid: int
+    sid: SessionId
 
     def encode(self) -> bytes:
         """The stored value."""

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from types import MappingProxyType
 from typing import NamedTuple
 
+from dfs.base.ids import SessionId
 from dfs.client.session.commit.retained_chunks import Retained
 from dfs.client.session.recovery import LastCommit
 from dfs.volume.grants.locks import LockTarget, RangeLock
@@ -26,7 +27,7 @@ class StrandedOperation(NamedTuple):
 class StrandedChanges(NamedTuple):
     """The input of `dfs.client.reintegration`."""
 
-    sid: int
+    sid: SessionId
     nonce: bytes
     view: View  # a copy of the session's last view, which includes the operations
     operations: list[StrandedOperation]

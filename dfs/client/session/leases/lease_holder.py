@@ -10,7 +10,7 @@ import logging
 
 import trio
 
-from dfs.base.ids import ROOT_INO
+from dfs.base.ids import NO_SESSION, ROOT_INO
 from dfs.client.session.commit.write_lease import WriteLeaseKind
 from dfs.client.session.leases.leader_locality import LeaderLocality
 from dfs.client.session.leases.own_leases import LeasePhase, OwnLease
@@ -27,7 +27,7 @@ log = logging.getLogger(__name__)
 
 REACQUIRE_DELAY = 1.0  # seconds from returning the lease until it may be requested again
 ASK_AFTER = 3  # round trips after which the lease is requested
-NO_LEASE = VolumeLeaseState(epoch=0, holder=0, wanted=False)
+NO_LEASE = VolumeLeaseState(epoch=0, holder=NO_SESSION, wanted=False)
 
 LeaseStatus = VolumeLeaseState  # COMPAT(0.5)
 
@@ -181,7 +181,9 @@ class LeaseHolder:
         asked_at = state.clock.monotonic()
         try:
             reply = await state.router.ask(
-                lease_rpc.DELEGATE, SessionRequest(state.volume, state.sid), timeout=ATTEMPT_TIMEOUT
+                lease_rpc.DELEGATE,
+                SessionRequest(state.volume, sid=state.sid),
+                timeout=ATTEMPT_TIMEOUT,
             )
             if not state.is_current(generation):
                 return
@@ -225,7 +227,7 @@ class LeaseHolder:
         def make_request() -> lease_rpc.ReturnRequest:
             if not state.is_current(generation):
                 raise Fenced("the lease has ended with its session")
-            return lease_rpc.ReturnRequest(state.volume, state.sid, epoch)
+            return lease_rpc.ReturnRequest(state.volume, sid=state.sid, epoch=epoch)
 
         def note(error: DfsError) -> None:
             log.debug("returning the write lease of volume %s: %s", state.volume.hex(), error)

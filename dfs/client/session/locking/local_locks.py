@@ -2,6 +2,7 @@
 
 import errno
 
+from dfs.base.ids import NO_SESSION
 from dfs.system.scheduling.future import ResultWaiter
 from dfs.volume.grants.lock_requests import (
     DONE,
@@ -39,7 +40,7 @@ class LocalLocks:
 
     def submit(self, pending: PendingLockRequest) -> None:
         """Decide a request, or queue it until the conflicting lock is released."""
-        outcome = apply_request(self.table, 0, pending.request)
+        outcome = apply_request(self.table, NO_SESSION, pending.request)
         if outcome == QUEUED:
             self._blocked[pending.ticket] = pending
         else:
@@ -72,12 +73,14 @@ class LocalLocks:
     def withdraw(self, pending: PendingLockRequest) -> bool:
         """Drop a cancelled request; returns False if it was not blocked in this table."""
         ticket = pending.ticket
-        return self._blocked.pop(ticket, None) is not None and self.table.withdraw((0, ticket))
+        return self._blocked.pop(ticket, None) is not None and self.table.withdraw(
+            (NO_SESSION, ticket)
+        )
 
     def drain(self) -> list[PendingLockRequest]:
         """Remove and return all blocked requests in arrival order, to be decided elsewhere."""
         blocked = self._blocked
         self._blocked = {}
         for ticket in blocked:
-            self.table.withdraw((0, ticket))
+            self.table.withdraw((NO_SESSION, ticket))
         return [*blocked.values()]

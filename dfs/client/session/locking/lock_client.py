@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 import trio
 
-from dfs.base.ids import ROOT_INO
+from dfs.base.ids import NO_SESSION, ROOT_INO, SessionId
 from dfs.client.session.commit.committer import Committer
 from dfs.client.session.commit.stranded import HeldLock
 from dfs.client.session.commit.write_lease import WriteLeaseKind
@@ -208,7 +208,7 @@ class LockClient:
         yield from ((target, lock, True) for _, target, lock in table.waiting())
         for pending in (*self._blocked.values(), *self._in_flight, *self._unsent):
             if pending.request[0] == WAIT and not pending.abandoned:
-                yield *parts(0, pending.request), True
+                yield *parts(NO_SESSION, pending.request), True
 
     def adopt(self, held: Sequence[tuple[LockTarget, RangeLock]]) -> None:
         """Take over the locks of the predecessor session."""
@@ -218,7 +218,7 @@ class LockClient:
         if self._mode is not LockMode.LOCAL:
             self._report = LockReport.DUE if held else LockReport.STALE
 
-    async def reclaim(self, lost: int, held: Sequence[HeldLock]) -> bool:
+    async def reclaim(self, lost: SessionId, held: Sequence[HeldLock]) -> bool:
         """Take the locks of the ended session `lost`, unless another session has had one since.
 
         Returns whether this session now has them. Raises `DfsError`.
@@ -234,12 +234,12 @@ class LockClient:
                 self.adopt(held)
                 return True
 
-    async def _ask_to_reclaim(self, lost: int, held: Sequence[HeldLock]) -> bool:
+    async def _ask_to_reclaim(self, lost: SessionId, held: Sequence[HeldLock]) -> bool:
         state = self._state
         await self.request(TEST, *held[0])  # Its reply follows all reports that are due or sent.
         asks = tuple(make_request(HAVE, 0, target, lock) for target, lock in held)
         generation = state.generation
-        request = lock_rpc.ReclaimRequest(state.volume, state.sid, lost, asks)
+        request = lock_rpc.ReclaimRequest(state.volume, sid=state.sid, lost=lost, asks=asks)
         try:
             reply = await state.router.ask(lock_rpc.RECLAIM, request, timeout=ATTEMPT_TIMEOUT)
         except UnknownMethod:  # COMPAT(0.4): that leader remembers no grants.
@@ -538,7 +538,7 @@ class LockClient:
     def _on_result(self, pending: PendingLockRequest, result: LockResult) -> None:
         what = pending.request[0]
         table = self._local.table
-        target, lock = parts(0, pending.request)
+        target, lock = parts(NO_SESSION, pending.request)
         if what == FREE:
             table.drop(target, lock)
         elif what == LEAVE:
@@ -620,7 +620,9 @@ class LockClient:
             return
         if state.lease_table.shared:
             waited = [self._blocked[ticket] for ticket, _ in decided if ticket in self._blocked]
-            await self._guard.end_lock_wait({parts(0, each.request)[0].ino for each in waited})
+            await self._guard.end_lock_wait(
+                {parts(NO_SESSION, each.request)[0].ino for each in waited}
+            )
         if not state.is_current(generation):
             return
         if reports != self._reports_sent or self._report is not LockReport.CURRENT:
@@ -628,5 +630,5 @@ class LockClient:
         for ticket, granted in decided:
             if (pending := self._blocked.pop(ticket, None)) is not None:
                 if granted:
-                    self._local.table.put(*parts(0, pending.request))
+                    self._local.table.put(*parts(NO_SESSION, pending.request))
                 pending.decide(DONE if granted else errno.EDEADLK)

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 
+from dfs.base.ids import NO_SESSION
 from dfs.client.session.commit.stranded import HeldLock
 from dfs.client.session.commit.write_lease import WriteLease
 from dfs.volume.grants.locks import LockTable, LockTarget, RangeLock
@@ -51,5 +52,5 @@ def cover(locks: Iterable[HeldLock]) -> list[HeldLock]:
     """
     table = LockTable()
     for target, lock in locks:
-        table.put(target, lock._replace(owner=(0, lock.kind)))
+        table.put(target, lock._replace(owner=(NO_SESSION, lock.kind)))
     return [*table.held()]

@@ -9,6 +9,7 @@ Programs such as SQLite take the same few locks again and again, and so keep the
 from collections.abc import Iterable
 from contextlib import suppress
 
+from dfs.base.ids import NO_SESSION
 from dfs.client.session.router import ATTEMPT_TIMEOUT
 from dfs.client.session.state import SessionState
 from dfs.errors import UnknownMethod
@@ -33,7 +34,7 @@ def is_within(limit: LoanLimit, what: int, target: LockTarget, lock: RangeLock) 
 
 
 def _without_owner(target: LockTarget, lock: RangeLock) -> LockRequestTuple:
-    return make_request(TAKE, 0, target, lock._replace(owner=(0, 0)))
+    return make_request(TAKE, 0, target, lock._replace(owner=(NO_SESSION, 0)))
 
 
 class RepeatedLocks:
@@ -76,7 +77,7 @@ class RepeatedLocks:
     def _worth_borrowing(self, asks: Iterable[LockRequestTuple]) -> tuple[LockRequestTuple, ...]:
         """Nothing, unless a loan would have served the asks. Each new lock would cost a report."""
         state = self._state
-        wanted = {_without_owner(*parts(0, ask)) for ask in asks if ask[0] in (TAKE, WAIT)}
+        wanted = {_without_owner(*parts(NO_SESSION, ask)) for ask in asks if ask[0] in (TAKE, WAIT)}
         if wanted and wanted <= self._granted.keys() and state.sid in state.lease_table.writers:
             return tuple(self._granted)
         return ()

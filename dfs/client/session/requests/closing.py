@@ -8,6 +8,7 @@ import logging
 
 import trio
 
+from dfs.base.ids import SessionId
 from dfs.client.session.router import ATTEMPT_TIMEOUT, VolumeRouter
 from dfs.errors import DeadlineExceeded, DfsError, NotFound, UnknownMethod
 from dfs.wire.method import Method, ReplyT, RequestT
@@ -20,7 +21,7 @@ log = logging.getLogger(__name__)
 WITHDRAWAL_TIMEOUT = 1.0
 
 
-async def close(router: VolumeRouter, volume: bytes, sid: int) -> None:
+async def close(router: VolumeRouter, volume: bytes, sid: SessionId) -> None:
     """End an open session."""
     try:
         await fence(router, volume, sid)
@@ -28,19 +29,19 @@ async def close(router: VolumeRouter, volume: bytes, sid: int) -> None:
         log.debug("session %x at volume %s may stay open: %s", sid, volume.hex(), e)
 
 
-async def fence(router: VolumeRouter, volume: bytes, sid: int) -> None:
+async def fence(router: VolumeRouter, volume: bytes, sid: SessionId) -> None:
     """End a session unless it has ended. Raises `DfsError` if it may still commit."""
-    request = SessionRequest(volume, sid)
+    request = SessionRequest(volume, sid=sid)
     await _ask(router, session_rpc.CLOSE, request, ATTEMPT_TIMEOUT + WITHDRAWAL_TIMEOUT)
 
 
-async def leave_locks(router: VolumeRouter, volume: bytes, sid: int, nonce: bytes) -> None:
+async def leave_locks(router: VolumeRouter, volume: bytes, sid: SessionId, nonce: bytes) -> None:
     """`fence` a session whose locks the client wants back.
 
     After `vol.close`, the leader expects no return, and may lend the locks to another session at
     once. After a withdrawal, it keeps their history.
     """
-    request = session_rpc.WithdrawRequest(volume, nonce)
+    request = session_rpc.WithdrawRequest(volume, nonce=nonce)
     try:
         await _ask(router, session_rpc.WITHDRAW, request, ATTEMPT_TIMEOUT + WITHDRAWAL_TIMEOUT)
     except UnknownMethod:  # Such a leader has no history either.
@@ -51,10 +52,10 @@ async def withdraw(router: VolumeRouter, volume: bytes, mode: str, nonce: bytes)
     """End the session that an open request with this nonce has created or may still create."""
     try:
         try:
-            request = session_rpc.WithdrawRequest(volume, nonce)
+            request = session_rpc.WithdrawRequest(volume, nonce=nonce)
             await _ask(router, session_rpc.WITHDRAW, request, WITHDRAWAL_TIMEOUT)
         except UnknownMethod:  # An older leader reveals the session ID if the open is repeated.
-            repeated = session_rpc.OpenRequest(volume, mode, nonce, name="")
+            repeated = session_rpc.OpenRequest(volume, mode=mode, nonce=nonce, name="")
             opened = await _ask(router, session_rpc.OPEN, repeated, ATTEMPT_TIMEOUT)
             await close(router, volume, opened.sid)
     except DfsError as e:

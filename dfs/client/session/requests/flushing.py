@@ -10,7 +10,7 @@ leader. The mount never waits for that caller, whose death therefore cannot prol
 
 import logging
 from itertools import count
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import trio
 
@@ -21,6 +21,9 @@ from dfs.client.session.router import ATTEMPT_TIMEOUT, VolumeRouter
 from dfs.client.session.state import SessionState
 from dfs.errors import DfsError, Fenced, InvalidArgument, UnknownMethod, VolumeDeleted
 from dfs.wire.methods import session_rpc
+
+if TYPE_CHECKING:
+    from dfs.base.ids import SessionId
 
 log = logging.getLogger(__name__)
 
@@ -76,7 +79,7 @@ async def request_flush(
     seq = 0
     began = 0.0
     has_waited = False
-    waiting: dict[int, str] = {}
+    waiting: dict[SessionId, str] = {}
 
     def make_request() -> session_rpc.FlushRequest:
         return session_rpc.FlushRequest(volume, call=seq)
@@ -163,7 +166,9 @@ class FlushResponder:
     async def _checkpoint(self, call: int) -> None:
         """Have the leader keep the frozen state. Any later state also has the flushed writes."""
         state = self._state
-        request = session_rpc.FrozenRequest(state.volume, state.sid, call, state.view.seq)
+        request = session_rpc.FrozenRequest(
+            state.volume, sid=state.sid, call=call, seq=state.view.seq
+        )
         # COMPAT(0.5): its refusal would make the session's own router forget the leader.
         router = VolumeRouter(state.cluster, state.volume)
         router.note_leader(state.router.leader)

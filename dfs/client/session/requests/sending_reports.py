@@ -63,7 +63,7 @@ class SendingReporter:
         try:
             router.ask_with_callback(
                 session_rpc.WRITING,
-                session_rpc.WritingRequest(state.volume, state.sid, flush, inodes),
+                session_rpc.WritingRequest(state.volume, sid=state.sid, call=flush, inodes=inodes),
                 timeout=ATTEMPT_TIMEOUT,
                 then=self._log_failure,
                 priority=Priority.HEARTBEAT,
@@ -82,7 +82,9 @@ class SendingReporter:
         try:
             state.router.ask_with_callback(
                 session_rpc.FLUSHED,
-                session_rpc.FlushedRequest(state.volume, state.sid, session_rpc.STILL_SENDING),
+                session_rpc.FlushedRequest(
+                    state.volume, sid=state.sid, call=session_rpc.STILL_SENDING
+                ),
                 timeout=ATTEMPT_TIMEOUT,
                 then=self._log_failure,
                 priority=Priority.HEARTBEAT,

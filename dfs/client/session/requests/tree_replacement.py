@@ -31,7 +31,7 @@ async def replace_tree(session: Session, root: bytes, *, force: bool = False) ->
 
     await router.ask_until(
         volume_rpc.ROLLBACK,
-        lambda: volume_rpc.RollbackRequest(session.volume, session.sid, root, force),
+        lambda: volume_rpc.RollbackRequest(session.volume, sid=session.sid, root=root, force=force),
         timeout=2 * ATTEMPT_TIMEOUT,
         hedged=False,
         final=(Fenced, InvalidArgument, VolumeDeleted),

@@ -40,7 +40,7 @@ async def mark_volume_deleted(
     try:
         await router.ask_until(
             volume_rpc.DELETE,
-            lambda: volume_rpc.VolumeDeleteRequest(volume, force, name=by),
+            lambda: volume_rpc.VolumeDeleteRequest(volume, force=force, name=by),
             timeout=2 * ATTEMPT_TIMEOUT,
             final=(VolumeNotFound, UnknownMethod, InvalidArgument),
             check=check,

@@ -43,7 +43,7 @@ async def _watch(session: Session, have: int) -> watch_rpc.WatchReply:
     router = VolumeRouter(session.cluster, session.volume)
     return await router.ask_until(
         watch_rpc.WATCH,
-        lambda: watch_rpc.WatchRequest(session.volume, session.sid, have, wait=0.0),
+        lambda: watch_rpc.WatchRequest(session.volume, sid=session.sid, have=have, wait=0.0),
         timeout=2 * ATTEMPT_TIMEOUT,
         final=(Fenced, VolumeDeleted),
         deadline=session.deadline,

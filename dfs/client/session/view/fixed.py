@@ -3,16 +3,18 @@
 import errno
 from collections.abc import Callable, Sequence
 from math import inf
-from typing import Any, NoReturn, TypeVar
+from typing import NoReturn, TypeVar
 
 import trio
 
+from dfs.base.ids import NO_SESSION
 from dfs.client.connect import Cluster
 from dfs.client.posix.attributes import fs_error
 from dfs.client.session.rights import InodeRights
 from dfs.client.session.session import DEADLINE, Session
 from dfs.errors import DfsError, FsError, NotFound
 from dfs.volume.localtxn import LocalTxn
+from dfs.volume.records.params import VolumeParams
 from dfs.volume.trees.tree import Missing
 from dfs.volume.view import Txn, View
 
@@ -33,7 +35,7 @@ class FixedSession(Session):
         self,
         cluster: Cluster,
         volume: bytes,
-        params: dict[str, Any],
+        params: VolumeParams,
         root: bytes,
         seq: int,
         *,
@@ -44,7 +46,7 @@ class FixedSession(Session):
         super().__init__(cluster, volume, mode="ro", deadline=deadline)
         self.time = time
         self._freshness.permanent = True
-        self._follower.begin(0, root, seq, params)
+        self._follower.begin(NO_SESSION, root, seq, params)
         self._feed.leave_tree = None
         self.locks.keep_local()
 

@@ -3,10 +3,10 @@
 import logging
 from collections.abc import Sequence
 from functools import partial
-from typing import Any
 
 import trio
 
+from dfs.base.ids import SessionId
 from dfs.client.hard.outages import DEADLINE
 from dfs.client.session.commit.write_lease import WriteLeaseKind
 from dfs.client.session.hooks import DIRECTORY_SUMS, FREE_SPACE
@@ -32,6 +32,7 @@ from dfs.volume.records.entry_types import (
     closed_by,
     effects_in,
 )
+from dfs.volume.records.params import VolumeParams
 from dfs.volume.thin import changed_keys, is_private
 from dfs.volume.view import Missing, NodeCache
 from dfs.wire.methods import session_rpc, volume_rpc
@@ -63,7 +64,7 @@ class JournalFollower:
         if state.hard:
             self.feed.leave_tree = self._leave_unreachable_tree
 
-    def begin(self, sid: int, root: bytes, seq: int, params: dict[str, Any]) -> None:
+    def begin(self, sid: SessionId, root: bytes, seq: int, params: VolumeParams) -> None:
         """Start the view of a new session at the checkpoint `root`, which covers entry `seq`."""
         self.feed.start(root, seq, params["salt"])
         self._state.begin(sid, params, self.feed.view)

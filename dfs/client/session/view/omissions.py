@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 
 import trio
 
+from dfs.base.ids import SessionId
 from dfs.client.session.router import ATTEMPT_TIMEOUT, VolumeRouter
 from dfs.client.session.state import SessionState
 from dfs.cluster.map import METADATA
@@ -55,7 +56,7 @@ class Omissions:
                 state.cluster.rpc,
                 state.cluster.get_map().address(METADATA, leader),
                 watch_rpc.OMIT,
-                SessionRequest(state.volume, state.sid),
+                SessionRequest(state.volume, sid=state.sid),
                 timeout=ATTEMPT_TIMEOUT,
                 on_reply=self._log_refusal,
             )
@@ -124,17 +125,17 @@ class Omissions:
 
 
 async def request_parts(
-    router: VolumeRouter, volume: bytes, sid: int, parts: tuple[PartId, ...]
+    router: VolumeRouter, volume: bytes, sid: SessionId, parts: tuple[PartId, ...]
 ) -> Sequence[watch_rpc.FullPart]:
     """Return (seq, author, effects) for the first parts; nothing if the first one is trimmed."""
-    request = watch_rpc.PartsRequest(volume, sid, parts)
+    request = watch_rpc.PartsRequest(volume, sid=sid, parts=parts)
     try:
         reply = await router.ask_any(watch_rpc.PARTS, request, timeout=ATTEMPT_TIMEOUT)
     except UnknownMethod:
         # COMPAT(0.3): such a leader answers the return of no leases with the full entries.
         first_seq, _ = parts[0]
         no_leases = lease_rpc.LeaseRequest(
-            volume, sid, have=first_seq - 1, step=int(LeaseStep.RETURN), roots=(), proof=()
+            volume, sid=sid, have=first_seq - 1, step=int(LeaseStep.RETURN), roots=(), proof=()
         )
         returned = await router.ask_any(lease_rpc.LEASE, no_leases, timeout=ATTEMPT_TIMEOUT)
         wanted = {seq for seq, _ in parts}

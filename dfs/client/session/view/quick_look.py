@@ -49,7 +49,7 @@ class QuickLook:
         `held` are the open orphans. Raises the errors of the leader.
         """
         state = self._state
-        request = watch_rpc.LookRequest(state.volume, state.sid, have=state.view.seq, held=held)
+        request = watch_rpc.LookRequest(state.volume, sid=state.sid, have=state.view.seq, held=held)
         return await self.confirm(
             partial(state.router.ask_any, watch_rpc.LOOK, request, timeout=ATTEMPT_TIMEOUT)
         )

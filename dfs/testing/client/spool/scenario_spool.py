@@ -199,7 +199,7 @@ async def _make_restore_points(run: _Run, volume: bytes) -> None:
         await trio.sleep(cluster.random.uniform(0.5, 4))
         with suppress(DfsError):  # There is no leader.
             await router.ask(
-                volume_rpc.MARK, volume_rpc.MarkRequest(volume, entries.BARRIER), timeout=3
+                volume_rpc.MARK, volume_rpc.MarkRequest(volume, round=entries.BARRIER), timeout=3
             )
 
 
