@@ -1,5 +1,5 @@
 # One image for the daemons, the mount and the command line.
-#   docker build -f deploy/docker/Dockerfile -t dfs:0.6 .
+#   docker build -f deploy/docker/Dockerfile -t dfs:0.7 .
 # The daemons run as user dfs (uid 7400); only a FUSE mount needs root and /dev/fuse.
 # BASE pins one image of Debian 12; `docker buildx imagetools inspect debian:bookworm-slim` shows the newest digest.
 ARG BASE=debian:bookworm-slim@sha256:734a72b3d6142a71993b4bc580ca01d8ca687f77a2c422d96a961d3376b179bc

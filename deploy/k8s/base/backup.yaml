@@ -26,7 +26,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: backup
-          image: dfs:0.6
+          image: dfs:0.7
           args: [sh, -c, "while :; do dfs backup run; sleep 300; done"]
           env:
             - {name: DFS_CLUSTER, value: /etc/dfs/cluster.json}
