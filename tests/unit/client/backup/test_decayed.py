@@ -17,6 +17,7 @@ from dfs.errors import StoreFailed, Unreachable
 pytestmark = pytest.mark.realtime
 PART = Random(1).randbytes(5 * BLOCK + 100)
 OBJECTS = {"catalog": b"small", "other": PART[::-1], "part": PART}
+ATTEMPTS = 10
 
 
 class BreakingDownloads(BaseHTTPRequestHandler):
@@ -118,9 +119,16 @@ async def test_a_line_that_breaks_only_long_downloads_loses_nothing(server):
 
 @pytest.mark.parametrize("seed", range(8))
 async def test_a_line_that_breaks_at_random_yields_no_zeros(server, seed):
-    random, requests = Random(seed), count()
-    server.breaks_at = lambda _, start, __: (
-        start + 1 if not next(requests) or random.random() < 0.3 else None
-    )
-    with suppress(Unreachable):
-        assert await download() == PART
+    """A download may take the line for an outage, but one of a few attempts must succeed."""
+    random = Random(seed)
+
+    def breaks_at(_name, start, end):
+        is_whole = end - start == len(PART)
+        return start + 1 if is_whole or random.random() < 0.3 else None
+
+    server.breaks_at = breaks_at
+    for _ in range(ATTEMPTS):
+        with suppress(Unreachable):
+            assert await download() == PART
+            return
+    pytest.fail(f"all {ATTEMPTS} downloads have raised Unreachable")
