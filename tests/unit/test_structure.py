@@ -38,15 +38,18 @@ def classes():
     return found
 
 
+@functools.cache
 def imports(tree):
     """The modules that a module imports, including those that it imports only for type checking."""
+    found = set()
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
-            yield from (alias.name for alias in node.names)
+            found.update(alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
             for alias in node.names:
                 submodule = f"{node.module}.{alias.name}"
-                yield submodule if submodule in modules() else node.module
+                found.add(submodule if submodule in modules() else node.module)
+    return found
 
 
 def test_no_folder_has_too_many_modules():
@@ -78,7 +81,7 @@ def test_class_names_are_unique():
 
 
 def test_imports_have_no_cycles():
-    graph = {name: set(imports(tree)) for name, tree in modules().items()}
+    graph = {name: imports(tree) for name, tree in modules().items()}
     assert "dfs.errors" in graph["dfs.base.codec"]
     graphlib.TopologicalSorter(graph).prepare()  # raises CycleError, which lists the cycle
 
