@@ -1,12 +1,14 @@
 """The rules that put each test into a tier.  A tier includes all tiers before it.
 
 - The default tier has the tests in `END_TO_END` that lack the marks `full` and `slow`.
-- The gate adds all other tests without these marks, and those in `losses.toml`.  It also adds the
-  scenarios, the tests in `GATE_PATHS` and the tests that run an old release, but not their later
-  seeds.  A parameter that selects distinct cases is therefore called `case`, and not `seed`.
+- The gate adds all other tests without these marks.  It also adds the scenarios, the tests in
+  `GATE_PATHS` and the tests that run an old release, but not their later seeds.  A parameter that
+  selects distinct cases is therefore called `case`, and not `seed`.
 - The full tier adds the other tests marked `full`, and all those marked `mutant`.
 - The slow tier adds the tests marked `slow`.
 - The tier `all` adds the scenarios of the Kubernetes lab.
+
+The gate has each test of `losses.toml` whatever its marks, except for its seeds of the slow tier.
 """
 
 import enum
@@ -48,7 +50,7 @@ GATE_SEEDS = 1 / 5  # the share of a test's seeds that the gate runs, rounded up
 
 # Besides the marks, these two facts decide a test's tier.
 OLD_RELEASE = "old_release"  # It has this mark, or uses one of the fixtures `released*`.
-LATER_SEED = "later seed"  # Its parameter `seed` is not among the first `GATE_SEEDS`.
+LATER_SEED = "later seed"  # Its parameter `seed` is slow, or not among the first `GATE_SEEDS`.
 
 MODULE_MARKS = re.compile(r"^pytestmark = (\[\n[^\]]*|[^#\n]*)", re.MULTILINE)
 
@@ -80,15 +82,21 @@ def scenario_files() -> frozenset[str]:
 
 def tier_of_test(test_id: str, marks: Container[str]) -> Tier:
     """The first tier that runs a test."""
+    tier = _tier_by_marks(test_id, marks)
+    function_id = test_id.partition("[")[0]
+    is_sweep = "slow" in marks and LATER_SEED in marks
+    if test_id in loss_tests() or (function_id in loss_tests() and not is_sweep):
+        return min(tier, Tier.GATE)
+    return tier
+
+
+def _tier_by_marks(test_id: str, marks: Container[str]) -> Tier:
     if "slow" in marks:
         return Tier.SLOW
     if "mutant" in marks:
         return Tier.FULL
     if "full" not in marks:
         return Tier.DEFAULT if test_id.startswith(END_TO_END) else Tier.GATE
-    function_id = test_id.partition("[")[0]
-    if loss_tests() & {test_id, function_id}:
-        return Tier.GATE
     if LATER_SEED in marks:
         return Tier.FULL
     if test_id.startswith(GATE_PATHS) or OLD_RELEASE in marks:
@@ -105,7 +113,9 @@ def tier_of_file(name: str) -> Tier:
     """
     declaration = MODULE_MARKS.search((ROOT / name).read_text())
     marks = re.findall(r"pytest\.mark\.(\w+)", declaration[1]) if declaration else []
-    tier = tier_of_test(name, marks)
+    tier = _tier_by_marks(name, marks)
+    if tier is Tier.SLOW and any(test_id.startswith(f"{name}::") for test_id in loss_tests()):
+        return Tier.GATE
     return Tier.GATE if tier is Tier.FULL else tier  # Only single tests show what the gate takes.
 
 

@@ -47,7 +47,7 @@ class TierSelection:
         kept, dropped = [], []
         for item in items:
             marks = {mark.name for mark in item.iter_markers()}
-            if item in later:
+            if item in later or ("slow" in marks and "seed" in item.fixturenames):
                 marks.add(LATER_SEED)
             if any(name.startswith("released") for name in item.fixturenames):
                 marks.add(OLD_RELEASE)

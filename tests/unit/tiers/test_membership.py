@@ -42,12 +42,26 @@ def test_marks_and_place_decide_the_tier(test_id, marks, tier):
     assert tier_of_test(test_id, marks) is tier
 
 
-def test_a_listed_loss_brings_its_test_into_the_gate(monkeypatch):
+@pytest.mark.parametrize("marks", [{"full"}, {"full", LATER_SEED}, {"mutant"}, {"slow"}])
+def test_a_listed_loss_brings_its_test_into_the_gate(monkeypatch, marks):
     listed = frozenset({f"{OTHER}_all", f"{OTHER}_one[a]"})
     monkeypatch.setattr("tests.tiers.membership.loss_tests", lambda: listed)
-    assert tier_of_test(f"{OTHER}_all[b]", {"full"}) is Tier.GATE
-    assert tier_of_test(f"{OTHER}_one[a]", {"full"}) is Tier.GATE
-    assert tier_of_test(f"{OTHER}_one[b]", {"full"}) is Tier.FULL
+    assert tier_of_test(f"{OTHER}_all[b]", marks) is Tier.GATE
+    assert tier_of_test(f"{OTHER}_one[a]", marks) is Tier.GATE
+    assert tier_of_test(f"{OTHER}_one[b]", marks) > Tier.GATE
+
+
+def test_a_listed_loss_moves_neither_a_default_test_nor_its_slow_seeds(monkeypatch):
+    monkeypatch.setattr("tests.tiers.membership.loss_tests", lambda: {OTHER})
+    assert tier_of_test(f"{OTHER}[0]", set()) is Tier.DEFAULT
+    assert tier_of_test(f"{OTHER}[99]", {"slow", LATER_SEED}) is Tier.SLOW
+
+
+def test_the_gate_imports_a_slow_file_with_a_listed_loss(monkeypatch, tmp_path):
+    path = tmp_path / "test_x.py"
+    path.write_text("pytestmark = pytest.mark.slow")
+    monkeypatch.setattr("tests.tiers.membership.loss_tests", lambda: {f"{path}::test_x"})
+    assert tier_of_file(str(path)) is Tier.GATE
 
 
 @pytest.mark.parametrize(
@@ -85,7 +99,7 @@ def test_the_last_tier_has_every_file_with_tests():
 
 @pytest.mark.full
 def test_the_gate_collects_the_test_of_every_known_loss(tmp_path):
-    """A renamed test, or one that is marked `slow`, would otherwise leave the gate unnoticed."""
+    """A renamed test, or one with only slow seeds, would otherwise leave the gate unnoticed."""
     listing = tmp_path / "files"
     listing.write_text("\n".join({test_id.partition("::")[0] for test_id in loss_tests()}))
     command = [sys.executable, "-m", "pytest", "--gate", f"--files={listing}", "--collect-only"]
