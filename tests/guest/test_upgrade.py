@@ -9,7 +9,7 @@ from tests.guest.server import FSTAB_MOUNTS, UNIT_MOUNT, Server
 from tests.guest.writers import Writers
 
 pytestmark = pytest.mark.slow
-COMMITS = {"0.3": "c120a5b", "0.4": "289427f", "0.5": "7cfa7bd"}
+COMMITS = {"0.3": "c120a5b", "0.4": "289427f", "0.5": "7cfa7bd", "0.6": "0f38d05"}
 
 
 @pytest.fixture(scope="module", params=COMMITS)

@@ -36,6 +36,12 @@ def released_with_fences(tmp_path_factory):
     return unpack("7cfa7bd", tmp_path_factory)
 
 
+@pytest.fixture(scope="session")
+def released_with_block_volumes(tmp_path_factory):
+    """The programs of release 0.6, the first with block volumes, paged chunks and tree patches."""
+    return unpack("0f38d05", tmp_path_factory)
+
+
 @pytest.fixture(scope="module")
 def seoul(tmp_path_factory):
     """A cluster of one node, for the mirrors and sites of a module."""

@@ -36,6 +36,7 @@ RELEASE_0_2 = "7bc1a43"  # COMPAT(0.2): its mount pods cannot hand their mounts 
 RELEASE_0_3 = "c120a5b"
 RELEASE_0_4 = "289427f"
 RELEASE_0_5 = "7cfa7bd"
+RELEASE_0_6 = "0f38d05"
 INSTALL = f"helm install dfs deploy/k8s/chart --wait --set image=dfs:one,{services.VALUES}"
 
 
@@ -425,8 +426,13 @@ def test_the_driver_alone_has_encrypted_claims_and_attribute_classes(tmp_path):
 
 @pytest.mark.parametrize(
     ("commit", "image"),
-    [(RELEASE_0_3, "dfs:0.3"), (RELEASE_0_4, "dfs:0.4"), (RELEASE_0_5, "dfs:0.5")],
-    ids=["release_0_3", "release_0_4", "release_0_5"],
+    [
+        (RELEASE_0_3, "dfs:0.3"),
+        (RELEASE_0_4, "dfs:0.4"),
+        (RELEASE_0_5, "dfs:0.5"),
+        (RELEASE_0_6, "dfs:0.6"),
+    ],
+    ids=["release_0_3", "release_0_4", "release_0_5", "release_0_6"],
 )
 def test_a_release_is_upgraded_under_load(empty, tmp_path, commit, image):
     session, tree = empty, images.checkout(commit, tmp_path / "old")
@@ -441,7 +447,8 @@ def test_a_release_is_upgraded_under_load(empty, tmp_path, commit, image):
         session.run(f"{UPGRADE} --set image=dfs:one,{services.VALUES} --wait")
         wait_for_image(session, "dfs:one")
     state = session.cluster.get("-n", "dfs", "configmap/dfs-setup")[0]["data"]
-    assert ("_failover" in state) == (commit == RELEASE_0_5)  # An upgrade keeps the old default.
+    had_failover = commit not in (RELEASE_0_3, RELEASE_0_4)
+    assert ("_failover" in state) == had_failover  # An upgrade keeps the old default.
     claim.write(1, "after")
     claim.verify(2)
     database.move()

@@ -6,33 +6,20 @@ from random import Random
 
 import pytest
 
-from dfs.base.ids import is_paged
-from dfs.client.registry import open_volume_by_name
-from dfs.client.session.session import open_session
-from dfs.rpc import calls
-from dfs.wire.methods import chunk_rpc
-from tests.support.clusters.geoclusters import LoopbackSite
-from tests.support.clusters.mixedversions import ROOT, Versions
+from tests.integration.releases.upgraded_site import (
+    WAIT,
+    UpgradedSite,
+    allows_format_6,
+    paged_chunks,
+    write_as_database,
+)
+from tests.support.clusters.mixedversions import ROOT
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.full
 
-WAIT = 120  # seconds
 OLD, BEFORE, AFTER = (Random(seed).randbytes(2 << 20) for seed in range(3))
 UPGRADE = "has the format of release 0.6: upgrade dfs on this client"
-
-
-class UpgradedSite(LoopbackSite, Versions):
-    """A cluster that can change its release."""
-
-    @contextlib.contextmanager
-    def using(self, tree):
-        """Run the block's commands, and the daemons that they start, with another release."""
-        before, self.tree = self.tree, tree
-        try:
-            yield
-        finally:
-            self.tree = before
 
 
 @contextlib.contextmanager
@@ -44,39 +31,6 @@ def created_by(tree, base, nodes=1):
     finally:
         cluster.tree = ROOT
         cluster.destroy()
-
-
-def allows_format_6(cluster, volume):
-    """What a writer of this release learns that opens the volume now."""
-
-    async def ask(connected):
-        info = await open_volume_by_name(connected, volume)
-        async with open_session(connected, info.volume_id) as session:
-            await session.refresh()
-            return session.allows_format_6
-
-    return cluster.ask(ask)
-
-
-def write_as_database(cluster, volume, name, data):
-    with cluster.mounted(volume, "--exclusive") as where:
-        (where / name).write_bytes(data)
-
-
-def paged_chunks(cluster):
-    """The paged chunks and fragments of all chunkservers, as (node, ID)."""
-
-    async def ask(connected):
-        found = set()
-        for node in connected.get_map().nodes:
-            request = chunk_rpc.ChunkListRequest(after_id=b"", limit=1000)
-            reply, _ = await calls.call(
-                connected.rpc, node.chunk_addr, chunk_rpc.LIST, request, timeout=WAIT
-            )
-            found |= {(node.name, chunk_id) for chunk_id, *_ in reply.chunks if is_paged(chunk_id)}
-        return found
-
-    return cluster.ask(ask)
 
 
 def why_it_exits(cluster, role, tree):

@@ -235,6 +235,16 @@ def used(where):
     return found.f_files - found.f_ffree
 
 
+@pytest.fixture(scope="module")
+def one_node(tmp_path_factory):
+    """A cluster of this release, for the tests that change only the release of a mount."""
+    cluster = Versions(tmp_path_factory.mktemp("one-node"), nodes=1)
+    try:
+        yield cluster.init().up()
+    finally:
+        cluster.destroy()
+
+
 @pytest.mark.parametrize("how", ["upgrade", pytest.param("kill", marks=pytest.mark.full)])
 @pytest.mark.parametrize(
     "release",
@@ -242,20 +252,21 @@ def used(where):
         pytest.param("released_with_survive", marks=pytest.mark.full),
         pytest.param("released_with_sites", marks=pytest.mark.full),
         pytest.param("released_with_keyspaces", marks=pytest.mark.full),
-        "released_with_fences",
+        pytest.param("released_with_fences", marks=pytest.mark.full),
+        "released_with_block_volumes",
     ],
 )
-def test_a_surviving_mount_of_a_release_is_taken_over(release, request, tmp_path, how):
+def test_a_surviving_mount_of_a_release_is_taken_over(one_node, release, request, tmp_path, how):
     """`--upgrade` commits first; after a kill, the old handoff log also has uncommitted changes."""
     installed = tmp_path / "installed"
     installed.symlink_to(request.getfixturevalue(release))
-    cluster = Versions(tmp_path, nodes=1)
+    cluster = one_node
+    volume = f"{release}-{how}"
     try:
-        cluster.init().up()
-        cluster.dfs("volume", "create", "v")
+        cluster.dfs("volume", "create", volume)
         cluster.tree = installed
-        where = cluster.mount("v", tmp_path / "mount", "--survive")
-        supervisor = int((cluster.dir / "run" / "mount-v.pid").read_text())
+        where = cluster.mount(volume, tmp_path / "mount", "--survive")
+        supervisor = int((cluster.dir / "run" / f"mount-{volume}.pid").read_text())
         (old,) = servers_of(supervisor)
         assert f"PYTHONPATH={installed}".encode() in Path(f"/proc/{old}/environ").read_bytes()
         with (
@@ -270,7 +281,7 @@ def test_a_surviving_mount_of_a_release_is_taken_over(release, request, tmp_path
             (where / "directory").mkdir()
             log.write(b"before")
             if how == "upgrade":
-                cluster.dfs("mount", "--upgrade", "v", where)
+                cluster.dfs("mount", "--upgrade", volume, where)
             else:  # the spare has the old program too, so it must die first
                 for child in Path(f"/proc/{old}/task/{old}/children").read_text().split():
                     if Path(f"/proc/{child}/comm").read_text() == "dfs-spare\n":
@@ -284,7 +295,7 @@ def test_a_surviving_mount_of_a_release_is_taken_over(release, request, tmp_path
             with open(where / "log") as other, pytest.raises(BlockingIOError):
                 fcntl.flock(other, fcntl.LOCK_EX | fcntl.LOCK_NB)
         assert sorted(os.listdir(where)) == ["directory", "log"]
-        assert cluster.dfs("cat", "v:/log").stdout == "before and after"
+        assert cluster.dfs("cat", f"{volume}:/log").stdout == "before and after"
+        cluster.umount(where)
     finally:
         cluster.tree = ROOT
-        cluster.destroy()

@@ -1,28 +1,40 @@
-"""What releases 0.3 to 0.5 stored with their features is usable after a rolling upgrade."""
+"""What releases 0.3 to 0.6 stored with their features is usable after a rolling upgrade."""
 
 import contextlib
 import errno
 import os
 import subprocess
-import sys
+from pathlib import Path
 from random import Random
+from unittest import mock
 
 import pytest
 
 import dfs.blocking
 from dfs.client.posix.acl import USER
+from dfs.metadata.patches import format as patch_format
+from dfs.mounts.serving import servers_of
 from dfs.version import VERSION
 from tests.integration.releases.sample_tree import fill, look
+from tests.integration.releases.upgraded_site import (
+    WAIT,
+    UpgradedSite,
+    allows_format_6,
+    paged_chunks,
+    write_as_database,
+)
 from tests.mount.acls import listed
-from tests.support.clusters.geoclusters import LoopbackSite, running
+from tests.support.clusters.block_volumes import BlockVolumes, supervisor_of
+from tests.support.clusters.geoclusters import running
 from tests.support.clusters.meteredmount import MeteredMount, acquire_write_leases, write_synced
-from tests.support.clusters.mixedversions import ROOT, Versions
+from tests.support.clusters.mixedversions import ROOT
 from tests.support.clusters.redundancy import stored_as
 from tests.support.services.s3gateway import GatewayProcess, add_user
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]
 LARGE = Random(1).randbytes(1 << 20)
+PAGE = 8 << 10
 OBJECT = {"Bucket": "objects", "Key": "object"}
 UPLOAD = {"Bucket": "objects", "Key": "upload"}
 ACCESS_ACL, DEFAULT_ACL = "system.posix_acl_access", "system.posix_acl_default"
@@ -48,25 +60,6 @@ with dfs.blocking.open_volume(sys.argv[1], "watched", timeout=60) as volume:
     with contextlib.closing(volume.watch()) as events:
         print(next(events).cursor)
 """
-
-
-class UpgradedSite(Versions, LoopbackSite):
-    """A site whose release can be exchanged."""
-
-    @contextlib.contextmanager
-    def using(self, tree):
-        """Run commands and new mounts with another release for a while."""
-        current, self.tree = self.tree, tree
-        try:
-            yield
-        finally:
-            self.tree = current
-
-    def python(self, program):
-        """Run a program with the release's library and the cluster file, and return its output."""
-        command = [sys.executable, "-c", program, self.dir / "cluster.json"]
-        env = self.env | {"PYTHONPATH": str(self.tree)}
-        return subprocess.check_output(command, cwd=self.tree, env=env, text=True).strip()
 
 
 # Each feature is a context manager that stores data with the old release on entry, and checks it
@@ -315,14 +308,135 @@ def reservations_and_watches(cluster):
     cluster.assert_sound("watched")
 
 
+@contextlib.contextmanager
+def paged_files(cluster, place):
+    """Paged chunks are readable in each of their forms, and in a stream and a backup."""
+    content = LARGE + b"compressible" * 100_000
+    (key := place / "paged.key").write_text("secret")
+    (target := place / "paged-backups").mkdir()
+    cluster.env["DFS_KEY_FILE"] = str(key)
+    forms = {"paged": (), "paged-coded": ("--erasure", "2+1"), "paged-secret": ("--encrypt",)}
+    for volume, options in forms.items():
+        before = {chunk_id for _, chunk_id in paged_chunks(cluster)}
+        cluster.dfs("volume", "create", volume, *options)
+        wait_until(lambda v=volume: allows_format_6(cluster, v), WAIT, cluster.logs)
+        write_as_database(cluster, volume, "table", content)
+        assert {chunk_id for _, chunk_id in paged_chunks(cluster)} - before, volume
+    del cluster.env["DFS_KEY_FILE"]
+    cluster.dfs("send", "paged", "-o", place / "paged.stream")
+    cluster.dfs("backup", "add", "paged", "--to", target)
+    cluster.dfs("backup", "run", "paged")
+    yield
+    cluster.dfs("receive", "paged-received", "-i", place / "paged.stream")
+    cluster.dfs("backup", "restore", "paged", "paged-restored")
+    for volume in (*forms, "paged-received", "paged-restored"):
+        with (
+            mock.patch.dict(os.environ, DFS_KEY_FILE=str(key)),
+            cluster.open(volume, mode="ro") as opened,
+        ):
+            with opened.open("/table", "rb") as table:
+                table.seek(9 * PAGE)
+                assert table.read(PAGE) == content[9 * PAGE : 10 * PAGE]
+            assert opened.read_bytes("/table") == content
+        cluster.assert_sound(volume)
+
+
+@contextlib.contextmanager
+def tree_patches(cluster):
+    """Each state of a file with many extents is readable, and this release adds another one."""
+    content = bytearray(200 * PAGE)
+    states = {}
+
+    def overwrite(snapshot, pages):
+        random = Random(snapshot)
+        with (
+            cluster.mounted("patched", "--exclusive") as mount,
+            open(mount / "table", "r+b" if states else "wb", buffering=0) as table,
+        ):
+            for page in pages:
+                data = random.randbytes(PAGE)
+                content[page * PAGE : (page + 1) * PAGE] = data
+                os.pwrite(table.fileno(), data, page * PAGE)
+        cluster.dfs("snapshot", "create", "patched", snapshot)
+        states[snapshot] = bytes(content)
+
+    def has_patches():
+        for file in filter(Path.is_file, cluster.dir.glob("node1/metadata/**/*")):
+            with contextlib.suppress(FileNotFoundError):  # The store replaces its files.
+                if patch_format.MAGIC in file.read_bytes():
+                    return True
+        return False
+
+    cluster.dfs("volume", "create", "patched")
+    overwrite("first", range(1, 200, 2))
+    overwrite("second", range(1, 200, 40))
+    wait_until(has_patches, what="the old release stores a patch")
+    yield
+    overwrite("third", range(3, 200, 40))
+    for snapshot, state in states.items():
+        assert cluster.read("patched", at=snapshot) == {"table": state}
+    cluster.assert_sound("patched")
+
+
+@contextlib.contextmanager
+def block_volumes(cluster, place):
+    """The old mount stays through the upgrade of the nodes, and is then upgraded itself."""
+    cluster.dfs("volume", "create", "--block", "64M", "disk")
+    installed = place / "installed"
+    installed.symlink_to(cluster.tree)
+    with contextlib.closing(BlockVolumes(cluster, place)) as blocks:
+        with cluster.using(installed):
+            target = blocks.mount("disk")
+        with open(target / "log", "wb", buffering=0) as log:
+            log.write(LARGE)
+            cluster.dfs("snapshot", "create", "disk", "before")
+            yield
+            log.write(b"old mount")
+            os.fsync(log)
+            old = servers_of(supervisor_of(target))
+            installed.unlink()
+            installed.symlink_to(ROOT)
+            cluster.dfs("mount", "--upgrade", "disk", target)
+            assert servers_of(supervisor_of(target)) not in ([], old)
+            log.write(b", new mount")
+        cluster.umount(target)
+        assert (blocks.mount("disk") / "log").read_bytes() == LARGE + b"old mount, new mount"
+        assert (blocks.mount("disk", "--at", "before") / "log").read_bytes() == LARGE
+    cluster.assert_sound("disk")
+
+
+@contextlib.contextmanager
+def budgets_and_rotations(cluster, place):
+    """This release finishes the rotation of a user's credential that the old one has begun."""
+    old, new = place / "carol-old.dfs", place / "carol-new.dfs"
+    cluster.dfs("volume", "create", "budgeted", "--history-budget", "1GiB")
+    cluster.dfs("user", "add", "carol", "--grant", "budgeted:rw", "--output", old)
+    cluster.dfs("user", "rotate", "carol", "--keep-old", "--output", new)
+    yield
+    assert cluster.json("volume", "info", "budgeted")["params"]["history_budget"] == 1 << 30
+    for credential in (old, new):
+        cluster.dfs("ls", "--cluster", credential, "budgeted:/")
+    cluster.dfs("user", "finish", "carol")
+    cluster.dfs("ls", "--cluster", new, "budgeted:/")
+    wait_until(
+        lambda: cluster.dfs("ls", "--cluster", old, "budgeted:/", check=False).returncode,
+        what="the old credential is refused",
+    )
+
+
 @pytest.mark.parametrize(
     ("release", "programs"),
     [
         ("0.3", "released_with_sites"),
         ("0.4", "released_with_keyspaces"),
         ("0.5", "released_with_fences"),
+        pytest.param(
+            "0.6",
+            "released_with_block_volumes",
+            marks=pytest.mark.needs("loop", "separate memory", "mkfs.ext4"),
+        ),
     ],
-    ids=["0.3", "0.4", "0.5"],
+    ids=["0.3", "0.4", "0.5", "0.6"],
 )
 def test_the_data_of_a_release_survives_a_rolling_upgrade(
     release, programs, request, seoul, tmp_path
@@ -350,6 +464,13 @@ def test_the_data_of_a_release_survives_a_rolling_upgrade(
             fences(cluster),
             backup_spares(cluster, tmp_path),
             reservations_and_watches(cluster),
+        )
+    if release not in ("0.3", "0.4", "0.5"):
+        features += (
+            paged_files(cluster, tmp_path),
+            tree_patches(cluster),
+            block_volumes(cluster, tmp_path),
+            budgets_and_rotations(cluster, tmp_path),
         )
     try:
         cluster.init().up()
