@@ -30,6 +30,7 @@ class TierRun:
         self._planner = planner
         self._progress = progress
         self._running: dict[trio.Process, Step] = {}
+        self._is_stopping = False
         self.outcomes: list[Outcome] = []
         self.signal: int | None = None  # the signal that has stopped the run
 
@@ -52,26 +53,36 @@ class TierRun:
         self._save([v for step in self._running.values() for v in step.verdicts_so_far()])
 
     def _save(self, verdicts: list[Verdict]) -> None:
-        # The signal also reaches the processes of a test, so later verdicts prove nothing.
-        if self._progress and not self.signal:
+        # The interruption also reaches the processes of a test, so later verdicts prove nothing.
+        if not self._progress or self._is_stopping:
+            return
+        if self._progress.tree.changed_file():
+            self._stop()
+        else:
             self._progress.store(verdicts)
 
-    async def _pass_signals_on(self, task_status: trio.TaskStatus[None]) -> None:
+    def _stop(self) -> None:
         """End the steps as Ctrl-C does, so that pytest removes its clusters and shows its failures."""
+        say("stopping the tests")
+        self._is_stopping = True
+        for process in self._running:
+            interrupt(process)
+
+    async def _pass_signals_on(self, task_status: trio.TaskStatus[None]) -> None:
         numbers = [signal.SIGINT, signal.SIGTERM]
         if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # `nohup` has set that
             numbers.append(signal.SIGHUP)
         with trio.open_signal_receiver(*numbers) as signals:
             task_status.started()
-            async for number in signals:
+            async for self.signal in signals:
                 self._save_running_steps()
-                self.signal = number
-                say("stopping the tests")
-                for process in self._running:
-                    interrupt(process)
+                self._stop()
 
     async def _run_lane(self, queue: PartQueue) -> None:
-        while not self.signal and (batch := queue.take(self._planner.deadline - time.monotonic())):
+        while not self._is_stopping:
+            batch = queue.take(time_left=self._planner.deadline - time.monotonic())
+            if not batch:
+                return
             step = self._planner.step(batch)
             outcome = await self._run_step(step)
             self.outcomes.append(outcome)
@@ -97,7 +108,7 @@ class TierRun:
                 process_group=0,
             )
             self._running[process] = step
-            if self.signal:  # It arrived while the process was starting.
+            if self._is_stopping:  # That began while the process was starting.
                 interrupt(process)
             try:
                 status = await process.wait()

@@ -1,15 +1,14 @@
 """Hands out the parts of a run to lanes, which run side by side."""
 
+import itertools
 import os
 from collections.abc import Mapping
 
 from tests.tiers.membership import Tier
-from tests.tiers.parts import LAB, is_file
+from tests.tiers.parts import ALONE, LAB, is_file
 
 MAX_LANES = 8
 LAB_LANES = 3  # The lab's clusters mostly wait.
-# These files drop the caches of the whole machine.
-ALONE = ("tests/integration/cluster/test_benchmarks.py",)
 # Each batch pays for its own imports, but the last one leaves the other lanes idle.
 BATCH_SECONDS = 400
 
@@ -46,10 +45,14 @@ class PartQueue:
 
 
 def queues(seconds: Mapping[str, float], lanes: int) -> list[PartQueue]:
-    """The queues of a run, which run one after another, in the order of their first parts."""
-    lab = {part: seconds[part] for part in seconds if part.startswith(LAB)}
-    alone = {part: seconds[part] for part in seconds if part in ALONE}
-    others = {part: seconds[part] for part in seconds if part not in lab and part not in alone}
-    groups = [(others, lanes), (alone, 1), (lab, LAB_LANES)]
-    by_first = {next(iter(group)): PartQueue(group, count) for group, count in groups if group}
-    return [by_first[part] for part in seconds if part in by_first]
+    """The queues of a run, which run one after another and keep the order of the parts."""
+
+    def kind(part: str) -> tuple[str, int]:
+        if part.startswith(LAB):
+            return "lab", LAB_LANES
+        return ("alone", 1) if part in ALONE else ("other", lanes)
+
+    return [
+        PartQueue({part: seconds[part] for part in group}, count)
+        for (_name, count), group in itertools.groupby(seconds, kind)
+    ]

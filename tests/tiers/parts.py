@@ -10,6 +10,9 @@ from tests.tiers.membership import ROOT, Tier, files_of
 PYFUSE3 = "pyfuse3"  # the mount tests that run a second time, on that transport
 LINTERS = "linters"
 
+# These files drop the caches of the whole machine, so nothing runs beside them.
+ALONE = ("tests/integration/cluster/test_benchmarks.py",)
+
 LAB = "tests/kubernetes/"
 # Each class, and each test outside a class, has its own cluster.
 LAB_CLUSTER = re.compile(r"^(?:class|def) ([Tt]est\w+)", re.MULTILINE)
@@ -19,7 +22,8 @@ def parts_of(tier: Tier) -> list[str]:
     """Everything that a tier runs."""
     linters = [LINTERS] if tier >= Tier.GATE else []
     lab = lab_clusters() if tier is Tier.ALL else []
-    return [*linters, PYFUSE3, *files_of(tier), *lab]
+    files = sorted(files_of(tier), key=lambda file: file in ALONE)
+    return [*linters, PYFUSE3, *files, *lab]
 
 
 def lab_clusters() -> list[str]:

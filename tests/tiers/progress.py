@@ -1,13 +1,13 @@
 """What has passed on this tree, over all runs of the full tier or of a later one."""
 
 from collections import defaultdict
-from collections.abc import Container, Iterable
+from collections.abc import Iterable
 from pathlib import PurePosixPath
 
 from tests.support.plugins.verdicts import Result, Verdict
 from tests.tiers.membership import Tier
 from tests.tiers.parts import is_file, parts_of
-from tests.tiers.results import NEVER, NO_TREE, Results
+from tests.tiers.results import NEVER, Results
 from tests.tiers.tree import SourceTree
 
 NAMED_PARTS = 40  # A longer list counts the files of each directory.
@@ -33,15 +33,10 @@ class Progress:
     def having(self, result: Result | None) -> list[str]:
         return [p for p in self._parts if self._results.result_on(self.tree.digest, p) is result]
 
-    def due(self, named: Container[str]) -> list[str]:
-        """What a continued run does.  It repeats a failure only if the user has named that part."""
-        failed = set(self.having(Result.FAILED))
-        return [part for part in self.missing() if part not in failed or part in named]
-
     def store(self, verdicts: Iterable[Verdict]) -> None:
+        """Record the new verdicts."""
         if new := set(verdicts) - self._stored:
-            tree = NO_TREE if self.tree.changed_file() else self.tree.digest
-            self._results.store(tree, new, self._existing)
+            self._results.store(self.tree.digest, new, self._existing)
             self._stored |= new
 
     def report(self) -> list[str]:

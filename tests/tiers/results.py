@@ -1,7 +1,7 @@
 """`results.tsv`: the latest result of each part in the full and the slow tier.
 
 A result counts only for the tree that it names.  The slow tier runs more of a file than the full
-tier, so each has its own line.  A pass also holds for the smaller tier, and a failure for the larger.
+tier, so each has its own line.  A pass also holds for the smaller tier, and a failure for both.
 """
 
 import contextlib
@@ -23,9 +23,9 @@ LINE = re.compile(
     r"(?P<part>[^\t]+)\t(?P<tier>full|slow)\t(?P<result>passed|failed|skipped)\t"
     r"(?P<tree>\w+|-)\t(?P<passed_at>[\dT:Z-]+)\t(?P<seconds>\d+\.\d)"
 )
+REMEDY = "delete the wrong line, or take the whole file from one commit"
 TIERS = (Tier.FULL, Tier.SLOW)
 NEVER = "-"  # sorts before every time
-NO_TREE = "-"  # The tree has changed under the part.
 
 # A part that has never passed is given this many seconds.
 NEW_PART = 20
@@ -38,7 +38,7 @@ SLOW_MARK = re.compile(r"mark\.slow|tiered\(")
 @dataclass(frozen=True)
 class Entry:
     result: Result | None = None
-    tree: str = NO_TREE
+    tree: str = ""
     passed_at: str = NEVER
     seconds: float = 0
 
@@ -107,7 +107,7 @@ class Results:
                 entry = replace(entry, seconds=verdict.seconds)
             now = time.strftime("%Y-%m-%dT%H:%MZ", time.gmtime())
             self._entries[key] = replace(entry, passed_at=now)
-        elif tier is self._tier or (verdict.result is Result.FAILED and tier > self._tier):
+        elif tier is self._tier or verdict.result is Result.FAILED:
             self._entries[key] = entry
 
     def _read(self) -> dict[tuple[str, Tier], Entry]:
@@ -117,11 +117,13 @@ class Results:
             if line.startswith("#"):
                 continue
             if not (fields := LINE.fullmatch(line)):
+                raise ValueError(f"{self._path}:{number}: {line!r} is no result: {REMEDY}")
+            key = fields["part"], Tier[fields["tier"].upper()]
+            if key in entries:
                 raise ValueError(
-                    f"{self._path}:{number}: {line!r} is no result: delete the line, "
-                    "or take the whole file from any commit"
+                    f"{self._path}:{number}: {fields['part']} has two results: {REMEDY}"
                 )
-            entries[fields["part"], Tier[fields["tier"].upper()]] = Entry(
+            entries[key] = Entry(
                 result=Result(fields["result"]),
                 tree=fields["tree"],
                 passed_at=fields["passed_at"],

@@ -81,21 +81,23 @@ def conclude(tier: Tier, run: TierRun, failed: list[str], progress: Progress | N
     changed = progress.tree.changed_file() if progress else None
     missing = progress.missing() if progress else []
     if changed:
-        say(f"{changed} has changed during the run, so the results do not count for this tree")
+        say(f"{changed} has changed during the run, so its results hold only if you undo that")
     elif missing:
         say(f"parts that have not passed on this tree ({progress.tree.digest}): {len(missing)}")
         print(*progress.report(), sep="\n")
         say(
-            f"continue with `tests/run.sh --{tier} --stale MINUTES`; name a failed part to repeat it"
+            f"continue with `tests/run.sh --{tier} --stale MINUTES`; add a path to repeat a failure"
         )
         failed = list(dict.fromkeys(failed + progress.having(Result.FAILED)))
     if run.signal:
         say(f"stopped by {signal.Signals(run.signal).name}")
         return 128 + run.signal
+    if changed:
+        return INCOMPLETE
     if failed:
         say(f"FAILED: {', '.join(failed)}")
         return 1
-    return INCOMPLETE if changed or missing else 0
+    return INCOMPLETE if missing else 0
 
 
 def plan(tier: Tier, arguments: argparse.Namespace) -> tuple[dict[str, float], Progress | None]:
@@ -108,7 +110,8 @@ def plan(tier: Tier, arguments: argparse.Namespace) -> tuple[dict[str, float], P
         return {part: table[part].elapsed for part in chosen}, None
     progress = Progress(tier, chosen)
     if arguments.stale is not None:
-        chosen = progress.due(named=arguments.paths)
+        not_repeated = [] if arguments.paths else progress.having(Result.FAILED)
+        chosen = [part for part in progress.missing() if part not in not_repeated]
     return progress.expected(chosen), progress
 
 

@@ -78,15 +78,14 @@ class Outcome:
 
     def verdicts(self) -> list[Verdict]:
         """The verdict of each part that has started."""
+        files = list(self.step.file_verdicts().values())
         # A file that is still running has ended the process.
-        files = [
-            Verdict(verdict.part, Result.FAILED) if verdict.result is Result.RUNNING else verdict
-            for verdict in self.step.file_verdicts().values()
-        ]
-        results = {verdict.result for verdict in files}
-        if not self.passed and Result.FAILED not in results:
+        cause = Result.FAILED if self.is_complete else Result.RUNNING
+        if not self.passed and not any(verdict.result is cause for verdict in files):
             # No file explains the failure, so any of them may have caused it.
             return [Verdict(part, Result.FAILED) for part in self.step.parts]
+        files = [Verdict(v.part, Result.FAILED) if v.result is Result.RUNNING else v for v in files]
+        results = {verdict.result for verdict in files}
         if is_file(self.step.parts[0]):
             return files
         worst = next((r for r in (Result.FAILED, Result.SKIPPED) if r in results), Result.PASSED)

@@ -12,6 +12,7 @@ import random
 import re
 import secrets
 import shlex
+import signal
 import time
 from dataclasses import dataclass
 
@@ -89,6 +90,7 @@ class FreshSeeds:
     def pytest_runtestloop(self, session):
         if session.testsfailed or session.config.getoption("--collect-only"):
             return None  # pytest's own loop reports both.
+        signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))  # to report
         self._sweeps = [Sweep(item, self._first) for item in session.items]
         random.Random(self._first).shuffle(self._sweeps)  # A short run does not reach them all.
         for sweep in self._sweeps if self._minutes is None else self._turns():
@@ -97,6 +99,9 @@ class FreshSeeds:
                 raise session.Interrupted(session.shouldstop)
             if session.shouldfail:
                 raise session.Failed(session.shouldfail)
+        if {sweep.ending for sweep in self._sweeps} == {"skipped"}:
+            session.shouldfail = "every sweep was skipped: -rs shows why"
+            raise session.Failed(session.shouldfail)
         return True
 
     def _turns(self):

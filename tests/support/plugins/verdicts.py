@@ -86,6 +86,10 @@ class Verdicts:
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         self._seconds[_file_of(report.nodeid)] += report.duration
         self._judge(report)
+        if report.failed and report.when == "teardown" and self._remaining.total() == 1:
+            # The last teardown also ends the session's fixtures, which any file may have broken.
+            for file in self._seconds:
+                self._write(file, Result.FAILED)
 
     def pytest_runtest_logfinish(self, nodeid: str) -> None:
         file = _file_of(nodeid)

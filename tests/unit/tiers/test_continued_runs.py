@@ -77,16 +77,21 @@ def test_a_failed_file_blocks_no_other_and_runs_again_only_by_name(project, fail
     add_batch(project, a=f"os.path.exists('switch') or {failure}", b="note('b')")
     assert go_on(project)[0] == 1
     project.write("switch", "")
-    status, output = go_on(project)
+    status, output = project.run("full", "--stale", "0.3")  # too short for the new parts
     assert (status, "failed   tests/unit/test_a.py" in output) == (1, True)
     assert project.ran() == ["b"]
     assert go_on(project, path="tests/unit/test_a.py")[0] == 0
 
 
-def test_a_failure_after_the_last_test_leaves_no_pass(project):
-    add_batch(project, a="import atexit; atexit.register(os._exit, 1)")
-    assert go_on(project)[0] == 1
-    assert go_on(project, minutes=0)[0] == 1
+@pytest.mark.parametrize(
+    "failure",
+    ["import atexit; atexit.register(os._exit, 139)", "request.session.addfinalizer(pytest.fail)"],
+)
+def test_a_failure_after_the_last_test_leaves_no_pass(project, failure):
+    add_batch(project, a="pass", b="1 / 0")
+    project.add("unit/test_a.py", failure, arguments="request")
+    status, output = go_on(project)
+    assert (status, "failed   tests/unit/test_a.py" in output) == (1, True)
 
 
 def test_the_lab_and_the_guest_are_parts_and_a_skip_is_no_pass(project, monkeypatch):

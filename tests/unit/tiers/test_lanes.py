@@ -27,13 +27,14 @@ def test_each_part_that_fits_is_in_one_batch_that_fits(seconds, count, time_left
     assert all(sum(map(table.get, batch)) <= time_left for batch in taken)
 
 
-def test_only_files_share_a_process_and_the_oldest_kind_of_part_goes_first():
+def test_only_files_share_a_process_and_no_kind_of_part_overtakes_another():
     lab = "tests/kubernetes/a.py::TestA"
-    table = dict.fromkeys([lab, "a.py", *lanes.ALONE, "linters", "b.py"], 1)
+    table = dict.fromkeys(["a.py", "linters", "b.py", lab, *lanes.ALONE, "c.py"], 1)
     assert [batches(queue) for queue in lanes.queues(table, 1)] == [
-        [[lab]],
         [["a.py", "b.py"], ["linters"]],
+        [[lab]],
         [list(lanes.ALONE)],
+        [["c.py"]],
     ]
 
 

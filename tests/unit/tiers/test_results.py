@@ -30,10 +30,11 @@ def test_the_oldest_pass_comes_first_and_skips_come_last(path):
         ([(Tier.FULL, Result.PASSED)], Result.PASSED, None),
         ([(Tier.ALL, Result.PASSED)], Result.PASSED, Result.PASSED),
         ([(Tier.SLOW, Result.PASSED), (Tier.FULL, Result.FAILED)], Result.FAILED, Result.FAILED),
+        ([(Tier.FULL, Result.PASSED), (Tier.SLOW, Result.FAILED)], Result.FAILED, Result.FAILED),
         ([(Tier.SLOW, Result.FAILED), (Tier.FULL, Result.PASSED)], Result.PASSED, Result.FAILED),
     ],
 )
-def test_a_pass_holds_for_the_smaller_tier_and_a_failure_for_the_larger(path, runs, full, slow):
+def test_a_pass_holds_for_the_smaller_tier_and_a_failure_for_both(path, runs, full, slow):
     for tier, result in runs:
         Results(tier, path).store("tree", [Verdict("a", result)], {"a"})
     assert Results(Tier.FULL, path).result_on("tree", "a") is full
@@ -49,7 +50,8 @@ def test_two_runs_share_the_file_which_keeps_no_history(path):
     assert rows == [["a", "full", "passed", "two"], ["b", "full", "passed", "one"]]
 
 
-def test_a_damaged_line_is_named(path):
-    path.write_text("<<<<<<< HEAD\n")
-    with pytest.raises(ValueError, match=r"results\.tsv:1: "):
+@pytest.mark.parametrize("line", ["=======", "a\tfull\tpassed\ttree\t-\t0.0"])
+def test_the_remains_of_a_merge_conflict_are_named(path, line):
+    path.write_text(f"a\tfull\tfailed\ttree\t-\t0.0\n{line}\n")
+    with pytest.raises(ValueError, match=r"results\.tsv:2: "):
         Results(Tier.FULL, path)

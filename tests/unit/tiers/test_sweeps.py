@@ -50,3 +50,14 @@ def test_the_seed_decides_the_examples_of_hypothesis(project):
 
     project.write("tests/property/test_a.py", PROPERTY)
     assert drawn("1") == drawn("1") != drawn("2")
+
+
+@pytest.mark.parametrize(
+    ("body", "ending"),
+    [("os.kill(os.getpid(), 15); time.sleep(60)", "interrupted"), ("pytest.skip()", "skipped")],
+)
+def test_a_run_that_has_shown_nothing_fails_and_names_its_seed(project, body, ending):
+    project.add("sim/test_a.py", body, ["sweep([0])"], "seed")
+    status, output = project.pytest("--sweep", "1", "--seed", "7")
+    assert status != 0
+    assert re.search(f"{ending}: .*test_shared --seed 7", output)
