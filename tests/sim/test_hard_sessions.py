@@ -126,6 +126,10 @@ async def test_two_sessions_keep_their_locks_and_apply_each_operation_once(kind)
     await run_through_outage(2, kind, ["rw", "rw"], 70)
 
 
+async def test_two_sessions_that_are_cut_off_together_keep_their_subtree_leases():
+    await run_through_outage(4, "clients", ["rw", "rw"], 700)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("modes", ["rwx", "rw", "rw rw"])
 @pytest.mark.parametrize("kind", OUTAGES)

@@ -168,6 +168,11 @@ class LockTable:
         self._dequeue(ticket, target)
         return True
 
+    def withdraw_all(self, sid: SessionId) -> None:
+        """Cancel all waits of a session."""
+        for ticket in [ticket for ticket in self._targets if ticket[0] == sid]:
+            self._dequeue(ticket, self._targets[ticket])
+
     def replace(self, sid: SessionId, held: Iterable[tuple[LockTarget, RangeLock]]) -> None:
         """Atomically replace all locks of a session, and cancel its waits.
 
@@ -175,8 +180,7 @@ class LockTable:
         overlap.
         """
         changed = {target: None for target, lock in self.held() if lock.owner[0] == sid}
-        for ticket in [ticket for ticket in self._targets if ticket[0] == sid]:
-            self._dequeue(ticket, self._targets[ticket])
+        self.withdraw_all(sid)
         self.decided = {t: ok for t, ok in self.decided.items() if t[0] != sid}
         for target in changed:
             self._keep(target, [lock for lock in self._held[target] if lock.owner[0] != sid])

@@ -182,6 +182,8 @@ class LeaseRecall:
     def recall_abandoned(self) -> None:
         """Recall the subtree leases of long-dead sessions, which block leases above them."""
         now = self._clock.monotonic()
+        if now - self._contact_at > OUTAGE:
+            return  # These leases block no client, and their holders may all be cut off together.
         table = self._table
         for holder in table.by_session if table.partitioned else ():
             if self.timers.idle_time(holder, now) > REPORT_TIMEOUT:

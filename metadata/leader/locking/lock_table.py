@@ -59,9 +59,13 @@ class LeaderLockTable:
         """Forget the locks and requests of all other sessions."""
         # A successor has locks before its first request.
         known = dict.fromkeys((*self._last, *sorted(self._unreported)))
-        for sid in known:
-            if sid not in sessions:
-                self._forget(sid)
+        ended = [sid for sid in known if sid not in sessions]
+        # A holder and a waiter may end together. If the lock passed to that waiter, the history
+        # would show a rival that never learned of its grant, and the holder would be fenced.
+        for sid in ended:
+            self.table.withdraw_all(sid)
+        for sid in ended:
+            self._forget(sid)
 
     def _forget(self, sid: SessionId) -> None:
         self._unreported.discard(sid)

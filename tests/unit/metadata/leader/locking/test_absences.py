@@ -9,6 +9,7 @@ from dfs.metadata.leader.locking import grant_record, lock_history
 from dfs.metadata.leader.locking.lock_table import LeaderLockTable
 from dfs.metadata.leader.sessions import ControlState
 from dfs.volume import entries
+from dfs.volume.grants.lock_requests import DONE, HAVE, QUEUED, TAKE, WAIT, make_request
 from dfs.volume.grants.locks import LockTable, LockTarget, RangeLock
 from dfs.volume.records.entry_types import unpack_entry
 from tests.unit.metadata.leader.core_journal import Journal
@@ -107,6 +108,17 @@ def test_a_record_lasts_until_the_last_heir_of_the_locks_has_reported():
     table.report(3, no=1, asks=())
     now += lock_history.RETURN_TIMEOUT
     assert not table.history.is_worth_keeping(1)
+
+
+def test_a_waiter_that_ends_together_with_the_holder_is_no_rival():
+    def ask(what):
+        return [make_request(what, 1, LockTarget(7, flock=True), RangeLock(0, 9, 1, owner=(0, 1)))]
+
+    table = LeaderLockTable([])
+    assert table.apply(1, 1, ask(TAKE)) == (DONE,)
+    assert table.apply(2, 1, ask(WAIT)) == (QUEUED,)
+    table.retain([3])
+    assert table.reclaim(3, lost=1, asks=ask(HAVE))
 
 
 def wanting(ino):
