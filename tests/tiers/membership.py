@@ -84,8 +84,8 @@ def tier_of_test(test_id: str, marks: Container[str]) -> Tier:
     """The first tier that runs a test."""
     tier = _tier_by_marks(test_id, marks)
     function_id = test_id.partition("[")[0]
-    is_sweep = "slow" in marks and LATER_SEED in marks
-    if test_id in loss_tests() or (function_id in loss_tests() and not is_sweep):
+    is_slow_seed = "slow" in marks and LATER_SEED in marks
+    if test_id in loss_tests() or (function_id in loss_tests() and not is_slow_seed):
         return min(tier, Tier.GATE)
     return tier
 
