@@ -47,18 +47,29 @@ def stored_format(store: Store) -> int:
 class RegisterFormatSwitch:
     """One node's part in the switch. Create it before the node's first KV write."""
 
+    founding_format = NEWEST  # what a new cluster switches to; a simulation may lower it
+
     def __init__(self, rpc: Rpc, get_map: Callable[[], ClusterMap], store: Store) -> None:
         """Raises `ConfigError` if the store has a format that this release does not know."""
         self._rpc = rpc
         self._get_map = get_map
         self._store = store
         self.in_use = PLAIN
-        self._created_with = NEWEST if store.get(ACTORS_ROW) is None else PLAIN
+        self._created_with = self.founding_format if store.get(ACTORS_ROW) is None else PLAIN
         if (stored := store.get(ROW)) is not None:
             self.in_use, self._created_with = unpack(stored)
         require_known(self.in_use)
         # True only once the row is durable, from which an older release learns that it must stop.
         self.allows_format_6 = self.in_use >= PAGED
+
+    async def record_creation(self) -> None:
+        """Mark a new store as new, before the node's first KV write.
+
+        After a crash, a store with only that write would count as one of an early release, and the
+        whole cluster would keep the oldest format until `dfs kv upgrade`.
+        """
+        if self._store.get(ACTORS_ROW) is None:
+            await self._adopt(self.in_use)
 
     async def run(self) -> None:
         """Ask the other nodes until the newest format is in use."""

@@ -166,6 +166,7 @@ class KvService:
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled; raises `StoreFailed`."""
+        await self.format.record_creation()
         unsubscribe = self._keeper.subscribe(self._follow) if self._keeper is not None else None
         try:
             async with trio.open_nursery() as nursery:

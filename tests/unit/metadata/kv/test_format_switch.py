@@ -5,6 +5,7 @@ import trio
 
 from dfs.cluster.formats import ORDERED, PAGED
 from dfs.errors import ConfigError, DiskFull
+from dfs.metadata.kv.format_switch import ROW
 from dfs.metadata.kv.replica import row_of
 from dfs.metadata.kv.service import KvService
 from dfs.metadata.kv.versions import MAX_SIBLINGS, MAX_VALUE, decode_context
@@ -45,8 +46,22 @@ async def start_chunkservers(world, last=None):
     return heard
 
 
+async def restart_as_upgraded(world, node):
+    """Restart a node on the store of an early release, which records no format."""
+    await world.stores[node].batch([(ROW, None)])
+    await restart(world, node)
+
+
 def allowing_format_6(world):
     return [kv.format.allows_format_6 for kv in world.kvs.values()]
+
+
+async def test_a_node_that_restarts_before_its_first_survey_still_counts_as_new():
+    async with running() as world:
+        await restart(world, 0)
+        await start_chunkservers(world)
+        await written_formats(world)
+        assert all(allowing_format_6(world))
 
 
 async def test_a_new_cluster_takes_format_6_when_its_chunkservers_have_started():
@@ -92,7 +107,7 @@ async def test_a_new_cluster_switches_by_itself_and_remembers_it():
 
 async def test_an_upgraded_cluster_waits_for_the_operator_and_for_all_nodes():
     async with running() as world:
-        await restart(world, 0)  # Its store is now older than its first negotiation.
+        await restart_as_upgraded(world, 0)
         assert await written_formats(world) == [1, 1, 1]
         world.crash(2)
         with pytest.raises(ConfigError, match="n2 does not answer"):
@@ -119,7 +134,7 @@ async def test_a_node_of_an_older_release_prevents_the_switch(monkeypatch):
 
 async def test_a_node_that_missed_the_switch_learns_it():
     async with running() as world:
-        await restart(world, 0)
+        await restart_as_upgraded(world, 0)
         await world.call(1, "reg.format", 2)
         assert await written_formats(world) == [2, 2, 2]
 
