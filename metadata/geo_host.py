@@ -39,13 +39,18 @@ class GeoHost(JobHost):
         volumes: VolumeDispatcher,
         get_map: Callable[[], ClusterMap],
         is_upgraded: Callable[[], bool] = bool,
+        *,
+        will_run: bool = True,
     ) -> None:
-        """`is_upgraded` says whether this cluster accepts format 6."""
+        """`is_upgraded` says whether this cluster accepts format 6.
+
+        Without `will_run`, the worker never learns of a mirror or site that holds a volume back.
+        """
         super().__init__(env, CHECK)
         self._is_upgraded = is_upgraded
         # The volumes that must not get format 6, from this node's process and from the cluster's.
         self._reported_held: tuple[bytes, ...] | None = None
-        self._held_back: frozenset[bytes] | None = None
+        self._held_back: frozenset[bytes] | None = None if will_run else frozenset()
         self._number = number
         self._volumes = volumes
         self._get_map = get_map

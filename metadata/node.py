@@ -40,7 +40,6 @@ from dfs.metadata.kv.keyspaces.sweep import KeyspaceSweep
 from dfs.metadata.kv.replica import Reply, Request
 from dfs.metadata.kv.service import KvService
 from dfs.metadata.leader.checkpoints.checkpoint import process_builder
-from dfs.metadata.leader.clients.format_gate import FormatPermit, unknown_permit
 from dfs.metadata.leader.routing import TreeBuilder, VolumeDispatcher
 from dfs.metadata.loops import life_loops, loops
 from dfs.metadata.maps.boot import BootGuard
@@ -119,20 +118,16 @@ class MetadataNode:
         ring: int = RING_SIZE,
         hosts_jobs: bool = False,
         index_bytes: int = DEFAULTS.index_bytes,
-        format_permit: FormatPermit = unknown_permit,
     ) -> None:
         """Nothing is opened before `run`.
 
         `builder` and `collect` override how checkpoints and GC cycles are run. `reserve` limits the
         bytes set aside for work on a full disk. `ring` is the size of a new intent log. Only a node
         that `hosts_jobs` starts the processes for geo-replication, the health log and erasure
-        conversion, and negotiates the format of KV entries. `index_bytes` is that of `LsmOptions`.
-        A node that does not negotiate takes the format of volumes from `format_permit`.
+        conversion. `index_bytes` is that of `LsmOptions`.
         """
-        self._format_permit = self._negotiated_permit if hosts_jobs else format_permit
         self._index_bytes = index_bytes
         self._hosts_jobs = hosts_jobs
-        self.serves_keyspaces = hosts_jobs  # A simulation that needs them sets it before `run`.
         self._ring = ring
         self._reserve = reserve
         self._env = env
@@ -185,7 +180,7 @@ class MetadataNode:
         sync.load()
         self._discard = Discard(env, sync, lambda: self.kv.keyspaces.catalog())
         self._zones: ZoneSettlement | None = None
-        if self.serves_keyspaces and isinstance(self._get_map, MapKeeper):
+        if isinstance(self._get_map, MapKeeper):
             self._zones = ZoneSettlement(
                 env, self._get_map, sync, self._discard,
                 lambda partition: self.kv.registers.is_clearing(partition),
@@ -201,8 +196,7 @@ class MetadataNode:
             on_lone_write=self._discard.expect_entries,
             check_zone=self._zones.check if self._zones else lambda zone, partition: None,
         )  # fmt: skip
-        if self.serves_keyspaces:
-            await kv.keyspaces.load(is_new=store.get(ACTORS_ROW) is None)
+        await kv.keyspaces.load(is_new=store.get(ACTORS_ROW) is None)
         self.journals = journals = self.journals_class(env, self._number, self._get_map)
         client = BlobClient(env.rpc, self._get_map, env.clock, inflight=inflight)
         builder = self._builder or process_builder(env.processes, self._get_map, client)
@@ -221,7 +215,12 @@ class MetadataNode:
             env, homes, self._get_map, collect, holds=journals.forks.descriptions
         )
         self.geo = GeoHost(
-            env, self._number, homes, self._get_map, lambda: kv.format.allows_format_6
+            env,
+            self._number,
+            homes,
+            self._get_map,
+            lambda: kv.format.allows_format_6,
+            will_run=self._hosts_jobs,
         )
         self.workers = (*loops(env.clock, store, journals, homes), scrub, collector)
         summing = WorkerProcesses(1)  # Checkpoints and GC cycles never wait for it.
@@ -263,7 +262,7 @@ class MetadataNode:
                 await nursery.start(homes.run)
                 await nursery.start(witness.run)
                 await nursery.start(kv.run)
-                self._start_keyspaces(nursery)
+                self._start_kv_workers(nursery)
                 self.health.starting = ""
                 await env.rpc.serve(address, handlers, started=task_status.started)
 
@@ -371,14 +370,13 @@ class MetadataNode:
         for worker in (*synchronising, handoff, discard, redundancy, self.collector):
             nursery.start_soon(worker.run)
         nursery.start_soon(self.collector.watch_disks)
-        self._start_keyspaces(nursery)
+        self._start_kv_workers(nursery)
         if self._hosts_jobs:
             recode = RecodeHost(env, number, self.homes, keeper)
             expiry = ExpiryHost(env, number, self.homes, keeper, self.kv.registers.ledger)
             self.workers += (self.geo, self._health_host, recode, expiry)
             nursery.start_soon(recode.run)
             nursery.start_soon(expiry.run)
-            nursery.start_soon(self.kv.format.run)
             nursery.start_soon(self.geo.run)
             nursery.start_soon(self._health_host.run)
         nursery.start_soon(presence.run)
@@ -391,12 +389,12 @@ class MetadataNode:
         self.health.starting = ""
         await boot.run()
 
-    def _start_keyspaces(self, nursery: trio.Nursery) -> None:
-        if self.serves_keyspaces:
-            sweep = KeyspaceSweep(self._env, self.store, self.kv.replica, self.kv.keyspaces)
-            self.workers += (sweep,)
-            nursery.start_soon(self.kv.keyspaces.run)
-            nursery.start_soon(sweep.run)
+    def _start_kv_workers(self, nursery: trio.Nursery) -> None:
+        sweep = KeyspaceSweep(self._env, self.store, self.kv.replica, self.kv.keyspaces)
+        self.workers += (sweep,)
+        nursery.start_soon(self.kv.format.run)
+        nursery.start_soon(self.kv.keyspaces.run)
+        nursery.start_soon(sweep.run)
         if self._zones is not None:
             self.workers += (self._zones,)
             nursery.start_soon(self._zones.run)
@@ -521,16 +519,16 @@ class MetadataNode:
         self, _ctx: RequestContext, _request: tuple[()], _data: memoryview
     ) -> Answer[node_rpc.NodeFormatReply]:
         # A restore into a new cluster must not fail only because the next survey is not due yet.
-        if self._hosts_jobs and not self.kv.format.allows_format_6:
+        if not self.kv.format.allows_format_6:
             await self.kv.format.negotiate()
         # The system volume has no mirrors or sites, so only this cluster can refuse its permit.
         is_refused = self._format_permit(SYSTEM_VOLUME) is False
         return node_rpc.NodeFormatReply(accepts_format_6=not is_refused), b""
 
     def _may_patch(self) -> bool:
-        return self.kv.format.allows_format_6 or bool(self._format_permit(SYSTEM_VOLUME))
+        return self.kv.format.allows_format_6
 
-    def _negotiated_permit(self, volume: bytes) -> bool | None:
+    def _format_permit(self, volume: bytes) -> bool | None:
         return self.kv.format.allows_format_6 and self.geo.peers_accept_format_6(volume)
 
     def _map_get(

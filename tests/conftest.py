@@ -5,6 +5,7 @@ that a virtual hour takes milliseconds and a seed gives one trace.  A test marke
 touches the kernel: sockets, processes, mounts) runs with the real clock.
 """
 
+import contextlib
 import gc
 import inspect
 import os
@@ -19,6 +20,7 @@ import trio
 import trio.testing
 
 from dfs.system.interrupt import is_interrupt
+from dfs.testing.simulator.configuration import SimConfiguration, configured
 from tests.support.clusters.localcluster import LocalCluster
 from tests.support.plugins import fasttrio, preloaded, sweeps, verdicts
 from tests.support.plugins.cputime import CpuTimes
@@ -131,6 +133,13 @@ def _release_mount_points(tmp_path_factory):
     empty = ["find", tmp_path_factory.getbasetemp(), "-xdev", "-type", "d", "-empty"]
     release = ["-exec", "chattr", "-f", "-i", "{}", "+"]
     subprocess.run([*empty, *release], capture_output=True, check=False)
+
+
+@pytest.fixture
+def simulate():
+    """Call it with fields of `SimConfiguration` to depart from the shipped configuration."""
+    with contextlib.ExitStack() as stack:
+        yield lambda **fields: stack.enter_context(configured(SimConfiguration(**fields)))
 
 
 @pytest.fixture

@@ -4,6 +4,8 @@ import logging
 
 import pytest
 
+from dfs.testing.simulator.configuration import reporting
+
 
 @pytest.fixture(autouse=True)
 def quiet():
@@ -11,3 +13,10 @@ def quiet():
     logging.disable(logging.CRITICAL)
     yield
     logging.disable(logging.NOTSET)
+
+
+@pytest.fixture(autouse=True)
+def print_configurations():
+    """The output of a failed test ends with the configuration of its last seed."""
+    with reporting(print):
+        yield

@@ -104,9 +104,8 @@ async def staged(kind, seed):
         operator = cluster.connect("operator")
         catalog = KeyspaceCatalog([Keyspace(bytes(8), ACTIVE, b"k/", kind)]).encode()
         await trio.sleep(3)
-        for method, args in (("kv.upgrade", ()), ("kv.define", (catalog, b""))):
-            for host in cluster.hosts:
-                await operator.cluster.rpc.call(host.address, method, args, timeout=2)
+        for host in cluster.hosts:
+            await operator.cluster.rpc.call(host.address, "kv.define", (catalog, b""), timeout=2)
         await trio.sleep(5)
         stage = KeyStage(cluster, network, kind)
         yield stage

@@ -47,6 +47,7 @@ PINS = {
     "norecover": (0, "agreement: two entries are chosen"),
     "nostep": (22, "a member stayed at"),
     "later": (55, "a member stayed at"),
+    "lost-receipt": (0, "a member stayed at"),
     "trust-cache": (9, "durability: a node cannot start"),
 }
 

@@ -70,7 +70,6 @@ async def scene(kind, seed=0, zones="abcd", **settings):
         cluster = KeyspaceCluster(seed, network, nursery, len(zones), initial)
         await cluster.start()
         stage = CutOffScene(network, cluster, seed)
-        await retry(stage.large.cluster.rpc.call, stage.host.address, "kv.upgrade", timeout=30)
         await stage.large.create_keyspace(b"k/", kind, **settings)
         await trio.sleep(3)
         yield stage

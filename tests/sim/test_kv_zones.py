@@ -30,10 +30,7 @@ async def zoned_cluster(random, zones, copies):
     zoned = ClusterMap.create(base.cluster_id, nodes, params=params)
     async with SimNetwork(random, SimClock()) as network, trio.open_nursery() as nursery:
         world = WholeCluster(random, network, nursery, len(zones), zoned)
-        world.has_keyspaces = True
         await world.start()
-        first = zoned.address(METADATA, 1)
-        await network.endpoint("operator").call(first, "kv.upgrade", timeout=30)
         yield world
         nursery.cancel_scope.cancel()
 

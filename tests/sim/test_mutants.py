@@ -358,6 +358,7 @@ PINS = {
         "no_barrier": (1, "C1:"),
         "fold_drops": (4, "V2:"),
         "wrong_nlink": (4, "has nlink"),
+        "page_order": (4, "C3:"),
         "newest_first": (0, "V4:"),
         "early_sync": (0, "V4:"),
     },

@@ -19,14 +19,14 @@ class Budget(NamedTuple):
 # These are measured counts, which `tests/bench/operation_counts.py` prints. The test allows a tenth
 # more. Store the new counts after an improvement, or after a change whose cost is intended.
 BUDGETS = {
-    "append": Budget(calls=333, switches=6.55, messages=4.22),
-    "overwrite": Budget(calls=414, switches=7.12, messages=4.36),
-    "journal_commit": Budget(calls=927, switches=14.61, messages=8.7),
-    "random_read": Budget(calls=243, switches=5.91, messages=2.01),
-    "page_read": Budget(calls=230, switches=3.95, messages=2.01),
-    "create": Budget(calls=542, switches=0.43, messages=0.12),
-    "shared_create": Budget(calls=1007, switches=2.55, messages=2.23),
-    "maildir": Budget(calls=1981, switches=8.64, messages=6.28),
+    "append": Budget(calls=338, switches=6.75, messages=4.25),
+    "overwrite": Budget(calls=472, switches=7.82, messages=4.36),
+    "journal_commit": Budget(calls=1055, switches=14.88, messages=8.72),
+    "random_read": Budget(calls=245, switches=4.93, messages=1.97),
+    "page_read": Budget(calls=229, switches=2.91, messages=1.98),
+    "create": Budget(calls=544, switches=0.54, messages=0.2),
+    "shared_create": Budget(calls=1050, switches=3.25, messages=2.69),
+    "maildir": Budget(calls=1997, switches=9.04, messages=6.5),
     "first_read": Budget(calls=377, switches=0.92, messages=0.88),
     "kv_put": Budget(calls=804, switches=11.13, messages=10.06),
     "rpc": Budget(calls=52, switches=3.0, messages=2.0),

@@ -235,7 +235,6 @@ def test_retained_chunks_stay_within_the_allowance_of_writes():
 
 def test_a_purge_deletes_the_chunks_of_staged_and_rewritten_files(collect):
     async def story(scene):
-        scene.world.permits_format_6 = True
         fs = await scene.mount("mount")
         await get_lease(fs)
         patched = await patched_file(fs, b"patched")

@@ -118,7 +118,6 @@ class FaultyRewrites:
 @pytest.mark.parametrize("seed", range(6))
 def test_no_fault_loses_data_that_is_being_staged_or_rewritten(monkeypatch, seed):
     async def story(scene):
-        scene.world.permits_format_6 = True
         mount = SurvivingMount(scene, handoff.fileno(), "rwx" if seed % 2 else "rw")
         await mount.serve()
         run = FaultyRewrites(scene, mount, counts, Random(seed))

@@ -192,8 +192,7 @@ async def test_stranded_changes_do_not_need_the_chunks_that_a_rewrite_has_replac
         await fs.release(handle)
 
 
-async def test_a_rewrite_replaces_the_mark_of_an_object_only_at_its_own_site(monkeypatch):
-    monkeypatch.setattr("dfs.client.session.session.Session.allows_format_6", True)
+async def test_a_rewrite_replaces_the_mark_of_an_object_only_at_its_own_site():
 
     async def marks(site):
         async with site.mount() as volume:

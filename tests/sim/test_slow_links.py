@@ -250,7 +250,7 @@ async def test_blobs_cross_a_slow_link_once_and_fail_without_a_quorum():
 @pytest.mark.parametrize("key", [b"plain", b"strict/key"])
 async def test_a_large_value_is_replaced_over_a_slow_link_and_fails_without_a_quorum(key):
     old, new = (Random(seed).randbytes(1_000_000) for seed in (1, 2))
-    async with make_whole_cluster(Random(1), keyspaces=True) as world:
+    async with make_whole_cluster(Random(1)) as world:
         link = world.network.add_link(FAST, ["client"])
         async with open_store(world.connect("client")) as keys:
             await keys.create_keyspace(b"strict/", "strict")

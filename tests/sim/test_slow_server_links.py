@@ -64,6 +64,7 @@ async def beside_the_leader(seconds):
 
 
 async def commit_value(fs):
+    fs.session.note_upload(len(VALUE), 0.01)  # The link was fast, so both halves share one entry.
     half = len(VALUE) // 2
     await fs.setxattr(ROOT_INO, b"user.a", VALUE[:half])
     await fs.setxattr(ROOT_INO, b"user.b", VALUE[half:])

@@ -167,6 +167,23 @@ def sim(
     ctx.exit(1 if found else 0)
 
 
+def _run_seed(run: ScenarioRun, seed: int, mutant: str | None) -> list[str]:
+    """Return a seed's violations. If it fails or crashes, print the configuration that it chose."""
+    from dfs.testing.simulator.configuration import reporting
+
+    lines: set[str] = set()
+    has_passed = False
+    try:
+        with reporting(lines.add):
+            violations = run(seed, mutant=mutant)
+        has_passed = not violations
+        return violations
+    finally:
+        if not has_passed:
+            for line in sorted(lines):
+                click.echo(line, err=True)
+
+
 def _run_seeds(
     runs: Mapping[str, ScenarioRun],
     seeds: range,
@@ -181,7 +198,7 @@ def _run_seeds(
     for seed in seeds:
         name = list(runs)[seed % len(runs)]
         label = f"{name}: " if len(runs) > 1 else ""
-        for violation in runs[name](seed, mutant=mutant):
+        for violation in _run_seed(runs[name], seed, mutant):
             found.append({"seed": seed, "violation": label + violation})
             if not as_json:
                 click.echo(f"seed {seed}: {label}{violation}")
@@ -199,7 +216,7 @@ def _nightly(known: Mapping[str, ScenarioModule], count: int, first: int, as_jso
         began = perf_counter()
         found = 0
         for seed in range(first, first + share):
-            for violation in one.run(seed):
+            for violation in _run_seed(one.run, seed, None):
                 found += 1
                 click.echo(f"{name}: seed {seed}: {violation}", err=as_json)
         seconds = round(perf_counter() - began, 1)

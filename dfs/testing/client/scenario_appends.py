@@ -22,7 +22,7 @@ from dfs.client.data.writing.write_failures import WriteFate
 from dfs.client.filesystem import FileSystem
 from dfs.errors import DfsError, FsError
 from dfs.testing.clusters.whole_cluster import WholeCluster, make_whole_cluster
-from dfs.testing.simulator.seeded import run_seeded
+from dfs.testing.simulator.seeded import run_scenario
 
 NAME = "appends"
 VOLUME = "v"
@@ -69,7 +69,7 @@ def trace(seed: int, *, mutant: str | None = None) -> _Log:
     """Run one seed and return its trace."""
     log = _Log()
     with _broken(mutant):
-        run_seeded(_main, seed, log, seed=seed)
+        run_scenario(_main, seed, log, seed=seed)
     return log
 
 

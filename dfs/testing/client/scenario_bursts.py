@@ -27,7 +27,7 @@ from dfs.client.session.watcher import Watcher
 from dfs.errors import FsError
 from dfs.metadata.leader.leases.recall import LeaseRecall
 from dfs.testing.clusters.whole_cluster import WholeCluster, make_whole_cluster
-from dfs.testing.simulator.seeded import run_seeded
+from dfs.testing.simulator.seeded import run_scenario
 
 NAME = "bursts"
 CLIENTS = 3
@@ -90,7 +90,7 @@ def run(seed: int, *, mutant: str | None = None) -> list[str]:
 def trace(seed: int, *, mutant: str | None = None) -> BurstsTrace:
     found = BurstsTrace()
     with _broken(mutant):
-        run_seeded(_main, seed, found, seed=seed)
+        run_scenario(_main, seed, found, seed=seed)
     return found
 
 

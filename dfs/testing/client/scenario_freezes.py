@@ -26,7 +26,7 @@ from dfs.client.session.requests.flushing import FlushResponder
 from dfs.client.snapshots import clone_volume, create_snapshot
 from dfs.errors import DfsError
 from dfs.testing.clusters.whole_cluster import WholeCluster, make_whole_cluster
-from dfs.testing.simulator.seeded import run_seeded
+from dfs.testing.simulator.seeded import run_scenario
 from dfs.volume.block import BLOCK, IMAGE, RAW
 
 NAME = "freezes"
@@ -93,7 +93,7 @@ def run(seed: int, *, mutant: str | None = None) -> list[str]:
             stack.enter_context(patch("dfs.client.snapshots.MAX_FREEZES", 0))
         elif mutant == "thaw_first":
             stack.enter_context(patch.object(FlushResponder, "_checkpoint"))
-        run_seeded(_main, seed, log, seed=seed)
+        run_scenario(_main, seed, log, seed=seed)
     return log.violations
 
 

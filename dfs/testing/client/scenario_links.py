@@ -32,7 +32,7 @@ from dfs.cluster.map import CHUNK
 from dfs.errors import DfsError, leaves
 from dfs.rpc.flow.progress import CallProgress
 from dfs.testing.clusters.whole_cluster import WholeCluster, make_whole_cluster
-from dfs.testing.simulator.seeded import run_seeded
+from dfs.testing.simulator.seeded import run_scenario
 
 if TYPE_CHECKING:
     from dfs.testing.simulator.links import SimLink
@@ -104,7 +104,7 @@ def run_shape(seed: int, shape: LinkShape, *, mutant: str | None = None) -> list
     """Run one seed on given hardware, and return the violations."""
     scenario = _Scenario(seed, shape)
     with broken(mutant):
-        run_seeded(scenario.run, seed=seed)
+        run_scenario(scenario.run, seed=seed)
     return scenario.violations
 
 

@@ -38,7 +38,7 @@ from dfs.metadata.leader.locking.lock_service import LockService
 from dfs.metadata.leader.locking.lock_table import LeaderLockTable
 from dfs.metadata.leader.term import LeaderTerm
 from dfs.testing.clusters.whole_cluster import WholeCluster, make_whole_cluster
-from dfs.testing.simulator.seeded import run_seeded
+from dfs.testing.simulator.seeded import run_scenario
 
 NAME = "locks"
 SECONDS = 50.0  # virtual, with faults
@@ -336,7 +336,7 @@ def trace(seed: int, *, mutant: str | None = None) -> LockTrace:
     """Run one seed and return its trace."""
     history = LockTrace()
     with _broken(mutant):
-        run_seeded(_main, seed, history, seed=seed)
+        run_scenario(_main, seed, history, seed=seed)
     return history
 
 

@@ -36,7 +36,7 @@ from dfs.testing.client.mounts.oracle import MountOracle
 from dfs.testing.client.mounts.processes import MountPoint, ProgramGate, SimulatedMountProcess
 from dfs.testing.client.mounts.programs import WORKLOADS, read_everything
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
-from dfs.testing.simulator.seeded import run_seeded
+from dfs.testing.simulator.seeded import run_scenario
 
 __all__ = ["MUTANTS", "NAME", "run", "trace"]
 
@@ -73,7 +73,7 @@ def trace(seed: int, *, mutant: str | None = None) -> MountsTrace:
     random = Random(seed)
     found = MountsTrace(MountHistory(random.choice(CELL_SIZES)), choose_mechanisms(random))
     with only(found.mechanisms), broken(mutant):
-        run_seeded(_main, seed, random, found, seed=seed)
+        run_scenario(_main, seed, random, found, seed=seed)
     found.violations[:0] = MountOracle(found.history).violations()
     del found.violations[20:]
     results = Counter(call.result for call in found.history.calls)
@@ -85,7 +85,6 @@ def trace(seed: int, *, mutant: str | None = None) -> MountsTrace:
 async def _main(seed: int, random: Random, found: MountsTrace) -> None:
     delay = random.choice(((0.0005, 0.002), (0.001, 0.01)))
     async with make_whole_cluster(random, network_class=TrippingNetwork, delay=delay) as world:
-        world.permits_format_6 = seed % 3 == 1
         await world.create_volume(VOLUME)
         cancel_rate = random.choice((0.005, 0.03, 0.15))
         stage = MountsStage(world, found.history, found.mechanisms, found.events, cancel_rate)

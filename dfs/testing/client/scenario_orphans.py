@@ -27,7 +27,7 @@ from dfs.metadata.leader.clients import open_orphans
 from dfs.metadata.leader.clients.open_orphans import OpenOrphanReports, OrphanUsage
 from dfs.metadata.leader.leases import recall
 from dfs.testing.clusters.whole_cluster import WholeCluster, make_whole_cluster
-from dfs.testing.simulator.seeded import run_seeded
+from dfs.testing.simulator.seeded import run_scenario
 from dfs.volume import items
 
 NAME = "orphans"
@@ -60,7 +60,7 @@ def trace(seed: int, *, mutant: str | None = None) -> _Found:
     """Run one seed and return its trace."""
     found = _Found()
     with _hurried(), _broken(mutant):
-        run_seeded(_main, seed, found, seed=seed)
+        run_scenario(_main, seed, found, seed=seed)
     return found
 
 

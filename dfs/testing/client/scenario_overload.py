@@ -27,7 +27,7 @@ from dfs.errors import DfsError
 from dfs.rpc.latency import Latency
 from dfs.testing.clusters.whole_cluster import WholeCluster, make_whole_cluster
 from dfs.testing.simulator.network import Processor
-from dfs.testing.simulator.seeded import run_seeded
+from dfs.testing.simulator.seeded import run_scenario
 
 NAME = "overload"
 COST = 0.0004  # seconds of a message without overload, about what real daemons need
@@ -73,7 +73,7 @@ def trace(seed: int, load: OverloadShape, *, mutant: str | None = None) -> Overl
     """Run one seed and return its trace."""
     log = OverloadTrace()
     with _broken(mutant):
-        run_seeded(_main, seed, load, log, seed=seed)
+        run_scenario(_main, seed, load, log, seed=seed)
     return log
 
 

@@ -46,7 +46,7 @@ from dfs.metadata.leader.replica import VolumeReplica
 from dfs.testing.client.lease_audit import JournalAudit
 from dfs.testing.client.scenario_rivals import restart_leader
 from dfs.testing.clusters.whole_cluster import WholeCluster, make_whole_cluster
-from dfs.testing.simulator.seeded import run_seeded
+from dfs.testing.simulator.seeded import run_scenario
 from dfs.volume import entries
 from dfs.wire.methods import volume_rpc
 
@@ -259,6 +259,8 @@ class _Run:
             await fs.unlock(handle, spec)
             await trio.sleep(0.3)
         self.trace.subtree_lease = not fs.session.rights().writable
+        # On a link that has not proved to be fast, the writer would wait after a few changes.
+        fs.session.note_upload(1 << 20, 0.01)
         self.cut_off()
         lock_at = random.randrange(50)  # If the loop ends before this step, no lock is taken.
         for step in range(random.randint(5, 40)):
@@ -397,7 +399,7 @@ def trace(seed: int, *, mutant: str | None = None) -> ReintegrationTrace:
         mock.patch("dfs.metadata.leader.view.tail.TAIL_BYTES", 1000),
         mock.patch.object(replay, "GROUP", random.choice((1, 7, replay.GROUP))),
     ):
-        return run_seeded(_main, random, journals, seed=seed)
+        return run_scenario(_main, random, journals, seed=seed)
 
 
 async def _main(random: Random, journals: dict[bytes, dict[int, bytes]]) -> ReintegrationTrace:

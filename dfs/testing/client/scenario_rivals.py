@@ -38,7 +38,7 @@ from dfs.metadata.leader.locking import grant_record, lock_history
 from dfs.metadata.leader.locking.absences import ClientAbsences
 from dfs.metadata.leader.locking.history_keeper import LockHistoryKeeper
 from dfs.testing.clusters.whole_cluster import WholeCluster, make_whole_cluster
-from dfs.testing.simulator.seeded import run_seeded
+from dfs.testing.simulator.seeded import run_scenario
 from dfs.volume.entries import BARRIER
 from dfs.volume.grants import evictions
 
@@ -291,7 +291,7 @@ def run(seed: int, *, mutant: str | None = None) -> list[str]:
         mock.patch.object(repeated_locks, "MAX_REPEATS", EXACT_GRANTS // 2),
         mock.patch.object(lock_history.LockHistory, "is_awaiting", False),
     ):
-        return run_seeded(_main, seed, seed=seed)
+        return run_scenario(_main, seed, seed=seed)
 
 
 async def _main(seed: int) -> list[str]:

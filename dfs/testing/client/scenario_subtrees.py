@@ -43,7 +43,7 @@ from dfs.errors import DfsError, FsError
 from dfs.testing.client.lease_audit import JournalAudit, recorded_journals
 from dfs.testing.client.subtree_mutants import MUTANTS, broken
 from dfs.testing.clusters.whole_cluster import WholeCluster, make_whole_cluster
-from dfs.testing.simulator.seeded import run_seeded
+from dfs.testing.simulator.seeded import run_scenario
 from dfs.volume import entries, items
 from dfs.volume.view import Txn
 from dfs.wire.methods import volume_rpc
@@ -434,7 +434,7 @@ def run(seed: int, *, mutant: str | None = None) -> list[str]:
 def trace(seed: int, *, mutant: str | None = None) -> SubtreesTrace:
     found = SubtreesTrace()
     with broken(mutant), recorded_journals() as journals:
-        run_seeded(_main, seed, found, journals, seed=seed)
+        run_scenario(_main, seed, found, journals, seed=seed)
     return found
 
 

@@ -26,6 +26,7 @@ import trio.testing
 
 import dfs.client.session.commit.write_lease
 from dfs.base.ids import ROOT_INO
+from dfs.chunks import pages
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.chunks.store import PreparedChunk
 from dfs.client.filesystem import FileSystem
@@ -36,7 +37,8 @@ from dfs.testing.client.lease_mutants import HOLDERS, SEEDED, broken
 from dfs.testing.client.volume_history import Arena, Diary
 from dfs.testing.client.volume_workload import ARENA, VolumeWorkload, judge
 from dfs.testing.clusters.whole_cluster import WholeCluster, make_whole_cluster
-from dfs.testing.simulator.seeded import run_seeded
+from dfs.testing.simulator.seeded import run_scenario
+from dfs.testing.simulator.wrapping import wrapped
 from dfs.volume import effects, items
 
 if TYPE_CHECKING:
@@ -58,6 +60,7 @@ MUTANTS = {
     "no_barrier": "fsync does not wait until the chunks are durable",
     "fold_drops": "a checkpoint forgets one of its items",
     "wrong_nlink": "removing a directory does not lower its parent's link count",
+    "page_order": "a block of a paged chunk stores its first page last",
     **{name: HOLDERS[name] for name in SEEDED},
 }
 
@@ -99,8 +102,9 @@ def run(seed: int, *, mutant: str | None = None) -> list[str]:
 def trace(seed: int, *, mutant: str | None = None) -> _History:
     """Run one seed and return its trace."""
     history = _History()
-    with _small_checkpoints(), broken(mutant):
-        run_seeded(_main, seed, mutant, history, seed=seed)
+    wrappers = [(pages, "encode_block", _first_page_last)] if mutant == "page_order" else []
+    with _small_checkpoints(), broken(mutant), wrapped(wrappers):
+        run_scenario(_main, seed, mutant, history, seed=seed)
     return history
 
 
@@ -126,7 +130,6 @@ class _small_checkpoints:  # noqa: N801 - reads as a verb where it is used
 async def _main(seed: int, mutant: str | None, history: _History) -> None:
     random = Random(seed)
     async with make_whole_cluster(random) as world:
-        world.permits_format_6 = seed % 3 == 1
         _mutate(world, mutant)
         turns = seed % 2 == 0
         await world.create_volume(VOLUME)
@@ -488,6 +491,11 @@ def _mutate(world: WholeCluster, mutant: str | None) -> None:
         world.chunk_client = _NoBarrier
     elif mutant == "fold_drops":
         world.wrap_folder = _forgetful
+
+
+def _first_page_last(real: "Callable[..., Any]", number: int, plain: memoryview, *rest: Any) -> Any:
+    rotated = b"".join((plain[pages.PAGE :], plain[: pages.PAGE]))
+    return real(number, memoryview(rotated), *rest)
 
 
 def _forgetful(folder: "TreeBuilder") -> "TreeBuilder":

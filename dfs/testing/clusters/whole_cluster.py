@@ -29,6 +29,7 @@ from dfs.metadata.node import MetadataNode
 from dfs.rpc.blobs import BlobClient
 from dfs.testing.clusters.chunk_cluster import SimClock, cluster_map, inline
 from dfs.testing.clusters.fixed_map import FixedMapKeeper
+from dfs.testing.clusters.founding import wait_until_founded
 from dfs.testing.simulator.disk import SimDisk
 from dfs.testing.simulator.network import SimEndpoint, SimNetwork
 from dfs.testing.simulator.processes import SimProcesses
@@ -74,15 +75,7 @@ class WholeClusterMachine:
             if role == METADATA:
                 blobs = BlobClient(endpoint, world.get_map, world.clock)
                 folder = world.wrap_folder(inline_builder(blobs))
-                service = MetadataNode(
-                    env,
-                    self.number,
-                    world.get_map,
-                    builder=folder,
-                    ring=RING,
-                    format_permit=lambda _: world.permits_format_6,
-                )
-                service.serves_keyspaces = world.has_keyspaces
+                service = MetadataNode(env, self.number, world.get_map, builder=folder, ring=RING)
             else:
                 options = ChunkStoreOptions(
                     segment_size=SEGMENT_SIZE, reserve=0, hint_every=1 << 16
@@ -130,14 +123,12 @@ class WholeCluster:
     ) -> None:
         self.random = random
         self.network = network
-        self.permits_format_6: bool | None = None  # the `FormatPermit` of all volumes
         self.nursery = nursery
         self.clock = SimClock()
         self.map = own_map or whole_map(machines)
         self.chunk_node: type[ChunkNode] = ChunkNode
         self.chunk_client: Callable[..., ChunkClient] = ChunkClient
         self.wrap_folder: Callable[[TreeBuilder], TreeBuilder] = lambda folder: folder
-        self.has_keyspaces = False  # Their background work would change other schedules.
         self.damaged = 0  # number of the machine whose files were damaged, 0 = none
         self.machines = [WholeClusterMachine(self, i) for i in range(1, machines + 1)]
 
@@ -148,6 +139,7 @@ class WholeCluster:
         """Start all machines and give the cluster its system volume."""
         for machine in self.machines:
             await machine.start()
+        await wait_until_founded(self.network, self.map, self.nodes(METADATA))
         params = {"salt": b"system volume ..", "n": 3, "w": 2}
         replicas = tuple(sorted(self.map.volume_replicas(SYSTEM_VOLUME)))
         genesis = entries.encode(entries.GENESIS, 1, params, 1, replicas)
@@ -208,7 +200,6 @@ async def make_whole_cluster(
     machines: int = 3,
     schemes: Sequence[Scheme] = (),
     network_class: type[SimNetwork] = SimNetwork,
-    keyspaces: bool = False,
     **network_options: Any,
 ) -> AsyncIterator[WholeCluster]:
     """Start a cluster that runs until the block ends."""
@@ -219,11 +210,6 @@ async def make_whole_cluster(
         world = WholeCluster(random, network, nursery, machines)
         for scheme in schemes:
             world.map = world.map.with_scheme(scheme)
-        world.has_keyspaces = keyspaces
         await world.start()
-        if keyspaces:
-            await network.endpoint("operator").call(
-                world.map.address(METADATA, 1), "kv.upgrade", timeout=30
-            )
         yield world
         nursery.cancel_scope.cancel()

@@ -41,7 +41,7 @@ from dfs.metadata.gc.cycle import GcCycle, GcServer
 from dfs.metadata.gc.refcounts import CHUNK, Garbage, RefCounts
 from dfs.metadata.leader import core
 from dfs.testing.clusters.whole_cluster import WholeCluster, make_whole_cluster
-from dfs.testing.simulator.seeded import run_seeded
+from dfs.testing.simulator.seeded import run_scenario
 from dfs.volume.trees.node import decode
 from dfs.wire.methods.chunk_rpc import ChunkDeleteRequest
 
@@ -89,14 +89,13 @@ def trace(seed: int, *, mutant: str | None = None, scheme: Scheme | None = None)
     """Run one seed and return its trace."""
     history = CollectTrace()
     with _broken(mutant):
-        run_seeded(_main, seed, history, scheme, seed=seed)
+        run_scenario(_main, seed, history, scheme, seed=seed)
     return history
 
 
 async def _main(seed: int, history: CollectTrace, scheme: Scheme | None) -> None:
     random = Random(seed)
     async with make_whole_cluster(random, machines=4, schemes=[scheme] if scheme else []) as world:
-        world.permits_format_6 = seed % 3 == 1
         policy = random.choice(("none", "10s:1m 1m:10m"))
         await create_volume(
             world.connect("operator"), VOLUME, {"history": policy, "erasure": scheme}

@@ -33,7 +33,7 @@ from dfs.metadata.leader.checkpoints import checkpointer
 from dfs.metadata.leader.replica import VolumeReplica
 from dfs.metadata.node import MetadataNode
 from dfs.testing.clusters.whole_cluster import WholeCluster, make_whole_cluster
-from dfs.testing.simulator.seeded import run_seeded
+from dfs.testing.simulator.seeded import run_scenario
 from dfs.volume import entries
 from dfs.volume.items import DIR, Inode, inode_key
 from dfs.volume.view import Txn
@@ -77,7 +77,7 @@ def trace(seed: int, *, mutant: str | None = None) -> DeletionTrace:
     """Run one seed and return its trace."""
     history = DeletionTrace()
     with _broken(mutant):
-        run_seeded(_main, seed, history, seed=seed)
+        run_scenario(_main, seed, history, seed=seed)
     return history
 
 

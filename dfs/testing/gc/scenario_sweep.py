@@ -37,6 +37,7 @@ from dfs.client.session import router as selector
 from dfs.client.session.requests import checkpoints
 from dfs.client.session.requests.volume_deletion import mark_volume_deleted
 from dfs.client.snapshots import clone_volume, create_snapshot, delete_snapshot
+from dfs.cluster.formats import PAGED
 from dfs.cluster.map import CHUNK
 from dfs.daemon import gc_cycle, workers
 from dfs.daemon.arrivals import ArrivalLog
@@ -59,6 +60,7 @@ from dfs.testing.gc.fast_loop import Loop, Task, sleep
 from dfs.testing.gc.model_cluster import MAX_LATE_DELAY, SweepCluster, SweepServer, maps
 from dfs.testing.gc.model_leaders import SweepLeaders, SweepSnapshotSession
 from dfs.testing.gc.workload import SALT, SweepProgram, SweepWriter, payloads
+from dfs.testing.simulator.configuration import choose_configuration
 from dfs.wire.methods.chunk_rpc import ChunkDeleteRequest
 
 NAME = "sweep"
@@ -363,15 +365,14 @@ def run(seed: int, *, mutant: str | None = None) -> list[str]:
 def play(seed: int, *, mutant: str | None = None) -> SweepWorld:
     """Run one seed and return the final world.
 
-    Odd seeds use the `_PATIENT` clients, and every fifth seed uses `_SHORT` cycles. Two of three
-    seeds store tree nodes as patches.
+    Odd seeds use the `_PATIENT` clients, and every fifth seed uses `_SHORT` cycles.
     """
     changes = [
         (agreed_time, "read_time", _own_time),
         *_broken(mutant),
         *(_PATIENT if seed % 2 else ()),
         *(_SHORT if seed % 5 == 3 else ()),
-        *(_PATCHED if seed % 3 else ()),
+        *(_PATCHED if choose_configuration(seed).format >= PAGED else ()),
     ]
     with _replaced(changes), fast_loop.replacing(_WAIT):
         world = SweepWorld(seed)

@@ -31,7 +31,7 @@ from dfs.geo import control, fetch, mirror, worker
 from dfs.geo.fetch import TreeFetcher
 from dfs.geo.mirror import MirrorRole
 from dfs.testing.geo.site_cluster import VOLUME, SimulatedSite, make_sites
-from dfs.testing.simulator.seeded import run_seeded
+from dfs.testing.simulator.seeded import run_scenario
 from dfs.testing.simulator.wrapping import Wrapper, wrapped
 from dfs.wire.geo_report import MIRROR, SITE
 
@@ -96,15 +96,13 @@ def trace(seed: int, *, mutant: str | None = None) -> SitesTrace:
         mock.patch.object(fetch, "BATCH_ITEMS", random.choice([3, 1000])),
         mock.patch.object(mirror, "MAX_COMMIT", random.choice([1000, 1 << 20])),
     ):
-        run_seeded(_main, seed, random, found, seed=seed)
+        run_scenario(_main, seed, random, found, seed=seed)
     return found
 
 
 async def _main(seed: int, random: Random, found: SitesTrace) -> None:
     async with make_sites(random, {"a": random.choice([1, 3]), "b": 1, "c": 1, "m": 1}) as clusters:
         a, b, c, copy = clusters
-        for cluster in clusters:
-            cluster.world.permits_format_6 = seed % 3 == 1
         await a.add(b, SITE)
         await a.operate(control.set_policy, [f"{LOG}=union"])
         await b.add(c, SITE)

@@ -14,12 +14,14 @@ from collections.abc import Callable
 from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any, cast
+from unittest import mock
 
 import trio
 
 from dfs.base.codec import unpack
 from dfs.env import Env, Reply, RequestContext
 from dfs.errors import DfsError, NotFound, StoreFailed, leaves
+from dfs.metadata.journal import outbox
 from dfs.metadata.journal.host import JournalHandle, JournalHost
 from dfs.metadata.journal.messages import Message
 from dfs.metadata.journal.records import config_of
@@ -32,7 +34,8 @@ from dfs.testing.simulator.disk import SimDisk
 from dfs.testing.simulator.host import ended_by_disk
 from dfs.testing.simulator.network import SimEndpoint, SimNetwork
 from dfs.testing.simulator.processes import SimProcesses
-from dfs.testing.simulator.seeded import run_seeded
+from dfs.testing.simulator.seeded import run_scenario
+from dfs.testing.simulator.wrapping import Wrapper, wrapped
 from dfs.volume import entries
 
 if TYPE_CHECKING:
@@ -42,6 +45,7 @@ NAME = "journal"
 MUTANTS = {
     **CORE_MUTANTS,
     "nosync": "the log reports records as durable without a sync",
+    "lost-receipt": "the outbox waits for ever for the receipt of a long message that was lost",
     unsynced_start_mutant.NAME: unsynced_start_mutant.ABOUT,
 }
 NODES = 5
@@ -49,6 +53,8 @@ CLIENTS = 4
 SECONDS = 12.0  # virtual, with faults
 SETTLE = 60.0  # virtual, without
 VOLUMES = (b"first volume ...", b"second volume ..")
+# Entries have a few bytes here. With these limits, all, some or none of their messages are long.
+LONG_MESSAGES = (1, 8, outbox.LONG)
 
 
 class _Here:
@@ -483,12 +489,27 @@ class JournalWorld:
             self.fail("replicas at one seq have different chains")
 
 
+def _only_receipts(real: Callable[..., None], box: object, to: object, receipt: object) -> None:
+    if not isinstance(receipt, DfsError):
+        real(box, to, receipt)
+
+
+_LOST_RECEIPT: list[Wrapper] = [
+    (outbox.JournalOutbox, "_answered", _only_receipts),
+    (outbox._LongMessage, "is_moving", lambda *_: True),
+]
+
+
 def play(seed: int, *, mutant: str | None = None) -> JournalWorld:
     """Run the schedule with whole hosts."""
     world = JournalWorld(seed, mutant)
-    with unsynced_start_mutant.trusting_cache(mutant):
+    with (
+        unsynced_start_mutant.trusting_cache(mutant),
+        wrapped(_LOST_RECEIPT if mutant == "lost-receipt" else ()),
+        mock.patch.object(outbox, "LONG", LONG_MESSAGES[seed % len(LONG_MESSAGES)]),
+    ):
         try:
-            run_seeded(world.main, seed=seed)
+            run_scenario(world.main, seed=seed)
         except* (
             StoreFailed
         ) as failures:  # `JournalWorld.start` has already retried on a healed disk

@@ -24,6 +24,7 @@ from random import Random
 from typing import Any
 
 from dfs.cluster.changes.joint_quorum import missing_for_phase_2, missing_for_stable
+from dfs.cluster.formats import RECEIPTS
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import DfsError, NotHome, Unreachable
 from dfs.metadata.digests import bucket_of
@@ -42,6 +43,7 @@ from dfs.testing.kv.network import LIMIT, KvSimNetwork, NetworkConditions, Sched
 from dfs.testing.kv.node import KvSimNode, KvSimProcess
 from dfs.testing.kv.oracle import KvOracle, KvViolation, RecordedWrite
 from dfs.testing.kv.protocols import KvProcess
+from dfs.testing.simulator.configuration import choose_configuration
 
 FORMATS = (versions.FORMAT, versions.FORMAT_RECEIPTS)
 SPLITS = (0, 0, 1, 0, 0, 2, 0, 1, 0, 0)  # long partitions, by the last digit of the seed
@@ -71,7 +73,8 @@ class KvSimulation:
         self.random = random = Random(seed)
         self.seed = seed
         self.mutant = mutant
-        self.receipts = mutant is None and seed % 2 == 1  # The mutants know only format 1.
+        # The mutants know only format 1.
+        self.receipts = mutant is None and choose_configuration(seed).format >= RECEIPTS
         self.classes = Classes(mutant)
         self.partitions = PARTITIONS
         self.theme = theme = FaultProfile.random(random)

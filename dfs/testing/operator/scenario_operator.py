@@ -25,6 +25,7 @@ import subprocess
 import sys
 
 from dfs.testing.operator.mutants import REVERTED_FIXES
+from dfs.testing.simulator.configuration import choose_configuration
 
 NAME = "operator"
 MUTANTS = {name: about for name, (about, _) in REVERTED_FIXES.items()}
@@ -32,6 +33,7 @@ MUTANTS = {name: about for name, (about, _) in REVERTED_FIXES.items()}
 
 def run(seed: int, *, mutant: str | None = None) -> list[str]:
     """Play a seed in a new interpreter, which can have fewer partitions."""
+    choose_configuration(seed)  # The choice of the other process reaches no listener of this one.
     command = [sys.executable, "-m", "dfs.testing.operator", str(seed), mutant or ""]
     done = subprocess.run(  # noqa: S603 - this interpreter
         command,

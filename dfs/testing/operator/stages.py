@@ -23,6 +23,7 @@ from dfs.testing.operator.mutants import REVERTED_FIXES
 from dfs.testing.operator.protection import SLOW_TROUBLES, Archive, SlowTroubles
 from dfs.testing.operator.troubles import TROUBLES, TroubleMaker
 from dfs.testing.operator.user_data import SIZES, FileName, UserData
+from dfs.testing.simulator.configuration import choose_configuration
 from dfs.testing.simulator.network import SimNetwork
 from dfs.testing.simulator.seeded import run_judged
 from dfs.testing.simulator.wrapping import wrapped
@@ -192,7 +193,7 @@ class OperatorRun:
 async def _play(seed: int, directory: Path) -> None:
     random = Random(f"operator {seed}")
     layout = random.choice(LAYOUTS)
-    log.info("%s", layout)
+    log.info("%s, %s", layout, choose_configuration(seed))
     async with SimNetwork(Random(seed), SimClock()) as network, trio.open_nursery() as nursery:
         room = MachineRoom(layout, network, nursery, directory)
         with room.controlling_repair_rate():

@@ -120,6 +120,7 @@ LIMITS = {
     "metadata.gc.cycle:PAGE": (2, 16),
     "metadata.gc.orphans:MAX_ORPHANS": (2, 16),
     "metadata.journal.learner:FILL_BYTES": (256, 8 * KIB),
+    "metadata.journal.outbox:LONG": (64, 4 * KIB),
     "metadata.leader.checkpoints.checkpoint:PUT_BYTES": (KIB, 32 * KIB),
     "metadata.leader.core:BATCH_BYTES": (256, 8 * KIB),
     "metadata.leader.commit.replay:PIECE": (256, 8 * KIB),

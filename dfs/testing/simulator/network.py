@@ -162,6 +162,9 @@ class SimNetwork:
         self._endpoints[name] = made = SimEndpoint(self, name, clock or self.clock)
         return made
 
+    def is_served(self, address: str) -> bool:
+        return address in self._listeners
+
     def add_link(self, rate: float, names: Iterable[str]) -> SimLink:
         """Put endpoints, which need not exist yet, behind one cable of `rate` bytes per second."""
         link = SimLink(self.traffic, rate, names)
@@ -350,6 +353,7 @@ class SimEndpoint:
     """One node's end of a `SimNetwork`; implements `dfs.env.Endpoint`."""
 
     turns = False  # whether `later` defers its callback
+    has_remote_peers = True  # see `configuration.py`
 
     def __init__(self, network: SimNetwork, name: str, clock: Clock) -> None:
         self.network = network
@@ -364,6 +368,7 @@ class SimEndpoint:
         self._suspects_drop = False
         self._serial = 0
         self._services: dict[str, tuple[dict[str, Handler], trio.Nursery]] = {}
+        slow_requests_of(self).are_possible = self.has_remote_peers
 
     def close(self) -> None:
         """Crash: lose the messages in flight, cancel the handlers and fail the pending calls."""

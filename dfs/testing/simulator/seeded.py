@@ -7,7 +7,9 @@ from typing import Any, TypeVar
 import trio
 import trio.testing
 
+from dfs.cluster.formats import PLAIN
 from dfs.errors import leaves
+from dfs.testing.simulator.configuration import choose_configuration, configured
 
 T = TypeVar("T")
 
@@ -22,15 +24,28 @@ def run_seeded(fn: Callable[..., Awaitable[T]], *args: Any, seed: int) -> T:
     return trio.run(fn, *args, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
+def run_scenario(
+    fn: Callable[..., Awaitable[T]], *args: Any, seed: int, oldest_format: int = PLAIN
+) -> T:
+    """Like `run_seeded`, in the configuration that `choose_configuration` gives to the seed."""
+    with configured(choose_configuration(seed, oldest_format)):
+        return run_seeded(fn, *args, seed=seed)
+
+
 def run_judged(
-    fn: Callable[[], Awaitable[Any]], *, seed: int, name: str, wanted: tuple[type[Exception], ...]
+    fn: Callable[[], Awaitable[Any]],
+    *,
+    seed: int,
+    name: str,
+    wanted: tuple[type[Exception], ...],
+    oldest_format: int = PLAIN,
 ) -> list[str]:
-    """Run a schedule, and return its first exception of a `wanted` type as a violation.
+    """Call `run_scenario`, and return its first exception of a `wanted` type as a violation.
 
     If there is none, the exception is a bug in the scenario and is raised again.
     """
     try:
-        run_seeded(fn, seed=seed)
+        run_scenario(fn, seed=seed, oldest_format=oldest_format)
     except BaseException as e:
         found = next((x for x in leaves(e) if isinstance(x, wanted)), None)
         if found is None:

@@ -15,14 +15,12 @@ import trio
 
 from dfs.client.keys.store import open_store
 from dfs.client.paths import write_path
-from dfs.client.registry import create_volume
 from dfs.metadata.intents.ring import RING_SIZE
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.testing.clusters import whole_cluster
 from dfs.testing.clusters.chunk_cluster import SimClock
 from dfs.testing.simulator.network import SimNetwork
 from dfs.testing.simulator.seeded import run_seeded
-from dfs.volume.entries import FORMAT_6
 from tests.support.costs.counting import Costs
 from tests.support.costs.model_kernel import model_mount
 
@@ -156,8 +154,7 @@ async def random_read(scene, **options):
 
 async def page_read(scene):
     """The same on an exclusive mount, which writes paged chunks."""
-    await create_volume(scene.world.connect("creator"), "paged", {FORMAT_6: True})
-    await random_read(scene, volume="paged", mode="rwx")
+    await random_read(scene, mode="rwx")
 
 
 async def create(scene, mounts=1):
@@ -221,7 +218,6 @@ async def _measure_in_cluster(operation, seed):
     cluster = whole_cluster.make_whole_cluster(
         Random(seed),
         network_class=CountingNetwork,
-        keyspaces=operation is kv_put,
         delay=(DELAY, DELAY),
     )
     async with cluster as world, contextlib.AsyncExitStack() as stack:

@@ -106,7 +106,7 @@ async def running(*types, **cluster):
     lines = []
     audit = SimpleNamespace(lines=lines, write=lambda who, _, what: lines.append((who, what)))
     async with (
-        make_whole_cluster(Random(1), keyspaces=True, **cluster) as world,
+        make_whole_cluster(Random(1), **cluster) as world,
         open_store(world.connect("gateway"), timeout=5) as store,
         trio.open_nursery() as nursery,
     ):

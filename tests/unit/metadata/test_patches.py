@@ -9,6 +9,7 @@ import trio
 from dfs.base.clock import SystemClock
 from dfs.base.codec import pack, unpack
 from dfs.base.hashing import digest
+from dfs.cluster.formats import ORDERED
 from dfs.env import Env
 from dfs.metadata.blobs import BlobService
 from dfs.metadata.patches.batch import BlobRowBatch
@@ -77,7 +78,8 @@ async def test_scattered_pages_cost_a_fraction_of_their_leaves_for_good(mib, fil
     assert store.statistics()["user_bytes"] < most * whole
 
 
-async def test_nothing_is_patched_before_the_upgrade_is_complete():
+async def test_nothing_is_patched_before_the_upgrade_is_complete(simulate):
+    simulate(format=ORDERED)
     old, new = versions(2)
     async with trio.open_nursery() as nursery:
         network = SimNetwork(Random(1), SystemClock())

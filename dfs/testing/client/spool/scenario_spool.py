@@ -27,7 +27,7 @@ from dfs.testing.client.spool.spool_history import SpoolHistory
 from dfs.testing.client.spool.spool_programs import READERS, Spool, SpoolPrograms, choose_programs
 from dfs.testing.clusters.whole_cluster import WholeCluster, make_whole_cluster
 from dfs.testing.kv.calls.pausing_network import PausingNetwork
-from dfs.testing.simulator.seeded import run_seeded
+from dfs.testing.simulator.seeded import run_scenario
 from dfs.volume import entries
 from dfs.wire.methods import volume_rpc
 
@@ -134,7 +134,7 @@ def run(seed: int, *, mutant: str | None = None) -> list[str]:
 def trace(seed: int, *, mutant: str | None = None) -> SpoolTrace:
     found = SpoolTrace()
     with broken(mutant), recorded_journals() as journals:
-        run_seeded(_main, seed, found, journals, seed=seed)
+        run_scenario(_main, seed, found, journals, seed=seed)
     del found.violations[10:]
     return found
 

@@ -10,7 +10,6 @@ from dfs.client.connect import Cluster
 from dfs.client.keys.store import KeyStore
 from dfs.cluster.map import ClusterMap
 from dfs.env import Env
-from dfs.metadata.node import MetadataNode
 from dfs.rpc.blobs import BlobClient
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.testing.clusters.changing_cluster import MapCluster, MapClusterHost
@@ -30,16 +29,8 @@ class OffsetClock(SimClock):
         return super().time_ns() + int(self.offset * 1e9)
 
 
-class _KeyspaceNode(MetadataNode):
-    def __init__(self, *args: Any, **options: Any) -> None:
-        super().__init__(*args, **options)
-        self.serves_keyspaces = True
-
-
 class KeyspaceHost(MapClusterHost):
     """A machine whose clock outlasts its crashes."""
-
-    node_class: type[MetadataNode] = _KeyspaceNode
 
     def __init__(self, cluster: MapCluster, *args: Any) -> None:
         super().__init__(cluster, *args)

@@ -17,13 +17,14 @@ import trio
 
 from dfs.client.connect import Cluster
 from dfs.client.kv import BLIND, KV, partition_of_key
+from dfs.cluster.formats import RECEIPTS
 from dfs.cluster.map import METADATA
 from dfs.errors import DfsError, InvalidArgument
 from dfs.metadata.kv.coordinator import MEMORY_AGE
 from dfs.metadata.kv.versions import MAX_SIBLINGS
 from dfs.rpc.blobs import BlobClient
 from dfs.testing.clusters.chunk_cluster import SimClock
-from dfs.testing.clusters.metadata_cluster import MetadataCluster, RawVolumeClient
+from dfs.testing.clusters.metadata_cluster import MetadataCluster
 from dfs.testing.kv.calls.call_mutants import BROKEN
 from dfs.testing.kv.calls.call_oracle import KeyCallOracle, SeenValues
 from dfs.testing.kv.calls.pausing_network import PausingNetwork
@@ -190,7 +191,6 @@ async def _play(seed: int) -> None:
         )
         cluster.clock = clock
         await cluster.start()
-        await RawVolumeClient(cluster, "operator").call(1, "kv.upgrade")
         network.drop = random.choice((0.0, 0.0, 0.03))
         await _Run(random, network, cluster).play()
         nursery.cancel_scope.cancel()
@@ -198,4 +198,10 @@ async def _play(seed: int) -> None:
 
 def run(seed: int, *, mutant: str | None = None) -> list[str]:
     with wrapped([BROKEN[mutant][1]] if mutant else []):
-        return run_judged(partial(_play, seed), seed=seed, name=NAME, wanted=(KvViolation,))
+        return run_judged(
+            partial(_play, seed),
+            seed=seed,
+            name=NAME,
+            wanted=(KvViolation,),
+            oldest_format=RECEIPTS,
+        )

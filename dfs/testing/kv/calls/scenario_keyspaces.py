@@ -42,6 +42,7 @@ import trio
 
 from dfs.base.ids import USER_SPACE
 from dfs.client.kv import BLIND, Entry, partition_of_key
+from dfs.cluster.formats import ORDERED
 from dfs.cluster.keyspaces import (
     ACTIVE,
     ADD,
@@ -322,7 +323,6 @@ class _Run:
     async def play(self) -> None:
         random = self.random
         hosts = self.cluster.hosts
-        await _until("T6", "the format is new", partial(self.ask, hosts[0], "kv.upgrade"))
         # `create_keyspace` would scan all partitions twice for each of these.
         catalog = KeyspaceCatalog([*self.keyspaces.values(), LIMITED]).encode()
         for host in hosts:
@@ -432,7 +432,6 @@ class _Run:
                     raise KvViolation(f"T7: {host.name} regards {key!r} as a plain key")
                 break
             await trio.sleep(0.002)
-        await _until("T6", "the format is new", partial(self.ask, host, "kv.upgrade"))
         await _until("T6", "the change ends", partial(self.has_epoch, new.epoch, stable=True))
         for gone in leaving:
             if (machine := cluster.machines.pop(gone)).up:
@@ -557,4 +556,6 @@ async def _play(seed: int) -> None:
 
 def run(seed: int, *, mutant: str | None = None) -> list[str]:
     with wrapped([BROKEN[mutant][1]] if mutant else []):
-        return run_judged(partial(_play, seed), seed=seed, name=NAME, wanted=(KvViolation,))
+        return run_judged(
+            partial(_play, seed), seed=seed, name=NAME, wanted=(KvViolation,), oldest_format=ORDERED
+        )

@@ -27,6 +27,7 @@ from dfs.base.ids import CLUSTER_SPACE
 from dfs.client.keys.store import KeyStore
 from dfs.client.kv import BLIND, Entry, Options
 from dfs.cluster.changes.mark_out import RULES
+from dfs.cluster.formats import ORDERED
 from dfs.cluster.keyspaces import COUNTER, LWW, SET
 from dfs.cluster.map import METADATA
 from dfs.cluster.settings import KEY, ClusterSettings
@@ -139,7 +140,6 @@ class _Run:
     async def prepare(self) -> None:
         first = self.cluster.hosts[0]
         client = self.clients[LARGE]
-        await _until("P1", partial(self.ask, first, "kv.upgrade"))
         settings = ClusterSettings(OUT_AFTER).encode()
         await self.ask(first, "kv.put", CLUSTER_SPACE, KEY, settings, None, {})
         for prefix, kind in KINDS.items():
@@ -307,4 +307,6 @@ async def _play(seed: int) -> None:
 
 def run(seed: int, *, mutant: str | None = None) -> list[str]:
     with wrapped([BROKEN[mutant][1]] if mutant else []):
-        return run_judged(partial(_play, seed), seed=seed, name=NAME, wanted=(KvViolation,))
+        return run_judged(
+            partial(_play, seed), seed=seed, name=NAME, wanted=(KvViolation,), oldest_format=ORDERED
+        )

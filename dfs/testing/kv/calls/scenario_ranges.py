@@ -22,6 +22,7 @@ import trio
 
 from dfs.client.keys.store import KeyStore
 from dfs.client.kv import Entry, partition_of_key
+from dfs.cluster.formats import ORDERED
 from dfs.cluster.keyspaces import (
     ACTIVE,
     COUNTER,
@@ -136,7 +137,6 @@ class _RangeRun:
 
     async def play(self) -> None:
         keyspace = Keyspace(b"ordered!", ACTIVE, b"q/", self.kind, separator=b"/")
-        await self.ask(self.cluster.hosts[0], "kv.upgrade")
         for host in self.cluster.hosts:  # `create_keyspace` would scan all partitions twice.
             await self.ask(host, "kv.define", KeyspaceCatalog([keyspace]).encode(), b"")
         await trio.sleep(3)
@@ -301,4 +301,6 @@ async def _play(seed: int) -> None:
 
 def run(seed: int, *, mutant: str | None = None) -> list[str]:
     with wrapped([_BROKEN[mutant][1]] if mutant else []):
-        return run_judged(partial(_play, seed), seed=seed, name=NAME, wanted=(KvViolation,))
+        return run_judged(
+            partial(_play, seed), seed=seed, name=NAME, wanted=(KvViolation,), oldest_format=ORDERED
+        )

@@ -125,8 +125,8 @@ class Operator:
 
 
 @contextlib.asynccontextmanager
-async def cluster(target, seed, *names, keyspaces=False):
-    made = make_whole_cluster(Random(seed), keyspaces=keyspaces)
+async def cluster(target, seed, *names):
+    made = make_whole_cluster(Random(seed))
     async with made as world, registry(world) as volumes:
         for name in names:
             await volumes.create(name)

@@ -85,7 +85,7 @@ async def definitions(keys):
 
 @full
 async def test_keyspaces_are_restored_with_their_types_expiries_and_quotas(target):
-    async with cluster(target, 1, keyspaces=True) as old, open_store(old.volumes.cluster) as keys:
+    async with cluster(target, 1) as old, open_store(old.volumes.cluster) as keys:
         await old.add_policy()
         for kind in TYPES:
             separator = b":" if kind == "set" else b""
@@ -102,7 +102,7 @@ async def test_keyspaces_are_restored_with_their_types_expiries_and_quotas(targe
         assert (await old.back_up()).result == "cluster"
         defined = await definitions(keys)
     await trio.sleep(60)
-    async with cluster(target, 2, keyspaces=True) as new, open_store(new.volumes.cluster) as keys:
+    async with cluster(target, 2) as new, open_store(new.volumes.cluster) as keys:
         await keys.put(b"set/plain", b"is in the way")
         assert "keyspace set/" in (await new.restore()).errors[0]
         await keys.delete(b"set/plain")
@@ -480,7 +480,7 @@ async def test_an_encrypted_keyspace_hides_its_values_and_is_restored_without_it
     key.write_text("correct horse battery staple 1234567890")
     key.chmod(0o600)
     monkeypatch.setenv("DFS_KEY_FILE", str(key))
-    async with cluster(target, 1, keyspaces=True) as old, open_store(old.volumes.cluster) as keys:
+    async with cluster(target, 1) as old, open_store(old.volumes.cluster) as keys:
         await old.add_policy()
         await old.volumes.create("vault", {"encrypt": True})
         await keys.create_keyspace(b"pins/", "strict", volume="vault")
@@ -490,7 +490,7 @@ async def test_an_encrypted_keyspace_hides_its_values_and_is_restored_without_it
             assert (await volume.fs.session.read(partial(record_of, ino=ino))).checksum == b""
         await old.back_up()
     monkeypatch.delenv("DFS_KEY_FILE")
-    async with cluster(target, 2, keyspaces=True) as new, open_store(new.volumes.cluster) as keys:
+    async with cluster(target, 2) as new, open_store(new.volumes.cluster) as keys:
         assert not (await new.restore()).errors
         monkeypatch.setenv("DFS_KEY_FILE", str(key))
         assert (await keys.get(b"pins/a")).value == b"4711"
@@ -501,11 +501,11 @@ async def test_a_restored_keyspace_owns_its_restored_volume_and_no_other(target,
     async def die(*_):
         raise DiskFull("the attempt ends here")
 
-    async with cluster(target, 1, keyspaces=True) as old, open_store(old.volumes.cluster) as keys:
+    async with cluster(target, 1) as old, open_store(old.volumes.cluster) as keys:
         await old.add_policy()
         name = (await keys.create_keyspace(b"names/", "strict")).volume
         await old.back_up()
-    async with cluster(target, 2, keyspaces=True) as new, open_store(new.volumes.cluster) as keys:
+    async with cluster(target, 2) as new, open_store(new.volumes.cluster) as keys:
         await new.volumes.create(name)
         assert (await new.restore()).errors
         assert not await keys.find_keyspaces()

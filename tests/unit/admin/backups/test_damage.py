@@ -26,6 +26,7 @@ from dfs.base.ids import ROOT_INO
 from dfs.client.backup.format import StreamHead, StreamWriter
 from dfs.client.backup.scanning import frames_in
 from dfs.client.backup.stores import DirectoryStore
+from dfs.cluster.formats import NEWEST, ORDERED
 from dfs.errors import Corrupt, FsError
 from dfs.testing.simulator.object_store import MemoryStore
 from dfs.volume import items
@@ -240,10 +241,11 @@ async def test_a_backup_saves_all_readable_files_and_never_expires_the_last_comp
 @full
 @pytest.mark.parametrize("encrypted", [False, True])
 @pytest.mark.parametrize("how", ["damaged", "deleted"])
-async def test_a_lost_catalog_costs_no_backup_and_is_replaced(keys, encrypted, how):
+async def test_a_lost_catalog_costs_no_backup_and_is_replaced(keys, encrypted, how, simulate):
+    is_upgraded = how == "deleted"
+    simulate(format=NEWEST if is_upgraded else ORDERED)
     identities, recipients = keys
     async with make_site(keep=2, full_every=2, recipients=recipients * encrypted) as site:
-        site.world.permits_format_6 = is_upgraded = how == "deleted"
         for number in range(3):
             await write(site, files := {"/file": b"version %d" % number})
             await run(site)

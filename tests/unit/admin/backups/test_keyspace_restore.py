@@ -73,7 +73,7 @@ class KeyspaceSite:
 
 @contextlib.asynccontextmanager
 async def running(target):
-    async with cluster(target, 1, keyspaces=True) as site, open_store(site.volumes.cluster) as keys:
+    async with cluster(target, 1) as site, open_store(site.volumes.cluster) as keys:
         await site.add_policy()
         yield KeyspaceSite(site, keys)
 
@@ -143,7 +143,7 @@ async def test_a_restored_cluster_gets_no_keys_of_a_keyspace_that_is_dropped_mea
             await site.keys.put(prefix + b"k", b"v")
         await site.operator.back_up()
     async with (
-        cluster(target, 2, keyspaces=True) as new,
+        cluster(target, 2) as new,
         open_store(new.volumes.cluster) as keys,
         open_store(new.world.connect("other")) as other,
     ):
@@ -166,7 +166,7 @@ async def test_each_repeat_of_the_restore_of_a_damaged_strict_keyspace_fails(tar
     name = max(objects, key=lambda name: len(objects[name]))
     objects[name] = objects[name][:400_000] + bytes(100) + objects[name][400_100:]
     # The first cluster still has the chunks, and would repair the backup.
-    async with cluster(target, 2, keyspaces=True) as new, open_store(new.volumes.cluster) as keys:
+    async with cluster(target, 2) as new, open_store(new.volumes.cluster) as keys:
         site = KeyspaceSite(new, keys)
         assert await site.is_killed(b"a/", b"a/", lambda method, *_: method == "kv.define")
         for _ in range(2):

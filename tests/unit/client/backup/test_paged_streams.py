@@ -38,7 +38,6 @@ def versions_of(sink):
 @pytest.mark.full
 async def test_the_version_rises_with_the_first_paged_chunk(monkeypatch):
     async with make_whole_cluster(Random(1)) as world:
-        world.permits_format_6 = True
         async with registry(world) as volumes:
             await volumes.create("v")
         for name, writes in ("plain", 1), ("paged", 2), ("later", 2):

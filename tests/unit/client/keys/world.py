@@ -15,7 +15,7 @@ from dfs.testing.clusters.whole_cluster import make_whole_cluster
 async def running(*types, machines=3, **settings):
     """Yield the cluster and a client. Each type gets a keyspace with its name, such as `set/`."""
     async with (
-        make_whole_cluster(Random(1), machines=machines, keyspaces=True) as world,
+        make_whole_cluster(Random(1), machines=machines) as world,
         open_store(world.connect("client")) as keys,
     ):
         for kind in types:

@@ -112,6 +112,7 @@ async def test_a_node_that_was_down_forgets_the_volume_on_its_return(alone):
 async def test_a_deletion_with_an_unknown_outcome_is_decided_after_a_power_cut():
     async with make_whole_cluster(Random(1)) as world:
         await make(world, "v")
+        world.machines[2].crash()  # A replica that does not vote would store the entry as chosen.
         await delete(world, "v")
         for machine in world.machines:
             machine.crash()

@@ -372,6 +372,7 @@ async def test_a_delayed_batch_stays_within_the_size_limit_of_the_leader():
 
     async with stage() as s:
         assert await s.sync()
+        s.session.note_upload(1 << 30, 0.01)  # The link is so fast that it limits no batch.
         for first in range(1000, 1000 + MAX_EFFECTS // 2 + 100, 100):
             assert s.session.transact_nowait(partial(remove, first))
         await s.session.commit_pending()

@@ -61,5 +61,11 @@ async def opened(cluster, name="c", mode="rw"):
     return await Session(cluster, name).open(mode)
 
 
+async def settle_format(cluster):
+    """Let the leader write the FORMAT entry that follows the open of a volume's first writer."""
+    creator = await opened(cluster, "creator")
+    await creator.close()
+
+
 def replicas_of(cluster):
     return cluster.map().volume_replicas(VOLUME)

@@ -13,6 +13,7 @@ from tests.support.protocol import vol
 from tests.support.protocol.changes import put, txn
 from tests.support.protocol.vol import VOLUME
 from tests.unit.metadata.leader.lease_client import Client, cluster, replicas_of
+from tests.unit.metadata.leader.routed_cluster import settle_format
 
 
 async def ended(c, at):
@@ -81,6 +82,7 @@ async def test_replies_are_unchanged_after_the_journal_is_forgotten():
 
 async def test_pending_requests_are_answered_when_the_journal_is_forgotten():
     async with cluster() as c:
+        await settle_format(c)
         a = await Client(c, "a").open()
         answers = []
 

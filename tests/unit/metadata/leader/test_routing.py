@@ -49,12 +49,13 @@ from tests.support.protocol.vol import (
     no_lease,
     recalled_from,
 )
-from tests.unit.metadata.leader.routed_cluster import cluster, opened, replicas_of
+from tests.unit.metadata.leader.routed_cluster import cluster, opened, replicas_of, settle_format
 
 
 @pytest.mark.full
 async def test_open_commit_watch_close():
     async with cluster() as c:
+        await settle_format(c)
         client = ScriptClient(c, "c")
         leader = replicas_of(c)[0]
 

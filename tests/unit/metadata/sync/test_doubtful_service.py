@@ -12,7 +12,7 @@ KEY = b"access-key/removed"
 
 
 async def test_a_record_of_the_cluster_is_neither_shown_nor_restored():
-    async with make_whole_cluster(Random(1), keyspaces=True) as world:
+    async with make_whole_cluster(Random(1)) as world:
         cluster, spaces = world.connect("operator"), (USER_SPACE, CLUSTER_SPACE)
 
         async def ask(method, *args):

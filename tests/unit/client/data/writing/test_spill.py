@@ -58,6 +58,7 @@ async def writing(seed=1):
             for _ in range(10):
                 await logs[5].sync(b"until there are witnesses")
                 await trio.sleep(0.1)
+            fs.session.note_upload(1 << 20, 0.01)  # The first batches on a link are too small.
             yield world, fs, logs
             world.network.heal()
         async with world.filesystem(world.connect("reader"), "v", mode="ro") as fs:

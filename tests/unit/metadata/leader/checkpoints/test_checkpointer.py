@@ -28,11 +28,11 @@ async def test_a_checkpoint_covers_entries_and_a_new_leader_starts_from_it(monke
     monkeypatch.setattr(checkpointer, "CHECKPOINT_BYTES", 6000)
     async with cluster() as c:
         a = await opened(c)
-        expected = {}
+        written = []
         for i in range(40):
             batch = [put(10 + 30 * i + j, j) for j in range(30)]
-            expected.update((key, value) for _, key, value in batch)
             a.seq, _ = await a.commit(txn(*batch))
+            written += [(a.seq, key, value) for _, key, value in batch]
             await trio.sleep(0.2)
         await trio.sleep(5)
         checkpoints = await journal_checkpoints(c)
@@ -45,6 +45,7 @@ async def test_a_checkpoint_covers_entries_and_a_new_leader_starts_from_it(monke
         assert covered == checkpoints[-1].covered
         assert params["salt"] == SALT
         assert [n for n, _ in tail] == list(range(covered + 1, seq + 1))
+        expected = {key: value for at, key, value in written if at <= covered}
         wanted, _ = tree.build(sorted(expected.items()), SALT)
         assert root == wanted
         # A read from before the checkpoint conflicts, at this leader and the next.

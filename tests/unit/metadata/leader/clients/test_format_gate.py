@@ -10,17 +10,20 @@ from dfs.client.registry import create_volume
 from dfs.client.session.requests.checkpoints import force_checkpoint
 from dfs.client.session.session import open_session
 from dfs.errors import InvalidArgument
+from dfs.metadata.geo_host import GeoHost
 from dfs.metadata.leader.service import EXPIRY_LOOK
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
+from dfs.testing.simulator.wrapping import wrapped
 from dfs.volume.records.session_kinds import WorkerName
 
 REVIEW = EXPIRY_LOOK + 3  # seconds after which the leader has looked at an idle volume
 
 
 class Stage:
-    def __init__(self, world, volume):
+    def __init__(self, world, volume, permit):
         self.world = world
         self.volume = volume
+        self.permit = permit
 
     def session(self, name, *, older=False, mode="rw"):
         cluster = self.world.connect(name)
@@ -38,15 +41,17 @@ class Stage:
 @contextlib.asynccontextmanager
 async def staged(permit):
     async with make_whole_cluster(Random(1)) as world:
-        info = await create_volume(world.connect("operator"), "v")
-        world.permits_format_6 = permit
-        yield Stage(world, info.volume_id)
+        with wrapped([(GeoHost, "peers_accept_format_6", lambda *_: None)]):
+            info = await create_volume(world.connect("operator"), "v")
+        stage = Stage(world, info.volume_id, permit)
+        with wrapped([(GeoHost, "peers_accept_format_6", lambda *_: stage.permit)]):
+            yield stage
 
 
 async def test_an_open_session_follows_the_permit_and_an_unknown_one_changes_nothing():
     async with staged(False) as stage, stage.session("new") as new:
         for permit, allowed in ((None, False), (True, True), (None, True), (False, False)):
-            stage.world.permits_format_6 = permit
+            stage.permit = permit
             await trio.sleep(REVIEW)
             assert new.allows_format_6 == allowed
 
@@ -68,7 +73,7 @@ async def test_an_older_session_pauses_the_format_even_across_a_failover():
 
 async def test_the_format_outlasts_a_checkpoint_and_a_failover():
     async with staged(True) as stage, stage.session("new") as new:
-        stage.world.permits_format_6 = None
+        stage.permit = None
         await stage.fail_over(new)
         async with stage.session("later") as later:
             assert new.allows_format_6
@@ -89,7 +94,7 @@ async def test_an_older_release_may_convert_a_volume_only_before_the_switch():
     name = "dfs volume set on laptop"
     async with staged(False) as stage:
         async with stage.session(name, older=True):
-            stage.world.permits_format_6 = True
+            stage.permit = True
         with pytest.raises(InvalidArgument, match="upgrade dfs"):
             async with stage.session(name, older=True):
                 pass

@@ -20,7 +20,7 @@ from dfs.wire.methods.session_rpc import LastCommit
 from tests.support.protocol import vol
 from tests.support.protocol.changes import put, txn
 from tests.support.protocol.vol import VOLUME, ScriptClient
-from tests.unit.metadata.leader.routed_cluster import cluster
+from tests.unit.metadata.leader.routed_cluster import cluster, settle_format
 
 NONCE = nonce("first")
 
@@ -178,6 +178,7 @@ async def test_requests_of_users_reach_a_leader_of_an_older_release(monkeypatch)
         lambda self: {name: h for name, h in handlers(self).items() if name != "vol.relay"},
     )
     async with cluster() as c:
+        await settle_format(c)
         alice = user(c, "alice")
         sid, seq, *_ = await alice.send(vol.open_session("rw", NONCE, name="x" * 256))
         for node in c.nodes:

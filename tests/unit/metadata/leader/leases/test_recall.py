@@ -34,6 +34,7 @@ from tests.support.protocol import vol
 from tests.support.protocol.changes import lease_granted, lease_returned, lease_revoked, put, txn
 from tests.support.protocol.vol import VOLUME, held_by, no_lease, recalled_from
 from tests.unit.metadata.leader.lease_client import Client, cluster, replicas_of
+from tests.unit.metadata.leader.routed_cluster import settle_format
 
 
 async def two(c):
@@ -62,6 +63,7 @@ async def delegations(c):
 
 async def test_the_only_session_gets_the_lease_at_once():
     async with cluster() as c:
+        await settle_format(c)
         a = await Client(c, "a").open()
         leader = replicas_of(c)[0]
         grant = await a.ask(vol.request_lease(a.sid))
@@ -221,6 +223,7 @@ async def test_a_late_request_of_a_dead_process_does_not_recall_the_lease_of_its
 
 async def test_a_watch_without_a_lease_gets_all_entries_after_the_one_that_it_names():
     async with cluster() as c:
+        await settle_format(c)
         a = await Client(c, "a").open()
         named = a.seq
         for ino in (7, 8):  # The second commit tells the leader that the session has the first.
