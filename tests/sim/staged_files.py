@@ -2,6 +2,7 @@
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.data.contents import scan_extents
+from dfs.testing.clusters.whole_cluster import assume_fast_link
 
 KIB = 1 << 10
 
@@ -30,6 +31,7 @@ async def chunks_of(fs, ino):
 
 async def stage(fs, parent=ROOT_INO):
     """Write some files, of which the last is staged."""
+    assume_fast_link(fs.session)  # Otherwise some files upload their own chunks.
     files = await extract_many(fs, 4, parent=parent)
     assert await chunks_of(fs, max(files)) == [None, None]
     return files

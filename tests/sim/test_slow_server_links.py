@@ -12,7 +12,7 @@ from dfs.cluster.map import METADATA
 from dfs.errors import FsError
 from dfs.testing.client import scenario_links
 from dfs.testing.client.scenario_links import FAST, PROGRAMS, LinkShape
-from dfs.testing.clusters.whole_cluster import make_whole_cluster
+from dfs.testing.clusters.whole_cluster import assume_fast_link, make_whole_cluster
 from tests.unit.client.support import write_file
 
 pytestmark = pytest.mark.full
@@ -64,7 +64,7 @@ async def beside_the_leader(seconds):
 
 
 async def commit_value(fs):
-    fs.session.note_upload(len(VALUE), 0.01)  # The link was fast, so both halves share one entry.
+    assume_fast_link(fs.session)  # The link was fast, so both halves share one entry.
     half = len(VALUE) // 2
     await fs.setxattr(ROOT_INO, b"user.a", VALUE[:half])
     await fs.setxattr(ROOT_INO, b"user.b", VALUE[half:])

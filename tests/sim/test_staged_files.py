@@ -92,7 +92,8 @@ async def test_files_that_change_during_their_upload_keep_the_change():
         await stage(fs)
         files = await extract_many(fs, 2, 40 * KIB)
         cut, patched = files
-        await fs.files.uploads.wait_running()
+        with trio.fail_after(5):
+            await fs.files.uploads.wait_running()
         await fs.setattr(cut, size=30 * KIB)
         handle = await fs.open(patched, writable=True)
         await fs.write(handle, 0, b"new")
@@ -120,7 +121,6 @@ async def test_without_chunkservers_staged_files_are_committed_and_the_next_one_
 async def test_a_slow_link_puts_no_file_into_the_journal(rate):
     async with writing() as (world, fs):
         world.network.add_link(rate, ["writer"])
-        fs.session._pending.pace.start()  # as on a real network
         files = await extract_many(fs, 150)
         await fs.session.commit_pending()
         assert all(n.journals.statistics()["bytes"] < 150 * 600 for n in world.nodes(METADATA))

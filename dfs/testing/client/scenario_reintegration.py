@@ -45,7 +45,7 @@ from dfs.errors import FsError
 from dfs.metadata.leader.replica import VolumeReplica
 from dfs.testing.client.lease_audit import JournalAudit
 from dfs.testing.client.scenario_rivals import restart_leader
-from dfs.testing.clusters.whole_cluster import WholeCluster, make_whole_cluster
+from dfs.testing.clusters.whole_cluster import WholeCluster, assume_fast_link, make_whole_cluster
 from dfs.testing.simulator.seeded import run_scenario
 from dfs.volume import entries
 from dfs.wire.methods import volume_rpc
@@ -260,7 +260,7 @@ class _Run:
             await trio.sleep(0.3)
         self.trace.subtree_lease = not fs.session.rights().writable
         # On a link that has not proved to be fast, the writer would wait after a few changes.
-        fs.session.note_upload(1 << 20, 0.01)
+        assume_fast_link(fs.session)
         self.cut_off()
         lock_at = random.randrange(50)  # If the loop ends before this step, no lock is taken.
         for step in range(random.randint(5, 40)):

@@ -193,6 +193,11 @@ class WholeCluster:
             yield fs
 
 
+def assume_fast_link(session: Session) -> None:
+    """End the slow start of `CommitPace`, in which only a few kilobytes may be pending."""
+    session.note_upload(1 << 30, seconds=0.01)
+
+
 @contextlib.asynccontextmanager
 async def make_whole_cluster(
     random: Random,

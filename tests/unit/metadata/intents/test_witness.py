@@ -30,7 +30,7 @@ from dfs.metadata.intents.ring import RING, IntentRing
 from dfs.metadata.intents.witness import Witness
 from dfs.metadata.leader.commit.generations import IntentGenerations
 from dfs.metadata.leader.commit.replay import Intent, group_into_commits, missing_intents
-from dfs.testing.clusters.whole_cluster import make_whole_cluster
+from dfs.testing.clusters.whole_cluster import assume_fast_link, make_whole_cluster
 from dfs.volume import entries, items
 from dfs.volume.effects import PUT
 from dfs.volume.validation import MAX_EFFECTS
@@ -372,7 +372,7 @@ async def test_a_delayed_batch_stays_within_the_size_limit_of_the_leader():
 
     async with stage() as s:
         assert await s.sync()
-        s.session.note_upload(1 << 30, 0.01)  # The link is so fast that it limits no batch.
+        assume_fast_link(s.session)  # The link is so fast that it limits no batch.
         for first in range(1000, 1000 + MAX_EFFECTS // 2 + 100, 100):
             assert s.session.transact_nowait(partial(remove, first))
         await s.session.commit_pending()

@@ -19,7 +19,7 @@ from dfs.client.data.writing import commits, spill
 from dfs.client.fsck import fsck
 from dfs.client.session.commit import intents
 from dfs.cluster.map import METADATA
-from dfs.testing.clusters.whole_cluster import make_whole_cluster
+from dfs.testing.clusters.whole_cluster import assume_fast_link, make_whole_cluster
 from tests.unit.client.support import read_file
 
 pytestmark = pytest.mark.full
@@ -58,7 +58,7 @@ async def writing(seed=1):
             for _ in range(10):
                 await logs[5].sync(b"until there are witnesses")
                 await trio.sleep(0.1)
-            fs.session.note_upload(1 << 20, 0.01)  # The first batches on a link are too small.
+            assume_fast_link(fs.session)  # The first batches on a link are too small.
             yield world, fs, logs
             world.network.heal()
         async with world.filesystem(world.connect("reader"), "v", mode="ro") as fs:
