@@ -46,6 +46,7 @@ RECORD = 48 << 10
 BLOCK = 1 << 20
 FILE_SECONDS = 0.004  # that a program needs for a small file, because simulated CPUs take no time
 SLACK = 40  # times the seconds in which the link could carry the files once
+ROUND_TRIPS = 2  # for each synced record, on a link of any rate: its upload and its commit
 
 MUTANTS = {
     "fixed-timeouts": "a request times out although its bytes move",
@@ -148,6 +149,7 @@ class _Scenario:
             self._note_written(0)
             slowest = min(shape.mbit, shape.server_mbit or inf) * MBIT
             seconds = 60 + SLACK * len(self._names) * shape.size / slowest
+            seconds += shape.size // RECORD * ROUND_TRIPS * 2 * shape.delay
             with self._scope, trio.move_on_after(seconds) as limit:
                 async with trio.open_nursery() as nursery:
                     for number in range(len(self._names)):
