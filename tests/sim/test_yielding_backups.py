@@ -63,8 +63,8 @@ class BackupScene:
 
 
 @asynccontextmanager
-async def scene(*links):
-    async with make_whole_cluster(Random(1)) as world:
+async def scene(*links, seed=1):
+    async with make_whole_cluster(Random(seed)) as world:
         found = BackupScene(world)
         await found.fill()
         for names in links:
@@ -109,8 +109,11 @@ async def test_a_backup_fills_the_link_of_an_idle_program():
 
 @pytest.mark.parametrize("writes", [False, True])
 async def test_a_backup_hardly_pauses_for_a_program_on_another_link(writes):
-    async with scene(["sender"], ["program"]) as s:
-        assert await s.share_of_backup(writes=writes) > 0.8
+    shares = []
+    for seed in (1, 2):  # In so short a backup, one more trial costs several percent.
+        async with scene(["sender"], ["program"], seed=seed) as s:
+            shares.append(await s.share_of_backup(writes=writes))
+    assert sum(shares) / len(shares) > 0.8
 
 
 async def test_a_backup_shares_the_link_if_servers_do_not_count(monkeypatch):

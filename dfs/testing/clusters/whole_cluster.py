@@ -195,7 +195,9 @@ class WholeCluster:
 
 def assume_fast_link(session: Session) -> None:
     """End the slow start of `CommitPace`, in which only a few kilobytes may be pending."""
-    session.note_upload(1 << 30, seconds=0.01)
+    pace = session._pending.pace
+    pace.sent_at = session.cluster.clock.monotonic()
+    pace.note_commit(1 << 30, pace.sent_at)
 
 
 @contextlib.asynccontextmanager

@@ -81,9 +81,12 @@ class UserData:
                     for name in names[::2]:
                         await opened.remove(name.path)
                         del self.files[name]
+                # An exclusive session writes paged chunks, if the cluster's format has them.
+                async with self.open(volume, client="database", mode="rwx") as opened:
+                    await self._write(volume, opened, "/database")
 
-    async def _write(self, volume: str, opened: Volume) -> FileName:
-        name = FileName(volume, "", f"/file{next(self._numbers)}")
+    async def _write(self, volume: str, opened: Volume, path: str = "") -> FileName:
+        name = FileName(volume, "", path or f"/file{next(self._numbers)}")
         data = (name.path.encode() + self._filler)[: SIZES[volume]]
         await opened.write_bytes(name.path, data)
         await opened.fs.session.commit_pending()

@@ -106,6 +106,7 @@ class HandoffRun:
             self.cluster = MapCluster(
                 random.getrandbits(30), network, nursery, nodes=NODES, initial=_zoned_map()
             )
+            await self.cluster.start()
             await self.restore()
             first = random.choice([self.hide_holders, self.discard, self.remove_holder])
             await self.outage(first)
