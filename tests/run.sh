@@ -60,6 +60,10 @@ if [ "$action" = pytest ] && [ $# -eq 0 ]; then
 fi
 [ "$tier,$action" != all,pytest ] || die "--all takes no arguments of pytest: run tests/run.sh --stale MINUTES PATH"
 
+# A report runs no test, so any environment that has pytest will do.
+if [[ " $* " == *" --stale"[\ =]"0 "* ]] && [ -x "$BIN/pytest" ]; then
+    exec "$BIN/python" -m tests.tiers.run --tier "$tier" "$@"
+fi
 if [ "$mounts" = required ] && [ "$(id -u)" -ne 0 ]; then
     die "this run needs root for its mounts: run it as root, or run tests/run.sh without arguments"
 fi
