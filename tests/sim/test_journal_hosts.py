@@ -45,10 +45,10 @@ PINS = {
     "nosync": (7, "agreement: two entries are chosen"),
     "hasty": (2, "agreement: two entries are chosen"),
     "norecover": (0, "agreement: two entries are chosen"),
-    "nostep": (22, "a member stayed at"),
-    "later": (55, "a member stayed at"),
+    "nostep": (4, "a member stayed at"),
+    "later": (13, "a member stayed at"),
     "lost-receipt": (0, "a member stayed at"),
-    "trust-cache": (9, "durability: a node cannot start"),
+    "trust-cache": (6, "durability: a node cannot start"),
 }
 
 

@@ -33,12 +33,12 @@ PINS = {
         "nocalm": (0, "have no power, as many others"),
     },
     "appends": {
-        "again": (0, "A2:"),
+        "again": (1, "A2:"),
         "fixed": (0, "A1:"),
     },
     "bursts": {
         "following_is_fresh": (0, "B2:"),
-        "passive_refresh": (3, "B1:"),
+        "passive_refresh": (1, "B1:"),
         "stat_recalls": (0, "B3:"),
     },
     "chunks": {
@@ -51,9 +51,9 @@ PINS = {
         "resurrect": (20, "C4:"),
         "trust-cache": (0, "C1a:"),
     },
-    "collect_stripes": {"not_expanded": (0, "C6:"), "unreferenced": (2, "C4:")},
+    "collect_stripes": {"not_expanded": (2, "C6:"), "unreferenced": (2, "C4:")},
     "collect": {
-        "late_commit": (1, "C4:"),
+        "late_commit": (2, "C4:"),
         "this_round": (3, "liveness: after the faults the volume is not usable"),
         "no_recheck": (0, "C4:"),
         "no_states": (3, "liveness: after the faults the volume is not usable"),
@@ -124,11 +124,11 @@ PINS = {
         "error_unvalidated": (0, "stale answer"),
     },
     "homes": {
-        "unconfirmed": (1, "Fenced: "),
+        "unconfirmed": (2, "a watch missed a commit that was answered before it began"),
         "answer_early": (0, "ok without effect"),
         "volatile_dedup": (0, "a verdict was not final"),
         "empty_rebuild": (5, "not serializable: other effects"),
-        "lost_is_conflict": (70, "a verdict was not final"),
+        "lost_is_conflict": (13, "a verdict was not final"),
         "hasty_checkpoint": (2, "a checkpoint's tree is not the state that it covers"),
         "trust-cache": (14, "StoreFailed: journal log"),
     },
@@ -145,11 +145,11 @@ PINS = {
         "patient": (0, "I5:"),
     },
     "keys": {
-        "late_context": (0, "K2:"),
-        "second_write": (3, "K3:"),
+        "late_context": (3, "K2:"),
+        "second_write": (0, "K3:"),
         "wide_context": (1, "K2:"),
-        "any_key": (1, "K2:"),
-        "no_retry": (2, "K4:"),
+        "any_key": (15, "K2:"),
+        "no_retry": (3, "K4:"),
         "short_receipt": (35, "K3:"),
     },
     "partitions": {

@@ -270,4 +270,4 @@ def test_a_chunk_that_replaces_newer_data_is_detected(monkeypatch):
         return real(self, txn, chunk_id)
 
     monkeypatch.setattr(staging._StagedFile, "replace", replace)
-    expect_violation(trial, 1, "no prefix", seeds=range(60))
+    expect_violation(trial, 5, "no prefix", seeds=range(60))

@@ -29,6 +29,7 @@ from dfs.testing.simulator.wrapping import wrapped
 from dfs.volume.conflict_window import ConflictWindow
 from dfs.volume.grants.coverage import LeaseCoverage
 from dfs.volume.localtxn import TrackedTxn
+from dfs.volume.records.entry_types import SubtreeLeaseEntry
 from dfs.volume.view import LOCAL, View
 
 MUTANTS = {
@@ -153,10 +154,12 @@ def _pending_dropped(real: Any, self: View, root: bytes, seq: int) -> None:
 
 def _one_root(real: Any, *args: Any) -> Any:
     found = real(*args)
-    if found is None or len(found[2]) < 4:
-        return found
-    sid, step, roots = found[2][3]
-    return *found[:2], (*found[2][:3], (sid, step, roots[:1]))
+    if found is None:
+        return None
+    outcome, entry = found
+    if isinstance(entry, SubtreeLeaseEntry):
+        entry = entry._replace(roots=entry.roots[:1])
+    return outcome, entry
 
 
 def _old_watch(real: Any, self: LeaseRecall, sid: SessionId, access: Access) -> Any:
