@@ -8,6 +8,7 @@ from dfs.client.data.atimes import AccessTimes
 from dfs.client.data.filelocks import LockSpec
 from dfs.s3.store.bucket import Bucket
 from dfs.s3.store.objects import Condition
+from dfs.testing.clusters.whole_cluster import assume_fast_link
 from dfs.testing.simulator.seeded import run_seeded
 from tests.sim.lease_stories import (
     lease,
@@ -141,6 +142,7 @@ async def only_frequent_lock_waits_end_the_lease():
 
 async def synced_writes_are_spilled_after_their_oplock_has_lapsed():
     async with sharing() as (_, a, _b, first, second):
+        assume_fast_link(first.session)
         await sync_through_witnesses(first, a)
         attr, handle = await first.create(a, b"log", 0o644)
         for n in range(3):
