@@ -33,7 +33,7 @@ def test_short_runs_pass_through_every_kind_of_rollover():
         return not missing
 
     # Few seeds reach all kinds at once, so further seeds only have to add the missing ones.
-    expect_case(completes, 1771, "every kind of rollover")
+    expect_case(completes, 0, "every kind of rollover")
 
 
 def test_every_limit_exists_and_is_restored():
