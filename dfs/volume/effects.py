@@ -61,9 +61,8 @@ RangeEffect = tuple[Literal[3], bytes, bytes]
 ChargeEffect = tuple[Literal[4], bytes, tuple[Charge, ...]]
 OmittedEffect = tuple[Literal[15], bytes, SessionId, tuple[bytes, ...], tuple[bytes, ...]]
 Effect = PutEffect | PatchEffect | DeleteEffect | RangeEffect | ChargeEffect | OmittedEffect
-DataPart = tuple[
-    SessionId, int, tuple[bool, ...], tuple[Effect, ...]
-]  # (sid, no, results, effects)
+# (sid, no, results, effects)
+DataPart = tuple[SessionId, int, tuple[bool, ...], tuple[Effect, ...]]
 
 
 class EffectTarget(Protocol):

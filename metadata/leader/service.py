@@ -702,9 +702,8 @@ def _keep_lock_history(term: LeaderTerm, nonce: bytes) -> None:
 
 async def _flush_for_snapshot(term: LeaderTerm) -> None:
     """Have holders commit their batches. Raises `Busy` while the owner of an oplock has not."""
-    await term.oplocks.serve(
-        NO_SESSION, 0, (EVERYTHING,)
-    )  # Without a session and serial, it only flushes.
+    # Without a session and serial, it only flushes.
+    await term.oplocks.serve(NO_SESSION, 0, (EVERYTHING,))
     with trio.move_on_after(MAX_WATCH):  # A silent holder of a write lease keeps its session.
         await term.recall.flush_all(NO_SESSION, inf)
     if term.ended:

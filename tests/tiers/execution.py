@@ -93,8 +93,8 @@ class TierRun:
 
     async def _run_step(self, step: Step) -> Outcome:
         log = self._planner.scratch / f"{step.name}.log"
-        span = f" and {len(step.parts) - 1} more" if len(step.parts) > 1 else ""
-        say(f"started: {step.name} ({step.parts[0]}{span}), which writes to {log}")
+        span = f" (files: {len(step.parts)}, from {step.parts[0]})" if step.times else ""
+        say(f"started: {step.name}{span}, which writes to {log}")
         start = time.monotonic()
         metering = CpuMeter() if self._planner.record else contextlib.nullcontext()
         with log.open("wb") as output, metering as meter:

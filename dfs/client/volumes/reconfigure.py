@@ -67,10 +67,8 @@ async def change_volume(
             volume = await stack.enter_async_context(opening)
         if scheme := new_params.get("erasure"):
             redundancy = await prepare_erasure(cluster, scheme)
-        if (quotas := (new_params.get("quota_bytes"), new_params.get("quota_inodes"))) != (
-            None,
-            None,
-        ):
+        quotas = new_params.get("quota_bytes"), new_params.get("quota_inodes")
+        if quotas != (None, None):
             limits = await change_limits(volumes, name, *quotas)
             on_change("quota")
         else:

@@ -177,9 +177,8 @@ class LeaseTimers:
         self._sending_at: dict[SessionId, float] = {}
         # The passive sessions, with the time of their last request other than `vol.tail`.
         self._passive: dict[SessionId, float] = {}
-        self._reader: SessionId = (
-            NO_SESSION  # the passive session that began the last recall of `/`
-        )
+        # the passive session that began the last recall of `/`
+        self._reader: SessionId = NO_SESSION
         self._recalled_at: dict[Ino, float] = {}  # roots whose recall has just ended
         self._was_shared: set[Ino] = set()  # those of them whose leases were shared
         # These are the earliest times for a grant of `/` and for a grant of a subtree.
