@@ -90,7 +90,7 @@ class FreshSeeds:
     def pytest_runtestloop(self, session):
         if session.testsfailed or session.config.getoption("--collect-only"):
             return None  # pytest's own loop reports both.
-        signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))  # to report
+        signal.signal(signal.SIGTERM, signal.default_int_handler)  # Then pytest prints the seeds.
         self._sweeps = [Sweep(item, self._first) for item in session.items]
         random.Random(self._first).shuffle(self._sweeps)  # A short run does not reach them all.
         for sweep in self._sweeps if self._minutes is None else self._turns():

@@ -101,5 +101,6 @@ class Project:
 
 
 @pytest.fixture
-def project(tmp_path):
+def project(tmp_path, monkeypatch):
+    monkeypatch.delenv("CI", raising=False)  # It would turn the copy's skips into failures.
     return Project(tmp_path)

@@ -94,8 +94,7 @@ def test_a_failure_after_the_last_test_leaves_no_pass(project, failure):
     assert (status, "failed   tests/unit/test_a.py" in output) == (1, True)
 
 
-def test_the_lab_and_the_guest_are_parts_and_a_skip_is_no_pass(project, monkeypatch):
-    monkeypatch.setenv("CI", "")
+def test_the_lab_and_the_guest_are_parts_and_a_skip_is_no_pass(project):
     body = "os.path.exists('switch') or pytest.skip('no'); note(os.getenv('DFS_LAB', 'guest'))"
     project.add("kubernetes/acceptance.py", body)
     project.add("guest/test_server.py", body, ["slow"])
