@@ -3,6 +3,7 @@
 import contextlib
 import os
 from collections import defaultdict
+from collections.abc import Iterable
 from pathlib import Path
 
 from dfs.mounts.fence_note import MountFence, read_fence
@@ -31,10 +32,15 @@ def devices_served_elsewhere(point: str) -> set[str]:
     The kernel gives the number of a mount that has ended to the next one, which any user or
     container may make. These numbers therefore no longer stand for earlier mounts at `point`.
     """
+    return devices_served_by(pid for pid in pids() if mount_point(pid) not in (None, point))
+
+
+def devices_served_by(processes: Iterable[int]) -> set[str]:
+    """Return the devices at the mount points of these processes, each in its own namespace."""
     servers = defaultdict[str | None, dict[int, str]](dict)  # namespace -> pid -> mount point
-    for pid in pids():
+    for pid in processes:
         served = mount_point(pid)
-        if served is not None and served != point:
+        if served is not None:
             servers[namespace_of(pid)][pid] = served
     devices: set[str] = set()
     for points in servers.values():

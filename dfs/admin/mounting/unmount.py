@@ -43,7 +43,14 @@ from dfs.mounts.mount_users import (
     summarize,
     users,
 )
-from dfs.mounts.serving import fence_at, fenced_processes, mount_point, servers_of, serving
+from dfs.mounts.serving import (
+    devices_served_by,
+    fence_at,
+    fenced_processes,
+    mount_point,
+    servers_of,
+    serving,
+)
 from dfs.mounts.stop_order import END_NOW
 from dfs.mounts.upload_note import is_uploading
 from dfs.system.command_line import command_line
@@ -394,7 +401,7 @@ def _wait_for_exit(mount: MountEntry, servers: list[int], *, lazy: bool) -> bool
         if waited > INSPECT_AFTER and not looked:
             looked = True
             elsewhere = copies(mount)
-            if elsewhere:
+            if elsewhere and not _is_device_reused(mount, servers):
                 _flush_elsewhere(mount, servers, elsewhere)
                 return False
         if lazy and waited > LAZY_TIMEOUT:
@@ -417,6 +424,16 @@ def _wait_for_exit(mount: MountEntry, servers: list[int], *, lazy: bool) -> bool
             )
         time.sleep(0.02)
     return True
+
+
+def _is_device_reused(mount: MountEntry, servers: list[int]) -> bool:
+    """Whether another process now serves the device number of an unmounted file system.
+
+    The kernel frees that number at the unmount, while `servers` still commit. A new mount of the
+    same volume can get it, and then looks like a copy. A sync through it says nothing about them.
+    """
+    others = set(pids()).difference(with_descendants(servers))
+    return mount.device in devices_served_by(others)
 
 
 def _deadline(timeout: float, processes: list[int]) -> ProgressDeadline:

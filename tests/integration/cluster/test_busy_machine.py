@@ -23,6 +23,7 @@ from dfs.cli import runner
 from dfs.errors import DfsError, leaves
 from dfs.mounts.local_daemons import daemons_of
 from dfs.system.progress import SoftTimeout
+from dfs.system.vfs.mountinfo import mounts_at
 from tests.support.clusters.localcluster import LocalCluster
 
 # The commands run in this process, and leave their daemons running on purpose.
@@ -293,6 +294,29 @@ def test_umount_gives_up_on_a_cluster_that_is_down(cluster, tmp_path):
     write_unsynced(where, lambda: cluster.kill("node1", ["metadata"], signal.SIGKILL))
     with pytest.raises(DfsError, match="its last writes did not reach the cluster"):
         unmount.unmount(where)
+
+
+@pytest.mark.full
+@pytest.mark.mount
+def test_umount_reports_lost_writes_although_a_new_mount_has_its_device_number(
+    cluster, tmp_path, monkeypatch
+):
+    cluster.up().dfs("volume", "create", "v")
+    where = hurried_mount(cluster, tmp_path / "mnt")
+    (new,) = mounts_at(hurried_mount(cluster, tmp_path / "new"))
+    write_unsynced(where, lambda: cluster.kill("node1", ["metadata"], signal.SIGKILL))
+    wait = unmount._wait_for_exit
+
+    def wait_after_reuse(old, servers, lazy):  # No test can choose the kernel's next number.
+        has_exited = wait(old._replace(device=new.device), servers, lazy=lazy)
+        assert has_exited
+        return has_exited
+
+    with monkeypatch.context() as patch:
+        patch.setattr(unmount, "INSPECT_AFTER", -1)
+        patch.setattr(unmount, "_wait_for_exit", wait_after_reuse)
+        with pytest.raises(DfsError, match="its last writes did not reach the cluster"):
+            unmount.unmount(where)
 
 
 @pytest.mark.full
