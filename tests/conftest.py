@@ -85,9 +85,14 @@ def pytest_configure(config):
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_makereport(item, call):
-    """Ctrl-C also ends the run if a nursery has wrapped it, which pytest takes for a failure."""
-    if call.excinfo and is_interrupt(call.excinfo.value):
-        item.session.shouldstop = "interrupted"
+    """Ctrl-C also ends the run if a nursery has wrapped it, or a failing cleanup has replaced it."""
+    error = call.excinfo.value if call.excinfo else None
+    seen = set()  # trio sets contexts itself, so they can form a cycle.
+    while error is not None and id(error) not in seen:
+        if is_interrupt(error):
+            item.session.shouldstop = "interrupted"
+        seen.add(id(error))
+        error = error.__context__
 
 
 def pytest_runtest_teardown():

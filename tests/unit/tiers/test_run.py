@@ -2,9 +2,11 @@
 
 import signal
 import sys
+from unittest import mock
 
 import pytest
 
+from tests import conftest
 from tests.support.waiting import wait_until
 from tests.tiers import durations
 
@@ -108,3 +110,12 @@ def test_a_skip_during_collection_fails_in_ci(project, monkeypatch):
     status, output = project.run("default", "tests/integration")
     assert (status, output.splitlines()[-1]) == (1, "0 passed, 1 failed, 0 skipped")
     assert "allowed_skips.toml" in output
+
+
+@pytest.mark.parametrize(("first", "stops"), [(KeyboardInterrupt, True), (ValueError, False)])
+def test_an_interrupt_ends_pytest_although_a_cleanup_has_replaced_it(first, stops):
+    error = OSError("the cleanup has failed")
+    error.__context__ = first()
+    item = mock.Mock(session=mock.Mock(shouldstop=False))
+    conftest.pytest_runtest_makereport(item, mock.Mock(excinfo=mock.Mock(value=error)))
+    assert bool(item.session.shouldstop) == stops
