@@ -64,6 +64,11 @@ class _RecentTraffic:
         """The rate if the counters have just missed a chunk, which can be as large as a turn."""
         return (self.size + TURN_BYTES) / self.seconds
 
+    @property
+    def lowest_rate(self) -> float:
+        """The rate if the counters include a chunk that had only just been asked for."""
+        return max(0.0, self.size - TURN_BYTES) / self.seconds
+
     def add(self, start: _CounterReading, end: _CounterReading) -> None:
         self.size += end.bytes_since(start)
         self.seconds += end.time - start.time
@@ -71,6 +76,11 @@ class _RecentTraffic:
     def fade(self) -> None:
         self.size *= FADING
         self.seconds *= FADING
+
+
+def _clearly_faster(hindered: float, own_rate: float) -> float:
+    """The rate that programs must reach in a pause, if they reach `hindered` beside the backup."""
+    return hindered + max(CLEAR_GAIN * hindered, TAKEN_OVER * own_rate)
 
 
 class BackupPacer:
@@ -116,14 +126,12 @@ class BackupPacer:
         turn = before.time - self._start.time
         self._in_turns.add(self._start, before)
         hindered = self._in_turns.rate
-        faster = hindered + max(CLEAR_GAIN * hindered, TAKEN_OVER * own_rate)
+        faster = _clearly_faster(hindered, own_rate)
         for count in range(1, max(self._pauses, UNCLEAR_PAUSES) + 1):
             await trio.sleep(min(turn / 2, MAX_PAUSE))
             after = await self._read_counters()
             self._in_pauses.add(before, after)
-            # A first pause refutes nothing if one more chunk would show a gain. Nor does it if
-            # the programs were slower, because a pause cannot cause that.
-            is_reliable = count > 1 or hindered <= self._in_pauses.highest_rate < faster
+            is_reliable = count > 1 or self._rules_out_a_gain(own_rate)
             if is_reliable and self._in_pauses.rate < (hindered + faster) / 2:
                 self._note_no_gain()
                 return after
@@ -133,6 +141,17 @@ class BackupPacer:
             before = after
         self._pauses = max(1, self._pauses // 2)  # An unclear result needs another trial.
         return after
+
+    def _rules_out_a_gain(self, own_rate: float) -> bool:
+        """Whether a single pause is enough to show that pauses do not help.
+
+        A server counts a chunk when it is asked for it. A chunk that was asked for at the end of
+        the turn and moved during the pause thus makes the turn look faster, and also the pause
+        slower. If the programs were slower even with that chunk, they have stalled, because a
+        pause cannot cause that.
+        """
+        gain = _clearly_faster(self._in_turns.lowest_rate, own_rate)
+        return self._in_turns.rate <= self._in_pauses.highest_rate < gain
 
     def _note_gain(self, pauses: int) -> None:
         """Plan a longer trial, after one in which so many pauses have helped."""
