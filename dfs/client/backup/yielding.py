@@ -145,13 +145,14 @@ class BackupPacer:
     def _rules_out_a_gain(self, own_rate: float) -> bool:
         """Whether a single pause is enough to show that pauses do not help.
 
-        A server counts a chunk when it is asked for it. A chunk that was asked for at the end of
-        the turn and moved during the pause thus makes the turn look faster, and also the pause
-        slower. If the programs were slower even with that chunk, they have stalled, because a
-        pause cannot cause that.
+        It is not if one more chunk would show a gain. A pause cannot make the programs slower. If
+        it seems to, a server has counted that chunk in the turn, when it was asked for, so the
+        turn's rate is too high as well. If they were slower even with it, they have stalled.
         """
-        gain = _clearly_faster(self._in_turns.lowest_rate, own_rate)
-        return self._in_turns.rate <= self._in_pauses.highest_rate < gain
+        turns = self._in_turns
+        pauses = self._in_pauses
+        hindered = turns.lowest_rate if pauses.rate < turns.rate else turns.rate
+        return turns.rate <= pauses.highest_rate < _clearly_faster(hindered, own_rate)
 
     def _note_gain(self, pauses: int) -> None:
         """Plan a longer trial, after one in which so many pauses have helped."""
