@@ -94,7 +94,7 @@ ALIASES = {"dfs-alone": "dfs"}
 DEFAULT_COLUMNS = ["local", *results.RIVALS, "dfs", results.ON_NODE]
 # The workloads of a group need each other's files.
 GROUPS = {
-    "seq_write,seq_read_remount,rand_read_4k,seq_read_cold,seq_read_warm,rand_write_4k": Group(scale=0.25),
+    "seq_write,seq_read_remount,rand_read_4k,rand_read_4k_16p,seq_read_cold,seq_read_warm,rand_write_4k": Group(scale=0.25),
     "fsync_append": Group(),
     "log_100b": Group(cap=1),
     "read_after_write": Group(),
@@ -115,12 +115,12 @@ GROUPS = {
     "pg_large": Group(claims.DATABASE, cap=4),
     "pgbench": Group(claims.DATABASE, cap=4),
 }  # fmt: skip
-BRIEF_SHARED_SCALE = 0.2
 # With their labels in the chart.
 DEFAULT_WORKLOADS = {
     "seq_write": "Sequential write",
     "seq_read_remount": "Sequential cold read",
     "rand_read_4k": "Random cold reads",
+    "rand_read_4k_16p": "Random cold reads, 16 readers",
     "fsync_append": "Synced appends",
     "log_100b": "Unsynced appends of 100 bytes",
     "copy_17k": "Copying files of 17 KiB",
@@ -197,7 +197,7 @@ def on_one_mount(client, step, run, args, scratch):
 def on_several_mounts(client, step, run, args):
     """Return the rows of a turn at a workload of `sharing.py`."""
     mounts = client.mounts(claims.SHARED, SHARED[step].mounts)
-    row = sharing.measure(SHARED[step], client, mounts, run, args.scale or BRIEF_SHARED_SCALE)
+    row = sharing.measure(SHARED[step], client, mounts, run, args.scale or 1)
     print(f"  {client.name:6} {step:20} {row['rate']} {row['unit']}", file=sys.stderr)
     return [row | {"claim": claims.SHARED.describe()}]
 
@@ -289,7 +289,7 @@ def parse_arguments():
     names = lambda text: text.split(",")
     add, sizes = parser.add_argument, parser.add_mutually_exclusive_group()
     sizes.add_argument("--scale", type=float, help="factor for the full sizes and durations")
-    sizes.add_argument("--brief", action="store_true", help="samples of about 2 s (default)")
+    sizes.add_argument("--brief", action="store_true", help="short samples on one mount (default)")
     add("--runs", type=int, default=1, help="rounds; use at least 3 for published figures")
     add("--only", type=names, help="workloads, patterns such as `*`, `single` or `shared`")
     add("--systems", type=names, default=DEFAULT_COLUMNS, help=", ".join(COLUMNS))

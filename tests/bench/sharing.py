@@ -25,7 +25,9 @@ from workload import TICK, drop_caches, link_bytes, put, source_files
 
 from tests.support.waiting import wait_until
 
-SECONDS = 8  # for which a workload runs, at scale 1
+# For how long a workload runs at scale 1.  A sample of a few seconds measures how the mounts join,
+# and meets the servers' background work only by chance.
+SECONDS = 20
 MANY = 16  # mounts; they run twice as long, because each gets only a small share of the time
 GRACE = 120  # seconds after its deadline at which a workload counts as hung
 FLUSH_PAUSE = 0.01  # seconds; see `flushing_journal`

@@ -31,6 +31,7 @@ import ctypes
 import glob
 import io
 import json
+import multiprocessing
 import os
 import random
 import shutil
@@ -42,12 +43,14 @@ import tarfile
 import tempfile
 import threading
 import time
+from concurrent.futures import ProcessPoolExecutor
 
 MIB = 1 << 20
 TICK = os.sysconf("SC_CLK_TCK")
 PAGE = os.sysconf("SC_PAGE_SIZE")
 A = None  # parsed arguments
 METER = None  # of the workload that this process runs
+BARRIER = None  # of the processes of `read_in_parallel`, which inherit it
 pc = time.perf_counter
 
 # ------------------------------------------------------------------ helpers
@@ -244,28 +247,65 @@ def seq_read_remount():
     return _seq_read()
 
 
-def rand_read_4k():
-    """Up to 5 s of random 4 KiB preads on that file, as if it were far larger than all caches:
-    after drop_caches and a remount (if there is a command), and no 64 KiB twice."""
+def _cold_offsets():
+    """Empty the caches, and return the start of each 64 KiB of the file in random order."""
     if A.remount:
         remount()
     else:
         drop_caches()
     offsets = list(range(0, os.stat(p("seq")).st_size, 64 << 10))
     random.Random(1).shuffle(offsets)
-    fd = os.open(p("seq"), os.O_RDONLY)
-    xs = []
-    t0 = pc()
-    end = t0 + duration(5)
-    for off in offsets:
-        t = pc()
-        os.pread(fd, 4096, off)
-        e = pc()
-        xs.append(e - t)
-        if e > end:
+    return offsets
+
+
+def _read_pages(file, offsets, seconds):
+    """Read pages of `mib_block` and check their numbers.  Returns the start, end and latencies."""
+    latencies = []
+    start = end = pc()
+    for offset in offsets:
+        before = pc()
+        page = os.pread(file.fileno(), 4096, offset)
+        end = pc()
+        latencies.append(end - before)
+        if len(page) != 4096 or int.from_bytes(page[:8], "little") != offset // 4096:
+            raise ValueError(f"{file.name} has a wrong page at offset {offset}")
+        if end - start > seconds:
             break
-    os.close(fd)
-    return res(len(xs), e - t0, "IOPS", xs)
+    return start, end, latencies
+
+
+def _read_share(path, offsets, seconds):
+    with open(path, "rb", buffering=0) as file:
+        BARRIER.wait(60)
+        return _read_pages(file, offsets, seconds)
+
+
+def read_in_parallel(path, offsets, seconds, readers):
+    """Divide the offsets among processes that start together.  Returns the span and latencies."""
+    global BARRIER
+    fork = multiprocessing.get_context("fork")
+    BARRIER = fork.Barrier(readers)
+    with ProcessPoolExecutor(readers, fork) as pool:
+        jobs = [
+            pool.submit(_read_share, path, offsets[i::readers], seconds) for i in range(readers)
+        ]
+        starts, ends, shares = zip(*(job.result() for job in jobs), strict=True)
+    return max(ends) - min(starts), [latency for share in shares for latency in share]
+
+
+def rand_read_4k():
+    """Up to 5 s of random 4 KiB preads on that file, as if it were far larger than all caches:
+    after drop_caches and a remount (if there is a command), and no 64 KiB twice."""
+    offsets = _cold_offsets()
+    with open(p("seq"), "rb", buffering=0) as file:
+        start, end, latencies = _read_pages(file, offsets, duration(5))
+    return res(len(latencies), end - start, "IOPS", latencies)
+
+
+def rand_read_4k_16p():
+    """The same by 16 processes, each with its own descriptor and a sixteenth of the offsets."""
+    seconds, latencies = read_in_parallel(p("seq"), _cold_offsets(), duration(5), readers=16)
+    return res(len(latencies), seconds, "IOPS", latencies)
 
 
 def rand_write_4k():
@@ -898,6 +938,7 @@ ORDER = [
     seq_write,
     seq_read_remount,
     rand_read_4k,
+    rand_read_4k_16p,
     seq_read_cold,
     seq_read_warm,
     rand_write_4k,

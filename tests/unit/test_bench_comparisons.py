@@ -208,3 +208,17 @@ def test_the_report_names_only_the_samples_that_lost_cached_pages(bench):
     rows = saved("w", (1, 2, 3))
     rows[1]["reclaimed_mib"] = 500
     assert "may have slowed `w` on MooseFS in round 1." in bench.results.report(rows, [["w"]])
+
+
+def test_parallel_readers_share_the_offsets_keep_the_deadline_and_check_the_pages(bench, tmp_path):
+    path = tmp_path / "seq"
+    path.write_bytes(bench.workload.mib_block(0))
+    offsets = range(0, 1 << 20, 1 << 16)
+    seconds, latencies = bench.workload.read_in_parallel(path, offsets, 600, readers=3)
+    assert len(latencies) == len(offsets)
+    assert seconds >= max(latencies)
+    _, latencies = bench.workload.read_in_parallel(path, offsets, 0, readers=2)
+    assert len(latencies) == 2
+    path.write_bytes(bench.workload.mib_block(1))
+    with pytest.raises(ValueError, match="wrong page at offset 0"):
+        bench.workload.read_in_parallel(path, offsets, 600, readers=1)
