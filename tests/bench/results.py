@@ -148,12 +148,24 @@ def link_table(found, summarize):
     return markdown(head, lines) if names and lines else ""
 
 
+def sync_verdict(setup):
+    """Whether each fsync can have flushed a majority of the disks, with the flushes of each disk.
+
+    A disk counts at most once, so that the synced log of a single master is not enough.
+    """
+    # COMPAT(0.6): its saved results have only the sum of all disks.
+    flushes = setup.get("flushes_by_disk") or [setup["flushes_per_fsync"]]
+    flushed_disks = round(sum(min(each, 1) for each in flushes), 2)
+    majority = len(flushes) // 2 + 1
+    counts = "/".join(f"{each:.1f}" for each in flushes)
+    return f"{'yes' if flushed_disks >= majority else 'no'} ({counts})"
+
+
 def setup_table(rows):
     lines = []
     for name, setup in {row["peer"]: row["setup"] for row in rows if "setup" in row}.items():
         place = "on a node" if setup["on_node"] else "on its own machine"
-        flushes = setup["flushes_per_fsync"]
-        syncs = f"{'yes' if flushes >= 1 else 'no'} ({flushes:.1f})"
+        syncs = sync_verdict(setup)
         encrypts = {True: "yes", False: "no", None: "no traffic"}[setup["encrypts"]]
         lines.append([name, setup["description"], place, str(setup["copies"]), syncs, encrypts])
     observed = "Copies", "Syncs (disk flushes per fsync)", "Encrypts the link"

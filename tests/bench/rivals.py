@@ -44,7 +44,7 @@ sys.path[:0] = [str(HERE.parents[1]), str(HERE.parent), str(HERE)]
 import results
 import sharing
 from compare import run_workload
-from deployed import claims, probes
+from deployed import claims, priorities, probes
 from deployed.ceph import CephFs, CephRbd
 from deployed.client import Client
 from deployed.dfs_cluster import Dfs
@@ -218,6 +218,7 @@ def measure(clients, args, done, scratch):
                 else:
                     rows = on_one_mount(client, step, run, args, scratch)
                 client.system.settle()
+                priorities.check(client.system.pids())  # A turn can start new processes.
             except Exception as e:
                 traceback.print_exc()
                 rows = [{"w": workload, "error": repr(e)} for workload in steps[step]]
@@ -254,14 +255,16 @@ def start_clients(stack, base, args):
         (mount,) = clients[name].mounts(claims.FILES)
         setups[name] = probes.observe(clients[name], mount)
     for system in systems.values():
+        priorities.check(system.pids())
         stack.enter_context(system.delay(args.round_trip))
     return clients, setups
 
 
 def open_series(args):
     """The keys that all rows of this series share, and the rows that it already has."""
-    sizes = f"scale {args.scale:g}" if args.scale else "short samples"
-    conditions = f"{os.cpu_count()} CPUs; Linux {os.uname().release}; as deployed; {sizes}"
+    sizes = f"scale {args.scale:g}" if args.scale else "short samples on one mount"
+    machine = f"{os.cpu_count()} CPUs; Linux {os.uname().release}"
+    conditions = f"{machine}; as deployed; equal CPU priorities; {sizes}"
     common = {"conditions": conditions, "round_trip": args.round_trip}
     if not args.resume:
         return common | {"series": SystemClock().time_ns()}, []

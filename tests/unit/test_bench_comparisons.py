@@ -7,6 +7,7 @@ one turn at each step. A series is a set of rounds that are measured together.
 import importlib
 import itertools
 import os
+import subprocess
 import types
 from pathlib import Path
 from random import Random
@@ -27,6 +28,7 @@ def bench(monkeypatch):
         "turns",
         "workload",
         "deployed.claims",
+        "deployed.priorities",
         "deployed.probes",
     )
     modules = {name.rpartition(".")[2]: importlib.import_module(name) for name in names}
@@ -222,3 +224,42 @@ def test_parallel_readers_share_the_offsets_keep_the_deadline_and_check_the_page
     path.write_bytes(bench.workload.mib_block(1))
     with pytest.raises(ValueError, match="wrong page at offset 0"):
         bench.workload.read_in_parallel(path, offsets, 600, readers=1)
+
+
+@pytest.mark.parametrize(
+    ("flushes", "verdict"),
+    [
+        ([2, 2, 2], "yes (2.0/2.0/2.0)"),
+        ([1, 0.4, 0.6], "yes (1.0/0.4/0.6)"),
+        ([6, 0.1, 0.1], "no (6.0/0.1/0.1)"),
+        ([1], "yes (1.0)"),
+    ],
+)
+def test_a_system_syncs_only_if_it_flushes_a_majority_of_its_disks(bench, flushes, verdict):
+    assert bench.results.sync_verdict({"flushes_by_disk": flushes}) == verdict
+
+
+@pytest.mark.parametrize(
+    ("change", "reason"),
+    [
+        ({}, None),
+        ({"nice": 19, "session_nice": 19}, None),
+        ({"nice": -19}, "has nice -19 instead of 0"),
+        ({"session_nice": -5}, "has a session with nice -5"),
+        ({"real_time": True}, "has a real-time priority"),
+    ],
+)
+def test_a_daemon_may_lower_its_priority_but_not_raise_it(bench, change, reason):
+    benchmark = bench.priorities.Priority(session=1, session_nice=0, nice=0, real_time=False)
+    daemon = benchmark._replace(session=2, **change)
+    assert bench.priorities.inequality(daemon, benchmark) == reason
+
+
+def test_a_running_daemon_needs_a_session_of_its_own(bench):
+    with (
+        subprocess.Popen(["cat"], stdin=subprocess.PIPE, start_new_session=True) as apart,
+        subprocess.Popen(["cat"], stdin=subprocess.PIPE) as within,
+        pytest.raises(RuntimeError, match=rf"pid {within.pid}\) shares the benchmark's session"),
+    ):
+        bench.priorities.check([apart.pid, within.pid])
+    bench.priorities.check([within.pid])  # It has ended.

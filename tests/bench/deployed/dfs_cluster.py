@@ -16,6 +16,7 @@ from tests.support.rig.cluster import RigCluster
 
 class ClusterWithMetrics(RigCluster):
     daemon_options = ("--metrics", "0")
+    own_sessions = True
 
 
 class Dfs(DeployedSystem):

@@ -1,8 +1,9 @@
-"""MooseFS from Debian's packages, with its default options."""
+"""MooseFS from Debian's packages, with its default options, except that it does not take nice -19."""
 
 import re
 import shutil
 
+from deployed import priorities
 from deployed.system import CLIENT, START_TIMEOUT, DeployedSystem, mount_in_background
 from systems import shell
 
@@ -46,6 +47,7 @@ class MooseFs(DeployedSystem):
 
     def _start_daemon(self, machine, program, state, **settings):
         settings |= {"WORKING_USER": "root", "WORKING_GROUP": "root", "DATA_PATH": state}
+        settings["NICE_LEVEL"] = priorities.of_benchmark().nice
         config = state / "config"
         config.write_text("".join(f"{key} = {value}\n" for key, value in settings.items()))
         self.serve(machine, program, "-c", config, "-f", "start")
@@ -60,4 +62,6 @@ class MooseFs(DeployedSystem):
         shell(f"umount {where} && rm {where}.pid")
 
     def mount_command(self, machine, where, volume, claim):
-        return mount_in_background(machine, f"mfsmount -f -H {self.master.address} {where}", where)
+        nice = priorities.of_benchmark().nice
+        command = f"mfsmount -f -o mfsnice={nice} -H {self.master.address} {where}"
+        return mount_in_background(machine, command, where)

@@ -32,19 +32,15 @@ def count_copies(system, path):
     return sum(read_counters(each).written_bytes - before[each] >= len(data) for each in before)
 
 
-def flushes_per_fsync(system, path):
-    """How often all disks together flush their caches for one synced append."""
-
-    def flushes():
-        return sum(read_counters(device).flushes for device in system.data_devices())
-
+def flushes_by_disk(system, path):
+    """How often each disk flushes its cache for one synced append."""
     random = Random(2)
     with open(path, "wb", buffering=0) as file:
-        before = flushes()
+        before = {device: read_counters(device).flushes for device in system.data_devices()}
         for _ in range(SYNCS):
             file.write(random.randbytes(4096))
             os.fsync(file)
-        return (flushes() - before) / SYNCS
+        return [(read_counters(each).flushes - before[each]) / SYNCS for each in before]
 
 
 def is_encrypted(data, packets):
@@ -77,6 +73,6 @@ def observe(client, mount):
         "description": client.system.describe(),
         "on_node": client.machine in client.system.servers,
         "copies": count_copies(client.system, directory / "copies"),
-        "flushes_per_fsync": flushes_per_fsync(client.system, directory / "flushes"),
+        "flushes_by_disk": flushes_by_disk(client.system, directory / "flushes"),
         "encrypts": encrypts(client.machine, directory / "packets"),
     }

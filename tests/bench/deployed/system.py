@@ -109,7 +109,9 @@ class DeployedSystem:
             sync_mount(disk.path)
 
     def serve(self, machine, program, *arguments):
-        machine.spawn(program, *arguments, log=self.base / f"{machine.name}-{program}.log")
+        """Start a daemon in a session of its own, as `priorities.py` requires."""
+        log = self.base / f"{machine.name}-{program}.log"
+        machine.spawn(program, *arguments, log=log, start_new_session=True)
 
 
 def mount_in_background(machine, command, where):
