@@ -3,7 +3,7 @@
     .venv/bin/python tests/bench/chart.py results.jsonl docs/ratios.svg
 
 A bar leads from 1 to the median of the rounds, and a line shows their range.  The chart leaves out
-the results with a network delay.
+the results with a network delay, and those of `--encrypt`.
 """
 
 import argparse
@@ -46,7 +46,7 @@ def main():
     parser.add_argument("chart", help="the image to write")
     arguments = parser.parse_args()
     rows = results.load(arguments.results)
-    rounds = results.latest_rounds(row for row in rows if not row["round_trip"])
+    rounds = results.latest_rounds(results.Section().select(rows))
     ratios = {name: results.ratios(name, its_rounds) for name, its_rounds in rounds.items()}
     missing = ",".join(name for name in DEFAULT_WORKLOADS if not ratios.get(name))
     if missing:

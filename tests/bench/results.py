@@ -8,6 +8,7 @@ A file has one JSON object per line: a row of `workload.py` or `sharing.py`, wit
     setup          what `deployed/probes.py` has observed of the system
     claim          the claim that dfs has for this workload, as text
     round_trip     the requested round trip in milliseconds, or 0
+    encrypt        true if CephFS and GlusterFS were set up to encrypt
     measured_ms    the round trip that was measured just after the turn
     elapsed_s      the seconds from the start of the command to the end of the turn
 """
@@ -15,18 +16,44 @@ A file has one JSON object per line: a row of `workload.py` or `sharing.py`, wit
 import json
 from collections import defaultdict
 from statistics import median
+from typing import NamedTuple
 
 from compare import SLOW_IS_BIG
 from turns import advantage
 
 RIVALS = ("CephFS", "GlusterFS", "MooseFS")
+ENCRYPTING_RIVALS = ("CephFS", "GlusterFS")
 OTHER = "dfs-other"  # another version of dfs
+IN_POD = "dfs-pod"  # its client has its own network namespace on the host of a server
+OTHER_IN_POD = "dfs-other-pod"
+COUNTERPARTS = {"dfs": OTHER, IN_POD: OTHER_IN_POD}  # the same client with the other version
 ON_NODE = "dfs-on-node"  # its client runs on a server machine
 BLOCK = "dfs-block"
 RBD = "Ceph-RBD"
-# The further columns of a table with `BLOCK`, and the rivals of each.
-BLOCK_RATIOS = {f"{BLOCK} to the best shared file system": RIVALS, f"{BLOCK} to {RBD}": (RBD,)}
 HARMLESS_RECLAIM_MIB = 32
+
+
+class Section(NamedTuple):
+    """The options whose results get tables of their own, and never replace each other."""
+
+    round_trip: float = 0
+    encrypt: bool = False
+
+    @classmethod
+    def of(cls, row):
+        return cls(row["round_trip"], row.get("encrypt", False))
+
+    def select(self, rows):
+        return [row for row in rows if Section.of(row) == self]
+
+    @property
+    def rivals(self):
+        return ENCRYPTING_RIVALS if self.encrypt else RIVALS
+
+    @property
+    def title(self):
+        delay = f"Round trip of {self.round_trip:g} ms" if self.round_trip else "No network delay"
+        return f"{delay}; CephFS and GlusterFS also encrypt" if self.encrypt else delay
 
 
 def load(path):
@@ -120,17 +147,29 @@ def systems_of(found):
     )
 
 
-def rate_table(found, summarize):
+def ratio_columns(names, rivals):
+    """{title: (a system, the systems that it is compared with)} for a table of these systems."""
+    possible = {
+        "Ratio": ("dfs", rivals),
+        f"{BLOCK} to the best shared file system": (BLOCK, rivals),
+        f"{BLOCK} to {RBD}": (BLOCK, [RBD]),
+        **{f"{own} to {other}": (own, [other]) for own, other in COUNTERPARTS.items()},
+    }
+    return {
+        title: (own, others)
+        for title, (own, others) in possible.items()
+        if own in names and set(others) & set(names)
+    }
+
+
+def rate_table(found, summarize, rivals=RIVALS):
     names, lines = systems_of(found), []
-    compared = {"Ratio": ("dfs", RIVALS)} if "dfs" in names else {}
-    for title, rivals in BLOCK_RATIOS.items():
-        if BLOCK in names and set(rivals) & set(names):
-            compared[title] = BLOCK, rivals
+    compared = ratio_columns(names, rivals)
     for workload, rounds in found.items():
         unit = next((row["unit"] for row in samples(rounds) if "unit" in row), "")
         unit += " (lower is better)" * (workload in SLOW_IS_BIG)
         rates = [cell(rounds, name, lambda row: row["rate"], summarize) for name in names]
-        columns = [ratios(workload, rounds, own, rivals) for own, rivals in compared.values()]
+        columns = [ratios(workload, rounds, own, others) for own, others in compared.values()]
         texts = [with_range(each, "{:.2f}".format) if each else "" for each in columns]
         lines.append([f"`{workload}`", unit, *rates, *texts])
     return markdown(["Workload", "Unit", *names, *compared], lines)
@@ -161,10 +200,16 @@ def sync_verdict(setup):
     return f"{'yes' if flushed_disks >= majority else 'no'} ({counts})"
 
 
+def client_place(setup):
+    if setup.get("in_pod"):
+        return "in a pod beside a replica"
+    return "on a node" if setup["on_node"] else "on its own machine"
+
+
 def setup_table(rows):
     lines = []
     for name, setup in {row["peer"]: row["setup"] for row in rows if "setup" in row}.items():
-        place = "on a node" if setup["on_node"] else "on its own machine"
+        place = client_place(setup)
         syncs = sync_verdict(setup)
         encrypts = {True: "yes", False: "no", None: "no traffic"}[setup["encrypts"]]
         lines.append([name, setup["description"], place, str(setup["copies"]), syncs, encrypts])
@@ -182,12 +227,14 @@ def claim_list(found):
     )
 
 
-def summary(found):
-    medians = [median(each) for name in found if (each := ratios(name, found[name]))]
+def summary(found, section):
+    compared = (ratios(name, rounds, rivals=section.rivals) for name, rounds in found.items())
+    medians = [median(each) for each in compared if each]
     if not medians:
         return ""
+    rival = "rival that encrypts" if section.encrypt else "rival"
     return (
-        "The ratio compares the column `dfs` with the best rival, and above 1 dfs is faster."
+        f"The ratio compares the column `dfs` with the best {rival}, and above 1 dfs is faster."
         f" dfs leads in {sum(ratio > 1 for ratio in medians)} of {len(found)} workloads."
     )
 
@@ -213,18 +260,19 @@ def cpu_table(found, summarize):
     lines = [
         [f"`{w}`", *(cell(found[w], name, cpu_ms, summarize) for name in names)] for w in found
     ]
-    if {"dfs", OTHER} <= set(names):
-        names.append("Ratio")
-        for line, rounds in zip(lines, found.values(), strict=True):
-            line.append(cpu_ratio(rounds))
+    for own, other in COUNTERPARTS.items():
+        if {own, other} <= set(names):
+            names.append(f"{own} to {other}")
+            for line, rounds in zip(lines, found.values(), strict=True):
+                line.append(cpu_ratio(rounds, own, other))
     return markdown(["CPU ms per operation", *names], lines)
 
 
-def cpu_ratio(rounds):
+def cpu_ratio(rounds, own, other):
     """The CPU time of dfs in each round, relative to that of the other version."""
-    pairs = [(each["dfs"], each[OTHER]) for each in rounds if {"dfs", OTHER} <= each.keys()]
+    pairs = [(each[own], each[other]) for each in rounds if {own, other} <= each.keys()]
     pairs = [pair for pair in pairs if not any(map(failed, pair)) and cpu_ms(pair[1])]
-    found = [cpu_ms(this) / cpu_ms(other) for this, other in pairs]
+    found = [cpu_ms(ours) / cpu_ms(theirs) for ours, theirs in pairs]
     return with_range(found, "{:.2f}".format) if found else ""
 
 
@@ -238,23 +286,23 @@ def captions(found):
 
 
 def report(rows, tables, summarize=with_range):
-    """The text for all rows, with a section for each round trip.  `tables` are lists of workloads."""
+    """The text for all rows, by `Section`.  `tables` are lists of workloads."""
     parts = []
-    for round_trip in sorted({row["round_trip"] for row in rows}):
-        latest = latest_rounds(row for row in rows if row["round_trip"] == round_trip)
+    for section in sorted({Section.of(row) for row in rows}):
+        latest = latest_rounds(section.select(rows))
         selected = [{name: latest[name] for name in table if name in latest} for table in tables]
         found = {name: rounds for table in selected for name, rounds in table.items()}
         if not found:
             continue
         used = [row for rounds in found.values() for row in samples(rounds)]
         parts += [
-            f"## Round trip of {round_trip:g} ms" if round_trip else "## No network delay",
+            f"## {section.title}",
             *captions(found),
             f"Measured round trip: {with_range([row['measured_ms'] for row in used])} ms.",
             setup_table(used),
             claim_list(found),
-            *(rate_table(table, summarize) for table in selected if table),
-            summary(found),
+            *(rate_table(table, summarize, section.rivals) for table in selected if table),
+            summary(found, section),
             link_table(found, summarize),
             cpu_table(found, summarize),
             reclaim_warning(used),

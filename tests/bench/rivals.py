@@ -2,7 +2,7 @@
 
     .venv/bin/python tests/bench/rivals.py [--scale X] [--runs N] [--round-trip MS]
                                            [--only a,b] [--systems a,b] [--json FILE [--resume]]
-                                           [--beside CHECKOUT]
+                                           [--encrypt] [--beside CHECKOUT]
     .venv/bin/python tests/bench/rivals.py --report FILE... [--only a,b] [--medians]
 
 Needs root.  Each system has three server machines with their own disks, and a client machine without
@@ -16,9 +16,12 @@ files.  The order rotates.  The tables show:
 4. The bytes on the client's link, and the CPU time of all daemons and mounts, for one operation.
 
 A cell has the median and the range of the rounds.  The ratio compares dfs with the best rival within
-each round.  `dfs-on-node` has its client on a server machine, and `dfs-shared` has a ReadWriteMany
-claim for the workloads of one mount.  `--beside` adds another version of dfs as the system
-`dfs-other`, and the ratio of this version's CPU time to that one's.
+each round.  With `--encrypt`, CephFS and GlusterFS also encrypt, and only they count as rivals.
+
+`dfs-pod` has its client in a pod beside a replica, and `dfs-on-node` on a server machine itself.
+`dfs-shared` has a ReadWriteMany claim for the workloads of one mount.  `--beside` adds another
+version of dfs as `dfs-other` and, for `dfs-pod`, as `dfs-other-pod`.  The tables then have the ratios
+of this version's speed and CPU time to that one's.
 
 `--systems` can also name `dfs-block`, a claim of that class, and `Ceph-RBD`, the same file system on
 an image of Ceph.  `dfs-block` gets one ratio to the best shared file system, and one to `Ceph-RBD`.
@@ -45,13 +48,13 @@ import results
 import sharing
 from compare import run_workload
 from deployed import claims, priorities, probes
-from deployed.ceph import CephFs, CephRbd
+from deployed.ceph import CephFs, CephRbd, SecureCephFs
 from deployed.client import Client
 from deployed.dfs_cluster import Dfs
-from deployed.gluster import GlusterFs
+from deployed.gluster import GlusterFs, SecureGlusterFs
 from deployed.local import LocalDisk
 from deployed.moose import MooseFs
-from deployed.system import CLIENT, SERVERS
+from deployed.system import CLIENT, POD, SERVERS
 from turns import in_turn
 from workload import ORDER, PG_BIN
 
@@ -83,15 +86,22 @@ SYSTEMS = {
     results.RBD: CephRbd,
     "dfs": Dfs,
 }
+ENCRYPTING_SYSTEMS = {"CephFS": SecureCephFs, "GlusterFS": SecureGlusterFs}
 COLUMNS = {
     **{name: Column(name) for name in SYSTEMS},
     results.RBD: Column(results.RBD, only_claim=claims.BLOCK),
     results.BLOCK: Column("dfs", only_claim=claims.BLOCK),
     "dfs-shared": Column("dfs", only_claim=claims.SHARED),
     results.ON_NODE: Column("dfs", SERVERS[0]),
+    results.IN_POD: Column("dfs", POD),
+}
+# With those that `--beside` adds.
+ALL_COLUMNS = COLUMNS | {
+    other: COLUMNS[own]._replace(system=results.OTHER)
+    for own, other in results.COUNTERPARTS.items()
 }
 ALIASES = {"dfs-alone": "dfs"}
-DEFAULT_COLUMNS = ["local", *results.RIVALS, "dfs", results.ON_NODE]
+DEFAULT_COLUMNS = ["local", *results.RIVALS, "dfs", results.IN_POD]
 # The workloads of a group need each other's files.
 GROUPS = {
     "seq_write,seq_read_remount,rand_read_4k,rand_read_4k_16p,seq_read_cold,seq_read_warm,rand_write_4k": Group(scale=0.25),
@@ -137,6 +147,29 @@ DEFAULT_WORKLOADS = {
 }
 SINGLE = [function.__name__ for function in ORDER]
 SHARED = {workload.name: workload for workload in sharing.WORKLOADS}
+# The names that `--only` accepts for several workloads.
+SETS = {
+    "single": SINGLE,
+    "shared": SHARED,
+    "small-io": [
+        "rand_read_4k",
+        "rand_read_4k_16p",
+        "log_100b",
+        "copy_17k",
+        "sqlite_large",
+        "pg_reads",
+        "pg_large",
+    ],
+}
+
+
+def system_kinds(args):
+    return SYSTEMS | ENCRYPTING_SYSTEMS if args.encrypt else SYSTEMS
+
+
+def counterparts(names):
+    """The columns that `--beside` adds to these."""
+    return [other for own, other in results.COUNTERPARTS.items() if own in names] or [results.OTHER]
 
 
 def participants(step, names):
@@ -190,7 +223,7 @@ def on_one_mount(client, step, run, args, scratch):
     ]
     rows = run_workload(where, client.name, run, options)
     rows += [{"w": name, "error": "workload.py ended early"} for name in wanted[len(rows) :]]
-    claim = COLUMNS.get(client.name, Column(client.name)).only_claim or group.claim
+    claim = ALL_COLUMNS[client.name].only_claim or group.claim
     return [row | {"claim": claim.describe()} for row in rows]
 
 
@@ -242,11 +275,11 @@ def make_base(stack, keep):
 
 def start_clients(stack, base, args):
     """Return the clients and their observed set-ups, both by name."""
-    kinds = SYSTEMS | {results.OTHER: partial(Dfs, checkout=args.beside)}
+    kinds = system_kinds(args) | {results.OTHER: partial(Dfs, checkout=args.beside)}
     systems, clients, setups = {}, {}, {}
     for name in args.systems:
         print(f"Starting {name}", file=sys.stderr)
-        kind, machine, only_claim = COLUMNS.get(name, Column(name))
+        kind, machine, only_claim = ALL_COLUMNS[name]
         if kind not in systems:
             systems[kind] = stack.enter_context(kinds[kind](base / kind))
         clients[name] = Client(name, systems[kind], machine, only_claim)
@@ -254,6 +287,7 @@ def start_clients(stack, base, args):
         stack.callback(clients[name].unmount, claims.BLOCK)
         (mount,) = clients[name].mounts(claims.FILES)
         setups[name] = probes.observe(clients[name], mount)
+        probes.check_encryption(clients[name], setups[name])
     for system in systems.values():
         priorities.check(system.pids())
         stack.enter_context(system.delay(args.round_trip))
@@ -265,7 +299,7 @@ def open_series(args):
     sizes = f"scale {args.scale:g}" if args.scale else "short samples on one mount"
     machine = f"{os.cpu_count()} CPUs; Linux {os.uname().release}"
     conditions = f"{machine}; as deployed; equal CPU priorities; {sizes}"
-    common = {"conditions": conditions, "round_trip": args.round_trip}
+    common = {"conditions": conditions, "round_trip": args.round_trip, "encrypt": args.encrypt}
     if not args.resume:
         return common | {"series": SystemClock().time_ns()}, []
     rows = [row for row in results.load(args.json) if common.items() <= row.items()]
@@ -278,7 +312,7 @@ def open_series(args):
 
 
 def missing_packages(args):
-    kinds = [SYSTEMS[COLUMNS[name].system] for name in args.systems]
+    kinds = [system_kinds(args)[COLUMNS[name].system] for name in args.systems]
     packages = {kind.packages for kind in kinds if not all(map(shutil.which, kind.programs))}
     if fnmatch.filter(args.only, "pg*") and not shutil.which(f"{PG_BIN}/pgbench"):
         packages.add("postgresql-15")
@@ -294,7 +328,8 @@ def parse_arguments():
     sizes.add_argument("--scale", type=float, help="factor for the full sizes and durations")
     sizes.add_argument("--brief", action="store_true", help="short samples on one mount (default)")
     add("--runs", type=int, default=1, help="rounds; use at least 3 for published figures")
-    add("--only", type=names, help="workloads, patterns such as `*`, `single` or `shared`")
+    add("--only", type=names, help=f"workloads, patterns such as `*`, or {', '.join(SETS)}")
+    add("--encrypt", action="store_true", help="CephFS and GlusterFS also encrypt their links")
     add("--systems", type=names, default=DEFAULT_COLUMNS, help=", ".join(COLUMNS))
     add("--beside", type=lambda text: Path(text).resolve(), metavar="CHECKOUT", help="of dfs")
     add("--round-trip", type=float, default=0, metavar="MS", help="between any two machines")
@@ -306,9 +341,8 @@ def parse_arguments():
     args = parser.parse_args()
     args.only = args.only or (["*"] if args.report else DEFAULT_WORKLOADS)
     args.systems = [ALIASES.get(name, name) for name in args.systems]
-    tables = {"single": SINGLE, "shared": SHARED}
     matches = {
-        name: tables.get(name) or fnmatch.filter([*SINGLE, *SHARED], name) for name in args.only
+        name: SETS.get(name) or fnmatch.filter([*SINGLE, *SHARED], name) for name in args.only
     }
     args.only = set().union(*matches.values())
     if unknown := {n for n in matches if not matches[n]} | (set(args.systems) - set(COLUMNS)):
@@ -325,7 +359,7 @@ def parse_arguments():
     if args.beside:
         if not (args.beside / "dfs" / "__init__.py").exists():
             parser.error(f"{args.beside} is not a checkout of dfs")
-        args.systems.append(results.OTHER)
+        args.systems += counterparts(args.systems)
     return args
 
 

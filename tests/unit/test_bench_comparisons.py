@@ -28,6 +28,7 @@ def bench(monkeypatch):
         "turns",
         "workload",
         "deployed.claims",
+        "deployed.dfs_cluster",
         "deployed.priorities",
         "deployed.probes",
     )
@@ -263,3 +264,55 @@ def test_a_running_daemon_needs_a_session_of_its_own(bench):
     ):
         bench.priorities.check([apart.pid, within.pid])
     bench.priorities.check([within.pid])  # It has ended.
+
+
+@pytest.mark.parametrize(("seen", "message"), [(False, "in the clear"), (None, "too few bytes")])
+def test_a_system_that_should_encrypt_must_be_seen_to_do_so(bench, seen, message):
+    for name in bench.results.ENCRYPTING_RIVALS:
+        plain = types.SimpleNamespace(name=name, system=bench.rivals.SYSTEMS[name])
+        secure = types.SimpleNamespace(name=name, system=bench.rivals.ENCRYPTING_SYSTEMS[name])
+        bench.probes.check_encryption(plain, {"encrypts": seen})
+        bench.probes.check_encryption(secure, {"encrypts": True})
+        with pytest.raises(RuntimeError, match=f"{name} should encrypt.*{message}"):
+            bench.probes.check_encryption(secure, {"encrypts": seen})
+
+
+def test_encrypting_rivals_get_a_second_table_whose_ratio_omits_moosefs(bench):
+    rows = saved("w", (4, 6, 3))
+    rows += [row | {"encrypt": True} for row in saved("w", (2, 6, 3), series=2)]
+    first, second = bench.results.report(rows, [["w"]]).split("GlusterFS also encrypt")
+    assert "| 4 | 6 | 3 | 0.50 |" in first
+    assert "leads in 0 of 1" in first
+    assert "| 2 | 6 | 3 | 1.50 |" in second
+    assert "leads in 1 of 1" in second
+
+
+def test_each_client_is_compared_with_the_same_client_of_the_other_version(bench):
+    names = ["dfs", "dfs-pod"]
+    names += bench.rivals.counterparts(names)
+    rates = zip(names, (6, 20, 3, 4), strict=True)
+    one_round = {name: {"rate": rate, "systems": names} for name, rate in rates}
+    table = bench.results.rate_table({"w": [one_round]}, bench.results.only_median)
+    assert "| dfs to dfs-other | dfs-pod to dfs-other-pod |" in table
+    assert table.endswith("| 4 | 2.00 | 5.00 |")
+    assert bench.rivals.ALL_COLUMNS["dfs-other-pod"] == bench.rivals.Column("dfs-other", "pod")
+
+
+def test_the_sets_name_only_workloads_that_exist(bench):
+    named = set().union(*bench.rivals.SETS.values())
+    assert named == {*bench.rivals.SINGLE, *bench.rivals.SHARED}
+
+
+def test_the_pod_has_the_settings_of_its_node(bench, tmp_path):
+    cluster = bench.dfs_cluster.DeployedCluster(mock.Mock(base=tmp_path), ["node1"])
+    assert cluster.variables("pod") == cluster.variables("node1") != cluster.variables("client")
+
+
+def test_only_the_packets_between_the_pod_and_its_node_have_no_delay(bench, tmp_path):
+    system = bench.dfs_cluster.Dfs(tmp_path)
+    system.rig = mock.MagicMock(machines=["node1", "node2", "pod"])
+    with system.delay(2):
+        assert system.rig.network.delay.call_args_list == [
+            mock.call(0.001, ["node1"], ["node2"]),
+            mock.call(0.001, ["node2"], ["pod"]),
+        ]

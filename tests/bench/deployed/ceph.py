@@ -1,6 +1,7 @@
 """CephFS from Debian's packages: an OSD on each server, one monitor, one MDS and ceph-fuse.
 
-Authentication is off, which spares Ceph some work.  No manager runs, because it serves no I/O.
+Authentication is off unless Ceph encrypts, which spares it some work.  No manager runs, because it
+serves no I/O.
 `CephRbd` has the same monitor and OSDs, and provides a block device instead.
 """
 
@@ -29,9 +30,6 @@ CONFIG = """\
 fsid = {fsid}
 mon host = {monitor}
 ms bind msgr1 = false
-auth cluster required = none
-auth service required = none
-auth client required = none
 run dir = {base}
 crash dir = {base}
 admin socket = {base}/$name.$pid.asok
@@ -39,6 +37,25 @@ log file = {base}/$name.log
 mon cluster log file = {base}/cluster.log
 osd pool default size = 3
 """
+PLAIN = """\
+auth cluster required = none
+auth service required = none
+auth client required = none
+"""
+# The secure mode of msgr2 takes its keys from cephx.
+SECURE = """\
+auth cluster required = cephx
+auth service required = cephx
+auth client required = cephx
+keyring = {base}/keyring
+ms cluster mode = secure
+ms service mode = secure
+ms client mode = secure
+ms mon cluster mode = secure
+ms mon service mode = secure
+ms mon client mode = secure
+"""
+KEY_OWNERS = ("mon.", "client.admin", "osd.0", "osd.1", "osd.2", "mds.a")
 
 
 class Rados(DeployedSystem):
@@ -68,10 +85,20 @@ class Rados(DeployedSystem):
     def _start_monitor(self, machine):
         monitor = f"[v2:{machine.address}:3300]"
         fsid = str(uuid.uuid4())
-        self.config.write_text(CONFIG.format(fsid=fsid, monitor=monitor, base=self.base))
+        config = CONFIG + (SECURE if self.encrypts else PLAIN)
+        self.config.write_text(config.format(fsid=fsid, monitor=monitor, base=self.base))
+        if self.encrypts:
+            self._create_keys()
         monmap = self.base / "monmap"
         machine.run("monmaptool", "--create", "--fsid", fsid, "--addv", "a", monitor, monmap)
         self._start_daemon(machine, "mon", "a", mkfs=["--monmap", monmap])
+
+    def _create_keys(self):
+        keyring = self.base / "keyring"
+        shell(f"ceph-authtool --create-keyring {keyring}")
+        rights = " ".join(f"--cap {kind} 'allow *'" for kind in ("mon", "osd", "mds", "mgr"))
+        for owner in KEY_OWNERS:
+            shell(f"ceph-authtool {keyring} --gen-key -n {owner} {rights}")
 
     def _start_osd(self, machine, device):
         identity = uuid.uuid4()
@@ -119,6 +146,10 @@ class CephFs(Rados):
 
     def mount_command(self, machine, where, volume, claim):
         return mount_in_background(machine, f"ceph-fuse -c {self.config} -f {where}", where)
+
+
+class SecureCephFs(CephFs):
+    encrypts = True
 
 
 class CephRbd(Rados):

@@ -1,6 +1,7 @@
 """GlusterFS from Debian's packages, with its default options."""
 
 from concurrent.futures import ThreadPoolExecutor
+from itertools import chain
 
 from deployed.system import START_TIMEOUT, DeployedSystem, mount_in_background
 from systems import shell
@@ -24,7 +25,23 @@ class GlusterFs(DeployedSystem):
         wait_until(self._is_one_pool, START_TIMEOUT, "the GlusterFS servers form a pool")
         bricks = [f"{machine.address}:{machine.disk.path}/brick" for machine in self.servers]
         self._ask(first, "volume", "create", "bench", "replica", "3", *bricks)
+        if self.encrypts:
+            self._require_tls(first)
         self._ask(first, "volume", "start", "bench")
+
+    def _require_tls(self, machine):
+        """Use mutual TLS between the clients and the bricks.  glusterd carries no file data."""
+        key = self.base / "tls.key"
+        cert = self.base / "tls.pem"
+        shell(f"openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=a -keyout {key} -out {cert}")
+        options = {
+            "ssl.private-key": key,
+            "ssl.own-cert": cert,
+            "ssl.ca-list": cert,
+            "client.ssl": "on",
+            "server.ssl": "on",
+        }
+        self._ask(machine, "volume", "set", "bench", *chain.from_iterable(options.items()))
 
     def _files(self, machine):
         return self.base / f"{machine.name}-glusterd"
@@ -62,3 +79,9 @@ class GlusterFs(DeployedSystem):
             f" --volfile-server={self.servers[0].address} --volfile-id=bench {where}"
         )
         return mount_in_background(machine, command, where)
+
+
+class SecureGlusterFs(GlusterFs):
+    programs = (*GlusterFs.programs, "openssl")
+    packages = f"{GlusterFs.packages} openssl"
+    encrypts = True

@@ -1,11 +1,13 @@
-"""Observes whether a deployed system replicates, syncs and encrypts, at its disks and its link."""
+"""Observes whether a deployed system replicates, syncs and encrypts, at its disks and its links."""
 
+import contextlib
 import os
 import socket
 from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
+from deployed.system import POD
 from workload import MIB, put
 
 ETH_P_ALL = 3
@@ -50,19 +52,43 @@ def is_encrypted(data, packets):
     return not any(data[start : start + 32] in packets for start in range(0, len(data), 4096))
 
 
-def encrypts(machine, path):
-    """Capture a machine's link while it writes a file, and return `is_encrypted`."""
-    data = Random(3).randbytes(256 << 10)
-    with machine.entered(), socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as tap:
+@contextlib.contextmanager
+def tapping(machine):
+    """A socket that receives the packets on a machine's link."""
+    with machine.entered():
+        tap = socket.socket(socket.AF_PACKET, socket.SOCK_RAW)
+    with tap:
         tap.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, 64 * MIB)
         tap.bind(("eth0", ETH_P_ALL))
+        yield tap
+
+
+def captured(tap):
+    packets = bytearray()
+    while True:
+        try:
+            packets += tap.recv(MIB, socket.MSG_DONTWAIT)
+        except BlockingIOError:
+            return packets
+
+
+def encrypts(system, path):
+    """Write a file, and return `is_encrypted` for the servers' links.
+
+    They carry both the client's writes and the replication between the servers.
+    """
+    data = Random(3).randbytes(256 << 10)
+    with contextlib.ExitStack() as stack:
+        taps = [stack.enter_context(tapping(machine)) for machine in system.servers]
         put(path, data, sync=True)
-        packets = bytearray()
-        while True:
-            try:
-                packets += tap.recv(MIB, socket.MSG_DONTWAIT)
-            except BlockingIOError:
-                return is_encrypted(data, packets)
+        return is_encrypted(data, b"".join(map(captured, taps)))
+
+
+def check_encryption(client, setup):
+    """Raise RuntimeError if a system that is set up to encrypt was not seen to do so."""
+    if client.system.encrypts and not setup["encrypts"]:
+        seen = "too few bytes to tell" if setup["encrypts"] is None else "a file in the clear"
+        raise RuntimeError(f"{client.name} should encrypt, but its links carried {seen}")
 
 
 def observe(client, mount):
@@ -72,7 +98,8 @@ def observe(client, mount):
     return {
         "description": client.system.describe(),
         "on_node": client.machine in client.system.servers,
+        "in_pod": client.machine.name == POD,
         "copies": count_copies(client.system, directory / "copies"),
         "flushes_by_disk": flushes_by_disk(client.system, directory / "flushes"),
-        "encrypts": encrypts(client.machine, directory / "packets"),
+        "encrypts": encrypts(client.system, directory / "packets"),
     }

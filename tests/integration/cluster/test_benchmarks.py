@@ -34,6 +34,10 @@ RESULT = r"\| readdir_1k \|.*\d"
             "rivals.py --systems local,dfs,dfs-on-node --scale 0.02",
             r"(?s)on a node \| 3 \| yes \S+ \| yes \|.*link per operation.*`pg_large` \| \d",
         ),
+        (
+            "rivals.py --systems dfs-pod --beside . --scale 0.02 --only rand_read_4k_16p",
+            r"(?s)beside a replica \| 3 \| yes.*dfs-pod to dfs-other-pod.*_16p` \| IOPS \| \d",
+        ),
         ("rivals.py --systems dfs-block --scale 0.02 --only untar", r"`untar` \| files/s \| \d"),
         ("block_settings.py --syncs 20 --variants ext4,xfs+buffered", r"buffered: read_mib \| \d"),
         ("links.py --mib 4 --only link-100,fsync,streams,ranges", r"\| ranges \|.*\d"),
