@@ -54,6 +54,7 @@ from deployed.dfs_cluster import Dfs
 from deployed.gluster import GlusterFs, SecureGlusterFs
 from deployed.local import LocalDisk
 from deployed.moose import MooseFs
+from deployed.pod import DfsWithPod
 from deployed.system import CLIENT, POD, SERVERS
 from turns import in_turn
 from workload import ORDER, PG_BIN
@@ -85,6 +86,7 @@ SYSTEMS = {
     "MooseFS": MooseFs,
     results.RBD: CephRbd,
     "dfs": Dfs,
+    results.IN_POD: DfsWithPod,
 }
 ENCRYPTING_SYSTEMS = {"CephFS": SecureCephFs, "GlusterFS": SecureGlusterFs}
 COLUMNS = {
@@ -93,12 +95,11 @@ COLUMNS = {
     results.BLOCK: Column("dfs", only_claim=claims.BLOCK),
     "dfs-shared": Column("dfs", only_claim=claims.SHARED),
     results.ON_NODE: Column("dfs", SERVERS[0]),
-    results.IN_POD: Column("dfs", POD),
+    results.IN_POD: Column(results.IN_POD, POD),
 }
 # With those that `--beside` adds.
 ALL_COLUMNS = COLUMNS | {
-    other: COLUMNS[own]._replace(system=results.OTHER)
-    for own, other in results.COUNTERPARTS.items()
+    other: COLUMNS[own]._replace(system=other) for own, other in results.COUNTERPARTS.items()
 }
 ALIASES = {"dfs-alone": "dfs"}
 DEFAULT_COLUMNS = ["local", *results.RIVALS, "dfs", results.IN_POD]
@@ -164,7 +165,10 @@ SETS = {
 
 
 def system_kinds(args):
-    return SYSTEMS | ENCRYPTING_SYSTEMS if args.encrypt else SYSTEMS
+    kinds = SYSTEMS | (ENCRYPTING_SYSTEMS if args.encrypt else {})
+    for own, other in results.COUNTERPARTS.items():
+        kinds[other] = partial(kinds[own], checkout=args.beside)
+    return kinds
 
 
 def counterparts(names):
@@ -275,7 +279,7 @@ def make_base(stack, keep):
 
 def start_clients(stack, base, args):
     """Return the clients and their observed set-ups, both by name."""
-    kinds = system_kinds(args) | {results.OTHER: partial(Dfs, checkout=args.beside)}
+    kinds = system_kinds(args)
     systems, clients, setups = {}, {}, {}
     for name in args.systems:
         print(f"Starting {name}", file=sys.stderr)

@@ -28,7 +28,7 @@ def bench(monkeypatch):
         "turns",
         "workload",
         "deployed.claims",
-        "deployed.dfs_cluster",
+        "deployed.pod",
         "deployed.priorities",
         "deployed.probes",
     )
@@ -295,7 +295,7 @@ def test_each_client_is_compared_with_the_same_client_of_the_other_version(bench
     table = bench.results.rate_table({"w": [one_round]}, bench.results.only_median)
     assert "| dfs to dfs-other | dfs-pod to dfs-other-pod |" in table
     assert table.endswith("| 4 | 2.00 | 5.00 |")
-    assert bench.rivals.ALL_COLUMNS["dfs-other-pod"] == bench.rivals.Column("dfs-other", "pod")
+    assert bench.rivals.ALL_COLUMNS["dfs-other-pod"] == bench.rivals.Column("dfs-other-pod", "pod")
 
 
 def test_the_sets_name_only_workloads_that_exist(bench):
@@ -304,12 +304,14 @@ def test_the_sets_name_only_workloads_that_exist(bench):
 
 
 def test_the_pod_has_the_settings_of_its_node(bench, tmp_path):
-    cluster = bench.dfs_cluster.DeployedCluster(mock.Mock(base=tmp_path), ["node1"])
-    assert cluster.variables("pod") == cluster.variables("node1") != cluster.variables("client")
+    cluster = bench.pod.ClusterWithPod(mock.Mock(base=tmp_path), ["node1"])
+    assert cluster.variables("pod") == cluster.variables("node1")
+    assert "DFS_READ_SOCKET_DIR" in cluster.variables("node1")
+    assert "DFS_READ_SOCKET_DIR" not in cluster.variables("node2")
 
 
 def test_only_the_packets_between_the_pod_and_its_node_have_no_delay(bench, tmp_path):
-    system = bench.dfs_cluster.Dfs(tmp_path)
+    system = bench.pod.DfsWithPod(tmp_path)
     system.rig = mock.MagicMock(machines=["node1", "node2", "pod"])
     with system.delay(2):
         assert system.rig.network.delay.call_args_list == [

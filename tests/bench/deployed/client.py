@@ -14,7 +14,7 @@ class Client:
     def __init__(self, name, system, machine=CLIENT, only_claim=None):
         self.name = name
         self.system = system
-        self.machine = system.machine(machine)
+        self.machine = system.rig[machine]
         self.link_command = on(self.machine, "cat /proc/net/dev")
         self._only_claim = only_claim
         self._mounts = {}  # by claim

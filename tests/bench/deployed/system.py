@@ -12,8 +12,7 @@ from tests.support.rig.machines import Rig
 
 SERVERS = ("node1", "node2", "node3")
 CLIENT = "client"
-POD = "pod"  # a further network namespace that belongs to the host of `POD_NODE`
-POD_NODE = SERVERS[0]
+POD = "pod"  # the further machine of `pod.py`
 DISK_BYTES = 48 << 30  # The disks are sparse.
 START_TIMEOUT = 120  # seconds for one step of the set-up
 
@@ -56,10 +55,6 @@ class DeployedSystem:
     def describe(self):
         """The version and the layout."""
         raise NotImplementedError
-
-    def machine(self, name):
-        """The machine with this name, for a client."""
-        return self.rig[name]
 
     def provide(self, volume, claim):
         """Prepare a volume for a claim.  By default, all claims use the same file system."""
