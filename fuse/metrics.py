@@ -55,6 +55,7 @@ SESSION = (
 )
 FILES = (
     MetricSpec("open", GAUGE, "mount_open_files", "Open files"),
+    MetricSpec("short_writes", COUNTER, "mount_short_writes", "Writes that took the short path"),
     MetricSpec("uncommitted", GAUGE, "mount_dirty_bytes", "Bytes written but not yet committed"),
 )
 CHUNKS = (

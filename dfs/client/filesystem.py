@@ -752,6 +752,24 @@ class FileSystem:
             return None
         return self.files.reader.read_whole_nowait(file, limit)
 
+    def write_nowait(self, handle: int, offset: int, data: Buffer, appends: bool = False) -> bool:
+        """The short path of `write`, or of an `append` to a file that ends at `offset`.
+
+        False means that nothing was written, because the write is large, must wait, or may fail.
+        Raises `FsError` only for a handle that is unknown or revoked.
+        """
+        h = self.handles.file(handle)
+        errors = self._errors
+        if not h.writable or (errors.losses and errors.is_unreported(h)):
+            return False
+        if self._copy_writes:
+            data = immutable(data)
+        if not self._writeback.write_nowait(h.file, offset, data, appends):
+            return False
+        if appends:
+            h.file.appender = h
+        return True
+
     async def write(self, handle: int, offset: int, data: Buffer, *, cached: bool = False) -> int:
         """Buffer all of `data` and return its length. The caller may then reuse the buffer.
 
@@ -762,6 +780,8 @@ class FileSystem:
         h = self._writable(handle)
         if self._copy_writes:
             data = immutable(data)
+        if not cached and self.write_nowait(handle, offset, data):
+            return len(data)
         check = partial(self._errors.check, h)
         return await self._writeback.write(h.file, offset, data, cached, check)
 
@@ -776,6 +796,9 @@ class FileSystem:
         h = self._writable(handle)
         if self._copy_writes:
             data = immutable(data)
+        end = h.file.known_end if at == -1 else at
+        if not more and self.write_nowait(handle, end, data, appends=True):
+            return end
         h.file.appender = h
         check = partial(self._errors.check, h)
         return await self._writeback.append(h.file, data, at=at, more=more, check=check)

@@ -67,14 +67,15 @@ class View:
     """
 
     __slots__ = (
-        "_complete", "_old_roots", "_overlay", "_window", "nodes", "root", "root_seq", "salt",
-        "seq",
+        "_complete", "_old_roots", "_overlay", "_window", "local_commits", "nodes", "root",
+        "root_seq", "salt", "seq",
     )  # fmt: skip
 
     def __init__(self, nodes: NodeCache, root: bytes, seq: int, salt: bytes) -> None:
         """Start at the checkpoint `root` of entry `seq`. `b""` is the empty tree."""
         self.nodes = nodes
         self.salt = salt
+        self.local_commits = 0  # calls of `commit_local`, which change the state but not `seq`
         self.root = root
         # Earlier trees whose nodes may still be cached.
         self._old_roots: deque[bytes] = deque(maxlen=FORMER)
@@ -239,6 +240,7 @@ class View:
         number: int,
     ) -> None:
         """Apply the changes of a `LocalTxn` to the view, as part of batch `number`."""
+        self.local_commits += 1
         overlay = self._overlay
         overlay.seq = LOCAL + number
         for start, end in ranges:

@@ -317,7 +317,7 @@ class KernelCache:
         is too large. See `refresh_direct` for `reader`.
         """
         ino = attr.ino
-        if not self.appends.pages.has_readers(ino):
+        if ino not in self.appends.pages.readers:
             return attr
         is_contested = self.appends.contested(ino) and self.sizes.may_be_stale(ino)
         known = self.appends.known_sizes.get(ino, 0) if is_contested else attr.size

@@ -13,6 +13,7 @@ from dfs.base.codec import Buffer
 from dfs.client.posix.attributes import fs_error
 from dfs.errors import DfsError, FsError
 from dfs.fuse.binding import FUSEError
+from dfs.fuse.cache.pages.direct_writes import DURABLE
 from dfs.fuse.callers import FuseCaller
 from dfs.fuse.handlers.base import HandlerBase
 from dfs.fuse.handlers.wrapper import fuse_handler
@@ -59,6 +60,29 @@ class ContentHandlers(HandlerBase):
         ino = self.cache.open_inodes.inode(fh)
         wanted = range(offset, offset + size)
         return await self._short_reads.safe_reply(fh, ino, wanted, data, thread)
+
+    def write_nowait(self, fh: int, ino: int, offset: int, data: bytes, flags: int) -> bool:
+        """The short path of a WRITE that comes from a write(2). False asks for `write`."""
+        if self._writer_guard or flags & DURABLE == DURABLE:
+            return False
+        if not self._privileges.has_none(ino):
+            return False
+        short_reads = self._short_reads
+        try:
+            if not self._appends:
+                is_written = self._fs.write_nowait(fh, offset, data)
+            elif self._appends.is_appending(fh) and short_reads.skips_padding(ino, offset):
+                return False
+            else:
+                is_written = self._appends.write_nowait(fh, ino, offset, data)
+        except FsError:
+            return False  # `write` reports the bad handle.
+        if is_written:
+            end = offset + len(data)
+            self._kept.before_write(ino, end, direct=flags & os.O_DIRECT != 0)
+            short_reads.resize_applied(ino)
+            short_reads.may_grow(ino, end)
+        return is_written
 
     @fuse_handler
     async def write(

@@ -140,6 +140,12 @@ class ImageOperations(Operations):
         """READ, which needs space if it has to wait for a new session."""
         return await self._persist(super().read, fh, offset, size, thread, direct)
 
+    def write_nowait(self, fh: int, ino: int, offset: int, data: bytes, flags: int) -> bool:
+        """The short path of WRITE, unless space is short or a write was lost."""
+        if self.space.shortage or self._fs.files.errors.losses:
+            return False
+        return super().write_nowait(fh, ino, offset, data, flags)
+
     @fuse_handler
     async def write(
         self,

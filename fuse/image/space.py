@@ -32,12 +32,13 @@ class ImageSpace:
         self._next_warning = -inf
 
     @property
-    def _shortage(self) -> str:
+    def shortage(self) -> str:
+        """Why the cluster is full, or ""."""
         return self._quota.full or self._quota.full_of_data
 
     def admit_nowait(self, length: int) -> bool:
         """Return whether a write may go ahead, and charge it to the allowance if necessary."""
-        if not self._shortage:
+        if not self.shortage:
             return True
         if length > self._allowance:
             return False
@@ -54,7 +55,7 @@ class ImageSpace:
             return False
         if trio.current_time() >= self._next_warning:
             self._next_warning = trio.current_time() + WARN_EVERY
-            reason = self._shortage or self._fs.session.disk_full_reason or "a disk is full"
+            reason = self.shortage or self._fs.session.disk_full_reason or "a disk is full"
             log.warning("the block volume waits for space: %s", reason)
         await trio.sleep(RETRY_DELAY)
         return True
@@ -62,9 +63,9 @@ class ImageSpace:
     async def run(self) -> None:
         """Open the reserve of the disks while the cluster is full, until cancelled."""
         while True:
-            while not self._shortage:
+            while not self.shortage:
                 await self._quota.wait_for_change()
             with using_reserve(self._fs.chunk_store, IMAGE_SHARE):
-                while self._shortage:
+                while self.shortage:
                     await self._quota.wait_for_change()
             self._allowance = ALLOWANCE

@@ -25,6 +25,8 @@ Two kinds of requests occupy no worker:
   request is interrupted, because the kernel also reports signals that a program handles, and
   programs do not expect EINTR from `write`.
 
+A small WRITE normally needs no coroutine: its `NowaitHandler` is a plain function.
+
 `unique` is the kernel's ID of a request, which the reply repeats. Before the shared buffer is
 reused, an unanswered request is *parked*: a `--survive` mount copies it to its handoff log, so that
 the next mount process can answer it after a crash. For other mounts, parking does nothing.
@@ -57,6 +59,7 @@ from dfs.fuse.kernel.requests import (
     CallbackHandler,
     Handler,
     Head,
+    NowaitHandler,
 )
 from dfs.fuse.protocol import InitFeature, Opcode
 from dfs.system.scheduling.poller import current_poller
@@ -87,6 +90,7 @@ class RequestLoop:
         interruptible: Container[int] = INTERRUPTIBLE,
         callback_handlers: Mapping[int, CallbackHandler] | None = None,
         buffer: RequestBuffer | None = None,
+        nowait_handlers: Mapping[int, NowaitHandler] | None = None,
         after_reply: Callable[[], None] = lambda: None,
         awaits_peer: Callable[[], bool] = lambda: False,
     ) -> None:
@@ -101,6 +105,7 @@ class RequestLoop:
         self._awaits_peer = awaits_peer
         self._relieving = False  # whether a `_relieve` task is pending
         self._handlers = handlers
+        self._nowait_handlers = nowait_handlers or {}
         self._wanted = wanted
         self._limit = workers
         self._interruptible = interruptible
@@ -342,7 +347,9 @@ class RequestLoop:
             head: Head = unpack(view)
             opcode = head[OPCODE]
             handler = handlers[opcode] if opcode < wire.OPCODES else None
-            if handler is not None and opcode not in self._interruptible:
+            if opcode in self._nowait_handlers and self._serve_nowait(head, view[start:size]):
+                pass
+            elif handler is not None and opcode not in self._interruptible:
                 begin = self._callback_handlers.get(opcode)
                 if begin is None or not self._defer(begin, handler, head, view[start:size]):
                     serving = self._serve(handler, head, view[start:size], perf_counter())
@@ -445,6 +452,23 @@ class RequestLoop:
         finally:
             self._deferred.discard(head[UNIQUE])
             self._wake_wait_idle()
+
+    def _serve_nowait(self, head: Head, body: memoryview) -> bool:
+        """Try to answer a request at once; return False if it needs its handler."""
+        opcode = head[OPCODE]
+        began = perf_counter()
+        try:
+            reply = self._nowait_handlers[opcode](head, body)
+        except Exception:  # It may have taken effect, so the handler must not repeat it.
+            log.exception("request %s failed", wire.RequestHeader(*head))
+            self._reply_error(head[UNIQUE], errno.EIO)
+        else:
+            if reply is None:
+                return False
+            self._reply(head[UNIQUE], reply)
+        self._counts[opcode] += 1
+        self._latencies[opcode].observe(perf_counter() - began)
+        return True
 
     async def _serve(self, handler: Handler, head: Head, body: memoryview, began: float) -> None:
         self._counts[head[OPCODE]] += 1

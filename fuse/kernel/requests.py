@@ -13,6 +13,7 @@ from functools import lru_cache
 from typing import Any, TypeVar
 
 from dfs.base.codec import Buffer
+from dfs.client.data.writing.writeback import MAX_SHORT_WRITE
 from dfs.errors import DfsError
 from dfs.fuse import protocol as wire
 from dfs.fuse.binding import FUSEError
@@ -33,6 +34,8 @@ Head = tuple[int, ...]  # a `protocol.RequestHeader`
 # Positions in a `Head`. UNIQUE is the request's ID. NODE is the inode that the request is about, or
 # the directory if it is about a name. UID, GID and PID describe the calling process.
 OPCODE, UNIQUE, NODE, UID, GID, PID = range(1, 7)
+# Returns the reply without a wait, or None if the ordinary handler must run.
+NowaitHandler = Callable[[Head, memoryview], Buffer | None]
 Handler = Callable[[Head, memoryview], Awaitable[Buffer | None]]  # None: no reply is sent
 # Starts a request that a callback will answer; returns False if the ordinary handler must run.
 CallbackHandler = Callable[[Head, memoryview, Callable[[bool], None]], bool]
@@ -110,6 +113,10 @@ class RequestDecoder:
     def callback_handlers(self) -> dict[int, CallbackHandler]:
         """Return the fast paths that reply from a callback, by opcode."""
         return {Opcode.FSYNC: self.fsync_with_callback}
+
+    def nowait_handlers(self) -> dict[int, NowaitHandler]:
+        """Return the short paths that reply at once, by opcode."""
+        return {Opcode.WRITE: self.write_nowait}
 
     def wanted(self) -> InitFeature:
         """Return the features to ask for: those of libfuse, plus parallel requests per directory.
@@ -328,6 +335,19 @@ class RequestDecoder:
         direct = how & wire.READ_LOCK_OWNER != 0
         data: Buffer = await self._operations.read(handle, offset, size, head[PID], direct)
         return data
+
+    def write_nowait(self, head: Head, body: memoryview) -> Buffer | None:
+        """The short path of `write`."""
+        handle, offset, _, how, _, flags, _ = wire.WRITE_IN.unpack_from(body)
+        data = body[wire.WRITE_IN.size :]
+        if how & wire.WRITE_CACHE or len(data) > MAX_SHORT_WRITE:
+            return None
+        cache = self._operations.cache
+        cache.appends.set_flags(handle, flags, head[PID])
+        cache.direct_reads.set_flags(handle, flags)
+        if not self._operations.write_nowait(handle, head[NODE], offset, bytes(data), flags):
+            return None
+        return wire.WRITE_OUT.pack(len(data))
 
     async def write(self, head: Head, body: memoryview) -> Buffer:
         """Write to a handle; each request says whether the handle is in append mode."""

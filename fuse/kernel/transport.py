@@ -61,6 +61,7 @@ class KernelTransport(FuseTransport):
             requests.wanted(),
             callback_handlers=requests.callback_handlers(),
             buffer=self._buffer,
+            nowait_handlers=requests.nowait_handlers(),
             after_reply=operations.after_reply,
             awaits_peer=operations.awaits_peer,
         )

@@ -184,7 +184,13 @@ if "fuse" in " ".join(sys.orig_argv):
         answer = await write(self, head, body)
         die("done", data)
         return answer
+    def write_nowait(self, head, body, write=RequestDecoder.write_nowait):
+        die("read", body)
+        if answer := write(self, head, body):
+            die("done", body)
+        return answer
     HERE, HandoffLog.put, RequestDecoder.write = os.path.dirname(__file__), put, write
+    RequestDecoder.write_nowait = write_nowait
 """
 
 

@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from dfs.client.data.quotas.quota import Quota
+from dfs.client.data.writing.writeback import WriteBack
 from dfs.testing.simulator.seeded import run_seeded
 from tests.support.plugins.pinned import expect_violation
 from tests.support.plugins.tiers import tiered
@@ -37,6 +38,12 @@ async def run(seed, delegates):
 @pytest.mark.parametrize("seed", tiered(range(30), default=5))
 async def test_a_quota_is_kept_exactly_and_no_commit_fails_for_it(seed, delegates):
     await run(seed, delegates)
+
+
+@pytest.mark.parametrize("delegates", [False, True])
+async def test_the_general_path_alone_keeps_a_quota_exactly(delegates, monkeypatch):
+    monkeypatch.setattr(WriteBack, "write_nowait", lambda *_: False)
+    await run(0, delegates)
 
 
 class HoldsNothing(Quota):

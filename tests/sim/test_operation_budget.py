@@ -20,6 +20,7 @@ class Budget(NamedTuple):
 # more. Store the new counts after an improvement, or after a change whose cost is intended.
 BUDGETS = {
     "append": Budget(calls=338, switches=6.75, messages=4.25),
+    "log_line": Budget(calls=80, switches=0.3, messages=0.2),
     "overwrite": Budget(calls=472, switches=7.82, messages=4.36),
     "journal_commit": Budget(calls=1055, switches=14.88, messages=8.72),
     "random_read": Budget(calls=245, switches=4.93, messages=1.97),

@@ -64,6 +64,7 @@ class FilesStatistics(TypedDict):
     compacted: int
     cleaned: int
     spilled: int
+    short_writes: int
     cache: ChunkCacheStatistics
 
 
@@ -163,6 +164,7 @@ class Files:
             "compacted": self._mover.extents_saved,
             "cleaned": self.cleaner.bytes_copied,
             "spilled": self._spiller.bytes,
+            "short_writes": self.writeback.short_writes,
             "cache": self.cache.statistics(),
         }
 

@@ -74,6 +74,14 @@ class OpenFile(OldFailureNames):
         """Whether the buffer has writes, and they overwrite nothing."""
         return bool(self.buffer) and 0 <= self.append_start <= self.buffer.start
 
+    @property
+    def known_end(self) -> int:
+        """The end of the file including its buffer, or -1 if its size must be looked up."""
+        if self.append_start >= 0:
+            return self.buffer.end
+        size = self.size if self.truncating_to < 0 else self.truncating_to
+        return -1 if size < 0 else max(size, self.buffer.end)
+
     def place_appended(self, size: int) -> int:
         """Return the offset of the appended data if the committed size is `size`."""
         return append_offset(size, self.append_start, self.buffer.overlapping(0, self.append_start))

@@ -127,28 +127,52 @@ class AppendTracker:
         self._invalidator.queue_inode(ino)
         self._sizes.changed(ino)
 
+    def write_nowait(self, handle: int, ino: int, offset: int, data: Buffer) -> bool:
+        """The short path of `write`. False means that nothing has changed."""
+        end = offset + len(data)
+        appends = self._is_append(handle, ino, offset)
+        if appends and (ino in self.pages.readers or self._may_continue(handle, offset, end)):
+            return False
+        if not self._fs.write_nowait(handle, offset, data, appends):
+            return False
+        self._note_write(ino, end, appends)
+        return True
+
     async def write(self, handle: int, offset: int, data: Buffer, *, cached: bool = False) -> int:
         """Append if `offset` may be the kernel's end of file; otherwise write at `offset`."""
         ino = self._inodes.inode(handle)
-        ends = self._ends.get(ino)
         end = offset + len(data)
-        if ends is None or handle not in self._handles or not (offset in ends or ANY in ends):
-            if ends:
-                self._ends[ino] = {max(size, end) for size in ends}
+        appends = self._is_append(handle, ino, offset)
+        self._note_write(ino, end, appends)
+        if not appends:
             return await self._fs.write(handle, offset, data, cached=cached)
-        # The kernel may have taken in a larger size after it chose this offset.  It keeps that
-        # size, so the next append starts there.
-        self._ends[ino] = {end, *(size for size in ends if end < size < ANY)}
-        self.known_sizes[ino] = end
         right = not (self._fs.session.has_peers or self._sizes.may_be_stale(ino))
         at = offset if right else -1
-        more = not end % PAGE and (offset % PAGE > 0 or len(data) >= LONG_WRITE)
-        if end - offset >= LONG_WRITE and handle in self._flags:
-            more |= self._flags[handle] & os.O_DIRECT != 0
+        more = self._may_continue(handle, offset, end)
         if await self._fs.append(handle, data, at=at, more=more) != offset:
             self.moved(ino)
         await self.pages.hide(ino, offset, end)
         return len(data)
+
+    def _is_append(self, handle: int, ino: int, offset: int) -> bool:
+        ends = self._ends.get(ino, ())
+        return handle in self._handles and (offset in ends or ANY in ends)
+
+    def _may_continue(self, handle: int, start: int, end: int) -> bool:
+        """Return whether the next WRITE may belong to the same write(2)."""
+        if end - start < LONG_WRITE:
+            return not end % PAGE and start % PAGE > 0
+        return not end % PAGE or self._flags.get(handle, 0) & os.O_DIRECT != 0
+
+    def _note_write(self, ino: int, end: int, appends: bool) -> None:
+        ends = self._ends.get(ino, ())
+        if appends:
+            # The kernel may have taken in a larger size after it chose this offset.  It keeps that
+            # size, so the next append starts there.
+            self._ends[ino] = {end, *(size for size in ends if end < size < ANY)}
+            self.known_sizes[ino] = end
+        elif ends:
+            self._ends[ino] = {max(size, end) for size in ends}
 
     def has_misplaced_pages(self, handle: int) -> bool:
         """Return whether `drop_misplaced_pages` has work to do."""

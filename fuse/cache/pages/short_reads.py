@@ -197,6 +197,11 @@ class ShortReads:
         else:
             self.may_grow(ino, size)
 
+    def skips_padding(self, ino: int, start: int) -> bool:
+        """Return whether an append at `start` needs `drop_skipped_padding`."""
+        file = self.files.get(ino)
+        return file is not None and file.padding < start
+
     async def drop_skipped_padding(self, ino: int, start: int, end: int) -> None:
         """Precede the reply to an append, which makes `end` the kernel's size.
 

@@ -13,6 +13,7 @@ from unittest import mock
 
 import trio
 
+from dfs.client.data.quotas.quota import set_limits
 from dfs.client.keys.store import open_store
 from dfs.client.paths import write_path
 from dfs.metadata.intents.ring import RING_SIZE
@@ -101,6 +102,18 @@ async def append(scene):
         await file.sync()
 
     kernel = await scene.mount()
+    await scene.measure(operation, await kernel.create("log", os.O_WRONLY | os.O_APPEND))
+
+
+async def log_line(scene):
+    """Append 100 bytes without a sync, on an exclusive mount of a volume with a quota."""
+
+    async def operation(file, number):
+        await file.write(number * 100, scene.bytes(100))
+
+    async with scene.world.filesystem(scene.world.connect("admin"), "v") as fs:
+        await set_limits(fs.session, IMAGE_SIZE)
+    kernel = await scene.mount(mode="rwx")
     await scene.measure(operation, await kernel.create("log", os.O_WRONLY | os.O_APPEND))
 
 
@@ -269,6 +282,7 @@ OPERATIONS = {
     operation.__name__: operation
     for operation in (
         append,
+        log_line,
         overwrite,
         journal_commit,
         random_read,

@@ -14,7 +14,7 @@ from dfs.base.formatting import human_size
 from dfs.base.ids import ROOT_INO
 from dfs.client.data.openfile import OpenFile
 from dfs.client.data.quotas.usage_estimate import HeldTotals, UsageEstimate
-from dfs.client.posix.attributes import fs_error
+from dfs.client.posix.attributes import MAX_SIZE, fs_error
 from dfs.client.session.session import Session
 from dfs.errors import FsError
 from dfs.volume import items
@@ -101,16 +101,32 @@ class DirectoryLimits:
         """Add to the usage of these quotas, if the transaction takes effect."""
         self._estimate.count(txn, quotas, HeldTotals(size, inodes))
 
-    def admit_write(self, file: OpenFile, size: int) -> None:
-        """Raise EDQUOT if the file cannot grow by `size`. Its reservation then counts here."""
+    def place(self, file: OpenFile) -> bool:
+        """Count a file's reservation for the quotas above it, and return whether they changed."""
         value = self._session.view.get(items.inode_key(file.ino))
         inode = None if value is None else Inode.decode(value)
         quotas = self.quotas_above(inode.parent) if inode is not None and inode.nlink else ()
-        if quotas != file.quotas:
-            self.reserve(file, -file.reserved)
-            file.quotas = quotas
-            self.reserve(file, file.reserved)
-        self.admit(None, quotas, size, 0)
+        if quotas == file.quotas:
+            return False
+        self.reserve(file, -file.reserved)
+        file.quotas = quotas
+        self.reserve(file, file.reserved)
+        return True
+
+    def admit_write(self, file: OpenFile, size: int) -> None:
+        """COMPAT(0.6): `place` a file, and raise EDQUOT if it cannot grow by `size`."""
+        self.place(file)
+        self.admit(None, file.quotas, size, 0)
+
+    def room(self, quotas: Sequence[int]) -> int:
+        """The bytes that `admit` accepts without asking for current sums."""
+        self._estimate.require_recent()
+        room = MAX_SIZE
+        for ino in quotas:
+            if limit := self._quotas[ino].bytes:
+                used, _ = self._usage(ino)
+                room = min(room, limit - used)
+        return room
 
     def reserve(self, file: OpenFile, size: int) -> None:
         """Follow a change of the file's reservation."""

@@ -18,14 +18,16 @@ import trio
 from dfs.base.ids import ROOT_INO
 from dfs.client.capacity import NEAR_INTERVAL, ClusterWatch
 from dfs.client.data.openfile import OpenFile
+from dfs.client.data.quotas.credit import QuotaCredits
 from dfs.client.data.quotas.directory_limits import DirectoryLimits
 from dfs.client.data.quotas.usage_estimate import HeldTotals, UsageEstimate
-from dfs.client.data.quotas.write_growth import growth_of_buffer, growth_of_write
-from dfs.client.posix.attributes import fs_error
+from dfs.client.data.quotas.write_growth import growth_of_buffer, growth_of_write, held_end
+from dfs.client.posix.attributes import MAX_SIZE, fs_error
 from dfs.client.posix.limits import LARGE_SIZE, Get, VolumeLimits, limits_of
 from dfs.client.session.hooks import FREE_SPACE
 from dfs.client.session.session import Session
 from dfs.client.session.view.fixed import FixedSession
+from dfs.errors import FsError
 from dfs.volume import items
 from dfs.volume.block import BLOCK_SIZE, check_limits
 from dfs.volume.held import WHOLE_VOLUME
@@ -48,6 +50,7 @@ class Quota(VolumeLimits):
 
     __slots__ = (
         "_by_bytes",
+        "_credits",
         "_limits_known",
         "_overdrafts",
         "_reserving",
@@ -75,7 +78,8 @@ class Quota(VolumeLimits):
         self._overdrafts: dict[tuple[int, ...], int] = {}
         self.overdraft = 0  # the sum of those
         self.is_device_size = False  # The quota limits nothing; see `FileSystem.serve_image`.
-        self.estimate = UsageEstimate(session)
+        self._credits = QuotaCredits(session)
+        self.estimate = UsageEstimate(session, self._credits.revoke_all)
         self.directories = DirectoryLimits(session, self._trim_counted, self.estimate)
         self.by_directory = not isinstance(session, FixedSession)
         session.on_change(self._on_change)
@@ -135,11 +139,7 @@ class Quota(VolumeLimits):
         """
         if not self._by_bytes:
             return super()._taken_beyond(txn, get, most)
-        known = self.estimate.of(WHOLE_VOLUME, txn)
-        self.estimate.require_recent(
-            may_wait=known.held != known.size and not self.estimate.failing
-        )
-        if known.held + max(0, self._unknown_growth(get, known)) + self.reserved <= most:
+        if self._taken_at_most(txn, get) <= most:
             return None
         self.estimate.require_current()
         self._trim_counted()
@@ -148,6 +148,16 @@ class Quota(VolumeLimits):
             return None
         self.estimate.note_refusal()
         return taken
+
+    def _taken_at_most(self, txn: Txn | None, get: Get) -> int:
+        """The bytes that are held or reserved, if all unknown growth is data."""
+        if not self._by_bytes:
+            return self.usage(get)[_BYTES] + self.reserved
+        known = self.estimate.of(WHOLE_VOLUME, txn)
+        self.estimate.require_recent(
+            may_wait=known.held != known.size and not self.estimate.failing
+        )
+        return known.held + max(0, self._unknown_growth(get, known)) + self.reserved
 
     def _held(self, get: Get, txn: Txn | None = None) -> int:
         """The best estimate of the bytes that the volume holds."""
@@ -321,6 +331,51 @@ class Quota(VolumeLimits):
             await self._wait_for_news()
         return not (self.full or self.full_of_data)
 
+    def admit_write_nowait(self, file: OpenFile, start: int, end: int, appends: bool) -> int | None:
+        """Return the bytes that a write must `take` if they clearly fit, and otherwise None."""
+        if self.full or self.full_of_data or self.overdraft:
+            return None
+        try:
+            if end > LARGE_SIZE:
+                self.admit_size(self._session.view.get, end, end)
+            if self._credits.cover(file, start, end):
+                return end - start
+            growth = self.growth(file, start, end, appends=appends)
+            if not growth:
+                self.limits(self._session.view.get)  # This finds out if no limit is left.
+                return 0
+            room = self._room(file)
+            if growth > room:
+                return None
+            # A file that is committed after each write would never use a credit.
+            if file.reserved and start >= file.buffer.end:
+                self._grant_credit(file, room)
+        except (Missing, FsError):
+            return None  # `admit_write` fetches what is missing, or raises the error.
+        return growth
+
+    def _room(self, file: OpenFile) -> int:
+        """The growth that `_admit_growth` accepts without asking for current sums."""
+        get = self._session.view.get
+        room = MAX_SIZE
+        if quotas := self._quotas_of(file):
+            room = self.directories.room(quotas)
+        if max_bytes := self.limits(get)[_BYTES]:
+            room = min(room, max_bytes - self._taken_at_most(None, get))
+        return room
+
+    def _grant_credit(self, file: OpenFile, room: int) -> None:
+        start = held_end(LocalTxn(self._session.view), file.ino)
+        if start is not None:
+            self._credits.grant(file, start, room, self.estimate.recent_until)
+
+    def _quotas_of(self, file: OpenFile) -> tuple[int, ...]:
+        if not self._has_directory_quotas():
+            return ()
+        if self.directories.place(file) and file.reserved:
+            self._credits.revoke_all()
+        return file.quotas
+
     async def admit_write(
         self, file: OpenFile, start: int, end: int, *, appends: bool = False
     ) -> int:
@@ -341,8 +396,8 @@ class Quota(VolumeLimits):
         return growth_of_write(LocalTxn(self._session.view), file, start, end, appends=appends)
 
     def _admit_growth(self, file: OpenFile, growth: int) -> None:
-        if growth and self._has_directory_quotas():
-            self.directories.admit_write(file, growth)
+        if growth:
+            self.directories.admit(None, self._quotas_of(file), growth, 0)
         self._admit_quota(None, self._session.view.get, growth, 0, (0, 0))
 
     def overdraw(self, file: OpenFile, size: int) -> None:
@@ -410,12 +465,15 @@ class Quota(VolumeLimits):
     def _adjust(self, file: OpenFile, change: int) -> None:
         file.reserved += change
         self.reserved += change
+        if change > 0:
+            self._credits.spent += change
         if file.quotas:
             self.directories.reserve(file, change)
         if file.reserved:
             self._reserving[file.ino] = file
         else:
             self._reserving.pop(file.ino, None)
+            self._credits.revoke(file)
 
 
 async def read_limits(session: Session) -> tuple[int, int]:

@@ -13,7 +13,7 @@ wait for sums raises `Missing`, as it does for a tree node.
 
 import logging
 from collections import deque
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from math import inf
 from typing import NamedTuple
 
@@ -100,23 +100,28 @@ class OwnGrowth:
 class _TxnGrowth:
     """The `Tally` of one transaction, which counts only if the transaction takes effect."""
 
-    __slots__ = ("_own", "growth")
+    __slots__ = ("_on_change", "_own", "growth")
 
-    def __init__(self, own: OwnGrowth) -> None:
+    def __init__(self, own: OwnGrowth, on_change: Callable[[], None]) -> None:
         self._own = own
+        self._on_change = on_change
         self.growth: Growth = {}
 
     def applied(self) -> None:
         _add(self._own.total, self.growth)
+        self._on_change()
 
     def journaled(self, seq: int) -> None:
         self._own.note_journaled(seq, self.growth)
+        self._on_change()
 
 
 class UsageEstimate:
     """The usage of a session's volume, and of its directories that have quotas."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: Session, on_change: Callable[[], None] = lambda: None) -> None:
+        """`on_change` is called whenever the usage or `recent_until` may have changed."""
+        self._on_change = on_change
         self._session = session
         self._now = session.cluster.clock.monotonic
         self._reader = SumsReader(session.cluster, session.volume)
@@ -146,11 +151,12 @@ class UsageEstimate:
     def note_change(self) -> None:
         """Note that the view has a change which this client has not counted."""
         self._changed = self._session.view.seq
+        self._on_change()
 
     def count(self, txn: Txn, directories: Sequence[int], change: HeldTotals) -> None:
         """Add to the usage of these directories, if the transaction takes effect."""
         if not isinstance(tally := txn.tally, _TxnGrowth):
-            tally = txn.tally = _TxnGrowth(self._own)
+            tally = txn.tally = _TxnGrowth(self._own, self._on_change)
         _add(tally.growth, dict.fromkeys(directories, change))
 
     def of(self, directory: int, txn: Txn | None = None) -> HeldTotals:
@@ -182,11 +188,23 @@ class UsageEstimate:
         Without `may_wait`, any sums will do.
         """
         age = self._now() - self._read_at
-        inexact = self.failing or self._changed > self._own.covered
-        if len(self._read_for) < len(self._wanted) or (may_wait and inexact and age > USE_FOR):
+        is_too_old = may_wait and age > USE_FOR and self._is_inexact()
+        if len(self._read_for) < len(self._wanted) or is_too_old:
             raise Missing(DIRECTORY_SUMS)
-        if age > (RENEW_AFTER if inexact or len(self._own.steps) > MAX_STEPS else RENEW_ANYWAY):
+        if age > self._renewal_age():
             self._renew_soon(RENEW_AFTER)
+
+    @property
+    def recent_until(self) -> float:
+        """The monotonic time until which a repeated `require_recent` has nothing to do."""
+        return self._read_at + self._renewal_age() if self._wanted else inf
+
+    def _is_inexact(self) -> bool:
+        return self.failing or self._changed > self._own.covered
+
+    def _renewal_age(self) -> float:
+        is_urgent = self._is_inexact() or len(self._own.steps) > MAX_STEPS
+        return RENEW_AFTER if is_urgent else RENEW_ANYWAY
 
     def require_current(self) -> None:
         """Raise `Missing` if the sums are too old to refuse growth.
@@ -270,6 +288,7 @@ class UsageEstimate:
                     problem,
                 )
             self.failing = bool(problem)
+            self._on_change()
 
     async def _ask(self, wanted: list[int], max_age: float, seen: int) -> str:
         """Take the sums of a node, and return why they are too old, or ""."""

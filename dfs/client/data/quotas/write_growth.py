@@ -34,6 +34,15 @@ def growth_of_buffer(txn: Txn, file: OpenFile) -> int:
     return _unheld(txn, file, spans)
 
 
+def held_end(txn: Txn, ino: int) -> int | None:
+    """The offset from which a file holds nothing, or None if it is deleted. Raises `Missing`."""
+    value = txn.get(items.inode_key(ino))
+    if value is None:
+        return None
+    inode = items.Inode.decode(value)
+    return max(inode.size, reserved_end(txn, ino, inode))
+
+
 def _unheld(txn: Txn, file: OpenFile, spans: Iterable[Span], *, appends: bool = False) -> int:
     value = txn.get(items.inode_key(file.ino))
     if value is None:

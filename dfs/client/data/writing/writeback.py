@@ -1,5 +1,8 @@
 """Write-back: buffering writes, and deciding when to upload and commit them.
 
+A write has two paths with the same result. The short path, `write_nowait`, accepts a small write
+that needs no wait and meets no error. All others take the general path, `write` or `append`.
+
 A complete 4 MiB window of a file is uploaded at once, in the background. The rest is uploaded when
 the file is committed: on flush or fsync, when it is `MAX_AGE` old or has `MAX_SEGMENTS`, or when
 the client has too much uncommitted data. After a failure the data stays buffered and is retried.
@@ -39,6 +42,7 @@ from dfs.volume.items import inode_key
 
 log = logging.getLogger(__name__)
 
+MAX_SHORT_WRITE = 64 << 10  # bytes; the bytes of a longer write cost more than its path
 PARALLEL = 64  # files that are committed concurrently
 MAX_AGE = 1.0  # seconds after which dirty data is committed in the background
 MAX_SEGMENTS = 2000  # more are committed early, because building their commit blocks the event loop
@@ -63,6 +67,7 @@ class WriteBack:
         predictor: SyncPredictor,
         kernel_times: bool,
     ) -> None:
+        self.short_writes = 0  # that `write_nowait` has accepted
         self._session = session
         self._quota = quota
         self._orphans = orphans
@@ -77,6 +82,37 @@ class WriteBack:
         self._kernel_times = kernel_times
         self._clock = session.cluster.clock
 
+    def write_nowait(self, file: OpenFile, offset: int, data: Buffer, appends: bool) -> bool:
+        """Buffer a small write if nothing stands in its way; see `FileSystem.write_nowait`."""
+        session = self._session
+        length = len(data)
+        end = offset + length
+        if not 0 < length <= MAX_SHORT_WRITE or offset < 0 or end > MAX_SIZE:
+            return False
+        if file.failures.error is not None or file.append_rest is not None or session.has_ended:
+            return False
+        if appends:
+            if offset != file.known_end:
+                return False
+        elif 0 <= file.append_start < end:
+            return False
+        if (gaps := session.view.gaps) and gaps.absent([inode_key(file.ino)]):
+            return False
+        if self._must_wait(file, length, paced=True):
+            return False
+        if not file.buffer.size and self._site_updates.needs_veto(file.ino):
+            return False
+        quota = self._quota
+        is_limited = quota.limited and not quota.is_device_size
+        growth = quota.admit_write_nowait(file, offset, end, appends) if is_limited else 0
+        if growth is None:
+            return False
+        if appends and file.append_start < 0:
+            file.append_start = offset
+        self._buffer(file, offset, data, growth)
+        self.short_writes += 1
+        return True
+
     async def write(
         self,
         file: OpenFile,
@@ -85,7 +121,7 @@ class WriteBack:
         cached: bool = False,
         check: Callable[[], None] = _accept,
     ) -> int:
-        """Buffer a write and return its length. Normally this does not wait.
+        """Buffer any write and return its length.
 
         `check` may still refuse the write after all waits.
         """
@@ -153,7 +189,7 @@ class WriteBack:
             if not file.buffer.size and self._site_updates.needs_veto(file.ino):
                 await self._site_updates.veto(file.ino, cached=cached)
                 continue
-            if (end := _known_end(file)) < 0:
+            if (end := file.known_end) < 0:
                 file.size = (await self._session.read(lambda txn: get_inode(txn, file.ino))).size
                 continue
             if at not in (-1, end):
@@ -448,11 +484,3 @@ def _may_pack(file: OpenFile, window: int) -> bool:
         return False
     appending = file.append_start >= 0 and file.queued > 0
     return not appending or window * WINDOW >= file.append_start + INLINE_LEASED
-
-
-def _known_end(file: OpenFile) -> int:
-    """Return the end of the file including its buffer, or -1 if its size must be looked up."""
-    if file.append_start >= 0:
-        return file.buffer.end
-    size = file.size if file.truncating_to < 0 else file.truncating_to
-    return -1 if size < 0 else max(size, file.buffer.end)

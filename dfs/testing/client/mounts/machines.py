@@ -11,9 +11,9 @@ from random import Random
 import trio
 
 from dfs.base.ids import ROOT_INO
+from dfs.client.filesystem import FileSystem
 from dfs.client.reintegration.crash import AfterConflict
 from dfs.client.session.recovery import SessionRecovery
-from dfs.client.session.session import Session
 from dfs.errors import DfsError
 from dfs.system import linux
 from dfs.testing.client.mounts.calls import CallAborted, CallRefused, ProgramCalls
@@ -135,16 +135,17 @@ class ClientMachine:
                     await trio.sleep_forever()
                 mount.attach(process)
                 self.mounted.set()
-                await self._watch(fs.session)
+                await self._watch(fs)
         if not process.killed:
             process.kill()
 
-    async def _watch(self, session: Session) -> None:
+    async def _watch(self, fs: FileSystem) -> None:
         """Note the mechanisms in use. Mount again after a fence, when the programs have met it."""
         events = self._stage.events
+        session = fs.session
         while not session.has_ended:
             await trio.sleep(SURVEY_INTERVAL)
-            events.update(each.value for each in _in_use(session))
+            events.update(each.value for each in _in_use(fs))
             events["a session is replaced"] += session.generation > 1
         events["a mount is fenced"] += 1
         self.fences.append(session.fence_reason)
@@ -189,7 +190,8 @@ def _surviving(log: int, recovery: SessionRecovery) -> SimulatedMountProcess:
     return SurvivingProcess(log, recovery)
 
 
-def _in_use(session: Session) -> list[Mechanism]:
+def _in_use(fs: FileSystem) -> list[Mechanism]:
+    session = fs.session
     counts = session.statistics()
     used = {
         Mechanism.VOLUME_LEASE: session.rights().writable,
@@ -198,6 +200,7 @@ def _in_use(session: Session) -> list[Mechanism]:
         Mechanism.THIN_ENTRIES: session.view.gaps,
         Mechanism.INTENT_LOG: counts["intents"],
         Mechanism.LENT_LOCKS: session.locks._mode.name == "LENT",
+        Mechanism.SHORT_WRITES: fs.files.writeback.short_writes,
         Mechanism.HARD_SESSIONS: session.in_outage,
     }
     return [mechanism for mechanism, is_used in used.items() if is_used]

@@ -6,6 +6,7 @@ from enum import Enum
 from random import Random
 from unittest import mock
 
+from dfs.client.data.writing.writeback import WriteBack
 from dfs.client.session.commit.intents import IntentSender
 from dfs.client.session.leases.lease_holder import LeaseHolder
 from dfs.client.session.leases.lease_planner import Wish
@@ -23,6 +24,7 @@ class Mechanism(Enum):
     THIN_ENTRIES = "thin entries"
     INTENT_LOG = "the intent log"
     LENT_LOCKS = "lent locks"
+    SHORT_WRITES = "the short path of writes"
     HARD_SESSIONS = "hard sessions"
     SURVIVING_MOUNTS = "surviving mounts"
     SNAPSHOTS = "snapshots"
@@ -35,6 +37,7 @@ _SWITCHES: dict[Mechanism, tuple[object, str]] = {
     Mechanism.THIN_ENTRIES: (Omissions, "note_full_part"),
     Mechanism.INTENT_LOG: (IntentSender, "send"),
     Mechanism.LENT_LOCKS: (lock_service, "_lend"),
+    Mechanism.SHORT_WRITES: (WriteBack, "write_nowait"),
 }
 
 
@@ -43,8 +46,11 @@ def _refuse(*_arguments: object) -> int:
 
 
 def choose_mechanisms(random: Random) -> list[Mechanism]:
+    """The short path of writes has no effect on the others, so it needs no draw of its own."""
     share = random.choice((0.3, 0.6, 0.9))
-    return [mechanism for mechanism in Mechanism if random.random() < share]
+    drawn = [mechanism for mechanism in Mechanism if mechanism is not Mechanism.SHORT_WRITES]
+    chosen: list[Mechanism] = [mechanism for mechanism in drawn if random.random() < share]
+    return [*chosen, Mechanism.SHORT_WRITES] if len(chosen) % 2 else chosen
 
 
 @contextmanager

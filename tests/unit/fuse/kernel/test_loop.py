@@ -94,6 +94,21 @@ async def settle():
         await trio.sleep(0.01)
 
 
+async def test_a_handler_runs_only_if_its_short_path_declines(kernel):
+    replies = {b"short": b"at once", b"long": None}
+    k = kernel(nowait_handlers={READ: lambda _head, body: replies[bytes(body)]})
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(k.loop.serve)
+        await k.answers(1)
+        k.ask(2, b"short")
+        k.ask(3, b"long")
+        k.ask(4, b"raises")
+        assert await k.answers(3) == [(2, b"at once"), (3, b"did long"), (4, errno.EIO)]
+        assert k.seen == [b"long"]
+        assert k.loop.requests() == {"read": 3}
+        k.loop.stop()
+
+
 async def test_requests_are_answered_until_the_end(kernel, caplog):
     k = kernel()
     async with trio.open_nursery() as nursery:
