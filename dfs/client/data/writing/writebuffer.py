@@ -1,8 +1,8 @@
 """The uncommitted writes of one file, as a map from file ranges to bytes.
 
 Segments never overlap; a write cuts the segments that it covers. A segment's bytes are in its
-source, which is either the buffer that came with the write or a `ChunkUpload`. Nothing is copied,
-so the caller must not change a buffer after writing it.
+source, which is either the buffer that came with the write or a `ChunkUpload`. The caller must not
+change a buffer after writing it. Only tiny consecutive writes are copied, to form one segment.
 
 Segments are grouped by aligned 4 MiB windows and split at window boundaries. The cost of a write
 therefore depends only on the number of segments in its window. This module does no I/O.
@@ -18,6 +18,7 @@ from dfs.client.chunks.store import PreparedChunk, slice_pieces
 from dfs.volume.extents import plan_pack
 
 WINDOW = 4 << 20  # aligned part of a file that is uploaded as one chunk
+MAX_JOINED = 4 << 10  # bytes of a segment that consists of several writes
 
 
 class ChunkUpload:
@@ -90,11 +91,14 @@ class _Window:
 class WriteBuffer:
     """The dirty segments of one file, ordered by offset."""
 
-    __slots__ = ("_order", "_windows", "loose", "size")
+    __slots__ = ("_joinable", "_order", "_windows", "loose", "size")
 
     def __init__(self) -> None:
         self._windows: dict[int, _Window] = {}  # no window is empty
         self._order: list[int] = []  # the sorted window numbers
+        # The newest segment, until the segments are listed. A commit recognizes its data by the
+        # source, and would commit that data again if it had moved into a joined segment.
+        self._joinable: DirtySegment | None = None
         self.size = 0  # bytes in all segments
         self.loose: dict[int, int] = {}  # window number -> its bytes that are in no upload
 
@@ -106,11 +110,13 @@ class WriteBuffer:
         return sum([len(window.segments) for window in windows])
 
     def __iter__(self) -> Iterator[DirtySegment]:
+        self._joinable = None
         windows = self._windows
         return chain.from_iterable([windows[number].segments for number in self._order])
 
     def segments(self) -> list[DirtySegment]:
         """Return a new list of all segments."""
+        self._joinable = None
         found: list[DirtySegment] = []
         for number in self._order:
             found += self._windows[number].segments
@@ -134,8 +140,29 @@ class WriteBuffer:
     def write(self, offset: int, data: Buffer) -> None:
         """Add a write, which replaces any older data in its range."""
         length = len(data)
-        if length:
+        if not length:
+            return
+        number = offset // WINDOW
+        if length >= MAX_JOINED or offset + length > (number + 1) * WINDOW:
             self._place(offset, length, data, 0)
+        elif not self._join(number, offset, data):
+            self._joinable = DirtySegment(offset, length, data, 0)
+            self._put(number, self._joinable)
+
+    def _join(self, number: int, offset: int, data: Buffer) -> bool:
+        """Add a write to the last segment of window `number`, if it continues that segment."""
+        last = self._joinable
+        window = self._windows.get(number)
+        if last is None or window is None or window.segments[-1] is not last:
+            return False
+        source = last.source
+        length = last.length + len(data)
+        if last.start + last.length != offset or length > MAX_JOINED or type(source) is not bytes:
+            return False
+        self._joinable = window.segments[-1] = DirtySegment(last.start, length, source + data, 0)
+        self.size += len(data)
+        self.loose[number] += len(data)
+        return True
 
     def _place(self, start: int, length: int, source: "Buffer | ChunkUpload", at: int) -> None:
         """Insert data over the existing segments, split at window boundaries."""

@@ -91,6 +91,34 @@ def test_the_buffer_holds_exactly_the_uncommitted_writes(todo, window):
         run(todo)
 
 
+def test_tiny_consecutive_writes_share_segments_within_a_window():
+    buffer = WriteBuffer()
+    start = writebuffer.WINDOW - 5050
+    for n in range(100):
+        buffer.write(start + n * 100, bytes([n]) * 100)
+    assert [s.length for s in buffer] == [4000, 1000, 50, 50, 4000, 900]
+    check(buffer, {start + k: (k // 100,) for k in range(10_000)})
+
+
+@pytest.mark.parametrize("listed", [list, WriteBuffer.segments])
+def test_a_write_does_not_join_a_segment_that_is_being_committed(listed):
+    buffer = WriteBuffer()
+    buffer.write(0, b"\1")
+    buffer.write(1, b"\1")
+    committed = listed(buffer)
+    buffer.write(2, b"\1")
+    buffer.remove_committed(committed)
+    check(buffer, {2: (1,)})
+
+
+def test_a_write_does_not_bring_back_a_segment_that_was_cut():
+    buffer = WriteBuffer()
+    buffer.write(0, b"\1\1")
+    buffer.cut(0, 1)
+    buffer.write(2, b"\2")
+    check(buffer, {1: (1,), 2: (2,)})
+
+
 def later_without_places(segments, committed):
     """What was cut off a committed segment, or written over it, counts as committed, too."""
     gone = [(s.start, s.end) for s in committed]
