@@ -16,6 +16,7 @@ import logging
 import sys
 from bisect import bisect_right
 from collections.abc import Callable
+from enum import Enum, auto
 from functools import partial
 from operator import attrgetter
 from typing import TypeVar
@@ -49,6 +50,7 @@ from dfs.client.data.writing.writebuffer import ChunkUpload, DirtySegment, Write
 from dfs.client.posix.attributes import FLAG_XATTRS, REPLACED_XATTR, get_inode
 from dfs.client.session.commit.commit_trace import CommitTrace
 from dfs.client.session.commit.retained_chunks import retain
+from dfs.client.session.commit.write_lease import MAX_STAGED_FILE
 from dfs.client.session.recovery import LastCommit
 from dfs.client.session.session import Session
 from dfs.errors import DfsError, FsError, Outdated
@@ -82,6 +84,15 @@ _Result = tuple[int, bool]  # (the file's new size, whether the written range is
 
 _Then = Callable[[Txn], None]
 T = TypeVar("T")
+
+
+class WriteRoute(Enum):
+    """Where a commit puts the buffered bytes of a file. `docs/architecture.md` has the table."""
+
+    INLINE = auto()  # into the transaction
+    LOGGED = auto()  # into an intent, and later into a chunk with other writes of the file
+    STAGED = auto()  # into the open batch, and into a chunk before that batch is sent
+    CHUNKS = auto()  # into chunks, for which the commit waits
 
 
 class _Dropped(FsError):
@@ -145,24 +156,22 @@ class FileCommitter:
         buffer = file.buffer
         if not buffer.size:
             return file.truncating_to < 0
-        staged = finished and buffer.size > INLINE_LEASED and self._stager.admits(file)
         if (
             not self._session.rights(file.ino).writable
             or file.failures.in_doubt is not None
             or file.orphan
             or file.queued
             or file.append_rest is not None
-            or not self._inline
-            or not self._strays.admits(file)
-            or (buffer.size > INLINE_LEASED and not (staged or self._is_log_write(file)))
-            or buffer.has_uploads
         ):
+            return False
+        route = self._choose_route(file, buffer, leased=True, at_once=True, finished=finished)
+        if route is WriteRoute.CHUNKS:
             return False
         segments = buffer.segments()
         position = self._dirty.recorder.position(file.ino)
         try:
             op = self._make_operation(file, buffer, segments, position, leased=True)
-            if staged:
+            if route is WriteRoute.STAGED:
                 op = partial(_run_both, op, _mark_staged)
             done = self._session.transact_nowait(op, settling=syncing)
         except FsError:
@@ -175,18 +184,34 @@ class FileCommitter:
         self._dirty.recorder.data_committed(file.ino, position)
         return True
 
-    def _is_log_write(self, file: OpenFile) -> bool:
-        """Whether a larger write should go into an intent, and later share a chunk with others.
+    def _choose_route(
+        self,
+        file: OpenFile,
+        buffer: WriteBuffer,
+        *,
+        leased: bool,
+        at_once: bool = False,
+        finished: bool = False,
+    ) -> WriteRoute:
+        """Choose the route of a commit. `at_once`: it is applied under the lease, without a wait.
 
-        That saves an upload and its syncs. A writer that outruns `dfs.client.data.writing.spill`,
-        or has no witnesses, uploads its own chunks, because its data would otherwise reach the
-        journal.
+        A writer that outruns `dfs.client.data.writing.spill`, or has no witnesses, uploads its own
+        chunks, because its data would otherwise reach the journal.
         """
-        return (
-            file.sync_count >= LOG_SYNCS
-            and file.buffer.size <= INLINE_SYNCED
-            and self._session.intent_log_has_room
-        )
+        size = buffer.size
+        if not self._inline or buffer.has_uploads or not self._strays.admits(file):
+            return WriteRoute.CHUNKS
+        if size <= (INLINE_LEASED if leased else INLINE):
+            return WriteRoute.INLINE
+        if not at_once:
+            return WriteRoute.CHUNKS
+        is_log = file.sync_count >= LOG_SYNCS
+        if is_log and size <= INLINE_SYNCED and self._session.intent_log_has_room:
+            return WriteRoute.LOGGED
+        is_copy = finished and buffer.end == size and file.append_start <= 0 and not file.sync_count
+        if is_copy and size <= MAX_STAGED_FILE and self._stager.has_room(size):
+            return WriteRoute.STAGED
+        return WriteRoute.CHUNKS
 
     def end_lone_append(self, file: OpenFile) -> None:
         """Spare the next commit the wait for the rest of an append, if no other client exists.
@@ -316,9 +341,8 @@ class FileCommitter:
 
         Returns the segments to commit and the oldest GC epoch of their chunks, 0 without chunks.
         """
-        limit = INLINE_LEASED if self._session.rights(file.ino).writable else INLINE
-        may_inline = self._inline and self._strays.admits(file)
-        if may_inline and buffer.size <= limit and not buffer.has_uploads:
+        leased = self._session.rights(file.ino).writable
+        if self._choose_route(file, buffer, leased=leased) is WriteRoute.INLINE:
             return buffer.segments(), 0
         size = 0 if buffer.has_uploads else buffer.size
         began = self._clock.monotonic()

@@ -23,7 +23,6 @@ from math import inf
 
 import trio
 
-from dfs.client.data.openfile import OpenFile
 from dfs.client.data.quotas.quota import Quota
 from dfs.client.data.stray_extents import StrayExtents
 from dfs.client.data.tasks import BackgroundTasks, WaitingCaller
@@ -95,21 +94,17 @@ class FileStager:
         self._is_storing = False
         session.set_staged_writer(self._store_batch)
 
-    def admits(self, file: OpenFile) -> bool:
-        """Whether the file's buffered writes may be staged now.
+    def has_room(self, size: int) -> bool:
+        """Whether a file of this size may be staged now.
 
         While a batch is being stored, a file uploads its own chunk. That takes about as long, and
         lets the batch end.
         """
-        buffer = file.buffer
         return (
-            buffer.end == buffer.size <= MAX_STAGED_FILE
-            and file.append_start <= 0
-            and not file.sync_count
-            and not self._is_storing
+            not self._is_storing
             and self._now() < self._trusted_until
             and not (self._quota.full or self._quota.full_of_data)
-            and self._session.may_stage(buffer.size)
+            and self._session.may_stage(size)
         )
 
     def note_upload(self, size: int, seconds: float) -> None:
