@@ -944,7 +944,8 @@ class FileSystem:
         h = self.handles.file(handle)
 
         def synced(result: bool | DfsError) -> None:
-            then(result is True and not (self._errors.is_pending(h) or h.file.failures.overdraft))
+            has_loss = h.revoked or (self._errors.losses and self._errors.is_pending(h))
+            then(result is True and not (has_loss or h.file.failures.overdraft))
 
         return self._begin_fsync(h) and self.session.sync_with_callback(synced)
 

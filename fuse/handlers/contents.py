@@ -65,7 +65,7 @@ class ContentHandlers(HandlerBase):
         """The short path of a WRITE that comes from a write(2). False asks for `write`."""
         if self._writer_guard or flags & DURABLE == DURABLE:
             return False
-        if not self._privileges.has_none(ino):
+        if ino not in self._privileges.unprivileged and not self._privileges.has_none(ino):
             return False
         short_reads = self._short_reads
         try:
@@ -207,7 +207,8 @@ class ContentHandlers(HandlerBase):
         def settled(done: bool) -> None:
             then(done and not self._appends.has_misplaced_pages(fh))
 
-        self.cache.dirty_pages.forget(self.cache.open_inodes.inode(fh))
+        if self.cache.dirty_pages.refused:
+            self.cache.dirty_pages.forget(self.cache.open_inodes.inode(fh))
         try:
             if datasync and self._direct_writes.has_synced_data(fh):
                 then(True)

@@ -7,6 +7,7 @@ memory. Each method therefore decodes and copies all that it needs before its fi
 import errno
 import fcntl
 import logging
+import os
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from functools import lru_cache
@@ -344,7 +345,8 @@ class RequestDecoder:
             return None
         cache = self._operations.cache
         cache.appends.set_flags(handle, flags, head[PID])
-        cache.direct_reads.set_flags(handle, flags)
+        if flags & os.O_DIRECT or cache.direct_reads.files:
+            cache.direct_reads.set_flags(handle, flags)
         if not self._operations.write_nowait(handle, head[NODE], offset, bytes(data), flags):
             return None
         return wire.WRITE_OUT.pack(len(data))

@@ -189,7 +189,7 @@ class FileContents:
                 grown += end - size if extent.offset < size else extent.length
                 size = end
         fragmented = False
-        gaps = holes.known(inode.flags, inode.dataver)
+        gaps = holes.known(inode.flags, inode.dataver) if inode.flags else 0
         data = 0 if gaps else grown
         if lookup is not None and not is_scattered(new[0].offset, new[-1].offset):
             lookup = None

@@ -58,7 +58,7 @@ class AppendTracker:
         """Record the open flags and the thread that come with a WRITE. 0 is an unknown thread."""
         appends = bool(flags & os.O_APPEND) and not self._fs.session.exclusive
         if appends:
-            self.opened(handle, self._inodes.inode(handle))
+            self.opened(handle, self._handles.get(handle) or self._inodes.inode(handle))
             self._writers[handle] = thread
             self._flags[handle] = flags
         elif handle in self._handles:

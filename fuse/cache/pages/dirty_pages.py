@@ -36,7 +36,7 @@ class DirtyPages:
         self._fs = fs
         self._invalidator = invalidator
         self._possibly_dirty = possibly_dirty
-        self._refused: dict[int, FsError] = {}  # the files of which the kernel has discarded pages
+        self.refused: dict[int, FsError] = {}  # the files of which the kernel has discarded pages
 
     async def before_link(self, ino: int) -> None:
         """Collect the pages of a file. Raises the error of a page that could not be written."""
@@ -46,7 +46,7 @@ class DirtyPages:
 
     async def before_rename(self, parent: int, name: bytes) -> None:
         """The same for the file that has this name, or for all files below that directory."""
-        if not (self._fs.handles or self._refused) or parent >= HISTORY_INO:
+        if not (self._fs.handles or self.refused) or parent >= HISTORY_INO:
             return
 
         def affected(txn: Txn) -> Collection[int]:
@@ -59,8 +59,8 @@ class DirtyPages:
     def _dirty_files(self, txn: Txn, moved: int) -> Collection[int]:
         is_open = self._fs.files.is_open(moved)
         if not (is_open or is_directory(txn.view, moved)):
-            return self._refused.keys() & {moved}
-        files = self._possibly_dirty() | self._refused.keys()
+            return self.refused.keys() & {moved}
+        files = self._possibly_dirty() | self.refused.keys()
         if is_open:
             return files & {moved}
         return [ino for ino in files if may_be_below(txn.view, ino, moved)]
@@ -73,17 +73,17 @@ class DirtyPages:
 
     def _raise_if_refused(self, files: Collection[int]) -> None:
         """Fail once. The kernel reports that to one `close`, which may be a child process's."""
-        errors = [self._refused.pop(ino) for ino in files if ino in self._refused]
+        errors = [self.refused.pop(ino) for ino in files if ino in self.refused]
         if errors:
             raise errors[0]
 
     def write_failed(self, ino: int, error: FsError) -> None:
         """Note that a WRITE of dirty pages was refused, so that the kernel discards them."""
-        self._refused[ino] = error
+        self.refused[ino] = error
 
     def forget(self, ino: int) -> None:
         """Forget the refused pages of a file that is rewritten, evicted or synced.
 
         The kernel sends FSYNC only after an earlier `fsync` has reported them.
         """
-        self._refused.pop(ino, None)
+        self.refused.pop(ino, None)

@@ -301,6 +301,11 @@ def measure(name, seed=1):
     """Return the `Costs` of `COUNT` operations."""
     if name == "rpc":
         return run_seeded(rpc, seed=seed)
+    return measure_scene(OPERATIONS[name], seed)
+
+
+def measure_scene(operation, seed=1):
+    """Return the `Costs` that `operation(scene)` has counted."""
     # The simulator's small intent logs would be full most of the time.
     with mock.patch.object(whole_cluster, "RING", RING_SIZE):
-        return run_seeded(_measure_in_cluster, OPERATIONS[name], seed, seed=seed)
+        return run_seeded(_measure_in_cluster, operation, seed, seed=seed)

@@ -61,7 +61,7 @@ class SiteUpdates:
 
     def __init__(self, session: Session) -> None:
         self._session = session
-        self._settled_flush = 0  # No announcement from before this flush is left.
+        self.settled_flush = 0  # No announcement from before this flush is left.
         self._vetoed: dict[int, bytes] = {}  # announcements by inode, since the last flush
         session.on_flush(self._look_ahead)
 
@@ -73,7 +73,7 @@ class SiteUpdates:
 
     def needs_veto(self, ino: int) -> bool:
         """Whether the caller must await `veto`, and then ask again."""
-        if self._session.newest_flush == self._settled_flush:
+        if self._session.newest_flush == self.settled_flush:
             return False
         if self._session.awaits_reintegration:  # That checks the write.
             return False
@@ -119,7 +119,7 @@ class SiteUpdates:
         if (value := view.get(announcement_key(ino))) is not None:
             return None if value == self._vetoed.get(ino) else value
         if next(view.scan(*ANNOUNCEMENT_RANGE), None) is None:
-            self._settled_flush = self._session.newest_flush
+            self.settled_flush = self._session.newest_flush
         return None
 
 

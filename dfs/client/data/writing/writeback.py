@@ -100,7 +100,9 @@ class WriteBack:
             return False
         if self._must_wait(file, length, paced=True):
             return False
-        if not file.buffer.size and self._site_updates.needs_veto(file.ino):
+        updates = self._site_updates
+        may_be_announced = not file.buffer.size and session.newest_flush != updates.settled_flush
+        if may_be_announced and updates.needs_veto(file.ino):
             return False
         quota = self._quota
         is_limited = quota.limited and not quota.is_device_size
