@@ -19,15 +19,15 @@ class Budget(NamedTuple):
 # These are measured counts, which `tests/bench/operation_counts.py` prints. The test allows a tenth
 # more. Store the new counts after an improvement, or after a change whose cost is intended.
 BUDGETS = {
-    "append": Budget(calls=338, switches=6.75, messages=4.25),
-    "log_line": Budget(calls=80, switches=0.3, messages=0.2),
-    "overwrite": Budget(calls=472, switches=7.82, messages=4.36),
-    "journal_commit": Budget(calls=1055, switches=14.88, messages=8.72),
+    "append": Budget(calls=321, switches=6.75, messages=4.25),
+    "log_line": Budget(calls=69, switches=0.45, messages=0.29),
+    "overwrite": Budget(calls=454, switches=7.82, messages=4.36),
+    "journal_commit": Budget(calls=1008, switches=14.88, messages=8.72),
     "random_read": Budget(calls=245, switches=4.93, messages=1.97),
     "page_read": Budget(calls=229, switches=2.91, messages=1.98),
-    "create": Budget(calls=544, switches=0.54, messages=0.2),
-    "shared_create": Budget(calls=1050, switches=3.25, messages=2.69),
-    "maildir": Budget(calls=1997, switches=9.04, messages=6.5),
+    "create": Budget(calls=532, switches=0.54, messages=0.2),
+    "shared_create": Budget(calls=1037, switches=3.25, messages=2.69),
+    "maildir": Budget(calls=1980, switches=9.04, messages=6.5),
     "first_read": Budget(calls=377, switches=0.92, messages=0.88),
     "kv_put": Budget(calls=804, switches=11.13, messages=10.06),
     "rpc": Budget(calls=52, switches=3.0, messages=2.0),
