@@ -28,6 +28,10 @@ class ForegroundLoad:
         """Whether a program has recently read or written a chunk."""
         return self._clock.monotonic() - self._last_request < LINGER
 
+    def note_request(self, now: float) -> None:
+        """Note a read that has passed no handler. Any thread may call this."""
+        self._last_request = now
+
     def watch(self, handlers: dict[str, Handler]) -> dict[str, Handler]:
         """Return handlers that also note the requests of programs, and serve `node.read`."""
         watched = {
@@ -51,7 +55,7 @@ class ForegroundLoad:
     def _count_local_reads(
         self, ctx: RequestContext, request: node_rpc.NodeReadRequest, _data: memoryview
     ) -> Answer[tuple[()]]:
-        self._last_request = self._clock.monotonic()
+        self.note_request(self._clock.monotonic())
         self.local_bytes += request.size
         if isinstance(self._rpc, RpcEndpoint):
             self._rpc.count_sent(ctx.peer, request.size)

@@ -35,6 +35,7 @@ def measure(
     presence: ChunkPresence | None,
     served_bytes: int = 0,
     local_bytes: int = 0,
+    lane_reads: int = 0,
 ) -> None:
     """Write the current metrics of a chunkserver to a page."""
     store = node.store
@@ -45,6 +46,7 @@ def measure(
     )
     page.gauge("chunks", "Chunks stored on this chunkserver", len(store.index))
     page.gauge("chunks_bytes", "Encoded size of the stored chunks", store.index.stored_bytes)
+    page.counter("chunks_lane_reads", "Small reads that a lane has answered", lane_reads)
     page.gauge("chunks_quarantined", "Corrupt replicas in quarantine", len(store.quarantine.ids))
     page.gauge(
         "chunks_lost", "Chunks without an intact replica on any server", len(node.repair.lost)

@@ -15,6 +15,7 @@ from dfs.chunkserver.foreground import ForegroundLoad
 from dfs.chunkserver.format_lock import ChunkFormatLock
 from dfs.chunkserver.handlers import ChunkHandlers
 from dfs.chunkserver.metrics import measure
+from dfs.chunkserver.page_lanes import LaneFiles, PageService
 from dfs.chunkserver.presence import ChunkPresence
 from dfs.chunkserver.readiness import ChunkReadiness
 from dfs.chunkserver.relay import RelayHandlers
@@ -81,7 +82,8 @@ class ChunkNode:
         self.peers = ChunkPeers(env, number, keeper)
         self.settings = SettingsPoller(env.rpc, number, keeper)
         self.cycles = GcCycleKeeper(env.disk, lambda: self.store.disk_watch.level())
-        self.short_circuit = ShortCircuitServer(env, self.run_id)
+        self.short_circuit = ShortCircuitServer(env, self.run_id, number)
+        self._lane_files = LaneFiles(env.disk)
         self.foreground = ForegroundLoad(env.clock, env.rpc)
         self._format = ChunkFormatLock(env.disk)
         self.metrics_address = ""
@@ -98,10 +100,11 @@ class ChunkNode:
             env,
             self._options,
             on_put=arrivals.note,
-            on_unlink=self.short_circuit.revoke,
+            on_unlink=self._close_segment,
             on_progress=self._show_progress,
         )
         store = self.store
+        self.pages = PageService(store.index, self._lane_files, self.foreground.note_request)
         self.accounts = UserAccounts(
             env.clock.monotonic, store.disk_watch.room, store.has, self._request_gc
         )
@@ -168,6 +171,7 @@ class ChunkNode:
                 await env.rpc.serve(address, self.handlers(), started=task_status.started)
         finally:
             unsubscribe()
+            self._lane_files.clear()
             with trio.move_on_after(10, shield=True):
                 try:
                     await self.store.close()
@@ -187,6 +191,7 @@ class ChunkNode:
         return {
             **dict(own),
             **self.foreground.watch(self.chunk_handlers.table() | self.relay.table()),
+            **self.pages.handlers(),
             **self.short_circuit.handlers(),
             **self.cycles.handlers(),
             **worker_handlers(lambda: self.workers),
@@ -217,8 +222,13 @@ class ChunkNode:
 
     def measure(self, page: MetricsPage) -> None:
         """Write the current metrics to a page."""
-        served_bytes = self.chunk_handlers.served_bytes
-        measure(page, self._status, self.presence, served_bytes, self.foreground.local_bytes)
+        served_bytes = self.chunk_handlers.served_bytes + self.pages.served_bytes
+        local_bytes = self.foreground.local_bytes
+        measure(page, self._status, self.presence, served_bytes, local_bytes, self.pages.reads)
+
+    def _close_segment(self, number: int) -> None:
+        self.short_circuit.revoke(number)
+        self._lane_files.forget(number)
 
     def _show_progress(self, progress: str) -> None:
         self.health.starting = f"starting: loading data from disk ({progress})"
@@ -322,7 +332,8 @@ class ChunkNode:
         self, ctx: RequestContext, _request: tuple[()], _data: memoryview
     ) -> Answer[node_rpc.NodeSpaceReply]:
         space = self._status.space()
-        space["program_bytes"] = self.chunk_handlers.program_bytes + self.foreground.local_bytes
+        without_handler = self.pages.served_bytes + self.foreground.local_bytes
+        space["program_bytes"] = self.chunk_handlers.program_bytes + without_handler
         return node_rpc.NodeSpaceReply(space=status_for(ctx.grants, space)), b""
 
     def _compact(

@@ -6,11 +6,16 @@ client detects that when it verifies the data, and asks again.
 
 When the server unlinks a segment, it asks all readers to close it. A stopped reader keeps the space
 allocated until it resumes or exits.
+
+In a container, the server also listens in the directory that `DIRECTORY_VARIABLE` names.
+`READERS_DIRECTORY_VARIABLE` is the path of the same directory for readers, if that differs.
 """
 
 import contextlib
 import os
 from pathlib import Path
+
+import trio
 
 from dfs.chunkserver.store.open_segments import segment_name
 from dfs.disk.real import RealDisk, translate
@@ -20,12 +25,22 @@ from dfs.rpc.descriptors import DescriptorServer, boot_id
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.wire.methods import chunk_rpc
 
+DIRECTORY_VARIABLE = "DFS_READ_SOCKET_DIR"
+READERS_DIRECTORY_VARIABLE = "DFS_READ_SOCKET_HOST_DIR"
+
 
 class ShortCircuitServer:
     """Passes read-only descriptors of segment files to clients. A simulated disk has none."""
 
-    def __init__(self, env: Env, run_id: int) -> None:
-        """`run_id` identifies this process in the replies."""
+    def __init__(self, env: Env, run_id: int, number: int = 0) -> None:
+        """`run_id` identifies this process in the replies, and `number` is its node's."""
+        self._path: Path | None = None
+        self._readers_path: str | None = None
+        if directory := os.environ.get(DIRECTORY_VARIABLE):
+            name = f"chunkserver-{number}/reads.sock"  # The disks of one pod share the directory.
+            self._path = Path(directory, name)
+            for_readers = os.environ.get(READERS_DIRECTORY_VARIABLE) or directory
+            self._readers_path = str(Path(for_readers, name))
         self._disk = env.disk
         self._run_id = run_id
         self.server: DescriptorServer | None = None
@@ -43,8 +58,12 @@ class ShortCircuitServer:
         return dict([calls.serve(chunk_rpc.DOOR, self._door)])
 
     async def run(self) -> None:
-        """Serve the socket until cancelled."""
-        if self.server is not None:
+        """Serve the sockets until cancelled."""
+        if self.server is None:
+            return
+        async with trio.open_nursery() as nursery:
+            if self._path is not None:
+                nursery.start_soon(self.server.run_at, self._path)
             await self.server.run()
 
     def _open(self, number: int) -> list[int]:
@@ -70,6 +89,10 @@ class ShortCircuitServer:
             reply = chunk_rpc.ChunkDoorReply(run=self._run_id, machine=b"", socket="", token=b"")
             return reply, b""
         reply = chunk_rpc.ChunkDoorReply(
-            run=self._run_id, machine=boot_id(), socket=server.name, token=server.token
+            run=self._run_id,
+            machine=boot_id(),
+            socket=server.name,
+            token=server.token,
+            path=self._readers_path,
         )
         return reply, b""

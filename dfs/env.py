@@ -8,11 +8,20 @@ Every method of `DiskFile` may block. Call it inline only for a small operation 
 and otherwise through `Disk.run`.
 """
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from random import Random
-from typing import Any, Generic, NamedTuple, NewType, Protocol, TypeVar, TypeVarTuple
+from typing import (
+    Any,
+    Generic,
+    NamedTuple,
+    NewType,
+    Protocol,
+    TypeVar,
+    TypeVarTuple,
+    runtime_checkable,
+)
 
 from dfs.auth.grants import Grants
 from dfs.base.clock import Clock
@@ -182,6 +191,38 @@ class Priority(IntEnum):
     BACKGROUND = 3  # repair, scrub, hints
 
 
+class LaneResponder(Protocol):
+    """The server's end of a lane (`dfs.rpc.lanes`), which runs on a thread of its own."""
+
+    stands_for: str  # the method whose access rule and metrics apply to each record
+    disk: Disk  # what the thread waits for
+
+    def respond(self, data: bytes) -> Iterator[bytes]:
+        """Yield a reply to each record that `data` completes. A `DfsError` ends the lane."""
+        ...
+
+
+class LaneReceiver(Protocol):
+    """The client's end of a lane. Any task of the event loop may call it."""
+
+    def opened(self, send: Callable[[bytes], None]) -> None:
+        """Take the function that sends records. It never waits, and ends the lane if it fails."""
+        ...
+
+    def received(self, data: bytes) -> None:
+        """Take the next bytes from the server. A `DfsError` ends the lane."""
+        ...
+
+
+@runtime_checkable
+class LaneOpener(Protocol):
+    """An `Rpc` that offers lanes."""
+
+    async def run_lane(self, to: str, method: str, receiver: LaneReceiver) -> None:
+        """Open a lane with a request for `method`, and run it until cancelled or a `DfsError`."""
+        ...
+
+
 @dataclass(slots=True)
 class RequestContext:
     """The properties of a request that a handler receives besides its arguments."""
@@ -193,6 +234,7 @@ class RequestContext:
     grants: Grants | None = None  # set if the caller is a user with restricted access
     identity: str = ""  # of the caller, if known: `str` of a `PeerIdentity`, or "uid N"
     knows_format_6: bool = True  # COMPAT(0.5): see `dfs.wire.older_callers`
+    lane: LaneResponder | None = None  # A plain handler sets it to make its connection a lane.
 
 
 # Another node's reply to the same request, which a handler passes on unchanged.

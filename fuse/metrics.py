@@ -71,6 +71,21 @@ CHUNKS = (
         "mount_degraded_reads",
         "Reads that were decoded from parity, because a fragment was missing, corrupt or slow",
     ),
+    MetricSpec(
+        "lane_reads", COUNTER, "mount_lane_reads", "Small reads through a lane to a chunkserver"
+    ),
+    MetricSpec(
+        "lane_local_reads",
+        COUNTER,
+        "mount_lane_local_reads",
+        "Small reads through a lane to a disk of this machine",
+    ),
+    MetricSpec(
+        "lane_failures",
+        COUNTER,
+        "mount_lane_failures",
+        "Reads that a lane has left to the general path, after an error or a timeout",
+    ),
 )
 NOTICES = (
     MetricSpec("sent", COUNTER, "mount_invalidations", "Cache invalidations sent to the kernel"),

@@ -72,6 +72,19 @@ class ChunkIndex:
         part = self._parts.get(partition_of(chunk_id))
         return _entry(row) if part and (row := part.get(chunk_id)) else None
 
+    def get_from_thread(self, chunk_id: bytes) -> ChunkEntry | None:
+        """Like `get`, while the event loop may change the index. It can miss a stored chunk.
+
+        A row is written and copied in one step, so it is always whole. But blocks can be split or
+        merged during the search, which then ends beyond the last block, or at another chunk's row.
+        """
+        part = self._parts.get(partition_of(chunk_id))
+        try:
+            row = part.get(chunk_id) if part else b""
+        except IndexError:
+            return None
+        return _entry(row) if row.startswith(chunk_id) else None
+
     def put(self, chunk_id: bytes, entry: tuple[int, int, int, int, int, int]) -> ChunkEntry | None:
         """Store a `ChunkEntry` or its fields, and return the entry that it replaces."""
         p = partition_of(chunk_id)

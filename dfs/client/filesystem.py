@@ -741,6 +741,19 @@ class FileSystem:
         h.require_valid()
         return data
 
+    def read_with_callback(
+        self, handle: int, offset: int, length: int, then: Callable[[Buffer | None], None]
+    ) -> bool:
+        """Start a small random read without a task, or return False if it needs `read`.
+
+        After True, `then` is called once, perhaps at once. It gets exactly `length` bytes, or None
+        if the caller must use `read` after all.
+        """
+        reader = self.files.page_reader
+        if reader is None:
+            return False
+        return reader.read_with_callback(self.handles.file(handle), offset, length, then)
+
     def read_whole_nowait(self, handle: int, limit: int, held: int = 0) -> Buffer | None:
         """Return a whole file of up to `limit` bytes if that needs no wait, otherwise None.
 

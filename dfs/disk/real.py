@@ -95,6 +95,13 @@ class RealFile:
         except OSError as e:
             self._fail(e, f"read {length} bytes at {offset} of")
 
+    def disable_read_ahead(self) -> None:
+        """Make the kernel read only the requested bytes through this descriptor."""
+        try:
+            os.posix_fadvise(self._fd, 0, 0, os.POSIX_FADV_RANDOM)
+        except OSError as e:
+            self._fail(e, "disable the read-ahead of")
+
     def append(self, buffers: Sequence[Buffer], *, cached: bool = True) -> int:
         """See `DiskFile.append`.
 

@@ -16,7 +16,8 @@ while the peer is healthy. Otherwise it can fail requests without sending them.
 import logging
 import socket
 from collections import deque
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from random import Random
 from typing import TypedDict, TypeVar
 
@@ -515,6 +516,23 @@ class Link:
         return type(self._last_error)(str(self._last_error), *self._last_error.details)
 
     # ------------------------------------------------------------------------------ connection
+
+    @asynccontextmanager
+    async def lend_channel(self) -> AsyncIterator[Channel]:
+        """Connect for a caller that moves the bytes itself, and submits no request.
+
+        Raises `DfsError`, `OSError`, `EOFError` or `trio.TooSlowError`.
+        """
+        try:
+            with trio.fail_after(CONNECT_TIMEOUT):
+                sock = await connect(self.address, bulk=self.bulk)
+                self._channel = await self._open_channel(sock)
+                await self._handshake(self._channel)
+            yield self._channel
+        finally:
+            if self._channel is not None:
+                self._channel.close()
+                self._channel = None
 
     async def _run(self) -> None:
         """Connect, move bytes until the connection ends, then fail what still waits."""

@@ -16,10 +16,14 @@ Each message is one SOCK_SEQPACKET packet with a `dfs.base.codec` tuple (golden 
 
 An abstract socket has no permissions. A client therefore needs the token that `chunk.door` returns,
 and must run as a trusted user (`dfs.auth.local_trust`). It can then read all the files.
+
+An abstract socket belongs to one network namespace. For clients in other containers, a server can
+also listen at a path, with the same checks.
 """
 
 import contextlib
 import errno
+import logging
 import os
 import socket
 import sys
@@ -33,6 +37,9 @@ import trio
 from dfs.auth.local_trust import LocalTrust
 from dfs.base.codec import pack, unpack
 from dfs.errors import DfsError, NotFound, RemoteProtocolError, Unreachable
+from dfs.system.network.unix_sockets import listen_in_place, short_path
+
+log = logging.getLogger(__name__)
 
 VERSION = 1
 CLIENTS = 256  # connections a server has at once
@@ -87,6 +94,17 @@ def _close_file(fds: list[int]) -> None:
         trio.lowlevel.start_thread_soon(close, lambda result: result.unwrap())
 
 
+def _connect(sock: socket.socket, name: str, path: str) -> None:
+    """Connect without waiting; a full backlog is a refusal."""
+    try:
+        sock.connect(f"\0{name}")
+    except ConnectionRefusedError:
+        if not path:
+            raise
+        with short_path(Path(path)) as address:
+            sock.connect(address)
+
+
 class DescriptorServer:
     """Passes descriptors of numbered files to local clients."""
 
@@ -116,24 +134,44 @@ class DescriptorServer:
             listener.bind(f"\0{self.name}")
             listener.listen(_BACKLOG)
             task_status.started()
-            async with trio.open_nursery() as nursery:
-                while True:
-                    await trio.lowlevel.wait_readable(listener)
-                    try:
-                        sock, _ = listener.accept()
-                    except (BlockingIOError, ConnectionAbortedError):
-                        continue
-                    except OSError as e:
-                        if e.errno not in (errno.EMFILE, errno.ENFILE, errno.ENOMEM):
-                            raise
-                        await trio.sleep(0.2)
-                        continue
-                    if len(self._clients) >= CLIENTS:
-                        sock.close()
-                        continue
-                    sock.setblocking(False)
-                    self._clients[sock] = set()
-                    nursery.start_soon(self._serve, sock)
+            await self._accept(listener)
+
+    async def run_at(self, path: Path) -> None:
+        """Serve at a path too, until cancelled. If that fails, its clients use the network."""
+        try:
+            path.parent.mkdir(mode=0o700, exist_ok=True)
+            listener = listen_in_place(path, socket.SOCK_SEQPACKET)
+        except OSError as e:
+            log.warning(
+                "other containers cannot read this disk directly, because the socket %s cannot be"
+                " created (%s): make its directory writable",
+                path,
+                e.strerror,
+            )
+            return
+        with listener:
+            listener.setblocking(False)
+            await self._accept(listener)
+
+    async def _accept(self, listener: socket.socket) -> None:
+        async with trio.open_nursery() as nursery:
+            while True:
+                await trio.lowlevel.wait_readable(listener)
+                try:
+                    sock, _ = listener.accept()
+                except (BlockingIOError, ConnectionAbortedError):
+                    continue
+                except OSError as e:
+                    if e.errno not in (errno.EMFILE, errno.ENFILE, errno.ENOMEM):
+                        raise
+                    await trio.sleep(0.2)
+                    continue
+                if len(self._clients) >= CLIENTS:
+                    sock.close()
+                    continue
+                sock.setblocking(False)
+                self._clients[sock] = set()
+                nursery.start_soon(self._serve, sock)
 
     async def _serve(self, sock: socket.socket) -> None:
         try:
@@ -195,13 +233,21 @@ class Descriptor:
     `direct` is a second descriptor with O_DIRECT, or -1.
     """
 
-    __slots__ = ("_users", "direct", "fd", "revoked")
+    __slots__ = ("_reads_ahead", "_users", "direct", "fd", "revoked")
 
     def __init__(self, fd: int, direct: int = -1) -> None:
         self.fd = fd
         self.direct = direct
         self.revoked = False
         self._users = 0
+        self._reads_ahead = True
+
+    def allow_read_ahead(self, allowed: bool) -> None:
+        """Say whether the kernel may read more than is requested; only after `acquire`."""
+        if allowed != self._reads_ahead:
+            self._reads_ahead = allowed
+            advice = os.POSIX_FADV_NORMAL if allowed else os.POSIX_FADV_RANDOM
+            os.posix_fadvise(self.fd, 0, 0, advice)
 
     def acquire(self) -> None:
         """Keep both open until `release`; only while it is not revoked."""
@@ -240,12 +286,14 @@ class DescriptorClient:
         self.closed = False
 
     @classmethod
-    async def connect(cls, name: str, token: bytes, *, limit: int = 128) -> "DescriptorClient":
-        """Connect; `limit` descriptors are kept.  Raises `Unreachable`."""
+    async def connect(
+        cls, name: str, token: bytes, *, limit: int = 128, path: str = ""
+    ) -> "DescriptorClient":
+        """Connect by `name` or else `path`, and keep `limit` descriptors. Raises `Unreachable`."""
         sock = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         sock.setblocking(False)
         try:
-            sock.connect(f"\0{name}")  # does not wait; a full backlog is a refusal
+            _connect(sock, name, path)
             await trio.lowlevel.checkpoint()
         except OSError as e:
             sock.close()

@@ -12,7 +12,7 @@ from dfs.auth.local_trust import LocalTrust
 from dfs.base.clock import Clock
 from dfs.base.histogram import LatencyHistogram
 from dfs.cluster.address import is_local
-from dfs.env import Buffer, Buffers, Handler, Priority, Transfer
+from dfs.env import Buffer, Buffers, Handler, LaneReceiver, Priority, Transfer
 from dfs.errors import ConfigError, LocalProtocolError, Unreachable
 from dfs.rpc.breaker import BreakerStatistics
 from dfs.rpc.budget import RequestBudget
@@ -251,6 +251,12 @@ class RpcEndpoint:
         """See `dfs.env.Rpc.cast`; raises only for values that have no encoding."""
         if not self._closed:
             self._submit(to, method, args, data, _CAST_TIMEOUT, priority, epoch, None, None)
+
+    async def run_lane(self, to: str, method: str, receiver: LaneReceiver) -> None:
+        """See `dfs.env.LaneOpener.run_lane`."""
+        if self._pool is None or self._closed:
+            raise Unreachable(f"{method} to {to}: this endpoint is not running")
+        await self._pool.run_lane(to, method, receiver)
 
     def later(self, fn: Callable[[], None]) -> bool:
         """See `dfs.env.Rpc.later`; requests and casts count, answers do not."""

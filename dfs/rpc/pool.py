@@ -8,12 +8,14 @@ import trio
 
 from dfs.auth.credentials import Credential, RevocationCheck, never_revoked
 from dfs.auth.local_trust import LocalTrust
+from dfs.env import LaneReceiver
 from dfs.rpc.breaker import BreakerStatistics, CircuitBreaker
 from dfs.rpc.client import Link, LinkStatistics
 from dfs.rpc.flow.drops import DropDetector
 from dfs.rpc.flow.round_trips import LongRoundTrips
 from dfs.rpc.flow.slow_requests import SlowRequests
 from dfs.rpc.flow.traffic_class import TrafficClass, classify
+from dfs.rpc.lanes.client import run_lane
 from dfs.rpc.timers import Timers
 from dfs.system.cgroup import usable_cores
 from dfs.system.scheduling.threads import ThreadPool
@@ -58,6 +60,7 @@ class LinkPool:
         self._random = random
         self._breakers: dict[str, CircuitBreaker] = {}  # one for all links to a peer
         self._links: dict[tuple[str, TrafficClass], Link] = {}
+        self._lanes: set[Link] = set()
 
     def link(self, address: str, priority: int, size: int) -> Link:
         """The link for a message of this priority and `size` bytes."""
@@ -70,6 +73,16 @@ class LinkPool:
             link = self._new_link(address, traffic_class=traffic_class, breaker=breaker)
             self._links[address, traffic_class] = link
         return link
+
+    async def run_lane(self, address: str, method: str, receiver: LaneReceiver) -> None:
+        """Run a lane on a link of its own, whose failures do not count against the peer."""
+        breaker = CircuitBreaker(self._random)
+        link = self._new_link(address, traffic_class="control", breaker=breaker)
+        self._lanes.add(link)
+        try:
+            await run_lane(link, method, receiver)
+        finally:
+            self._lanes.remove(link)
 
     def _present_new_credential(self, address: str) -> None:
         """A peer that refuses an outdated credential on one link would do so on the others."""
@@ -89,7 +102,7 @@ class LinkPool:
 
     def review(self) -> None:
         """End the connections to servers whose certificates have been revoked."""
-        for link in self._links.values():
+        for link in (*self._links.values(), *self._lanes):
             link.review()
 
     def breakers(self) -> dict[str, BreakerStatistics]:

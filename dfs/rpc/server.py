@@ -41,7 +41,7 @@ from dfs.auth.grants import FOR_OPERATORS
 from dfs.auth.local_trust import LocalTrust, find_user, is_loopback
 from dfs.base.clock import Clock
 from dfs.base.histogram import LatencyHistogram
-from dfs.env import Deferred, Handler, Reply, RequestContext
+from dfs.env import Deferred, Handler, LaneResponder, Reply, RequestContext
 from dfs.errors import (
     SENDER_REMOVED,
     Busy,
@@ -58,6 +58,7 @@ from dfs.rpc.client import MAX_UNBATCHED, first_error
 from dfs.rpc.flow.tcp_state import unread_bytes
 from dfs.rpc.grant_cache import GrantCache
 from dfs.rpc.handler_tasks import HandlerTasks
+from dfs.rpc.lanes.server import LaneThreads
 from dfs.rpc.message_batch import MessageBatch
 from dfs.rpc.tls import HANDSHAKE, TlsChannel
 from dfs.rpc.traffic import ClientTraffic, TrafficTable
@@ -141,6 +142,7 @@ class RpcServer:
         self.users = users
         self.audit = audit
         self.traffic = TrafficTable()
+        self.lanes = LaneThreads()
         self._certified: dict[_ServerConnection, PeerIdentity] = {}
         self.plain: set[_ServerConnection] = (
             set()
@@ -210,8 +212,8 @@ class _ServerConnection:
 
     __slots__ = (
         "_channel", "_charge", "_closed", "_drained", "_grants", "_identity", "_is_node",
-        "_knows_format_6", "_peer", "_permitted", "_revoked", "_senders", "_server", "_share",
-        "_tasks", "_traffic", "_unwanted", "_workers",
+        "_knows_format_6", "_lane", "_peer", "_permitted", "_revoked", "_senders", "_server",
+        "_share", "_tasks", "_traffic", "_unwanted", "_workers",
     )  # fmt: skip
 
     def __init__(
@@ -233,7 +235,8 @@ class _ServerConnection:
         self._tasks = 0  # unfinished coroutine handlers and `Deferred` replies
         self._traffic = ClientTraffic()  # replaced once the peer has given its name
         self._unwanted: dict[int, None] = {}  # cancelled streams, oldest first
-        self._closed = False
+        self._closed = False  # No further frame may be sent.
+        self._lane: LaneResponder | None = None  # takes over after the current batch of requests
         self._drained: trio.Event | None = None  # what the reader awaits above `REPLY_LIMIT`
 
     def __str__(self) -> str:
@@ -261,7 +264,10 @@ class _ServerConnection:
                 self._peer = f"{name}@{self._peer}"
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(channel.send_loop)
-                    await self._serve_requests(events[1:])  # what came right behind HELLO
+                    lane = await self._serve_requests(events[1:])  # what came right behind HELLO
+                    nursery.cancel_scope.cancel()
+                self._closed = True
+                await server.lanes.serve(channel, lane, self._counter_for(lane.stands_for))
         except* EOFError:
             log.debug("%s closed its connection", self._peer)
         except* trio.TooSlowError:
@@ -371,6 +377,8 @@ class _ServerConnection:
                 self._revoked = str(e)
         self._senders = CallerRole.FORMER if self._revoked else senders
         self._permitted.clear()
+        if self._lane is not None and not self._roles_permit(self._lane.stands_for):
+            self._channel.abort()
 
     @property
     def is_revoked(self) -> bool:
@@ -390,12 +398,29 @@ class _ServerConnection:
         self._channel.flush()
         self._channel.abort()
 
-    async def _serve_requests(self, events: list[Event]) -> None:
+    def _counter_for(self, method: str) -> Callable[[int, float], None]:
+        """Return the function with which a lane's thread counts a reply like that of a method."""
+        counts = self._server.counts
+        served = self._server.methods.setdefault(method, [0, 0, 0.0])
+        latency = self._server.latencies.get(method, LatencyHistogram())
+        traffic = self._traffic
+
+        def count(size: int, seconds: float) -> None:
+            counts["requests"] += 1
+            served[0] += 1
+            traffic.requests += 1
+            traffic.sent += size
+            latency.observe(seconds)
+
+        return count
+
+    async def _serve_requests(self, events: list[Event]) -> LaneResponder:
+        """Serve frames. This returns only if the connection becomes a lane."""
         channel = self._channel
         connection = channel.connection
         self._handle(events)
         channel.flush()
-        while True:
+        while self._lane is None:
             if connection.waiting:  # A large request has begun, and needs this many bytes.
                 await self._admit(connection)
             while connection.queue.size > REPLY_LIMIT:
@@ -407,9 +432,10 @@ class _ServerConnection:
                 await channel.deliver(self._handle_batch)
             else:
                 self._handle_batch(await channel.receive())
+        return self._lane
 
     def _handle_batch(self, events: list[Event]) -> bool:
-        """Handle a batch of messages; return whether the reply queue has space for more."""
+        """Handle a batch of messages; return whether the next one may follow at once."""
         channel = self._channel
         turn = self._server.turn
         queue = channel.connection.queue
@@ -421,7 +447,7 @@ class _ServerConnection:
                     channel.flush()
             finally:
                 turn.end()
-        return queue.size <= REPLY_LIMIT
+        return queue.size <= REPLY_LIMIT and self._lane is None
 
     async def _receive_more(self) -> list[Event]:
         """Receive more of a large request. The kernel collects a large piece before it tells."""
@@ -517,6 +543,9 @@ class _ServerConnection:
                 if method in server.volume_methods and args:
                     traffic.note_volume(args[0])
                 outcome = handler(context, args, data)
+                if context.lane is not None:
+                    server.lanes.require_room()
+                    self._lane = context.lane
             except Exception as e:  # `_refuse` logs an unexpected error
                 self._refuse(wants_reply, stream, priority, method, e)
                 continue

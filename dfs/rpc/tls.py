@@ -14,6 +14,7 @@ import trio
 from trio.lowlevel import current_task, wait_task_rescheduled
 
 from dfs.errors import Forbidden
+from dfs.rpc.lanes.streams import ByteStream, TlsByteStream
 from dfs.rpc.transport import SENDS, SMALL_RECEIVE, Channel
 from dfs.wire.connection import Connection
 
@@ -74,6 +75,11 @@ class TlsChannel(Channel):
     def is_inside_frame(self) -> bool:
         """See `Channel.is_inside_frame`. TLS shows nothing of an incomplete record."""
         return self._inside_record or super().is_inside_frame
+
+    def detach(self) -> ByteStream:
+        """See `Channel.detach`."""
+        sock = super().detach().sock
+        return TlsByteStream(sock, self.tls, incoming=self._incoming, outgoing=self._outgoing)
 
     async def handshake(self) -> None:
         """Authenticate both ends; raises `Forbidden`, `EOFError` or `OSError`."""

@@ -22,6 +22,7 @@ from dfs.base.sizes import is_number
 from dfs.cluster.address import ANY_HOST
 from dfs.errors import ConfigError, DeadlineExceeded, InvalidArgument, Unreachable
 from dfs.rpc.flow.tcp_state import read_tcp_state, set_keepalive, unacknowledged_bytes
+from dfs.rpc.lanes.streams import ByteStream
 from dfs.rpc.resolver import resolve_host
 from dfs.system import linux
 from dfs.system.scheduling.poller import current_poller
@@ -286,6 +287,13 @@ class Channel:
         """Close the socket and drop what was not sent; when neither task uses it any more."""
         self.sock.close()
         self.connection.release()
+
+    def detach(self) -> ByteStream:
+        """Continue as a stream with its own descriptor. `abort` still ends that stream."""
+        if self.written < self.connection.queue.total:
+            raise Unreachable("a lane cannot begin before the peer has taken all frames")
+        self.connection.end_frames()
+        return ByteStream(self.sock.dup())
 
     def abort(self) -> None:
         """Shut down both directions, so that the receiver sees the end of the stream."""

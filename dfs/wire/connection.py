@@ -187,6 +187,11 @@ class Connection:
         self.decoder.release()
         self.queue.clear()
 
+    def end_frames(self) -> None:
+        """Close without a GOODBYE, because the socket carries another protocol from now on."""
+        self._enter(ConnectionState.CLOSED)
+        self.release()
+
     def goodbye(self, reason: DfsError) -> None:
         """Queue the reason why we end this connection; nothing may be sent after it."""
         if self.state is not ConnectionState.CLOSED:

@@ -30,6 +30,24 @@ _ENOSYS = FUSEError(errno.ENOSYS)
 class ContentHandlers(HandlerBase):
     """The data of open files, and its durability."""
 
+    def read_with_callback(
+        self, fh: int, offset: int, size: int, then: Callable[[Buffer | None], None]
+    ) -> bool:
+        """The short path of `read`; see `FileSystem.read_with_callback`."""
+        if self._direct_reads.files and self._direct_reads.needs_refresh(fh):
+            return False
+        if self._overdraft.is_reached:
+            return False
+
+        def answer(data: Buffer | None) -> None:
+            self._appends.pages.was_read(fh)
+            then(data)
+
+        try:
+            return self._fs.read_with_callback(fh, offset, size, answer)
+        except DfsError:
+            return False  # `read` will report the error
+
     @fuse_handler
     async def read(
         self, fh: int, offset: int, size: int, thread: int | None = None, direct: bool = False

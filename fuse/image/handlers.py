@@ -18,6 +18,7 @@ from typing import Any, TypeVar, Unpack
 
 import trio
 
+from dfs.base.codec import Buffer
 from dfs.client.filesystem import FileSystem
 from dfs.errors import Corrupt, DfsError, FsError, NotFound
 from dfs.fuse.binding import EntryAttributes, FUSEError
@@ -132,6 +133,14 @@ class ImageOperations(Operations):
         if opened:
             return await self._persist(super().getattr, ino, ctx, opened)
         return await super().getattr(ino, ctx, opened)
+
+    def read_with_callback(
+        self, fh: int, offset: int, size: int, then: Callable[[Buffer | None], None]
+    ) -> bool:
+        """The short path of `read`, which must not show an image that has lost a write."""
+        if self._fs.files.errors.losses:
+            return False
+        return super().read_with_callback(fh, offset, size, then)
 
     @fuse_handler
     async def read(

@@ -8,9 +8,11 @@ journal at most, and go to no local disk, because the volume may be encrypted.
 
 import errno
 import os
+from collections.abc import Callable
 from pathlib import Path
 from typing import Unpack
 
+from dfs.base.codec import Buffer
 from dfs.block import lifetime
 from dfs.block.stack import stack_over
 from dfs.client.filesystem import FileSystem
@@ -76,6 +78,17 @@ class ReplayOperations(Operations):
     async def open(self, ino: int, flags: int, ctx: FuseCaller) -> FileInfo:
         """OPEN, which opens the volume's file only for reading."""
         return await super().open(ino, flags & ~os.O_ACCMODE, ctx)
+
+    def read_with_callback(
+        self, fh: int, offset: int, size: int, then: Callable[[Buffer | None], None]
+    ) -> bool:
+        """The short path of `read`."""
+
+        def answer(data: Buffer | None) -> None:
+            overlay = self._overlays.get(fh)
+            then(data if data is None or overlay is None else overlay.apply(offset, bytes(data)))
+
+        return super().read_with_callback(fh, offset, size, answer)
 
     @fuse_handler
     async def read(

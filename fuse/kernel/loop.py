@@ -14,13 +14,12 @@ mount, because a killed program cannot exit before its FLUSH is read.
 
 No other task runs between a read and the handler's first wait, so all workers share one buffer.
 While the listener waits for a request, it also receives the cluster's replies (`current_poller`).
-It does the same inside a READ that fetches a page, until the next request arrives. A lone random
-read thus needs no second worker and no scheduler pass.
 
 Two kinds of requests occupy no worker:
 
-- FSYNC, if it only waits for a commit. The code that sees the commit complete sends the reply from
-  a callback. After any other outcome, the ordinary handler runs.
+- A small random READ, and an FSYNC that only waits for a commit. The code that receives the pages,
+  or sees the commit complete, sends the reply from a callback. After any other outcome, the
+  ordinary handler runs.
 - A wait for a lock (`INTERRUPTIBLE`), which has its own task that INTERRUPT cancels. No other
   request is interrupted, because the kernel also reports signals that a program handles, and
   programs do not expect EINTR from `write`.
@@ -72,7 +71,6 @@ STREAK = 16  # requests taken in a row before other tasks get a turn
 REPLAY_WAIT = 2.0  # seconds that new requests wait for those that another process had read
 _JOIN = 4096  # replies up to this size are copied behind their header, which is cheaper
 _GONE = (errno.ENOENT, errno.ENODEV, errno.ECONNABORTED)  # the reply is no longer awaited
-_READ = int(Opcode.READ)
 _HEADER = wire.OUT.size
 _pack_header = wire.OUT.pack
 
@@ -165,9 +163,12 @@ class RequestLoop:
                 self._requests.agreed(self.agreement)
             else:
                 self.agreement = self._requests.agreement
-            async with trio.open_nursery() as self._nursery:
-                await self._replay_inherited(self._nursery)
-                self._start_worker()
+            try:
+                async with trio.open_nursery() as self._nursery:
+                    await self._replay_inherited(self._nursery)
+                    self._start_worker()
+            finally:
+                self._nursery = None
 
     @property
     def is_stopped(self) -> bool:
@@ -353,13 +354,8 @@ class RequestLoop:
                 begin = self._callback_handlers.get(opcode)
                 if begin is None or not self._defer(begin, handler, head, view[start:size]):
                     serving = self._serve(handler, head, view[start:size], perf_counter())
-                    if opcode == _READ:
-                        self._poller.lent_fd = self.device
                     # Unlike `send`, `next` needs no exception to report that no wait was needed.
-                    try:
-                        wait = next(serving.__await__(), None)
-                    finally:
-                        self._poller.lent_fd = None
+                    wait = next(serving.__await__(), None)
                     if wait is not None:
                         self._hand_over_listener(opcode)
                         await resume(serving, wait)
@@ -419,17 +415,18 @@ class RequestLoop:
         copy = bytes(body)
         began = perf_counter()
 
-        def on_outcome(done: bool) -> None:
-            if unique not in deferred:
-                return  # `stop` has answered it
-            if done:
+        def on_outcome(reply: Buffer | None) -> None:
+            if unique not in deferred or self._nursery is None:
+                return  # `stop` has answered it, or the device may be closed by now.
+            if reply is not None:
                 deferred.discard(unique)
                 self._counts[head[OPCODE]] += 1
-                self._reply(unique, b"")
+                self._reply(unique, reply)
                 self._latencies[head[OPCODE]].observe(perf_counter() - began)
                 self._wake_wait_idle()
-            elif self._nursery is not None:
-                self._nursery.start_soon(self._serve_deferred, handler, head, copy, began)
+            elif self._nursery.child_tasks:  # Without any, the nursery has closed.
+                serve = partial(self._serve_deferred, handler, head, copy, began)
+                self._context.run(self._nursery.start_soon, serve)
 
         deferred.add(unique)
         try:

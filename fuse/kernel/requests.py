@@ -38,8 +38,9 @@ OPCODE, UNIQUE, NODE, UID, GID, PID = range(1, 7)
 # Returns the reply without a wait, or None if the ordinary handler must run.
 NowaitHandler = Callable[[Head, memoryview], Buffer | None]
 Handler = Callable[[Head, memoryview], Awaitable[Buffer | None]]  # None: no reply is sent
+OnOutcome = Callable[[Buffer | None], None]  # gets the reply; None asks for the ordinary handler
 # Starts a request that a callback will answer; returns False if the ordinary handler must run.
-CallbackHandler = Callable[[Head, memoryview, Callable[[bool], None]], bool]
+CallbackHandler = Callable[[Head, memoryview, OnOutcome], bool]
 _EMPTY = b""
 _LISTING_FLAGS = {
     ListingCache.NOTHING: 0,
@@ -113,7 +114,7 @@ class RequestDecoder:
 
     def callback_handlers(self) -> dict[int, CallbackHandler]:
         """Return the fast paths that reply from a callback, by opcode."""
-        return {Opcode.FSYNC: self.fsync_with_callback}
+        return {Opcode.READ: self.read_with_callback, Opcode.FSYNC: self.fsync_with_callback}
 
     def nowait_handlers(self) -> dict[int, NowaitHandler]:
         """Return the short paths that reply at once, by opcode."""
@@ -329,6 +330,12 @@ class RequestDecoder:
         info, made = await self._operations.tmpfile(head[NODE], mode, flags, _caller(head, umask))
         return replies.entry(made) + replies.opened(info)
 
+    def read_with_callback(self, _head: Head, body: memoryview, then: OnOutcome) -> bool:
+        """Start the short path of `read`."""
+        handle, offset, size, _, _, flags, _ = wire.READ_IN.unpack_from(body)
+        self._operations.cache.direct_reads.set_flags(handle, flags)
+        return self._operations.read_with_callback(handle, offset, size, then)
+
     async def read(self, head: Head, body: memoryview) -> Buffer:
         """Read from a handle; the reply is short only at the end of the file."""
         handle, offset, size, how, _, flags, _ = wire.READ_IN.unpack_from(body)
@@ -388,12 +395,14 @@ class RequestDecoder:
                 await self._call_locks(locks.released(head[NODE], handle, owner))
         return _EMPTY
 
-    def fsync_with_callback(
-        self, _head: Head, body: memoryview, then: Callable[[bool], None]
-    ) -> bool:
-        """Start the fast path of `fsync`; `then(False)` asks for the ordinary handler."""
+    def fsync_with_callback(self, _head: Head, body: memoryview, then: OnOutcome) -> bool:
+        """Start the fast path of `fsync`."""
+
+        def settled(done: bool) -> None:
+            then(_EMPTY if done else None)
+
         handle, flags = wire.FSYNC_IN.unpack_from(body)
-        return self._operations.fsync_with_callback(handle, then, bool(flags & wire.FSYNC_DATA))
+        return self._operations.fsync_with_callback(handle, settled, bool(flags & wire.FSYNC_DATA))
 
     async def fsync(self, _head: Head, body: memoryview) -> Buffer:
         """Make a file durable."""

@@ -124,6 +124,10 @@ spec:
             - {name: GLIBC_TUNABLES, value: glibc.malloc.hugetlb=1}  # buffers in huge pages
             - name: DFS_OUTLIVE_MOUNTS_OF  # programs can still save in a reboot
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            - name: POD_UID
+              valueFrom: {fieldRef: {fieldPath: metadata.uid}}
+            - {name: DFS_READ_SOCKET_DIR, value: /tmp}  # the node's mounts read this disk directly
+            - {name: DFS_READ_SOCKET_HOST_DIR, value: "/var/lib/kubelet/pods/$(POD_UID)/volumes/kubernetes.io~empty-dir/tmp"}
           ports:
             - {name: rpc, containerPort: 7402}
             - {name: metrics, containerPort: 9100}  # /metrics for Prometheus, /healthz

@@ -19,6 +19,7 @@ clusterDomain: ''
 existingSecret: ''
 externalCluster: ''
 kubeletDir: /var/lib/kubelet
+localReads: true
 zoneLabel: topology.kubernetes.io/zone
 hostPath: /var/lib/dfs
 growWithNodes: true

@@ -20,6 +20,7 @@ existingSecret: ""
 # A Secret whose key cluster.json is an operator's file of a dfs cluster elsewhere. The chart then runs no daemons.
 externalCluster: ""
 kubeletDir: /var/lib/kubelet
+localReads: true  # the mounts of a node read the files of its chunkserver directly
 zoneLabel: topology.kubernetes.io/zone  # a node without this label is a zone of its own
 # Daemons without a storage class keep their data in HOSTPATH/NAMESPACE/ROLE. Empty if you provide the volumes.
 hostPath: /var/lib/dfs

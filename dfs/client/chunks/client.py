@@ -29,6 +29,7 @@ from dfs.base.ids import Redundancy, redundancy_for, scheme_in, scheme_of, with_
 from dfs.chunks import format as chunks
 from dfs.client.chunks.batch_reader import BatchReader
 from dfs.client.chunks.fingerprint_reader import FingerprintReader
+from dfs.client.chunks.page_fetcher import PageFetcher
 from dfs.client.chunks.put import ChunkPut
 from dfs.client.chunks.quorum_watch import QuorumWatch
 from dfs.client.chunks.reader import ChunkReader
@@ -137,6 +138,7 @@ class ChunkClient:
         self._disk_cache: DiskCache | None = None
         # Prepared chunks that are not put yet. The callers of `prepare` keep them alive.
         self._prepared: WeakValueDictionary[bytes, PreparedChunk] = WeakValueDictionary()
+        self.pages = PageFetcher(rpc, get_map, clock, self._reader, self._prepared)
         self._in_flight = 0
         self._backlog: dict[int, int] = {}  # node -> bytes sent to it and not answered
         self.allowance = MemoryAllowance()  # for unsynced chunks, and each server's backlog
@@ -178,15 +180,29 @@ class ChunkClient:
         """Serve only `read` and `read_many` through a disk cache. Call this after `encrypt`."""
         cache_format = CacheFormat(self._salt, self._sealer)
         self._disk_cache = DiskCache(directory, cache_format, self._read_stored, self.allowance)
+        self.pages.nursery = None  # Lanes would bypass the cache.
         return self._disk_cache
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Host background barriers, short-circuit connections and probes until cancelled."""
+        """Host background barriers, lanes, local connections and probes until cancelled."""
         async with trio.open_nursery() as nursery:
             self._unsynced.start(nursery)
-            nursery.start_soon(self._reader.short_circuit.run)
+            nursery.start_soon(self._run_readers, nursery)
             await nursery.start(self.quorum_watch.run)
             task_status.started()
+
+    async def _run_readers(self, nursery: trio.Nursery) -> None:
+        if self._disk_cache is None and not self._has_own_reads:
+            self.pages.nursery = nursery
+        try:
+            await self._reader.short_circuit.run()
+        finally:
+            self.pages.nursery = None
+
+    @property
+    def _has_own_reads(self) -> bool:
+        """COMPAT(0.5): a program's own way of reading must see every range."""
+        return type(self).read is not ChunkClient.read or self.reader_class is not ChunkReader
 
     def quorum(self, cluster: ClusterMap, chunk_id: bytes = b"") -> int:
         """How many servers must have a chunk before it counts as written.
@@ -520,8 +536,7 @@ class ChunkClient:
 
     async def read_many(self, ranges: Sequence[ChunkRange], deliver: Deliver) -> None:
         """`read` many short ranges with few requests; see `ReadRanges`."""
-        # COMPAT(0.5): a program's own way of reading must see every range.
-        if type(self).read is not ChunkClient.read or self.reader_class is not ChunkReader:
+        if self._has_own_reads:
             await read_each(self.read, ranges, deliver)
             return
         stored: list[ChunkRange] = []
@@ -571,6 +586,7 @@ class ChunkClient:
             "erasure_fallbacks": self._fallbacks,
             "degraded_reads": self._stripe_reader.degraded_reads,
             **self._reader.statistics(),
+            **self.pages.statistics(),
         }
 
 

@@ -50,7 +50,6 @@ from dfs.rpc import calls
 from dfs.rpc.client import was_interrupted
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.rpc.unresponsive import unresponsive_nodes_of
-from dfs.system.scheduling.poller import current_poller
 from dfs.system.scheduling.threads import Offload
 from dfs.wire.methods import chunk_rpc
 from dfs.wire.methods.chunk_rpc import ChunkGetReply, ChunkGetRequest, ChunkReportRequest
@@ -284,8 +283,6 @@ class ChunkReader:
         epoch = self._get_map().epoch
         asked_again = detoured = False
         ask(candidates[0])
-        if race.transfer.size <= chunks.PAGE:
-            current_poller().lead_briefly(lambda: bool(answers))
         while True:
             while answers:
                 node, answer = answers.popleft()
@@ -367,9 +364,9 @@ class ChunkReader:
         report = ChunkReportRequest(chunk_id)
         calls.notify(self._rpc, address, chunk_rpc.REPORT, report, priority=Priority.NORMAL)
 
-    def count_read(self, size: int) -> None:
-        """Add a batch of `size` bytes to the `statistics`."""
-        self._reads += 1
+    def count_read(self, size: int, requests: int = 1) -> None:
+        """Add a batch, or the reads of a lane, with `size` bytes to the `statistics`."""
+        self._reads += requests
         self._bytes += size
 
     def count_hedge(self) -> None:

@@ -9,6 +9,8 @@ therefore needs no revocation: a deleted chunk reads as a hole, segments are nev
 flipped bit is detected. After a mismatch the reader asks the server for the location again. If it
 is unchanged, the copy is corrupt. The reader reports it, and the caller uses another replica.
 
+A mount reads small ranges through a `DiskLane`, which uses the same locations.
+
 `read_nowait` serves only ranges from the page cache. Like `read`, it reads on a thread, and
 gives up if the disk hangs. Long ranges do not stay in the page cache, because callers cache them.
 
@@ -29,8 +31,9 @@ import trio
 
 from dfs.base.buffers import allocate
 from dfs.base.clock import Clock
-from dfs.base.ids import WHOLE, index_of
+from dfs.base.ids import WHOLE, index_of, is_paged
 from dfs.chunks import format as chunks
+from dfs.chunks.excerpts import decode_excerpt, read_excerpt
 from dfs.client.chunks.local_usage import LocalReadReporter
 from dfs.client.scheduler.scheduler import scheduler_of
 from dfs.client.scheduler.speeds import SLOW, pace_of
@@ -74,20 +77,38 @@ class _LocalServer:
         return None if socket is None or socket.closed else socket
 
 
-class _Location:
+class ChunkLocation:
     """The location of a chunk in an open segment file."""
 
-    __slots__ = ("base", "file", "header", "node", "position", "sealer")
+    __slots__ = ("base", "chunk_id", "file", "header", "node", "position", "sealer")
 
     def __init__(
-        self, node: int, position: tuple[int, ...], file: Descriptor, sealer: "Sealer | None"
+        self,
+        chunk_id: bytes,
+        node: int,
+        position: tuple[int, ...],
+        file: Descriptor,
+        sealer: "Sealer | None",
     ) -> None:
+        self.chunk_id = chunk_id
         self.node = node
         self.sealer = sealer
         self.position = position  # run_id, segment, offset, stored and plain length
         self.file = file
         self.base = 0  # offset of the first block; 0 until the header is verified
         self.header: chunks.ChunkHeader
+
+    def read(self, offset: int, length: int) -> Buffer:
+        """Return verified plain bytes. Blocks, and raises `OSError` or `DfsError`."""
+        self.file.allow_read_ahead(length >= UNCACHED_READ_BYTES)
+        if not self.base:
+            _verify_header(self, self.chunk_id)
+        if length < chunks.BLOCK and is_paged(self.chunk_id):
+            _, _, start, _, plain = self.position
+            pread = partial(os.pread, self.file.fd)
+            if excerpt := read_excerpt(pread, start, self.chunk_id, plain, offset, length):
+                return decode_excerpt(excerpt, self.chunk_id, offset, length, self.sealer)
+        return _read_range(self, offset, length)
 
 
 class ShortCircuitReader:
@@ -108,7 +129,7 @@ class ShortCircuitReader:
         self._usage = LocalReadReporter(rpc, get_map)
         self._nursery: trio.Nursery | None = None
         self._servers: dict[int, _LocalServer] = {}
-        self._locations: dict[bytes, _Location] = {}  # most recently used last
+        self._locations: dict[bytes, ChunkLocation] = {}  # most recently used last
         self._all_remote_until = -inf  # No search can find a local server before this time.
         self._locating: dict[bytes, trio.Event] = {}
         self._reads = self._bytes = self._locates = self._misses = self._corrupt = 0
@@ -160,7 +181,7 @@ class ShortCircuitReader:
             data = location.header.range(offset, length, stored)
         except (OSError, DfsError):  # `read` meets the same error and handles it
             return None
-        self._count(location, length)
+        self.count_reads(location.node, length)
         return data
 
     async def read(
@@ -185,7 +206,7 @@ class ShortCircuitReader:
             if location is None or location.file.revoked or self._shuns(location.node, nodes):
                 break
             try:
-                return await self._read_on_thread(location, chunk_id, offset, length)
+                return await self._read_on_thread(location, offset, length)
             except DeadlineExceeded as e:
                 name = self._get_map().name_of(location.node)
                 log.info("reading other replicas, because the disk of %s is slow: %s", name, e)
@@ -214,41 +235,42 @@ class ShortCircuitReader:
         (seconds,) = self._speeds.costs([node])
         return seconds > SLOW and next(iter(nodes()), node) != node
 
-    async def _read_on_thread(
-        self, location: _Location, chunk_id: bytes, offset: int, length: int
-    ) -> Buffer:
+    async def _read_on_thread(self, location: ChunkLocation, offset: int, length: int) -> Buffer:
         seconds = 0.0
 
         def read() -> Buffer:
             nonlocal seconds
             began = perf_counter()
-            if not location.base:
-                _verify_header(location, chunk_id)
-            data = _read_range(location, offset, length)
+            data = location.read(offset, length)
             seconds = perf_counter() - began
             return data
 
         def release() -> None:
             location.file.release()
             if seconds:  # also for a read that was given up
-                self._speeds.note(location.node, length, seconds)
-                self._last_pace[location.node] = pace_of(length, seconds)
+                self.note_speed(location.node, length, seconds)
 
         location.file.acquire()
         data = await self._disks[location.node].run(read, length, release)
-        self._count(location, length)
+        self.count_reads(location.node, length)
         return data
 
-    def _count(self, location: _Location, length: int) -> None:
-        self._reads += 1
-        self._bytes += length
-        self._usage.add(location.node, length)
+    def note_speed(self, node: int, size: int, seconds: float) -> None:
+        """Record how long a read from a node's disk has taken."""
+        self._speeds.note(node, size, seconds)
+        self._last_pace[node] = pace_of(size, seconds)
 
-    def _forget(self, chunk_id: bytes, location: _Location) -> None:
+    def count_reads(self, node: int, size: int, reads: int = 1) -> None:
+        """Count reads of `size` bytes in all, and report them to their server."""
+        self._reads += reads
+        self._bytes += size
+        self._usage.add(node, size)
+
+    def _forget(self, chunk_id: bytes, location: ChunkLocation) -> None:
         if self._locations.get(chunk_id) is location:
             del self._locations[chunk_id]
 
-    async def _confirm_corrupt(self, chunk_id: bytes, location: _Location) -> bool:
+    async def _confirm_corrupt(self, chunk_id: bytes, location: ChunkLocation) -> bool:
         """After a mismatch, report the copy and return True, unless the chunk has moved."""
         if await self._locate(location.node, chunk_id) != location.position:
             return False
@@ -260,7 +282,26 @@ class ShortCircuitReader:
 
     # ------------------------------------------------------------------------------------ locations
 
-    async def _find(self, chunk_id: bytes, nodes: Callable[[], Iterable[int]]) -> _Location | None:
+    def healthy_location(self, chunk_id: bytes) -> ChunkLocation | None:
+        """Return a chunk's known location, unless its disk is hung or slow."""
+        location = self._locations.pop(chunk_id, None)
+        if location is None or location.file.revoked:
+            return None
+        self._locations[chunk_id] = location  # most recently used
+        node = location.node
+        is_slow = self._last_pace.get(node, 0.0) > SLOW and self._speeds.costs([node])[0] > SLOW
+        return None if is_slow or self.is_hung(node) else location
+
+    def locate_soon(self, chunk_id: bytes, nodes: Iterable[int]) -> None:
+        """Look for a chunk in the background, on those of `nodes` that are local."""
+        if not self._machine or self._nursery is None or chunk_id in self._locations:
+            return
+        if local := [*filter(self._connected_server, nodes)]:
+            self._nursery.start_soon(self._find, chunk_id, lambda: local)
+
+    async def _find(
+        self, chunk_id: bytes, nodes: Callable[[], Iterable[int]]
+    ) -> ChunkLocation | None:
         """Locate the chunk on a local server. Concurrent readers share one search."""
         other = self._locating.get(chunk_id)
         if other is not None:
@@ -294,7 +335,7 @@ class ShortCircuitReader:
 
     async def _open_location(
         self, node: int, server: _LocalServer, chunk_id: bytes
-    ) -> _Location | None:
+    ) -> ChunkLocation | None:
         position = await self._locate(node, chunk_id)
         socket = server.open()
         if position is None or socket is None:
@@ -302,7 +343,7 @@ class ShortCircuitReader:
         file = await socket.get(position[1])
         if file is None or file.revoked:
             return None
-        return _Location(node, position, file, self.sealer)
+        return ChunkLocation(chunk_id, node, position, file, self.sealer)
 
     async def _locate(self, node: int, chunk_id: bytes) -> tuple[int, ...] | None:
         """(run, segment, offset, stored, plain) of a chunk at a node; None if it is not there."""
@@ -336,6 +377,10 @@ class ShortCircuitReader:
             if self._machine and node.chunk_addr and is_local(node.chunk_addr):
                 self._connected_server(node.number)
 
+    def is_connected(self, node: int) -> bool:
+        """Whether a server passes descriptors to this reader, and so is on this machine."""
+        return node in self._servers and self._servers[node].open() is not None
+
     def _connected_server(self, node: int) -> _LocalServer | None:
         """Return the server if it is connected. Otherwise start connecting in the background."""
         server = self._servers.get(node)
@@ -368,8 +413,10 @@ class ShortCircuitReader:
             )
             if door.machine != self._machine:
                 return
-            socket = await DescriptorClient.connect(door.socket, door.token)
+            socket = await DescriptorClient.connect(door.socket, door.token, path=door.path or "")
         except (DfsError, ValueError, TypeError):
+            if server.run_id:  # It was local before, and is probably restarting.
+                server.retry_at = self._clock.monotonic() + RECONNECT_DELAY
             return  # too old, unreachable, or in another network namespace
         finally:
             server.connecting = False
@@ -380,7 +427,7 @@ class ShortCircuitReader:
             self._disconnect(server, RECONNECT_DELAY)
 
 
-def _verify_header(location: _Location, chunk_id: bytes) -> None:
+def _verify_header(location: ChunkLocation, chunk_id: bytes) -> None:
     """Read the header at a location and verify it against the chunk's ID. Blocks."""
     _, _, offset, _, plain = location.position
     head = chunks.read_header(partial(os.pread, location.file.fd), offset, plain)
@@ -393,7 +440,7 @@ def _verify_header(location: _Location, chunk_id: bytes) -> None:
     location.base = offset + header.size
 
 
-def _stored_range(location: _Location, offset: int, length: int) -> tuple[int, int]:
+def _stored_range(location: ChunkLocation, offset: int, length: int) -> tuple[int, int]:
     """Return the offset in the segment, and the size, of the blocks that cover a plain range."""
     header = location.header
     header.check_range(offset, length)
@@ -407,7 +454,7 @@ def _read_cached(fd: int, start: int, size: int) -> Buffer:
     return stored[: linux.preadv(fd, [stored], start, linux.RWF_NOWAIT)]
 
 
-def _read_range(location: _Location, offset: int, length: int) -> Buffer:
+def _read_range(location: ChunkLocation, offset: int, length: int) -> Buffer:
     """Return verified bytes. Blocks."""
     start, size = _stored_range(location, offset, length)
     fd = location.file.fd

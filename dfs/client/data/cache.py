@@ -128,6 +128,20 @@ class ChunkCache:
             self._parts[part] = self._parts.pop(part)
         return part
 
+    def absent_units(self, piece: extents.Piece) -> tuple[int, int] | None:
+        """Return the start and the end of a piece's units, if they can become one new part."""
+        offset = piece.chunk_offset
+        unit = read_unit(piece.chunk_id)
+        start, stop = _rounded(unit, offset, offset + piece.length, piece.chunk_length)
+        return (start, stop) if self._is_vacant(piece.chunk_id, start, stop) else None
+
+    def add(self, chunk_id: bytes, start: int, units: memoryview) -> None:
+        """Keep units that the caller has fetched, unless another reader was faster."""
+        self._misses += 1
+        stop = start + len(units)
+        if self._is_vacant(chunk_id, start, stop):
+            self._fill(self._begin(chunk_id, start, stop), units)
+
     async def read(
         self, chunk_id: bytes, offset: int, length: int, chunk_length: int, *, small: bool = False
     ) -> Pieces:
@@ -143,10 +157,8 @@ class ChunkCache:
                 return direct
             # Readers rarely want the same pages at the same time, so a shared task does not pay.
             if unit == PAGE and self._is_vacant(chunk_id, start, stop):
-                self._misses += 1
                 data = memoryview(await self._chunks.read(chunk_id, start, stop - start))
-                if self._is_vacant(chunk_id, start, stop):
-                    self._fill(self._begin(chunk_id, start, stop), data)
+                self.add(chunk_id, start, data)
                 return [data[offset - start : end - start]]
         parts = self._prefetch_units(chunk_id, start, stop)
         return await self.collect(parts, offset, length)

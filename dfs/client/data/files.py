@@ -11,7 +11,9 @@ from typing import TypedDict
 import trio
 
 from dfs.base.codec import Buffer
+from dfs.client.chunks.client import ChunkClient
 from dfs.client.chunks.store import ChunkStore
+from dfs.client.chunks.waiting import without_waiting
 from dfs.client.data.cache import ChunkCache, ChunkCacheStatistics
 from dfs.client.data.contents import FileContents
 from dfs.client.data.file_table import FileTable
@@ -19,6 +21,7 @@ from dfs.client.data.handles import FileHandle, HandleTable
 from dfs.client.data.listener import DataListener
 from dfs.client.data.openfile import OpenFile
 from dfs.client.data.orphans import OrphanPurger
+from dfs.client.data.page_reader import PageReader
 from dfs.client.data.quotas.quota import Quota
 from dfs.client.data.reader import FileReader
 from dfs.client.data.rewriting.cleaning import ChunkCleaner
@@ -96,6 +99,9 @@ class Files:
         self.cache = ChunkCache(chunks, tasks, cache_bytes)
         scheduler = scheduler_of(session.cluster.rpc, session.cluster.clock)
         self.reader = FileReader(session, self.cache, scheduler.down)
+        self.page_reader: PageReader | None = None
+        if isinstance(client := without_waiting(chunks), ChunkClient):
+            self.page_reader = PageReader(self.reader, self.cache, client.pages)
         self._mover = mover = ExtentMover(session, chunks, self.reader, contents, table)
         self._compactor = Compactor(session, mover, contents, table, tasks)
         self.drainer = InlineDrainer(session, mover, strays, tasks)

@@ -52,20 +52,26 @@ class ReadPattern:
         self._skipped = 0  # bytes in the run's gaps
         self._largest = 0  # bytes of the run's largest read
 
-    def record(self, offset: int, length: int) -> int:
-        """Record a read, and return the window that the run has earned."""
-        gap = offset - self.next_read
-        distance = abs(gap)
-        self._near_reads = self._near_reads + 1 if distance <= SLACK else 0
+    def continues_run(self, offset: int, length: int) -> bool:
+        """Whether a read looks sequential."""
+        distance = abs(offset - self.next_read)
+        if distance > SLACK:
+            return False
         # One random read in thirty lands near the last one in a file of 128 MiB. A wide gap
         # therefore needs more evidence.
         adjoins = distance <= length or distance <= NARROW_GAP
-        continues = self.sequential_reads or adjoins or self._near_reads >= NEAR_READS
+        return self.sequential_reads > 0 or adjoins or self._near_reads + 1 >= NEAR_READS
+
+    def record(self, offset: int, length: int) -> int:
+        """Record a read, and return the window that the run has earned."""
+        gap = offset - self.next_read
+        continues = self.continues_run(offset, length)
+        self._near_reads = self._near_reads + 1 if abs(gap) <= SLACK else 0
         if gap > SMALL:
             self._skipped += gap
         elif gap < 0:  # A read that was overtaken fills its gap.
             self._skipped = max(0, self._skipped - length)
-        if not (self._near_reads and continues) or self._skipped > SLACK:
+        if not continues or self._skipped > SLACK:
             self.sequential_reads = self._skipped = 0
             self._start = offset
             self._largest = length

@@ -150,25 +150,28 @@ class FileReader:
         """
         if not self._session.rights(file.ino).fresh:
             await self._session.read(lambda txn: txn.get(inode_key(file.ino)))
-        cached = file.cached_extents
-        if (
-            cached is None
-            or file.size < 0
-            or start < cached[_START]
-            or min(reach, max(end, file.size)) > cached[_END]
-        ):
+        known = _cached_extents(file, start, end, reach)
+        if known is None:
             look_up = partial(_look_up, file, start, reach, random_access)
-            file.size, known = await self._session.read(look_up)
-            cached = known
-            file.rewritten = False
-            if cached[_END] > end:
-                file.cached_extents = cached
-        _, _, found = cached
-        if len(found) <= NO_SEARCH:
-            return file.size, found
-        i = max(bisect_right(found, start, key=_offset) - 1, 0)
-        j = bisect_left(found, reach, lo=i, key=_offset)
-        return file.size, found[i:j]
+            size, found = await self._session.read(look_up)
+            _remember(file, size, found, end)
+            known = found
+        return file.size, _select(known, start, reach)
+
+    def find_committed_nowait(
+        self, file: OpenFile, start: int, end: int
+    ) -> list[extents.Extent] | None:
+        """Return the extents for a random read and set `file.size`, or None if that must wait."""
+        if not self._session.rights(file.ino).fresh:
+            return None
+        known = _cached_extents(file, start, end, end)
+        if known is None:
+            try:
+                size, known = _look_up(file, start, end, True, LocalTxn(self._session.view))
+            except (Missing, DfsError):  # `read` fetches the tree node or reports the error.
+                return None
+            _remember(file, size, known, end)
+        return _select(known, start, end)
 
     async def _fetch_new(self, plan: Sequence[extents.Piece], *, small: bool) -> list[memoryview]:
         """`fetch` while chunks are retained.
@@ -212,6 +215,31 @@ class FileReader:
         except DfsError as e:
             raise self._session.unreadable(f"chunk {piece.chunk_id.hex()}", e) from e
         return found
+
+
+def _cached_extents(file: OpenFile, start: int, end: int, reach: int) -> _KnownExtents | None:
+    """Return the file's cached extents if they cover a range and its read-ahead up to `reach`."""
+    known = file.cached_extents
+    if known is None or file.size < 0 or start < known[_START]:
+        return None
+    return known if min(reach, max(end, file.size)) <= known[_END] else None
+
+
+def _remember(file: OpenFile, size: int, known: _KnownExtents, end: int) -> None:
+    """Cache the result of a lookup. Its extents are kept if they reach beyond the read's `end`."""
+    file.size = size
+    file.rewritten = False
+    if known[_END] > end:
+        file.cached_extents = known
+
+
+def _select(known: _KnownExtents, start: int, end: int) -> list[extents.Extent]:
+    """Return the extents that overlap a range, and perhaps a few more."""
+    _, _, found = known
+    if len(found) <= NO_SEARCH:
+        return found
+    first = max(bisect_right(found, start, key=_offset) - 1, 0)
+    return found[first : bisect_left(found, end, lo=first, key=_offset)]
 
 
 def _without_chunk(piece: extents.Piece) -> memoryview:

@@ -270,6 +270,12 @@ class BrowsingFileSystem(FileSystem):
         fs, inner, _ = self._inner(handle)
         return await fs.read(inner, offset, length)
 
+    def read_with_callback(
+        self, handle: int, offset: int, length: int, then: Callable[[Buffer | None], None]
+    ) -> bool:
+        """See `FileSystem.read_with_callback`. A past state takes the general path."""
+        return handle < HISTORY_INO and super().read_with_callback(handle, offset, length, then)
+
     def read_whole_nowait(self, handle: int, limit: int, held: int = 0) -> Buffer | None:
         """See `FileSystem.read_whole_nowait`."""
         if handle < HISTORY_INO:

@@ -45,7 +45,7 @@ class LocalDiskQueue:
         self._running: set[_DiskRead] = set()
         self._threads = 0
         self._completed = 0
-        self.overdue: set[_DiskRead] = set()  # The disk counts as hung until these have returned.
+        self.overdue: set[object] = set()  # The disk counts as hung until these have returned.
         self._inline_is_late = False
 
     def run_nowait(self, read: Callable[[], Buffer], release: Callable[[], None]) -> Buffer | None:

@@ -165,6 +165,10 @@ class Lane:
         relayed = len(self._relayed) if urgency is Urgency.BULK else 0
         return sum(self._counts[ahead]) - relayed < MIN_RUNNING or sum(self._bytes[ahead]) < window
 
+    def note_program(self) -> None:
+        """Make background transfers yield to a program whose reads need no admission."""
+        self._yield_until = trio.current_time() + YIELD_TIME
+
     def _serves_programs(self) -> bool:
         return any(self._counts[: Urgency.BACKGROUND]) or trio.current_time() < self._yield_until
 

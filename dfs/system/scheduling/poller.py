@@ -13,8 +13,7 @@ The leader falls back to waiting in trio when:
 - trio's descriptor was ready `STREAK` times in a row together with others, and still is. It may
   only signal the followers, which also wait in trio, but busy connections must not starve the rest.
 
-A task that waits for a callback or a thread, and has no descriptor, leads with `lead_until`. A task
-that serves a descriptor can let the code that it calls lead on its behalf, with `lead_briefly`.
+A task that waits for a callback or a thread, and has no descriptor, leads with `lead_until`.
 
 This is only an optimisation, which daemons and mounts turn on with `Poller.enable`. It needs the
 real clock, a thread that runs only trio, and three private attributes of trio. If those attributes
@@ -26,7 +25,6 @@ import os
 import select
 import weakref
 from collections.abc import Callable
-from math import inf
 from typing import Any
 
 import trio
@@ -35,7 +33,6 @@ from trio.lowlevel import RunVar, Task, current_task, enable_ki_protection, wait
 log = logging.getLogger(__name__)
 
 STREAK = 4  # polls in a row that may find trio's descriptor ready before trio gets a turn
-BRIEF = 0.004  # seconds, beside which a pass through the scheduler no longer matters
 _MAX_TIMEOUT = 3600.0  # seconds of one poll
 
 
@@ -75,7 +72,6 @@ class Poller:
     """The poller of one trio run; `current_poller` returns it."""
 
     def __init__(self) -> None:
-        self.lent_fd: int | None = None  # see `lead_briefly`
         self._poll: select.epoll  # once enabled; poll(2) would pay for each quiet connection
         self._watched: dict[int, _Reader | None] = {}  # None: only its task reads it
         self._runnable: set[Task] = set()
@@ -120,16 +116,6 @@ class Poller:
         """
         return self._lead(-1, None, done)
 
-    def lead_briefly(self, done: Callable[[], bool]) -> None:
-        """Lead for a moment, in the hope that `done()` spares the caller a wait in trio.
-
-        This does nothing unless the running task has set `lent_fd` to the descriptor that it
-        serves, which it must undo before it yields. The lead ends when that descriptor is readable,
-        so no other request waits for this one. Callbacks run meanwhile, as in `lead_until`.
-        """
-        if self.lent_fd is not None:
-            self._lead(self.lent_fd, None, done, self._now() + BRIEF)
-
     def interrupt(self) -> None:
         """Make `lead_until` check its condition. Any thread may call this, once enabled."""
         os.eventfd_write(self._interrupts, 1)
@@ -161,9 +147,7 @@ class Poller:
             raise reader.error
 
     @enable_ki_protection
-    def _lead(
-        self, fd: int, mine: _Reader | None, done: Callable[[], bool] | None, deadline: float = inf
-    ) -> bool:
+    def _lead(self, fd: int, mine: _Reader | None, done: Callable[[], bool] | None) -> bool:
         """Serve other readers until `fd` is readable or `done()`; False if trio must run first.
 
         `fd` is -1 if the caller has no descriptor. `mine` is the reader that other leaders call for
@@ -184,7 +168,7 @@ class Poller:
                 if self._trio.poll(0):
                     break
                 self._streak = 0
-            left = min(self._next_deadline(), deadline) - self._now()
+            left = self._next_deadline() - self._now()
             if left <= 0:
                 break
             if left > _MAX_TIMEOUT:

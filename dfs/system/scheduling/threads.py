@@ -9,6 +9,7 @@ import queue
 import threading
 from collections import deque
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Any, Protocol, TypeVar, TypeVarTuple
 
 import outcome
@@ -150,6 +151,30 @@ class ThreadPool:
             "busy": self._busy,
             "threads": len(self._threads),
         }
+
+
+async def run_on_own_thread(work: Callable[[], None], clean_up: Callable[[], None]) -> None:
+    """Run `work` on a daemon thread, which a cancellation leaves behind. Raises what it raises.
+
+    `clean_up` runs exactly once: on the thread after `work`, or here if no thread can start.
+    """
+    token = trio.lowlevel.current_trio_token()
+    ended = trio.Event()
+    results: list[outcome.Outcome[None]] = []
+
+    def deliver(result: outcome.Outcome[None]) -> None:
+        clean_up()
+        results.append(result)
+        with suppress(trio.RunFinishedError):  # The thread has outlived the event loop.
+            token.run_sync_soon(ended.set)
+
+    try:
+        trio.lowlevel.start_thread_soon(work, deliver)
+    except RuntimeError:
+        clean_up()
+        raise
+    await ended.wait()
+    results.pop().unwrap()
 
 
 def _never_abort(_raise_cancel: object) -> trio.lowlevel.Abort:

@@ -7,6 +7,7 @@
     reorder               probability that a message is overtaken (up to 10 x high later)
     drop                  probability that a request, reply or cast is silently lost
     duplicate             probability that a message arrives twice, so that a handler runs twice
+    garble                probability that a bit flips in the records of a lane
     reset                 probability that a call to a crashed peer fails at once (`Unreachable`)
                           rather than at its deadline
     block, partition      one-way partitions by endpoint name, which also drop messages in flight
@@ -38,6 +39,7 @@ from dfs.env import (
     Buffers,
     Deferred,
     Handler,
+    LaneReceiver,
     Priority,
     Reply,
     RequestContext,
@@ -55,11 +57,12 @@ from dfs.errors import (
     from_wire,
     to_wire,
 )
-from dfs.rpc.client import INTERRUPTED
+from dfs.rpc.client import CONNECT_TIMEOUT, INTERRUPTED
 from dfs.rpc.flow.progress import CANCEL_GRACE, CHECK_INTERVAL, CallProgress, first_check
 from dfs.rpc.flow.slow_requests import slow_requests_of
 from dfs.rpc.flow.traffic_class import DATA_CLASSES, TrafficClass, classify
 from dfs.rpc.timers import Timer, Timers
+from dfs.testing.simulator import lanes
 from dfs.testing.simulator.links import OVERHEAD, LinkTraffic, SimConnection, SimFrame, SimLink
 from dfs.wire.catalogue import CHECKS
 
@@ -117,6 +120,7 @@ class SimNetwork:
         self.drop = drop
         self.duplicate = duplicate
         self.reorder = reorder
+        self.garble = 0.0
         self.reset = reset
         self.strict = strict
         self.fingerprint = 0  # of everything delivered so far: equal for equal seeds
@@ -368,6 +372,7 @@ class SimEndpoint:
         self._suspects_drop = False
         self._serial = 0
         self._services: dict[str, tuple[dict[str, Handler], trio.Nursery]] = {}
+        self._lanes: dict[str, lanes.SimLaneThreads] = {}  # by address
         slow_requests_of(self).are_possible = self.has_remote_peers
 
     def close(self) -> None:
@@ -454,6 +459,14 @@ class SimEndpoint:
             traffic.send(connection.requests, frame)
         else:
             post()
+
+    async def run_lane(self, to: str, method: str, receiver: LaneReceiver) -> None:
+        stream = self._serial + 1  # that of the next call
+        await self.call(to, method, timeout=CONNECT_TIMEOUT)
+        network = self.network
+        await lanes.carry(
+            self, to, stream, receiver, random=network.random, garble=lambda: network.garble
+        )
 
     def later(self, fn: Callable[[], None]) -> bool:
         """Defer `fn` to the next step if `turns` is set; messages arrive one by one here."""
@@ -621,6 +634,7 @@ class SimEndpoint:
             try:
                 if not self.closed:
                     self._services[address] = (handlers, nursery)
+                    self._lanes[address] = lanes.SimLaneThreads()
                     network._listeners[address] = self
                     network._owners[address] = self.name
                     started(address)
@@ -650,6 +664,9 @@ class SimEndpoint:
         method, args = unpack(meta)
         handler = handlers.get(method)
         grants = source.grants
+        if method == lanes.RECORDS:  # Access was checked when the lane was opened.
+            handler = self._lanes[address].handle
+            grants = None
         context = RequestContext(
             source.name, epoch, self.clock.monotonic() + left, priority, grants
         )
@@ -663,6 +680,8 @@ class SimEndpoint:
         except Exception as e:
             self._refuse(source, stream, method, e)
             return
+        if context.lane is not None:
+            self._lanes[address].add(source.name, stream, context.lane)
         if isinstance(made, Deferred):
             made.bind(lambda answer: self._made(source, stream, method, answer))
         elif inspect.isawaitable(made):

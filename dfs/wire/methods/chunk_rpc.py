@@ -226,6 +226,18 @@ GET = Method(
     " and InvalidArgument if a client of release 0.5 or older asks for a paged chunk.",
 )
 
+LANE = Method(
+    "chunk.lane",
+    NO_FIELDS,
+    NO_FIELDS,
+    senders=GET.senders,
+    needs=Permission.NOTHING,
+    repeatable=True,
+    about="After the reply, the connection carries small reads as records"
+    " (`dfs/wire/page_records.py`) instead of frames. Metrics count each as a `chunk.get`. Errors:"
+    " Busy if the server has no free thread, and UnknownMethod from release 0.6 or older.",
+)
+
 
 def _is_range(value: object) -> bool:
     if type(value) is not tuple or tuple(map(type, value)) != (bytes, int, int):
@@ -322,6 +334,7 @@ class ChunkDoorReply(NamedTuple):
     machine: bytes
     socket: str
     token: bytes
+    path: str | None = None
 
 
 DOOR = Method(
@@ -333,7 +346,8 @@ DOOR = Method(
     repeatable=True,
     about="Describes the socket that passes file descriptors to readers on the same host. `machine`"
     ' identifies the host (`dfs.rpc.descriptors.boot_id`), and is b"" if there is no such socket.'
-    " `socket` is its abstract name, and `token` is the value that a reader must present.",
+    " `socket` is its abstract name, and `token` is the value that a reader must present."
+    " `path` names a second socket, for readers in other network namespaces.",
 )
 
 

@@ -69,9 +69,12 @@ class DirectReads:
             if not file.handles:
                 del self.files[ino]
 
+    def needs_refresh(self, handle: int) -> bool:
+        """Whether a READ through this handle is direct, and may have come without a GETATTR."""
+        file = self.files.get(self._inodes.inode(handle))
+        return file is not None and handle in file.handles and handle not in self._opened_direct
+
     async def before_read(self, handle: int) -> None:
-        """Refresh the view for a direct READ that may have come without a GETATTR."""
-        ino = self._inodes.inode(handle)
-        file = self.files.get(ino)
-        if file is not None and handle in file.handles and handle not in self._opened_direct:
-            await self._session.refresh(ino)
+        """Refresh the view if this READ needs that."""
+        if self.needs_refresh(handle):
+            await self._session.refresh(self._inodes.inode(handle))

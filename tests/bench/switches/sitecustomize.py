@@ -32,12 +32,14 @@ def switch(*_):
     from dfs.client.data.writing.sync_prediction import SyncPredictor
     from dfs.client.session.commit.intents import IntentSender
     from dfs.fuse.kernel.loop import RequestLoop
+    from dfs.fuse.protocol import Opcode
     from dfs.testing.client.mounts.mechanisms import Mechanism, only
 
+    callbacks = the_instance(RequestLoop)._callback_handlers
     switches = {
         "nothing": [],
         "prediction": [mock.patch.object(SyncPredictor, "wrote", count_write)],
-        "callback": [mock.patch.dict(the_instance(RequestLoop)._callback_handlers, clear=True)],
+        "callback": [mock.patch.dict(callbacks, {Opcode.FSYNC: None})],
         "intent log": [
             only(set(Mechanism) - {Mechanism.INTENT_LOG}),
             mock.patch.object(IntentSender, "has_room", False),

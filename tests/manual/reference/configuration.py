@@ -98,6 +98,8 @@ VARIABLES = """
 | `DFS_OUTLIVE_MOUNTS_OF` | none | The name of a daemon's machine. The daemon puts off SIGTERM for up to 85 s while that machine has mounts, but obeys SIGINT at once. |
 | `DFS_METRICS_SOCKET` | none | Set by the mount service, so that it can collect the [metrics of its mounts](../prometheus.md#mounts-of-containers). |
 | `DFS_MEMORY_LEDGER` | none | Set by the mount service and the `mount-default` pod, so that their mounts keep to a [memory budget](../mount-memory.md). |
+| `DFS_READ_SOCKET_DIR` | none | A directory in which a chunkserver offers [local reads](paged-chunks.md#local-reads) to other containers of its machine. |
+| `DFS_READ_SOCKET_HOST_DIR` | the same | The path at which the readers see that directory. |
 | `DFS_POD_UID` | none | The Kubernetes pod whose [CPU weight](../kubernetes-nodes.md#cpu-and-memory) `dfs mount-service --container` raises. It must be the service's own. |
 | `DFS_OWN_CGROUP` | none | `1` declares that a `--survive` mount has its container to itself, so it may turn off the [group OOM kill](../mount-memory.md#when-memory-runs-out), and serve a [block volume](block-volumes.md#memory) under a memory limit. |
 | `DFS_ROTATED_LOG` | none | Set by dfs for a process whose log file it has opened, so that the process [rotates](counters.md#counters-that-roll-over) that file. |

@@ -94,7 +94,7 @@ def test_a_user_without_grants_cannot_learn_about_other_users():
         "ping", "map.get", "node.status", "node.space", "node.survey", "node.format", "gc.wanted",
         "auth.volumes", "auth.ticket", "kv.keyspaces",  # These answer by the grants.
         "blob.get", "chunk.digest",
-        "chunk.door", "chunk.gather", "chunk.get", "chunk.queue", "chunk.report",
+        "chunk.door", "chunk.gather", "chunk.get", "chunk.lane", "chunk.queue", "chunk.report",
     }  # fmt: skip
     status = {"disk_room": 1, "volumes": ((READ, 1, 1),), "errors": (("table of volume x", 1),)}
     assert status_for(Grants(b"k1"), status) == {"disk_room": 1}

@@ -167,6 +167,27 @@ def test_the_chart_runs_the_same_containers_as_the_manifests():
             assert container == expected, name
 
 
+def test_the_mounts_can_reach_the_socket_of_each_disk():
+    def variables(container):
+        return {variable["name"]: variable.get("value") for variable in container["env"]}
+
+    values = {"kubeletDir": "/k/", "chunkserver": {"disks": [{"path": "/mnt/a"}]}}
+    found = pods(render(values))
+    pod = found["StatefulSet/chunkserver"]
+    assert {"name": "tmp", "emptyDir": {}} in pod["volumes"]
+    assert len(pod["containers"]) == 2
+    for container in pod["containers"]:
+        env = variables(container)
+        assert {"name": "tmp", "mountPath": env["DFS_READ_SOCKET_DIR"]} in container["volumeMounts"]
+        on_host = "/k/pods/$(POD_UID)/volumes/kubernetes.io~empty-dir/tmp"
+        assert env["DFS_READ_SOCKET_HOST_DIR"] == on_host
+        # Kubernetes expands only the variables that come earlier.
+        assert [*env].index("POD_UID") < [*env].index("DFS_READ_SOCKET_HOST_DIR")
+    (mounts,) = found["DaemonSet/mounts"]["containers"]
+    assert "/k" in [mount["mountPath"] for mount in mounts["volumeMounts"]]
+    assert "DFS_READ_SOCKET" not in str(render(values | {"localReads": False}))
+
+
 def test_no_liveness_probe_kills_a_container_that_starts_slowly():
     for name, pod in pods(render(EVERYTHING)).items():
         for container in pod["containers"]:

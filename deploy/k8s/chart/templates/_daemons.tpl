@@ -29,6 +29,20 @@
 - {name: setup, mountPath: /etc/dfs-setup, readOnly: true}
 {{- end -}}
 
+{{/*
+The socket at which the node's mounts get the chunkserver's files, to read them directly. They reach the pod's /tmp through
+kubelet's directory, which only root can enter, so the chunkserver needs no host directory.
+*/}}
+{{- define "dfs.localReadsEnv" -}}
+{{- if .Values.localReads }}
+- name: POD_UID
+  valueFrom: {fieldRef: {fieldPath: metadata.uid}}
+- {name: DFS_READ_SOCKET_DIR, value: /tmp}
+- name: DFS_READ_SOCKET_HOST_DIR
+  value: {{ print (clean .Values.kubeletDir) "/pods/$(POD_UID)/volumes/kubernetes.io~empty-dir/tmp" | quote }}
+{{- end }}
+{{- end -}}
+
 {{/* The hook and the probes of a daemon's container. Takes the name of its metrics port. */}}
 {{- define "dfs.daemonProbes" -}}
 lifecycle:
@@ -65,6 +79,7 @@ The container formats its own disk, because a failed init container would stop t
     - {name: DISK, value: {{ quote $disk.path }}}
     - {name: ALLOW_DIRECTORY, value: "{{ if $disk.allowDirectory }}1{{ end }}"}
     - {name: GLIBC_TUNABLES, value: glibc.malloc.hugetlb=1}
+    {{- include "dfs.localReadsEnv" $root | indent 4 }}
     - name: DFS_OUTLIVE_MOUNTS_OF  # programs can still save in a reboot
       valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
   {{- include "dfs.lockedContainer" $root | nindent 2 }}

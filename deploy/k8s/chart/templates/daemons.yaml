@@ -161,6 +161,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             {{- if eq $role "chunkserver" }}
             - {name: GLIBC_TUNABLES, value: glibc.malloc.hugetlb=1}  # buffers in huge pages
+            {{- include "dfs.localReadsEnv" $ | indent 12 }}
             {{- end }}
           {{- include "dfs.lockedContainer" $ | nindent 10 }}
           # args, not command: the image's entry point (tini) forwards signals and reaps child processes.

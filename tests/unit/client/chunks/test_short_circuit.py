@@ -23,7 +23,7 @@ from dfs.chunks import format as chunks
 from dfs.chunkserver.service import ChunkNode
 from dfs.chunkserver.short_circuit import ShortCircuitServer
 from dfs.chunkserver.store.segments import ChunkStoreOptions
-from dfs.client.chunks import short_circuit
+from dfs.client.chunks import page_fetcher, short_circuit
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.chunks.read_race import ReadRace
 from dfs.client.scheduler import disk
@@ -50,6 +50,7 @@ def _patient(monkeypatch):
     monkeypatch.setattr(disk, "MAX_WAIT", inf)
     monkeypatch.setattr(disk, "INLINE_WAIT", None)
     monkeypatch.setattr(short_circuit, "SLOW", inf)
+    monkeypatch.setattr(page_fetcher, "SLOW", inf)
     monkeypatch.setattr(ReadRace, "claim_hedge", lambda *_: False)
 
 
@@ -604,3 +605,67 @@ async def test_fragments_are_read_directly_and_a_damaged_one_is_decoded(tmp_path
             file.write(b"oops")
         assert await w.client.read(stripe.chunk_id, at, len(data) - at) == data[at:]
         assert w.client.statistics()["local_corrupt"] == 1
+
+
+async def fetch_page(client, chunk_id, offset):
+    """Return the result of a lane, or False if none took the read."""
+    results = []
+    if not client.pages.fetch(chunk_id, offset, chunks.PAGE, results.append):
+        await trio.sleep(0.01)
+        return False
+    await settle(lambda: results)
+    return results[0]
+
+
+async def fetch_until(client, counter, chunk_id, data):
+    """Check pages until a counter of the client has grown."""
+    before = client.statistics()[counter]
+    with trio.fail_after(30):
+        for offset in itertools.cycle(range(0, SIZE - chunks.PAGE, 3 * chunks.PAGE)):
+            page = await fetch_page(client, chunk_id, offset)
+            assert not page or page == data[offset : offset + chunks.PAGE]
+            if client.statistics()[counter] > before:
+                return
+
+
+async def put_for_lanes(w, *, paged=True):
+    data = random.Random(2).randbytes(SIZE)
+    prepared = await w.client.prepare(data, paged=paged)
+    await w.client.put_prepared(prepared, durable=True)
+    return prepared.chunk_id, data
+
+
+@pytest.mark.parametrize("paged", [False, True])
+async def test_a_lane_reads_the_local_disk_and_keeps_no_descriptor(tmp_path, paged):
+    async with world(tmp_path) as w:
+        await fetch_until(w.client, "lane_local_reads", *await put_for_lanes(w, paged=paged))
+        await settle(lambda: w.nodes[1].foreground.local_bytes)
+        await w.stop(1)
+        await settle(lambda: w.held() == 0)
+
+
+async def test_a_hung_local_disk_gets_one_thread_and_is_used_again_later(tmp_path, monkeypatch):
+    returned = threading.Event()
+    threads = []
+    read_excerpt = short_circuit.read_excerpt
+
+    def hang(*args):
+        threads.append(threading.current_thread())
+        returned.wait()
+        return read_excerpt(*args)
+
+    monkeypatch.setattr(page_fetcher, "PAUSE", 0)
+    async with world(tmp_path) as w:
+        chunk_id, data = await put_for_lanes(w)
+        await fetch_until(w.client, "lane_local_reads", chunk_id, data)
+        monkeypatch.setattr(short_circuit, "read_excerpt", hang)
+        try:
+            while not threads:
+                assert not await fetch_page(w.client, chunk_id, 0)
+            assert [await fetch_page(w.client, chunk_id, 0) for _ in range(5)] == [False] * 5
+            assert len(threads) == 1
+        finally:
+            returned.set()
+        await fetch_until(w.client, "lane_local_reads", chunk_id, data)
+        await w.stop(1)
+        await settle(lambda: w.held() == 0)

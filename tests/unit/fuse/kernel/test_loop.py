@@ -251,7 +251,7 @@ async def test_a_request_that_waits_only_for_a_commit_needs_no_worker(kernel):
             return False
         waits[bytes(body)] = then
         if bytes(body) == b"done":
-            then(True)
+            then(b"")
         return True
 
     k = kernel(workers=1, callback_handlers={READ: begin})
@@ -262,7 +262,7 @@ async def test_a_request_that_waits_only_for_a_commit_needs_no_worker(kernel):
             k.ask(number, payload)
         assert await k.answers(2) == [(4, b""), (5, b"did busy")]
         assert k.seen == [b"busy"]
-        waits[b"b"](True)
+        waits[b"b"](b"")
         assert await k.answers(1) == [(3, b"")]
         idle = trio.Event()
 
@@ -271,13 +271,13 @@ async def test_a_request_that_waits_only_for_a_commit_needs_no_worker(kernel):
             idle.set()
 
         nursery.start_soon(wait_idle)
-        waits[b"a"](False)  # it has to be handled after all
+        waits[b"a"](None)  # it has to be handled after all
         assert await k.answers(1) == [(2, b"did a")]
         await settle()
         assert not idle.is_set()
         k.loop.stop()
         assert await k.answers(1) == [(6, errno.EIO)]
-        waits[b"c"](True)  # too late: no request is answered twice
+        waits[b"c"](b"")  # too late: no request is answered twice
         k.socket.setblocking(False)
         with pytest.raises(BlockingIOError):
             k.socket.recv(100)
@@ -286,7 +286,7 @@ async def test_a_request_that_waits_only_for_a_commit_needs_no_worker(kernel):
 async def test_an_exception_in_a_fast_path_costs_no_worker(kernel, caplog):
     def begin(_head, body, then):
         if bytes(body) == b"late":
-            then(True)
+            then(b"")
         raise ValueError(bytes(body))
 
     k = kernel(workers=1, callback_handlers={READ: begin})

@@ -45,35 +45,6 @@ async def rally(poller, ends, strokes):
     return passes.count
 
 
-@pytest.mark.parametrize("ended_by", ["reply", "request", "time", "not lent"])
-async def test_a_brief_lead_receives_a_reply_and_delays_no_request(pair, monkeypatch, ended_by):
-    if ended_by != "time":
-        monkeypatch.setattr("dfs.system.scheduling.poller.BRIEF", TIMEOUT)
-    poller = await enabled()
-    device, kernel = pair()
-    connection, server = pair()
-    replies = []
-
-    def receive():
-        replies.append(connection.recv(1))
-        return True
-
-    with trio.fail_after(TIMEOUT):
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(poller.serve, connection.fileno(), receive)
-            await trio.sleep(0.01)
-            while not poller.can_lead:
-                await trio.lowlevel.checkpoint()
-            if ended_by != "time":
-                (kernel if ended_by == "request" else server).send(b"x")
-            poller.lent_fd = None if ended_by == "not lent" else device.fileno()
-            began = time.monotonic()
-            poller.lead_briefly(lambda: bool(replies))
-            assert time.monotonic() - began < TIMEOUT / 2
-            assert bool(replies) == (ended_by == "reply")
-            nursery.cancel_scope.cancel()
-
-
 async def test_messages_take_no_pass_of_the_scheduler(pair):
     assert await rally(current_poller(), pair(), 100) >= 200
     assert await rally(await enabled(), pair(), 100) < 10
