@@ -13,7 +13,11 @@ from tests.support.rig.cluster import RigCluster
 from tests.support.rig.machines import Rig
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.mount, pytest.mark.full, pytest.mark.kernel_transport]
+pytestmark = [
+    pytest.mark.mount,
+    pytest.mark.full,
+    pytest.mark.kernel_transport("pyfuse3 has no callbacks"),
+]
 NODES = ["node1", "node2", "node3"]
 SIZE = 64 << 20
 PAGE = 8192
