@@ -310,6 +310,7 @@ async def main(mountpoint, *flags):
     if "stalled" in flags:
         writeback.IDLE_TIMEOUT = ending.HAND_OVER = 0.1
         FileSystem.write = stalled(FileSystem.write)
+        FileSystem.write_nowait = lambda *_, **__: False
     if "faulty" in flags:
         for kind in (operations.Operations, SquashedOperations):
             kind.lookup = faulty(kind.lookup)

@@ -34,6 +34,7 @@ if "--image" in sys.orig_argv:
             await trio.sleep(0.05)
         return await persist(*arguments)
 
+    ImageOperations.write_nowait = lambda *_: False  # Only the general path can wait.
     ImageOperations._persist = slowly
     ending.FLUSH_TIMEOUT = 4.0
 """
@@ -58,6 +59,7 @@ if "--image" in sys.orig_argv:
         await waiting.wait()
         raise MemoryError
 
+    ImageOperations.write_nowait = lambda *_: False  # Only the general path can wait.
     ImageOperations._change = wait
     ImageOperations.limit_refusals = crash
 """
