@@ -208,7 +208,7 @@ class PageFetcher:
 
     def _count_network(self, node: int, usage: LaneUsage) -> None:
         self._network_reads += usage.reads
-        self._failures += usage.failures
+        self._failures += usage.failed_reads
         for chunk_id in self._routes.keys() & usage.unavailable:
             self._routes[chunk_id] = _PageRoute(None, self._now() + ROUTE_LIFETIME)
         if usage.reads:
@@ -221,7 +221,7 @@ class PageFetcher:
 
     def _count_disk(self, node: int, usage: LaneUsage) -> None:
         self._disk_reads += usage.reads
-        self._failures += usage.failures
+        self._failures += usage.failed_reads
         if usage.reads:
             self._local.count_reads(node, usage.size, usage.reads)
             self._local.note_speed(node, usage.size // usage.reads, usage.seconds / usage.reads)

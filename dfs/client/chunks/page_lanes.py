@@ -54,7 +54,7 @@ class LaneUsage:
     reads: int = 0  # successful ones
     size: int = 0
     seconds: float = 0.0
-    failures: int = 0
+    failed_reads: int = 0
     unavailable: list[bytes] = field(default_factory=list)  # chunks without a good copy there
 
 
@@ -111,7 +111,7 @@ class PageLane(ABC):
             await trio.sleep(POLL)
             usage, self._usage = self._usage, LaneUsage()
             self._report(usage)
-            silence = 0.0 if usage.reads or usage.failures else silence + POLL
+            silence = 0.0 if usage.reads or usage.failed_reads else silence + POLL
             if silence >= TIMEOUT:
                 raise DeadlineExceeded(f"no read has returned for {TIMEOUT:g} s")
 
@@ -132,7 +132,7 @@ class PageLane(ABC):
         read = self.pending.popleft()
         usage = self._usage
         if data is None:
-            usage.failures += 1
+            usage.failed_reads += 1
         else:
             usage.reads += 1
             usage.size += read.length
