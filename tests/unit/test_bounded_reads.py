@@ -56,6 +56,7 @@ WRITTEN_BY_DFS = {  # its own state, logs, replies and backups
 NOT_FILES = {  # buffers in memory, and other methods of these names
     "dfs/geo/policy.py": 1,
     "dfs/rpc/bulk_tls.py": 1,
+    "dfs/rpc/lanes/streams.py": 1,
     "dfs/rpc/tls.py": 2,
     "dfs/system/scheduling/poller.py": 1,
 }
