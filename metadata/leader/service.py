@@ -167,6 +167,8 @@ class VolumeService:
             term.locks.retain(term.core.sessions)
             term.locks.history.note_gap()
         outcomes = tuple([await _succeed(term, sid, old, request) for old in request.before])
+        if request.since and not any(outcomes):  # The client's previous session had ended.
+            term.recall.note_return(sid)
         self.format_gate.note(term, sid, knows_format_6=request.knows_format_6)
         core = term.core
         flushed = True

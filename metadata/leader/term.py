@@ -105,6 +105,7 @@ class LeaderTerm:
             (s.sid for s in core.sessions.values() if s.reports_locks),
             clock.time_ns(),
             clock.monotonic,
+            self._was_cut_off,
         )
         self.history_keeper = LockHistoryKeeper(core, self.locks, self.submit, self.execute)
         self.recall = LeaseRecall(
@@ -133,9 +134,14 @@ class LeaderTerm:
         is_sealing = self._clock.monotonic() > self._sealing_since + SEAL_TIMEOUT
         return is_sealing or self._journal.waits_for_link
 
+    def _was_cut_off(self, sid: SessionId) -> bool:
+        return self.recall.was_cut_off(sid)
+
     def _succeeded(self, old: SessionId, successor: SessionId) -> None:
         """Move a session's in-memory state to its successor, which reports its own orphans."""
         self.recall.succeeded(old)
+        if self.recall.was_cut_off(old):
+            self.recall.note_return(successor)
         self.oplocks.succeeded(successor)
         self.locks.succeed(old, successor, tells=self.core.sessions[successor].reports_locks)
 

@@ -87,6 +87,7 @@ class LeaseRecall:
         self._revoking: set[SessionId] = set()  # holders that `_revoke_when_due` watches
         self._ended = False
         self._contact_at = self._wanted_at = clock.monotonic()  # the last request, and recall
+        self._returned_at: dict[SessionId, float] = {}  # sessions whose clients were cut off lately
         self._return_expected_until = -math.inf
         if core.absences.ends:  # The previous leader has expected these clients.
             self._return_expected_until = clock.monotonic() + REPORT_TIMEOUT
@@ -115,7 +116,22 @@ class LeaseRecall:
         if now - self._contact_at > OUTAGE and self.timers.last_seen_ago(sid, now) is not None:
             self.timers.restart(now)
         self._contact_at = now
+        if self.timers.silence(sid, now) > OUTAGE and sid in self._core.sessions:
+            self.note_return(sid)
         return now
+
+    def note_return(self, sid: SessionId) -> None:
+        """Record that the session's client reaches the leader again."""
+        now = self._clock.monotonic()
+        returns = self._returned_at.items()
+        self._returned_at = {other: at for other, at in returns if now - at < SESSION_TIMEOUT}
+        self._returned_at[sid] = now
+
+    def was_cut_off(self, sid: SessionId) -> bool:
+        """Whether the session's client is cut off, or has been within `SESSION_TIMEOUT`."""
+        now = self._clock.monotonic()
+        has_just_returned = now - self._returned_at.get(sid, -math.inf) < SESSION_TIMEOUT
+        return has_just_returned or self.timers.silence(sid, now) > OUTAGE
 
     def succeeded(self, sid: SessionId) -> None:
         """Record that `sid` has a successor, whose lease its late requests must not recall."""

@@ -234,9 +234,10 @@ class LeaseTimers:
 
     def idle_time(self, sid: SessionId, now: float) -> float:
         """Seconds since the session's last request, the start of the term, or `restart`."""
-        return min(self._silence(sid, now), now - self._excused_at)
+        return min(self.silence(sid, now), now - self._excused_at)
 
-    def _silence(self, sid: SessionId, now: float) -> float:
+    def silence(self, sid: SessionId, now: float) -> float:
+        """Seconds since the session's last request, or the start of the term."""
         return now - max(self.since, self._last_seen.get(sid, self.since))
 
     def grant_delay(
@@ -255,7 +256,7 @@ class LeaseTimers:
             if not exclusive and (active_at := self._passive.get(other)) is not None:
                 wait = max(wait, active_at + IDLE_BEFORE_GRANT - now)
             else:
-                wait = max(wait, SESSION_TIMEOUT - self._silence(other, now))
+                wait = max(wait, SESSION_TIMEOUT - self.silence(other, now))
         return max(0.0, wait)
 
     def may_grant_subtree(
@@ -270,7 +271,7 @@ class LeaseTimers:
             return False
         if any(root in recall.roots for recall in self.recalls.values()):
             return False
-        return all(o in self._passive or self._silence(o, now) > SESSION_TIMEOUT for o in others)
+        return all(o in self._passive or self.silence(o, now) > SESSION_TIMEOUT for o in others)
 
     def pause_subtree_grants(self, now: float) -> None:
         """Grant no subtree lease for a moment, because a request waits for all of them to end."""

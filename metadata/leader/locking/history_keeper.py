@@ -47,10 +47,13 @@ class LockHistoryKeeper:
 
         The placeholder comes first, so that no failover finds the session closed without it.
         """
-        if self._core.sessions[sid].mode == EXCLUSIVE:
+        session = self._core.sessions[sid]
+        if session.mode == EXCLUSIVE:
             # The table does not know it. The next leader must still keep its unlinked files.
             self._history.note_end(sid)
-        elif not self._table.may_have_locks(sid):
+        elif self._table.may_have_locks(sid):
+            self._history.note_client(sid, session.name)
+        else:
             return
         self._start(NoteAbsence(sid))
 

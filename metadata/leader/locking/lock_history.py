@@ -18,6 +18,7 @@ MAX_ENDED = 1000  # sessions whose end is remembered
 RETURN_TIMEOUT = 300.0  # seconds for which the leader expects a client back
 REPEAT_TIMEOUT = 30.0  # the same for a client that has got its locks, but may have missed the reply
 RECORD_TIMEOUT = 24 * 3600.0  # seconds for which the journal keeps a client's history
+GRACE_PERIOD = 15.0  # seconds by which a client may return from an outage later than the others
 
 
 class _SessionEnd(NamedTuple):
@@ -25,6 +26,8 @@ class _SessionEnd(NamedTuple):
     awaited_until: float  # a monotonic time
     recorded_until: float  # likewise
     heir: SessionId = NO_SESSION  # the latest session that has got its locks
+    client: str | None = None  # the name of the client's sessions, if this leader knows it
+    grace_until: float | None = None  # a monotonic time, or None before the grace period
 
 
 class LockHistory:
@@ -38,6 +41,7 @@ class LockHistory:
         self.grants = GrantRecord()
         self._ends: dict[SessionId, _SessionEnd] = {}  # the oldest first
         self._forget_at: dict[SessionId, float] = {}  # ends that nobody awaits, the oldest first
+        self._clients: dict[SessionId, str] = {}  # of the sessions that are about to end
 
     def inherit(self, absences: ClientAbsences, seq: int, stamp: int) -> None:
         """Begin with the record of a journal whose last entry is `seq`, of the time `stamp`."""
@@ -65,13 +69,23 @@ class LockHistory:
         self.last_event += 1
         self._complete_after = self.last_event
 
+    def note_client(self, sid: SessionId, client: str) -> None:
+        """Record the name under which the client of an ending session would return."""
+        if client:
+            self._clients[sid] = client
+
     def note_end(self, sid: SessionId) -> None:
         """Record the end of a session that may have had locks, before they are granted again."""
         self._forget_settled()
         self.last_event += 1
         self.last_end = self.last_event
         now = self._now()
-        self._ends[sid] = _SessionEnd(self.last_event, now + RETURN_TIMEOUT, now + RECORD_TIMEOUT)
+        self._ends[sid] = _SessionEnd(
+            event=self.last_event,
+            awaited_until=now + RETURN_TIMEOUT,
+            recorded_until=now + RECORD_TIMEOUT,
+            client=self._clients.pop(sid, None),
+        )
         if len(self._ends) > MAX_ENDED:
             # Many short sessions must not displace the end of an absent client.
             dropped = next(iter(self._forget_at or self._ends))
@@ -99,6 +113,27 @@ class LockHistory:
         """Record that the client of an ended session will not get its locks back."""
         self._await_for(sid, 0.0)
         self.settle(sid)
+
+    def give_grace(self, returned: str) -> bool:
+        """Start grace periods, and return whether the client `returned` must wait for one.
+
+        That client is back from an outage, and asks for a new lock. The absent clients may have
+        been in the same outage. Each gets only one grace period, so a dead one causes one delay.
+        """
+        now = self._now()
+        latest = now
+        for sid, end in [*self._ends.items()]:
+            if end.heir or sid in self._forget_at or not self.is_worth_keeping(sid):
+                continue
+            if end.client == returned:  # A client reclaims its locks before it asks for new ones.
+                until = now
+            elif end.grace_until is None:
+                until = now + GRACE_PERIOD
+            else:
+                until = end.grace_until
+            self._ends[sid] = end._replace(grace_until=until)
+            latest = max(latest, until)
+        return latest > now
 
     def _await_for(self, sid: SessionId, seconds: float) -> None:
         if (end := self._ends.get(sid)) is not None:

@@ -30,17 +30,24 @@ class LeaderLockTable:
     """The locks of all sessions, and the sessions whose locks are still unknown."""
 
     def __init__(
-        self, sessions: Iterable[SessionId], number: int = 1, now: Callable[[], float] = float
+        self,
+        sessions: Iterable[SessionId],
+        number: int = 1,
+        now: Callable[[], float] = float,
+        was_cut_off: Callable[[SessionId], bool] = lambda _sid: False,
     ) -> None:
         """`sessions` must report; sessions that open later start without locks.
 
         `number` identifies this table. A delayed report that was meant for an earlier leader's
         table can still be forwarded here, and must be recognised. `now` is a monotonic clock.
+        `was_cut_off` is that of `LeaseRecall`.
         """
         self.number = number
         self.history = LockHistory(now)
         self.table = LockTable(self.history.note_grant)
         self._unreported = set(sessions)
+        self._was_cut_off = was_cut_off
+        self._withdrawn: set[SessionId] = set()  # sessions whose waits the leader has cancelled
         self._last: dict[SessionId, tuple[int, Outcomes]] = {}
 
     def unreported(self, sid: SessionId) -> tuple[SessionId, ...]:
@@ -51,6 +58,10 @@ class LeaderLockTable:
         """Whether the table has the locks of a session."""
         return sid not in self._unreported
 
+    def has_waits_of(self, sid: SessionId) -> bool:
+        """Whether the table has the session's waits. After a report, the session repeats them."""
+        return self.has_reported(sid) and sid not in self._withdrawn
+
     def may_have_locks(self, sid: SessionId) -> bool:
         """Whether a session has used this table, or may have locks from an earlier one."""
         return sid in self._last or sid in self._unreported
@@ -60,15 +71,21 @@ class LeaderLockTable:
         # A successor has locks before its first request.
         known = dict.fromkeys((*self._last, *sorted(self._unreported)))
         ended = [sid for sid in known if sid not in sessions]
-        # A holder and a waiter may end together. If the lock passed to that waiter, the history
-        # would show a rival that never learned of its grant, and the holder would be fenced.
-        for sid in ended:
-            self.table.withdraw_all(sid)
+        if not ended:
+            return
+        # A waiter may end together with the holder, or be cut off by the same outage. If the lock
+        # passed to it, the history would show a rival, and the holder would be fenced.
+        waiters = {sid for (sid, _), _, _ in self.table.waiting()}
+        for sid in waiters:
+            if sid in ended or (self._was_cut_off(sid) and self.blockers(sid).keys() & ended):
+                self.table.withdraw_all(sid)
+                self._withdrawn.add(sid)
         for sid in ended:
             self._forget(sid)
 
     def _forget(self, sid: SessionId) -> None:
         self._unreported.discard(sid)
+        self._withdrawn.discard(sid)
         self._last.pop(sid, None)
         self.history.note_end(sid)
         self.table.end(sid)
@@ -101,6 +118,7 @@ class LeaderLockTable:
         """Replace all locks of a session by those that it reports."""
         self.table.replace(sid, [parts(sid, asked) for asked in asks])
         self._unreported.discard(sid)
+        self._withdrawn.discard(sid)
         self._last[sid] = no, ()
         self.history.settle(sid)
         return ()
