@@ -9,7 +9,7 @@ import time
 import trio
 
 from tests.support.plugins.cputime import CpuMeter
-from tests.support.plugins.verdicts import Verdict
+from tests.support.plugins.verdicts import Verdict, stop_marker
 from tests.tiers.durations import Duration
 from tests.tiers.lanes import PartQueue
 from tests.tiers.membership import ROOT
@@ -65,7 +65,9 @@ class TierRun:
         """End the steps as Ctrl-C does, so that pytest removes its clusters and shows its failures."""
         say("stopping the tests")
         self._is_stopping = True
-        for process in self._running:
+        for process, step in self._running.items():
+            if step.progress:  # A command that runs inside pytest may catch or ignore the signal.
+                stop_marker(step.progress).touch()
             interrupt(process)
 
     async def _pass_signals_on(self, task_status: trio.TaskStatus[None]) -> None:

@@ -38,6 +38,11 @@ def read(path: Path) -> dict[str, Verdict]:
     return {part: Verdict(part, Result(result), seconds) for part, result, seconds in rows}
 
 
+def stop_marker(verdicts: Path) -> Path:
+    """The file whose existence keeps pytest from starting another test."""
+    return verdicts.with_suffix(".stop")
+
+
 def add_options(parser: pytest.Parser) -> None:
     parser.addoption("--verdicts", metavar="FILE", help="append each test file's result to FILE")
     parser.addoption("--stop-at", type=float, help="with --verdicts: a time of the monotonic clock")
@@ -67,6 +72,8 @@ class Verdicts:
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_protocol(self, item: pytest.Item) -> None:
+        if stop_marker(self._path).exists():
+            pytest.exit("the run was interrupted", pytest.ExitCode.INTERRUPTED)
         file = _file_of(item.nodeid)
         if file in self._seconds:
             return

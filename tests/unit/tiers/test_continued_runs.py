@@ -44,6 +44,16 @@ def test_an_interrupted_run_continues_where_it_stopped(project, number):
     assert project.ran() == ["a", "b", "b"]
 
 
+def test_an_interrupt_ends_the_run_although_a_test_consumes_the_signal(project):
+    catch = "import signal; r, w = os.pipe(); signal.signal(2, lambda *_: os.close(w))"
+    add_batch(project, a=f"{catch}; note('a'); os.read(r, 1)", b="note('b')")
+    with project.start("full", "tests/unit") as process:
+        wait_until(lambda: project.ran() == ["a"], 120, "the start of the first file")
+        process.send_signal(signal.SIGINT)
+        process.communicate()
+    assert project.ran() == ["a"]
+
+
 def test_a_pass_counts_only_for_the_same_files(project):
     add_batch(project, a="note('a')")
     source = project.write("product.py", "old")
