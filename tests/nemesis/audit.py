@@ -3,10 +3,14 @@
 import contextlib
 import logging
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
+
+import trio
 
 from dfs.blocking import connect
 from tests.nemesis import volumes
+from tests.nemesis.checks import replicas
 from tests.nemesis.history import Kind, Ledger, Period, read_history
 from tests.nemesis.nodes import SupervisedCluster
 from tests.nemesis.programs import keys, postgres
@@ -59,6 +63,16 @@ class Auditor:
             postgres.audit(self._ledger, home)
 
     def check_copies(self, volume: str) -> None:
+        """Require that the chunkservers complete all replicas by themselves. No client may write.
+
+        A write needs only a quorum, and the next catch-up pass adds the last replica. Health does
+        not show that wait: it counts the copies of stand-ins, and tolerates a few missing ones.
+        `dfs fsck` runs only once, because it starts the repair of all that it finds. A second run
+        would hide corrupt replicas, and a catch-up that does not work.
+        """
+        outstanding = partial(trio.run, replicas.outstanding, self._cluster.file, volume)
+        with self._checking(f"the catch-up of {volume}"):
+            wait_until(lambda: not outstanding(), self._timeout, outstanding, interval=3)
         with self._checking(f"the copies of {volume}"):
             self._cluster.admin("fsck", "--all-copies", volume, timeout=600)
 

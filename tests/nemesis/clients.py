@@ -96,6 +96,12 @@ class ClientMachine:
             self.is_active &= self.role is DATABASE
             self.reset()
 
+    def retire(self) -> None:
+        """Kill the mount and all programs for good, including a database server."""
+        with self._lock:
+            self.is_active = False
+            self.reset()
+
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:
         with self._lock:

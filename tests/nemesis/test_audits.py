@@ -2,6 +2,7 @@
 
 import shutil
 import tempfile
+import threading
 from pathlib import Path
 from random import Random
 
@@ -137,3 +138,30 @@ def test_the_audit_finds_a_lost_file_a_dead_daemon_and_lost_chunks(place, node, 
     wait_until(lambda: "serving" in node.log("node1", "chunkserver"), 60, "the chunkserver serves")
     auditor.check_copies("replicated")
     assert "replica of chunk" in reported(place)
+
+
+def test_the_audit_waits_for_the_catch_up_and_reports_one_that_never_comes(place, tmp_path):
+    plan = Plan(1, faults=(), clients=(), nodes=3)
+    with Rig(tmp_path, []) as rig, SupervisedCluster(rig, plan) as cluster, rig[OPERATOR].entered():
+        volumes.create(cluster, "replicated")
+        workers = ("node", "workers", "node1")
+
+        def write_without_node1(name):
+            cluster.admin(*workers, "--pause", "catch-up")
+            (place.home / name).write_bytes(place.random.randbytes(100_000))
+            with cluster.network.cut([OPERATOR], ["node1"]):
+                cluster.admin("put", place.home / name, f"replicated:/{name}")
+
+        write_without_node1("late")
+        auditor = Auditor(cluster, place.ledger, timeout=60)
+        wait_until(lambda: cluster.alarms().keys() == {"WORKER_PAUSED"}, 60, cluster.alarms)
+        next_pass = threading.Timer(5, cluster.admin, (*workers, "--run", "catch-up"))
+        next_pass.start()
+        auditor.check_copies("replicated")
+        next_pass.join()
+        assert not reported(place)
+
+        write_without_node1("never")
+        Auditor(cluster, place.ledger, timeout=1).check_copies("replicated")
+        assert "node1 lacks" in reported(place)
+        assert "2 of 3 good replicas" in reported(place)

@@ -215,8 +215,10 @@ class Trial:
         for client in self._clients:
             if client.is_active:
                 checks.append(partial(auditor.check_database, client.home))
-        checks += [partial(auditor.check_copies, name) for name in self._volumes]
         wait(list(map(self._start, checks)))
+        for client in self._clients:
+            client.retire()  # The newest chunks of a running database may have only a quorum.
+        wait([self._start(partial(auditor.check_copies, name)) for name in self._volumes])
 
     def _start(self, work: Callable[[], None]) -> Future:
         self._tasks.append(self._threads.submit(work))

@@ -325,6 +325,22 @@ async def test_a_replica_that_was_down_catches_up_and_the_fallback_hands_over():
         assert sum(n.hand_over.handed_over for n in cluster.nodes.values()) == 10
 
 
+@pytest.mark.parametrize("count", [3, 4], ids=["without a stand-in", "with a stand-in"])
+async def test_a_running_replica_that_missed_a_write_has_it_within_four_minutes(count):
+    async with chunk_cluster(count) as cluster:
+        client = await connected(cluster)
+        await trio.sleep(10)  # The passes that follow a start are over.
+        chunk_id, data = data_for(cluster, 1)
+        cluster.network.block("client", "n1")
+        await client.put(data, durable=True)
+        cluster.network.heal()
+        await trio.sleep(60)
+        holders = {number for number, node in cluster.nodes.items() if node.store.has(chunk_id)}
+        assert holders == cluster.nodes.keys() - {1}
+        await trio.sleep(180)
+        assert cluster.nodes[1].store.has(chunk_id)
+
+
 async def test_catch_up_copies_nothing_that_was_condemned():
     async with chunk_cluster(3) as cluster:
         client = await connected(cluster)
