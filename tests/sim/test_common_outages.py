@@ -1,6 +1,7 @@
 """Hard mounts that are cut off together do not take each other's locks when they return."""
 
 import contextlib
+import errno
 from dataclasses import dataclass
 from math import inf
 
@@ -8,9 +9,10 @@ import pytest
 import trio
 
 from dfs.base.ids import ROOT_INO
+from dfs.errors import FsError
 from dfs.metadata.leader import service
-from dfs.metadata.leader.locking.lock_history import GRACE_PERIOD
-from tests.sim.test_hard_sessions import LOCK, cluster_with_volume, mount, put
+from dfs.metadata.leader.leases.write_lease import SESSION_TIMEOUT
+from tests.sim.hard_scene import LOCK, cluster_with_volume, mount, put
 
 
 @dataclass
@@ -59,7 +61,9 @@ async def end_sessions_by_reading(world, *homes):
             await reader.lookup((await reader.lookup(ROOT_INO, home)).ino, b"1")
 
 
-@pytest.mark.parametrize("case", ["holder ends", "both end", "new leader", "expiry", "bystander"])
+@pytest.mark.parametrize(
+    "case", ["holder ends", "both end", "new leader", "expiry", "bystander", "flap"]
+)
 async def test_a_holder_keeps_its_lock_from_a_waiter_that_was_cut_off_with_it(case, monkeypatch):
     seen = []
 
@@ -72,7 +76,7 @@ async def test_a_holder_keeps_its_lock_from_a_waiter_that_was_cut_off_with_it(ca
         await a.fs.lock(a.handle, LOCK)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(wait, b)
-            if case in ("both end", "new leader"):
+            if case == "both end":
                 nursery.start_soon(b.lease, b"b")
             await a.lease(b"a")
             await trio.sleep(2)
@@ -81,17 +85,21 @@ async def test_a_holder_keeps_its_lock_from_a_waiter_that_was_cut_off_with_it(ca
             cut_off(world, "a", "b")
             if case == "expiry":
                 monkeypatch.setattr(service, "SESSION_TTL", 25.0)
-            elif case == "holder ends":
+            elif case in ("holder ends", "new leader", "flap"):
                 await end_sessions_by_reading(world, b"a")
-            elif case != "bystander":
+            elif case == "both end":
                 await end_sessions_by_reading(world, b"a", b"b")
+            if case == "flap":
+                cut_off(world, "a")
+                await trio.sleep(4)
+                cut_off(world, "a", "b")
+            await trio.sleep(40)
             if case == "new leader":
                 machine = next(each for each in world.machines if each.number == leader)
                 machine.crash()
                 await machine.start()
-            await trio.sleep(40)
             cut_off(world, "a")
-            await trio.sleep(8)
+            await trio.sleep(6)
             world.network.heal()
             with trio.fail_after(30):
                 await a.fs.fsync(a.handle)
@@ -99,7 +107,7 @@ async def test_a_holder_keeps_its_lock_from_a_waiter_that_was_cut_off_with_it(ca
             nursery.cancel_scope.relative_deadline = 30
         assert seen == [b"new"]
         assert a.fs.session.generation > 1
-        assert (b.fs.session.generation == 1) == (case in ("holder ends", "bystander"))
+        assert (b.fs.session.generation > 1) == (case in ("both end", "expiry"))
 
 
 async def test_a_dead_holder_delays_a_returning_client_only_once():
@@ -108,13 +116,29 @@ async def test_a_dead_holder_delays_a_returning_client_only_once():
         await a.lease(b"a")
         cut_off(world, "a", "b")
         await end_sessions_by_reading(world, b"a")
-        for limit in (GRACE_PERIOD + 3, 3):
+        for limit in (SESSION_TIMEOUT + 3, 3):
             cut_off(world, "a")
             await b.fs.session.refresh()
             with trio.fail_after(limit):
                 assert await b.read_under_lock() == b"old"
             cut_off(world, "a", "b")
             await trio.sleep(20)
+
+
+async def test_a_returning_client_is_refused_only_the_lock_of_the_absent_one_and_at_once():
+    async with two_clients() as (world, a, b):
+        _, other = await b.fs.create(ROOT_INO, b"other", 0o644)
+        await a.fs.lock(a.handle, LOCK)
+        await a.lease(b"a")
+        cut_off(world, "a", "b")
+        await end_sessions_by_reading(world, b"a")
+        cut_off(world, "a")
+        await b.fs.session.refresh()
+        with trio.fail_after(3):
+            with pytest.raises(FsError) as refused:
+                await b.fs.lock(b.handle, LOCK, wait=False)
+            await b.fs.lock(other, LOCK, wait=False)
+        assert refused.value.errno == errno.EAGAIN
 
 
 async def test_no_client_waits_for_itself_and_a_connected_client_never_waits():

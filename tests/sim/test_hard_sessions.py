@@ -9,31 +9,18 @@ import pytest
 import trio
 
 from dfs.base.ids import ROOT_INO
-from dfs.client.data.filelocks import LockSpec
 from dfs.client.data.writing import dirty
 from dfs.client.reintegration.old_view import read_view
 from dfs.client.session.requests.checkpoints import force_checkpoint
 from dfs.client.session.view.fixed import FixedSession
 from dfs.cluster.map import CHUNK, METADATA
 from dfs.errors import FsError, NotFound
-from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.testing.simulator.disk import SimDisk
 from dfs.volume import items
+from tests.sim.hard_scene import LOCK, cluster_with_volume, mount, put
 
 CLIENTS = ("a", "b")
 OUTAGES = ("power", "followers", "chunkservers", "network", "clients")
-LOCK = LockSpec(1, flock=True)
-
-
-@contextlib.asynccontextmanager
-async def cluster_with_volume(seed=1):
-    async with make_whole_cluster(Random(seed), delay=(0.005, 0.02)) as world:
-        await world.create_volume("v")
-        yield world
-
-
-def mount(world, name, **options):
-    return world.filesystem(world.connect(name), "v", **{"deadline": inf} | options)
 
 
 async def outage(world, kind, seconds, leader=None):
@@ -61,13 +48,6 @@ async def content(fs, name, parent=ROOT_INO):
         return bytes(await fs.read(handle, 0, 1 << 24))
     finally:
         await fs.release(handle)
-
-
-async def put(fs, name, data):
-    _, handle = await fs.create(ROOT_INO, name, 0o644)
-    await fs.write(handle, 0, data)
-    await fs.fsync(handle)
-    await fs.release(handle)
 
 
 async def work(fs, name, random, stop, written):

@@ -73,7 +73,7 @@ class _Impatient(LeaseTimers):
 
 
 class _Unbiased(LeaseTimers):
-    def _silence(self, sid: SessionId, now: float) -> float:
+    def silence(self, sid: SessionId, now: float) -> float:
         return now - self._last_seen.get(sid, self.since - 100.0)
 
 

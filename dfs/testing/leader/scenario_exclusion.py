@@ -62,7 +62,7 @@ class _AnswersWhileClosing(LeaderCore):
 
 
 class _Unbiased(LeaseTimers):
-    def _silence(self, sid: SessionId, now: float) -> float:
+    def silence(self, sid: SessionId, now: float) -> float:
         return now - self._last_seen.get(sid, self.since - 100.0)
 
 

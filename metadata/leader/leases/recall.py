@@ -91,6 +91,8 @@ class LeaseRecall:
         self._return_expected_until = -math.inf
         if core.absences.ends:  # The previous leader has expected these clients.
             self._return_expected_until = clock.monotonic() + REPORT_TIMEOUT
+            # Only that leader knew which of the other clients were cut off with them.
+            self._returned_at = dict.fromkeys(core.sessions, clock.monotonic())
 
     def touch(self, sid: SessionId) -> None:
         """Record that a request of the session arrived or is being answered."""

@@ -47,13 +47,10 @@ class LockHistoryKeeper:
 
         The placeholder comes first, so that no failover finds the session closed without it.
         """
-        session = self._core.sessions[sid]
-        if session.mode == EXCLUSIVE:
+        if self._core.sessions[sid].mode == EXCLUSIVE:
             # The table does not know it. The next leader must still keep its unlinked files.
             self._history.note_end(sid)
-        elif self._table.may_have_locks(sid):
-            self._history.note_client(sid, session.name)
-        else:
+        elif not self._table.may_have_locks(sid):
             return
         self._start(NoteAbsence(sid))
 

@@ -6,7 +6,7 @@ like the table, and `history_keeper.py` passes it on to the next leader. Where i
 answer is that the locks may have been contested.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
 from dfs.base.ids import NO_SESSION, SessionId
@@ -18,7 +18,14 @@ MAX_ENDED = 1000  # sessions whose end is remembered
 RETURN_TIMEOUT = 300.0  # seconds for which the leader expects a client back
 REPEAT_TIMEOUT = 30.0  # the same for a client that has got its locks, but may have missed the reply
 RECORD_TIMEOUT = 24 * 3600.0  # seconds for which the journal keeps a client's history
-GRACE_PERIOD = 15.0  # seconds by which a client may return from an outage later than the others
+
+
+class LeftLocks(NamedTuple):
+    """What the leader knows of the locks that a session had at its end."""
+
+    known: LockTable | None = None
+    is_complete: bool = False  # false after a loan, and in a later term
+    client: str = ""  # the name under which the client would return, if that is known
 
 
 class _SessionEnd(NamedTuple):
@@ -26,8 +33,7 @@ class _SessionEnd(NamedTuple):
     awaited_until: float  # a monotonic time
     recorded_until: float  # likewise
     heir: SessionId = NO_SESSION  # the latest session that has got its locks
-    client: str | None = None  # the name of the client's sessions, if this leader knows it
-    grace_until: float | None = None  # a monotonic time, or None before the grace period
+    left: LeftLocks = LeftLocks()
 
 
 class LockHistory:
@@ -41,7 +47,6 @@ class LockHistory:
         self.grants = GrantRecord()
         self._ends: dict[SessionId, _SessionEnd] = {}  # the oldest first
         self._forget_at: dict[SessionId, float] = {}  # ends that nobody awaits, the oldest first
-        self._clients: dict[SessionId, str] = {}  # of the sessions that are about to end
 
     def inherit(self, absences: ClientAbsences, seq: int, stamp: int) -> None:
         """Begin with the record of a journal whose last entry is `seq`, of the time `stamp`."""
@@ -69,12 +74,7 @@ class LockHistory:
         self.last_event += 1
         self._complete_after = self.last_event
 
-    def note_client(self, sid: SessionId, client: str) -> None:
-        """Record the name under which the client of an ending session would return."""
-        if client:
-            self._clients[sid] = client
-
-    def note_end(self, sid: SessionId) -> None:
+    def note_end(self, sid: SessionId, left: LeftLocks | None = None) -> None:
         """Record the end of a session that may have had locks, before they are granted again."""
         self._forget_settled()
         self.last_event += 1
@@ -84,7 +84,7 @@ class LockHistory:
             event=self.last_event,
             awaited_until=now + RETURN_TIMEOUT,
             recorded_until=now + RECORD_TIMEOUT,
-            client=self._clients.pop(sid, None),
+            left=left or LeftLocks(),
         )
         if len(self._ends) > MAX_ENDED:
             # Many short sessions must not displace the end of an absent client.
@@ -113,27 +113,6 @@ class LockHistory:
         """Record that the client of an ended session will not get its locks back."""
         self._await_for(sid, 0.0)
         self.settle(sid)
-
-    def give_grace(self, returned: str) -> bool:
-        """Start grace periods, and return whether the client `returned` must wait for one.
-
-        That client is back from an outage, and asks for a new lock. The absent clients may have
-        been in the same outage. Each gets only one grace period, so a dead one causes one delay.
-        """
-        now = self._now()
-        latest = now
-        for sid, end in [*self._ends.items()]:
-            if end.heir or sid in self._forget_at or not self.is_worth_keeping(sid):
-                continue
-            if end.client == returned:  # A client reclaims its locks before it asks for new ones.
-                until = now
-            elif end.grace_until is None:
-                until = now + GRACE_PERIOD
-            else:
-                until = end.grace_until
-            self._ends[sid] = end._replace(grace_until=until)
-            latest = max(latest, until)
-        return latest > now
 
     def _await_for(self, sid: SessionId, seconds: float) -> None:
         if (end := self._ends.get(sid)) is not None:
@@ -181,3 +160,29 @@ class LockHistory:
         wanted = LockTable()
         wanted.replace(sid, locks)
         return not self.grants.may_conflict(wanted, after=end.event)
+
+    def would_fence(self, client: str, target: LockTarget, want: RangeLock) -> bool:
+        """Whether a grant to `client` would be the first conflict with an absent client's locks."""
+        for end in self._absent_except(client):
+            known = end.left.known
+            if known is None or not any(known.conflicts(target, want)):
+                continue
+            if not self.grants.may_conflict(known, after=end.event):
+                return True
+        return False
+
+    def may_fence(self, client: str) -> bool:
+        """Whether a grant to `client` would be the first since an absence with unknown locks began.
+
+        Later grants do not count, or a dead client would cause delays for a day.
+        """
+        unknown = (end for end in self._absent_except(client) if not end.left.is_complete)
+        return any(not any(self.grants.exact_after(end.event)) for end in unknown)
+
+    def _absent_except(self, client: str) -> Iterator[_SessionEnd]:
+        """The ends of the other clients that may still reclaim their locks."""
+        for sid, end in self._ends.items():
+            is_own = bool(client) and end.left.client == client
+            is_settled = end.heir != NO_SESSION or sid in self._forget_at
+            if not is_own and not is_settled and end.event > self._complete_after:
+                yield end

@@ -6,7 +6,6 @@
 - all other sessions have reported their locks;
 - blocking sessions that have timed out are closed, so that their late commits are fenced and cannot
   follow those of the next lock owner;
-- absent clients have had time to reclaim their locks, if this client was cut off too;
 - the journal has the grant, if a client is absent (`absences.py`);
 - a majority has confirmed that this node was the leader at the time of the grant.
 
@@ -31,8 +30,7 @@ from dfs.metadata.leader.leases.write_lease import SESSION_TIMEOUT
 from dfs.metadata.leader.replica import VolumeReplica
 from dfs.metadata.leader.sessions import SessionRecord
 from dfs.metadata.leader.term import LeaderTerm
-from dfs.volume.grants.lock_requests import GRANTING, TAKE, WAIT, LockRequestTuple, check, parts
-from dfs.volume.grants.locks import APPEND_LOCK_BIT
+from dfs.volume.grants.lock_requests import GRANTING, LockRequestTuple, check, parts
 from dfs.wire.methods.lock_rpc import AwaitedReply, GrantedReply, LockReply, ReclaimReply
 
 CloseSessions = Callable[[LeaderTerm, tuple[SessionRecord, ...], str], Awaitable[None]]
@@ -95,8 +93,7 @@ class LockService:
                     _require_current_leases(term, sid, have)
                 if granting and await self._resolve_blockers(term, sid, asks, deadline):
                     continue
-                if granting and await self._wait_for_absent(term, sid, asks, deadline):
-                    continue
+                table.note_client(sid, core.sessions[sid].name)
                 outcomes = (table.report if whole else table.apply)(sid, no, asks)
                 self._notify_change()
             break
@@ -133,7 +130,7 @@ class LockService:
         until = self._clock.monotonic() + wait
         while True:
             await self._wait_may_answer(term, sid, self._clock.monotonic() + RECALL_WAIT)
-            if not table.has_waits_of(sid):
+            if table.must_repeat_waits(sid):
                 return GrantedReply(decided=None, seq=core.seq, entries=(), leader=replica.number)
             decisions = table.decided(sid, tickets)
             left = until - self._clock.monotonic()
@@ -210,24 +207,6 @@ class LockService:
         await self._wait_for_change(left)
         return True
 
-    async def _wait_for_absent(
-        self, term: LeaderTerm, sid: SessionId, asks: Sequence[LockRequestTuple], deadline: float
-    ) -> bool:
-        """Keep the first client that returns from an outage from taking the locks of the others.
-
-        Returns whether to check again. The leader does not know which locks an absent client has
-        taken under a loan, so the wait applies to all locks.
-        """
-        if not term.recall.was_cut_off(sid) or not any(map(_takes_program_lock, asks)):
-            return False
-        if not term.locks.history.give_grace(term.core.sessions[sid].name):
-            return False
-        left = deadline - self._clock.monotonic()
-        if left <= 0:
-            raise Busy("other clients may still reclaim their locks after an outage: try again")
-        await self._wait_for_change(left)
-        return True
-
     def _unresponsive(
         self, term: LeaderTerm, sids: dict[SessionId, None]
     ) -> tuple[SessionRecord, ...]:
@@ -261,16 +240,10 @@ def _require_current_leases(term: LeaderTerm, sid: SessionId, have: int) -> None
         raise Busy("a write lease was granted that may cover the file: try again")
 
 
-def _takes_program_lock(asked: LockRequestTuple) -> bool:
-    """Whether a request takes a lock of the kind that clients reclaim."""
-    what, _ticket, ino = asked[:3]
-    return what in (TAKE, WAIT) and not ino & APPEND_LOCK_BIT
-
-
 def _may_borrow(term: LeaderTerm, sid: SessionId) -> bool:
-    if term.core.absences.ends and term.recall.was_cut_off(sid):
-        return False  # The borrower's grants would bypass `_wait_for_absent`.
     table = term.locks
+    if table.has_deferred(sid) or (term.core.absences.ends and term.recall.was_cut_off(sid)):
+        return False  # The borrower would disregard the locks of absent clients.
     is_holder = sid in term.core.leases.writers
     return is_holder and table.has_reported(sid) and not table.history.is_awaiting
 
@@ -303,4 +276,7 @@ def _lend(term: LeaderTerm, sid: SessionId) -> int | tuple[int, ...]:
     if leases.holder:
         return leases.epoch if not term.recall.recalled and table.lend(sid) else 0
     excluded = table.locked_by_others(sid)
-    return 0 if excluded is None else excluded
+    if excluded is None:
+        return 0
+    table.note_subtree_loan(sid)
+    return excluded

@@ -6,21 +6,29 @@ locks or is closed. A lease holder that has borrowed the table must report in th
 
 A session numbers its lock requests and sends one at a time. A resent request gets the same
 outcomes, and an outdated one changes nothing. This module does no I/O.
+
+Clients that are cut off together must not become each other's rivals. For a client that is cut off
+or has just returned, the locks of absent clients therefore still count as held. The table *defers*
+a wait for such a lock: the client takes it for queued, and repeats it when the leader says so.
 """
 
+import errno
 from collections.abc import Callable, Container, Iterable, Sequence
 
 from dfs.base.ids import SessionId
 from dfs.errors import InvalidArgument
-from dfs.metadata.leader.locking.lock_history import LockHistory
+from dfs.metadata.leader.locking.lock_history import LeftLocks, LockHistory
 from dfs.volume.grants.lock_requests import (
     GRANTING,
+    QUEUED,
+    TAKE,
+    WAIT,
     LockRequestTuple,
     LockResult,
     apply_request,
     parts,
 )
-from dfs.volume.grants.locks import LockTable
+from dfs.volume.grants.locks import APPEND_LOCK_BIT, LockTable, LockTarget, RangeLock
 
 MAX_EXCLUDED = 1000  # files in a reply to a holder of subtree leases
 Outcomes = tuple[LockResult, ...]
@@ -47,7 +55,9 @@ class LeaderLockTable:
         self.table = LockTable(self.history.note_grant)
         self._unreported = set(sessions)
         self._was_cut_off = was_cut_off
-        self._withdrawn: set[SessionId] = set()  # sessions whose waits the leader has cancelled
+        self._clients: dict[SessionId, str] = {}
+        self._subtree_borrowers: set[SessionId] = set()  # until they report
+        self._deferred: dict[SessionId, list[tuple[LockTarget, RangeLock]]] = {}
         self._last: dict[SessionId, tuple[int, Outcomes]] = {}
 
     def unreported(self, sid: SessionId) -> tuple[SessionId, ...]:
@@ -58,9 +68,34 @@ class LeaderLockTable:
         """Whether the table has the locks of a session."""
         return sid not in self._unreported
 
-    def has_waits_of(self, sid: SessionId) -> bool:
-        """Whether the table has the session's waits. After a report, the session repeats them."""
-        return self.has_reported(sid) and sid not in self._withdrawn
+    def note_client(self, sid: SessionId, name: str) -> None:
+        """Record the name that a session shares with the other sessions of its client."""
+        self._clients[sid] = name
+
+    def note_subtree_loan(self, sid: SessionId) -> None:
+        """Record that a session may take locks in its subtrees without a request."""
+        self._subtree_borrowers.add(sid)
+
+    def has_deferred(self, sid: SessionId) -> bool:
+        """Whether a wait of the session is deferred."""
+        return sid in self._deferred
+
+    def must_repeat_waits(self, sid: SessionId) -> bool:
+        """Whether the session must report its locks, after which it repeats its waits."""
+        deferred = self._deferred.get(sid, ())
+        is_due = any(not self._is_reserved(sid, WAIT, *wait) for wait in deferred)
+        return is_due or not self.has_reported(sid)
+
+    def _is_reserved(self, sid: SessionId, what: int, target: LockTarget, want: RangeLock) -> bool:
+        """Whether a request must leave its lock to an absent client for now."""
+        if what not in (TAKE, WAIT) or target.ino & APPEND_LOCK_BIT or not self._was_cut_off(sid):
+            return False
+        client = self._clients.get(sid, "")
+        if self.history.would_fence(client, target, want):
+            return True
+        # A doubt justifies a delay, but neither an error nor the loss of an `flock` to convert.
+        is_conversion = any(lock.owner == want.owner for lock in self.table.at(target))
+        return what == WAIT and not is_conversion and self.history.may_fence(client)
 
     def may_have_locks(self, sid: SessionId) -> bool:
         """Whether a session has used this table, or may have locks from an earlier one."""
@@ -71,24 +106,40 @@ class LeaderLockTable:
         # A successor has locks before its first request.
         known = dict.fromkeys((*self._last, *sorted(self._unreported)))
         ended = [sid for sid in known if sid not in sessions]
-        if not ended:
-            return
-        # A waiter may end together with the holder, or be cut off by the same outage. If the lock
-        # passed to it, the history would show a rival, and the holder would be fenced.
-        waiters = {sid for (sid, _), _, _ in self.table.waiting()}
-        for sid in waiters:
-            if sid in ended or (self._was_cut_off(sid) and self.blockers(sid).keys() & ended):
-                self.table.withdraw_all(sid)
-                self._withdrawn.add(sid)
+        # A holder and a waiter may end together. If the lock passed to that waiter, the history
+        # would show a rival that never learned of its grant, and the holder would be fenced.
+        for sid in ended:
+            self.table.withdraw_all(sid)
+        if ended:
+            self._defer_waits_behind(ended)
         for sid in ended:
             self._forget(sid)
 
+    def _defer_waits_behind(self, ended: Container[SessionId]) -> None:
+        """Keep the locks of ended sessions from passing to waiters that were cut off too."""
+        for ticket, target, want in [*self.table.waiting()]:
+            sid = want.owner[0]
+            holders = (lock.owner[0] for lock in self.table.conflicts(target, want))
+            if self._was_cut_off(sid) and any(holder in ended for holder in holders):
+                self.table.withdraw(ticket)
+                self._deferred.setdefault(sid, []).append((target, want))
+
     def _forget(self, sid: SessionId) -> None:
-        self._unreported.discard(sid)
-        self._withdrawn.discard(sid)
+        known = LockTable()
+        known.replace(sid, self._held_by(sid))
+        is_complete = self.has_reported(sid) and sid not in self._subtree_borrowers
+        self.history.note_end(sid, LeftLocks(known, is_complete, self._clients.pop(sid, "")))
+        self._await_no_report(sid)
         self._last.pop(sid, None)
-        self.history.note_end(sid)
         self.table.end(sid)
+
+    def _await_no_report(self, sid: SessionId) -> None:
+        self._unreported.discard(sid)
+        self._subtree_borrowers.discard(sid)
+        self._deferred.pop(sid, None)
+
+    def _held_by(self, sid: SessionId) -> list[tuple[LockTarget, RangeLock]]:
+        return [(target, lock) for target, lock in self.table.held() if lock.owner[0] == sid]
 
     def succeed(self, old: SessionId, successor: SessionId, *, tells: bool) -> None:
         """Transfer a session's locks to its successor, which may serve the same programs.
@@ -97,7 +148,7 @@ class LeaderLockTable:
         that never reports locks (`tells` is false).
         """
         if tells:
-            held = [(place, lock) for place, lock in self.table.held() if lock.owner[0] == old]
+            held = self._held_by(old)
             for place, lock in held:  # added to its other locks: it may succeed several sessions
                 self.table.put(place, lock._replace(owner=(successor, lock.owner[1])))
             self._unreported.add(successor)
@@ -117,8 +168,7 @@ class LeaderLockTable:
     def report(self, sid: SessionId, no: int, asks: Sequence[LockRequestTuple]) -> Outcomes:
         """Replace all locks of a session by those that it reports."""
         self.table.replace(sid, [parts(sid, asked) for asked in asks])
-        self._unreported.discard(sid)
-        self._withdrawn.discard(sid)
+        self._await_no_report(sid)
         self._last[sid] = no, ()
         self.history.settle(sid)
         return ()
@@ -137,9 +187,21 @@ class LeaderLockTable:
 
     def apply(self, sid: SessionId, no: int, asks: Sequence[LockRequestTuple]) -> Outcomes:
         """Apply a session's lock and unlock requests."""
-        outcomes = tuple(apply_request(self.table, sid, asked) for asked in asks)
+        outcomes = tuple(self._apply_one(sid, asked) for asked in asks)
         self._last[sid] = no, outcomes
         return outcomes
+
+    def _apply_one(self, sid: SessionId, asked: LockRequestTuple) -> LockResult:
+        what = asked[0]
+        target, want = parts(sid, asked)
+        if not self._is_reserved(sid, what, target, want):
+            return apply_request(self.table, sid, asked)
+        if target.flock:  # A conversion loses the old lock, as after any other conflict.
+            self.table.free(target, want)
+        if what == TAKE:
+            return errno.EAGAIN
+        self._deferred.setdefault(sid, []).append((target, want))
+        return QUEUED
 
     def decided(self, sid: SessionId, tickets: Sequence[int]) -> tuple[tuple[int, bool], ...]:
         """Return (ticket, granted) for those of a session's tickets that have left the queue."""

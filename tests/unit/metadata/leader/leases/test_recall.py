@@ -550,7 +550,7 @@ BROKEN = {
     "a new owner grants at once": (
         (
             write_lease.LeaseTimers,
-            "_silence",
+            "silence",
             lambda self, sid, now: now - self._last_seen.get(sid, 0.0),
         ),
         lambda _: test_a_new_leader_treats_every_session_as_recently_active(),
