@@ -250,7 +250,8 @@ def test_every_handle_operation_supports_snapshot_files():
         for name, method in inspect.getmembers(FileSystem, inspect.isfunction)
         if not name.startswith("_") and "handle" in inspect.signature(method).parameters
     }
-    writing = {"write", "append", "allocate", "clear", "require_room"}  # for these EBADF is right
+    # For these, EBADF is right.
+    writing = {"write", "write_nowait", "append", "allocate", "clear", "require_room"}
     aliases = {"fsync_soon", "unlock_here", "whole_nowait"}  # these call the overridden methods
     assert on_handles - vars(BrowsingFileSystem).keys() == writing | aliases
 
