@@ -19,6 +19,7 @@ from dfs.client.registry import create_volume
 from dfs.fuse.cache.pages.kept_pages import DELIVER_AFTER, GIVE_UP_AFTER
 from dfs.fuse.processes.prober import StatProber
 from tests.support.clusters.meteredmount import MeteredMount, acquire_write_leases
+from tests.support.pinned_pages import pinned
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.mount, pytest.mark.kernel_transport("pyfuse3 does not count requests")]
@@ -57,6 +58,7 @@ def cached_file(path, stack):
     os.fsync(fd)
     os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
     assert os.pread(fd, SIZE, 0) == b"a" * SIZE
+    stack.enter_context(pinned(fd))
     return fd
 
 
@@ -110,6 +112,8 @@ def test_a_cached_database_that_is_being_written_causes_no_reads(
     )
     with database:
         database.executemany("insert into rows values (?, 0, zeroblob(900))", zip(range(1000)))
+    reader = stack.enter_context((mount / "db/data").open("rb"))
+    stack.enter_context(pinned(reader.fileno()))
     choose = random.Random(1).randrange
 
     def transactions():
@@ -154,6 +158,7 @@ def test_pages_outlast_the_writers_descriptor_and_the_files_name(new_mount, stac
         os.pwrite(cached_file(mount / "file", writer), b"b", 0)
     reads = mount.metric("read")
     fd = stack.enter_context((mount / "file").open("rb")).fileno()
+    stack.enter_context(pinned(fd))
     (mount / "file").unlink()
     wait_for_free_reads(mount, fd)
     assert mount.metric("read") == reads
