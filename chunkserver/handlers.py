@@ -40,7 +40,7 @@ from dfs.cluster.map import CHUNK
 from dfs.daemon.arrivals import ArrivalLog
 from dfs.daemon.gc_cycle import GcCycleKeeper
 from dfs.daemon.health import Health
-from dfs.env import Answer, Buffer, Deferred, Env, Handler, HandlerResult, Priority, RequestContext
+from dfs.env import Answer, Buffer, Env, Handler, Priority, RequestContext
 from dfs.errors import Busy, Corrupt, DiskFull, InvalidArgument, NotFound, StoreFailed
 from dfs.rpc import calls
 from dfs.rpc.mapkeeper import MapKeeper, stale_epoch_error
@@ -139,7 +139,7 @@ class ChunkHandlers:
                 calls.serve(chunk_rpc.DELETE, self.keeper.guard(self._delete, many, role=CHUNK)),
                 calls.serve(chunk_rpc.SYNC, self._sync),
                 calls.serve(chunk_rpc.GATHER, self._gather),
-                calls.serve(chunk_rpc.GET, self._begin_get),
+                calls.serve(chunk_rpc.GET, self._get),
                 calls.serve(chunk_rpc.DIGEST, self._digest),
                 calls.serve(chunk_rpc.QUEUE, self._describe_queue),
                 calls.serve(chunk_rpc.LOCATE, self._locate),
@@ -294,28 +294,6 @@ class ChunkHandlers:
         finally:
             self._queue.end_write(write)
         return ChunkSyncReply(run=self.run_id), b""
-
-    def _begin_get(
-        self, ctx: RequestContext, request: ChunkGetRequest, data: memoryview
-    ) -> HandlerResult[ChunkGetReply]:
-        """Answer a random read without a task if possible; `_get` does the rest."""
-        reader = self.store.reader
-        length = request.length or request.blocks * chunks.BLOCK
-        if not (0 < length <= chunks.BLOCK and ctx.knows_format_6):
-            found = None
-        elif request.length:
-            found = reader.read_range_nowait(request.chunk_id, request.offset or 0, length)
-        else:  # A caller that names blocks needs them as they are stored, and not an excerpt.
-            found = reader.read_nowait(request.chunk_id, request.first_block, request.blocks)
-        if found is None:
-            return self._get(ctx, request, data)
-        entry, buffers = found
-        size = sum(map(len, buffers))
-        self.served_bytes += size
-        self._note_finished(ctx, size, self.env.clock.monotonic())
-        reply: Deferred[ChunkGetReply] = Deferred()  # A plain answer would miss the latency metric.
-        reply.answer((ChunkGetReply(plain_length=entry.plain, stamp=entry.stamp), buffers))
-        return reply
 
     async def _get(
         self, ctx: RequestContext, request: ChunkGetRequest, _data: memoryview

@@ -9,16 +9,15 @@ from contextlib import ExitStack
 from functools import partial
 from itertools import starmap
 
-from dfs.chunkserver.store.brief_reads import ReadableFile, brief_reads_of
 from dfs.chunkserver.store.index import ChunkEntry, ChunkIndex
 from dfs.chunkserver.store.open_segments import OpenSegment
 from dfs.chunkserver.store.reading import read_chunk, read_range
-from dfs.env import Buffer, Disk
+from dfs.env import Buffer, Disk, DiskFile
 from dfs.errors import Corrupt, DfsError, NotFound, StoreFailed
 
 SEGMENTS_OF_READ = 32  # that one `read_ranges` keeps open
 
-_ChunkRead = Callable[[ReadableFile, ChunkEntry], list[Buffer]]
+_ChunkRead = Callable[[DiskFile, ChunkEntry], list[Buffer]]
 
 
 class StoredChunkReader:
@@ -26,7 +25,6 @@ class StoredChunkReader:
 
     def __init__(self, disk: Disk, index: ChunkIndex, segments: Mapping[int, OpenSegment]) -> None:
         self._disk = disk
-        self._brief = brief_reads_of(disk)
         self._index = index
         self._segments = segments
 
@@ -82,33 +80,6 @@ class StoredChunkReader:
             found = await self._disk.run(lambda: [*starmap(read, ranges)])
         moved = {i for i, entry in entries.items() if not entry.same_record(self._index.get(i))}
         return [absent if i in moved else x for (i, _, _), x in zip(ranges, found, strict=True)]
-
-    def read_nowait(
-        self, chunk_id: bytes, first: int, count: int
-    ) -> tuple[ChunkEntry, list[Buffer]] | None:
-        """Return a chunk's entry and the buffers of `read`, or None if that needs a task."""
-        return self._read_nowait(chunk_id, partial(read_chunk, first=first, count=count))
-
-    def read_range_nowait(
-        self, chunk_id: bytes, offset: int, length: int
-    ) -> tuple[ChunkEntry, list[Buffer]] | None:
-        """Like `read_nowait`, for `read_range`."""
-        read = partial(read_range, chunk_id=chunk_id, offset=offset, length=length)
-        return self._read_nowait(chunk_id, read)
-
-    def _read_nowait(
-        self, chunk_id: bytes, read: _ChunkRead
-    ) -> tuple[ChunkEntry, list[Buffer]] | None:
-        if not self._brief.may_read_nowait() or (entry := self._index.get(chunk_id)) is None:
-            return None
-        with self._segments[entry.segment] as segment:
-            if not segment.is_open:
-                return None
-            try:
-                found = self._brief.read_nowait(segment.open_file(), lambda file: read(file, entry))
-            except (OSError, Corrupt):  # `_read` meets any lasting error again, and raises it.
-                return None
-        return entry, found
 
     async def _read(self, chunk_id: bytes, read: _ChunkRead) -> tuple[int, list[Buffer]]:
         while True:

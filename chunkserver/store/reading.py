@@ -5,14 +5,13 @@ from collections.abc import Sequence
 from dfs.base.ids import is_paged
 from dfs.chunks import format as chunks
 from dfs.chunks.excerpts import read_excerpt
-from dfs.chunkserver.store.brief_reads import ReadableFile
 from dfs.chunkserver.store.index import ChunkEntry
 from dfs.chunkserver.store.records import SegmentRecord
 from dfs.env import Buffer, DiskFile
 from dfs.errors import Corrupt, DfsError
 
 
-def read_chunk(file: ReadableFile, entry: ChunkEntry, first: int, count: int) -> list[Buffer]:
+def read_chunk(file: DiskFile, entry: ChunkEntry, first: int, count: int) -> list[Buffer]:
     """Header and blocks of a stored chunk, in one or two reads; blocking."""
     blocks = chunks.block_count(entry.plain)
     last = blocks if count < 0 else min(blocks, first + count)
@@ -35,7 +34,7 @@ def read_chunk(file: ReadableFile, entry: ChunkEntry, first: int, count: int) ->
 
 
 def read_range(
-    file: ReadableFile, entry: ChunkEntry, chunk_id: bytes, offset: int, length: int
+    file: DiskFile, entry: ChunkEntry, chunk_id: bytes, offset: int, length: int
 ) -> list[Buffer]:
     """Return what `dfs.chunks.format.decode_range` needs for a plain range; blocking."""
     if is_paged(chunk_id):

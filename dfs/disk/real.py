@@ -427,11 +427,6 @@ class RealDisk:
         """See `Disk.path`."""
         return f"{self._root}/{name}" if name else self._root
 
-    @property
-    def is_idle(self) -> bool:
-        """Whether no thread works on the disk."""
-        return self._pool.is_idle
-
     async def run(self, fn: Callable[[*Ts], T], *args: *Ts) -> T:
         """See `Disk.run`."""
         return await self._pool.run(fn, *args)

@@ -10,7 +10,7 @@ import errno
 import os
 
 TCP_NOTSENT_LOWAT = 25  # <linux/tcp.h>
-RWF_NOWAIT, RWF_DONTCACHE = 8, 128  # <linux/fs.h>
+RWF_DONTCACHE = 128  # <linux/fs.h>
 _PR_SET_CHILD_SUBREAPER, _PR_SET_IO_FLUSHER = 36, 57  # <linux/prctl.h>
 _MFD_CLOEXEC = 1  # <linux/memfd.h>
 # System calls added since Linux 5.1 have the same number on x86, Arm, POWER, RISC-V and s390.
@@ -160,7 +160,7 @@ def _preadv_through_libc(fd: int, buffers: list[memoryview], offset: int, flags:
     (into,) = buffers
     if not flags or not into:
         return os.preadv(fd, buffers, offset)
-    if not hasattr(_libc, "preadv64v2"):  # musl; callers then read without RWF_NOWAIT
+    if not hasattr(_libc, "preadv64v2"):  # musl; callers then read without flags
         raise BlockingIOError(errno.EAGAIN, "the C library has no preadv2")
     address = ctypes.addressof(ctypes.c_char.from_buffer(into))
     iovec = (ctypes.c_size_t * 2)(address, into.nbytes)

@@ -167,9 +167,7 @@ async def measure(mib: int, only: str, servers: list[int]) -> None:
             async def block(_: int, ids=ids, size=size) -> None:
                 offset = rng.randrange(size // 65536) * 65536
                 chunk_id = rng.choice(ids)
-                data = client.read_nowait(chunk_id, offset, 65536)
-                if data is None:
-                    data = await client.read(chunk_id, offset, 65536)
+                data = await client.read(chunk_id, offset, 65536)
                 assert len(data) == 65536
 
             for deep in (1, 16):

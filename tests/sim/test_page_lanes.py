@@ -4,16 +4,18 @@ import os
 from contextlib import asynccontextmanager
 from math import inf
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 import trio
 
-from dfs.base.ids import Scheme
+from dfs.base.ids import ROOT_INO, Scheme
 from dfs.chunkserver.page_lanes import PageService
 from dfs.client.chunks import page_fetcher, page_lanes
 from dfs.client.chunks.waiting import without_waiting
 from dfs.client.paths import write_path
 from dfs.client.registry import create_volume
+from dfs.client.scheduler.demand import Urgency, transferring
 from dfs.cluster.map import CHUNK
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from tests.support.costs.model_kernel import model_mount
@@ -86,6 +88,18 @@ async def test_random_reads_take_lanes(options):
         assert not s.counter("lane_failures")
 
 
+async def test_a_python_program_reads_through_a_lane_but_a_background_job_does_not():
+    async def read_in_task(offset, length):
+        return await s.fs.read(handle, offset, length)
+
+    async with scene() as s:
+        handle = await s.fs.open((await s.fs.lookup(ROOT_INO, b"f")).ino, os.O_RDONLY)
+        s.file = SimpleNamespace(read=read_in_task)
+        assert await s.share_of_lanes() > 0.7
+        with transferring(Urgency.BACKGROUND):
+            assert await s.share_of_lanes() == 0
+
+
 async def test_a_read_shows_buffered_and_committed_overwrites():
     async with scene() as s:
         for _ in range(10):
@@ -135,6 +149,7 @@ async def test_garbled_records_give_wrong_bytes_only_without_verification(verifi
     if not verifies:
         monkeypatch.setattr(page_lanes, "decode_range", lambda data, _i, _o, n, _s: data[-n:])
     monkeypatch.setattr(page_fetcher, "PAUSE", 0)
+    monkeypatch.setattr(page_fetcher, "ROUTE_LIFETIME", 0)
     async with scene() as s:
         await s.share_of_lanes()
         s.world.network.garble = 0.5

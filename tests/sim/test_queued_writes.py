@@ -39,7 +39,6 @@ async def crowd(s, readers, numbers=None):
     for number in numbers or s.cluster.nodes:
         await s.call(number, chunk_rpc.PUT, chunk_rpc.ChunkPutRequest(chunk_id, False, 0), raw)
         disk = s.cluster.disks[number]
-        disk.cached_share = 0.0
         disk.run = partial(in_turn, trio.StrictFIFOLock(), disk.run)
         for _ in range(readers):
             s.cluster.nursery.start_soon(keep_reading, s.cluster.map.address(CHUNK, number))

@@ -269,7 +269,6 @@ async def test_later_reads_of_others_do_not_keep_a_hung_read_alive(monkeypatch, 
     async with stored(3) as (cluster, chunks), trio.open_nursery() as nursery:
         (hung, _), (healthy, _), *_ = chunks
         for number, node in cluster.nodes.items():
-            cluster.disks[number].cached_share = 0.0
             node.store.read = partial(read_slowly, node.store.read)
             nursery.start_soon(keep_reading, number)
         with trio.move_on_after(30) as limit:

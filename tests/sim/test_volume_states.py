@@ -289,7 +289,6 @@ async def test_the_copies_on_a_failed_disk_count_only_while_they_can_be_read():
         server.health.add(lambda: "it is read-only", code="DISK_FAILED")
         assert (await stage.health()).volumes["v"].state == "degraded"
         server.store.read = unreadable
-        server.chunk_handlers.env.disk.cached_share = 0.0
         assert (await stage.health()).volumes["v"].state == "unavailable"
 
 

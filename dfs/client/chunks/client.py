@@ -179,9 +179,13 @@ class ChunkClient:
     def use_disk_cache(self, directory: CacheDirectory) -> DiskCache:
         """Serve only `read` and `read_many` through a disk cache. Call this after `encrypt`."""
         cache_format = CacheFormat(self._salt, self._sealer)
-        self._disk_cache = DiskCache(directory, cache_format, self._read_stored, self.allowance)
-        self.pages.nursery = None  # Lanes would bypass the cache.
+        self._disk_cache = DiskCache(directory, cache_format, self._read_single, self.allowance)
         return self._disk_cache
+
+    @property
+    def has_disk_cache(self) -> bool:
+        """Whether `use_disk_cache` was called. A direct use of `pages` would bypass that cache."""
+        return self._disk_cache is not None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Host background barriers, lanes, local connections and probes until cancelled."""
@@ -192,7 +196,7 @@ class ChunkClient:
             task_status.started()
 
     async def _run_readers(self, nursery: trio.Nursery) -> None:
-        if self._disk_cache is None and not self._has_own_reads:
+        if not self._has_own_reads:
             self.pages.nursery = nursery
         try:
             await self._reader.short_circuit.run()
@@ -532,7 +536,7 @@ class ChunkClient:
             return prepared.read(offset, length)
         if self._disk_cache is not None:
             return await self._disk_cache.read(chunk_id, offset, length)
-        return await self._read_stored(chunk_id, offset, length)
+        return await self._read_single(chunk_id, offset, length)
 
     async def read_many(self, ranges: Sequence[ChunkRange], deliver: Deliver) -> None:
         """`read` many short ranges with few requests; see `ReadRanges`."""
@@ -550,6 +554,10 @@ class ChunkClient:
             await self._disk_cache.read_many(stored, deliver, self._batches.read_many)
         else:
             await self._batches.read_many(stored, deliver)
+
+    async def _read_single(self, chunk_id: bytes, offset: int, length: int) -> Buffer:
+        data = await self.pages.read(chunk_id, offset, length)
+        return await self._read_stored(chunk_id, offset, length) if data is None else data
 
     def _read_stored(self, chunk_id: bytes, offset: int, length: int) -> Awaitable[Buffer]:
         return self._reader_for(chunk_id).read(chunk_id, offset, length)
@@ -570,11 +578,9 @@ class ChunkClient:
         return FingerprintReader(self.rpc, self.get_map, self._reader)
 
     def read_nowait(self, chunk_id: bytes, offset: int, length: int) -> Buffer | None:
-        """Return verified plain bytes if that needs no wait, otherwise None."""
+        """COMPAT(0.6): return plain bytes of a chunk that is still in memory, otherwise None."""
         prepared = self._prepared.get(chunk_id)
-        if prepared is not None:
-            return prepared.read(offset, length)
-        return self._reader_for(chunk_id).read_nowait(chunk_id, offset, length)
+        return None if prepared is None else prepared.read(offset, length)
 
     def statistics(self) -> dict[str, int]:
         """Return counters for metrics and tests."""

@@ -9,11 +9,13 @@ import logging
 from collections.abc import Callable, Container
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
+from typing import Generic, NamedTuple, TypeVar
+
+import trio
 
 from dfs.base.clock import Clock
 from dfs.base.ids import fragment_id, rows_of, scheme_of
-from dfs.chunks.format import BLOCK
+from dfs.chunks.format import BLOCK, MAX_CHUNK
 from dfs.client.chunks.page_lanes import (
     MAX_PENDING,
     TIMEOUT,
@@ -26,16 +28,14 @@ from dfs.client.chunks.page_lanes import (
 )
 from dfs.client.chunks.reader import ChunkReader
 from dfs.client.chunks.short_circuit import MAX_LOCATIONS
+from dfs.client.scheduler.demand import current_demand
 from dfs.client.scheduler.scheduler import scheduler_of
 from dfs.client.scheduler.speeds import INITIAL_LATENCY, SLOW
 from dfs.cluster.chunk_replicas import replicas_of
 from dfs.cluster.map import CHUNK, ClusterMap
-from dfs.env import LaneOpener, Rpc
+from dfs.env import Buffer, LaneOpener, Rpc
 from dfs.errors import Busy, DeadlineExceeded, DfsError, UnknownMethod
 from dfs.rpc.client import first_error
-
-if TYPE_CHECKING:
-    import trio
 
 log = logging.getLogger(__name__)
 
@@ -86,6 +86,7 @@ class PageFetcher:
         self._servers: dict[tuple[int, str], _LaneGroup[NetworkLane]] = {}  # by node and address
         self._disks: dict[int, _LaneGroup[DiskLane]] = {}
         self._routes: dict[bytes, _PageRoute] = {}  # oldest first
+        self._task_is_reading = False
         self._network_reads = self._disk_reads = self._failures = 0
 
     def statistics(self) -> dict[str, int]:
@@ -95,6 +96,29 @@ class PageFetcher:
             "lane_local_reads": self._disk_reads,
             "lane_failures": self._failures,
         }
+
+    async def read(self, chunk_id: bytes, offset: int, length: int) -> Buffer | None:
+        """`fetch` for a task. None asks for the general path.
+
+        Lanes bypass the scheduler, which shares the link among transfers. So only one task reads
+        at a time, at most one block, and only if no demand makes it a part of a larger job.
+        """
+        is_small = 0 < length <= BLOCK and 0 <= offset < MAX_CHUNK
+        if not is_small or self.nursery is None or self._task_is_reading or current_demand():
+            return None
+        result: Buffer | None = None
+        done = trio.Event()
+
+        def finish(data: Buffer | None) -> None:
+            nonlocal result
+            result = data
+            self._task_is_reading = False
+            done.set()
+
+        if self.fetch(chunk_id, offset, length, finish) is not None:
+            self._task_is_reading = True
+            await done.wait()
+        return result
 
     def fetch(self, chunk_id: bytes, offset: int, length: int, then: OnPages) -> PageLane | None:
         """Start a read of up to `MAX_RANGE` bytes, and return its lane.
@@ -132,10 +156,18 @@ class PageFetcher:
         if self._routes.pop(chunk_id, None) is not None:
             valid_until = self._now() + ROUTE_LIFETIME
             self._local.locate_soon(chunk_id, replicas)
-        self._routes[chunk_id] = route = _PageRoute(self._server(chunk_id, replicas), valid_until)
+        route = _PageRoute(self._server(chunk_id, replicas), valid_until)
+        self._set_route(chunk_id, route)
+        return route
+
+    def _avoid_lanes(self, chunk_id: bytes) -> None:
+        """Send a chunk's next reads along the general path, beginning with the one that failed."""
+        self._set_route(chunk_id, _PageRoute(None, self._now() + ROUTE_LIFETIME))
+
+    def _set_route(self, chunk_id: bytes, route: _PageRoute) -> None:
+        self._routes[chunk_id] = route
         if len(self._routes) > MAX_LOCATIONS:
             del self._routes[next(iter(self._routes))]
-        return route
 
     def _server(self, chunk_id: bytes, replicas: Container[int]) -> _LaneGroup[NetworkLane] | None:
         ranked = [node for node in self._reader.order(chunk_id) if node in replicas]
@@ -157,13 +189,20 @@ class PageFetcher:
             return None
         report = partial(self._count_network, node)
         make = partial(
-            NetworkLane, report, rpc=self._rpc, reader=self._reader, node=node, address=address
+            NetworkLane,
+            report,
+            self._avoid_lanes,
+            rpc=self._rpc,
+            reader=self._reader,
+            node=node,
+            address=address,
         )
         group = self._servers[node, address] = _LaneGroup(node, make)
         return group
 
     def _add_disk(self, node: int) -> _LaneGroup[DiskLane]:
-        make = partial(DiskLane, partial(self._count_disk, node), self._scheduler.disks[node])
+        report = partial(self._count_disk, node)
+        make = partial(DiskLane, report, self._avoid_lanes, self._scheduler.disks[node])
         group = self._disks[node] = _LaneGroup(node, make)
         return group
 
@@ -209,8 +248,6 @@ class PageFetcher:
     def _count_network(self, node: int, usage: LaneUsage) -> None:
         self._network_reads += usage.reads
         self._failures += usage.failed_reads
-        for chunk_id in self._routes.keys() & usage.unavailable:
-            self._routes[chunk_id] = _PageRoute(None, self._now() + ROUTE_LIFETIME)
         if usage.reads:
             self._reader.count_read(usage.size, usage.reads)
             size = usage.size // usage.reads

@@ -10,7 +10,7 @@ import socket
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from enum import Enum, auto
 from queue import SimpleQueue
 from typing import NamedTuple
@@ -37,6 +37,7 @@ IDLE = 30.0  # seconds without a read, after which a lane frees its thread
 MAX_PENDING = 32  # reads; their requests always fit into the socket's buffer
 
 OnPages = Callable[[Buffer | None], None]
+OnFailedChunk = Callable[[bytes], None]  # runs before the callback of the failed read
 
 
 class LaneState(Enum):
@@ -55,7 +56,6 @@ class LaneUsage:
     size: int = 0
     seconds: float = 0.0
     failed_reads: int = 0
-    unavailable: list[bytes] = field(default_factory=list)  # chunks without a good copy there
 
 
 @dataclass(slots=True)
@@ -72,11 +72,12 @@ class PageLane(ABC):
 
     is_local = False
 
-    def __init__(self, report: Callable[[LaneUsage], None]) -> None:
+    def __init__(self, report: Callable[[LaneUsage], None], on_failure: OnFailedChunk) -> None:
         """`report` is called a few times a second while the lane is in use."""
         self.state = LaneState.OPENING
         self.pending: deque[_PendingRead] = deque()
         self._report = report
+        self._on_failure = on_failure
         self._usage = LaneUsage()
         self._now = current_clock()
         self._used: trio.Event | None = None  # present while the lane is idle
@@ -133,6 +134,7 @@ class PageLane(ABC):
         usage = self._usage
         if data is None:
             usage.failed_reads += 1
+            self._on_failure(read.chunk_id)
         else:
             usage.reads += 1
             usage.size += read.length
@@ -146,13 +148,14 @@ class NetworkLane(PageLane):
     def __init__(
         self,
         report: Callable[[LaneUsage], None],
+        on_failure: OnFailedChunk,
         *,
         rpc: LaneOpener,
         reader: ChunkReader,
         node: int,
         address: str,
     ) -> None:
-        super().__init__(report)
+        super().__init__(report, on_failure)
         self._rpc = rpc
         self._reader = reader
         self._node = node
@@ -181,11 +184,7 @@ class NetworkLane(PageLane):
             if tag != self._answered or not self.pending:
                 raise RemoteProtocolError(f"{self._address} has sent an unexpected page reply")
             self._answered += 1
-            read = self.pending[0]
-            pages = self._verify(read, payload) if payload else None
-            if pages is None:
-                self._usage.unavailable.append(read.chunk_id)
-            self._finish(pages)
+            self._finish(self._verify(self.pending[0], payload) if payload else None)
 
     def _verify(self, read: _PendingRead, payload: bytes) -> Buffer | None:
         sealer = self._reader.sealer
@@ -211,8 +210,10 @@ class DiskLane(PageLane):
 
     is_local = True
 
-    def __init__(self, report: Callable[[LaneUsage], None], disk: LocalDiskQueue) -> None:
-        super().__init__(report)
+    def __init__(
+        self, report: Callable[[LaneUsage], None], on_failure: OnFailedChunk, disk: LocalDiskQueue
+    ) -> None:
+        super().__init__(report, on_failure)
         self._disk = disk
         self._jobs: SimpleQueue[_DiskJob | None] = SimpleQueue()  # None ends the thread.
         self._results: deque[Buffer | None] = deque()

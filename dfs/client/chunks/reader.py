@@ -139,10 +139,6 @@ class ChunkReader:
         """Whether a server is asked last, because it or its disk has stopped answering."""
         return self._unresponsive.avoids(CHUNK, node) or self.short_circuit.is_hung(node)
 
-    def read_nowait(self, chunk_id: bytes, offset: int, length: int) -> Buffer | None:
-        """Return verified bytes if a local server has them at hand, otherwise None."""
-        return self.short_circuit.read_nowait(chunk_id, offset, length)
-
     async def read(
         self, chunk_id: bytes, offset: int, length: int, detour: FragmentDetour | None = None
     ) -> Buffer:

@@ -9,10 +9,8 @@ therefore needs no revocation: a deleted chunk reads as a hole, segments are nev
 flipped bit is detected. After a mismatch the reader asks the server for the location again. If it
 is unchanged, the copy is corrupt. The reader reports it, and the caller uses another replica.
 
-A mount reads small ranges through a `DiskLane`, which uses the same locations.
-
-`read_nowait` serves only ranges from the page cache. Like `read`, it reads on a thread, and
-gives up if the disk hangs. Long ranges do not stay in the page cache, because callers cache them.
+Threads do the reading, and are left behind if the disk hangs. Small ranges take a `DiskLane`, which
+uses the same locations. Long ranges do not stay in the page cache, because callers cache them.
 
 O_DIRECT would save a copy, but its wait cannot be interrupted even by SIGKILL. With a hung disk, a
 command would then never end, and a mount process could not be replaced.
@@ -162,27 +160,6 @@ class ShortCircuitReader:
         }
 
     # ------------------------------------------------------------------------------------ reading
-
-    def read_nowait(self, chunk_id: bytes, offset: int, length: int) -> Buffer | None:
-        """Return verified bytes if the location is known and the kernel has them, else None."""
-        location = self._locations.pop(chunk_id, None)
-        if location is None or location.file.revoked:
-            return None
-        self._locations[chunk_id] = location
-        if not location.base:
-            return None
-        try:
-            start, size = _stored_range(location, offset, length)
-            read = partial(_read_cached, location.file.fd, start, size)
-            location.file.acquire()
-            stored = self._disks[location.node].run_nowait(read, location.file.release)
-            if stored is None or len(stored) < size:
-                return None
-            data = location.header.range(offset, length, stored)
-        except (OSError, DfsError):  # `read` meets the same error and handles it
-            return None
-        self.count_reads(location.node, length)
-        return data
 
     async def read(
         self, chunk_id: bytes, offset: int, length: int, nodes: Callable[[], Iterable[int]]
@@ -446,12 +423,6 @@ def _stored_range(location: ChunkLocation, offset: int, length: int) -> tuple[in
     header.check_range(offset, length)
     start = header.offsets[offset // chunks.BLOCK]
     return location.base + start, header.offsets[chunks.block_count(offset + length)] - start
-
-
-def _read_cached(fd: int, start: int, size: int) -> Buffer:
-    """Return as much of a range as the page cache has, or raise `OSError`. Rarely blocks."""
-    stored = memoryview(allocate(size))
-    return stored[: linux.preadv(fd, [stored], start, linux.RWF_NOWAIT)]
 
 
 def _read_range(location: ChunkLocation, offset: int, length: int) -> Buffer:

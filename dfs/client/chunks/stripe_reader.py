@@ -49,14 +49,6 @@ class StripeReader:
         self._unresponsive = unresponsive
         self._offload = offload
 
-    def read_nowait(self, stripe_id: bytes, offset: int, length: int) -> Buffer | None:
-        """Return verified bytes if one local fragment has them at hand, otherwise None."""
-        parts = _parts(stripe_id, offset, length)
-        if len(parts) != 1:
-            return None
-        chunk_id = fragment_id(stripe_id, parts[0][0])
-        return self._reader.read_nowait(chunk_id, offset, length)
-
     async def read(self, stripe_id: bytes, offset: int, length: int) -> Buffer:
         """Return the verified plain bytes `[offset, offset + length)`."""
         parts = _parts(stripe_id, offset, length)

@@ -11,7 +11,6 @@ costs one range of its original chunk, and one batch with the pages that were ov
 """
 
 from bisect import bisect_right, insort
-from collections import deque
 from collections.abc import Iterable, Iterator
 from operator import attrgetter
 from typing import Protocol, TypedDict
@@ -32,10 +31,9 @@ LARGE, SMALL = 1 << 20, 64 << 10  # bytes of the largest part, and of a block
 MAX_FETCH_PARTS = 4  # the most parts in one fetch
 MAX_BATCHED = 256 << 10  # bytes of the longest range that shares a request
 MIN_BATCH = 4  # ranges; fewer are read singly, which can bypass a local server
-READ_ONCE = 32  # units that are remembered as read but not cached
 BUDGET = 64 << 20
 
-Key = tuple[bytes, int]  # (chunk ID, number of a MiB or offset of a unit)
+Key = tuple[bytes, int]  # (chunk ID, number of a MiB)
 Pieces = list[memoryview]
 
 _end_of = attrgetter("end")
@@ -43,13 +41,10 @@ _place_of = attrgetter("chunk_id", "chunk_offset")
 
 
 class ChunkSource(Protocol):
-    """The methods of `dfs.client.chunks.client.ChunkClient` that the cache uses."""
+    """The method of `dfs.client.chunks.client.ChunkClient` that the cache uses."""
 
     async def read(self, chunk_id: bytes, offset: int, length: int) -> Buffer:
         """Return verified bytes of a chunk."""
-
-    def read_nowait(self, chunk_id: bytes, offset: int, length: int) -> Buffer | None:
-        """Return verified bytes if that needs no wait, otherwise None."""
 
 
 class PartPins:
@@ -99,7 +94,6 @@ class ChunkCache:
         self.allowance = MemoryAllowance()
         self._parts: dict[CachedPart, None] = {}  # those with data, the least recently used first
         self._by_place: dict[Key, list[CachedPart]] = {}  # also those being fetched, by offset
-        self._read_once: deque[Key] = deque(maxlen=READ_ONCE)
         self._fetching = 0  # parts
         self.used = 0
         self.pinned = 0  # bytes, including those being fetched
@@ -152,14 +146,11 @@ class ChunkCache:
         end = offset + length
         unit = read_unit(chunk_id)
         start, stop = _rounded(unit, offset, end, chunk_length)
-        if small:
-            if direct := self._read_nowait(chunk_id, offset, end, start, stop):
-                return direct
-            # Readers rarely want the same pages at the same time, so a shared task does not pay.
-            if unit == PAGE and self._is_vacant(chunk_id, start, stop):
-                data = memoryview(await self._chunks.read(chunk_id, start, stop - start))
-                self.add(chunk_id, start, data)
-                return [data[offset - start : end - start]]
+        # Readers rarely want the same pages at the same time, so a shared task does not pay.
+        if small and unit == PAGE and self._is_vacant(chunk_id, start, stop):
+            data = memoryview(await self._chunks.read(chunk_id, start, stop - start))
+            self.add(chunk_id, start, data)
+            return [data[offset - start : end - start]]
         parts = self._prefetch_units(chunk_id, start, stop)
         return await self.collect(parts, offset, length)
 
@@ -267,37 +258,6 @@ class ChunkCache:
         """Whether a range can become one new part."""
         part = self._first_from(chunk_id, start)
         return end <= ((start // LARGE + 1) * LARGE if part is None else part.start)
-
-    def _read_nowait(self, chunk_id: bytes, offset: int, end: int, at: int, stop: int) -> Pieces:
-        """Read absent units directly if that needs no wait, which is cheaper than starting a task.
-
-        They are cached only when they are read again soon. A random reader rarely returns to a
-        unit, and filling new memory for each one costs more than reading some of them twice.
-        [at, stop) is the wanted range [offset, end) in whole units.
-        """
-        pieces: Pieces = []
-        while at < stop:
-            part = self._first_from(chunk_id, at)
-            if part is not None and part.start <= at:
-                if part.data is None:
-                    return []
-                self._parts[part] = self._parts.pop(part)
-                until = part.end
-                units = part.data[at - part.start :]
-            else:
-                until = min(stop, (at // LARGE + 1) * LARGE if part is None else part.start)
-                data = self._chunks.read_nowait(chunk_id, at, until - at)
-                if data is None:
-                    return []
-                units = memoryview(data)
-                if (chunk_id, at) in self._read_once:
-                    self._fill(self._begin(chunk_id, at, until), units)
-                else:
-                    self._read_once.append((chunk_id, at))
-            pieces.append(units[max(0, offset - at) : end - at])
-            at = until
-        self._hits += 1
-        return pieces
 
     def _begin(self, chunk_id: bytes, start: int, end: int) -> CachedPart:
         part = CachedPart(chunk_id, start, end)

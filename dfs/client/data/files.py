@@ -101,7 +101,7 @@ class Files:
         self.reader = FileReader(session, self.cache, scheduler.down)
         self.page_reader: PageReader | None = None
         if isinstance(client := without_waiting(chunks), ChunkClient):
-            self.page_reader = PageReader(self.reader, self.cache, client.pages)
+            self.page_reader = PageReader(self.reader, self.cache, client)
         self._mover = mover = ExtentMover(session, chunks, self.reader, contents, table)
         self._compactor = Compactor(session, mover, contents, table, tasks)
         self.drainer = InlineDrainer(session, mover, strays, tasks)

@@ -7,7 +7,7 @@ It leaves everything unusual to that general path, including every error.
 from functools import partial
 
 from dfs.base.codec import Buffer
-from dfs.client.chunks.page_fetcher import PageFetcher
+from dfs.client.chunks.client import ChunkClient
 from dfs.client.chunks.page_lanes import OnPages
 from dfs.client.data.cache import ChunkCache
 from dfs.client.data.handles import FileHandle
@@ -22,12 +22,13 @@ _COMMIT = WriteFate.COMMIT  # An enum member is slow to look up.
 
 
 class PageReader:
-    """Reads from the chunk cache, or else through the lanes of a `PageFetcher`."""
+    """Reads from the chunk cache, or else through the lanes of a `ChunkClient`."""
 
-    def __init__(self, reader: FileReader, cache: ChunkCache, fetcher: PageFetcher) -> None:
+    def __init__(self, reader: FileReader, cache: ChunkCache, client: ChunkClient) -> None:
         self._reader = reader
         self._cache = cache
-        self._fetcher = fetcher
+        self._client = client
+        self._fetcher = client.pages
 
     def read_with_callback(
         self, handle: FileHandle, offset: int, length: int, then: OnPages
@@ -39,6 +40,7 @@ class PageReader:
         if (
             not (handle.readable and offset >= 0 and 0 < length <= MAX_RANGE)
             or self._fetcher.nursery is None
+            or self._client.has_disk_cache
             or pattern.continues_run(offset, length)
             or file.truncating_to >= 0
             or file.failures.fate is not _COMMIT

@@ -27,7 +27,7 @@ RANDOM_LOOKAHEAD = 32  # the most extents of those bytes
 MAX_CACHED_SIZE = 2 << 30  # all extents of a file are cached if it has at most this many bytes
 MAX_CACHED = 1024  # and, judging by the part seen so far, at most this many extents
 NO_SEARCH = 16  # so few extents are used without a binary search
-SMALL_READ = 128 << 10  # a random read up to this size may bypass the cache
+SMALL_READ = 128 << 10  # a random read up to this size is fetched by its own task
 
 _offset = attrgetter("offset")
 _KnownExtents = tuple[int, int, list[extents.Extent]]  # (start, end, all extents in between)

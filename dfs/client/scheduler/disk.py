@@ -2,8 +2,6 @@
 
 import threading
 from collections.abc import Callable
-from contextlib import suppress
-from queue import Empty, SimpleQueue
 
 import outcome
 import trio
@@ -17,7 +15,6 @@ THREADS = 3
 POLL = 0.25  # seconds; a pause of the whole process counts as one poll, however long it is
 PATIENCE = 1.0  # seconds in which a working disk completes some read
 MAX_WAIT = 3.0  # seconds for one read, also while the disk completes others
-INLINE_WAIT = 0.005  # seconds that the event loop itself waits for a read from the page cache
 
 
 class _DiskRead:
@@ -46,42 +43,6 @@ class LocalDiskQueue:
         self._threads = 0
         self._completed = 0
         self.overdue: set[object] = set()  # The disk counts as hung until these have returned.
-        self._inline_is_late = False
-
-    def run_nowait(self, read: Callable[[], Buffer], release: Callable[[], None]) -> Buffer | None:
-        """Like `run`, for a read from the page cache. Returns None unless it ends at once.
-
-        Even with RWF_NOWAIT, the kernel may submit reads, of missing pages or ahead of cached ones.
-        That can wait for the file's extents, or for a place in the queue of a hung device. So this
-        read runs on a thread too, but the loop waits for it, which is cheaper than a task.
-        """
-        if self.overdue or self._inline_is_late:
-            release()
-            return None
-        results: SimpleQueue[outcome.Outcome[Buffer]] = SimpleQueue()
-        trio.lowlevel.start_thread_soon(read, results.put)
-        try:
-            result = results.get(timeout=INLINE_WAIT)
-        except Empty:
-            self._leave_behind(results.get, release)
-            return None
-        release()
-        return result.unwrap()
-
-    def _leave_behind(self, wait: Callable[[], object], release: Callable[[], None]) -> None:
-        """Suspend `run_nowait` until `wait` has returned on another thread."""
-        token = trio.lowlevel.current_trio_token()
-
-        def resume() -> None:
-            self._inline_is_late = False
-            release()
-
-        def returned(_result: outcome.Outcome[object]) -> None:
-            with suppress(trio.RunFinishedError):  # The disk has returned after the client's end.
-                token.run_sync_soon(resume)
-
-        self._inline_is_late = True
-        trio.lowlevel.start_thread_soon(wait, returned)
 
     async def run(
         self, read: Callable[[], Buffer], size: int, release: Callable[[], None]

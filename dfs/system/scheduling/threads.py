@@ -79,11 +79,6 @@ class ThreadPool:
         self._runs = 0
         self._wakeups = 0
 
-    @property
-    def is_idle(self) -> bool:
-        """Whether no job is queued or running."""
-        return not self._busy
-
     async def run(self, fn: Callable[[*Ts], T], *args: *Ts, lead: bool = False) -> T:
         """Run `fn(*args)` on a thread; raises what it raises.
 

@@ -121,9 +121,6 @@ class FailingDisk(SimDisk):
             await trio.sleep_forever()
         return await super().run(fn, *args)
 
-    def may_read_nowait(self) -> bool:
-        return not self.fault and super().may_read_nowait()
-
 
 class HostClock(SimClock):
     """The clock of one machine, whose wall clock may be wrong."""

@@ -19,13 +19,9 @@ crash or a kill, pending calls of `run` never return and files that were open re
 `capacity` and `full` inject ENOSPC, `fail_next` and `fail_sync` inject EIO, and `flip` corrupts a
 bit.  `rate` limits the bytes per second, and `hang` stops the disk.  Both delay only `run` and
 `sync`, which also wait for the bytes that were read or written inline before.
-
-A fast, healthy disk finds a share of the reads of `read_nowait` in its page cache, so that a
-simulation runs both of a chunkserver's read paths.
 """
 
 from collections.abc import Callable, Sequence
-from copy import copy
 from math import inf
 from random import Random
 from typing import Literal, TypeVar
@@ -35,7 +31,7 @@ import trio
 
 from dfs.base.buffers import PAGE
 from dfs.disk.real import register
-from dfs.env import Buffer, DiskFile, Ts
+from dfs.env import Buffer, Ts
 from dfs.errors import DiskFull, NotFound, StoreFailed
 
 T = TypeVar("T")
@@ -264,7 +260,6 @@ class SimDisk:
 
     _count = 0
     quick = False  # whether a sync may run inline, then without a delay
-    cached_share = 0.5  # of the calls of `read_nowait`
 
     def __init__(
         self, random: Random, *, capacity: int = UNLIMITED, sync_delay: float = SYNC_DELAY
@@ -273,7 +268,6 @@ class SimDisk:
         SimDisk._count += 1
         self._path = f"sim:{SimDisk._count}"
         self._random = random
-        self._cache_random = copy(random)  # Its draws leave the delays and the crashes unchanged.
         self.capacity = capacity
         self.sync_delay = sync_delay
         self.full = False
@@ -487,21 +481,6 @@ class SimDisk:
         if is_quick:
             fdatasync()
         return is_quick
-
-    # -- dfs.chunkserver.store.brief_reads.BriefReads
-
-    def may_read_nowait(self) -> bool:
-        """Return False while a delay or an error is injected, which every read must meet."""
-        is_fast = self.rate == inf and self.sync_delay <= SYNC_DELAY
-        return is_fast and self._resumed is None and not self._faults
-
-    def read_nowait(self, file: DiskFile, read: Callable[[DiskFile], T]) -> T:
-        if self._cache_random.random() >= self.cached_share:
-            raise BlockingIOError
-        try:
-            return read(file)
-        except StoreFailed as e:
-            raise OSError(str(e)) from e
 
 
 def _rename(names: dict[str, _Inode], old: str, new: str, inode: _Inode | None) -> None:

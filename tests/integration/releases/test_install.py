@@ -137,7 +137,7 @@ def main_job(cluster):
         mount = cluster.mount("v", base / "mount", "--survive")
         with open(mount / "put", "rb", buffering=0) as file:
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_RANDOM)
-            for offset in (0, 200_000, 100_000):  # small reads of a local chunk use RWF_NOWAIT
+            for offset in (0, 200_000, 100_000):
                 assert os.pread(file.fileno(), 100, offset) == data[offset : offset + 100]
             os.kill(serving_process(cluster), signal.SIGKILL)
             assert file.read() == data

@@ -117,7 +117,7 @@ async def log_line(scene):
     await scene.measure(operation, await kernel.create("log", os.O_WRONLY | os.O_APPEND))
 
 
-async def _open_large_file(scene, content, flags, **options):
+async def open_large_file(scene, content, flags, **options):
     kernel = await scene.mount(cache_bytes=CACHE, **options)
     await write_path(kernel.fs, b"large", content)
     await kernel.fs.session.sync()
@@ -132,7 +132,7 @@ async def overwrite(scene):
         await file.write(random.randrange(0, LARGE_FILE, 2 * PAGE), scene.bytes(2 * PAGE))
         await file.sync(data_only=True)
 
-    file = await _open_large_file(scene, scene.bytes(LARGE_FILE), os.O_RDWR)
+    file = await open_large_file(scene, scene.bytes(LARGE_FILE), os.O_RDWR)
     await scene.measure(operation, file)
 
 
@@ -162,7 +162,7 @@ async def random_read(scene, **options):
         offset = random.randrange(0, LARGE_FILE, PAGE)
         assert await file.read(offset, PAGE) == content[offset : offset + PAGE]
 
-    await scene.measure(operation, await _open_large_file(scene, content, os.O_RDONLY, **options))
+    await scene.measure(operation, await open_large_file(scene, content, os.O_RDONLY, **options))
 
 
 async def page_read(scene):

@@ -1,13 +1,12 @@
 """Paged chunks between the chunk client and simulated chunkservers."""
 
 from contextlib import asynccontextmanager
-from functools import partial
 from random import Random
 
 import pytest
 import trio
 
-from dfs.base.ids import MIN_STRIPE, Scheme, as_paged, is_paged, scheme_of, stored_ids
+from dfs.base.ids import MIN_STRIPE, Scheme, as_paged, is_paged, scheme_of
 from dfs.chunks.format import BLOCK, PAGE
 from dfs.chunkserver.store.open_segments import segment_name
 from dfs.client.chunks.renewal import renew_chunks
@@ -16,20 +15,11 @@ from dfs.client.diskcache.blocks import CacheFormat
 from dfs.client.scheduler.scheduler import scheduler_of
 from dfs.cluster.chunk_replicas import replicas_of
 from dfs.errors import InvalidArgument
-from dfs.rpc import calls
 from dfs.testing.chunks.stripe_cluster import stripe_cluster
-from dfs.testing.simulator.disk import SimDisk
-from dfs.wire.methods import chunk_rpc
 from tests.unit.chunks.fragment_samples import SEALER
 
 SCHEME = Scheme(k=4, m=2)
 DATA = bytes(BLOCK) + Random(1).randbytes(MIN_STRIPE)
-
-
-@pytest.fixture(autouse=True)
-def _reads_in_the_loop(monkeypatch):
-    """Let simulated servers answer all short reads without a thread, as idle real ones do."""
-    monkeypatch.setattr(SimDisk, "cached_share", 1.0)
 
 
 @asynccontextmanager
@@ -62,21 +52,6 @@ async def test_a_page_costs_a_page_and_survives_the_loss_of_two_servers(size):
             cluster.crash(number)
         assert await client.read(chunk_id, at, 4096) == DATA[at : at + 4096]
         assert await client.read(chunk_id, 1, size - 1) == DATA[1:size]
-
-
-@pytest.mark.parametrize("size", [BLOCK + 1, MIN_STRIPE], ids=["replicas", "stripe"])
-async def test_the_loop_and_a_thread_give_the_same_reply(size, monkeypatch):
-    """Degraded reads and mirrors ask for single blocks, and cannot use an excerpt."""
-    async with written(size) as (cluster, client, chunk_id):
-        for stored_id in stored_ids(chunk_id):
-            address = cluster.map.node(replicas_of(cluster.map, stored_id)[0]).chunk_addr
-            for wanted in (0, 1), (1, 1), (99, 1), (0, 1, 0, BLOCK), (0, 2, BLOCK - 1, 2):
-                request = chunk_rpc.ChunkGetRequest(stored_id, *wanted)
-                get = partial(calls.call, client.rpc, address, chunk_rpc.GET, request, timeout=5)
-                with monkeypatch.context() as patch:
-                    patch.setattr(SimDisk, "cached_share", 0.0)
-                    from_thread = await get()
-                assert await get() == from_thread
 
 
 async def test_a_damaged_page_is_read_from_another_replica_and_repaired():

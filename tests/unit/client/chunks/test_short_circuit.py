@@ -48,7 +48,6 @@ def _patient(monkeypatch):
     """Keep the speed of this machine from deciding where a read goes."""
     monkeypatch.setattr(disk, "PATIENCE", inf)
     monkeypatch.setattr(disk, "MAX_WAIT", inf)
-    monkeypatch.setattr(disk, "INLINE_WAIT", None)
     monkeypatch.setattr(short_circuit, "SLOW", inf)
     monkeypatch.setattr(page_fetcher, "SLOW", inf)
     monkeypatch.setattr(ReadRace, "claim_hedge", lambda *_: False)
@@ -195,26 +194,11 @@ async def test_every_range_returns_the_written_bytes(tmp_path, kind):
         for offset, length in ranges:
             assert bytes(await w.client.read(chunk_id, offset, length)) == data[offset:][:length]
             wanted += offset + length > 65_536 and length > 0
-            at_once = w.client.read_nowait(chunk_id, offset, min(length, 65_536))
-            assert at_once is None or bytes(at_once) == data[offset:][: min(length, 65_536)]
-        statistics = w.client.statistics()
-        assert statistics["local_reads"] >= before + wanted
-        assert statistics["reads"] - gets <= len(ranges) - wanted
+        await settle(lambda: w.client.statistics()["local_reads"] >= before + wanted)
+        assert w.client.statistics()["reads"] - gets <= len(ranges) - wanted
         for offset, length in ((SIZE, 1), (SIZE - 5, 6), (-1, 5)):
             with pytest.raises(InvalidArgument):
                 await w.client.read(chunk_id, offset, length)
-
-
-async def test_small_reads_need_no_task_when_the_kernel_has_the_bytes(tmp_path):
-    async with world(tmp_path) as w:
-        data = random.Random(2).randbytes(SIZE)
-        chunk_id = await w.put(data)
-        assert w.client.read_nowait(chunk_id, 0, 10) is None  # its place is not known yet
-        await w.opened(chunk_id)
-        await w.client.read(chunk_id, 131_072, 65_536)
-        assert bytes(w.client.read_nowait(chunk_id, 131_072, 65_536)) == data[131_072:196_608]
-        assert w.client.read_nowait(bytes(32), 0, 10) is None
-        assert w.client.read_nowait(chunk_id, SIZE, 10) is None
 
 
 async def test_without_o_direct(tmp_path, monkeypatch):
@@ -297,7 +281,6 @@ async def test_a_deleted_chunk_is_not_found_and_its_segment_given_back(tmp_path)
         # punched: the descriptor reads zeros, which are never returned
         with pytest.raises(NotFound):
             await w.client.read(ids[0], 100_000, 200_000)
-        assert w.client.read_nowait(ids[0], 0, 65_536) is None
         # a deleted chunk does not count as corrupt
         assert w.client.statistics()["local_corrupt"] == 0
         await store.delete(ids[1:4], w.clock.time_ns())
@@ -322,7 +305,6 @@ async def test_a_bad_copy_is_reported_and_repaired_and_never_returned(tmp_path):
         os.pwrite(fd, b"rotten", entry.offset + 500_000)
         os.fsync(fd)
         os.close(fd)
-        assert w.client.read_nowait(chunk_id, 458_752, 65_536) is None
         assert bytes(await w.client.read(chunk_id, 0, SIZE)) == data
         assert w.client.statistics()["local_corrupt"] == 1
         await settle(
@@ -408,33 +390,6 @@ def test_buffers_have_their_size_and_place():
 
 def test_this_machine_is_known():
     assert boot_id()
-
-
-async def test_a_hang_in_a_read_of_cached_pages_does_not_stop_the_event_loop(tmp_path, monkeypatch):
-    returned = threading.Event()
-    flags_seen = []
-
-    def hang(fd, buffers, offset, flags):
-        assert threading.current_thread() is not threading.main_thread()
-        flags_seen.append(flags)
-        returned.wait()
-        return os.preadv(fd, buffers, offset)
-
-    async with world(tmp_path) as w:
-        data = random.Random(2).randbytes(SIZE)
-        chunk_id = await w.put(data)
-        await w.opened(chunk_id)
-        monkeypatch.setattr(linux, "preadv", hang)
-        try:
-            for wait in (0, None):  # The second call would never end if it tried the disk.
-                monkeypatch.setattr(disk, "INLINE_WAIT", wait)
-                assert w.client.read_nowait(chunk_id, 0, 100) is None
-        finally:
-            returned.set()
-        await settle(lambda: w.client.read_nowait(chunk_id, 0, 100) == data[:100])
-        assert flags_seen == [linux.RWF_NOWAIT] * 2
-        await w.stop(1)
-        await settle(lambda: w.held() == 0)
 
 
 async def test_a_hang_in_the_open_of_a_segment_delays_only_one_read(tmp_path, monkeypatch):
@@ -597,8 +552,6 @@ async def test_fragments_are_read_directly_and_a_damaged_one_is_decoded(tmp_path
         assert await w.client.read(stripe.chunk_id, 5, len(data) - 5) == data[5:]
         assert await w.client.read(stripe.chunk_id, at, 99) == data[at : at + 99]
         assert w.client.statistics()["local_reads"] == before + 3
-        monkeypatch.setattr(linux, "RWF_NOWAIT", 0)  # some file systems refuse it
-        assert w.client.read_nowait(stripe.chunk_id, at, 99) == data[at : at + 99]
         path, entry = w.segment_of(1, fragment_id(stripe.chunk_id, 1))
         with path.open("r+b") as file:
             file.seek(entry.offset + entry.stored - 4)

@@ -31,9 +31,6 @@ class Chunks:
             raise Corrupt("a bad block")
         return CONTENT[offset : offset + length]
 
-    def read_nowait(self, chunk_id, offset, length):
-        return None
-
 
 @contextlib.asynccontextmanager
 async def cache_of(chunks, budget=64 << 20):
@@ -119,20 +116,3 @@ async def test_the_cache_stays_within_its_budget():
         await trio.sleep(1)
         assert cache.statistics()["used"] <= 2 * LARGE
         assert await content(cache, 0, LENGTH) == CONTENT[:LENGTH]
-
-
-async def test_a_block_of_a_local_replica_is_cached_when_it_is_read_again():
-    class LocalChunks(Chunks):
-        def read_nowait(self, chunk_id, offset, length):
-            self.asked.append((offset, length))
-            return CONTENT[offset : offset + length]
-
-    chunks = LocalChunks()
-    async with cache_of(chunks) as cache:
-        parts = []
-        for offset in (0, 100, 200):
-            (piece,) = await cache.read(CHUNK, offset, 100, LENGTH, small=True)
-            assert piece == CONTENT[offset : offset + 100]
-            parts.append(cache.statistics()["parts"])
-        assert parts == [0, 1, 1]
-        assert len(chunks.asked) == 2
