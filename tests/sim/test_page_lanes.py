@@ -93,7 +93,7 @@ async def test_a_python_program_reads_through_a_lane_but_a_background_job_does_n
         return await s.fs.read(handle, offset, length)
 
     async with scene() as s:
-        handle = await s.fs.open((await s.fs.lookup(ROOT_INO, b"f")).ino, os.O_RDONLY)
+        handle = await s.fs.open((await s.fs.lookup(ROOT_INO, b"f")).ino)
         s.file = SimpleNamespace(read=read_in_task)
         assert await s.share_of_lanes() > 0.7
         with transferring(Urgency.BACKGROUND):
