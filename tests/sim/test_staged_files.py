@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from dfs.base.ids import ROOT_INO
-from dfs.client.data.writing import staging
+from dfs.client.data.writing import spill
 from dfs.client.data.writing.uploads import ChunkUploader
 from dfs.client.fsck import fsck
 from dfs.client.paths import list_directory
@@ -108,7 +108,7 @@ async def test_without_chunkservers_staged_files_are_committed_and_the_next_one_
     async with writing() as (world, fs):
         files = await stage(fs)
         block_chunkservers(world)
-        with trio.fail_after(staging.TIMEOUT + 1):
+        with trio.fail_after(spill.TIMEOUT + 1):
             await fs.session.commit_pending()
         async with reader(world) as other:
             assert {ino: await read_file(other, ino) for ino in files} == files
@@ -263,11 +263,5 @@ def test_a_batch_that_does_not_wait_for_its_chunks_is_detected(monkeypatch):
 
 @pytest.mark.mutant
 def test_a_chunk_that_replaces_newer_data_is_detected(monkeypatch):
-    real = staging._StagedFile.replace
-
-    def replace(self, txn, chunk_id):
-        self.found.clear()
-        return real(self, txn, chunk_id)
-
-    monkeypatch.setattr(staging._StagedFile, "replace", replace)
+    monkeypatch.setattr(spill, "_unchanged", lambda _txn, run: [run])
     expect_violation(trial, 5, "no prefix", seeds=range(60))

@@ -36,7 +36,6 @@ from dfs.client.data.writing.change_queue import ChangeQueues
 from dfs.client.data.writing.commits import FileCommitter
 from dfs.client.data.writing.dirty import DirtyFiles
 from dfs.client.data.writing.spill import InlineSpiller
-from dfs.client.data.writing.staging import FileStager
 from dfs.client.data.writing.sync_prediction import SyncPredictor
 from dfs.client.data.writing.uploads import ChunkUploader
 from dfs.client.data.writing.write_errors import WriteErrors
@@ -108,12 +107,11 @@ class Files:
         self.cleaner = ChunkCleaner(session, mover, tasks)
         self.defragmenter = Defragmenter(session, self._compactor, self.cleaner, tasks)
         namespace.discarded = self._note_discarded
-        self._spiller = InlineSpiller(session, chunks, strays, tasks)
         self.uploads = uploads = ChunkUploader(session, chunks, quota, tasks, scheduler.up)
         self.dirty = dirty = DirtyFiles(session.cluster.clock, table, quota, recorder, uploads)
         self.errors = errors = WriteErrors(session, table, dirty, handles)
         self.zeros = ZeroChunk(session, chunks, uploads)
-        stager = FileStager(session, quota, uploads, strays, tasks)
+        self._spiller = InlineSpiller(session, quota, uploads, strays, tasks)
         queues = ChangeQueues(table, tasks)
         self.commits = commits = FileCommitter(
             session,
@@ -122,7 +120,7 @@ class Files:
             table,
             dirty,
             uploads,
-            stager,
+            self._spiller,
             errors,
             self._compactor,
             self.defragmenter,

@@ -42,7 +42,7 @@ from dfs.client.data.stray_extents import StrayExtents
 from dfs.client.data.tasks import WaitingCaller
 from dfs.client.data.writing.change_queue import ChangeQueues
 from dfs.client.data.writing.dirty import DirtyFiles
-from dfs.client.data.writing.staging import FileStager
+from dfs.client.data.writing.spill import InlineSpiller
 from dfs.client.data.writing.uploads import ChunkUploader
 from dfs.client.data.writing.write_errors import WriteErrors
 from dfs.client.data.writing.write_failures import CommitInDoubt, WriteFate
@@ -114,7 +114,7 @@ class FileCommitter:
         table: FileTable,
         dirty: DirtyFiles,
         uploads: ChunkUploader,
-        stager: FileStager,
+        spiller: InlineSpiller,
         errors: WriteErrors,
         compactor: Compactor,
         defragmenter: Defragmenter,
@@ -132,7 +132,7 @@ class FileCommitter:
         self._table = table
         self._dirty = dirty
         self._uploads = uploads
-        self._stager = stager
+        self._spiller = spiller
         self._errors = errors
         self._compactor = compactor
         self._defragmenter = defragmenter
@@ -209,7 +209,7 @@ class FileCommitter:
         if is_log and size <= INLINE_SYNCED and self._session.intent_log_has_room:
             return WriteRoute.LOGGED
         is_copy = finished and buffer.end == size and file.append_start <= 0 and not file.sync_count
-        if is_copy and size <= MAX_STAGED_FILE and self._stager.has_room(size):
+        if is_copy and size <= MAX_STAGED_FILE and self._spiller.may_stage(size):
             return WriteRoute.STAGED
         return WriteRoute.CHUNKS
 
@@ -347,7 +347,7 @@ class FileCommitter:
         size = 0 if buffer.has_uploads else buffer.size
         began = self._clock.monotonic()
         stored = await self._upload(buffer, in_place=self._overwrites(file.ino, buffer))
-        self._stager.note_upload(size, self._clock.monotonic() - began)
+        self._spiller.note_upload(size, self._clock.monotonic() - began)
         return stored
 
     def _overwrites(self, ino: int, buffer: WriteBuffer) -> bool:

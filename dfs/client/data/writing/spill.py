@@ -1,34 +1,47 @@
-"""Spilling: moving small synced writes into a chunk before they reach the journal.
+"""Spilling: moving inline data into chunks before its batch reaches the journal.
 
-A small synced write becomes an inline extent. The intent log makes it durable, so its batch can
-wait (`dfs.client.session.commit.write_lease`). Before the batch is sent, the inline extents of each
-file that has enough of them are put into chunks and replaced in the same batch, which holds only
-final values. The bytes of a log, or the pages of a database, thus never reach the journal or the
-tree. Files do not share a chunk, because a surviving file would keep the data of a purged one
-(`dfs.client.history.purge`).
+Under a write lease, data can be committed as inline extents, so that its program waits for no
+upload. When the batch is due (`dfs.client.session.commit.write_lease`), the extents are put into
+chunks and replaced. A batch holds only final values, so the journal never sees the bytes. Both
+steps are ordinary operations, and each leaves the file complete. Reads, intents, reintegration and
+`--survive` therefore need no knowledge of spills. Two kinds of data take this way:
 
-Writes that arrive during the upload stay inline in the batch. The next spill includes them, usually
-before a checkpoint does. A spill never changes contents. It skips extents that were overwritten
-during the upload. If the chunkservers fail or are slow, the batch is sent unchanged. What
-stays inline is left to `dfs.client.data.rewriting.draining`.
+- *Logged* data comes from small synced writes, and is durable in the intent log. Its batch waits
+  only briefly. Writes that arrive during the upload stay inline, and the next spill includes them.
+- A *staged* file was written whole, as by tar, cp or rsync. Its batch stays open for the upload,
+  even in a recall. Files are staged only shortly after an upload has succeeded, so the next program
+  to close a file meets a failure itself.
+
+A spill never changes contents: it skips extents that were overwritten during the upload. Files do
+not share a chunk, because a surviving file would keep the data of a purged one
+(`dfs.client.history.purge`). If the chunkservers fail or are slow, the batch is sent with the
+bytes, which `dfs.client.data.rewriting.draining` moves later. A recall or a deletion thus never
+depends on chunkservers.
 """
 
 import logging
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from functools import partial
 from itertools import groupby
+from math import inf
 from typing import NamedTuple
 
 import trio
 
-from dfs.client.chunks.store import ChunkStore, PreparedChunk, prepare_chunk, sync_chunks
+from dfs.client.data.quotas.quota import Quota
 from dfs.client.data.stray_extents import StrayExtents
-from dfs.client.data.tasks import BackgroundTasks
+from dfs.client.data.tasks import BackgroundTasks, WaitingCaller
+from dfs.client.data.writing.uploads import ChunkUploader
+from dfs.client.data.writing.writebuffer import ChunkUpload
+from dfs.client.session.commit.pace import BACKLOG_SECONDS
 from dfs.client.session.commit.retained_chunks import retain
+from dfs.client.session.commit.staged_batch import StagedBatch
+from dfs.client.session.commit.write_lease import MAX_STAGED_FILE
 from dfs.client.session.session import Session
 from dfs.errors import DfsError
 from dfs.volume import items
-from dfs.volume.view import Txn
+from dfs.volume.ageing import SMALL_FILE
+from dfs.volume.view import Txn, View
 
 log = logging.getLogger(__name__)
 
@@ -36,7 +49,10 @@ MIN_RUN = 32 << 10  # bytes in all runs of a file; fewer stay in the tree, which
 MIN_PAGE = 512  # bytes; a shorter run stays inline, because it would cost a reader a whole block
 MAX_SHARED = 256 << 10  # bytes of a chunk with several runs, all of which one live page keeps
 STEP = 128  # extents that are examined between two checkpoints
-RETRY_DELAY = 10.0  # seconds after a failure
+RETRY_DELAY = 10.0  # seconds after a failure in which logged data stays inline
+TRUST = 2.0  # seconds after a successful upload in which files are staged
+TIMEOUT = 2 * BACKLOG_SECONDS  # for the staged files of a batch; the leader waits 15 s for a recall
+PASSES = 2  # The second one finds the files that were changed or copied during the first.
 
 
 class _Piece(NamedTuple):
@@ -49,29 +65,108 @@ class _Piece(NamedTuple):
 
 
 _Run = list[_Piece]  # adjacent extents of one file
+_Stored = dict[ChunkUpload, list[_Run]]
 
 
 class InlineSpiller:
-    """Spills the inline extents of one session, which calls `before_commit`."""
+    """Spills the inline extents of one session when their batch is due."""
 
     def __init__(
-        self, session: Session, chunks: ChunkStore, strays: StrayExtents, tasks: BackgroundTasks
+        self,
+        session: Session,
+        quota: Quota,
+        uploads: ChunkUploader,
+        strays: StrayExtents,
+        tasks: BackgroundTasks,
     ) -> None:
-        self.bytes = 0  # spilled so far
+        self.bytes = 0  # of logged data that was spilled so far
         self._session = session
-        self._chunks = chunks
+        self._quota = quota
+        self._uploads = uploads
         self._strays = strays
         self._tasks = tasks
-        self._clock = session.cluster.clock
-        self._not_before = float("-inf")
-        self._previous: set[bytes] = (
-            set()
-        )  # extents of the last batch, if anything of it was spilled
+        self._now = session.cluster.clock.monotonic
+        self._not_before = -inf
+        self._trusted_until = -inf
+        self._spills_logged = False
+        self._spills_staged = False
+        self._previous: set[bytes] = set()  # extents of the last batch, if any of them was spilled
+        session.set_staged_writer(self._before_close)
+
+    async def _store(self, planned: list[list[_Run]], *, logged: bool) -> tuple[_Stored, int]:
+        """Make each list of runs a durable chunk. Returns the chunks and their oldest GC epoch."""
+        stored: _Stored = {}
+        for runs in planned:
+            upload = ChunkUpload([piece.data for run in runs for piece in run])
+            upload.in_place = logged
+            # A put that also syncs its chunk saves the round trip of a barrier.
+            durable = not logged or len(planned) == 1
+            self._uploads.start(upload, durable=durable, may_overtake=not logged)
+            stored[upload] = runs
+        return stored, await self._uploads.wait_durable([*stored])
+
+    def _note_replaced(self, parts: list[_Run]) -> None:
+        for part in parts:
+            end = part[0].start + _length(part)
+            self._strays.remove_spilled(_inode(part), [piece.start for piece in part], end)
+
+    # ------------------------------------------------------------------ staged files
+
+    def may_stage(self, size: int) -> bool:
+        """Whether a file of this size may be staged now.
+
+        While a batch is being stored, a file uploads its own chunk. That takes about as long, and
+        lets the batch end.
+        """
+        return (
+            not self._spills_staged
+            and self._now() < self._trusted_until
+            and not (self._quota.full or self._quota.full_of_data)
+            and self._session.may_stage(size)
+        )
+
+    def note_upload(self, size: int, seconds: float) -> None:
+        """Record that a file's own commit has uploaded so many bytes."""
+        if SMALL_FILE < size <= MAX_STAGED_FILE and seconds < BACKLOG_SECONDS:
+            self._trusted_until = self._now() + TRUST
+            self._session.note_upload(size, seconds)
+
+    async def _before_close(self, batch: StagedBatch) -> None:
+        """Spill the batch's staged files if that is possible in time. Never raises."""
+        self._spills_staged = True
+        try:
+            with trio.fail_after(TIMEOUT):
+                await self._tasks.run_for_caller(partial(self._spill_staged, batch))
+        except (DfsError, trio.TooSlowError) as e:
+            log.info("some new files go through the journal: %s", str(e) or "their upload is slow")
+            self._trusted_until = -inf
+        finally:
+            self._spills_staged = False
+
+    async def _spill_staged(self, batch: StagedBatch, caller: WaitingCaller) -> None:
+        for _ in range(PASSES):
+            if not batch.is_open:
+                return
+            planned = [[run] for run in _staged_files(self._session.view, batch.keys)]
+            if not planned:
+                return
+            stored, oldest = await self._store(planned, logged=False)
+            caller.require_waiting()
+            self._trusted_until = self._now() + TRUST
+            if oldest >= self._session.min_gc_epoch:  # Otherwise a GC cycle may delete the chunks.
+                batch.amend(partial(self._replace_whole, stored), oldest)
+
+    def _replace_whole(self, stored: _Stored, txn: Txn) -> None:
+        for upload, runs in stored.items():
+            if _unchanged(txn, runs[0]) == runs:  # A changed file gets one chunk in the next pass.
+                self._note_replaced(_replace(txn, runs, upload))
+
+    # ------------------------------------------------------------------ logged data
 
     async def before_commit(self, keys: Collection[bytes]) -> None:
         """Spill the inline extents among these items. A cancellation does not stop the spill."""
-        if self._clock.monotonic() >= self._not_before:
-            self._not_before = float("inf")
+        if not self._spills_logged and self._now() >= self._not_before:
+            self._spills_logged = True
             done = trio.Event()
             self._tasks.start_soon(self._run, keys, done)
             await done.wait()
@@ -81,12 +176,11 @@ class InlineSpiller:
         try:
             runs = await self._find_runs(sorted(self._previous | _extent_keys(keys)))
             if planned := _plan_chunks(runs):
-                await self._spill(planned)
+                await self._spill_logged(planned)
         except DfsError as e:
             log.info("small writes go through the journal for %g s: %s", RETRY_DELAY, e)
-            self._not_before = self._clock.monotonic() + RETRY_DELAY
-        else:
-            self._not_before = float("-inf")
+            self._not_before = self._now() + RETRY_DELAY
+        self._spills_logged = False
         self._previous = _extent_keys(keys) if planned else set()
         done.set()
 
@@ -110,47 +204,43 @@ class InlineSpiller:
             await trio.lowlevel.checkpoint()
         return [run for run in runs if _length(run) >= MIN_PAGE]
 
-    async def _spill(self, planned: list[list[_Run]]) -> None:
+    async def _spill_logged(self, planned: list[list[_Run]]) -> None:
         session = self._session
         generation = session.generation
-        began = self._clock.elapsed_ns()
-        least = session.min_gc_epoch
-        stored: list[tuple[list[_Run], PreparedChunk, int]] = []
-        failures: list[DfsError] = []
-        single = len(planned) == 1  # its put also syncs it, which saves a barrier's round trip
-
-        async def store(runs: list[_Run]) -> None:
-            try:
-                data = [piece.data for run in runs for piece in run]
-                chunk = await prepare_chunk(self._chunks, data, paged=session.allows_format_6)
-                gc_epoch = await self._chunks.put_prepared(chunk, durable=single, least=least)
-                stored.append((runs, chunk, gc_epoch or began))
-            except DfsError as e:
-                failures.append(e)
-
-        async with trio.open_nursery() as nursery:
-            for runs in planned:
-                nursery.start_soon(store, runs)
-        if failures:
-            raise failures[0]
-        if not single:
-            await sync_chunks(self._chunks, [chunk.chunk_id for _, chunk, _ in stored])
-        for runs, chunk, gc_epoch in stored:  # one by one: the files may be in different leases
-            ino = int.from_bytes(runs[0][0].key[:8])
+        stored, oldest = await self._store(planned, logged=True)
+        for upload, runs in stored.items():  # one by one: the files may be in different leases
+            ino = _inode(runs[0])
             # An oplock usually lapses while its batch waits, and `transact` requests it again.
             local = session.rights(ino).writable or session.oplocks.may_acquire(ino)
             if session.generation == generation and local:
-                replace = partial(_replace, runs=runs, chunk=chunk)
-                for part in await session.transact(replace, oldest=gc_epoch):
-                    self.bytes += _length(part)
-                    end = part[0].start + _length(part)
-                    self._strays.remove_spilled(ino, [piece.start for piece in part], end)
+                replace = partial(_replace, runs=runs, chunk=upload)
+                parts = await session.transact(replace, oldest=oldest)
+                self.bytes += sum(map(_length, parts))
+                self._note_replaced(parts)
+
+
+def _staged_files(view: View, keys: Collection[bytes]) -> Iterator[_Run]:
+    """Yield the runs of a batch with which files begin, unless they may stay inline."""
+    for first in keys:
+        if first[8] != items.EXTENT or items.suffix_u64(first):
+            continue
+        ino, _, _ = items.split_key(first)
+        run: _Run = []
+        end = 0
+        while (key := items.extent_key(ino, end)) in keys:
+            piece = _inline_piece(key, view.changed(key))
+            if piece is None or end + len(piece.data) > items.MAX_EXTENT:
+                break
+            run.append(piece)
+            end += len(piece.data)
+        if end > SMALL_FILE:
+            yield run
 
 
 def _plan_chunks(runs: list[_Run]) -> list[list[_Run]]:
     """Return the runs of each chunk, for the files that have at least `MIN_RUN` bytes of them."""
     chunks: list[list[_Run]] = []
-    for _, group in groupby(runs, _file):
+    for _, group in groupby(runs, _inode):
         own = list(group)
         room = 0
         if sum(map(_length, own)) >= MIN_RUN:
@@ -163,9 +253,9 @@ def _plan_chunks(runs: list[_Run]) -> list[list[_Run]]:
     return chunks
 
 
-def _replace(txn: Txn, runs: list[_Run], chunk: PreparedChunk) -> list[_Run]:
+def _replace(txn: Txn, runs: list[_Run], chunk: ChunkUpload) -> list[_Run]:
     """Replace the unchanged parts of a file's runs by the chunk, and return them."""
-    retain(txn, chunk.chunk_id, chunk.buffers)
+    retain(txn, chunk.chunk_id, chunk.encoded)
     spilled = []
     at = 0
     for run in runs:
@@ -186,16 +276,17 @@ def _extent_keys(keys: Collection[bytes]) -> set[bytes]:
 
 
 def _inline_pieces(keys: list[bytes], txn: Txn) -> list[_Piece]:
-    pieces = []
-    for key in keys:
-        value = txn.get(key)
-        if value is not None and not (extent := items.decode_extent(value))[1]:
-            pieces.append(_Piece(key, value, items.suffix_u64(key), extent[2]))
-    return pieces
+    return [piece for key in keys if (piece := _inline_piece(key, txn.get(key)))]
 
 
-def _file(run: _Run) -> bytes:
-    return run[0].key[: items.GROUP_SIZE]
+def _inline_piece(key: bytes, value: bytes | None) -> _Piece | None:
+    if value is not None and not (extent := items.decode_extent(value))[1]:
+        return _Piece(key, value, items.suffix_u64(key), extent[2])
+    return None
+
+
+def _inode(run: _Run) -> int:
+    return int.from_bytes(run[0].key[:8])
 
 
 def _length(run: _Run) -> int:

@@ -66,14 +66,19 @@ class ChunkUploader:
     def __len__(self) -> int:
         return len(self._running)
 
-    def start(self, upload: ChunkUpload, *, durable: bool = False) -> None:
-        """Start an upload. A failure is kept in `upload.error` for the commit that needs it."""
+    def start(
+        self, upload: ChunkUpload, *, durable: bool = False, may_overtake: bool = True
+    ) -> None:
+        """Start an upload. A failure is kept in `upload.error` for the commit that needs it.
+
+        `may_overtake` is False for data for which no `fsync` can come to wait.
+        """
         upload.error = None
         self._running[upload] = _RunningUpload(trio.current_time(), call_began(), trio.Event())
         if self._started:
             self._started.unpark_all()
         self.bytes += upload.length
-        if durable and self._may_overtake(upload):
+        if durable and may_overtake and self._may_overtake(upload):
             self._overtaking += upload.length
             self._tasks.start_soon(self._upload_urgently, upload)
         else:

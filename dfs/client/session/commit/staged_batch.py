@@ -13,7 +13,7 @@ log = logging.getLogger(__name__)
 
 
 class StagedBatch:
-    """A batch that is due, and waits for `dfs.client.data.writing.staging`."""
+    """A batch that is due, and waits for `dfs.client.data.writing.spill`."""
 
     def __init__(self, pending: WriteLease, batch: LeaseBatch, view: View, clock: Clock) -> None:
         self.keys: Collection[bytes] = batch.keys  # They change with further operations.

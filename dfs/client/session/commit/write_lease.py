@@ -13,7 +13,7 @@ witnesses has it. A leader that replays intents writes entries that may end with
 Under subtree leases, validated commits and returns of leases come between the batches (`cut`). No
 batch or intent spans such a point, because other sessions may change the same items after it.
 
-A batch with *staged* file data (`dfs.client.data.writing.staging`) stays open until that data has
+A batch with *staged* file data (`dfs.client.data.writing.spill`) stays open until that data has
 been replaced. If such a batch is full, operations wait instead of beginning the next one.
 """
 
