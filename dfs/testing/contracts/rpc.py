@@ -84,6 +84,16 @@ HANDLERS: dict[str, Handler] = {
 }
 
 
+def _handlers_holding(released: trio.Event) -> dict[str, Handler]:
+    """Add the method "held". Unlike a sleep, it outlasts a timeout even if the process stalls."""
+
+    async def held(context: RequestContext, args: tuple[Any, ...], data: memoryview) -> Reply:
+        await released.wait()
+        return args, data
+
+    return {**HANDLERS, "held": held}
+
+
 class RpcContract:
     """The tests of an endpoint."""
 
@@ -231,35 +241,40 @@ class RpcContract:
 
     async def test_deadline(self) -> None:
         """A late answer is dropped; the endpoint stays usable."""
+        released = trio.Event()
         async with self.world() as world, trio.open_nursery() as nursery:
-            to = await self.start(nursery, world)
-            with pytest.raises(DeadlineExceeded, match="later"):
-                await world.client.call(to, "later", (0.2,), timeout=0.05)
+            to = await self.start(nursery, world, _handlers_holding(released))
+            with pytest.raises(DeadlineExceeded, match="held"):
+                await world.client.call(to, "held", timeout=0.05)
+            released.set()
             await trio.sleep(0.3)
             assert (await world.client.call(to, "echo", (5,), timeout=5))[0] == (5,)
             nursery.cancel_scope.cancel()
 
     async def test_cancelled_call(self) -> None:
         """Cancelling a caller leaves the endpoint usable, its answer is dropped."""
+        released = trio.Event()
         async with self.world() as world, trio.open_nursery() as nursery:
-            to = await self.start(nursery, world)
+            to = await self.start(nursery, world, _handlers_holding(released))
             await world.client.call(to, "echo", timeout=5)
             with trio.move_on_after(0.02) as scope:
-                await world.client.call(to, "later", (0.1,), timeout=5)
+                await world.client.call(to, "held", timeout=5)
             assert scope.cancelled_caught
+            released.set()
             await trio.sleep(0.2)
             assert (await world.client.call(to, "echo", (5,), timeout=5))[0] == (5,)
             nursery.cancel_scope.cancel()
 
     async def test_request_calls_back_once_and_later(self) -> None:
         """The callback runs exactly once, and never inside `request`."""
+        released = trio.Event()
         async with self.world() as world, trio.open_nursery() as nursery:
-            to = await self.start(nursery, world)
+            to = await self.start(nursery, world, _handlers_holding(released))
             got: dict[str, list[tuple[Any, Buffer] | DfsError]] = {}
             cases: list[tuple[str, str, str, tuple[Any, ...], float]] = [
                 ("answer", to, "echo", (1,), 5.0),
                 ("error", to, "refuse", (), 5.0),
-                ("late", to, "later", (0.2,), 0.05),
+                ("late", to, "held", (), 0.05),
                 ("nobody", world.nowhere, "echo", (), 5.0),
             ]
             for name, where, method, args, timeout in cases:
@@ -268,7 +283,11 @@ class RpcContract:
                     where, method, args, timeout=timeout, on_reply=got[name].append
                 )
                 assert not got[name]
-            await trio.sleep(0.5)
+            with trio.fail_after(10):
+                while not all(got.values()):  # noqa: ASYNC110 - The callbacks set no event.
+                    await trio.sleep(0.01)
+            released.set()
+            await trio.sleep(0.3)  # The late answer must cause no second callback.
             ((result, _),) = got["answer"]  # type: ignore[misc]  # an error here fails the test
             assert result == (1,)
             kinds = {name: [type(x) for x in got[name]] for name in ("error", "late", "nobody")}
