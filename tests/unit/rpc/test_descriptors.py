@@ -79,7 +79,8 @@ def files(tmp_path):
 
 
 async def started(nursery, files):
-    server = DescriptorServer(files.open, random.Random(1))
+    # The server draws the name of an abstract socket, which another test process must not have.
+    server = DescriptorServer(files.open, random.SystemRandom())
     await nursery.start(server.run)
     return server
 
@@ -151,8 +152,8 @@ async def test_unauthorized_clients_get_no_descriptor(files):
 async def test_the_token_is_of_no_use_to_other_users(files):
     files.write(1)
     async with trio.open_nursery() as nursery:
-        for seed, users in enumerate((frozenset[int](), frozenset({os.geteuid()}))):
-            server = DescriptorServer(files.open, random.Random(seed), LocalTrust(users))
+        for users in (frozenset[int](), frozenset({os.geteuid()})):
+            server = DescriptorServer(files.open, random.SystemRandom(), LocalTrust(users))
             await nursery.start(server.run)
             client = await DescriptorClient.connect(server.name, server.token)
             nursery.start_soon(client.run)

@@ -60,7 +60,8 @@ class World:
         self.path = path
         self.nursery = nursery
         self.count = count
-        self.random = random.Random(1)
+        # The servers draw the names of their abstract sockets, which all test processes share.
+        self.random = random.Random(str(path))
         self.clock = SystemClock()
         nodes = tuple(
             ClusterNode(
