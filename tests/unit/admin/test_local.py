@@ -263,7 +263,6 @@ def test_a_paused_process_is_stopped(tmp_path):
 LAST_THREAD = """
 import ctypes, signal, socket, sys, threading, time
 port = socket.create_server(("127.0.0.1", 0))
-print(port.getsockname()[1], flush=True)
 signalled = threading.Event()
 signal.signal(signal.SIGTERM, lambda *_: signalled.set())
 def last():  # as one that is in the middle of a write
@@ -271,6 +270,7 @@ def last():  # as one that is in the middle of a write
     time.sleep(0.3)
     ctypes.CDLL(None)._exit(0)
 threading.Thread(target=last).start()
+print(port.getsockname()[1], flush=True)
 signal.pause()
 ctypes.CDLL(None).pthread_exit(None)
 """
