@@ -21,6 +21,7 @@ import urllib.request
 import pytest
 
 from tests.mount.differential import AT_FDCWD, call
+from tests.support.clusters.replicas import complete_replicas
 
 pytestmark = [pytest.mark.mount, pytest.mark.kernel_transport("pyfuse3 delivers none of it")]
 MIB = 1 << 20
@@ -138,6 +139,8 @@ def test_cp_of_a_gibibyte_sends_nothing(sides):
         f.write(random.Random(1).randbytes(16 * MIB))
         while (size := os.fstat(f.fileno()).st_size) < 1 << 30:
             os.copy_file_range(f.fileno(), f.fileno(), size, 0, size)
+        os.fsync(f)
+    complete_replicas(sides.cluster, "parts")
     before, began = stored(sides.cluster), time.monotonic()
     subprocess.run(["cp", where / "large", where / "copy"], check=True)
     assert time.monotonic() - began < 30  # to store 3 GiB would take minutes

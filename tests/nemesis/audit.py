@@ -10,10 +10,10 @@ import trio
 
 from dfs.blocking import connect
 from tests.nemesis import volumes
-from tests.nemesis.checks import replicas
 from tests.nemesis.history import Kind, Ledger, Period, read_history
 from tests.nemesis.nodes import SupervisedCluster
 from tests.nemesis.programs import keys, postgres
+from tests.support.clusters import replicas
 from tests.support.clusters.block_checks import check_file_system
 from tests.support.waiting import wait_until
 

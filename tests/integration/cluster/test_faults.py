@@ -16,6 +16,7 @@ from dfs.base.hashing import digest
 from dfs.client.connect import ClusterRef, connect
 from dfs.errors import DfsError
 from tests.integration.cluster.corruption import flip_a_byte
+from tests.support.clusters.replicas import complete_replicas
 from tests.support.plugins.tiers import tiered
 from tests.support.waiting import wait_until
 
@@ -150,6 +151,7 @@ def test_flipped_bytes_in_a_segment_are_never_read(cluster, tmp_path):
     data = random.Random(1).randbytes(6 << 20)
     (tmp_path / "in").write_bytes(data)
     cluster.dfs("put", tmp_path / "in", "v:/in")
+    complete_replicas(cluster, "v")
     cluster.down("node2")
     segments = sorted((cluster.dir / "node2" / "chunks").rglob("*.seg"))
     assert segments, list((cluster.dir / "node2" / "chunks").rglob("*"))

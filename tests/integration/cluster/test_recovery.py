@@ -6,6 +6,7 @@ import subprocess
 import sys
 
 from tests.support.clusters.localcluster import LocalCluster
+from tests.support.clusters.replicas import complete_replicas
 
 DATA = random.Random(1).randbytes(300_000)
 WAIT = 120  # seconds
@@ -25,6 +26,7 @@ def test_a_cluster_is_recovered_from_one_node_and_grows_back(tmp_path):
         c.dfs("kv", "put", "colour", "blue", "--level", "all")
         assert "has not lost its majority" in c.refused("cluster", "recover", "--yes", "node1")
 
+        complete_replicas(c, "v")
         c.kill("node3")  # from here on, node1 takes part in every write
         c.dfs("put", tmp_path / "f", "v:/last", variables=with_key)
         c.kill("node2", ["metadata"])
@@ -49,6 +51,7 @@ def test_a_cluster_is_recovered_from_one_node_and_grows_back(tmp_path):
 
         c.apply("add", "node4", "node5", wait=WAIT)
         assert c.status()["copies"] == 3
+        complete_replicas(c, "v")
         c.dfs("fsck", "--all-copies", "v", variables=with_key)
         c.kill("node1")
         assert c.dfs("cat", "v:/last", variables=with_key, text=False).stdout == DATA

@@ -6,6 +6,7 @@ import os
 import pytest
 
 from tests.support.clusters.localcluster import LocalCluster
+from tests.support.clusters.replicas import run_chunk_worker
 from tests.support.hosts.kernelcaches import sync_mount
 from tests.support.plugins.tiers import tiered
 from tests.support.waiting import GC_TIMEOUT, wait_until
@@ -45,7 +46,13 @@ def test_a_volume_has_the_replication_factor_it_was_created_with(cluster, tmp_pa
     assert output == f"created volume {name}, {words}\n"
     fill(cluster, tmp_path / "in", name)
     wait_until(lambda: whole(cluster, name), what="every chunk has its copies")
-    assert chunks(cluster) == before + 30 * copies
+    # A put that meets a slow server leaves a further copy on a stand-in, until its hand-over.
+    wanted = before + 30 * copies
+    written = chunks(cluster)
+    assert wanted <= written < wanted + 30
+    if written > wanted:
+        run_chunk_worker(cluster, "hand-over")
+        wait_until(lambda: chunks(cluster) == wanted, 60, "the stand-ins drop their copies")
     assert json.loads(cluster.dfs("volume", "info", name, "--json").stdout)["copies"] == copies
     cluster.dfs("get", "-r", f"{name}:/files", tmp_path / "out")
     for path in (tmp_path / "in").iterdir():

@@ -1,5 +1,6 @@
 """An encrypted volume on a real cluster: what is on the disks, and who can read it."""
 
+import contextlib
 import json
 import os
 import random
@@ -9,6 +10,7 @@ import pytest
 
 from dfs.mounts.serving import servers_of
 from tests.support.clusters.localcluster import LocalCluster
+from tests.support.clusters.replicas import complete_replicas
 
 pytestmark = pytest.mark.mount
 PHRASE = b"the cat sat on the mat and nobody else may know. "
@@ -26,7 +28,12 @@ def cluster(tmp_path_factory):
 def on_disks(cluster, phrase):
     """The servers' files that contain a phrase in plain text."""
     files = (path for path in cluster.dir.glob("node*/**/*") if path.is_file())
-    return [str(path) for path in files if phrase in path.read_bytes()]
+    found = []
+    for path in files:
+        with contextlib.suppress(FileNotFoundError):  # The running servers replace their files.
+            if phrase in path.read_bytes():
+                found.append(str(path))
+    return found
 
 
 def test_file_data_is_unreadable_without_the_key(cluster, tmp_path):
@@ -63,6 +70,7 @@ def test_file_data_is_unreadable_without_the_key(cluster, tmp_path):
     for name, data in files.items():
         cluster.dfs("get", f"vault:/{name}", tmp_path / name)
         assert (tmp_path / name).read_bytes() == data
+    complete_replicas(cluster, "vault")
     assert cluster.dfs("fsck", "--all-copies", "vault").returncode == 0
 
     del cluster.env["DFS_KEY_FILE"]

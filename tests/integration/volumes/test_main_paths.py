@@ -5,6 +5,7 @@ import random
 
 import pytest
 
+from tests.support.clusters.replicas import complete_replicas
 from tests.support.hosts.cachedisk import cache_disk
 
 DATA = random.Random(1).randbytes(2 << 20)
@@ -17,6 +18,7 @@ def cluster(shared_cluster, tmp_path_factory):
     (source / "file").write_bytes(DATA)
     shared_cluster.dfs("volume", "create", "coded", "--erasure=2+1")
     shared_cluster.dfs("sync", source, "coded:/")
+    complete_replicas(shared_cluster, "coded")
     return shared_cluster
 
 

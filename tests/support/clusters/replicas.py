@@ -1,7 +1,13 @@
-"""Finds the replicas that chunkservers have yet to fetch, without making them fetch any."""
+"""Finds the replicas that chunkservers have yet to fetch, and waits for them.
+
+A write is acknowledged at a quorum. Even without a fault, a slow server can miss it, and then gets
+its replica only in its next catch-up pass.
+"""
 
 from collections import defaultdict
 from pathlib import Path
+
+import trio
 
 from dfs.base.ids import stored_ids
 from dfs.client.check.losses import ChunkUses, StateScan, list_restore_points
@@ -14,10 +20,42 @@ from dfs.client.registry import open_volume_by_name
 from dfs.client.session.session import open_session
 from dfs.cluster.chunk_replicas import replicas_of
 from dfs.cluster.map import CHUNK
+from tests.support.clusters.localcluster import LocalCluster
+from tests.support.waiting import wait_until
+
+CATCH_UP_TIMEOUT = 120  # seconds
+
+
+def complete_replicas(cluster: LocalCluster, volume: str) -> None:
+    """Start catch-up passes, which are otherwise minutes apart, until no replica is absent.
+
+    Unlike a repeated `dfs fsck`, this leaves corrupt replicas for a later check to find.
+    """
+
+    def absent() -> list[str]:
+        return trio.run(outstanding, cluster.dir / "cluster.json", volume)
+
+    def is_complete() -> bool:
+        if not absent():
+            return True
+        run_chunk_worker(cluster, "catch-up")
+        return False
+
+    wait_until(is_complete, CATCH_UP_TIMEOUT, absent)
+
+
+def run_chunk_worker(cluster: LocalCluster, worker: str) -> None:
+    """Start a pass of a worker on every chunkserver."""
+    for node in cluster.map().nodes:
+        if node.chunk_addr:
+            cluster.dfs("node", "workers", node.name, "--run", worker)
 
 
 async def outstanding(cluster_file: Path, volume: str) -> list[str]:
-    """Describe each absent replica or fragment. Lost chunks are left out: no wait restores them."""
+    """Describe each absent replica or fragment, without making a server fetch it.
+
+    Lost chunks are left out, because no wait restores them.
+    """
     async with reached(cluster_file) as cluster:
         chunks = await _chunks_of(cluster, volume)
         chunks.difference_update(await find_missing(cluster, chunks))
