@@ -19,9 +19,9 @@ crash (`dfs.client.reintegration.crash`).
 """
 
 import logging
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from itertools import takewhile
 from struct import Struct
 
 from dfs.base.codec import Buffer, pack, unpack
@@ -201,7 +201,7 @@ class LoggedChanges(ChangeRecorder):
         numbers = self._written.get(ino)
         if not numbers:
             return
-        covered = numbers if numbers[-1] <= upto else [*takewhile(lambda n: n <= upto, numbers)]
+        covered = numbers if numbers[-1] <= upto else numbers[: bisect_right(numbers, upto)]
         if len(covered) == len(numbers):
             del self._written[ino]
         else:

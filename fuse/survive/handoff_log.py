@@ -17,8 +17,10 @@ The layout is versioned, because another release of dfs may read it:
 
 import mmap
 import os
-from collections.abc import Iterator
+from array import array
+from collections.abc import Iterable, Iterator
 from struct import Struct
+from typing import Final
 
 from dfs.base.allowance import MemoryAllowance
 from dfs.base.codec import Buffer
@@ -36,7 +38,8 @@ RESERVE = 1 << 20  # bytes of a space that only drops and small records may use
 SMALL = 256  # bytes up to which a record is small
 LARGE = 32 << 10  # bytes from which a system call is cheaper than a fault for each page
 _HEAD = Struct("@QQ")
-_KEY = Struct("@Q")
+_HEAD_SIZE = _HEAD.size
+_KEY_TYPE: Final = "Q"
 _MAGIC_WORD, _VERSION_WORD, _POSITION_WORD = range(3)  # the 64-bit words that begin the file
 _NUMBER_BITS = 56  # of a record's key, below its kind
 _END_BITS = 63  # of the position word, below the space
@@ -48,7 +51,7 @@ class HandoffLogFull(Exception):
 
 def readable(file: int) -> bool:
     """Whether the file is empty or has the format of this release."""
-    head = os.pread(file, _HEAD.size, 0)
+    head = os.pread(file, _HEAD_SIZE, 0)
     return not head or _HEAD.unpack(head) in ((MAGIC, VERSION), (MAGIC, OWN_INIT_VERSION))
 
 
@@ -96,40 +99,42 @@ class HandoffLog:
             if key >> _NUMBER_BITS:
                 self._index_record(key, at, size)
             else:
-                for key_at in range(at + _HEAD.size, at + size, _KEY.size):
-                    self._unindex(_KEY.unpack_from(self._view, key_at)[0])
+                self._unindex(self._view[at + _HEAD_SIZE : at + size].cast(_KEY_TYPE))
             at += size + -size % 8
 
     def _base(self) -> int:
         return SPACES + self._space * self._space_size
 
     def _index_record(self, key: int, at: int, size: int) -> None:
-        self._unindex(key)
-        self._index[key] = (at + _HEAD.size, at + size)
+        if key in self._index:
+            self._unindex((key,))
+        self._index[key] = (at + _HEAD_SIZE, at + size)
         self._live += size
 
-    def _unindex(self, key: int) -> bool:
-        found = self._index.pop(key, None)
-        if found is None:
-            return False
-        start, end = found
-        self._live -= end - start + _HEAD.size
-        return True
+    def _unindex(self, keys: Iterable[int], prefix: int = 0) -> list[int]:
+        """Forget these keys, each with the bits of `prefix`, and return those that existed."""
+        pop = self._index.pop
+        removed = []
+        size = 0
+        for suffix in keys:
+            key = prefix | suffix
+            if (found := pop(key, None)) is not None:
+                start, end = found
+                size += end - start
+                removed.append(key)
+        self._live -= size + len(removed) * _HEAD_SIZE
+        return removed
 
     def put(self, kind: RecordKind, number: int, *parts: Buffer) -> None:
         """Write or replace a record; raises `HandoffLogFull`."""
         key = kind << _NUMBER_BITS | number
-        self._index_record(key, *self._append(key, parts))
+        at, size = self._append(key, parts)
+        self._index_record(key, at, size)
 
     def drop(self, kind: RecordKind, *numbers: int) -> None:
         """Remove those of the records that exist."""
-        keys = []
-        for number in numbers:
-            key = kind << _NUMBER_BITS | number
-            if self._unindex(key):
-                keys.append(key)
-        if keys:
-            self._append(0, [_KEY.pack(key) for key in keys])
+        if keys := self._unindex(numbers, kind << _NUMBER_BITS):
+            self._append(0, (array(_KEY_TYPE, keys).tobytes(),))
             end = self._end
             live = self._live
             mostly_dropped = end > COMPACT_AFTER and live < end // 4
@@ -170,9 +175,11 @@ class HandoffLog:
         """Whether the live records exceed the mount's share of a memory budget."""
         return not self.allowance.allows(self._live)
 
-    def _append(self, key: int, parts: "list[bytes] | tuple[Buffer, ...]") -> tuple[int, int]:
+    def _append(self, key: int, parts: tuple[Buffer, ...]) -> tuple[int, int]:
         """Write a record at the end; returns its offset and size."""
-        size = _HEAD.size + sum(map(len, parts))
+        size = _HEAD_SIZE
+        for part in parts:
+            size += len(part)
         limit = self._space_size - 8  # leaves room for the padding
         if size > SMALL and key:  # A drop has the key 0.
             limit -= RESERVE
@@ -183,11 +190,12 @@ class HandoffLog:
         view = self._view
         start = self._base() + self._end
         _HEAD.pack_into(view, start, size, key)
-        at = start + _HEAD.size
+        at = start + _HEAD_SIZE
         for part in parts:
-            if len(part) < LARGE or not self._write(at, part):
-                view[at : at + len(part)] = part
-            at += len(part)
+            length = len(part)
+            if length < LARGE or not key or not self._write(at, part):  # A drop must not fail.
+                view[at : at + length] = part
+            at += length
         self._end += size + -size % 8
         self._words[_POSITION_WORD] = self._space << _END_BITS | self._end
         return start, size
@@ -205,9 +213,9 @@ class HandoffLog:
         at = base = self._base()
         index = {}
         for key, (start, end) in self._index.items():
-            size = end - start + _HEAD.size
-            view[at : at + size] = view[start - _HEAD.size : end]
-            index[key] = (at + _HEAD.size, at + size)
+            size = end - start + _HEAD_SIZE
+            view[at : at + size] = view[start - _HEAD_SIZE : end]
+            index[key] = (at + _HEAD_SIZE, at + size)
             at += size + -size % 8
         self._index, self._end = index, at - base
         self._words[_POSITION_WORD] = self._space << _END_BITS | self._end

@@ -5,6 +5,7 @@ identified by (kind, number), the first two arguments of `put` and `drop`. A sec
 the same file plays the successor.
 """
 
+import errno
 import os
 from random import Random
 
@@ -130,3 +131,17 @@ def test_the_log_follows_its_allowance_and_keeps_live_records(file):
     assert not handoff.over_allowance
     handoff.put(2, 0, block, block)
     assert handoff.over_allowance
+
+
+def test_a_drop_of_thousands_of_records_succeeds_while_large_puts_lack_memory(file, monkeypatch):
+    def refuse(*_):
+        raise OSError(errno.ENOMEM, "no memory")
+
+    handoff = HandoffLog(file)
+    for number in range(5000):
+        handoff.put(1, number, b"line")
+    monkeypatch.setattr(os, "pwrite", refuse)
+    with pytest.raises(HandoffLogFull):
+        handoff.put(2, 0, bytes(module.LARGE))
+    handoff.drop(1, *range(1, 6000))
+    assert contents(handoff) == contents(HandoffLog(file)) == {(1, 0): b"line"}
