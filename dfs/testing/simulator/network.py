@@ -495,11 +495,10 @@ class SimEndpoint:
         target = pending.target
         if network.traffic.links and target is not None:
             pending.connection = self._connect(to, target, priority, size)
-        late = DeadlineExceeded(f"{method} to {to}: no answer within {timeout:g} s")
         when = pending.asked_at + timeout
         if pending.connection is not None:
             when = pending.asked_at + min(timeout, first_check(pending.connection.traffic_class))
-        pending.timer = network.timers.at(when, self._check, pending, timeout, late)
+        pending.timer = network.timers.at(when, self._check, pending, timeout)
 
         def post(target: SimEndpoint) -> None:
             sent_at = pending.asked_at
@@ -584,19 +583,20 @@ class SimEndpoint:
         self._watch(connection)
         return connection
 
-    def _check(self, pending: "_Pending", timeout: float, late: DeadlineExceeded) -> None:
+    def _check(self, pending: "_Pending", timeout: float) -> None:
         """Fail a request if it has been silent for too long, or else look again."""
         now = trio.current_time()
         deadline = pending.moved_at() + timeout
         if pending.motion is not None:
             deadline = max(deadline, pending.motion.extended_to)
         if deadline <= now:
-            self._fail(pending.stream, late)
+            text = f"{pending.method} to {pending.address}: no answer within {timeout:g} s"
+            self._fail(pending.stream, DeadlineExceeded(text))
         else:
             if pending.motion is not None and pending.motion.take_news():
                 self.network.timers.soon(slow_requests_of(self).report, pending.method)
             again = min(deadline, now + CHECK_INTERVAL)
-            pending.timer = self.network.timers.at(again, self._check, pending, timeout, late)
+            pending.timer = self.network.timers.at(again, self._check, pending, timeout)
 
     def _reset_if_unwanted(self, connection: SimConnection) -> None:
         is_wanted = any(pending.connection is connection for pending in self._pending.values())
