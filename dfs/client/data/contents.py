@@ -451,7 +451,7 @@ class FileContents:
         if inode.flags & FLAG_XATTRS and (size != inode.size or reserved is not None):
             growth += _shorten_reservation(txn, ino, inode, size, reserved)
         if growth or size != inode.size:
-            home = home_of(ino, inode)
+            home = home_of(ino, inode) if self._namespace.quota.by_directory else 0
             self._namespace.charge(
                 txn, size - inode.size, 0, held=growth, admitted=admitted, directory=home
             )
