@@ -8,7 +8,7 @@ import os
 
 from tests.support.costs.operations import PAGE, WARM_UP, measure_scene
 
-MAX_FILES = 59  # as measured
+MAX_FILES = 57  # as measured
 SAMPLES = 21  # The median counts, because background work falls into some of the writes.
 
 
