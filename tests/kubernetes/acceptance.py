@@ -13,7 +13,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from kubernetes import daemons, faults, images, monitoring, nodes, services
+from kubernetes import daemons, faults, images, local_reads, monitoring, nodes, services
 from kubernetes.installation import (
     DAEMONS,
     OUT_OF_SERVICE,
@@ -302,6 +302,9 @@ class TestFailover:
     @staticmethod
     def install(session, directory):
         session.run("helm install dfs deploy/k8s/chart --wait --set image=dfs:one")
+
+    def test_a_pod_reads_locally_also_after_a_restart_of_its_chunkserver(self, session):
+        local_reads.check(session, 1)
 
     @pytest.mark.parametrize("fault", ["powered_off", "cut_off", "without_kubelet"])
     def test_postgresql_leaves_a_lost_node(self, session, database, ledger, fault):
