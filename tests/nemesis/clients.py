@@ -12,7 +12,7 @@ from typing import NamedTuple
 from tests.nemesis.history import Kind, Ledger
 from tests.nemesis.nodes import SupervisedCluster
 from tests.nemesis.plan import Plan
-from tests.nemesis.programs import postgres
+from tests.nemesis.programs import pages, postgres
 from tests.support.clusters.localcluster import ROOT
 from tests.support.rig.faults import Fault
 
@@ -28,7 +28,11 @@ class ClientRole(NamedTuple):
 
 SHARING = ("bank:shared", "bank:private", "spool:work", "repository:push")
 LONER = ClientRole("apart", ("--hard",), ("service:serve",))
-DATABASE = ClientRole("db", ("--exclusive", "--survive", "--hard"), ("postgres:insert",))
+DATABASE = ClientRole(
+    "db",
+    ("--exclusive", "--survive", "--hard", *pages.MOUNT_OPTIONS),
+    ("postgres:insert", "pages:read"),
+)
 CLIENTS = {
     "c1": ClientRole("shared", ("--survive",), SHARING, ("keys:use", "objects:replicated")),
     "c2": ClientRole("shared", ("--survive", "--hard"), SHARING, ("keys:use", "objects:coded")),

@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 log = logging.getLogger(__name__)
 
-Value = str | int | list[str] | None
+Value = str | int | list[str] | dict[str, int] | None
 
 
 class Kind(StrEnum):
@@ -38,6 +38,7 @@ class Kind(StrEnum):
     FAULT = auto()
     CHANGE = auto()  # of the members
     COLLECT = auto()  # garbage collection has deleted `value` bytes of file data
+    MEASURE = auto()  # `value` has the growth of a mount's counters during the operation
     VIOLATION = auto()
 
 

@@ -37,6 +37,11 @@ class Plan:
     def repair(self) -> float:
         return REPAIR * self.slowdown
 
+    @property
+    def counters(self) -> tuple[str, ...]:
+        """Those of the database's mount that must grow in a fault. Old releases lack them."""
+        return ("short_writes", "lane_reads") if "d1" in self.clients and not self.tree else ()
+
 
 class Timeline:
     """The state that the threads of a run share."""

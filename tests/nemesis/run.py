@@ -11,6 +11,7 @@ A run checks that:
   change of members makes progress;
 - a mount is fenced only if a rival took its lock, its files or its exclusivity;
 - garbage collection deletes file data during the faults;
+- the database's mount makes short writes and lane reads during the faults, as its counters show;
 - the chunkservers complete all replicas by themselves, within five minutes after the last write;
 - health becomes OK, and the checks of SQLite, git, PostgreSQL and `dfs fsck` pass;
 - the file system of a block volume is clean, also in the snapshots that were taken during the faults.

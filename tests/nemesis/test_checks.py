@@ -15,7 +15,7 @@ from tests.nemesis.history import Kind, Ledger, Operation, Period, read_history
 from tests.nemesis.nodes import CommandFailed
 from tests.nemesis.outcome import Outcome
 from tests.nemesis.plan import Plan, Timeline
-from tests.nemesis.programs import bank, spool
+from tests.nemesis.programs import bank, pages, spool
 from tests.nemesis.programs.workplace import Workplace
 
 RECOVERY = Period(100, 220)
@@ -175,6 +175,32 @@ def test_an_outcome_needs_deletions_during_the_faults():
     assert violations(op("collect", 5, 12)) == []
     (found,) = violations(op("collect", 5, 2), op("collect", 0, 12), op("collect", 5, 22))
     assert "garbage collection deleted no file data" in found
+
+
+@pytest.mark.parametrize(
+    ("reads", "start", "end", "is_proof"),
+    [(1, 13, 14, True), (0, 13, 14, False), (1, 11, 14, False), (1, 13, 17, False)],
+)
+def test_an_outcome_needs_each_short_path_within_a_fault(reads, start, end, is_proof):
+    history = [
+        op("collect", 5, 12),
+        op("fault", None, 12, 16),
+        op("measure", {"short_writes": 3}, 12),
+        op("measure", {"lane_reads": reads}, start, end),
+        op("measure", None, 14, inf),
+    ]
+    outcome = Outcome(history, Period(10, 20), [], Plan(1, (), ("d1",)).counters)
+    missing = "the database's mount counted no lane_reads during a fault"
+    assert outcome.violations() == ([] if is_proof else [missing])
+
+
+def test_a_misplaced_or_missing_page_is_reported(tmp_path):
+    place = Workplace(Ledger(tmp_path, "d1"), None, tmp_path)
+    (tmp_path / "pages").write_bytes(2 * pages.content(0))
+    with open(tmp_path / "pages", "rb") as file:
+        for number in range(3):
+            pages.check(place, file.fileno(), number)
+    assert reported(tmp_path) == "pages: page 1 is wrong\npages: page 2 is wrong"
 
 
 class SlowCluster:

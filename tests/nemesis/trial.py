@@ -17,7 +17,7 @@ from dfs.blocking import connect
 from dfs.errors import DfsError
 from tests.nemesis import volumes
 from tests.nemesis.audit import Auditor
-from tests.nemesis.checks import recovery
+from tests.nemesis.checks import recovery, short_paths
 from tests.nemesis.clients import ClientMachine
 from tests.nemesis.faults.changes import MemberChanges
 from tests.nemesis.faults.of_clients import ClientFaults
@@ -112,7 +112,7 @@ class Trial:
             self._timeline.run_over.set()
             self._threads.shutdown()
         faults = Period(self._began, self._timeline.last_fault)
-        return Outcome(read_history(self._logs), faults, self._cluster.exits)
+        return Outcome(read_history(self._logs), faults, self._cluster.exits, self._plan.counters)
 
     def _set_up(self) -> None:
         log.info("creating the volumes")
@@ -147,7 +147,7 @@ class Trial:
                 timeline.last_fault = min(timeline.last_fault, time.monotonic())
             self._raise_errors()
             time.sleep(1)
-        self._prolong_until_collected()
+        self._prolong_until_covered()
         timeline.faults_over.set()
         timeline.last_fault = time.monotonic()  # A stalled change must give up its turn.
         with timeline.nodes_turn, timeline.clients_turn:
@@ -155,13 +155,15 @@ class Trial:
         log.info("the faults are over")
         return [changes, *chores]
 
-    def _prolong_until_collected(self) -> None:
-        """A short run may have given the collector no chance yet. Add faults that spare it."""
+    def _prolong_until_covered(self) -> None:
+        """The collector or a short path may have had no chance yet. Add faults that spare them."""
         lane = NodeFaults(self._cluster, self._clients, self._timeline, self._ledger)
         random = Random(self._plan.seed)
         deadline = time.monotonic() + self._plan.repair
         while time.monotonic() < deadline:
-            if recovery.collected_bytes(read_history(self._logs), Period(self._began, inf)):
+            history = read_history(self._logs)
+            collected = recovery.collected_bytes(history, Period(self._began, inf))
+            if collected and not short_paths.unused(history, self._plan.counters):
                 return
             lane.stage("kill_chunkservers", random)
 

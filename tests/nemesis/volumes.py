@@ -6,7 +6,7 @@ from dfs.blocking import open_volume
 from tests.nemesis.clients import ClientMachine
 from tests.nemesis.history import Ledger, Period
 from tests.nemesis.nodes import SupervisedCluster
-from tests.nemesis.programs import bank, objects, postgres, repository, service, spool
+from tests.nemesis.programs import bank, objects, pages, postgres, repository, service, spool
 from tests.nemesis.programs.workplace import sync_directory
 
 SETTINGS = {
@@ -16,7 +16,7 @@ SETTINGS = {
     "replicated": ("--history", "none"),
     "coded": ("--history", "none", "--erasure", "2+1"),
 }
-PROGRAMS = {"shared": (bank, spool, repository), "apart": (service,), "db": (postgres,)}
+PROGRAMS = {"shared": (bank, spool, repository), "apart": (service,), "db": (postgres, pages)}
 
 
 def used_by(clients: Sequence[ClientMachine]) -> list[str]:
