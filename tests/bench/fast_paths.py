@@ -1,11 +1,15 @@
-"""What each fast path of `fsync` gains: predicted syncs, the reply by callback, and the intent log.
+"""What each fast path of `write` and `fsync` gains.
 
     .venv/bin/python tests/bench/fast_paths.py [--seconds N] [--round-trips MS,MS] [--only a,b]
+                                               [--paths a,b] [--turn SECONDS] [--medians]
 
 Needs root.  One default mount runs each workload in short turns, with all paths and with one
 switched off (`switches/`).  The tables divide the result with a path by that without it in the same
 round, so a rate above 1 and a CPU time below 1 are gains.  From five rounds on, they include the 95 %
 confidence interval.  The machines are those of `rivals.py`.
+
+The default turn is longer than a batch waits, so that it includes deferred work.  For a path that
+defers nothing, shorter turns and `--medians` give narrower intervals on a busy machine.
 """
 
 import argparse
@@ -38,8 +42,16 @@ from turns import mean_ratio
 from tests.support.clusters.localcluster import end_in_order
 from tests.support.waiting import wait_until
 
-PATHS = ("prediction", "callback", "intent log")
-TURN = 0.6  # seconds; longer than a batch waits, so that a turn includes deferred work
+PATHS = (
+    "prediction",
+    "callback",
+    "intent log",
+    "short write",
+    "local commit",
+    "page replacement",
+    "prolonged linger",
+    "busy polling",
+)
 WARM_UP = 5  # operations after a switch that are not timed
 
 
@@ -48,15 +60,16 @@ class Turn(NamedTuple):
     cpu: float  # seconds of the mount and the nodes for one operation
 
 
-def repeat(operation):
-    """Return the number of operations in one turn, and their rate."""
+def repeat(operation, seconds, average):
+    """Return the number of operations in one turn, and the rate that their `average` time gives."""
     for _ in range(WARM_UP):
         operation()
-    count, began = 0, time.monotonic()
-    while (elapsed := time.monotonic() - began) < TURN:
+    times = []
+    end = time.monotonic() + seconds
+    while (began := time.monotonic()) < end or not times:
         operation()
-        count += 1
-    return WARM_UP + count, count / elapsed
+        times.append(time.monotonic() - began)
+    return WARM_UP + len(times), 1 / average(times)
 
 
 @contextlib.contextmanager
@@ -82,9 +95,9 @@ def sqlite(mode, where):
 def pgbench(where, scale):
     rates = [20.0]
 
-    def turn():
-        """Run for about a second.  With a time limit, a stalled turn would have no result."""
-        each = 2 + int(statistics.median(rates[-8:]) / 4)  # for each of the four clients
+    def turn(seconds, _average):
+        """Run for about twice that time.  With a limit, a stalled turn would have no result."""
+        each = 2 + int(statistics.median(rates[-8:]) * seconds / 2)  # for each of the four clients
         options = "--no-vacuum", f"--transactions={each}"
         text = subprocess.check_output([*command, *options], text=True, timeout=120)
         rates.append(float(re.search(r"tps = (\S+)", text)[1]))
@@ -108,7 +121,8 @@ class SwitchedDfs(Dfs):
 
     def mount_command(self, machine, where, volume, claim):
         """Omit the claim's flags, because a supervisor would receive the signal of `switch_off`."""
-        variables = {"PYTHONPATH": HERE / "switches", "DFS_SWITCH": self.base / "switch"}
+        search_path = f"{HERE / 'switches'}:{self.checkout}"
+        variables = {"PYTHONPATH": search_path, "DFS_SWITCH": self.base / "switch"}
         return self.command(machine, "mount", volume, where, **variables)
 
     def switch_off(self, path):
@@ -116,13 +130,13 @@ class SwitchedDfs(Dfs):
         request.write_text(path)
         (pid_file,) = self.cluster.dir.glob("run/mount*.pid")
         os.kill(int(pid_file.read_text()), signal.SIGRTMIN)
-        wait_until(lambda: not request.exists(), interval=0.02)
+        wait_until(lambda: not request.exists(), interval=0.002)
 
 
-def take_turns(system, workloads, seconds):
+def take_turns(system, workloads, paths, seconds):
     """Return the turns by (workload, path that was off), of as many rounds as fit into `seconds`."""
     found, pids = defaultdict(list), system.pids()
-    order, random = ["nothing", *PATHS], Random(1)
+    order, random = ["nothing", *paths], Random(1)
     end = time.monotonic() + seconds
     while True:
         began = time.monotonic()
@@ -138,11 +152,11 @@ def take_turns(system, workloads, seconds):
             return found
 
 
-def show(found, names):
+def show(found, names, paths):
     print("| workload | path | rounds | with, 1/s | without, 1/s | rate | CPU time |")
     print("|---|---|---|---|---|---|---|")
     for name in names:
-        for path in PATHS:
+        for path in paths:
             sides = found[name, "nothing"], found[name, path]
             pairs = list(zip(*sides, strict=True))
             medians = [f"{statistics.median(turn.rate for turn in side):.0f}" for side in sides]
@@ -160,24 +174,33 @@ def main():
     add("--seconds", type=float, default=260, help="for all turns, without the set-up")
     add("--round-trips", type=lambda text: [*map(float, text.split(","))], default=[0, 1])
     add("--only", type=lambda text: text.split(","), default=list(WORKLOADS))
+    add("--paths", type=lambda text: text.split(","), default=PATHS)
+    add("--turn", type=float, default=0.6, metavar="SECONDS")
+    add("--medians", action="store_true", help="rates from median latencies, except for pgbench")
     add("--scale", type=int, default=4, help="of pgbench's tables")
     args = parser.parse_args()
-    if unknown := set(args.only) - WORKLOADS.keys():
-        parser.error(f"{min(unknown)} is not one of {', '.join(WORKLOADS)}")
+    for chosen, known in ((args.only, WORKLOADS), (args.paths, PATHS)):
+        if unknown := set(chosen) - set(known):
+            parser.error(f"{min(unknown)} is not one of {', '.join(known)}")
     with contextlib.ExitStack() as stack:
         base = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dfs-bench-")))
         base.chmod(0o755)  # PostgreSQL runs as a user of its own.
         system = stack.enter_context(SwitchedDfs(base / "dfs"))
         (where,) = Client("dfs", system).mounts(claims.SHARED)
         system.switch_off("nothing")
+        average = statistics.median if args.medians else statistics.fmean
         kinds = WORKLOADS | {"pgbench": partial(pgbench, scale=args.scale)}
-        workloads = {name: stack.enter_context(kinds[name](where)) for name in args.only}
+        workloads = {
+            name: partial(stack.enter_context(kinds[name](where)), args.turn, average)
+            for name in args.only
+        }
         for run in 2 * [*workloads.values()]:
             run()
         for round_trip in args.round_trips:
             with system.delay(round_trip):
                 print(f"\nMeasured round trip: {system.round_trip_ms():.2f} ms\n", flush=True)
-                show(take_turns(system, workloads, args.seconds / len(args.round_trips)), workloads)
+                seconds = args.seconds / len(args.round_trips)
+                show(take_turns(system, workloads, args.paths, seconds), workloads, args.paths)
 
 
 if __name__ == "__main__":

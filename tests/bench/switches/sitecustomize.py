@@ -1,4 +1,4 @@
-"""For `fast_paths.py`: switch one fast path of `fsync` off in a running mount process.
+"""For `fast_paths.py`: switch one fast path off in a running mount process.
 
 After SIGRTMIN, the process reads the path's name from the file DFS_SWITCH, and removes the file.
 """
@@ -25,25 +25,38 @@ def count_write(_predictor, file):
     file.writes += 1
 
 
+def refuse(*_arguments, **_options):
+    return False
+
+
 def switch(*_):
     # At the start of the interpreter, it is too early for these imports.
     from unittest import mock
 
+    from dfs.client.data import contents
+    from dfs.client.data.writing.commits import FileCommitter
     from dfs.client.data.writing.sync_prediction import SyncPredictor
+    from dfs.client.session.commit.committer import Committer
     from dfs.client.session.commit.intents import IntentSender
+    from dfs.fuse.kernel import busy_poll
     from dfs.fuse.kernel.loop import RequestLoop
     from dfs.fuse.protocol import Opcode
     from dfs.testing.client.mounts.mechanisms import Mechanism, only
 
-    callbacks = the_instance(RequestLoop)._callback_handlers
+    loop = the_instance(RequestLoop)
     switches = {
         "nothing": [],
         "prediction": [mock.patch.object(SyncPredictor, "wrote", count_write)],
-        "callback": [mock.patch.dict(callbacks, {Opcode.FSYNC: None})],
+        "callback": [mock.patch.dict(loop._callback_handlers, {Opcode.FSYNC: None})],
         "intent log": [
             only(set(Mechanism) - {Mechanism.INTENT_LOG}),
             mock.patch.object(IntentSender, "has_room", False),
         ],
+        "short write": [mock.patch.dict(loop._nowait_handlers, clear=True)],
+        "local commit": [mock.patch.object(FileCommitter, "commit_nowait", refuse)],
+        "page replacement": [mock.patch.object(contents, "_replace_pages", refuse)],
+        "prolonged linger": [mock.patch.object(Committer, "_prolong_linger", refuse)],
+        "busy polling": [mock.patch.object(busy_poll, "SPIN_SECONDS", 0)],
     }
     request = Path(os.environ["DFS_SWITCH"])
     patches.close()
