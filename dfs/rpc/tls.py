@@ -153,12 +153,14 @@ class TlsChannel(Channel):
         """
         try:
             if len(buffer) < _RECORD:
-                data: bytes | memoryview = self.sock.recv(_RECORD)
+                wanted = _RECORD
+                data: bytes | memoryview = self.sock.recv(wanted)
             else:
-                data = buffer[: self.sock.recv_into(buffer, min(len(buffer), _PIECE))]
+                wanted = min(len(buffer), _PIECE)
+                data = buffer[: self.sock.recv_into(buffer, wanted)]
         except BlockingIOError:
             return False
-        self._drained = len(data) < SMALL_RECEIVE
+        self._drained = len(data) < SMALL_RECEIVE and len(data) < wanted
         if data:
             self._incoming.write(data)
         else:

@@ -36,7 +36,7 @@ _BULK_LOWAT = 4 << 20
 _USER_TIMEOUT = 20_000  # ms without an acknowledged byte after which the kernel gives up
 _ABORT = struct.pack("ii", 1, 0)  # linger: on, 0 s
 REFUSED = "refused"  # a detail of `Unreachable`: connecting failed, instead of timing out
-SMALL_RECEIVE = 16 << 10  # bytes; after a shorter receive, TLS expects an empty socket
+SMALL_RECEIVE = 64 << 10  # bytes; after a shorter receive, the socket is probably empty
 # If more than `_LARGE` bytes of a frame are still to come, the kernel wakes the receiver only when
 # it has all of them, or `_GATHER` bytes.
 _LARGE = 64 << 10
@@ -349,7 +349,7 @@ class Channel:
             raise EOFError
         # After a few small messages the socket is nearly always empty: trying again right away
         # would cost a system call and an exception.  Bulk keeps coming.
-        self._drained = n < _LARGE
+        self._drained = n < SMALL_RECEIVE
         return n
 
     async def _wait(self, wanted: int) -> None:

@@ -265,3 +265,10 @@ async def test_a_saturated_loop_is_not_asked_for_the_gil_for_each_block(credenti
         await peer.put(blocks)
         nursery.cancel_scope.cancel()
     assert 0 < watch.thread_calls < len(blocks) / 4
+
+
+async def test_a_message_of_several_records_keeps_its_receiver_on_the_short_path(credential):
+    """A database's intents have this size, and leaving `deliver` costs passes of the scheduler."""
+    async with connected(credential) as (_, peer):
+        await peer.put((), back=24_000)
+        assert peer.channel.trickles
