@@ -342,7 +342,8 @@ class Quota(VolumeLimits):
                 return end - start
             growth = self.growth(file, start, end, appends=appends)
             if not growth:
-                self.limits(self._session.view.get)  # This finds out if no limit is left.
+                if not (self._limits_known and self._by_bytes):
+                    self.limits(self._session.view.get)  # This finds out if no limit is left.
                 return 0
             room = self._room(file)
             if growth > room:
