@@ -49,7 +49,6 @@ PATHS = (
     "short write",
     "local commit",
     "page replacement",
-    "prolonged linger",
     "busy polling",
 )
 WARM_UP = 5  # operations after a switch that are not timed

@@ -36,7 +36,6 @@ def switch(*_):
     from dfs.client.data import contents
     from dfs.client.data.writing.commits import FileCommitter
     from dfs.client.data.writing.sync_prediction import SyncPredictor
-    from dfs.client.session.commit.committer import Committer
     from dfs.client.session.commit.intents import IntentSender
     from dfs.fuse.kernel import busy_poll
     from dfs.fuse.kernel.loop import RequestLoop
@@ -52,10 +51,9 @@ def switch(*_):
             only(set(Mechanism) - {Mechanism.INTENT_LOG}),
             mock.patch.object(IntentSender, "has_room", False),
         ],
-        "short write": [mock.patch.dict(loop._nowait_handlers, clear=True)],
+        "short write": [mock.patch.dict(loop._nowait_handlers, {Opcode.WRITE: lambda *_: None})],
         "local commit": [mock.patch.object(FileCommitter, "commit_nowait", refuse)],
         "page replacement": [mock.patch.object(contents, "_replace_pages", refuse)],
-        "prolonged linger": [mock.patch.object(Committer, "_prolong_linger", refuse)],
         "busy polling": [mock.patch.object(busy_poll, "SPIN_SECONDS", 0)],
     }
     request = Path(os.environ["DFS_SWITCH"])

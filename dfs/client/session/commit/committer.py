@@ -27,7 +27,7 @@ from dfs.client.session.commit.intents import IntentSender
 from dfs.client.session.commit.staged_batch import StagedBatch
 from dfs.client.session.commit.stall import STALLED, StallMonitor
 from dfs.client.session.commit.submission import Submission, select_for_request
-from dfs.client.session.commit.write_lease import LINGER, LeaseBatch, WriteLeaseKind
+from dfs.client.session.commit.write_lease import LeaseBatch, WriteLeaseKind
 from dfs.client.session.leases.lease_holder import LeaseHolder
 from dfs.client.session.leases.own_leases import OwnLease
 from dfs.client.session.leases.own_oplocks import HeldOplocks
@@ -83,8 +83,6 @@ class Committer:
         self._queue: deque[Submission] = deque()
         self._submitted: list[Submission] = []  # the transactions of the request in flight
         self._wakeup = state.commit_wakeup
-        self._linger_scope = trio.CancelScope()
-        self._linger_until = 0.0  # its deadline, on the session's clock
         self._direct_request: object | None = None  # the request of `_send_nowait` in flight
         self._sending = False  # the task has a batch in flight
         self._lingering = False  # the task sleeps in `_linger`
@@ -198,18 +196,8 @@ class Committer:
         if self.stall.disk_full_reason or not self.intents.send(now):
             return self.commit_pending_with_callback(then)
         pending.sync_waiters.append((pending.batches[-1].last_op, then))
-        if self._linger_until - now < LINGER / 2:
-            self._prolong_linger(now)
         self.wake()
         return True
-
-    def _prolong_linger(self, now: float) -> None:
-        """Spare the task a wake-up at which it would only find that its batch may wait longer."""
-        if self._lingering and self._may_linger():
-            due = self._pending.due(now)
-            if due > self._linger_until:
-                self._linger_until = due
-                self._linger_scope.relative_deadline = max(due - now, 0)
 
     def start_sync(self) -> None:
         """See `Session.start_sync`."""
@@ -402,9 +390,8 @@ class Committer:
             self._may_linger() and (left := pending.due(now := self._clock.monotonic()) - now) > 0
         ):
             self._lingering = True
-            self._linger_until = now + left
             try:
-                with trio.move_on_after(left) as self._linger_scope:
+                with trio.move_on_after(left):
                     await self._wakeup.park()
             finally:
                 self._lingering = False
