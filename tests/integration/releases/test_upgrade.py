@@ -20,6 +20,7 @@ from dfs.mounts.serving import servers_of
 from tests.integration.releases.sample_tree import fill, look
 from tests.support.clusters.localcluster import wait_gone
 from tests.support.clusters.mixedversions import ROOT, Versions
+from tests.support.clusters.replicas import complete_replicas
 from tests.support.waiting import GC_TIMEOUT, wait_until
 
 pytestmark = pytest.mark.mount
@@ -114,6 +115,7 @@ def test_a_released_cluster_is_upgraded_and_downgraded_under_load(released, tmp_
             cluster.dfs("get", "v:/made/large", copy)
             assert filecmp.cmp(original, copy, shallow=False)
             cluster.dfs("put", original, f"v:/put-{there.name}")
+            complete_replicas(cluster, "v")
             cluster.dfs("fsck", "--all-copies", "v")
             if there == ROOT:  # a downgrade must also work after garbage collection
                 cluster.dfs("gc", "run")
@@ -159,6 +161,7 @@ def test_space_of_data_deleted_by_the_released_version_is_reclaimed(released, tm
         wait_until(reclaimed, GC_TIMEOUT, lambda: cluster.dfs("gc", "status").stdout, interval=1)
         cluster.dfs("get", "v:/kept", tmp_path / "copy")
         assert filecmp.cmp(kept, tmp_path / "copy", shallow=False)
+        complete_replicas(cluster, "v")
         cluster.dfs("fsck", "--all-copies", "v")
     finally:
         cluster.destroy()
