@@ -12,6 +12,7 @@ from dfs.volume import items
 from dfs.volume.items import REG, Inode
 from tests.integration.cluster.corruption import flip_a_byte
 from tests.support.clusters.localcluster import LocalCluster
+from tests.support.clusters.replicas import complete_replicas
 
 MIB = 1 << 20
 
@@ -175,6 +176,7 @@ def test_replicas_are_restored_and_lost_data_is_reported(cluster, tmp_path):
         ])  # fmt: skip
     assert cluster.dfs("get", "w:/kept", tmp_path / "out", check=False).returncode == 1
     cluster.dfs("put", "--force", tmp_path / "in", "w:/kept")  # as the report advises
+    complete_replicas(cluster, "w")
     assert fsck(cluster, "w", "--all-copies")[0] == 0
     assert cluster.dfs("fsck", "--lost").stdout == "nothing is lost\n"
     assert cluster.dfs("fsck", "--lost", "nothere", check=False).returncode == 8
