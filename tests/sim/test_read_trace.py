@@ -8,7 +8,7 @@ from random import Random
 
 from tests.support.costs.operations import LARGE_FILE, PAGE, measure_scene, open_large_file
 
-MAX_FILES = 42  # as measured, with three that only the simulated network uses
+MAX_FILES = 41  # as measured, with two that only the simulated network uses
 SAMPLES = 101  # The median counts, because some reads open a lane or renew a route.
 
 
