@@ -31,6 +31,7 @@ class MountArguments:
     at: str | None
     exclusive: bool
     writeback_cache: bool
+    trust_page_cache: bool
     durable_close: bool
     syncfs: bool
     hard: bool

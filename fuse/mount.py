@@ -42,6 +42,7 @@ from dfs.fuse.ids.rooted import find_folder, rooted, rooted_invalidator
 from dfs.fuse.ids.squashed import SquashedOperations
 from dfs.fuse.image.handlers import ImageOperations
 from dfs.fuse.image.replay import ReplayOperations
+from dfs.fuse.kernel.last_sweep import drop_last_pages
 from dfs.fuse.kernel.mounting import unmount
 from dfs.fuse.kernel.transport import KernelTransport
 from dfs.fuse.locking.barrier import LockBarrier
@@ -105,6 +106,7 @@ class MountOptions:
     metrics_socket: str = ""  # the path at which the mount service collects the metrics
     syncfs: bool = False  # see `dfs.fuse.kernel.block_device`
     image: bool = False  # whether this is the image mount of a block volume; see `dfs.block`
+    trust_page_cache: bool = False  # see `dfs.fuse.cache.pages.trusted_pages`
 
     def sets_acls(self, volume_params: Mapping[str, object]) -> bool:
         """Whether programs can set ACLs. The option `acls` overrides `xattrs` and the volume."""
@@ -265,7 +267,7 @@ async def mounted(
         fs.crashes.listeners.append(partial(_drop_revoked_pages, cache))
     try:
         with guarded(where) if recovery is None else recovery.guarded(where):
-            async with trio.open_nursery() as nursery:
+            async with _last_sweep(cache, transport, where), trio.open_nursery() as nursery:
                 _start_tasks(nursery, fs, operations, atimes, options.mountpoint, where)
                 try:
                     yield RunningMount(
@@ -291,6 +293,19 @@ async def mounted(
         cache_prober.close()
 
 
+@contextlib.asynccontextmanager
+async def _last_sweep(
+    cache: KernelCache, transport: FuseTransport, where: str
+) -> AsyncIterator[None]:
+    """Leave no trusted pages behind, however the block ends."""
+    try:
+        yield
+    finally:
+        if cache.trusted is not None:
+            inos = cache.open_inodes.all()
+            await drop_last_pages(transport.device, where, inos, cache.trusted.sweeps)
+
+
 def _make_cache(
     fs: FileSystem,
     options: MountOptions,
@@ -311,6 +326,7 @@ def _make_cache(
         brief=options.anonymous is not None,  # The kernel shows its cache to root without asking.
         hooks=None if recovery is None else recovery.hooks(),
         prober=prober,
+        trusts_pages=options.trust_page_cache,
     )
 
 
@@ -420,6 +436,8 @@ def _start_tasks(
     nursery.start_soon(cache.sizes.clock.run, cache.is_held_up)
     nursery.start_soon(operations.idle_commits.run)
     nursery.start_soon(evict_by_remounting, cache.inodes, cache.invalidator, mountpoint, where)
+    if cache.trusted is not None:
+        nursery.start_soon(cache.trusted.run)
     if isinstance(operations, ImageOperations):
         nursery.start_soon(operations.space.run)
         nursery.start_soon(operations.limit_refusals)

@@ -13,6 +13,7 @@ import logging
 import os
 import sys
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Literal
@@ -54,7 +55,7 @@ from dfs.fuse.transport import KERNEL
 from dfs.mounts.client_note import continue_noted_client, keep_client_note
 from dfs.mounts.eviction_note import note_eviction
 from dfs.mounts.local_waits import entered_under_load
-from dfs.mounts.mount_options import find_conflict, parse_cache_size
+from dfs.mounts.mount_options import find_conflict, find_unmet_need, parse_cache_size
 from dfs.mounts.mount_outcome import UNFINISHED, MountOutcome
 from dfs.rpc.traffic import mount_client_name
 from dfs.system.file_limit import raise_file_limit
@@ -118,9 +119,14 @@ async def mount(
     async with (
         entered_under_load(cluster_file, partial(reached, cluster_file, name=name)) as cluster,
         trio.open_nursery() as nursery,
+        contextlib.AsyncExitStack() as stack,
     ):
         nursery.start_soon(trim_heap_periodically)
         recovery = None if handoff is None else await _begin_recovery(cluster, options, handoff)
+        if InitFeature.AUTO_INVAL_DATA not in cache_features(arguments, recovery):
+            options = replace(options, trust_page_cache=True)
+            if recovery is not None:
+                await stack.enter_async_context(recovery.dropping_pages_if_evicted())
         with _session_files(arguments, recovery) as succession:
             if not is_successor:  # A successor finds its client in the handoff log.
                 continue_noted_client(succession)
@@ -167,12 +173,14 @@ def _checked_options(arguments: MountArguments) -> MountOptions:
         metrics_socket=os.environ.get(SOCKET_VARIABLE, ""),
         anonymous=Caller(*parse_anonymous(arguments.anon)) if arguments.root_squash else None,
     )
-    if conflict := find_conflict(vars(arguments)):
+    if conflict := find_conflict(vars(arguments)) or find_unmet_need(vars(arguments)):
         raise ConfigError(conflict)
     if (options.dev or options.suid) and os.geteuid():
         raise ConfigError("only root can mount with --dev or --suid: omit them, or mount as root")
     if options.syncfs and options.transport != KERNEL:
         raise ConfigError("--syncfs and --transport pyfuse3 cannot be used together")
+    if arguments.trust_page_cache and options.transport != KERNEL:
+        raise ConfigError("--trust-page-cache and --transport pyfuse3 cannot be used together")
     return options
 
 
@@ -236,7 +244,7 @@ def _volume_opener(
         key_cache=None if recovery is None else LoggedKey(recovery.log),
         cache_bytes=arguments.cache << 20,
         clear_privileges=False,
-        kernel_times=_has_writeback_cache(arguments, recovery),
+        kernel_times=InitFeature.WRITEBACK_CACHE in cache_features(arguments, recovery),
         copy_writes=False,  # the transport never reuses the buffer of a write
         durable_close=arguments.durable_close,
         after_conflict=AfterConflict(arguments.after_conflict),
@@ -299,14 +307,21 @@ async def _serve_volume(
     log.info("unmounted %s", options.mountpoint)
 
 
-def _has_writeback_cache(arguments: MountArguments, recovery: MountRecovery | None) -> bool:
-    """COMPAT(0.4): its exclusive mounts have the cache, and the kernel keeps it in an upgrade."""
+def cache_features(arguments: MountArguments, recovery: MountRecovery | None) -> InitFeature:
+    """Return which of WRITEBACK_CACHE and AUTO_INVAL_DATA the mount has.
+
+    The kernel sends INIT only once, so a successor continues with its result, whatever the
+    arguments say. COMPAT(0.4): its exclusive mounts have the writeback cache without the option.
+    """
+    both = InitFeature.WRITEBACK_CACHE | InitFeature.AUTO_INVAL_DATA
     agreement = recovery.requests.agreement if recovery is not None else None
     if agreement is not None:
-        return InitFeature.WRITEBACK_CACHE in agreement.features
+        return agreement.features & both
     # pyfuse3 does not pass on what `OverdraftLimit` needs to stop the writers of a full volume.
     is_possible = arguments.exclusive and (arguments.survive or arguments.transport == KERNEL)
-    return bool(is_possible and arguments.writeback_cache)
+    if is_possible and arguments.writeback_cache:
+        return both  # Its cached reads need no request, so trusting the pages would gain nothing.
+    return InitFeature(0) if arguments.trust_page_cache else InitFeature.AUTO_INVAL_DATA
 
 
 def _publish_losses(fs: FileSystem, outcome: MountOutcome, *, has_successor: bool) -> None:

@@ -18,7 +18,7 @@ REFUSED = {
 # Every block volume behaves as these ask. As with any surviving mount, the transport is fixed.
 IMPLIED = {
     *("--exclusive", "--hard", "--survive", "--hide-snapshots", "--image", "--transport"),
-    *("--writeback-cache", "--syncfs", "--xattrs", "--acls"),
+    *("--writeback-cache", "--trust-page-cache", "--syncfs", "--xattrs", "--acls"),
 }
 
 

@@ -139,6 +139,11 @@ MOUNT_OPTIONS = (
         " reported by fsync and close instead of write.",
     ),
     _switch(
+        "trust-page-cache",
+        "Let the kernel serve cached reads without asking the mount. Needs --exclusive. While the"
+        " mount process is stopped or dead, open files can then return outdated data.",
+    ),
+    _switch(
         "durable-close",
         "Make close wait until the file is durable, as fsync does. This slows down writing many"
         " small files.",
@@ -254,6 +259,8 @@ CONFLICTS = (
     ("gid", "map_gid"),
     ("gid", "acls"),
 )
+# Options that work only together with another one.
+NEEDS = {"trust_page_cache": "exclusive"}
 
 
 def _is_set(value: object) -> bool:
@@ -262,9 +269,13 @@ def _is_set(value: object) -> bool:
 
 
 def excluded_by(values: Mapping[str, object]) -> set[str]:
-    """Return the keys of the options that conflict with the options set in `values`."""
+    """Return the keys of the options that the options in `values` rule out."""
     pairs = (*CONFLICTS, *(pair[::-1] for pair in CONFLICTS))
-    return {other for key, other in pairs if _is_set(values.get(key))}
+    excluded = {other for key, other in pairs if _is_set(values.get(key))}
+    for key, needed in NEEDS.items():
+        if needed in excluded or values.get(needed) is False:
+            excluded.add(key)
+    return excluded
 
 
 def find_conflict(values: Mapping[str, object], prefix: str = "--") -> str | None:
@@ -273,6 +284,15 @@ def find_conflict(values: Mapping[str, object], prefix: str = "--") -> str | Non
         if all(_is_set(values.get(key)) for key in pair):
             first, second = (prefix + key.replace("_", "-") for key in pair)
             return f"{first} and {second} cannot be used together"
+    return None
+
+
+def find_unmet_need(values: Mapping[str, object], prefix: str = "--") -> str | None:
+    """Return an error message if an option in `values` lacks the option that it needs."""
+    for key, needed in NEEDS.items():
+        if _is_set(values.get(key)) and not _is_set(values.get(needed)):
+            first, second = (prefix + each.replace("_", "-") for each in (key, needed))
+            return f"{first} needs {second}"
     return None
 
 

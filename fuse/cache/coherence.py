@@ -40,6 +40,7 @@ from dfs.fuse.cache.pages.kept_pages import KeptPages
 from dfs.fuse.cache.pages.prefill import PagePrefill, Store
 from dfs.fuse.cache.pages.short_reads import ShortReads
 from dfs.fuse.cache.pages.stale_sizes import StaleSizes
+from dfs.fuse.cache.pages.trusted_pages import TrustedPages
 from dfs.fuse.cache.pins import OpenRetryPins
 from dfs.fuse.cache.removed import RemovedInodes
 from dfs.fuse.cache.rename_races import RenameRaces
@@ -85,11 +86,12 @@ class KernelCache:
         brief: bool = False,
         hooks: RecoveryHooks | None = None,
         prober: StatProber | None = None,
+        trusts_pages: bool = False,
     ) -> None:
         """Subscribe to the changes of other clients; `root` is the inode that is mounted.
 
         `PagePrefill` describes `store`, and `CacheValidity` describes `can_expire` and `brief`.
-        `prober` is for `OutdatedInodes`.
+        `prober` is for `OutdatedInodes`, and `trusts_pages` enables `TrustedPages`.
         """
         hooks = hooks or RecoveryHooks()
         self._fs = fs
@@ -116,7 +118,10 @@ class KernelCache:
         self.removed = RemovedInodes(hooks.on_removed)
         self.replaced = ReplacedDirectories(fs, self.inodes, self.removed)
         self.shown_acls = ShownAcls(hooks.on_shown_acl)
-        self.kept = KeptPages(fs, invalidator, self.outdated)
+        self.trusted: TrustedPages | None = None
+        if trusts_pages:
+            self.trusted = TrustedPages(fs.session, invalidator, self.open_inodes)
+        self.kept = KeptPages(fs, invalidator, self.outdated, self.trusted)
         self.sizes = StaleSizes(hooks.on_retry, on_changed=self.kept.doubt)
         self.appends = AppendTracker(fs, self.open_inodes, self.sizes, invalidator)
         self.append_ends = AppendEnds(fs, self.appends, self.outdated, self.is_held_up)
@@ -220,6 +225,8 @@ class KernelCache:
         self.outdated.forget(ino)
         self.dirty_pages.forget(ino)
         self.kept.forget(ino)
+        if self.trusted is not None:
+            self.trusted.forget(ino)
         self.lingering.release(ino)
         self.sizes.evicted(ino)
         self.prefill.forget(ino)
@@ -394,6 +401,8 @@ class KernelCache:
             self.kept.opened(handle, ino, None)
         if not flags & os.O_DIRECTORY:
             self._assume_changed(ino)
+            if self.trusted is not None:  # The previous process may have died with a doubt.
+                self.trusted.doubt(ino)
 
     def check_inherited(self, ino: int) -> None:
         """Distrust the cache of a file that is opened while inherited replies are still valid."""

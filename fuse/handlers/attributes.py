@@ -155,7 +155,11 @@ class AttributeHandlers(HandlerBase):
             change = self._fs.setattr(ino, **changes, through=fh)
             if self._direct_writes and self.enable_writeback_cache and _sets_only_times(fields):
                 change = self._direct_writes.set_times(ino, change)
-            changed = await change
+            if fields.update_size:
+                with self._kept.doubt_on_failure(ino):
+                    changed = await change
+            else:
+                changed = await change
             if changes["size"] == 0:
                 self.cache.dirty_pages.forget(ino)
                 if self._writer_guard:

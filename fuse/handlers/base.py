@@ -90,6 +90,7 @@ class HandlerBase(binding.Operations):
         self._exclusive = fs.session.exclusive
         # The kernel may own written data, sizes and times if no other client can write.
         self.enable_writeback_cache = fs.session.exclusive and fs.kernel_times
+        self.trusted_pages = cache.trusted
         self._new_attributes = forms.attributes
         self._atimes = atimes
         self._on_target = on_target
@@ -127,6 +128,8 @@ class HandlerBase(binding.Operations):
             or self.cache.outdated.awaits_helper
             or self._short_reads.awaits_helper
             or self.cache.append_ends.awaits_helper
+            # A request that is not read could lock pages unnoticed.
+            or (self.trusted_pages is not None and self.trusted_pages.is_expired)
         )
 
     @property

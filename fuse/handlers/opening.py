@@ -50,7 +50,7 @@ class OpenHandlers(HandlerBase):
                 if ino in self._sizes and not is_retry:  # the name may refer to another file
                     raise self.cache.reject_open(ctx.pid, ino)
                 await self._privileges.drop(ino, ctx)
-            handle = await self._fs.open(
+            opening = self._fs.open(
                 ino,
                 # To write a part of a page the kernel reads the page first.
                 readable=mode != os.O_WRONLY or self.enable_writeback_cache,
@@ -59,9 +59,13 @@ class OpenHandlers(HandlerBase):
                 refreshed=refreshed,
             )
             if flags & os.O_TRUNC:
+                with self._kept.doubt_on_failure(ino):
+                    handle = await opening
                 self.cache.dirty_pages.forget(ino)
                 self._kept.emptied(ino)
                 await self.cache.grown.truncated(ino)
+            else:
+                handle = await opening
         except FsError as e:
             if e.errno == errno.ESTALE:
                 self.cache.pins.open_failed()
@@ -73,6 +77,8 @@ class OpenHandlers(HandlerBase):
         keep_pages = True
         if ino in self._sizes:
             keep_pages = await self.cache.revalidate(handle, ino, flags, ctx.pid, is_retry=is_retry)
+        elif self.trusted_pages is not None:
+            keep_pages = await self.cache.invalidator.wait_current(ino)
         self.cache.opened(handle, ino, flags)
         if guard and place:
             try:

@@ -123,13 +123,12 @@ class RequestDecoder:
     def wanted(self) -> InitFeature:
         """Return the features to ask for: those of libfuse, plus parallel requests per directory.
 
-        Without AUTO_INVAL_DATA, an open file would return stale pages while this process is stopped
-        or partitioned. `dfs.fuse.cache.pages.kept_pages` limits what that feature costs.
+        Without AUTO_INVAL_DATA, an open file returns stale pages while this process is stopped.
+        `dfs.fuse.cache.pages.kept_pages` limits what that feature costs.
         """
         features = (
             InitFeature.ASYNC_READ
             | InitFeature.ATOMIC_O_TRUNC
-            | InitFeature.AUTO_INVAL_DATA
             | InitFeature.BIG_WRITES
             | InitFeature.DO_READDIRPLUS
             | InitFeature.ASYNC_DIO
@@ -141,6 +140,8 @@ class RequestDecoder:
             | InitFeature.INIT_EXT
             | InitFeature.DIRECT_IO_ALLOW_MMAP  # for the handles of `AppendTracker.contested`
         )
+        if self._operations.trusted_pages is None:
+            features |= InitFeature.AUTO_INVAL_DATA
         if self._operations.enable_acl:
             features |= InitFeature.POSIX_ACL | InitFeature.DONT_MASK  # default ACLs override it
             # Else the kernel asks for `security.capability` before every write.

@@ -13,11 +13,12 @@ from dfs.base.histogram import LatencyHistogram
 from dfs.fuse import notifications
 from dfs.fuse import protocol as wire
 from dfs.fuse.binding import FUSEError
+from dfs.fuse.cache.pages.trusted_pages import TrustedPages
 from dfs.fuse.handlers.operations import Operations
 from dfs.fuse.kernel import mounting, replies
 from dfs.fuse.kernel.loop import RequestLoop
 from dfs.fuse.kernel.request_buffer import RequestBuffer
-from dfs.fuse.kernel.requests import Handler, Head, RequestDecoder
+from dfs.fuse.kernel.requests import NODE, Handler, Head, RequestDecoder
 from dfs.fuse.killed_callers import KilledCallers, WatchedRequest
 from dfs.fuse.protocol import Opcode
 from dfs.fuse.transport import FuseTransport
@@ -26,6 +27,15 @@ from dfs.fuse.transport import FuseTransport
 _CACHED_TIMES = wire.SET_MTIME | wire.SET_CTIME | wire.SET_HANDLE
 # The requests of a loop device, which are all idempotent.
 _DEVICE_IO = (Opcode.GETATTR, Opcode.READ, Opcode.WRITE, Opcode.FALLOCATE, Opcode.FSYNC)
+
+
+async def _serve_locking(
+    pages: TrustedPages, handler: Handler, head: Head, body: memoryview
+) -> Buffer | None:
+    """Run the handler of a READ or WRITE, and let `pages` know its range meanwhile."""
+    _handle, offset, size, *_ = wire.READ_IN.unpack_from(body)
+    with pages.locking(head[NODE], offset + size):
+        return await handler(head, body)
 
 
 class KernelTransport(FuseTransport):
@@ -55,6 +65,10 @@ class KernelTransport(FuseTransport):
             for opcode in _DEVICE_IO:
                 if handler := table[opcode]:
                     table[opcode] = partial(self._serve_device, handler)
+        if operations.trusted_pages is not None:
+            for opcode in (Opcode.READ, Opcode.WRITE):
+                if handler := table[opcode]:
+                    table[opcode] = partial(_serve_locking, operations.trusted_pages, handler)
         self._loop = RequestLoop(
             device,
             table,

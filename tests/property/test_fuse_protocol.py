@@ -229,7 +229,7 @@ class Operations:
     """Handlers that note how they were called."""
 
     enable_acl = enable_writeback_cache = xattrs = False
-    locks = None
+    locks = trusted_pages = None
     ignoring_flags = SimpleNamespace(set_flags=lambda *_: None, note_caller=lambda *_: None)
     cache = SimpleNamespace(appends=ignoring_flags, direct_reads=ignoring_flags)
     listings = ListingCache.NOTHING

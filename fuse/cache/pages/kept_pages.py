@@ -1,7 +1,7 @@
 """Keeps a file's cached pages while only this mount writes to it.
 
 With AUTO_INVAL_DATA, each cached read first checks that the file's attributes are still valid. That
-keeps a stopped, partitioned or fenced mount from serving old pages, so every mount needs it. But
+keeps a stopped, partitioned or fenced mount from serving old pages, so it is the default. But
 the kernel then also drops all pages of a file when a reply has a new mtime, even if its own write
 has caused that.
 
@@ -16,6 +16,9 @@ changes nothing for that request, and its reply *delivers* the attributes. Reads
 **Invariant: a reply is voided only if the kernel has the file's size and permissions, and no page
 that is out of date.** In any doubt, the kernel applies the reply and drops the pages.
 Truncation, `link`, `SEEK_HOLE`, and renaming or dating a file that may be mapped also drop them.
+
+None of this is needed if the kernel ignores a new mtime. It does so with the writeback cache, and
+with `dfs.fuse.cache.pages.trusted_pages`, which then receives the doubts.
 """
 
 import errno
@@ -32,6 +35,7 @@ from dfs.errors import DfsError
 from dfs.fuse.binding import EntryAttributes, FUSEError
 from dfs.fuse.cache.invalidator import Invalidator
 from dfs.fuse.cache.outdated import OutdatedInodes, Permissions
+from dfs.fuse.cache.pages.trusted_pages import TrustedPages
 from dfs.fuse.forms import SetattrSelection
 from dfs.fuse.processes.prober import StatProber
 
@@ -87,11 +91,18 @@ class _Delivery:
 class KeptPages:
     """The files that this mount writes to; use it only from the event loop."""
 
-    def __init__(self, fs: FileSystem, invalidator: Invalidator, outdated: OutdatedInodes) -> None:
+    def __init__(
+        self,
+        fs: FileSystem,
+        invalidator: Invalidator,
+        outdated: OutdatedInodes,
+        trusted: TrustedPages | None = None,
+    ) -> None:
         """`outdated` knows the permissions that the kernel has, and the paths of inodes."""
         self._fs = fs
         self._invalidator = invalidator
         self._outdated = outdated
+        self._trusted = trusted
         self.files: dict[int, _WrittenFile] = {}  # by inode
         self._closed: dict[int, None] = {}  # those without a writer, oldest first
         self._due: dict[int, int] = {}  # inode to deliver -> a thread that uses it, or 0
@@ -100,7 +111,7 @@ class KeptPages:
 
     def opened(self, handle: int, ino: int, size: int | None) -> None:
         """Register a writable handle. `size` is the kernel's, or None if it may be out of date."""
-        if self._fs.kernel_times:  # With the writeback cache, the kernel ignores our times.
+        if self._fs.kernel_times or self._trusted is not None:  # A new mtime drops no pages.
             return
         if ino not in self.files:
             permissions = self._outdated.known_permissions(ino)
@@ -133,6 +144,8 @@ class KeptPages:
 
     def doubt(self, ino: int) -> None:
         """Note that a file may have changed in a way that the kernel has not seen."""
+        if self._trusted is not None:
+            self._trusted.doubt(ino)
         if (file := self.files.get(ino)) is None:
             return
         file.state = KernelCopy.DOUBTFUL
