@@ -29,6 +29,7 @@ OTHER_IN_POD = "dfs-other-pod"
 COUNTERPARTS = {"dfs": OTHER, IN_POD: OTHER_IN_POD}  # the same client with the other version
 ON_NODE = "dfs-on-node"  # its client runs on a server machine
 BLOCK = "dfs-block"
+TRUSTING = "dfs-trusting"  # a database claim with `trust-page-cache`
 RBD = "Ceph-RBD"
 HARMLESS_RECLAIM_MIB = 32
 
@@ -153,6 +154,8 @@ def ratio_columns(names, rivals):
         "Ratio": ("dfs", rivals),
         f"{BLOCK} to the best shared file system": (BLOCK, rivals),
         f"{BLOCK} to {RBD}": (BLOCK, [RBD]),
+        f"{TRUSTING} to dfs": (TRUSTING, ["dfs"]),
+        f"{TRUSTING} to {OTHER}": (TRUSTING, [OTHER]),
         **{f"{own} to {other}": (own, [other]) for own, other in COUNTERPARTS.items()},
     }
     return {

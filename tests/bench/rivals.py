@@ -25,6 +25,7 @@ of this version's speed and CPU time to that one's.
 
 `--systems` can also name `dfs-block`, a claim of that class, and `Ceph-RBD`, the same file system on
 an image of Ceph.  `dfs-block` gets one ratio to the best shared file system, and one to `Ceph-RBD`.
+`dfs-trusting` has a database claim with the mount option `trust-page-cache`.
 """
 
 import argparse
@@ -87,12 +88,14 @@ SYSTEMS = {
     results.RBD: CephRbd,
     "dfs": Dfs,
     results.IN_POD: DfsWithPod,
+    results.TRUSTING: Dfs,  # In one cluster, each claim would pay for the other's background work.
 }
 ENCRYPTING_SYSTEMS = {"CephFS": SecureCephFs, "GlusterFS": SecureGlusterFs}
 COLUMNS = {
     **{name: Column(name) for name in SYSTEMS},
     results.RBD: Column(results.RBD, only_claim=claims.BLOCK),
     results.BLOCK: Column("dfs", only_claim=claims.BLOCK),
+    results.TRUSTING: Column(results.TRUSTING, only_claim=claims.TRUSTING),
     "dfs-shared": Column("dfs", only_claim=claims.SHARED),
     results.ON_NODE: Column("dfs", SERVERS[0]),
     results.IN_POD: Column(results.IN_POD, POD),

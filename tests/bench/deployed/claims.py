@@ -23,13 +23,14 @@ CSI_MODES = {
 class Claim(NamedTuple):
     storage_class: str
     access_mode: str
+    more_options: tuple[str, ...] = ()  # mount options besides those of the class
 
     def request(self, name="claim"):
         """The CreateVolume request that the provisioner sends for this claim."""
         classes = yaml.safe_load(VALUES.read_text())["storageClasses"]
         (chosen,) = (each for each in classes if each["name"] == self.storage_class)
         capability = {
-            "mount": {"mount_flags": chosen.get("mountOptions", [])},
+            "mount": {"mount_flags": [*chosen.get("mountOptions", []), *self.more_options]},
             "access_mode": {"mode": CSI_MODES[self.access_mode]},
         }
         return CLASSES["CreateVolumeRequest"](
@@ -60,5 +61,6 @@ class Claim(NamedTuple):
 
 FILES = Claim("dfs", "ReadWriteOnce")
 DATABASE = Claim("dfs-db", "ReadWriteOnce")
+TRUSTING = DATABASE._replace(more_options=("trust-page-cache",))
 BLOCK = Claim("dfs-block", "ReadWriteOnce")
 SHARED = Claim("dfs", "ReadWriteMany")
