@@ -315,6 +315,16 @@ class KernelCache:
                 size = min(size, (await self._fs.getattr(ino)).size)
             await self.grown.extend(ino, size)
 
+    def may_lack_size(self, attr: Attr) -> bool:
+        """Return whether a reply with these attributes needs `deliver_size`."""
+        ino = attr.ino
+        if ino not in self.appends.pages.readers:
+            return False
+        return self._is_size_contested(ino) or self.short_reads.exposes_padding(ino, attr.size)
+
+    def _is_size_contested(self, ino: int) -> bool:
+        return self.appends.contested(ino) and self.sizes.may_be_stale(ino)
+
     async def deliver_size(self, attr: Attr, reader: int | None = None) -> Attr:
         """Let the follower of a log read as far as its `fstat` will say; return what it may say.
 
@@ -323,17 +333,15 @@ class KernelCache:
         to a mapping would get SIGBUS. After a truncation, the kernel would instead keep a size that
         is too large. See `refresh_direct` for `reader`.
         """
-        ino = attr.ino
-        if ino not in self.appends.pages.readers:
+        if not self.may_lack_size(attr):
             return attr
-        is_contested = self.appends.contested(ino) and self.sizes.may_be_stale(ino)
+        ino = attr.ino
+        is_contested = self._is_size_contested(ino)
         known = self.appends.known_sizes.get(ino, 0) if is_contested else attr.size
         # A needless notification would make the kernel ignore the reply.
         if attr.size > known or self.short_reads.exposes_padding(ino, attr.size):
             with suppress(FsError):  # The file may be gone by now.
                 await self.grown.deliver(ino, attr.size)
-        elif not is_contested:
-            return attr
         if is_contested and reader is not None:
             if attr.size < known:
                 self.appends.known_sizes[ino] = attr.size

@@ -16,7 +16,7 @@ from dfs.client.history.browsing import TOP
 from dfs.client.posix.acl import ACCESS, DEFAULT
 from dfs.client.posix.attributes import get_attr
 from dfs.client.posix.privileges import CAPABILITY
-from dfs.errors import FsError
+from dfs.errors import DfsError, FsError
 from dfs.fuse.binding import EntryAttributes, FUSEError, StatvfsData
 from dfs.fuse.cache.pages.append_ends import COMMIT_HEAD_START
 from dfs.fuse.cache.pages.kept_pages import is_delivery
@@ -39,6 +39,29 @@ def _sets_only_times(fields: SetattrSelection) -> bool:
 
 class AttributeHandlers(HandlerBase):
     """The attributes and extended attributes of inodes, and STATFS."""
+
+    def getattr_nowait(self, ino: int, thread: int) -> EntryAttributes | None:
+        """The short path of a GETATTR through a handle. None asks for `getattr`.
+
+        It serves the files of `KeptPages`, where each cached read and each seek to the end asks.
+        """
+        if ino not in self._kept.files or ino in self._direct_reads.files:
+            return None
+        if self._short_reads.awaits_helper:
+            return None
+        try:
+            attr = self._fs.session.read_nowait(get_attr, ino)
+        except DfsError:
+            return None  # `getattr` reports the error.
+        if attr is None or attr.has_xattrs:
+            return None
+        attr = self._fs.files.overlay(attr)
+        if self.cache.may_lack_size(attr):
+            return None
+        if not self._exclusive:
+            self._races.begin_walk(thread)
+        self._kept.asked(ino, thread)
+        return self._attributes(attr)
 
     @fuse_handler
     async def getattr(

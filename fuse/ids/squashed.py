@@ -236,6 +236,10 @@ class SquashedOperations(MappedOperations):
 
     # ------------------------------------------------------------------ attributes
 
+    def getattr_nowait(self, ino: int, thread: int) -> EntryAttributes | None:
+        """The short path of GETATTR, unless a lookup of this thread was refused."""
+        return None if thread in self._refused else super().getattr_nowait(ino, thread)
+
     @fuse_handler
     async def getattr(
         self, ino: int, ctx: FuseCaller, opened: bool | None = None

@@ -125,6 +125,10 @@ class ImageOperations(Operations):
             self._end(why)
             raise FsError(why, errno.EIO)
 
+    def getattr_nowait(self, ino: int, thread: int) -> EntryAttributes | None:
+        """The short path of GETATTR, unless a write was lost."""
+        return None if self._fs.files.errors.losses else super().getattr_nowait(ino, thread)
+
     @fuse_handler
     async def getattr(
         self, ino: int, ctx: FuseCaller, opened: bool | None = None

@@ -24,7 +24,8 @@ Two kinds of requests occupy no worker:
   request is interrupted, because the kernel also reports signals that a program handles, and
   programs do not expect EINTR from `write`.
 
-A small WRITE normally needs no coroutine: its `NowaitHandler` is a plain function.
+A small WRITE, and the GETATTR before a cached read, normally need no coroutine: their
+`NowaitHandler` is a plain function.
 
 `unique` is the kernel's ID of a request, which the reply repeats. Before the shared buffer is
 reused, an unanswered request is *parked*: a `--survive` mount copies it to its handoff log, so that

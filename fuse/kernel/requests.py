@@ -118,7 +118,7 @@ class RequestDecoder:
 
     def nowait_handlers(self) -> dict[int, NowaitHandler]:
         """Return the short paths that reply at once, by opcode."""
-        return {Opcode.WRITE: self.write_nowait}
+        return {Opcode.GETATTR: self.getattr_nowait, Opcode.WRITE: self.write_nowait}
 
     def wanted(self) -> InitFeature:
         """Return the features to ask for: those of libfuse, plus parallel requests per directory.
@@ -230,6 +230,14 @@ class RequestDecoder:
         return _EMPTY
 
     # ------------------------------------------------------------------ attributes
+
+    def getattr_nowait(self, head: Head, body: memoryview) -> Buffer | None:
+        """The short path of `getattr`."""
+        flags, _ = wire.GETATTR_IN.unpack_from(body)
+        if not flags & wire.OF_HANDLE:
+            return None
+        found = self._operations.getattr_nowait(head[NODE], head[PID])
+        return None if found is None else replies.attributes(found)
 
     async def getattr(self, head: Head, body: memoryview) -> Buffer:
         """Return an inode's attributes."""
