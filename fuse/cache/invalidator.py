@@ -218,6 +218,14 @@ class Invalidator:
         """Drop the pages of a WRITE that is not yet answered; return False after a timeout."""
         return await PageDrop(self.device, ino, start, end).run()
 
+    async def drop_refused(self, ino: int, start: int, end: int) -> None:
+        """Drop exactly the pages of a WRITE that is about to fail.
+
+        After a timeout or a cancellation, the drop continues in the background.
+        """
+        if self.device >= 0:
+            await PageDrop(self.device, ino, start, end, keeps_rest=True).run()
+
     def is_current(self, ino: int) -> bool:
         """Return whether all invalidations of an inode have been delivered.
 

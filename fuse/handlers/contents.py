@@ -9,6 +9,8 @@ from collections.abc import Callable
 from math import inf
 from typing import Any
 
+import trio
+
 from dfs.base.codec import Buffer
 from dfs.client.posix.attributes import fs_error
 from dfs.errors import DfsError, FsError
@@ -117,13 +119,43 @@ class ContentHandlers(HandlerBase):
         `flags` are the handle's open flags, and those of the single write. pyfuse3 passes none.
         """
         ino = self.cache.open_inodes.inode(fh)
+        # pyfuse3 does not tell pages from a write(2).
+        cached = ctx is None and (flags is not None or self.enable_writeback_cache)
+        try:
+            return await self._write(
+                fh,
+                ino,
+                offset,
+                data,
+                ctx,
+                kill_privileges=kill_privileges,
+                flags=flags,
+                cached=cached,
+            )
+        except (Exception, trio.Cancelled):
+            # The kernel has already copied a write(2) into its pages, and some versions keep them
+            # valid after an error. Programs would then read bytes that the file never had.
+            if not cached and not (flags or 0) & os.O_DIRECT:
+                await self.cache.invalidator.drop_refused(ino, offset, offset + len(data))
+            raise
+
+    async def _write(
+        self,
+        fh: int,
+        ino: int,
+        offset: int,
+        data: bytes,
+        ctx: FuseCaller | None,
+        *,
+        kill_privileges: bool,
+        flags: int | None,
+        cached: bool,
+    ) -> int:
         self._short_reads.resize_applied(ino)
         if self._writer_guard:
             await self._writer_guard.journals.before_write(ino, offset, data)
         if not self._privileges.has_none(ino):
             await self._privileges.before_write(ino, ctx, forced=kill_privileges)
-        # pyfuse3 does not tell pages from a write(2).
-        cached = ctx is None and (flags is not None or self.enable_writeback_cache)
         write = self._appends.write if self._appends else self._fs.write
         self._kept.before_write(ino, offset + len(data), direct=bool((flags or 0) & os.O_DIRECT))
         try:

@@ -43,6 +43,20 @@ def info(sides, name):
     return json.loads(sides.cluster.dfs("volume", "info", "--json", name).stdout)
 
 
+@pytest.mark.parametrize("mount", [(), ("--exclusive", "--hard")], ids=["shared", "exclusive"])
+def test_the_bytes_of_a_refused_write_are_never_read(limited, mount):
+    m = limited(f"refused-{len(mount)}", "--quota-bytes", "64KiB", mount=mount)
+    old = b"a" * 50_000
+    with open(m / "f", "w+b", buffering=0) as file:
+        fd = file.fileno()
+        file.write(old)
+        os.fsync(fd)
+        # The first round alone would pass, because the new mtime drops the pages.
+        for offset, length in (0, 1 << 17), (0, 1 << 17), (100, 70_000), (49_999, 20_000):
+            assert errno_of(os.pwrite, fd, b"b" * length, offset) == errno.EDQUOT
+            assert os.pread(fd, MIB, 0) == old
+
+
 @pytest.mark.parametrize("mount", [(), ("--exclusive",)], ids=["shared", "exclusive"])
 def test_a_write_is_refused_before_it_is_acknowledged(sides, limited, mount):
     """write(2) returns EDQUOT. Data that it accepted is stored by fsync, which never returns

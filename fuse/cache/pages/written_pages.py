@@ -25,11 +25,15 @@ BLIND_WAIT = 0.01  # seconds after which the thread counts as blocked if /proc d
 class PageDrop:
     """One invalidation of a file's pages from the start of a pending write."""
 
-    def __init__(self, device: int, ino: int, start: int, end: int) -> None:
+    def __init__(
+        self, device: int, ino: int, start: int, end: int, *, keeps_rest: bool = False
+    ) -> None:
+        """`keeps_rest` spares the pages behind the write."""
         self._device = device
         self._ino = ino
         self._start = start
         self._last_page = (end - 1) // mmap.PAGESIZE * mmap.PAGESIZE
+        self._last_length = mmap.PAGESIZE if keeps_rest else 0  # 0 means no limit.
         self._status: Path | None = None  # the thread's file in /proc, once it is at the last page
         self._done = trio.Event()
 
@@ -59,7 +63,9 @@ class PageDrop:
                 length = self._last_page - self._start
                 notifications.invalidate_pages(self._device, self._ino, self._start, length)
             self._status = status / "stat"
-            notifications.invalidate_pages(self._device, self._ino, self._last_page)
+            notifications.invalidate_pages(
+                self._device, self._ino, self._last_page, self._last_length
+            )
         except OSError as e:  # ENOENT: the kernel does not know it; ENODEV: unmounted
             log.debug("pages of inode %x: %s", self._ino, e)
 

@@ -47,6 +47,9 @@ class RecordingInvalidator:
     async def write_back(self, ino, timeout):
         return True
 
+    async def drop_refused(self, ino, start, end):
+        await self.drop_written(ino, start, end)
+
     async def drop_written(self, ino, start, end):
         return True
 
