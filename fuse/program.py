@@ -55,7 +55,7 @@ from dfs.fuse.transport import KERNEL
 from dfs.mounts.client_note import continue_noted_client, keep_client_note
 from dfs.mounts.eviction_note import note_eviction
 from dfs.mounts.local_waits import entered_under_load
-from dfs.mounts.mount_options import find_conflict, find_unmet_need, parse_cache_size
+from dfs.mounts.mount_options import find_conflict, parse_cache_size
 from dfs.mounts.mount_outcome import UNFINISHED, MountOutcome
 from dfs.rpc.traffic import mount_client_name
 from dfs.system.file_limit import raise_file_limit
@@ -173,14 +173,12 @@ def _checked_options(arguments: MountArguments) -> MountOptions:
         metrics_socket=os.environ.get(SOCKET_VARIABLE, ""),
         anonymous=Caller(*parse_anonymous(arguments.anon)) if arguments.root_squash else None,
     )
-    if conflict := find_conflict(vars(arguments)) or find_unmet_need(vars(arguments)):
+    if conflict := find_conflict(vars(arguments)):
         raise ConfigError(conflict)
     if (options.dev or options.suid) and os.geteuid():
         raise ConfigError("only root can mount with --dev or --suid: omit them, or mount as root")
     if options.syncfs and options.transport != KERNEL:
         raise ConfigError("--syncfs and --transport pyfuse3 cannot be used together")
-    if arguments.trust_page_cache and options.transport != KERNEL:
-        raise ConfigError("--trust-page-cache and --transport pyfuse3 cannot be used together")
     return options
 
 
@@ -317,11 +315,14 @@ def cache_features(arguments: MountArguments, recovery: MountRecovery | None) ->
     agreement = recovery.requests.agreement if recovery is not None else None
     if agreement is not None:
         return agreement.features & both
-    # pyfuse3 does not pass on what `OverdraftLimit` needs to stop the writers of a full volume.
+    # pyfuse3 always asks for AUTO_INVAL_DATA, and does not pass on what `OverdraftLimit` needs to
+    # stop the writers of a full volume.
     is_possible = arguments.exclusive and (arguments.survive or arguments.transport == KERNEL)
     if is_possible and arguments.writeback_cache:
         return both  # Its cached reads need no request, so trusting the pages would gain nothing.
-    return InitFeature(0) if arguments.trust_page_cache else InitFeature.AUTO_INVAL_DATA
+    if is_possible and arguments.trust_page_cache:
+        return InitFeature(0)
+    return InitFeature.AUTO_INVAL_DATA
 
 
 def _publish_losses(fs: FileSystem, outcome: MountOutcome, *, has_successor: bool) -> None:

@@ -88,13 +88,7 @@ class VolumeAccess:
             raise invalid(f"mount_flags: {e}") from None
         if read_only or "--read-only" in arguments:  # a read-only mount is never exclusive
             exclusive = False
-            of_writers = ("exclusive", "trust-page-cache")
-            options = [one for one in options if one.replace("_", "-") not in of_writers]
-        elif "--trust-page-cache" in arguments and not (exclusive or "--exclusive" in arguments):
-            raise invalid(
-                "the mount option trust-page-cache needs an exclusive mount: use ReadWriteOnce or"
-                " ReadWriteOncePod, or a class without that option"
-            )
+            options = [one for one in options if one != "exclusive"]
         return cls(
             exclusive,
             read_only,

@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterable, Mapping
 
 from dfs.errors import InvalidArgument
-from dfs.mounts.mount_options import MOUNT_OPTIONS, find_conflict, find_unmet_need
+from dfs.mounts.mount_options import MOUNT_OPTIONS, find_conflict
 
 ALIASES = {  # as in other file systems
     "ro": "read-only",
@@ -55,10 +55,7 @@ def program_arguments(options: Iterable[str]) -> list[str]:
 
 
 def check_conflicts(options: Iterable[str]) -> None:
-    """Raise `InvalidArgument` if a container's options are unknown or do not fit together."""
+    """Raise `InvalidArgument` if a container's options are unknown or exclude each other."""
     keys = (flag[2:].partition("=")[0].replace("-", "_") for flag in program_arguments(options))
-    values = dict.fromkeys(keys, True)
-    if conflict := find_conflict(values, prefix=""):
+    if conflict := find_conflict(dict.fromkeys(keys, True), prefix=""):
         raise InvalidArgument(f"{conflict}: leave one out")
-    if need := find_unmet_need(values, prefix=""):
-        raise InvalidArgument(f"the option {need}")

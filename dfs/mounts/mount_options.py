@@ -140,8 +140,8 @@ MOUNT_OPTIONS = (
     ),
     _switch(
         "trust-page-cache",
-        "Let the kernel serve cached reads without asking the mount. Needs --exclusive. While the"
-        " mount process is stopped or dead, open files can then return outdated data.",
+        "Let the kernel serve cached reads without asking, if the mount is exclusive. While the"
+        " mount process is stopped, dead or cut off, open files can then return outdated data.",
     ),
     _switch(
         "durable-close",
@@ -259,8 +259,6 @@ CONFLICTS = (
     ("gid", "map_gid"),
     ("gid", "acls"),
 )
-# Options that work only together with another one.
-NEEDS = {"trust_page_cache": "exclusive"}
 
 
 def _is_set(value: object) -> bool:
@@ -269,13 +267,9 @@ def _is_set(value: object) -> bool:
 
 
 def excluded_by(values: Mapping[str, object]) -> set[str]:
-    """Return the keys of the options that the options in `values` rule out."""
+    """Return the keys of the options that conflict with the options set in `values`."""
     pairs = (*CONFLICTS, *(pair[::-1] for pair in CONFLICTS))
-    excluded = {other for key, other in pairs if _is_set(values.get(key))}
-    for key, needed in NEEDS.items():
-        if needed in excluded or values.get(needed) is False:
-            excluded.add(key)
-    return excluded
+    return {other for key, other in pairs if _is_set(values.get(key))}
 
 
 def find_conflict(values: Mapping[str, object], prefix: str = "--") -> str | None:
@@ -284,15 +278,6 @@ def find_conflict(values: Mapping[str, object], prefix: str = "--") -> str | Non
         if all(_is_set(values.get(key)) for key in pair):
             first, second = (prefix + key.replace("_", "-") for key in pair)
             return f"{first} and {second} cannot be used together"
-    return None
-
-
-def find_unmet_need(values: Mapping[str, object], prefix: str = "--") -> str | None:
-    """Return an error message if an option in `values` lacks the option that it needs."""
-    for key, needed in NEEDS.items():
-        if _is_set(values.get(key)) and not _is_set(values.get(needed)):
-            first, second = (prefix + each.replace("_", "-") for each in (key, needed))
-            return f"{first} needs {second}"
     return None
 
 

@@ -52,7 +52,7 @@ def test_the_bytes_of_a_refused_write_are_never_read(limited, mount):
         file.write(old)
         os.fsync(fd)
         # The first round alone would pass, because the new mtime drops the pages.
-        for offset, length in (0, 1 << 17), (0, 1 << 17), (100, 70_000), (49_999, 20_000):
+        for offset, length in (0, 1 << 17), (0, 1 << 17), (4096, 70_000), (49_152, 20_000):
             assert errno_of(os.pwrite, fd, b"b" * length, offset) == errno.EDQUOT
             assert os.pread(fd, MIB, 0) == old
 

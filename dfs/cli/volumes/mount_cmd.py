@@ -34,7 +34,6 @@ from dfs.mounts.mount_options import (
     MOUNT_OPTIONS,
     MountOptionSpec,
     find_conflict,
-    find_unmet_need,
     to_arguments,
 )
 
@@ -191,7 +190,7 @@ def mount(
         click.echo(f"a new process serves {click.format_filename(mountpoint)}")
         return {"mountpoint": str(mountpoint.absolute())}
 
-    if conflict := find_conflict(values) or find_unmet_need(values):
+    if conflict := find_conflict(values):
         raise click.UsageError(conflict)
     if foreground and click.get_current_context().params["as_json"]:
         raise click.UsageError("--json and --foreground cannot be used together")

@@ -19,7 +19,7 @@ from dfs.errors import ConfigError, InvalidArgument
 from dfs.fuse import program
 from dfs.fuse.arguments import MountArguments
 from dfs.mounts.fstab import program_arguments
-from dfs.mounts.mount_options import CONFLICTS, MOUNT_OPTIONS, NEEDS
+from dfs.mounts.mount_options import CONFLICTS, MOUNT_OPTIONS
 from dfs.mountservice import dockervolume
 
 BY_KEY = {option.key: option for option in MOUNT_OPTIONS}
@@ -47,7 +47,7 @@ def written(option):
 
 
 def with_required(option):
-    required = {"anon": "root_squash", "cache_size": "cache_dir", **NEEDS}.get(option.key)
+    required = {"anon": "root_squash", "cache_size": "cache_dir"}.get(option.key)
     return [option, BY_KEY[required]] if required else [option]
 
 
@@ -121,9 +121,9 @@ def from_docker(option):
     return dockervolume.parse("v", {name: value}).mount("/m").all_options
 
 
-def from_csi(option, mode="SINGLE_NODE_MULTI_WRITER"):
+def from_csi(option):
     capability = CLASSES["VolumeCapability"](
-        mount={"mount_flags": [written(option)]}, access_mode={"mode": mode}
+        mount={"mount_flags": [written(option)]}, access_mode={"mode": "MULTI_NODE_MULTI_WRITER"}
     )
     return VolumeAccess.of(capability).options
 
@@ -177,35 +177,6 @@ def test_a_flag_overrides_a_conflicting_option_in_the_file(keys, started, tmp_pa
         configure(tmp_path, [stored])
         assert dfs_mount(f"--{written(flag)}").exit_code == 0
         assert started.pop() == [f"--{written(flag)}"]
-
-
-def test_only_an_exclusive_mount_can_trust_the_page_cache(started):
-    done = dfs_mount("--trust-page-cache")
-    assert (done.exit_code, started) == (2, [])
-    assert "--trust-page-cache needs --exclusive" in done.output
-    dockervolume.parse("v", {"trust-page-cache": "", "mode": "exclusive"}).check()
-    with pytest.raises(InvalidArgument, match="needs exclusive"):
-        dockervolume.parse("v", {"trust-page-cache": ""}).check()
-    with pytest.raises(Refused, match="use ReadWriteOnce"):
-        from_csi(BY_KEY["trust_page_cache"], "MULTI_NODE_MULTI_WRITER")
-    assert from_csi(BY_KEY["trust_page_cache"], "MULTI_NODE_READER_ONLY") == ()
-
-
-@pytest.mark.parametrize(
-    ("flags", "message"),
-    [([], "needs --exclusive"), (["--exclusive", "--transport=pyfuse3"], "pyfuse3 cannot")],
-)
-def test_the_mount_process_refuses_to_trust_pages_where_it_cannot(flags, message):
-    arguments = Namespace(**received(["--trust-page-cache", *flags]))
-    with pytest.raises(ConfigError, match=message):
-        trio.run(program.mount, arguments, program.ReadyNotifier(None))
-
-
-@pytest.mark.parametrize("flag", ["--read-only", "--no-exclusive"])
-def test_an_option_in_the_file_gives_way_with_the_one_that_it_needs(flag, started, tmp_path):
-    configure(tmp_path, with_required(BY_KEY["trust_page_cache"]))
-    assert dfs_mount(flag).exit_code == 0
-    assert not received(started[0])["trust_page_cache"]
 
 
 @pytest.mark.parametrize(("key", "in_fstab"), [("xattrs", "noxattr"), ("acls", "noacl")])

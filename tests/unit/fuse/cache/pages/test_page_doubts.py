@@ -103,3 +103,9 @@ def test_the_result_of_an_earlier_init_overrides_the_options(flags, inherited, f
     agreement = None if inherited is None else wire.InitAgreement(40, inherited)
     recovery = SimpleNamespace(requests=SimpleNamespace(agreement=agreement))
     assert program.cache_features(arguments, recovery) == features
+
+
+@pytest.mark.parametrize("flags", ["", "--read-only", "--exclusive --transport=pyfuse3"])
+def test_a_mount_that_cannot_trust_its_pages_keeps_the_checks(flags):
+    arguments = program.parse(["--volume=v", "--trust-page-cache", *flags.split(), "/m"])
+    assert program.cache_features(arguments, None) == CHECKS
