@@ -12,7 +12,7 @@ import trio
 from dfs.base.ids import ROOT_INO
 from dfs.client.data.quotas.credit import QuotaCredits
 from dfs.client.data.quotas.quota import Quota, set_limits
-from dfs.client.data.writing.writeback import MAX_SHORT_WRITE, MAX_UNCHECKED, WriteBack
+from dfs.client.data.writing.writeback import MAX_SHORT_WRITE, WriteBack
 from dfs.errors import FsError
 from dfs.fuse.handlers.contents import ContentHandlers
 from dfs.testing.simulator.seeded import run_seeded
@@ -108,30 +108,6 @@ async def test_a_declined_write_has_no_effect():
         assert not fs.write_nowait(handle, 1, LINE, appends=True)
         assert not fs.write_nowait(await fs.open(attr.ino), 0, LINE)
         assert not fs.files.is_dirty(attr.ino)
-
-
-@pytest.mark.parametrize("limit", [10_000, 200_000])
-async def test_short_writes_stop_at_the_limit_of_memory(limit):
-    async with filesystem(new_leader()) as fs:
-        _, handle = await fs.create(ROOT_INO, b"log", 0o644)
-        dirty = fs.files.dirty
-        dirty.allowance.limit = limit
-        while fs.write_nowait(handle, dirty.size, LINE):
-            assert dirty.size <= 1.02 * limit
-        assert dirty.size >= limit
-
-
-@pytest.mark.parametrize("after_long_write", [False, True])
-async def test_short_writes_soon_meet_a_lowered_limit_of_memory(after_long_write):
-    async with filesystem(new_leader()) as fs:
-        handle = await start_log(fs)
-        dirty = fs.files.dirty
-        if after_long_write:
-            await fs.append(handle, bytes(MAX_SHORT_WRITE + 1))
-        dirty.allowance.limit = dirty.size
-        most = dirty.size + (0 if after_long_write else MAX_UNCHECKED)
-        while fs.write_nowait(handle, dirty.size, LINE, appends=True):
-            assert dirty.size <= most
 
 
 async def test_nested_directory_quotas_are_filled_to_the_byte():

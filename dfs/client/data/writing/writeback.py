@@ -43,10 +43,6 @@ from dfs.volume.items import inode_key
 log = logging.getLogger(__name__)
 
 MAX_SHORT_WRITE = 64 << 10  # bytes; the bytes of a longer write cost more than its path
-# Short writes share a check of the buffers' limits, and can exceed those by at most so many bytes.
-MAX_UNCHECKED = 16 << 10
-UNCHECKED_SHARE = 64  # They are also at most this fraction of the memory for dirty data.
-WRITE_OVERHEAD = 128  # bytes that each write counts for besides its data
 PARALLEL = 64  # files that are committed concurrently
 MAX_AGE = 1.0  # seconds after which dirty data is committed in the background
 MAX_SEGMENTS = 2000  # more are committed early, because building their commit blocks the event loop
@@ -83,7 +79,6 @@ class WriteBack:
         self._tasks = BackgroundTasks()
         self._stalled: set[int] = set()  # inodes whose commits `_try_commits` no longer waits for
         self._committing: set[int] = set()  # inodes whose commits `_try_commits` has started
-        self._unchecked = 0  # bytes that short writes may add before the next `_is_full`
         self._kernel_times = kernel_times
         self._clock = session.cluster.clock
 
@@ -103,8 +98,7 @@ class WriteBack:
             return False
         if (gaps := session.view.gaps) and gaps.absent([inode_key(file.ino)]):
             return False
-        self._unchecked -= length + WRITE_OVERHEAD
-        if self._unchecked < 0 and not self._check_ahead(file, length):
+        if self._must_wait(file, length, paced=True):
             return False
         updates = self._site_updates
         may_be_announced = not file.buffer.size and session.newest_flush != updates.settled_flush
@@ -289,33 +283,21 @@ class WriteBack:
                 if buffer.loose.get(window, 0) == WINDOW and _may_pack(file, window):
                     self._uploads.start(buffer.pack_window(window))
 
-    def _check_ahead(self, file: OpenFile, coming: int) -> bool:
-        """Whether a short write need not wait. Below all limits, the next few need no check."""
-        if self._is_full(coming, paced=True):
-            return self._dirty.fits_reserve(file, coming)
-        memory = min(MAX_DIRTY, self._dirty.allowance.limit)
-        self._unchecked = min(MAX_UNCHECKED, memory // UNCHECKED_SHARE) - coming
-        return True
-
     def _must_wait(self, file: OpenFile, coming: int, *, paced: bool) -> bool:
-        """Whether a write on the general path must wait. It may use up what was checked ahead."""
-        self._unchecked = 0
-        return self._is_full(coming, paced=paced) and not self._dirty.fits_reserve(file, coming)
-
-    def _is_full(self, coming: int, *, paced: bool) -> bool:
-        """Whether the buffers are too full for `coming` more bytes.
+        """Whether the buffers are too full for `coming` more bytes of this file.
 
         All writes wait for memory. Those that are `paced` also wait for the link.
         """
         dirty = self._dirty
         uploading = self._uploads.bytes
         held = max(uploading, dirty.size + coming) + self._session.retained_bytes
-        return (
+        is_full = (
             dirty.over_limit
             or uploading > MAX_DIRTY
             or not dirty.allowance.allows(held)
             or (paced and (uploading > self._uploads.backlog_limit or dirty.outruns_link))
         )
+        return is_full and not dirty.fits_reserve(file, coming)
 
     async def _throttle(self, file: OpenFile, coming: int, *, paced: bool) -> None:
         """Wait for what `_must_wait` has found lacking."""
