@@ -121,6 +121,7 @@ class ContentHandlers(HandlerBase):
         ino = self.cache.open_inodes.inode(fh)
         # pyfuse3 does not tell pages from a write(2).
         cached = ctx is None and (flags is not None or self.enable_writeback_cache)
+        earlier_sizes = self._appends.possible_sizes(ino)
         try:
             return await self._write(
                 fh,
@@ -133,10 +134,12 @@ class ContentHandlers(HandlerBase):
                 cached=cached,
             )
         except (Exception, trio.Cancelled):
+            end = offset + len(data)
+            self._appends.write_failed(ino, offset, end, earlier_sizes)
             # The kernel has already copied a write(2) into its pages, and some versions keep them
             # valid after an error. Programs would then read bytes that the file never had.
             if not cached and not (flags or 0) & os.O_DIRECT:
-                await self.cache.invalidator.drop_refused(ino, offset, offset + len(data))
+                await self.cache.invalidator.drop_refused(ino, offset, end)
             raise
 
     async def _write(

@@ -57,6 +57,24 @@ def test_the_bytes_of_a_refused_write_are_never_read(limited, mount):
             assert os.pread(fd, MIB, 0) == old
 
 
+def test_appends_after_a_refused_one_overwrite_nothing(sides, limited, request):
+    """pyfuse3 does not flag appends, so the mount recognizes them by their offsets."""
+    first = limited("refused-append", "--quota-bytes", "2000", mount=["--transport=pyfuse3"])
+    second = sides.cluster.mount("refused-append", sides.base / "refused-append")
+    request.addfinalizer(lambda: sides.cluster.mounts.remove(second))
+    request.addfinalizer(lambda: sides.cluster.umount(second))
+    with open(first / "log", "ab", 0) as one, open(second / "log", "ab", 0) as other:
+        one.write(b"a")
+        os.fsync(one)
+        assert errno_of(one.write, bytes(3000)) == errno.EDQUOT
+        for _ in range(4):
+            one.write(b"a")
+            other.write(b"b")
+            os.fsync(other)
+            os.fsync(one)
+    assert sorted(content(second / "log")) == sorted(b"a" * 5 + b"b" * 4)
+
+
 @pytest.mark.parametrize("mount", [(), ("--exclusive",)], ids=["shared", "exclusive"])
 def test_a_write_is_refused_before_it_is_acknowledged(sides, limited, mount):
     """write(2) returns EDQUOT. Data that it accepted is stored by fsync, which never returns

@@ -11,6 +11,7 @@ may have for each file: a write at any other offset is not an append.
 """
 
 import os
+from collections.abc import Collection
 from contextlib import suppress
 
 from dfs.base.codec import Buffer
@@ -153,6 +154,17 @@ class AppendTracker:
             self.moved(ino)
         await self.pages.hide(ino, offset, end)
         return len(data)
+
+    def possible_sizes(self, ino: int) -> frozenset[int]:
+        """Return the sizes that the kernel may have for a file, for `write_failed`."""
+        return frozenset(self._ends.get(ino, ()))
+
+    def write_failed(self, ino: int, start: int, end: int, earlier_sizes: Collection[int]) -> None:
+        """Note that the kernel keeps its size, at which its next append then begins."""
+        for size in earlier_sizes:
+            self.size_reported(ino, size)
+        if self.known_sizes.get(ino) == end and end not in earlier_sizes:
+            self.known_sizes[ino] = start
 
     def _is_append(self, handle: int, ino: int, offset: int) -> bool:
         ends = self._ends.get(ino, ())
