@@ -115,34 +115,31 @@ class PageFetcher:
             self._task_is_reading = False
             done.set()
 
-        if self.fetch(chunk_id, offset, length, finish) is not None:
+        if self.fetch(chunk_id, offset, length, finish):
             self._task_is_reading = True
             await done.wait()
         return result
 
-    def fetch(self, chunk_id: bytes, offset: int, length: int, then: OnPages) -> PageLane | None:
-        """Start a read of up to `MAX_RANGE` bytes, and return its lane.
-
-        `then` is called later, unless the result is None.
-        """
+    def fetch(self, chunk_id: bytes, offset: int, length: int, then: OnPages) -> bool:
+        """Try to start a read of up to `MAX_RANGE` bytes. After True, `then` is called later."""
         if scheme_of(chunk_id):
             span = rows_of(chunk_id) * BLOCK
             if offset % span + length > span:
-                return None
+                return False
             chunk_id = fragment_id(chunk_id, offset // span)
         location = self._local.healthy_location(chunk_id)
         if location is not None:
             disk = self._disks.get(location.node) or self._add_disk(location.node)
             if (disk_lane := self._choose(disk)) is not None:
                 disk_lane.read(location, offset, length, then)
-            return disk_lane
+            return disk_lane is not None
         route = self._routes.get(chunk_id)
         if route is None or route.valid_until <= self._now():
             route = self._renew_route(chunk_id)
         if route.group is None or (lane := self._choose(route.group)) is None:
-            return None
+            return False
         lane.read(chunk_id, offset, length, then)
-        return lane
+        return True
 
     # ------------------------------------------------------------------------------------- routes
 

@@ -70,8 +70,6 @@ class _PendingRead:
 class PageLane(ABC):
     """The queue and the timeouts of a lane."""
 
-    is_local = False
-
     def __init__(self, report: Callable[[LaneUsage], None], on_failure: OnFailedChunk) -> None:
         """`report` is called a few times a second while the lane is in use."""
         self.state = LaneState.OPENING
@@ -207,8 +205,6 @@ class DiskLane(PageLane):
     The event loop never waits for the thread, which is left behind if the disk hangs. Each job
     keeps its descriptor open until the thread has returned its result or has ended.
     """
-
-    is_local = True
 
     def __init__(
         self, report: Callable[[LaneUsage], None], on_failure: OnFailedChunk, disk: LocalDiskQueue

@@ -94,11 +94,9 @@ class PageReader:
             view = memoryview(data)
             skip = piece.chunk_offset - start
             then(view[skip : skip + piece.length])
-            if lane is not None and not lane.is_local:  # The kernel caches a local disk.
-                self._cache.add(piece.chunk_id, start, view)
+            self._cache.add(piece.chunk_id, start, view)
 
-        lane = self._fetcher.fetch(piece.chunk_id, start, stop - start, fetched)
-        return lane is not None
+        return self._fetcher.fetch(piece.chunk_id, start, stop - start, fetched)
 
     def _read_cached(self, piece: extents.Piece, then: OnPages) -> bool:
         part = self._cache.find(piece)

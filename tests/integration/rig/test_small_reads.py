@@ -59,9 +59,9 @@ class RandomReader:
 
     def start_some(self):
         """Return an iterator that waits for each read, and says whether it was right."""
-        return self._pool.map(self._check, [self._offsets.pop() for _ in range(40)])
+        return self._pool.map(self.check, [self._offsets.pop() for _ in range(40)])
 
-    def _check(self, offset):
+    def check(self, offset):
         with mmap.mmap(-1, PAGE) as page:
             os.preadv(self._file.fileno(), [page], offset)
             return page[:] == self._content[offset : offset + PAGE]
@@ -123,6 +123,15 @@ def test_reads_survive_a_hung_disk_and_restarts(reader, local_node):
     cluster.start("node1", "chunkserver", "chunks")
     reader.read_until_grown(counter, 100)
     assert bool(reader.metric("local_reads")) == bool(local_node)
+
+
+@pytest.mark.parametrize("local_node", ["node1"])
+def test_pages_of_a_local_replica_are_read_only_once(reader):
+    reader.read_until_grown("local_reads", 100)
+    before = reader.metric("local_reads")
+    assert all(map(reader.check, [SIZE // 4, SIZE // 2] * 1000))
+    reader.read_until_grown("local_reads", 1)  # The counter lags.
+    assert reader.metric("local_reads") - before < 1000
 
 
 @pytest.mark.parametrize("link", ["fast", "slow"])
