@@ -242,11 +242,18 @@ class RpcContract:
     async def test_deadline(self) -> None:
         """A late answer is dropped; the endpoint stays usable."""
         released = trio.Event()
+
+        async def release_late() -> None:
+            for _ in range(10):  # A stall of the process ends only one of these sleeps.
+                await trio.sleep(0.05)
+            released.set()
+
         async with self.world() as world, trio.open_nursery() as nursery:
             to = await self.start(nursery, world, _handlers_holding(released))
+            nursery.start_soon(release_late)
             with pytest.raises(DeadlineExceeded, match="held"):
                 await world.client.call(to, "held", timeout=0.05)
-            released.set()
+            await released.wait()
             await trio.sleep(0.3)
             assert (await world.client.call(to, "echo", (5,), timeout=5))[0] == (5,)
             nursery.cancel_scope.cancel()
