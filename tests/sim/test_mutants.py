@@ -46,7 +46,7 @@ PINS = {
         "sync-ignores-boot": (2, "C1a:"),
         "read-without-verify": (0, "C3:"),
         "ingest-without-verify": (1, "C1a:"),
-        "fewer-acks": (5, "C1a:"),
+        "fewer-acks": (1, "C1a:"),
         "no-catch-up": (0, "C1b:"),
         "resurrect": (20, "C4:"),
         "trust-cache": (0, "C1a:"),
@@ -96,7 +96,7 @@ PINS = {
     },
     "handoff": {
         "strict": (0, "H3: a write fails"),
-        "one_holder": (0, "H1:"),
+        "one_holder": (4, "H1:"),
         "one_zone": (3, "H1: when it is acknowledged"),
         "forgetful": (0, "H1: after a power cut"),
         "replicas_only": (0, "H2: reading a reachable"),
@@ -237,7 +237,7 @@ PINS = {
     },
     "mounts": {
         "unfenced": (101, "M5:"),
-        "early_rename": (0, "M2: a write is missing after its rename"),
+        "early_rename": (18, "M2: a write is missing after its rename"),
         "narrow_unlock": (2, "M2: a lock holder misses a change"),
         "late_write": (42, "M2: a failed change has landed late"),
         "provisional": (5, "M4:"),
