@@ -135,6 +135,7 @@ class KernelCache:
         self.lingering = LingeringFiles(fs, self.inodes, invalidator, hooks.on_linger)
         # With the writeback cache, the kernel's pages may be newer than the file system's content.
         self.prefill = PagePrefill(fs, None if fs.kernel_times else store)
+        self._writing: dict[int, int] = {}  # handles that write through the pages -> inodes
         self._mappable: dict[int, int] = {}  # handle that allows a writable mapping -> inode
         self._inherited_until = 0.0  # when the replies of the previous process have expired
         if not exclusive:
@@ -243,6 +244,8 @@ class KernelCache:
             self.short_reads.opened_direct(handle, ino)
             self.direct_reads.opened(handle, flags)
             self.direct_writes.opened(handle, flags)
+        elif flags & os.O_ACCMODE != os.O_RDONLY:
+            self._writing[handle] = ino
         if flags & os.O_ACCMODE == os.O_RDWR:
             self._mappable[handle] = ino
         if self._exclusive:
@@ -259,6 +262,14 @@ class KernelCache:
             is_current = ino not in self.sizes and self.invalidator.is_current(ino)
             self.kept.opened(handle, ino, size if is_current else None)
 
+    def drop_written_files(self) -> None:
+        """Drop the pages of all files that are open for writing, because a WRITE may be lost.
+
+        Some kernels keep the bytes of such a write in their pages, and nothing names its file.
+        """
+        for ino in self._writing.values():
+            self.invalidator.queue_inode(ino)
+
     def is_mappable(self, handle: int) -> bool:
         """Return whether a handle allows a writable mapping."""
         return handle in self._mappable
@@ -271,6 +282,7 @@ class KernelCache:
             self.direct_reads.released(handle)
         self.direct_writes.released(handle)
         self._mappable.pop(handle, None)
+        self._writing.pop(handle, None)
         ino = self.open_inodes.inode(handle)
         self.kept.released(handle, ino)
         self.short_reads.released(handle, ino)
@@ -407,6 +419,8 @@ class KernelCache:
         self.opened(handle, ino, flags)
         if flags & os.O_ACCMODE != os.O_RDONLY:
             self.kept.opened(handle, ino, None)
+        if handle in self._writing and not self._fs.kernel_times:
+            self.invalidator.queue_inode(ino)  # A writer may have been killed meanwhile.
         if not flags & os.O_DIRECTORY:
             self._assume_changed(ino)
             if self.trusted is not None:  # The previous process may have died with a doubt.

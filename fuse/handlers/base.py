@@ -119,6 +119,11 @@ class HandlerBase(binding.Operations):
         self._start_predicted_commits()
         self.idle_commits.after_reply()
 
+    def request_withdrawn(self) -> None:
+        """Note that a program was killed before the mount had read its request."""
+        if not (self.enable_writeback_cache or self.serves_device):
+            self.cache.drop_written_files()
+
     def awaits_peer(self) -> bool:
         """Return whether a request waits for another mount, a helper, the cluster or space."""
         fs = self._fs

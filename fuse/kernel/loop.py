@@ -1,7 +1,7 @@
 """The request loop, which reads requests from the FUSE device, runs handlers and writes replies.
 
 The device is non-blocking, so a request that the kernel withdraws, because its sender was killed,
-is simply absent.
+is simply absent. `RequestIds` notices that at the next request.
 
 One worker at a time is the *listener*: it reads a request and runs the handler. Most handlers
 finish without blocking, and the listener then reads the next request without a scheduler pass. If
@@ -51,6 +51,7 @@ from dfs.fuse.binding import FUSEError
 from dfs.fuse.handlers.wrapper import resume
 from dfs.fuse.kernel.busy_poll import BusyPoller
 from dfs.fuse.kernel.request_buffer import RequestBuffer
+from dfs.fuse.kernel.request_ids import STEP, RequestIds
 from dfs.fuse.kernel.requests import (
     INTERRUPTIBLE,
     NESTING,
@@ -92,6 +93,7 @@ class RequestLoop:
         nowait_handlers: Mapping[int, NowaitHandler] | None = None,
         after_reply: Callable[[], None] = lambda: None,
         awaits_peer: Callable[[], bool] = lambda: False,
+        on_withdrawal: Callable[[], None] = lambda: None,
     ) -> None:
         """Serve the open `device` with `handlers`, indexed by opcode; INIT asks for `wanted`.
 
@@ -102,6 +104,8 @@ class RequestLoop:
         self.agreement = wire.InitAgreement(0, InitFeature(0))  # set by `serve`
         self._after_reply = after_reply
         self._awaits_peer = awaits_peer
+        self._on_withdrawal = on_withdrawal
+        self._ids = RequestIds()
         self._relieving = False  # whether a `_relieve` task is pending
         self._handlers = handlers
         self._nowait_handlers = nowait_handlers or {}
@@ -321,6 +325,7 @@ class RequestLoop:
         view = memoryview(self._buffer)
         unpack = wire.HEAD.unpack_from
         handlers = self._handlers
+        ids = self._ids
         start = wire.HEAD.size
         streak = 0
         while True:
@@ -348,6 +353,10 @@ class RequestLoop:
                 continue
             head: Head = unpack(view)
             opcode = head[OPCODE]
+            if head[UNIQUE] == ids.expected:
+                ids.expected += STEP
+            elif ids.follows_gap(head[UNIQUE], opcode):
+                self._on_withdrawal()
             handler = handlers[opcode] if opcode < wire.OPCODES else None
             if opcode in self._nowait_handlers and self._serve_nowait(head, view[start:size]):
                 pass

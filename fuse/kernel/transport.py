@@ -78,6 +78,7 @@ class KernelTransport(FuseTransport):
             nowait_handlers=requests.nowait_handlers(),
             after_reply=operations.after_reply,
             awaits_peer=operations.awaits_peer,
+            on_withdrawal=operations.request_withdrawn,
         )
 
     def _agreed(self) -> wire.InitFeature:

@@ -4,14 +4,18 @@ The tests count the requests that arrive at the mount.
 """
 
 import itertools
+import mmap
 import os
 import random
 import signal
 import sqlite3
 import struct
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, closing
+from pathlib import Path
+from subprocess import PIPE, Popen
 
 import pytest
 
@@ -239,6 +243,29 @@ def test_a_stopped_mount_serves_no_old_page_after_its_lease(new_mount, stack, op
         assert not wait([read], 0.5).done
     os.close(fd)
     assert read.result() == (b"other" if other else b"aaaaa")
+
+
+def test_the_unsent_write_of_a_killed_program_leaves_the_cache(new_mount, stack):
+    mount = new_mount("--exclusive")
+    fd = cached_file(mount / "file", stack)
+    pages = stack.enter_context(mmap.mmap(fd, PAGE, access=mmap.ACCESS_READ))
+    assert pages[:1] == b"a"
+    # After the first write, the second needs no request before its WRITE.
+    program = f"import os; os.pwrite({fd}, b'a', 0); input('.'); os.pwrite({fd}, b'b', 0)"
+    with ExitStack() as ending:
+        command = [sys.executable, "-c", program]
+        writer = ending.enter_context(Popen(command, stdin=PIPE, stdout=PIPE, pass_fds=[fd]))
+        writer.stdout.read(1)
+        os.close(os.dup(fd))  # The reply disables FLUSH, for which the killed program would wait.
+        os.kill(mount.pid, signal.SIGSTOP)
+        ending.callback(os.kill, mount.pid, signal.SIGCONT)
+        status = Path(f"/proc/{mount.pid}/status")
+        wait_until(lambda: "stopped" in status.read_text(), what="the stop of the mount")
+        os.write(writer.stdin.fileno(), b"\n")
+        wait_until(lambda: pages[:1] == b"b", what="the write in the page cache")
+        writer.kill()
+        writer.wait(60)
+    wait_until(lambda: os.pread(fd, 1, 0) == b"a", what="the stored byte")
 
 
 @pytest.mark.realtime
