@@ -8,8 +8,8 @@ switched off (`switches/`).  The tables divide the result with a path by that wi
 round, so a rate above 1 and a CPU time below 1 are gains.  From five rounds on, they include the 95 %
 confidence interval.  The machines are those of `rivals.py`.
 
-The default turn is longer than a batch waits, so that it includes deferred work.  For a path that
-defers nothing, shorter turns and `--medians` give narrower intervals on a busy machine.
+The default turn is longer than a batch waits, so that it includes deferred work.  If a path defers
+no work, use a smaller `--turn` and `--medians` to narrow the confidence interval on a busy host.
 """
 
 import argparse
