@@ -352,8 +352,6 @@ class FileSystem:
             inode = await self._commits.commit_and_change(ino, change)
         else:
             inode = await self.session.transact(change)
-        if mtime is not None and (file := self.files.table.files.get(ino)):
-            self.files.predictor.times_set(file)
         return self.files.overlay(Attr(ino, inode))
 
     async def statfs(self, directory: int = ROOT_INO) -> FsStats:
@@ -965,7 +963,7 @@ class FileSystem:
     def _begin_fsync(self, h: FileHandle) -> bool:
         """Do the part of an fsync that needs no wait. Returns whether the writes are committed."""
         h.file.end_append()  # The kernel lets no fsync overlap a write(2).
-        self.files.predictor.synced(h.file)
+        h.file.count_sync()
         return self._commits.commit_nowait(h.file, syncing=True)
 
     async def _sync_session(self) -> None:

@@ -84,7 +84,6 @@ class HandlerBase(binding.Operations):
             self._writer_guard = DatabaseWriterGuard(fs, claims)
         self.killed_callers = KilledCallers(fs.outages.is_waiting) if fs.session.hard else None
         self.idle_commits = IdleCommits(fs)
-        self._start_predicted_commits = fs.files.writeback.start_predicted_commits
         self.enable_acl = enforce_acls or acls  # the name that pyfuse3 reads
         self._xattrs = MountXattrs(fs, cache, xattrs or acls, self.enable_acl, sets_acls=acls)
         self._exclusive = fs.session.exclusive
@@ -115,8 +114,7 @@ class HandlerBase(binding.Operations):
         self.history_access = HistoryAccess(fs, cache.inodes, self._credentials, self._shown)
 
     def after_reply(self) -> None:
-        """Start or schedule commits; the transport calls this after each reply."""
-        self._start_predicted_commits()
+        """Schedule commits; the transport calls this after each reply."""
         self.idle_commits.after_reply()
 
     def request_withdrawn(self) -> None:

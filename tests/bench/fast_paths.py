@@ -43,7 +43,6 @@ from tests.support.clusters.localcluster import end_in_order
 from tests.support.waiting import wait_until
 
 PATHS = (
-    "prediction",
     "callback",
     "intent log",
     "short write",

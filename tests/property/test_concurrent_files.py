@@ -22,9 +22,9 @@ from dfs.client.data.orphans import INTERVAL
 from dfs.client.data.truncation import Truncator
 from dfs.client.data.writing import commits, dirty, writeback, writebuffer
 from dfs.client.data.writing.commits import FileCommitter
-from dfs.client.data.writing.sync_prediction import SyncPredictor
 from dfs.client.data.writing.writeback import WriteBack
 from dfs.client.data.writing.writebuffer import WriteBuffer
+from dfs.client.session.commit.change_recorder import ChangeRecorder
 from dfs.errors import DiskFull, FsError, NoQuorum
 from dfs.testing.client.fake_chunks import FakeChunks
 from dfs.volume import extents, items
@@ -115,7 +115,7 @@ class Moody(FakeChunks):
             raise self.rnd.choice([DiskFull, NoQuorum])("for a while")
 
 
-class Witness(SyncPredictor):
+class Witness(ChangeRecorder):
     """Reports the moment at which a write is accepted."""
 
     __slots__ = ("writing",)
@@ -124,10 +124,9 @@ class Witness(SyncPredictor):
         super().__init__()
         self.writing = {}
 
-    def wrote(self, file):
-        super().wrote(file)
+    def data_written(self, ino, _offset, _data):
         model, at, data = self.writing.pop(trio.lowlevel.current_task())
-        assert file.ino == model.ino
+        assert ino == model.ino
         model.write(at, data)
 
 
@@ -152,7 +151,7 @@ class Crowd:
         self.names = {}
         self.naming = trio.Lock()  # the kernel has one for each directory
         self.stamp = 0
-        self.witness = fs.files.predictor = fs.files.writeback._predictor = Witness()
+        self.witness = fs.files.dirty.recorder = Witness()
         fs.session.on_fenced(self.fenced)
 
     # ------------------------------------------------------------------ expected failures

@@ -8,7 +8,6 @@ import trio
 
 from dfs.base.ids import Scheme
 from dfs.client.chunks.client import ChunkClient
-from dfs.client.data.writing import sync_prediction
 from dfs.client.opening import open_volume, registry
 from dfs.client.snapshots import clone_volume, create_snapshot, delete_snapshot
 from dfs.cluster.map import METADATA
@@ -117,7 +116,6 @@ def find_leaks(tmp_path, monkeypatch):
         return leaked_objects(censuses)
 
     monkeypatch.setattr(machines, "RefCounts", open_table)
-    monkeypatch.setattr(sync_prediction, "MAX_DUE", 1)
     monkeypatch.setattr(lock_history, "RETURN_TIMEOUT", 1.0)
     with machines.saving_cpu_time():
         yield find

@@ -36,7 +36,6 @@ from dfs.client.data.writing.change_queue import ChangeQueues
 from dfs.client.data.writing.commits import FileCommitter
 from dfs.client.data.writing.dirty import DirtyFiles
 from dfs.client.data.writing.spill import InlineSpiller
-from dfs.client.data.writing.sync_prediction import SyncPredictor
 from dfs.client.data.writing.uploads import ChunkUploader
 from dfs.client.data.writing.write_errors import WriteErrors
 from dfs.client.data.writing.write_failures import WriteFate
@@ -127,10 +126,7 @@ class Files:
             strays,
             queues,
         )
-        self.predictor = SyncPredictor(times_follow=kernel_times)
-        self.writeback = WriteBack(
-            session, quota, orphans, dirty, uploads, commits, self.predictor, kernel_times
-        )
+        self.writeback = WriteBack(session, quota, orphans, dirty, uploads, commits, kernel_times)
         self.truncator = Truncator(
             session, contents, quota, orphans, table, dirty, commits, queues, errors, kernel_times
         )
@@ -177,7 +173,6 @@ class Files:
         file = self.table.files.get(ino)
         if file is None:
             file = self.table.files[ino] = OpenFile(ino)
-            self.predictor.opened(file)
         file.handles += 1
         if file.orphan:
             self.table.open_orphans.add(ino)
@@ -221,7 +216,6 @@ class Files:
                 self.table.open_orphans.discard(file.ino)
         if file.handles:
             return
-        self.predictor.closed(file)
         try:
             if file.orphan and purge:
                 await self._purge(file.ino)

@@ -18,9 +18,9 @@ class OpenFile(OldFailureNames):
     __slots__ = (
         "_turn",
         "append_length", "append_rest", "append_start", "appender", "buffer", "cached_extents",
-        "dirty_since", "expected_writes", "failures", "handles", "ino", "mtime", "orphan",
-        "previous_writes", "queued", "quotas", "removed_elsewhere", "replaced_path", "reserved",
-        "rewritten", "size", "sync_count", "truncating_to", "unnamed", "writes", "written",
+        "dirty_since", "failures", "handles", "has_unsynced_writes", "ino", "mtime", "orphan",
+        "queued", "quotas", "removed_elsewhere", "replaced_path", "reserved",
+        "rewritten", "size", "sync_count", "truncating_to", "unnamed", "written",
     )  # fmt: skip
 
     def __init__(self, ino: int) -> None:
@@ -50,10 +50,8 @@ class OpenFile(OldFailureNames):
         self.appender: object = None  # the `FileHandle` that appended last
         self.append_length = 0  # of the latest part of a split append
         self.append_rest: trio.Event | None = None  # present while a split append is incomplete
-        # Counters of `SyncPredictor`.
-        self.writes = 0  # since the last fsync
-        self.previous_writes = 0  # between the last two fsyncs
-        self.expected_writes = 0  # after which the next fsync is expected; 0: no prediction
+        # Syncs, by which `FileCommitter` recognizes a log.
+        self.has_unsynced_writes = False
         self.sync_count = 0  # fsyncs that followed a write
 
     @property
@@ -62,6 +60,12 @@ class OpenFile(OldFailureNames):
         if self._turn is None:
             self._turn = trio.Semaphore(1)
         return self._turn
+
+    def count_sync(self) -> None:
+        """Count an fsync if it follows a write."""
+        if self.has_unsynced_writes:
+            self.has_unsynced_writes = False
+            self.sync_count += 1
 
     def end_append(self) -> None:
         """Declare a split append complete, and wake a commit that waits for the rest of it."""

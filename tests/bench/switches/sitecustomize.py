@@ -21,10 +21,6 @@ def the_instance(kind):
     return found
 
 
-def count_write(_predictor, file):
-    file.writes += 1
-
-
 def refuse(*_arguments, **_options):
     return False
 
@@ -35,7 +31,6 @@ def switch(*_):
 
     from dfs.client.data import contents
     from dfs.client.data.writing.commits import FileCommitter
-    from dfs.client.data.writing.sync_prediction import SyncPredictor
     from dfs.client.session.commit.intents import IntentSender
     from dfs.fuse.kernel import busy_poll
     from dfs.fuse.kernel.loop import RequestLoop
@@ -45,7 +40,6 @@ def switch(*_):
     loop = the_instance(RequestLoop)
     switches = {
         "nothing": [],
-        "prediction": [mock.patch.object(SyncPredictor, "wrote", count_write)],
         "callback": [mock.patch.dict(loop._callback_handlers, {Opcode.FSYNC: None})],
         "intent log": [
             only(set(Mechanism) - {Mechanism.INTENT_LOG}),

@@ -30,7 +30,6 @@ from dfs.client.data.tasks import BackgroundTasks
 from dfs.client.data.writing.commits import INLINE_LEASED, FileCommitter
 from dfs.client.data.writing.dirty import MAX_DIRTY, SMALL_WRITER, DirtyFiles
 from dfs.client.data.writing.site_updates import SiteUpdates
-from dfs.client.data.writing.sync_prediction import SyncPredictor
 from dfs.client.data.writing.uploads import ChunkUploader
 from dfs.client.data.writing.write_failures import WriteFate
 from dfs.client.data.writing.writebuffer import WINDOW
@@ -64,7 +63,6 @@ class WriteBack:
         dirty: DirtyFiles,
         uploads: ChunkUploader,
         commits: FileCommitter,
-        predictor: SyncPredictor,
         kernel_times: bool,
     ) -> None:
         self.short_writes = 0  # that `write_nowait` has accepted
@@ -74,7 +72,6 @@ class WriteBack:
         self._dirty = dirty
         self._uploads = uploads
         self._commits = commits
-        self._predictor = predictor
         self._site_updates = SiteUpdates(session)
         self._tasks = BackgroundTasks()
         self._stalled: set[int] = set()  # inodes whose commits `_try_commits` no longer waits for
@@ -275,7 +272,7 @@ class WriteBack:
         may_move = 0 <= file.append_start <= offset and not self._session.exclusive
         dirty.recorder.data_written(file.ino, APPENDED if may_move else offset, data)
         dirty.size += buffer.size - before
-        self._predictor.wrote(file)
+        file.has_unsynced_writes = True
         if not self._kernel_times:
             file.mtime = self._clock.time_ns()
         if buffer.size >= WINDOW:
@@ -447,16 +444,6 @@ class WriteBack:
                 for _ in range(min(PARALLEL, len(left))):
                     nursery.start_soon(work)
         return failures
-
-    def start_predicted_commits(self) -> None:
-        """Start the commits for which an fsync is expected. A mount calls this after each reply."""
-        due = self._predictor.due
-        while due:
-            file = due.popleft()
-            # With `kernel_times`, setting the times has already emptied the buffer.
-            has_changes = file.buffer.size or self._kernel_times
-            if has_changes and self._commits.commit_nowait(file, syncing=True):
-                self._session.start_sync()
 
     async def run(self) -> None:
         """Commit old or heavily fragmented buffers until cancelled."""
