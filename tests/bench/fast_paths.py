@@ -81,6 +81,12 @@ def appends(where):
 
 
 @contextlib.contextmanager
+def log_lines(where):
+    with open(where / "lines", "ab", buffering=0) as file:
+        yield partial(repeat, partial(file.write, b"x" * 100))
+
+
+@contextlib.contextmanager
 def sqlite(mode, where):
     with contextlib.closing(sqlite3.connect(where / mode, isolation_level=None)) as database:
         database.execute(f"PRAGMA journal_mode={mode}")
@@ -108,6 +114,7 @@ def pgbench(where, scale):
 
 WORKLOADS = {
     "fsync_append": appends,
+    "log_100b": log_lines,
     "sqlite_wal": partial(sqlite, "WAL"),
     "sqlite_delete": partial(sqlite, "DELETE"),
     "pgbench": pgbench,
