@@ -49,7 +49,6 @@ from dfs.base.histogram import LatencyHistogram
 from dfs.fuse import protocol as wire
 from dfs.fuse.binding import FUSEError
 from dfs.fuse.handlers.wrapper import resume
-from dfs.fuse.kernel.busy_poll import BusyPoller
 from dfs.fuse.kernel.request_buffer import RequestBuffer
 from dfs.fuse.kernel.request_ids import STEP, RequestIds
 from dfs.fuse.kernel.requests import (
@@ -119,7 +118,6 @@ class RequestLoop:
         self._size = 0  # of the request in the buffer
         self._poll = select.poll()
         self._poll.register(device, select.POLLIN)
-        self._busy_poller = BusyPoller(self._poll.poll)
         self._poller = current_poller()
         self._scope = trio.CancelScope()
         self._nursery: trio.Nursery | None = None
@@ -339,12 +337,7 @@ class RequestLoop:
             if self._stopped:
                 break
             # A request rarely follows a reply at once, and an empty read costs more than a poll.
-            if not streak:
-                worth_reading: object = True
-            elif self._deferred:
-                worth_reading = self._poll.poll(0)
-            else:
-                worth_reading = self._busy_poller.look()
+            worth_reading = not streak or self._poll.poll(0)
             self._size = size = self._read() if worth_reading else 0
             if not size:
                 streak = 0

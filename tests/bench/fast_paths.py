@@ -48,7 +48,6 @@ PATHS = (
     "short write",
     "local commit",
     "page replacement",
-    "busy polling",
 )
 WARM_UP = 5  # operations after a switch that are not timed
 

@@ -32,7 +32,6 @@ def switch(*_):
     from dfs.client.data import contents
     from dfs.client.data.writing.commits import FileCommitter
     from dfs.client.session.commit.intents import IntentSender
-    from dfs.fuse.kernel import busy_poll
     from dfs.fuse.kernel.loop import RequestLoop
     from dfs.fuse.protocol import Opcode
     from dfs.testing.client.mounts.mechanisms import Mechanism, only
@@ -48,7 +47,6 @@ def switch(*_):
         "short write": [mock.patch.dict(loop._nowait_handlers, {Opcode.WRITE: lambda *_: None})],
         "local commit": [mock.patch.object(FileCommitter, "commit_nowait", refuse)],
         "page replacement": [mock.patch.object(contents, "_replace_pages", refuse)],
-        "busy polling": [mock.patch.object(busy_poll, "SPIN_SECONDS", 0)],
     }
     request = Path(os.environ["DFS_SWITCH"])
     patches.close()
