@@ -135,7 +135,7 @@ class KernelCache:
         self.lingering = LingeringFiles(fs, self.inodes, invalidator, hooks.on_linger)
         # With the writeback cache, the kernel's pages may be newer than the file system's content.
         self.prefill = PagePrefill(fs, None if fs.kernel_times else store)
-        self._writing: dict[int, int] = {}  # handles that write through the pages -> inodes
+        self._writing: dict[int, int] = {}  # writable handle -> inode
         self._mappable: dict[int, int] = {}  # handle that allows a writable mapping -> inode
         self._inherited_until = 0.0  # when the replies of the previous process have expired
         if not exclusive:
@@ -244,7 +244,7 @@ class KernelCache:
             self.short_reads.opened_direct(handle, ino)
             self.direct_reads.opened(handle, flags)
             self.direct_writes.opened(handle, flags)
-        elif flags & os.O_ACCMODE != os.O_RDONLY:
+        if flags & os.O_ACCMODE != os.O_RDONLY:  # `fcntl` can clear O_DIRECT without a request.
             self._writing[handle] = ino
         if flags & os.O_ACCMODE == os.O_RDWR:
             self._mappable[handle] = ino

@@ -15,6 +15,7 @@ from dfs.fuse.forms import ReplyForms
 from dfs.fuse.handlers.operations import Operations
 from dfs.fuse.killed_callers import WatchedRequest
 from dfs.fuse.pyfuse.alarm import read_alarm
+from dfs.fuse.pyfuse.request_trace import DEBUG_OPTION, RequestTrace
 from dfs.fuse.transport import FuseTransport
 
 # Idle and total workers; each has a 1 MiB buffer. pyfuse3 cannot lift the limit for requests that
@@ -41,15 +42,17 @@ class LibfuseTransport(FuseTransport):
 
     forms = FORMS
     _running = 0  # handlers
+    _trace: RequestTrace  # from `mount` on
 
     def mount(self, operations: Operations, mountpoint: str, options: Collection[str]) -> None:
         """Mount; libfuse itself writes the reason of an error to stderr."""
         before = devices()
+        all_options = {*pyfuse3.default_options, *options, DEBUG_OPTION}
+        self._trace = RequestTrace(operations.request_withdrawn)
         try:
-            pyfuse3.init(
-                self._counted(operations), mountpoint, {*pyfuse3.default_options, *options}
-            )
+            pyfuse3.init(self._counted(operations), mountpoint, all_options)
         except RuntimeError as e:
+            self._trace.close()
             raise ConfigError(
                 f"cannot mount on {mountpoint}: {e}; see the libfuse messages above"
             ) from e
@@ -101,7 +104,10 @@ class LibfuseTransport(FuseTransport):
 
     def close(self, *, unmount: bool) -> None:
         """Close the device, and unmount whatever is at the mount point if `unmount` is set."""
-        pyfuse3.close(unmount=unmount)
+        try:
+            pyfuse3.close(unmount=unmount)
+        finally:
+            self._trace.close()
 
     def invalidate_inode(self, ino: int, *, attr_only: bool = False) -> None:
         """FUSE_NOTIFY_INVAL_INODE."""

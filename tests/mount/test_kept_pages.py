@@ -245,8 +245,9 @@ def test_a_stopped_mount_serves_no_old_page_after_its_lease(new_mount, stack, op
     assert read.result() == (b"other" if other else b"aaaaa")
 
 
-def test_the_unsent_write_of_a_killed_program_leaves_the_cache(new_mount, stack):
-    mount = new_mount("--exclusive")
+@pytest.mark.parametrize("transport", ["kernel", "pyfuse3"])
+def test_the_unsent_write_of_a_killed_program_leaves_the_cache(new_mount, stack, transport):
+    mount = new_mount("--exclusive", f"--transport={transport}")
     fd = cached_file(mount / "file", stack)
     pages = stack.enter_context(mmap.mmap(fd, PAGE, access=mmap.ACCESS_READ))
     assert pages[:1] == b"a"
