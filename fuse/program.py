@@ -119,14 +119,13 @@ async def mount(
     async with (
         entered_under_load(cluster_file, partial(reached, cluster_file, name=name)) as cluster,
         trio.open_nursery() as nursery,
-        contextlib.AsyncExitStack() as stack,
     ):
         nursery.start_soon(trim_heap_periodically)
         recovery = None if handoff is None else await _begin_recovery(cluster, options, handoff)
         if InitFeature.AUTO_INVAL_DATA not in cache_features(arguments, recovery):
             options = replace(options, trust_page_cache=True)
             if recovery is not None:
-                await stack.enter_async_context(recovery.dropping_pages_if_evicted())
+                recovery.request_last_sweep()
         with _session_files(arguments, recovery) as succession:
             if not is_successor:  # A successor finds its client in the handoff log.
                 continue_noted_client(succession)

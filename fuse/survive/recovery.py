@@ -17,7 +17,7 @@ import os
 import signal
 import socket
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
 from struct import Struct
@@ -28,11 +28,9 @@ import trio
 from dfs.base.ids import HISTORY_INO
 from dfs.client.filesystem import FileSystem
 from dfs.client.session.recovery import SessionRecovery
-from dfs.errors import FsError, leaves
+from dfs.errors import FsError
 from dfs.fuse.cache.coherence import RecoveryHooks
-from dfs.fuse.cache.pages.page_sweeps import PageSweeps
 from dfs.fuse.handlers.operations import Operations
-from dfs.fuse.kernel.last_sweep import drop_last_pages
 from dfs.fuse.kernel.transport import KernelTransport
 from dfs.fuse.locking.barrier import LockBarrier
 from dfs.fuse.processes.guard import guarded
@@ -48,9 +46,16 @@ from dfs.fuse.survive.record_kinds import RecordKind
 from dfs.fuse.survive.request_log import LoggedRequestBuffer, TracedChanges
 from dfs.fuse.survive.session_log import LoggedSessions, is_unbroken
 from dfs.fuse.survive.spares import SupervisorHandoff, exit_with_supervisor
-from dfs.fuse.survive.supervisor import END, MOUNTED, SERVING, SESSION_FILE, UNAVAILABLE
+from dfs.fuse.survive.supervisor import (
+    END,
+    MOUNTED,
+    SERVING,
+    SESSION_FILE,
+    TRUSTS_PAGES,
+    UNAVAILABLE,
+)
 from dfs.fuse.survive.takeover import cancel_recovery_timeout
-from dfs.volume.grants.evictions import eviction_behind, rules_out_writers, self_eviction
+from dfs.volume.grants.evictions import rules_out_writers, self_eviction
 
 log = logging.getLogger(__name__)
 
@@ -203,20 +208,9 @@ class MountRecovery:
         self._crashes.restore()
         self._restored.set()
 
-    @contextlib.asynccontextmanager
-    async def dropping_pages_if_evicted(self) -> AsyncIterator[None]:
-        """Surround all steps, to drop the trusted pages of a mount that ends before step 6."""
-        inos = {handle.ino for handle in self.handles.inherited}
-        try:
-            yield
-        except Exception as e:
-            # A predecessor takes the mount back, and its own process finds the eviction.
-            is_last = self._supervisor.predecessor < 0 and any(map(eviction_behind, leaves(e)))
-            if inos and is_last and not self._restored.is_set():
-                number = self._device_number()
-                unanswered = self.requests.inherited()
-                await drop_last_pages(self.device, number, inos, PageSweeps(), unanswered)
-            raise
+    def request_last_sweep(self) -> None:
+        """Ask the supervisor to drop the cached pages if it gives the mount up."""
+        self._socket.send(TRUSTS_PAGES)
 
     def _end_exclusive_mount(self) -> NoReturn:
         self._socket.send(END)

@@ -53,6 +53,7 @@ SPARE_DELAY = 60.0  # seconds after which a dead spare is replaced
 # Messages from mount processes.  MOUNTED carries the device, SESSION_FILE the locked file of
 # `dfs.fuse.session_files`, and LOADED the process ID of a spare.  END asks to end the mount.
 MOUNTED, SESSION_FILE, SERVING, END, LOADED = b"m", b"t", b"s", b"e", b"l"
+TRUSTS_PAGES = b"p"  # The kernel would go on serving the cached pages after the mount has ended.
 PROCESS_NAME = b"dfs-serves"  # of the serving process, as `ps` shows it
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
@@ -148,6 +149,7 @@ class MountSupervisor:
         self._stop_requested = self._upgrade_requested = False
         self._stop_sent = False  # whether `_child` has got `_stop_signal`
         self._given_up = False  # after END or START_TIMEOUT; no further process is started
+        self._trusts_pages = False
         self._serving_since: float | None = None
         self._down_since: float | None = None  # when the last serving process ended
         self._short_runs = 0  # processes in a row that served for less than STABLE
@@ -366,6 +368,8 @@ class MountSupervisor:
                 self._on_serving()
             elif message == END:
                 self._given_up = True
+            elif message == TRUSTS_PAGES:
+                self._trusts_pages = True
             elif message[:1] == LOADED:
                 pid, call_socket = map(int, message[1:].split())
                 new = self._upgrade
@@ -375,10 +379,21 @@ class MountSupervisor:
         """Seconds since the current process began to serve; -1 before that."""
         return -1.0 if self._serving_since is None else time.monotonic() - self._serving_since
 
+    def _drop_pages(self) -> None:
+        held = self._handoff_log, self._device
+        program = [sys.executable, "-P", "-m", "dfs.fuse.survive.abandoned_pages"]
+        program += [*map(str, held), self._device_number]
+        try:
+            subprocess.run(program, pass_fds=held, check=True)  # noqa: S603 - our own module
+        except (OSError, subprocess.CalledProcessError) as e:
+            report(f"cannot drop the cached pages ({e}): stop the programs that use the mount")
+
     def _unmount(self) -> bool:
         """Unmount if the mount still exists; returns whether it did."""
         if self._device < 0:
             return False
+        if self._trusts_pages and not is_disconnected(self._device):
+            self._drop_pages()
         table = Path("/proc/self/mountinfo").read_text(errors="surrogateescape")
         still_mounted = is_mounted(self._device, self._device_number, self._command[-1], table)
         os.close(self._device)

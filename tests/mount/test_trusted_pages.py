@@ -200,6 +200,20 @@ def test_a_successor_takes_over_the_pages_and_drops_them_if_it_is_fenced(new_mou
     assert_unreadable(fd)
 
 
+@pytest.mark.full
+def test_a_supervisor_whose_processes_cannot_start_leaves_no_page(new_mount, stack, tmp_path):
+    cluster = LocalCluster(tmp_path, nodes=1)
+    stack.callback(cluster.destroy)
+    cluster.init().up()
+    mount = new_mount("--survive", cluster=cluster)
+    fd = cached_file(mount / "file", stack)
+    supervisor = mount.pid
+    with stopped(*cluster.pids(cluster.nodes[0])):
+        os.kill(servers_of(supervisor)[-1], signal.SIGKILL)
+        wait_gone(supervisor, TIMEOUT)
+    assert_unreadable(fd)
+
+
 def test_an_expired_lease_drops_the_pages_even_behind_a_waiting_read(
     new_mount, stack, volume, tmp_path
 ):
