@@ -48,9 +48,9 @@ from dfs.base.codec import Buffer
 from dfs.base.histogram import LatencyHistogram
 from dfs.fuse import protocol as wire
 from dfs.fuse.binding import FUSEError
+from dfs.fuse.cache.request_ids import STEP, RequestIds
 from dfs.fuse.handlers.wrapper import resume
 from dfs.fuse.kernel.request_buffer import RequestBuffer
-from dfs.fuse.kernel.request_ids import STEP, RequestIds
 from dfs.fuse.kernel.requests import (
     INTERRUPTIBLE,
     NESTING,

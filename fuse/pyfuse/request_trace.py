@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 import pyfuse3
 
-from dfs.fuse.kernel.request_ids import RequestIds
+from dfs.fuse.cache.request_ids import RequestIds
 
 DEBUG_OPTION = "debug"
 MAX_MESSAGE = 1024  # bytes

@@ -247,7 +247,9 @@ def test_a_stopped_mount_serves_no_old_page_after_its_lease(new_mount, stack, op
 
 @pytest.mark.parametrize("transport", ["kernel", "pyfuse3"])
 def test_the_unsent_write_of_a_killed_program_leaves_the_cache(new_mount, stack, transport):
-    mount = new_mount("--exclusive", f"--transport={transport}")
+    # With pyfuse3, the writer would otherwise wait for a GETXATTR before it changes the page.
+    options = ["--no-xattrs"] if transport == "pyfuse3" else []
+    mount = new_mount("--exclusive", f"--transport={transport}", *options)
     fd = cached_file(mount / "file", stack)
     pages = stack.enter_context(mmap.mmap(fd, PAGE, access=mmap.ACCESS_READ))
     assert pages[:1] == b"a"

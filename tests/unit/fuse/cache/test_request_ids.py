@@ -2,7 +2,7 @@
 
 from random import Random
 
-from dfs.fuse.kernel.request_ids import STEP, RequestIds
+from dfs.fuse.cache.request_ids import STEP, RequestIds
 from dfs.fuse.protocol import Opcode
 
 
