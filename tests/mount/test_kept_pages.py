@@ -23,7 +23,7 @@ from dfs.client.registry import create_volume
 from dfs.fuse.cache.pages.kept_pages import DELIVER_AFTER, GIVE_UP_AFTER
 from dfs.fuse.processes.prober import StatProber
 from tests.support.clusters.meteredmount import MeteredMount, acquire_write_leases
-from tests.support.pinned_pages import pinned
+from tests.support.pinned_pages import page_counter, pinned
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.mount, pytest.mark.kernel_transport("pyfuse3 does not count requests")]
@@ -245,11 +245,8 @@ def test_a_stopped_mount_serves_no_old_page_after_its_lease(new_mount, stack, op
     assert read.result() == (b"other" if other else b"aaaaa")
 
 
-@pytest.mark.parametrize("transport", ["kernel", "pyfuse3"])
-def test_the_unsent_write_of_a_killed_program_leaves_the_cache(new_mount, stack, transport):
-    # With pyfuse3, the writer would otherwise wait for a GETXATTR before it changes the page.
-    options = ["--no-xattrs"] if transport == "pyfuse3" else []
-    mount = new_mount("--exclusive", f"--transport={transport}", *options)
+def test_the_unsent_write_of_a_killed_program_leaves_the_cache(new_mount, stack):
+    mount = new_mount("--exclusive")
     fd = cached_file(mount / "file", stack)
     pages = stack.enter_context(mmap.mmap(fd, PAGE, access=mmap.ACCESS_READ))
     assert pages[:1] == b"a"
@@ -269,6 +266,32 @@ def test_the_unsent_write_of_a_killed_program_leaves_the_cache(new_mount, stack,
         writer.kill()
         writer.wait(60)
     wait_until(lambda: os.pread(fd, 1, 0) == b"a", what="the stored byte")
+
+
+def test_a_pyfuse3_mount_drops_written_files_only_after_a_withdrawn_request(new_mount, stack):
+    """With pyfuse3, a GETXATTR precedes each WRITE, so stopping the mount cannot hold up a WRITE."""
+    mount = new_mount("--exclusive", "--transport=pyfuse3")
+    fd = cached_file(mount / "file", stack)
+    count = page_counter(fd, stack)
+    for _ in range(20):  # This causes FORGETs, and disables FLUSH.
+        (mount / "other").touch()
+        (mount / "other").unlink()
+    assert count() == SIZE // PAGE
+    command = [sys.executable, "-c", f"import os; input('.'); os.fstatvfs({fd})"]
+    with ExitStack() as ending:
+        program = ending.enter_context(Popen(command, stdin=PIPE, stdout=PIPE, pass_fds=[fd]))
+        program.stdout.read(1)
+        os.kill(mount.pid, signal.SIGSTOP)
+        ending.callback(os.kill, mount.pid, signal.SIGCONT)
+        status = Path(f"/proc/{mount.pid}/status")
+        wait_until(lambda: "stopped" in status.read_text(), what="the stop of the mount")
+        os.write(program.stdin.fileno(), b"\n")
+        sleeps_in = Path(f"/proc/{program.pid}/wchan")
+        wait_until(lambda: "request" in sleeps_in.read_text(), what="the queued request")
+        program.kill()
+        program.wait(60)
+    os.fstatvfs(fd)
+    wait_until(lambda: not count(), what="the drop of the pages")
 
 
 @pytest.mark.realtime

@@ -3,7 +3,6 @@
 The pages are pinned, so that only the mount can be the cause if they disappear.
 """
 
-import ctypes
 import errno
 import itertools
 import mmap
@@ -22,7 +21,7 @@ from dfs.client.session.commit.write_lease import LEASE_SECONDS
 from dfs.mounts.serving import servers_of
 from tests.support.clusters.localcluster import LocalCluster, wait_gone
 from tests.support.clusters.meteredmount import MeteredMount
-from tests.support.pinned_pages import pinned
+from tests.support.pinned_pages import page_counter, pinned
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.mount, pytest.mark.kernel_transport("pyfuse3 cannot trust its pages")]
@@ -78,19 +77,6 @@ def cached_file(path, stack):
     fd = written_file(path, stack)
     stack.enter_context(pinned(fd))
     return fd
-
-
-def page_counter(fd, stack):
-    """Return a function that counts the file's valid pages without a request."""
-    mapping = stack.enter_context(mmap.mmap(fd, SIZE, access=mmap.ACCESS_COPY))
-    address = ctypes.c_void_p(ctypes.addressof(ctypes.c_char.from_buffer(mapping)))
-
-    def count():
-        states = ctypes.create_string_buffer(PAGES)
-        assert ctypes.CDLL(None).mincore(address, ctypes.c_size_t(SIZE), states) == 0
-        return sum(state & 1 for state in states.raw)
-
-    return count
 
 
 def assert_free_reads(mount, fd):

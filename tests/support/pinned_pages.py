@@ -26,3 +26,16 @@ def pinned(fd):
             raise OSError(code, f"cannot lock {len(mapping)} bytes: {os.strerror(code)}")
         mapping.read()
         yield
+
+
+def page_counter(fd, stack):
+    """Return a function that counts the file's valid pages without a request."""
+    mapping = stack.enter_context(mmap.mmap(fd, 0, access=mmap.ACCESS_COPY))
+    address = ctypes.c_void_p(ctypes.addressof(ctypes.c_char.from_buffer(mapping)))
+
+    def count():
+        states = ctypes.create_string_buffer(-(-len(mapping) // mmap.PAGESIZE))
+        assert ctypes.CDLL(None).mincore(address, ctypes.c_size_t(len(mapping)), states) == 0
+        return sum(state & 1 for state in states.raw)
+
+    return count
