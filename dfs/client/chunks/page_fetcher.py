@@ -97,6 +97,10 @@ class PageFetcher:
             "lane_failures": self._failures,
         }
 
+    def is_local(self, chunk_id: bytes) -> bool:
+        """Return whether a chunk's place on a local disk is known."""
+        return chunk_id in self._local
+
     async def read(self, chunk_id: bytes, offset: int, length: int) -> Buffer | None:
         """`fetch` for a task. None asks for the general path.
 

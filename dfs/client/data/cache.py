@@ -11,6 +11,7 @@ costs one range of its original chunk, and one batch with the pages that were ov
 """
 
 from bisect import bisect_right, insort
+from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 from operator import attrgetter
 from typing import Protocol, TypedDict
@@ -32,6 +33,7 @@ MAX_FETCH_PARTS = 4  # the most parts in one fetch
 MAX_BATCHED = 256 << 10  # bytes of the longest range that shares a request
 MIN_BATCH = 4  # ranges; fewer are read singly, which can bypass a local server
 BUDGET = 64 << 20
+REREAD_WINDOW = 2 << 20  # bytes of the latest units that `add_if_reread` remembers
 
 Key = tuple[bytes, int]  # (chunk ID, number of a MiB)
 Pieces = list[memoryview]
@@ -94,6 +96,8 @@ class ChunkCache:
         self.allowance = MemoryAllowance()
         self._parts: dict[CachedPart, None] = {}  # those with data, the least recently used first
         self._by_place: dict[Key, list[CachedPart]] = {}  # also those being fetched, by offset
+        self._read_once: OrderedDict[tuple[bytes, int], int] = OrderedDict()  # sizes, by start
+        self._read_once_bytes = 0
         self._fetching = 0  # parts
         self.used = 0
         self.pinned = 0  # bytes, including those being fetched
@@ -135,6 +139,18 @@ class ChunkCache:
         stop = start + len(units)
         if self._is_vacant(chunk_id, start, stop):
             self._fill(self._begin(chunk_id, start, stop), units)
+
+    def add_if_reread(self, chunk_id: bytes, start: int, units: memoryview) -> None:
+        """`add` units of a local disk at their second read, because the kernel caches them too."""
+        if (chunk_id, start) in self._read_once:
+            self.add(chunk_id, start, units)
+            return
+        self._misses += 1
+        self._read_once[chunk_id, start] = len(units)
+        self._read_once_bytes += len(units)
+        while self._read_once_bytes > REREAD_WINDOW:
+            _, size = self._read_once.popitem(last=False)
+            self._read_once_bytes -= size
 
     async def read(
         self, chunk_id: bytes, offset: int, length: int, chunk_length: int, *, small: bool = False

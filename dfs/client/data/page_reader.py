@@ -94,7 +94,10 @@ class PageReader:
             view = memoryview(data)
             skip = piece.chunk_offset - start
             then(view[skip : skip + piece.length])
-            self._cache.add(piece.chunk_id, start, view)
+            if self._fetcher.is_local(piece.chunk_id):
+                self._cache.add_if_reread(piece.chunk_id, start, view)
+            else:
+                self._cache.add(piece.chunk_id, start, view)
 
         return self._fetcher.fetch(piece.chunk_id, start, stop - start, fetched)
 

@@ -55,6 +55,16 @@ async def test_parts_that_are_read_ahead_come_together():
         assert cache.statistics()["fetching"] == 0
 
 
+async def test_local_units_are_kept_only_if_they_are_soon_read_again():
+    async with cache_of(Chunks()) as cache:
+        block = memoryview(bytes(SMALL))
+        for start in [*range(0, 3 * LARGE, SMALL)] * 2:
+            cache.add_if_reread(CHUNK, start, block)
+        assert cache.used == 0
+        cache.add_if_reread(CHUNK, 2 * LARGE, block)
+        assert cache.used == SMALL
+
+
 async def test_cached_parts_are_not_fetched_again():
     chunks = Chunks()
     async with cache_of(chunks) as cache:
