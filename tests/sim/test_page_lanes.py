@@ -109,6 +109,8 @@ async def test_a_read_shows_buffered_and_committed_overwrites():
                 await s.check(offset, 4 * PAGE)
                 await s.check(SIZE // 2)
                 await step()
+        # The simulated network can reorder the pieces of one read, which closes their lane.
+        await trio.sleep(max(page_fetcher.PAUSE, page_fetcher.ROUTE_LIFETIME))
         assert await s.share_of_lanes() > 0.7
 
 
