@@ -99,13 +99,13 @@ class ChunkLocation:
     def read(self, offset: int, length: int) -> Buffer:
         """Return verified plain bytes. Blocks, and raises `OSError` or `DfsError`."""
         self.file.allow_read_ahead(length >= UNCACHED_READ_BYTES)
-        if not self.base:
-            _verify_header(self, self.chunk_id)
         if length < chunks.BLOCK and is_paged(self.chunk_id):
             _, _, start, _, plain = self.position
             pread = partial(os.pread, self.file.fd)
             if excerpt := read_excerpt(pread, start, self.chunk_id, plain, offset, length):
                 return decode_excerpt(excerpt, self.chunk_id, offset, length, self.sealer)
+        if not self.base:  # An excerpt has its own proof, so only whole blocks need the header.
+            _verify_header(self, self.chunk_id)
         return _read_range(self, offset, length)
 
 
