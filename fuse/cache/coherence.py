@@ -136,6 +136,7 @@ class KernelCache:
         # With the writeback cache, the kernel's pages may be newer than the file system's content.
         self.prefill = PagePrefill(fs, None if fs.kernel_times else store)
         self._writing: dict[int, int] = {}  # writable handle -> inode
+        self._suspects: set[int] = set()  # see `suspect_written_files`
         self._mappable: dict[int, int] = {}  # handle that allows a writable mapping -> inode
         self._inherited_until = 0.0  # when the replies of the previous process have expired
         if not exclusive:
@@ -222,6 +223,7 @@ class KernelCache:
 
     def evicted(self, ino: int) -> None:
         """Drop all state of an inode that the kernel has forgotten."""
+        self._suspects.discard(ino)
         self.removed.forget(ino)
         self.outdated.forget(ino)
         self.dirty_pages.forget(ino)
@@ -262,13 +264,24 @@ class KernelCache:
             is_current = ino not in self.sizes and self.invalidator.is_current(ino)
             self.kept.opened(handle, ino, size if is_current else None)
 
-    def drop_written_files(self) -> None:
-        """Drop the pages of all files that are open for writing, because a WRITE may be lost.
+    def suspect_written_files(self, *, gets_flushes: bool) -> None:
+        """Distrust the pages of all files that are open for writing, because a WRITE may be lost.
 
-        Some kernels keep the bytes of such a write in their pages, and nothing names its file.
+        Some kernels keep the bytes of such a write in their pages, and nothing names its file. But
+        the killed program must still close it, so a mount that sees each close waits for that.
         """
         for ino in self._writing.values():
-            self.invalidator.queue_inode(ino)
+            if gets_flushes:
+                self._suspects.add(ino)
+            else:
+                self.invalidator.queue_inode(ino)
+
+    async def drop_if_suspect(self, handle: int) -> None:
+        """Prepare the answer to a FLUSH, which may come from a killed writer."""
+        ino = self._writing.get(handle, 0)
+        if ino in self._suspects:
+            self._suspects.remove(ino)
+            await self.invalidator.wait_inode(ino)
 
     def is_mappable(self, handle: int) -> bool:
         """Return whether a handle allows a writable mapping."""

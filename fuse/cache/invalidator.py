@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import trio
 
+from dfs.fuse.cache.pages.overtaken_writes import OvertakenWrites
 from dfs.fuse.cache.pages.written_pages import PageDrop
 from dfs.fuse.notifications import extend as notify_extend
 from dfs.fuse.notifications import prune as notify_prune
@@ -52,6 +53,7 @@ class Invalidator:
         """Start the thread; the first three functions are those of a `FuseTransport`."""
         self.can_expire = can_expire
         self.device = -1  # the descriptor of /dev/fuse; -1 before the mount and after `stop`
+        self.overtaken = OvertakenWrites()
         self._notify_prune = prune
         self._prune_refused = False
         self._to_prune: list[int] = []
@@ -208,7 +210,7 @@ class Invalidator:
         """
         with trio.move_on_after(timeout):
             try:
-                await trio.to_thread.run_sync(self._inode, ino, abandon_on_cancel=True)
+                await trio.to_thread.run_sync(self._drop_pages, ino, abandon_on_cancel=True)
             except OSError as e:  # ENOENT: the kernel does not know it; ENODEV: unmounted
                 log.debug("pages of inode %x: %s", ino, e)
             return True
@@ -216,15 +218,16 @@ class Invalidator:
 
     async def drop_written(self, ino: int, start: int, end: int) -> bool:
         """Drop the pages of a WRITE that is not yet answered; return False after a timeout."""
-        return await PageDrop(self.device, ino, start, end).run()
+        return await PageDrop(self.device, ino, start, end).run(self.overtaken.dropping(ino))
 
-    async def drop_refused(self, ino: int, start: int, end: int) -> None:
-        """Drop exactly the pages of a WRITE that is about to fail.
+    async def drop_exactly(self, ino: int, start: int, end: int) -> None:
+        """Drop the pages of a WRITE that is not yet answered, and none behind them.
 
         After a timeout or a cancellation, the drop continues in the background.
         """
         if self.device >= 0:
-            await PageDrop(self.device, ino, start, end, keeps_rest=True).run()
+            drop = PageDrop(self.device, ino, start, end, keeps_rest=True)
+            await drop.run(self.overtaken.dropping(ino))
 
     def is_current(self, ino: int) -> bool:
         """Return whether all invalidations of an inode have been delivered.
@@ -247,6 +250,7 @@ class Invalidator:
         """Drop the state of an inode that the kernel has forgotten."""
         self._missed.discard(ino)
         self._deferred.discard(ino)
+        self.overtaken.forget(ino)
 
     def stop(self) -> None:
         """Stop the thread; wait for it only briefly, since it may be blocked in the kernel."""
@@ -259,6 +263,10 @@ class Invalidator:
     def is_running(self) -> bool:
         """Whether the thread exists. After `stop`, this means that it is blocked in the kernel."""
         return self._thread.is_alive()
+
+    def _drop_pages(self, ino: int) -> None:
+        with self.overtaken.dropping(ino):
+            self._inode(ino)
 
     def _inode(self, ino: int, **options: bool) -> None:
         self.activity += 1
@@ -318,7 +326,7 @@ class Invalidator:
                     self._entry(*key)
                 elif key[0] >= 0:
                     self._missed.discard(key[0])
-                    self._inode(key[0])
+                    self._drop_pages(key[0])
                 self._sent += key[0] >= 0
             except OSError as e:  # ENOENT: the kernel does not know it; ENODEV: unmounted
                 log.debug("invalidation of %s: %s", key, e)

@@ -89,6 +89,7 @@ class HandlerBase(binding.Operations):
         self._exclusive = fs.session.exclusive
         # The kernel may own written data, sizes and times if no other client can write.
         self.enable_writeback_cache = fs.session.exclusive and fs.kernel_times
+        self._gets_flushes = not self._exclusive or fs.durable_close or self.enable_writeback_cache
         self.trusted_pages = cache.trusted
         self._new_attributes = forms.attributes
         self._atimes = atimes
@@ -97,6 +98,7 @@ class HandlerBase(binding.Operations):
         self._sizes = cache.sizes  # true while a retry is expected; `in` tests for a stale size
         self._appends = cache.appends  # true while it tracks a handle
         self._kept = cache.kept
+        self._overtaken = cache.invalidator.overtaken
         self._short_reads = cache.short_reads
         self._races = cache.rename_races
         self._failed_lookups = cache.failed_lookups
@@ -120,7 +122,7 @@ class HandlerBase(binding.Operations):
     def request_withdrawn(self) -> None:
         """Note that a program was killed before the mount had read its request."""
         if not (self.enable_writeback_cache or self.serves_device):
-            self.cache.drop_written_files()
+            self.cache.suspect_written_files(gets_flushes=self._gets_flushes)
 
     def awaits_peer(self) -> bool:
         """Return whether a request waits for another mount, a helper, the cluster or space."""

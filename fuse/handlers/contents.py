@@ -24,6 +24,8 @@ from dfs.fuse.upload_waits import move_on_unless_uploading
 
 KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 1, 2, 16  # of fallocate(2)
 SEEK_WAIT = 1.0  # seconds that a search for data or holes waits for the kernel's dirty pages
+READ_WAIT = 1.0  # seconds that a WRITE waits for the READs that have overtaken it
+WRITE_BACK_WAIT = 0.02  # seconds that a WRITE of unknown origin waits for the drop of its pages
 SYNC_WAIT = 30.0  # seconds that SYNCFS may stall, because a `sync` of the machine waits for it
 
 _ENOSYS = FUSEError(errno.ENOSYS)
@@ -40,15 +42,25 @@ class ContentHandlers(HandlerBase):
             return False
         if self._overdraft.is_reached:
             return False
+        end_read = self._begin_read(fh, offset, size) if self._overtaken.files else None
 
         def answer(data: Buffer | None) -> None:
             self._appends.pages.was_read(fh)
             then(data)
+            if end_read:
+                end_read()
 
         try:
-            return self._fs.read_with_callback(fh, offset, size, answer)
+            is_started = self._fs.read_with_callback(fh, offset, size, answer)
         except DfsError:
-            return False  # `read` will report the error
+            is_started = False  # `read` will report the error
+        if end_read and not is_started:
+            end_read()
+        return is_started
+
+    def _begin_read(self, fh: int, offset: int, size: int) -> Callable[[], None] | None:
+        ino = self.cache.open_inodes.inode(fh)
+        return self._overtaken.begin_read(ino, range(offset, offset + size))
 
     @fuse_handler
     async def read(
@@ -62,14 +74,19 @@ class ContentHandlers(HandlerBase):
             await self._direct_reads.before_read(fh)
         if self._overdraft.is_reached:
             await self._overdraft.before_read(fh, offset, size)
-        if direct:
-            data = await self._fs.read(fh, offset, size)
-        elif self._appends.known_sizes:  # This mount appends to some file.
-            ino = self.cache.open_inodes.inode(fh)
-            read = self._read_pages(fh, offset, size, thread)
-            data = await self.cache.append_ends.read_pages(ino, read)
-        else:
-            data = await self._read_pages(fh, offset, size, thread)
+        end_read = None if direct else self._begin_read(fh, offset, size)
+        try:
+            if direct:
+                data = await self._fs.read(fh, offset, size)
+            elif self._appends.known_sizes:  # This mount appends to some file.
+                ino = self.cache.open_inodes.inode(fh)
+                read = self._read_pages(fh, offset, size, thread)
+                data = await self.cache.append_ends.read_pages(ino, read)
+            else:
+                data = await self._read_pages(fh, offset, size, thread)
+        finally:
+            if end_read:
+                end_read()
         self._appends.pages.was_read(fh)
         return data
 
@@ -87,6 +104,10 @@ class ContentHandlers(HandlerBase):
             return False
         if ino not in self._privileges.unprivileged and not self._privileges.has_none(ino):
             return False
+        end = offset + len(data)
+        is_watched = ino in self._overtaken.files and not flags & os.O_DIRECT
+        if is_watched and self._overtaken.is_overtaken(ino, range(offset, end)):
+            return False
         short_reads = self._short_reads
         try:
             if not self._appends:
@@ -98,7 +119,8 @@ class ContentHandlers(HandlerBase):
         except FsError:
             return False  # `write` reports the bad handle.
         if is_written:
-            end = offset + len(data)
+            if is_watched:
+                self._overtaken.end_write(ino)
             self._kept.before_write(ino, end, direct=flags & os.O_DIRECT != 0)
             short_reads.resize_applied(ino)
             short_reads.may_grow(ino, end)
@@ -122,8 +144,12 @@ class ContentHandlers(HandlerBase):
         # pyfuse3 does not tell pages from a write(2).
         cached = ctx is None and (flags is not None or self.enable_writeback_cache)
         earlier_sizes = self._appends.possible_sizes(ino)
+        end = offset + len(data)
+        has_filled_pages = not cached and not (flags or 0) & os.O_DIRECT
+        if has_filled_pages:
+            self._overtaken.begin_write(ino)
         try:
-            return await self._write(
+            written = await self._write(
                 fh,
                 ino,
                 offset,
@@ -134,13 +160,32 @@ class ContentHandlers(HandlerBase):
                 cached=cached,
             )
         except (Exception, trio.Cancelled):
-            end = offset + len(data)
             self._appends.write_failed(ino, offset, end, earlier_sizes)
             # The kernel has already copied a write(2) into its pages, and some versions keep them
             # valid after an error. Programs would then read bytes that the file never had.
-            if not cached and not (flags or 0) & os.O_DIRECT:
-                await self.cache.invalidator.drop_refused(ino, offset, end)
+            if has_filled_pages:
+                await self.cache.invalidator.drop_exactly(ino, offset, end)
             raise
+        else:
+            if has_filled_pages and self._overtaken.is_overtaken(ino, range(offset, end)):
+                may_be_cached = flags is None and self.cache.is_mappable(fh)
+                await self._drop_overtaken(fh, range(offset, end), may_be_cached=may_be_cached)
+            return written
+        finally:
+            if has_filled_pages:
+                self._overtaken.end_write(ino)
+
+    async def _drop_overtaken(self, fh: int, written: range, *, may_be_cached: bool) -> None:
+        """Drop the pages of an applied write(2), which a READ may have filled with old bytes."""
+        if self._appends.is_appending(fh) and self._fs.session.has_peers:
+            return  # `AppendedPages` hides them.
+        ino = self.cache.open_inodes.inode(fh)
+        # The drop would take a READ's lock on the last page for the writer's, and return early.
+        with trio.move_on_after(READ_WAIT):
+            await self._overtaken.wait_for_reads(ino, written)
+        # The kernel drops the pages of a write-back only after its reply.
+        with trio.move_on_after(WRITE_BACK_WAIT if may_be_cached else inf):
+            await self.cache.invalidator.drop_exactly(ino, written.start, written.stop)
 
     async def _write(
         self,
@@ -246,8 +291,9 @@ class ContentHandlers(HandlerBase):
         An exclusive mount disables it with ENOSYS, and RELEASE starts the commit. `--durable-close`
         needs the request, and so does the writeback cache, to report an exceeded quota.
         """
-        if self._exclusive and not (self._fs.durable_close or self.enable_writeback_cache):
+        if not self._gets_flushes:
             raise _ENOSYS
+        await self.cache.drop_if_suspect(fh)
         await self._fs.flush(fh)
         if self._appends:
             await self._appends.drop_misplaced_pages(fh)

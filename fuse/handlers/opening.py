@@ -77,7 +77,8 @@ class OpenHandlers(HandlerBase):
         keep_pages = True
         if ino in self._sizes:
             keep_pages = await self.cache.revalidate(handle, ino, flags, ctx.pid, is_retry=is_retry)
-        elif self.trusted_pages is not None:
+        elif self.trusted_pages is not None or not self._gets_flushes:
+            # A drop may be queued for a doubt, or for the unsent write of a killed program.
             keep_pages = await self.cache.invalidator.wait_current(ino)
         self.cache.opened(handle, ino, flags)
         if guard and place:

@@ -268,15 +268,8 @@ def test_the_unsent_write_of_a_killed_program_leaves_the_cache(new_mount, stack)
     wait_until(lambda: os.pread(fd, 1, 0) == b"a", what="the stored byte")
 
 
-def test_a_pyfuse3_mount_drops_written_files_only_after_a_withdrawn_request(new_mount, stack):
-    """With pyfuse3, a GETXATTR precedes each WRITE, so stopping the mount cannot hold up a WRITE."""
-    mount = new_mount("--exclusive", "--transport=pyfuse3")
-    fd = cached_file(mount / "file", stack)
-    count = page_counter(fd, stack)
-    for _ in range(20):  # This causes FORGETs, and disables FLUSH.
-        (mount / "other").touch()
-        (mount / "other").unlink()
-    assert count() == SIZE // PAGE
+def withdraw_request(mount, fd):
+    """Kill a program whose STATFS is queued. The mount must have disabled FLUSH."""
     command = [sys.executable, "-c", f"import os; input('.'); os.fstatvfs({fd})"]
     with ExitStack() as ending:
         program = ending.enter_context(Popen(command, stdin=PIPE, stdout=PIPE, pass_fds=[fd]))
@@ -290,6 +283,42 @@ def test_a_pyfuse3_mount_drops_written_files_only_after_a_withdrawn_request(new_
         wait_until(lambda: "request" in sleeps_in.read_text(), what="the queued request")
         program.kill()
         program.wait(60)
+
+
+def test_a_waiting_write_outlasts_a_refill_of_its_pages(new_mount, sides, stack):
+    mount = new_mount("--exclusive")
+    fd = stack.enter_context((mount / "file").open("w+b")).fileno()
+    os.ftruncate(fd, 1000 * SIZE)
+    os.fsync(fd)
+    pages = stack.enter_context(mmap.mmap(fd, 0, access=mmap.ACCESS_READ))
+    os.close(os.dup(fd))  # The reply disables FLUSH.
+    data = b"new" + os.urandom(SIZE - 3)
+    with ThreadPoolExecutor(1) as pool, ExitStack() as outage:
+        for node in sides.cluster.nodes:
+            server = sides.cluster.pid(node, "chunkserver")
+            os.kill(server, signal.SIGSTOP)
+            outage.callback(os.kill, server, signal.SIGCONT)
+        for offset in range(0, len(pages), SIZE):
+            write = pool.submit(os.pwrite, fd, data, offset)
+            if not wait([write], 1).done:  # The mount's buffers are full.
+                break
+        withdraw_request(mount, fd)
+        assert not (mount / "absent").exists()  # This request reveals the withdrawal.
+        wait_until(lambda: write.done() or not pages[offset], what="the old bytes")
+    assert write.result() == SIZE
+    assert pages[offset : offset + 3] == b"new"
+
+
+def test_a_pyfuse3_mount_drops_written_files_only_after_a_withdrawn_request(new_mount, stack):
+    """With pyfuse3, a GETXATTR precedes each WRITE, so stopping the mount cannot hold up a WRITE."""
+    mount = new_mount("--exclusive", "--transport=pyfuse3")
+    fd = cached_file(mount / "file", stack)
+    count = page_counter(fd, stack)
+    for _ in range(20):  # This causes FORGETs, and disables FLUSH.
+        (mount / "other").touch()
+        (mount / "other").unlink()
+    assert count() == SIZE // PAGE
+    withdraw_request(mount, fd)
     os.fstatvfs(fd)
     wait_until(lambda: not count(), what="the drop of the pages")
 

@@ -8,7 +8,7 @@ until that thread has either finished or blocked in the kernel on the last page.
 
 import logging
 import mmap
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 
 import trio
@@ -37,16 +37,23 @@ class PageDrop:
         self._status: Path | None = None  # the thread's file in /proc, once it is at the last page
         self._done = trio.Event()
 
-    async def run(self) -> bool:
-        """Return True when none of the pages is valid, or False after `TIMEOUT`."""
+    async def run(self, context: AbstractContextManager[None] | None = None) -> bool:
+        """Return True when none of the pages is valid, or False after `TIMEOUT`.
+
+        The thread works within `context`.
+        """
         token = trio.lowlevel.current_trio_token()
+
+        def invalidate() -> None:
+            with context or nullcontext():
+                self._invalidate()
 
         def finished(_outcome: object) -> None:
             with suppress(trio.RunFinishedError):
                 token.run_sync_soon(self._done.set)
 
         began = trio.current_time()
-        trio.lowlevel.start_thread_soon(self._invalidate, finished, "drop pages")
+        trio.lowlevel.start_thread_soon(invalidate, finished, "drop pages")
         while (waited := trio.current_time() - began) < TIMEOUT:
             with trio.move_on_after(max(POLL, waited / 8)):
                 await self._done.wait()

@@ -12,6 +12,7 @@ from dfs.client.data.filelocks import LockSpec
 from dfs.client.filesystem import FileSystem
 from dfs.client.session.recovery import SessionRecovery
 from dfs.fuse.cache.coherence import KernelCache
+from dfs.fuse.cache.pages.overtaken_writes import OvertakenWrites
 from dfs.fuse.handlers.operations import Operations
 from dfs.fuse.kernel import replies
 from dfs.fuse.locking.claims import DatabaseClaims
@@ -25,6 +26,9 @@ class _AbsentKernel:
     """The invalidator and the lock barrier of a mount for which nothing is cached."""
 
     can_prune = False
+
+    def __init__(self) -> None:
+        self.overtaken = OvertakenWrites()
 
     def __getattr__(self, _name: str) -> Any:
         return lambda *_arguments: True

@@ -1,6 +1,7 @@
 """The FUSE handlers, with a recorder in place of the kernel."""
 
 from dfs.fuse.cache.coherence import KernelCache
+from dfs.fuse.cache.pages.overtaken_writes import OvertakenWrites
 from dfs.fuse.handlers.operations import Operations
 from dfs.fuse.kernel import replies
 
@@ -13,6 +14,7 @@ class RecordingInvalidator:
 
     def __init__(self):
         self.inodes, self.entries = [], []
+        self.overtaken = OvertakenWrites()
 
     def queue_inode(self, ino):
         self.inodes.append(ino)
@@ -47,7 +49,7 @@ class RecordingInvalidator:
     async def write_back(self, ino, timeout):
         return True
 
-    async def drop_refused(self, ino, start, end):
+    async def drop_exactly(self, ino, start, end):
         await self.drop_written(ino, start, end)
 
     async def drop_written(self, ino, start, end):
