@@ -43,7 +43,7 @@ PINS = {
     },
     "chunks": {
         "ack-before-sync": (0, "C1a:"),
-        "sync-ignores-boot": (2, "C1a:"),
+        "sync-ignores-boot": (13, "C1a:"),
         "read-without-verify": (0, "C3:"),
         "ingest-without-verify": (1, "C1a:"),
         "fewer-acks": (1, "C1a:"),
@@ -51,7 +51,7 @@ PINS = {
         "resurrect": (20, "C4:"),
         "trust-cache": (0, "C1a:"),
     },
-    "collect_stripes": {"not_expanded": (2, "C6:"), "unreferenced": (2, "C4:")},
+    "collect_stripes": {"not_expanded": (4, "C6:"), "unreferenced": (2, "C4:")},
     "collect": {
         "late_commit": (2, "C4:"),
         "this_round": (3, "liveness: after the faults the volume is not usable"),
@@ -245,7 +245,7 @@ PINS = {
         "own_truncation": (6, "after the truncate of"),
         "own_commit": (23, "M4: a record is repeated"),
         "hasty_snapshot": (790, "M2: a snapshot lacks a change"),
-        "silent_unlock": (84, "M2: a lock holder misses a change"),
+        "silent_unlock": (165, "M2: a lock holder misses a change"),
     },
     "operator": {
         "no_probe": (25, "O2: health is OK, but the disk"),
@@ -278,13 +278,13 @@ PINS = {
     },
     "reintegration": {
         "discard": (0, "R1:"),
-        "overwrite": (127, "R2:"),
+        "overwrite": (113, "R2:"),
         "repeat": (0, "R8:"),
-        "repeat_own": (9, "R8:"),
-        "unfenced": (21, "R6:"),
+        "repeat_own": (0, "R8:"),
+        "unfenced": (13, "R6:"),
         "silent": (3, "R5:"),
-        "partial": (8, "R7:"),
-        "timid": (5, "R8:"),
+        "partial": (49, "R7:"),
+        "timid": (7, "R8:"),
     },
     "rivals": {
         "memory_only": (0, "F1:"),
@@ -302,7 +302,7 @@ PINS = {
         "beside_others": (0, "rolled back by a session that is not alone"),
         "old_reads": (0, "not serializable: other effects"),
     },
-    "rollovers": {"inodes_run_out": (5, "R2:")},
+    "rollovers": {"inodes_run_out": (8, "R2:")},
     "rounds": {
         "unread": (0, "not serializable: other effects"),
         "taken_over": (25, "not serializable: other effects"),
