@@ -16,6 +16,7 @@ from dfs.client.posix.attributes import fs_error
 from dfs.errors import DfsError, FsError
 from dfs.fuse.binding import FUSEError
 from dfs.fuse.cache.pages.direct_writes import DURABLE
+from dfs.fuse.cache.pages.overtaken_writes import WaitingWrite, WatchedRead
 from dfs.fuse.callers import FuseCaller
 from dfs.fuse.handlers.base import HandlerBase
 from dfs.fuse.handlers.wrapper import fuse_handler
@@ -42,23 +43,24 @@ class ContentHandlers(HandlerBase):
             return False
         if self._overdraft.is_reached:
             return False
-        end_read = self._begin_read(fh, offset, size) if self._overtaken.files else None
+        watched = self._begin_read(fh, offset, size) if self._overtaken.files else None
 
         def answer(data: Buffer | None) -> None:
             self._appends.pages.was_read(fh)
+            if watched:
+                data = data and watched.with_waiting_write(data)
+                watched.end()
             then(data)
-            if end_read:
-                end_read()
 
         try:
             is_started = self._fs.read_with_callback(fh, offset, size, answer)
         except DfsError:
             is_started = False  # `read` will report the error
-        if end_read and not is_started:
-            end_read()
+        if watched and not is_started:
+            watched.end()
         return is_started
 
-    def _begin_read(self, fh: int, offset: int, size: int) -> Callable[[], None] | None:
+    def _begin_read(self, fh: int, offset: int, size: int) -> WatchedRead | None:
         ino = self.cache.open_inodes.inode(fh)
         return self._overtaken.begin_read(ino, range(offset, offset + size))
 
@@ -74,7 +76,7 @@ class ContentHandlers(HandlerBase):
             await self._direct_reads.before_read(fh)
         if self._overdraft.is_reached:
             await self._overdraft.before_read(fh, offset, size)
-        end_read = None if direct else self._begin_read(fh, offset, size)
+        watched = None if direct else self._begin_read(fh, offset, size)
         try:
             if direct:
                 data = await self._fs.read(fh, offset, size)
@@ -85,10 +87,10 @@ class ContentHandlers(HandlerBase):
             else:
                 data = await self._read_pages(fh, offset, size, thread)
         finally:
-            if end_read:
-                end_read()
+            if watched:
+                watched.end()
         self._appends.pages.was_read(fh)
-        return data
+        return watched.with_waiting_write(data) if watched else data
 
     async def _read_pages(self, fh: int, offset: int, size: int, thread: int | None) -> Buffer:
         data = await self._repeated_reads.read(fh, offset, size)
@@ -146,8 +148,10 @@ class ContentHandlers(HandlerBase):
         earlier_sizes = self._appends.possible_sizes(ino)
         end = offset + len(data)
         has_filled_pages = not cached and not (flags or 0) & os.O_DIRECT
+        may_move = self._appends.is_appending(fh)  # behind the append of another mount
+        waiting = WaitingWrite(offset, b"" if may_move else data)
         if has_filled_pages:
-            self._overtaken.begin_write(ino)
+            self._overtaken.begin_write(ino, waiting)
         try:
             written = await self._write(
                 fh,
@@ -164,6 +168,7 @@ class ContentHandlers(HandlerBase):
             # The kernel has already copied a write(2) into its pages, and some versions keep them
             # valid after an error. Programs would then read bytes that the file never had.
             if has_filled_pages:
+                waiting.data = b""
                 await self.cache.invalidator.drop_exactly(ino, offset, end)
             raise
         else:
@@ -173,7 +178,7 @@ class ContentHandlers(HandlerBase):
             return written
         finally:
             if has_filled_pages:
-                self._overtaken.end_write(ino)
+                self._overtaken.end_write(ino, waiting)
 
     async def _drop_overtaken(self, fh: int, written: range, *, may_be_cached: bool) -> None:
         """Drop the pages of an applied write(2), which a READ may have filled with old bytes."""

@@ -290,7 +290,8 @@ def test_a_waiting_write_outlasts_a_refill_of_its_pages(new_mount, sides, stack)
     fd = stack.enter_context((mount / "file").open("w+b")).fileno()
     os.ftruncate(fd, 1000 * SIZE)
     os.fsync(fd)
-    pages = stack.enter_context(mmap.mmap(fd, 0, access=mmap.ACCESS_READ))
+    pages = stack.enter_context(mmap.mmap(fd, 0))
+    count = page_counter(fd, stack)
     os.close(os.dup(fd))  # The reply disables FLUSH.
     data = b"new" + os.urandom(SIZE - 3)
     with ThreadPoolExecutor(1) as pool, ExitStack() as outage:
@@ -304,9 +305,11 @@ def test_a_waiting_write_outlasts_a_refill_of_its_pages(new_mount, sides, stack)
                 break
         withdraw_request(mount, fd)
         assert not (mount / "absent").exists()  # This request reveals the withdrawal.
-        wait_until(lambda: write.done() or not pages[offset], what="the old bytes")
+        wait_until(lambda: write.done() or not count(), what="the drop of the pages")
+        pages[offset + 3] = data[3]
     assert write.result() == SIZE
-    assert pages[offset : offset + 3] == b"new"
+    pages.flush()
+    assert pages[offset : offset + SIZE] == data
 
 
 def test_a_pyfuse3_mount_drops_written_files_only_after_a_withdrawn_request(new_mount, stack):

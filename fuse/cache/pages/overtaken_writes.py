@@ -2,7 +2,8 @@
 
 The kernel copies a write into its pages and unlocks them before it sends the WRITE. If they are
 dropped now, a READ can refill them before the mount has applied the write. The kernel keeps those
-old bytes after the reply, so the mount must drop the pages once more.
+old bytes after the reply, so the mount must drop the pages once more. That drop would store a page
+that a mapping has changed meanwhile, so the replies to READs already include a waiting write.
 
 A file is *watched* while a WRITE waits, because the kernel drops pages by itself too. It is also
 watched from each of the mount's own drops until the end of the next write(2), because the READ can
@@ -10,18 +11,54 @@ then even arrive before the WRITE. The kernel runs one write(2) to a file at a t
 """
 
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 import trio
+
+from dfs.base.codec import Buffer
+
+
+@dataclass(slots=True, eq=False)
+class WaitingWrite:
+    """An unanswered write(2). Its `data` is empty if READs must not include it."""
+
+    offset: int
+    data: Buffer
 
 
 @dataclass(slots=True)
 class _FileWatch:
     drops: int = 0  # that are running
     span: range = range(0)  # covers all READs since the last write(2)
-    unanswered: dict[trio.Event, range] = field(default_factory=dict)  # READs
+    unanswered: list["WatchedRead"] = field(default_factory=list)
+    # Only pyfuse3 can have several, because it does not tell write-backs from a write(2).
+    waiting: list[WaitingWrite] = field(default_factory=list)
+
+
+@dataclass(slots=True, eq=False)
+class WatchedRead:
+    """An unanswered READ of a watched file."""
+
+    watch: _FileWatch
+    wanted: range
+    answered: trio.Event = field(default_factory=trio.Event)
+
+    def with_waiting_write(self, data: Buffer) -> Buffer:
+        """Return the bytes that the kernel had in these pages before they were dropped."""
+        for write in self.watch.waiting:
+            shift = write.offset - self.wanted.start
+            start = max(0, shift)
+            end = min(len(data), shift + len(write.data))
+            if start < end:
+                data = b"".join((data[:start], write.data[start - shift : end - shift], data[end:]))
+        return data
+
+    def end(self) -> None:
+        """Note that the READ is answered, or has failed."""
+        self.watch.unanswered.remove(self)
+        self.answered.set()
 
 
 class OvertakenWrites:
@@ -50,25 +87,20 @@ class OvertakenWrites:
         """Drop the state of an inode that the kernel has forgotten."""
         self.files.pop(ino, None)
 
-    def begin_read(self, ino: int, wanted: range) -> Callable[[], None] | None:
-        """Note a READ of pages. Call the result, if there is one, when the READ has ended."""
+    def begin_read(self, ino: int, wanted: range) -> WatchedRead | None:
+        """Note a READ of pages. The caller must `end` the result, if there is one."""
         watch = self.files.get(ino)
         if watch is None:
             return None
         span = watch.span or wanted
         watch.span = range(min(span.start, wanted.start), max(span.stop, wanted.stop))
-        answered = trio.Event()
-        watch.unanswered[answered] = wanted
+        read = WatchedRead(watch, wanted)
+        watch.unanswered.append(read)
+        return read
 
-        def end_read() -> None:
-            watch.unanswered.pop(answered, None)
-            answered.set()
-
-        return end_read
-
-    def begin_write(self, ino: int) -> None:
+    def begin_write(self, ino: int, write: WaitingWrite) -> None:
         """Note a write(2) that may have to wait."""
-        self.files.setdefault(ino, _FileWatch())
+        self.files.setdefault(ino, _FileWatch()).waiting.append(write)
 
     def is_overtaken(self, ino: int, written: range) -> bool:
         """Return whether a READ may have replaced pages of the running write(2)."""
@@ -77,15 +109,19 @@ class OvertakenWrites:
 
     async def wait_for_reads(self, ino: int, written: range) -> None:
         """Wait until the READs that have begun so far no longer lock any of these pages."""
-        for answered, wanted in [*self.files.get(ino, _FileWatch()).unanswered.items()]:
-            if _overlap(wanted, written):
-                await answered.wait()
+        for read in self.files.get(ino, _FileWatch()).unanswered.copy():
+            if _overlap(read.wanted, written):
+                await read.answered.wait()
 
-    def end_write(self, ino: int) -> None:
+    def end_write(self, ino: int, write: WaitingWrite | None = None) -> None:
         """Note the reply to a write(2). A drop that still runs can hit the next one."""
+        if (watch := self.files.get(ino)) is None:
+            return
+        watch.waiting = [other for other in watch.waiting if other is not write]
+        if watch.waiting:
+            return
         with self._lock:
-            watch = self.files.get(ino)
-            if watch is not None and watch.drops:
+            if watch.drops:
                 watch.span = range(0)
             else:
                 self.forget(ino)

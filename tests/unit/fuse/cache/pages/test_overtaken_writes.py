@@ -10,6 +10,7 @@ from trio.testing import wait_all_tasks_blocked
 
 from dfs.base.ids import ROOT_INO
 from dfs.fuse.cache.invalidator import Invalidator
+from dfs.fuse.cache.pages.overtaken_writes import OvertakenWrites, WaitingWrite
 from dfs.fuse.protocol import PAGE
 from tests.unit.client.support import filesystem, new_leader, write_file
 from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers
@@ -83,9 +84,23 @@ async def test_the_drop_follows_the_reply_to_the_read(monkeypatch):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(file.write, 1)
             await wait_all_tasks_blocked()
-            replies.pop()(b"old")
-        assert file.dropped == [b"old", 1]
+            replies.pop()(b"old bytes")
+        assert file.dropped == [b"new bytes", 1]
         assert trio.current_time() == began
+
+
+@pytest.mark.parametrize(
+    ("offset", "reply"), [(1, b"...."), (2, b"w..."), (5, b".new"), (7, b"...n"), (8, b"....")]
+)
+def test_a_reply_includes_a_waiting_write_until_that_ends(offset, reply):
+    writes = OvertakenWrites()
+    writes.begin_write(2, write := WaitingWrite(offset, b"new"))
+    writes.begin_write(2, write_back := WaitingWrite(PAGE, b"other"))
+    writes.end_write(2, write_back)
+    read = writes.begin_read(2, range(4, PAGE))
+    assert read.with_waiting_write(b"....") == reply
+    writes.end_write(2, write)
+    assert read.with_waiting_write(b"....") == b"...."
 
 
 async def test_a_withdrawn_request_costs_a_shared_mount_no_page_until_a_writer_closes():
