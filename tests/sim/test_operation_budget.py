@@ -19,7 +19,7 @@ class Budget(NamedTuple):
 # These are measured counts, which `tests/bench/operation_counts.py` prints. The test allows a tenth
 # more. Store the new counts after an improvement, or after a change whose cost is intended.
 BUDGETS = {
-    "append": Budget(calls=319, switches=6.75, messages=4.25),
+    "append": Budget(calls=306, switches=6.76, messages=4.25),
     "log_line": Budget(calls=69, switches=0.45, messages=0.29),
     "overwrite": Budget(calls=454, switches=7.82, messages=4.36),
     "journal_commit": Budget(calls=1008, switches=14.88, messages=8.72),

@@ -16,7 +16,7 @@ changes nothing for that request, and its reply *delivers* the attributes. Reads
 **Invariant: a reply is voided only if the kernel has the file's size and permissions, and no page
 that is out of date.** In any doubt, the kernel applies the reply and drops the pages.
 Truncation, `link`, `SEEK_HOLE`, and renaming or dating a file that may be mapped also drop them.
-So do a takeover by `--survive`, and a request that the kernel withdraws from a killed program.
+So do a takeover by `--survive`, and `KernelCache.suspect_written_files`.
 
 None of this is needed if the kernel ignores a new mtime. It does so with the writeback cache, and
 with `dfs.fuse.cache.pages.trusted_pages`, which then receives the doubts.
