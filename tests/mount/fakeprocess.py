@@ -38,9 +38,9 @@ class FakeMount:
         self.process.stdin.write(" ".join(words) + "\n")
         return self.line(timeout)
 
-    def unmount(self):
+    def unmount(self, *options):
         """Unmount as a user would. Returns the number of handles that were left open."""
-        subprocess.run(["umount", self.path], check=True, timeout=20)
+        subprocess.run(["umount", *options, self.path], check=True, timeout=20)
         left = int(self.line().split()[-1])
         assert self.process.wait(20) == 0, self.log.read_text()
         return left

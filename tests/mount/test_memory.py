@@ -20,6 +20,8 @@ from tests.support.waiting import wait_until
 pytestmark = [pytest.mark.mount, pytest.mark.full]
 MIB = 1 << 20
 PRUNES = tuple(map(int, platform.release().split("-")[0].split(".")[:2])) >= (6, 18)
+# The mount is busy while its helper remounts it. `unmount` still requires that the mount ends.
+AFTER_REMOUNT = "--lazy"
 
 FILES = """
 import os, sys
@@ -72,7 +74,7 @@ def test_the_kernel_forgets_only_unused_inodes(mount, flags):
         assert output.split() == [os.fspath(sub), os.fspath(sub / "f000000"), "0"]
     files(m.path, 0, 800, "read")
     assert len(os.listdir(m.path)) == 801
-    assert m.unmount() == 0
+    assert (m.unmount() if PRUNES and not flags else m.unmount(AFTER_REMOUNT)) == 0
 
 
 def test_a_kernel_without_prune_support_is_asked_only_once(mount):
@@ -83,7 +85,7 @@ def test_a_kernel_without_prune_support_is_asked_only_once(mount):
     files(m.path, 0, 500, "remove")
     assert os.listdir(m.path) == []
     assert m.log.read_text().count("cannot be asked to evict inodes") == 1
-    assert m.unmount() == 0
+    assert m.unmount(AFTER_REMOUNT) == 0
 
 
 @pytest.mark.kernel_transport("pyfuse3 delivers no locks")
