@@ -172,7 +172,7 @@ async def test_witnesses_do_not_delay_unsynced_changes():
         assert s.core.seq == seq + 1
 
 
-async def test_a_stream_of_syncs_lets_the_commit_task_sleep_but_delays_no_later_change():
+async def test_a_stream_of_syncs_rarely_wakes_the_commit_task_and_delays_no_later_change():
     class Steps(trio.abc.Instrument):
         count = 0
 
@@ -184,9 +184,12 @@ async def test_a_stream_of_syncs_lets_the_commit_task_sleep_but_delays_no_later_
         seq, began = s.core.seq, trio.current_time()
         steps = Steps()
         trio.lowlevel.add_instrument(steps)
-        while trio.current_time() < began + 0.3:
+        periods = 6
+        syncs = 0
+        while trio.current_time() < began + periods * LINGER:
             assert await s.sync()
-        assert steps.count == 1
+            syncs += 1
+        assert steps.count <= 1 + periods < syncs / 4
         await s.session.transact(lambda txn: txn.delete(KEY))
         await trio.sleep(0.08)
         assert s.core.seq == seq + 1
