@@ -1,5 +1,6 @@
 """A write(2) drops its pages exactly when a READ may have refilled them with old bytes."""
 
+import errno
 import os
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
@@ -9,6 +10,8 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from dfs.base.ids import ROOT_INO
+from dfs.errors import FsError
+from dfs.fuse.binding import FUSEError
 from dfs.fuse.cache.invalidator import Invalidator
 from dfs.fuse.cache.pages.overtaken_writes import OvertakenWrites, WaitingWrite
 from dfs.fuse.protocol import PAGE
@@ -101,6 +104,24 @@ def test_a_reply_includes_a_waiting_write_until_that_ends(offset, reply):
     assert read.with_waiting_write(b"....") == reply
     writes.end_write(2, write)
     assert read.with_waiting_write(b"....") == b"...."
+
+
+async def test_a_read_during_the_drop_of_a_refused_write_gets_the_stored_bytes(monkeypatch):
+    replies = []
+
+    async def refill(*_arguments):
+        replies.append(bytes(await file.ops.read(file.fh, PAGE, 3)))
+
+    async def refuse(*_arguments, **_options):
+        await refill()
+        raise FsError("the volume is full", errno.ENOSPC)
+
+    async with open_file() as file:
+        monkeypatch.setattr(file.fs, "write", refuse)
+        file.drop_written = refill
+        with pytest.raises(FUSEError):
+            await file.ops.write(file.fh, PAGE, b"new", CALLER, False, 0)
+    assert replies == [b"new", b"aaa"]
 
 
 async def test_a_withdrawn_request_costs_a_shared_mount_no_page_until_a_writer_closes():
