@@ -321,8 +321,7 @@ def _make_cache(
         root=root,
         open_inodes=None if recovery is None else recovery.handles,
         store=transport.store,
-        # A successor would not know which names to expire, so `--survive` gives no long validity.
-        can_expire=transport.can_expire if recovery is None else None,
+        can_expire=transport.can_expire,
         brief=options.anonymous is not None,  # The kernel shows its cache to root without asking.
         hooks=None if recovery is None else recovery.hooks(),
         prober=prober,

@@ -93,6 +93,7 @@ class KernelCache:
         `PagePrefill` describes `store`, and `CacheValidity` describes `can_expire` and `brief`.
         `prober` is for `OutdatedInodes`, and `trusts_pages` enables `TrustedPages`.
         """
+        survives = hooks is not None
         hooks = hooks or RecoveryHooks()
         self._fs = fs
         self._exclusive = exclusive = fs.session.exclusive
@@ -110,6 +111,7 @@ class KernelCache:
             can_expire,
             may_notify=NestedMountGuard(fs, self.inodes, invalidator).may_notify,
             brief=brief,
+            survives=survives,
             on_exposed=hooks.on_exposed,
         )
         self.walks = KernelWalks(fs.session, self.validity)

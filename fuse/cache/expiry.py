@@ -17,6 +17,8 @@ from functools import cached_property
 
 import trio
 
+from dfs.volume.items import inode_key
+
 MAX_REPLY_DELAY = 0.5  # seconds after which no thread can still apply an old reply
 Names = dict[tuple[int, bytes], int]  # (parent, name) or (inode, b"") -> inode, 0 if it is absent
 Expire = Callable[[Mapping[tuple[int, bytes], int]], None]  # see `Invalidator.expire`
@@ -84,6 +86,17 @@ class NameExpiry:
         for (parent, name), ino in self.names.items():
             if name:
                 found.setdefault(parent, []).append(ino)
+        return found
+
+    @cached_property
+    def oplock_keys(self) -> dict[int, set[bytes]]:
+        """The keys of the names and of their inodes, by directory."""
+        found: dict[int, set[bytes]] = {}
+        for key, names in self._by_key.items():
+            for parent, name in names:
+                found.setdefault(parent, set()).add(key)
+                if ino := self.names[parent, name]:
+                    found[parent].add(inode_key(ino))
         return found
 
     @cached_property

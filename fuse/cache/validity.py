@@ -81,18 +81,21 @@ class CacheValidity:
         *,
         may_notify: MayNotify | None = None,
         brief: bool = False,
+        survives: bool = False,
         on_exposed: Callable[[], None] | None = None,
     ) -> None:
         """`expire(names)` expires names in the kernel; it may block, and runs in a thread.
 
         Under a lease, long validity requires `can_expire()`. `brief` limits all validity to a
         second. `on_exposed` is called when the kernel may have a name that no write lease protects.
-        `may_notify` is for `NameExpiry.expire_outdated`.
+        If the mount `survives` this process, the successor would not know which names to expire, so
+        they last only a second under a lease. `may_notify` is for `NameExpiry.expire_outdated`.
         """
         self._may_notify = may_notify
         self._session = session
         self._expire = expire
         self._brief = brief
+        self._survives = survives
         self._on_exposed = on_exposed
         # No other writer can appear.
         self._only_writer = session.exclusive or session.rights().protected_until == inf
@@ -235,7 +238,7 @@ class CacheValidity:
     def _start_period(self) -> None:
         """Forget the names that have timed out, if it is time for that."""
         if (now := self._now()) >= self._period_end:
-            self._lasting = not self._brief and self.can_expire()
+            self._lasting = not (self._brief or self._survives) and self.can_expire()
             self._period_end = now + (LEASE_SECONDS if self._lasting else SHORT + MAX_REPLY_DELAY)
             self._previous, self._current = self._current, _CachedNames()
 
@@ -260,6 +263,10 @@ class CacheValidity:
             return False
         inos = (ino for expiry in self._expiries for ino in expiry.children.get(directory, ()))
         return not all(ino and session.rights(ino).keeps_place for ino in inos)
+
+    def unprotected_keys(self, directory: int) -> set[bytes]:
+        """Return the keys of the oplocks under which other sessions could change those names."""
+        return {key for each in self._expiries for key in each.oplock_keys.get(directory, ())}
 
     async def expire_outdated(self, directory: int) -> None:
         """See `NameExpiry.expire_outdated`."""

@@ -19,6 +19,7 @@ from dfs.client.session.session import Session
 from dfs.fuse.cache.permission_checks import is_permission_check
 from dfs.fuse.cache.validity import CacheValidity
 from dfs.volume.grants.coverage import is_directory
+from dfs.volume.grants.sharing import MAX_KEYS
 
 log = logging.getLogger(__name__)
 
@@ -56,21 +57,36 @@ class KernelWalks:
             if len(self._checked) >= MAX_CHECKED:
                 self._checked.clear()
             self._checked[ino] = period
-        elif validity.has_unprotected_names(ino):  # A lease below protects only its own path.
+        elif validity.has_unprotected_names(ino) and not session.oplocks.is_shared(ino):
+            # A lease below protects only its own path.
             await session.confirm((ino,), set(), oplocks=False)
         checks: bool | None = False
         if session.oplocks.is_shared(ino):
             checks = thread is not None and is_permission_check(thread)
             if checks is None:  # A flush for each check would be slower than validated commits.
                 self._stop_sharing(thread)
-            # The kernel may still have names from a lease that ended when the sharing began. No
-            # LOOKUP follows for those, so only this flush reveals that a holder has changed one.
-            if not checks or validity.has_unprotected_names(ino):
+            if not checks:
                 await session.confirm((ino,), set())
+            elif validity.has_unprotected_names(ino):
+                await self._flush_cached_names(ino)
         elif validity.expiring:
             await session.oplocks.flush((ino,), set())
         await validity.expire_outdated(ino)
         return bool(checks)
+
+    async def _flush_cached_names(self, directory: int) -> None:
+        """Refresh the names that the kernel has from a lease that ended when the sharing began.
+
+        No LOOKUP follows for those, so only this flush reveals that a holder has changed one.
+        A flush of the whole directory would make all holders commit for each permission check.
+        """
+        session = self._session
+        keys = self._validity.unprotected_keys(directory)
+        if len(keys) <= MAX_KEYS:
+            await session.oplocks.flush_keys(keys, set())
+            if session.oplocks.is_shared(directory):  # Otherwise a write lease may cover it by now.
+                return
+        await session.confirm((directory,), set())
 
     def _stop_sharing(self, thread: int | None) -> None:
         self._session.oplocks.stop_sharing(UNSHARED)

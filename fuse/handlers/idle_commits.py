@@ -105,6 +105,8 @@ class IdleCommits:
     async def _sync_operations(self) -> bool:
         if not self._session.volatile_operations:
             return False
+        if self._session.oplocks.waiting:
+            return False  # A program waits for the leader. The reply to it restarts the timer.
         await self._session.sync()
         return True
 

@@ -14,7 +14,7 @@ from urllib.error import URLError
 
 from dfs.client.session.commit.write_lease import LEASE_SECONDS
 from dfs.client.session.leases.lease_planner import READ_AFTER
-from dfs.client.session.leases.shared_changes import SHARE_AFTER
+from dfs.client.session.leases.name_changes import SHARE_AFTER
 from dfs.fuse.protocol import Opcode
 from tests.support.clusters.localcluster import free_ports
 from tests.support.waiting import wait_until

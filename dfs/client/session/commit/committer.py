@@ -29,6 +29,7 @@ from dfs.client.session.commit.stall import STALLED, StallMonitor
 from dfs.client.session.commit.submission import Submission, select_for_request
 from dfs.client.session.commit.write_lease import LeaseBatch, WriteLeaseKind
 from dfs.client.session.leases.lease_holder import LeaseHolder
+from dfs.client.session.leases.lease_planner import SharedWish
 from dfs.client.session.leases.own_leases import OwnLease
 from dfs.client.session.leases.own_oplocks import HeldOplocks
 from dfs.client.session.router import ATTEMPT_TIMEOUT
@@ -419,6 +420,8 @@ class Committer:
     def _may_linger(self) -> bool:
         pending = self._pending
         if not (pending.batches and self._state.active):
+            return False
+        if isinstance(self._subtrees.wish, SharedWish):  # A program may be waiting to join.
             return False
         blocks_transactions = pending.lease_kind is WriteLeaseKind.SUBTREES and self._queue
         return not (blocks_transactions or self._own_leases.is_stopping or self._direct_request)

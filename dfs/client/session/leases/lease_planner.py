@@ -14,6 +14,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from dfs.base.ids import ROOT_INO, Ino, SessionId
+from dfs.client.session.leases.name_changes import NameChanges
 from dfs.volume import items
 from dfs.volume.effects import OMITTED, Effect
 from dfs.volume.grants.coverage import ancestry, is_directory
@@ -65,6 +66,7 @@ class LeasePlanner:
     """The recent activity of one session and of its peers."""
 
     def __init__(self, table: LeaseTable) -> None:
+        self.name_changes = NameChanges()
         self._lease_table = table
         self._demands: deque[_Demand] = deque(maxlen=32)
         self._foreign: deque[tuple[float, Sequence[Effect]]] = deque(maxlen=8)
@@ -105,6 +107,7 @@ class LeasePlanner:
     def forget_foreign(self) -> None:
         """Forget the commits so far, because they were replayed and may be of any age."""
         self._foreign.clear()
+        self.name_changes.clear()
 
     def note_contended(self, inos: Iterable[Ino], now: float, *modes: bool) -> None:
         """Request no lease on these inodes for a while; a mode is True for write leases.
@@ -180,7 +183,11 @@ class LeasePlanner:
             return 0
         if not write:  # Own write leases are worth more.
             rivals += [row.root for row in self._lease_table.of(sid) if row.write]
-        rivals += [root for root, rows in self._lease_table.shared.items() if rows.keys() != {sid}]
+        rivals += [
+            root
+            for root, rows in self._lease_table.shared.items()
+            if rows.keys() != {sid} or self.name_changes.has_rival(root, sid, now)
+        ]
         rivals += self.written_by_others(now, FOREIGN if write else FOREIGN_READ)
         used = {ino for root in rivals for ino in ancestry(view, root)}
         best = 0

@@ -5,6 +5,7 @@ from stat import S_ISGID, S_ISUID
 
 from dfs.base.ids import Ino
 from dfs.client.session.leases.lease_planner import SharedWish
+from dfs.client.session.leases.name_changes import with_changed_names
 from dfs.client.session.leases.oplock_client import OplockClient
 from dfs.client.session.leases.own_oplocks import HeldOplocks
 from dfs.client.session.leases.subtree_leases import SubtreeLeases
@@ -24,8 +25,6 @@ from dfs.volume.grants.sharing import (
 from dfs.volume.localtxn import TrackedTxn
 from dfs.volume.view import Txn
 
-SHARE_AFTER = 4  # validated changes of names beside another session's, until the lease is requested
-SHARE_GAP = 3.0  # seconds without such a change after which they are counted anew
 MAX_DIRECTORIES = 256  # that are remembered
 LOCK_WAIT_COST = 4  # local changes of names that save as much as the lease adds to a lock wait
 MAX_DEFICIT = 8  # in the same unit; a lease that has cost more than it saved by this much ends
@@ -43,7 +42,6 @@ class SharedChanges:
         self._subtrees = subtrees
         self._client = client
         self._now = state.clock.monotonic
-        self._contested: dict[Ino, tuple[int, float]] = {}  # (changes, the time of the last)
         self._versions: dict[Ino, bytes | None] = {}  # a directory's INODE at its last use
         self._deficits: dict[Ino, int] = {}  # see `note_lock_wait`
 
@@ -145,7 +143,7 @@ class SharedChanges:
         if len(found.oplocks) > MAX_KEYS:
             return found.directories
         altered = inodes_in(effect[fx.KEY] for effect in txn.effects if not _commutes(effect))
-        altered = (altered & self._lease_table.shared.keys()) - _with_changed_names(txn)
+        altered = (altered & self._lease_table.shared.keys()) - with_changed_names(txn.effects)
         return found.scanned | altered | {i for i in found.directories if not self._may_use(i)}
 
     def _may_use(self, directory: Ino) -> bool:
@@ -176,25 +174,21 @@ class SharedChanges:
         return oplocks
 
     def plan(self, txn: Txn) -> None:
-        """Request a shared lease where this session keeps changing names beside others."""
+        """Request a shared lease where sessions keep changing names side by side."""
         if not self._subtrees.plans:
             return
-        changed = _with_changed_names(txn)
-        if not changed:
-            return
+        state = self._state
+        history = state.planner.name_changes
         now = self._now()
+        changed = with_changed_names(txn.effects)
         unshared = changed - self._lease_table.shared.keys()
-        if unshared == changed:  # Otherwise files move between these and a shared directory.
-            unshared &= self._state.planner.written_by_others(now)
-        needed = SHARE_AFTER if changed.isdisjoint(self._lease_table.shared) else SHARE_AFTER // 2
         for ino in unshared:
-            count, last = self._contested.pop(ino, (0, now))
-            count = count + 1 if now < last + SHARE_GAP else 1
-            if count >= needed and self._subtrees.may_share(ino):
+            if unshared == changed:
+                is_due = history.is_contested(ino, state.sid, now)
+            else:  # Files move between this directory and a shared one.
+                is_due = history.is_changing(ino, now)
+            if is_due and self._subtrees.may_share(ino):
                 self._subtrees.wish_for(SharedWish(ino))
-            if len(self._contested) >= MAX_DIRECTORIES:
-                self._contested.clear()
-            self._contested[ino] = count, now
 
 
 def _gives_privileges(txn: TrackedTxn, written: list[bytes]) -> bool:
@@ -218,12 +212,6 @@ def _gives_privileges(txn: TrackedTxn, written: list[bytes]) -> bool:
 def _set_id_bits(inode: bytes) -> int:
     mode: int = items.inode_fields(inode)[items.F_MODE]
     return mode & (S_ISUID | S_ISGID)
-
-
-def _with_changed_names(txn: Txn) -> set[Ino]:
-    return inodes_in(
-        effect[fx.KEY] for effect in txn.effects if effect[fx.KEY][fx.TYPE_BYTE] == items.ENTRY
-    )
 
 
 def _commutes(effect: fx.Effect) -> bool:

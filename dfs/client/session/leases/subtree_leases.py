@@ -66,6 +66,7 @@ class SubtreeLeases:
         self._request_at = self._unsupported_until = float("-inf")
         self._share_at = float("-inf")  # no shared lease is requested before this time
         self._requested: SharedWish | None = None  # while its request is in flight
+        self._shared: set[Ino] = set()  # the directories of all shared leases in the table
         self._unplanned = 0  # round trips since the planner was last consulted
         state.hooks.leases_changed.append(self._on_table_changed)
         state.hooks.fenced.append(self._on_fenced)
@@ -87,6 +88,7 @@ class SubtreeLeases:
         known = {each.row: each for each in self.own.values()}
         now = self._now()
         self._own_leases.subtrees = {row.root: known.get(row) or OwnLease(row, now) for row in rows}
+        self._resume_sharing(now)
         if any(row.shared and row not in rows for row in known):
             state.oplocks.clear()
         elif any(row.shared and row not in known for row in rows):
@@ -101,6 +103,18 @@ class SubtreeLeases:
         if epoch and pending.lease_kind is WriteLeaseKind.NONE:
             pending.grant(epoch, partial=True)
         pending.notify_change()
+
+    def _resume_sharing(self, now: float) -> None:
+        """End the pauses for the directories that other sessions have just begun to share.
+
+        A paused session would recall their leases. They would then pause and do the same to it.
+        """
+        planner = self._state.planner
+        shared = set(self._state.lease_table.shared)
+        for wish in map(SharedWish, shared - self._shared):
+            if planner.is_paused(wish, now):
+                planner.postpone(wish, now)
+        self._shared = shared
 
     def _on_fenced(self, _discard: bool, _inos: set[int]) -> None:
         if not self._state.active:
@@ -333,8 +347,10 @@ class SubtreeLeases:
         """Whether the commit task should call `request`; the wish may first end other leases."""
         if self.wish is None or self.wish == WHOLE_VOLUME:
             return False
+        if isinstance(self.wish, SharedWish):  # The session's commit first recalls a lease on `/`.
+            return not self._state.lease_table.holder
         try:
-            return isinstance(self.wish, SharedWish) or not self.make_room(self.wish.root)
+            return not self.make_room(self.wish.root)
         except Missing:
             self.wish = None
             return False

@@ -204,6 +204,8 @@ class JournalFollower:
         pending = self._state.pending
         foreign = False
         for sid, number, results, effects in parts:
+            if not state.exclusive:
+                state.planner.name_changes.note_commit(sid, effects, state.clock.monotonic())
             if sid != state.sid:
                 foreign = True
                 self.feed.warmup.note_foreign(effects)
