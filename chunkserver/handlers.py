@@ -24,6 +24,7 @@ from dfs.auth.grants import Grants
 from dfs.base.gc_epochs import CYCLE_BASE, gc_epoch_of
 from dfs.base.hashing import DIGEST_SIZE, PARTITIONS, partition_of
 from dfs.base.ids import WHOLE, index_of, is_paged, scheme_of
+from dfs.base.record_pages import pages_around
 from dfs.chunks import format as chunks
 from dfs.chunks.fingerprints import range_digests
 from dfs.chunkserver import older_clients
@@ -209,7 +210,7 @@ class ChunkHandlers:
     async def _verify(
         self, chunk_id: bytes, data: memoryview
     ) -> tuple[chunks.ChunkHeader, memoryview | None]:
-        """Verify a chunk and return its header. A large chunk is also copied to aligned pages."""
+        """Verify a chunk and return its header. A large chunk also gets aligned pages."""
         if len(data) <= INLINE:
             return chunks.verify(data, chunk_id), None
         return await self.env.disk.run(_verify, chunk_id, data)
@@ -522,7 +523,9 @@ class ChunkHandlers:
 
 
 def _verify(chunk_id: bytes, data: memoryview) -> tuple[chunks.ChunkHeader, memoryview]:
-    """Verify a large chunk while copying it into aligned pages for O_DIRECT."""
+    """Verify a large chunk. Unless it has arrived in pages for O_DIRECT, copy it into some."""
+    if pages := pages_around(data):
+        return chunks.verify(data, chunk_id), pages
     pages, chunk = allocate_record(len(data))
     return chunks.verify(data, chunk_id, chunk), pages
 

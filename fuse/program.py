@@ -122,6 +122,8 @@ async def mount(
     ):
         nursery.start_soon(trim_heap_periodically)
         recovery = None if handoff is None else await _begin_recovery(cluster, options, handoff)
+        if recovery is not None:
+            nursery.start_soon(recovery.log.slabs.trim_periodically)
         if InitFeature.AUTO_INVAL_DATA not in cache_features(arguments, recovery):
             options = replace(options, trust_page_cache=True)
             if recovery is not None:

@@ -13,6 +13,15 @@ _new: Callable[[None, int], bytearray] = ctypes.PYFUNCTYPE(
 _address = ctypes.c_char.from_buffer
 
 
+class FrozenMemory:
+    """Marks a buffer whose owner changes no byte of which it has given out a view."""
+
+
+def address_of(buffer: bytearray | memoryview) -> int:
+    """Return the address of a writable buffer that is not empty."""
+    return ctypes.addressof(_address(buffer))
+
+
 def allocate(size: int) -> bytearray:
     """Return an uninitialised bytearray of `size` bytes; the caller must overwrite all of it.
 
@@ -24,7 +33,7 @@ def allocate(size: int) -> bytearray:
 def allocate_aligned(size: int) -> memoryview:
     """Like `allocate`, but page-aligned as O_DIRECT requires."""
     raw = allocate(size + PAGE)
-    start = -ctypes.addressof(_address(raw)) % PAGE
+    start = -address_of(raw) % PAGE
     return memoryview(raw)[start : start + size]
 
 
@@ -45,7 +54,7 @@ def immutable(data: Buffer) -> Buffer:
     if isinstance(data, bytes):
         return data
     view = byte_view(data)
-    return view if isinstance(view.obj, bytes) else view.tobytes()
+    return view if isinstance(view.obj, bytes | FrozenMemory) else view.tobytes()
 
 
 def write_all(write: Callable[[memoryview], int], *buffers: Buffer) -> None:

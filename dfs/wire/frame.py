@@ -35,9 +35,9 @@ The decoder is in one of these states:
 from collections.abc import Sequence
 from struct import Struct
 
-from dfs.base.buffers import allocate
 from dfs.base.codec import Buffer
 from dfs.base.hashing import crc32
+from dfs.base.record_pages import allocate_body
 from dfs.errors import DfsError, LocalProtocolError, RemoteProtocolError, WrongVersion
 
 Buffers = Buffer | Sequence[Buffer]
@@ -183,7 +183,8 @@ class FrameDecoder:
         start = self._start
         end = self._end
         if self._head is not None:
-            self._body = body = memoryview(allocate(self.waiting))
+            *_, meta_length, data_length = self._head
+            self._body = body = allocate_body(meta_length, data_length)
             have = self._view[start + HEADER_SIZE : end]
             self._filled = len(have)
             body[: len(have)] = have

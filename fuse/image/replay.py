@@ -99,7 +99,7 @@ class ReplayOperations(Operations):
         overlay = self._overlays.get(fh)
         return data if overlay is None else overlay.apply(offset, data)
 
-    def write_nowait(self, fh: int, ino: int, offset: int, data: bytes, flags: int) -> bool:
+    def write_nowait(self, fh: int, ino: int, offset: int, data: Buffer, flags: int) -> bool:
         """No write reaches the volume, so there is no short path."""
         return False
 

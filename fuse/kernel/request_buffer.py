@@ -28,6 +28,10 @@ class RequestBuffer:
     def agreed(self, agreement: wire.InitAgreement) -> None:
         """Note the result of INIT."""
 
+    def keep(self, data: memoryview) -> Buffer:
+        """Return a copy of a WRITE's data, which outlasts the next read."""
+        return bytes(data)
+
     def park(self, size: int, by: "trio.lowlevel.Task | None" = None) -> None:
         """Note that the next read overwrites an unanswered request; the task `by` handles it."""
 

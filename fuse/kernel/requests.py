@@ -99,9 +99,16 @@ class RequestDecoder:
     """One method per opcode, which decodes the request, calls the handler and encodes the reply."""
 
     def __init__(
-        self, operations: Operations, agreed: Callable[[], InitFeature] = lambda: InitFeature(0)
+        self,
+        operations: Operations,
+        agreed: Callable[[], InitFeature] = lambda: InitFeature(0),
+        keep: Callable[[memoryview], Buffer] = bytes,
     ) -> None:
-        """`agreed` returns the features that INIT has settled, which decide some layouts."""
+        """`agreed` returns the features that INIT has settled, which decide some layouts.
+
+        `keep` is `RequestBuffer.keep`.
+        """
+        self._keep = keep
         self._operations = operations
         self._agreed = agreed
 
@@ -370,7 +377,7 @@ class RequestDecoder:
     async def write(self, head: Head, body: memoryview) -> Buffer:
         """Write to a handle; each request says whether the handle is in append mode."""
         handle, offset, _, how, _, flags, _ = wire.WRITE_IN.unpack_from(body)
-        data = bytes(body[wire.WRITE_IN.size :])
+        data = self._keep(body[wire.WRITE_IN.size :])
         caller = None if how & wire.WRITE_CACHE else _caller(head)
         kill = how & wire.WRITE_KILL_PRIVILEGES != 0
         self._operations.cache.appends.set_flags(handle, flags, head[PID])

@@ -55,7 +55,8 @@ class KernelTransport(FuseTransport):
 
     def adopt(self, operations: Operations, mountpoint: str, device: int) -> None:
         """Prepare to serve a device that is already mounted."""
-        requests = RequestDecoder(operations, self._agreed)
+        keep = bytes if self._buffer is None else self._buffer.keep
+        requests = RequestDecoder(operations, self._agreed, keep)
         self.device = device
         self._mountpoint = mountpoint
         table = requests.table()

@@ -11,8 +11,12 @@ The layout is versioned, because another release of dfs may read it:
     0        magic (8 bytes), version u64, position u64: the space in the highest bit, its end below
     INBOX    the request that was read last (`dfs.fuse.kernel.request_buffer`)
     SPACES   two spaces of `space_size` bytes
+    then     the slabs of `write_slabs.py`, from the next multiple of their size
     record   size u64 including these 16 bytes, key u64 (kind << 56 | number), content, padding to
              8 bytes; a record of kind 0 drops the records whose keys it contains
+
+If the highest bit of its size is set, a record ends with the position u64 and the length u64 of
+the rest of its content, which is in a slab. The first such record raises the version to 3.
 """
 
 import mmap
@@ -26,9 +30,11 @@ from dfs.base.allowance import MemoryAllowance
 from dfs.base.codec import Buffer
 from dfs.errors import ConfigError
 from dfs.fuse.survive.record_kinds import RecordKind
+from dfs.fuse.survive.write_slabs import SLAB, SLABS, WriteSlabs
 
 MAGIC, VERSION = int.from_bytes(b"dfsslate"), 1
 OWN_INIT_VERSION = 2  # the same layout; see `HandoffLog.exclude_older_releases`
+SLAB_VERSION = 3
 INBOX = 4096
 SPACES = INBOX + (1 << 20) + 4096
 SPACE_SIZE = 256 << 20  # bytes; only the pages that are written use memory
@@ -39,6 +45,8 @@ SMALL = 256  # bytes up to which a record is small
 LARGE = 32 << 10  # bytes from which a system call is cheaper than a fault for each page
 _HEAD = Struct("@QQ")
 _HEAD_SIZE = _HEAD.size
+_REFERENCE = Struct("@QQ")  # position and length in the slabs
+_HAS_REFERENCE = 1 << 63  # in the size of a record
 _KEY_TYPE: Final = "Q"
 _MAGIC_WORD, _VERSION_WORD, _POSITION_WORD = range(3)  # the 64-bit words that begin the file
 _NUMBER_BITS = 56  # of a record's key, below its kind
@@ -52,7 +60,10 @@ class HandoffLogFull(Exception):
 def readable(file: int) -> bool:
     """Whether the file is empty or has the format of this release."""
     head = os.pread(file, _HEAD_SIZE, 0)
-    return not head or _HEAD.unpack(head) in ((MAGIC, VERSION), (MAGIC, OWN_INIT_VERSION))
+    if not head:
+        return True
+    magic, version = _HEAD.unpack(head)
+    return magic == MAGIC and version in (VERSION, OWN_INIT_VERSION, SLAB_VERSION)
 
 
 class HandoffLog:
@@ -61,8 +72,13 @@ class HandoffLog:
     def __init__(self, file: int, space_size: int = SPACE_SIZE) -> None:
         """Map the file, which may be empty; raises `ConfigError` if it has another format."""
         new = os.fstat(file).st_size == 0
-        if new:
-            os.ftruncate(file, SPACES + 2 * space_size)
+        if not readable(file):
+            raise ConfigError(
+                "the previous mount process left its state in the format of another dfs version"
+            )
+        slabs_start = SPACES + 2 * space_size
+        slabs_start += -slabs_start % SLAB
+        os.ftruncate(file, slabs_start + SLABS * SLAB)  # The log of release 0.6 has no slabs yet.
         self._memory = mmap.mmap(file, 0)
         self._view = memoryview(self._memory)
         self._space_size = space_size
@@ -71,10 +87,9 @@ class HandoffLog:
         if new:
             self._words[_VERSION_WORD] = VERSION
             self._words[_MAGIC_WORD] = MAGIC
-        if not readable(file):
-            raise ConfigError(
-                "the previous mount process left its state in the format of another dfs version"
-            )
+        self.slabs = WriteSlabs(file, self._memory, slabs_start)
+        self._referenced: dict[int, memoryview] = {}  # key -> the record's content in the slabs
+        self._referenced_bytes = 0
         self.allowance = MemoryAllowance()  # for the live records
         self._resident = 0 if new else RESIDENT  # bytes that a space may keep beyond its records
         self.inbox = self._view[INBOX:SPACES]
@@ -89,15 +104,19 @@ class HandoffLog:
         They do not check what the kernel has agreed to. On a mount of this release they would
         apply neither the umask nor ACLs.
         """
-        self._words[_VERSION_WORD] = OWN_INIT_VERSION
+        self._words[_VERSION_WORD] = max(OWN_INIT_VERSION, self._words[_VERSION_WORD])
 
     def _load(self) -> None:
         at = self._base()
         stop = self._base() + self._end
         while at < stop:
-            size, key = _HEAD.unpack_from(self._view, at)
+            word, key = _HEAD.unpack_from(self._view, at)
+            has_reference, size = divmod(word, _HAS_REFERENCE)
             if key >> _NUMBER_BITS:
                 self._index_record(key, at, size)
+                if has_reference:
+                    place = _REFERENCE.unpack_from(self._view, at + size - _REFERENCE.size)
+                    self._hold(key, self.slabs.view(*place))
             else:
                 self._unindex(self._view[at + _HEAD_SIZE : at + size].cast(_KEY_TYPE))
             at += size + -size % 8
@@ -111,6 +130,10 @@ class HandoffLog:
         self._index[key] = (at + _HEAD_SIZE, at + size)
         self._live += size
 
+    def _hold(self, key: int, data: memoryview) -> None:
+        self._referenced[key] = data
+        self._referenced_bytes += len(data)
+
     def _unindex(self, keys: Iterable[int], prefix: int = 0) -> list[int]:
         """Forget these keys, each with the bits of `prefix`, and return those that existed."""
         pop = self._index.pop
@@ -123,13 +146,28 @@ class HandoffLog:
                 size += end - start
                 removed.append(key)
         self._live -= size + len(removed) * _HEAD_SIZE
+        if self._referenced:
+            self._referenced_bytes -= sum(len(self._referenced.pop(key, b"")) for key in removed)
         return removed
+
+    def keep(self, data: memoryview) -> Buffer:
+        """Return a copy of a write. `put` need not copy a large one again."""
+        # Uploads hold a write after its commit, until the last replica has it.
+        return self.slabs.store(data, limit=2 * self.allowance.limit) or bytes(data)
 
     def put(self, kind: RecordKind, number: int, *parts: Buffer) -> None:
         """Write or replace a record; raises `HandoffLogFull`."""
         key = kind << _NUMBER_BITS | number
-        at, size = self._append(key, parts)
+        last = parts[-1] if parts else b""
+        if type(last) is not memoryview or (position := self.slabs.position_of(last)) is None:
+            at, size = self._append(key, parts)
+            self._index_record(key, at, size)
+            return
+        self._words[_VERSION_WORD] = SLAB_VERSION
+        reference = _REFERENCE.pack(position, len(last))
+        at, size = self._append(key, (*parts[:-1], reference), _HAS_REFERENCE)
         self._index_record(key, at, size)
+        self._hold(key, last[:])
 
     def drop(self, kind: RecordKind, *numbers: int) -> None:
         """Remove those of the records that exist."""
@@ -143,6 +181,7 @@ class HandoffLog:
 
     def shrink(self, size: int) -> None:
         """Free the memory that holds no live records, where it exceeds `size` bytes in a space."""
+        self.slabs.shrink(size)
         if self._end > size and self._live < self._end >> 1:
             self._compact()
         if self._resident > size:
@@ -153,8 +192,15 @@ class HandoffLog:
     def records(self, kind: RecordKind) -> Iterator[tuple[int, bytes]]:
         """The number and content of each record of a kind, oldest first."""
         for number in self.numbers(kind):  # the caller may write meanwhile, which can move records
-            start, end = self._index[kind << _NUMBER_BITS | number]
-            yield number, bytes(self._view[start:end])
+            key = kind << _NUMBER_BITS | number
+            start, end = self._index[key]
+            if key in self._referenced:
+                yield (
+                    number,
+                    bytes(self._view[start : end - _REFERENCE.size]) + self._referenced[key],
+                )
+            else:
+                yield number, bytes(self._view[start:end])
 
     def numbers(self, kind: RecordKind) -> list[int]:
         """The number of each record of a kind, oldest first."""
@@ -168,14 +214,14 @@ class HandoffLog:
     @property
     def half_full(self) -> bool:
         """Whether the live records fill half of a space."""
-        return self._live > self._space_size >> 1
+        return self._live + self._referenced_bytes > self._space_size >> 1
 
     @property
     def over_allowance(self) -> bool:
         """Whether the live records exceed the mount's share of a memory budget."""
-        return not self.allowance.allows(self._live)
+        return not self.allowance.allows(self._live + self._referenced_bytes)
 
-    def _append(self, key: int, parts: tuple[Buffer, ...]) -> tuple[int, int]:
+    def _append(self, key: int, parts: tuple[Buffer, ...], flags: int = 0) -> tuple[int, int]:
         """Write a record at the end; returns its offset and size."""
         size = _HEAD_SIZE
         for part in parts:
@@ -189,7 +235,7 @@ class HandoffLog:
             self._compact()
         view = self._view
         start = self._base() + self._end
-        _HEAD.pack_into(view, start, size, key)
+        _HEAD.pack_into(view, start, size | flags, key)
         at = start + _HEAD_SIZE
         for part in parts:
             length = len(part)

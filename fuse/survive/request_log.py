@@ -102,6 +102,10 @@ class LoggedRequestBuffer(RequestBuffer):
         """The request that the calling task handles."""
         return self._parked.get(trio.lowlevel.current_task()) or self._header[1]
 
+    def keep(self, data: memoryview) -> Buffer:
+        """Copy the data into the log."""
+        return self._handoff.keep(data)
+
     def park(self, size: int, by: trio.lowlevel.Task | None = None) -> None:
         """Copy the request in the inbox to a record."""
         unique = self._header[1]
