@@ -213,7 +213,7 @@ class Link:
 
         A local server must run as a user in `trust`. With a `credential`, a remote server needs a
         certificate from the same cluster that passes the revocation check `welcome`. A bulk link
-        with TLS sends on the pool that `send_threads` returns.
+        with TLS moves large frames on the pool that `send_threads` returns.
         """
         self.address = address
         self.traffic_class = traffic_class

@@ -20,7 +20,7 @@ from dfs.rpc.client import LinkStatistics, OnReply, PendingRequest
 from dfs.rpc.flow.slow_requests import slow_requests_of
 from dfs.rpc.grant_cache import GrantCache
 from dfs.rpc.message_batch import MessageBatch
-from dfs.rpc.pool import LinkPool
+from dfs.rpc.pool import LinkPool, make_tls_threads
 from dfs.rpc.server import RpcServer
 from dfs.rpc.timers import Timers
 from dfs.rpc.transport import listening
@@ -294,6 +294,7 @@ class RpcEndpoint:
                 welcome=self._welcome,
                 users=self.users,
                 audit=self._audit,
+                threads=make_tls_threads(),
             )
             self._servers.append(server)
             started(actual)
@@ -301,6 +302,7 @@ class RpcEndpoint:
                 await server.run(listener)
             finally:
                 self._servers.remove(server)
+                server.threads.close()
 
     def connected(self) -> set[str]:
         """The users that are connected, as NAME/ID."""

@@ -21,7 +21,12 @@ from dfs.system.cgroup import usable_cores
 from dfs.system.scheduling.threads import ThreadPool
 from dfs.wire.connection import Connection
 
-MAX_SEND_THREADS = 8  # for all bulk links together; one event loop cannot keep more of them busy
+MAX_SEND_THREADS = 8  # One event loop cannot keep more of them busy.
+
+
+def make_tls_threads() -> ThreadPool:
+    """Return a pool for `dfs.rpc.bulk_tls`, which all links or all clients of a server share."""
+    return ThreadPool(min(usable_cores(), MAX_SEND_THREADS), name="tls")
 
 
 class LinkPool:
@@ -92,11 +97,11 @@ class LinkPool:
 
     def _send_threads(self) -> ThreadPool:
         if self._threads is None:
-            self._threads = ThreadPool(min(usable_cores(), MAX_SEND_THREADS), name="tls-send")
+            self._threads = make_tls_threads()
         return self._threads
 
     def close(self) -> None:
-        """End the sending threads, after the tasks of all links have ended."""
+        """End the threads, after the tasks of all links have ended."""
         if self._threads is not None:
             self._threads.close()
 

@@ -54,15 +54,17 @@ from dfs.errors import (
     to_wire,
 )
 from dfs.rpc.budget import ConnectionShare, RequestBudget
+from dfs.rpc.bulk_tls import BulkTlsChannel
 from dfs.rpc.client import MAX_UNBATCHED, first_error
 from dfs.rpc.flow.tcp_state import unread_bytes
 from dfs.rpc.grant_cache import GrantCache
 from dfs.rpc.handler_tasks import HandlerTasks
 from dfs.rpc.lanes.server import LaneThreads
 from dfs.rpc.message_batch import MessageBatch
-from dfs.rpc.tls import HANDSHAKE, TlsChannel
+from dfs.rpc.tls import HANDSHAKE
 from dfs.rpc.traffic import ClientTraffic, TrafficTable
 from dfs.rpc.transport import Channel, accept, explain, peek
+from dfs.system.scheduling.threads import ThreadPool
 from dfs.wire.arguments import CallerRole
 from dfs.wire.connection import CANCEL, RECONNECT, Connection, ConnectionState, Event, encode_value
 from dfs.wire.frame import ERROR, REPLY, REQUEST
@@ -109,11 +111,12 @@ class RpcServer:
         welcome: RevocationCheck,
         users: GrantCache | None,
         audit: "AuditLog | None" = None,
+        threads: ThreadPool | None = None,
     ) -> None:
         """`greet` creates the server side of a new connection; see also `RpcEndpoint`.
 
         Without `users`, all users are refused. `methods` collects statistics: method -> [requests,
-        requests served by a task, their seconds].
+        requests served by a task, their seconds]. `threads` encrypt and decrypt large frames.
         """
         # Clients import this module too, and need not load the declarations of all methods.
         from dfs.wire import catalogue
@@ -141,6 +144,7 @@ class RpcServer:
         self.welcome = welcome  # returns why a certificate is revoked, or ""
         self.users = users
         self.audit = audit
+        self.threads = threads or ThreadPool(0, name="tls")
         self.traffic = TrafficTable()
         self.lanes = LaneThreads()
         self._certified: dict[_ServerConnection, PeerIdentity] = {}
@@ -299,8 +303,14 @@ class _ServerConnection:
         connection = self._channel.connection
         credential = server.credential
         if credential is not None and await peek(sock) == HANDSHAKE:
-            channel = TlsChannel(
-                sock, connection, credential.server, self._progress, STALL_TIMEOUT, server=True
+            channel = BulkTlsChannel(
+                sock,
+                connection,
+                credential.server,
+                self._progress,
+                STALL_TIMEOUT,
+                threads=server.threads,
+                server=True,
             )
             self._channel = channel
             await channel.handshake()

@@ -105,9 +105,11 @@ class TlsChannel(Channel):
     def _receive_nowait(self) -> int:
         """Decrypt into the connection's buffer; return the byte count, or -1 if none are ready."""
         connection = self.connection
+        return self._decrypt_into(connection.decoder.vacant or connection.next_buffer())
+
+    def _decrypt_into(self, buffer: memoryview) -> int:
         read = self._read
         incoming = self._incoming
-        buffer = connection.decoder.vacant or connection.next_buffer()
         size = len(buffer)
         n = 0
         try:
@@ -135,7 +137,7 @@ class TlsChannel(Channel):
         finally:
             del buffer  # a traceback would keep it: see `Connection.release`
         if not n:
-            connection.eof()
+            self.connection.eof()
             raise EOFError
         if self._more or incoming.pending:
             self._drained = False

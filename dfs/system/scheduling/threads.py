@@ -93,8 +93,8 @@ class ThreadPool:
             thread = threading.Thread(
                 target=self._work, name=f"{self._name}-{len(self._threads)}", daemon=True
             )
-            self._threads.append(thread)
             thread.start()
+            self._threads.append(thread)
         self._busy += 1
         self._runs += 1
         token = trio.lowlevel.current_trio_token()

@@ -1,4 +1,4 @@
-"""Bulk links with TLS send on threads, whatever happens to the request, the link or the peer."""
+"""Large frames cross TLS on threads, whatever happens to the request, the link or the peer."""
 
 import random
 import threading
@@ -15,9 +15,8 @@ from dfs.auth.credentials import NODE
 from dfs.base.clock import SystemClock
 from dfs.env import Priority
 from dfs.errors import DeadlineExceeded, Unreachable
-from dfs.rpc.bulk_tls import INLINE, BulkTlsChannel
+from dfs.rpc.bulk_tls import INLINE, LARGE_REST, BulkTlsChannel
 from dfs.rpc.endpoint import RpcEndpoint
-from dfs.rpc.tls import TlsChannel
 from dfs.system.scheduling.poller import current_poller
 from tests.support.waiting import wait_until_async
 from tests.unit.rpc.support import ID, serving
@@ -27,6 +26,8 @@ pytestmark = [pytest.mark.realtime, pytest.mark.usefixtures("elsewhere")]
 CHUNK = random.Random(1).randbytes(4 << 20)
 TIMEOUT = 60
 CORES = 2
+RECORDS = len(CHUNK) // (16 << 10)
+either_side = pytest.mark.parametrize("watch", ["client", "server"], indirect=True)
 
 
 class SslWatch:
@@ -36,6 +37,7 @@ class SslWatch:
         self.go = threading.Event()
         self.go.set()
         self.threads, self.busy, self.overlaps, self.thread_calls = set(), set(), [], 0
+        self.loop_calls = 0
         self._loop = threading.current_thread()
 
     def wrap(self, channel, method):
@@ -48,6 +50,8 @@ class SslWatch:
                     self.threads.add(threading.current_thread())
                     self.thread_calls += 1
                     assert self.go.wait(TIMEOUT)
+                else:
+                    self.loop_calls += 1
                 return method(*args)
             finally:
                 self.busy.discard(channel)
@@ -56,7 +60,7 @@ class SslWatch:
 
     @asynccontextmanager
     async def holding(self, send):
-        """Run the body while a thread is inside the write that `send` causes."""
+        """Run the body while a thread is inside the call that `send` causes."""
         self.go.clear()
         async with trio.open_nursery() as nursery:
             try:
@@ -69,7 +73,7 @@ class SslWatch:
 
 
 @pytest.fixture(autouse=True)
-def watch(monkeypatch):
+def watch(monkeypatch, request):
     watch = SslWatch()
 
     class WatchedChannel(BulkTlsChannel):
@@ -78,7 +82,8 @@ def watch(monkeypatch):
             for name in ("_read", "_write", "_fill", "close"):
                 setattr(self, name, watch.wrap(self, getattr(self, name)))
 
-    monkeypatch.setattr("dfs.rpc.client.BulkTlsChannel", WatchedChannel)
+    side = getattr(request, "param", "client")
+    monkeypatch.setattr(f"dfs.rpc.{side}.BulkTlsChannel", WatchedChannel)
     monkeypatch.setattr("dfs.rpc.pool.usable_cores", lambda: CORES)
     monkeypatch.setattr("dfs.rpc.client.CONNECT_TIMEOUT", TIMEOUT)
     yield watch
@@ -107,8 +112,9 @@ class Peer:
             await self.answer.wait()
             return 0, CHUNK[:20_000]
 
+        handlers = {"take": take, "wait": wait, "echo": lambda _context, _args, data: (0, data)}
         with self.scope:
-            async with serving(credential, {"take": take, "wait": wait}) as (_, self.address, _, _):
+            async with serving(credential, handlers) as (_, self.address, _, _):
                 task_status.started(self)
                 await trio.sleep_forever()
 
@@ -121,9 +127,9 @@ class Peer:
         checksum, data = await self.call("take", (back,), parts, timeout)
         assert (checksum, crc32(data)) == (crc32(b"".join(parts)), crc32(CHUNK[:back]))
 
-    async def put_in_vain(self):
+    async def put_in_vain(self, parts=(CHUNK,)):
         with pytest.raises(Unreachable):
-            await self.put()
+            await self.put(parts)
 
     @property
     def channel(self):
@@ -151,15 +157,60 @@ async def connected(credential, count=1):
         nursery.cancel_scope.cancel()
 
 
-async def test_only_large_sends_start_a_thread(credential, watch):
+async def test_only_large_frames_start_a_thread(credential, watch):
     before = set(threading.enumerate())
     async with connected(credential) as (_, peer):
-        await peer.put([CHUNK[: INLINE // 2]], back=len(CHUNK))
+        await peer.put([CHUNK[: LARGE_REST // 2]], back=LARGE_REST // 2)
         assert set(threading.enumerate()) <= before
         await peer.put()
         assert len(watch.threads) == 1
 
 
+@either_side
+async def test_the_event_loop_does_no_work_for_each_record(credential, watch, monkeypatch):
+    monkeypatch.setattr("dfs.rpc.bulk_tls.SLOW_READ", TIMEOUT)
+    async with connected(credential) as (_, peer):
+        await peer.put(back=len(CHUNK))
+    assert watch.loop_calls < RECORDS / 3
+
+
+async def test_the_event_loop_takes_over_from_a_starved_thread(credential, watch, monkeypatch):
+    monkeypatch.setattr("dfs.rpc.bulk_tls.SLOW_READ", 0)
+    monkeypatch.setattr("dfs.rpc.tls._PIECE", 16 << 10)
+    async with connected(credential) as (_, peer):
+        await peer.put((), back=len(CHUNK))
+    assert 0 < watch.thread_calls < watch.loop_calls
+
+
+@either_side
+async def test_small_frames_wait_for_a_thread_of_the_other_direction(credential, watch):
+    async with (
+        connected(credential) as (_, peer),
+        watch.holding(lambda: peer.put((), back=len(CHUNK))) as nursery,
+    ):
+        nursery.start_soon(peer.put, [b"small"])
+    assert peer.received[-1] == crc32(b"small")
+
+
+async def test_a_cancelled_download_leaves_no_bytes_in_the_next_one(credential, watch):
+    async with connected(credential) as (_, peer):
+        async with watch.holding(lambda: peer.put((), back=len(CHUNK))) as nursery:
+            nursery.cancel_scope.cancel()
+        _, data = await peer.call("echo", data=CHUNK[::-1])
+        await peer.put((), back=len(CHUNK))
+        assert data == CHUNK[::-1]
+
+
+@either_side
+async def test_a_server_at_its_reply_limit_goes_on_sending(credential, watch, monkeypatch):
+    monkeypatch.setattr("dfs.rpc.server.REPLY_LIMIT", INLINE)
+    async with connected(credential) as (_, peer), trio.open_nursery() as nursery:
+        for _ in range(12):
+            nursery.start_soon(peer.put, [CHUNK[:100_000]], len(CHUNK))
+    assert len(peer.received) == 13
+
+
+@either_side
 @pytest.mark.parametrize("poller", [False, True])
 async def test_frames_of_all_shapes_cross_in_both_directions(credential, watch, poller):
     if poller:
@@ -219,6 +270,15 @@ async def test_a_request_times_out_during_its_send(credential, watch):
         assert peer.received == [0, crc32(CHUNK), 0]
 
 
+@pytest.mark.parametrize("watch", ["server"], indirect=True)
+async def test_a_server_closes_its_socket_only_after_the_receive(credential, watch):
+    async with connected(credential) as (_, peer):
+        async with watch.holding(lambda: peer.put_in_vain([CHUNK] * 4)):
+            (channel,) = watch.busy
+            peer.scope.cancel()
+        assert channel.sock.fileno() == -1
+
+
 @pytest.mark.parametrize("ended", ["client", "link", "server"])
 async def test_the_socket_is_closed_only_after_the_send(credential, watch, ended):
     async with connected(credential) as (client, peer):
@@ -232,7 +292,7 @@ async def test_the_socket_is_closed_only_after_the_send(credential, watch, ended
 
 @pytest.mark.full
 async def test_stopped_peers_occupy_no_threads(credential, watch, monkeypatch):
-    resumed, receive = trio.Event(), TlsChannel.receive
+    resumed, receive = trio.Event(), BulkTlsChannel.receive
 
     async def receive_unless_stopped(channel):
         if any(peer.address.endswith(f":{channel.sock.getsockname()[1]}") for peer in stopped):
@@ -240,7 +300,7 @@ async def test_stopped_peers_occupy_no_threads(credential, watch, monkeypatch):
         return await receive(channel)
 
     async with connected(credential, 2 * CORES + 1) as (_, healthy, *stopped):
-        monkeypatch.setattr(TlsChannel, "receive", receive_unless_stopped)
+        monkeypatch.setattr(BulkTlsChannel, "receive", receive_unless_stopped)
         async with trio.open_nursery() as nursery:
             for peer in stopped * 3:
                 nursery.start_soon(peer.put)
