@@ -57,6 +57,11 @@ class DirtyFiles:
         self._wake = trio.Event()
 
     @property
+    def limit(self) -> int:
+        """The bytes that may be uncommitted, by the memory and by the link."""
+        return min(MAX_DIRTY, BACKLOGS * self._uploads.backlog_limit, self.allowance.limit)
+
+    @property
     def over_limit(self) -> bool:
         """Whether writers must wait for commits."""
         return (
@@ -78,8 +83,7 @@ class DirtyFiles:
         own = coming + (file.written if file.buffer else 0)
         if own > SMALL_WRITER:
             return False
-        limit = min(MAX_DIRTY, BACKLOGS * self._uploads.backlog_limit, self.allowance.limit)
-        room = limit // RESERVE_SHARE
+        room = self.limit // RESERVE_SHARE
         largest = min(SMALL_WRITER, room)
         room -= max(own, PAGE)
         for other in self.files.values():

@@ -5,7 +5,7 @@ that needs no wait and meets no error. All others take the general path, `write`
 
 A complete 4 MiB window of a file is uploaded at once, in the background. The rest is uploaded when
 the file is committed: on flush or fsync, when it is `MAX_AGE` old or has `MAX_SEGMENTS`, or when
-the client has too much uncommitted data. After a failure the data stays buffered and is retried.
+it has a third of the client's limit. After a failure the data stays buffered and is retried.
 
 A writer that is ahead of the link waits for single uploads, so the link never runs empty. Only at
 the limit of uncommitted data does it wait for commits. Files with few writes wait at neither limit.
@@ -45,6 +45,7 @@ MAX_SHORT_WRITE = 64 << 10  # bytes; the bytes of a longer write cost more than 
 PARALLEL = 64  # files that are committed concurrently
 MAX_AGE = 1.0  # seconds after which dirty data is committed in the background
 MAX_SEGMENTS = 2000  # more are committed early, because building their commit blocks the event loop
+STREAM_SHARE = 3  # a file is also committed when it has this fraction of the client's limit
 APPENDED = (1 << 64) - 1  # the offset that `ChangeRecorder` gets for appended data
 
 
@@ -279,6 +280,16 @@ class WriteBack:
             for window in range(offset // WINDOW, (offset + len(data) - 1) // WINDOW + 1):
                 if buffer.loose.get(window, 0) == WINDOW and _may_pack(file, window):
                     self._uploads.start(buffer.pack_window(window))
+                    self._commit_stream(file)
+
+    def _commit_stream(self, file: OpenFile) -> None:
+        """Commit a large buffer in the background, so that its writer does not reach the limit."""
+        is_busy = file.queued or file.ino in self._committing
+        if is_busy or file.buffer.size < self._dirty.limit // STREAM_SHARE:
+            return
+        if file.dirty_since <= self._clock.monotonic():  # A failure has not delayed the retry.
+            self._committing.add(file.ino)
+            self._tasks.start_soon(self._try_commits, [file])
 
     def _must_wait(self, file: OpenFile, coming: int, *, paced: bool) -> bool:
         """Whether the buffers are too full for `coming` more bytes of this file.
