@@ -27,7 +27,7 @@ log = logging.getLogger(__name__)
 
 TICK = 1.0  # seconds
 IDLE_TICKS = 25  # without a request, after which a mount wants no memory
-WRITE_WEIGHT = 5  # the buffer, its encoded chunks, the sockets, and both spaces of the handoff log
+WRITE_WEIGHT = 5  # the buffer, its encoded chunks, the sockets, and twice for the handoff log
 READ_WEIGHT = 2  # the cache, and the fetches that are under way
 _NO_WORK = ("statfs", "getattr", "forget", "batch_forget")  # health probes and evictions cause them
 

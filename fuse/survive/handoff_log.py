@@ -9,14 +9,17 @@ records, the live records are copied to the other space, and the same word switc
 The layout is versioned, because another release of dfs may read it:
 
     0        magic (8 bytes), version u64, position u64: the space in the highest bit, its end below
+    24       offered u64: whether a successor has asked for the mount of the current process
     INBOX    the request that was read last (`dfs.fuse.kernel.request_buffer`)
     SPACES   two spaces of `space_size` bytes
     then     the slabs of `write_slabs.py`, from the next multiple of their size
     record   size u64 including these 16 bytes, key u64 (kind << 56 | number), content, padding to
              8 bytes; a record of kind 0 drops the records whose keys it contains
 
-If the highest bit of its size is set, a record ends with the position u64 and the length u64 of
-the rest of its content, which is in a slab. The first such record raises the version to 3.
+A *reference* is an empty record of kind 0 with the number `position << 24 | length`. The content of
+the next record continues at that place in a slab. Release 0.6 skips references, so the version is 3
+exactly while such a record is live. A mount that has been offered to a successor adds no more of
+them, so that a rollback can take it over.
 """
 
 import mmap
@@ -30,7 +33,7 @@ from dfs.base.allowance import MemoryAllowance
 from dfs.base.codec import Buffer
 from dfs.errors import ConfigError
 from dfs.fuse.survive.record_kinds import RecordKind
-from dfs.fuse.survive.write_slabs import SLAB, SLABS, WriteSlabs
+from dfs.fuse.survive.write_slabs import MIN_WRITE, SLAB, SLABS, WriteSlabs
 
 MAGIC, VERSION = int.from_bytes(b"dfsslate"), 1
 OWN_INIT_VERSION = 2  # the same layout; see `HandoffLog.exclude_older_releases`
@@ -45,10 +48,9 @@ SMALL = 256  # bytes up to which a record is small
 LARGE = 32 << 10  # bytes from which a system call is cheaper than a fault for each page
 _HEAD = Struct("@QQ")
 _HEAD_SIZE = _HEAD.size
-_REFERENCE = Struct("@QQ")  # position and length in the slabs
-_HAS_REFERENCE = 1 << 63  # in the size of a record
+_LENGTH_BITS = 24  # of a reference, below its position
 _KEY_TYPE: Final = "Q"
-_MAGIC_WORD, _VERSION_WORD, _POSITION_WORD = range(3)  # the 64-bit words that begin the file
+_MAGIC_WORD, _VERSION_WORD, _POSITION_WORD, _OFFERED_WORD = range(4)  # the first 64-bit words
 _NUMBER_BITS = 56  # of a record's key, below its kind
 _END_BITS = 63  # of the position word, below the space
 
@@ -64,6 +66,11 @@ def readable(file: int) -> bool:
         return True
     magic, version = _HEAD.unpack(head)
     return magic == MAGIC and version in (VERSION, OWN_INIT_VERSION, SLAB_VERSION)
+
+
+def mark_offered(file: int) -> None:
+    """Make the mount process return to the format that a successor of release 0.6 can read."""
+    os.pwrite(file, b"\1", 8 * _OFFERED_WORD)
 
 
 class HandoffLog:
@@ -83,10 +90,11 @@ class HandoffLog:
         self._view = memoryview(self._memory)
         self._space_size = space_size
         self._file = file
-        self._words = self._view[:24].cast("Q")
+        self._words = self._view[:32].cast("Q")
         if new:
             self._words[_VERSION_WORD] = VERSION
             self._words[_MAGIC_WORD] = MAGIC
+        self._words[_OFFERED_WORD] = 0
         self.slabs = WriteSlabs(file, self._memory, slabs_start)
         self._referenced: dict[int, memoryview] = {}  # key -> the record's content in the slabs
         self._referenced_bytes = 0
@@ -97,6 +105,7 @@ class HandoffLog:
         self._live = 0  # bytes of the indexed records
         self._space, self._end = divmod(self._words[_POSITION_WORD], 1 << _END_BITS)
         self._load()
+        self._lower_version()
 
     def exclude_older_releases(self) -> None:
         """Make releases before 0.4 refuse the log, and so leave the mount to its current process.
@@ -109,16 +118,17 @@ class HandoffLog:
     def _load(self) -> None:
         at = self._base()
         stop = self._base() + self._end
+        reference = 0
         while at < stop:
-            word, key = _HEAD.unpack_from(self._view, at)
-            has_reference, size = divmod(word, _HAS_REFERENCE)
+            size, key = _HEAD.unpack_from(self._view, at)
             if key >> _NUMBER_BITS:
                 self._index_record(key, at, size)
-                if has_reference:
-                    place = _REFERENCE.unpack_from(self._view, at + size - _REFERENCE.size)
-                    self._hold(key, self.slabs.view(*place))
+                if reference:
+                    self._hold(key, self.slabs.view(*divmod(reference, 1 << _LENGTH_BITS)))
+                reference = 0
             else:
                 self._unindex(self._view[at + _HEAD_SIZE : at + size].cast(_KEY_TYPE))
+                reference = key
             at += size + -size % 8
 
     def _base(self) -> int:
@@ -133,6 +143,7 @@ class HandoffLog:
     def _hold(self, key: int, data: memoryview) -> None:
         self._referenced[key] = data
         self._referenced_bytes += len(data)
+        self._live += _HEAD_SIZE
 
     def _unindex(self, keys: Iterable[int], prefix: int = 0) -> list[int]:
         """Forget these keys, each with the bits of `prefix`, and return those that existed."""
@@ -147,11 +158,15 @@ class HandoffLog:
                 removed.append(key)
         self._live -= size + len(removed) * _HEAD_SIZE
         if self._referenced:
-            self._referenced_bytes -= sum(len(self._referenced.pop(key, b"")) for key in removed)
+            for key in self._referenced.keys() & removed:
+                self._referenced_bytes -= len(self._referenced.pop(key))
+                self._live -= _HEAD_SIZE
         return removed
 
     def keep(self, data: memoryview) -> Buffer:
         """Return a copy of a write. `put` need not copy a large one again."""
+        if len(data) <= MIN_WRITE or self._words[_OFFERED_WORD]:
+            return bytes(data)
         # Uploads hold a write after its commit, until the last replica has it.
         return self.slabs.store(data, limit=2 * self.allowance.limit) or bytes(data)
 
@@ -164,8 +179,7 @@ class HandoffLog:
             self._index_record(key, at, size)
             return
         self._words[_VERSION_WORD] = SLAB_VERSION
-        reference = _REFERENCE.pack(position, len(last))
-        at, size = self._append(key, (*parts[:-1], reference), _HAS_REFERENCE)
+        at, size = self._append(key, parts[:-1], reference=position << _LENGTH_BITS | len(last))
         self._index_record(key, at, size)
         self._hold(key, last[:])
 
@@ -173,11 +187,16 @@ class HandoffLog:
         """Remove those of the records that exist."""
         if keys := self._unindex(numbers, kind << _NUMBER_BITS):
             self._append(0, (array(_KEY_TYPE, keys).tobytes(),))
+            self._lower_version()
             end = self._end
             live = self._live
             mostly_dropped = end > COMPACT_AFTER and live < end // 4
             if mostly_dropped or (end > self.allowance.limit and live < end // 2):
                 self._compact()
+
+    def _lower_version(self) -> None:
+        if self._words[_VERSION_WORD] == SLAB_VERSION and not self._referenced:
+            self._words[_VERSION_WORD] = OWN_INIT_VERSION
 
     def shrink(self, size: int) -> None:
         """Free the memory that holds no live records, where it exceeds `size` bytes in a space."""
@@ -194,13 +213,7 @@ class HandoffLog:
         for number in self.numbers(kind):  # the caller may write meanwhile, which can move records
             key = kind << _NUMBER_BITS | number
             start, end = self._index[key]
-            if key in self._referenced:
-                yield (
-                    number,
-                    bytes(self._view[start : end - _REFERENCE.size]) + self._referenced[key],
-                )
-            else:
-                yield number, bytes(self._view[start:end])
+            yield number, bytes(self._view[start:end]) + self._referenced.get(key, b"")
 
     def numbers(self, kind: RecordKind) -> list[int]:
         """The number of each record of a kind, oldest first."""
@@ -221,7 +234,7 @@ class HandoffLog:
         """Whether the live records exceed the mount's share of a memory budget."""
         return not self.allowance.allows(self._live + self._referenced_bytes)
 
-    def _append(self, key: int, parts: tuple[Buffer, ...], flags: int = 0) -> tuple[int, int]:
+    def _append(self, key: int, parts: tuple[Buffer, ...], reference: int = 0) -> tuple[int, int]:
         """Write a record at the end; returns its offset and size."""
         size = _HEAD_SIZE
         for part in parts:
@@ -229,20 +242,26 @@ class HandoffLog:
         limit = self._space_size - 8  # leaves room for the padding
         if size > SMALL and key:  # A drop has the key 0.
             limit -= RESERVE
+        if reference:
+            limit -= _HEAD_SIZE
         if self._end + size > limit:
             if self._live + size > limit:
                 raise HandoffLogFull(f"{self._live} bytes are waiting to be committed")
             self._compact()
         view = self._view
-        start = self._base() + self._end
-        _HEAD.pack_into(view, start, size | flags, key)
+        base = self._base()
+        start = base + self._end
+        if reference:
+            _HEAD.pack_into(view, start, _HEAD_SIZE, reference)
+            start += _HEAD_SIZE
+        _HEAD.pack_into(view, start, size, key)
         at = start + _HEAD_SIZE
         for part in parts:
             length = len(part)
             if length < LARGE or not key or not self._write(at, part):  # A drop must not fail.
                 view[at : at + length] = part
             at += length
-        self._end += size + -size % 8
+        self._end = at - base + -size % 8
         self._words[_POSITION_WORD] = self._space << _END_BITS | self._end
         return start, size
 
@@ -259,13 +278,15 @@ class HandoffLog:
         at = base = self._base()
         index = {}
         for key, (start, end) in self._index.items():
-            size = end - start + _HEAD_SIZE
-            view[at : at + size] = view[start - _HEAD_SIZE : end]
-            index[key] = (at + _HEAD_SIZE, at + size)
+            heads = 2 * _HEAD_SIZE if key in self._referenced else _HEAD_SIZE
+            size = end - start + heads
+            view[at : at + size] = view[start - heads : end]
+            index[key] = (at + heads, at + size)
             at += size + -size % 8
         self._index, self._end = index, at - base
         self._words[_POSITION_WORD] = self._space << _END_BITS | self._end
-        keep = min(RESIDENT, self.allowance.limit)
+        # Both spaces and the slabs together keep twice the allowance.
+        keep = min(RESIDENT, max(0, self.allowance.limit - self.slabs.resident_bytes // 2))
         self._resident = max(self._resident, keep)
         self._free(self._space ^ 1, keep)
 

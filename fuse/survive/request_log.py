@@ -75,6 +75,7 @@ class LoggedRequestBuffer(RequestBuffer):
         # These requests have records that `answered` must drop.
         self._recorded = {*handoff.numbers(_REQUEST), *handoff.numbers(_INODE)}
         self._parked: dict[trio.lowlevel.Task, int] = {}  # requests that have left the inbox
+        self._kept: dict[int, Buffer] = {}  # the large WRITE in the inbox -> its data in a slab
         self._traced: dict[trio.lowlevel.Task, int] = {}  # requests that have named their inode
         self._sent: set[int] = set()  # requests whose change may be in the journal
         self._retries: dict[int, int] = {}  # request -> the thread that retries with it
@@ -104,15 +105,19 @@ class LoggedRequestBuffer(RequestBuffer):
 
     def keep(self, data: memoryview) -> Buffer:
         """Copy the data into the log."""
-        return self._handoff.keep(data)
+        copy = self._handoff.keep(data)
+        if type(copy) is memoryview and data.obj is self._handoff.inbox.obj:
+            self._kept[self._header[1]] = copy
+        return copy
 
     def park(self, size: int, by: trio.lowlevel.Task | None = None) -> None:
         """Copy the request in the inbox to a record."""
         unique = self._header[1]
         if by is not None:
             self._parked[by] = unique
+        data = self._kept.pop(unique, b"")
         try:
-            self._handoff.put(_REQUEST, unique, self._handoff.inbox[:size])
+            self._handoff.put(_REQUEST, unique, self._handoff.inbox[: size - len(data)], data)
         except HandoffLogFull as e:  # after a crash its sender would hang
             log.warning("request %d is not recorded for crash recovery: %s", unique, e)
         self._recorded.add(unique)
@@ -120,6 +125,7 @@ class LoggedRequestBuffer(RequestBuffer):
     def answered(self, unique: int) -> None:
         """Drop the records of a request."""
         self._handles.answered()
+        self._kept.clear()
         if unique in self._recorded:
             if (thread := self._retries.pop(unique, None)) is not None:
                 self._handoff.drop(RecordKind.RETRYING_THREAD, thread)

@@ -24,7 +24,7 @@ from dfs.client.connect import Cluster
 from dfs.client.opening import find_volume, granted_volumes
 from dfs.client.volumes.usage import survey
 from dfs.errors import ConfigError, DfsError, Forbidden
-from dfs.fuse.survive.handoff_log import readable
+from dfs.fuse.survive.handoff_log import mark_offered, readable
 from dfs.system.network.unix_sockets import listen_in_place, short_path
 
 # Different releases exchange these messages.  OFFER has the protocol's version.
@@ -45,6 +45,7 @@ class MountOffer(NamedTuple):
 
     def send(self, successor: socket.socket) -> None:
         """Send OFFER; raises `OSError`."""
+        mark_offered(self.log)
         descriptors = [fd for fd in (self.log, self.device, self.session_file) if fd >= 0]
         socket.send_fds(successor, [OFFER + self.device_number.encode()], descriptors)
 

@@ -43,6 +43,11 @@ class WriteSlabs:
         self._rest = range(0)  # the unwritten positions of the newest slab
         self._peak = 0  # bytes of slabs in use at once, since the last trim
 
+    @property
+    def resident_bytes(self) -> int:
+        """The memory that the slabs occupy, in use or not."""
+        return len(self._resident) * SLAB
+
     def store(self, data: memoryview, limit: int) -> memoryview | None:
         """Return a copy of a large write, or None if it would take the slabs past `limit` bytes."""
         size = len(data)

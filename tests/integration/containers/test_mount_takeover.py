@@ -5,6 +5,7 @@ import json
 import os
 import signal
 from pathlib import Path
+from random import Random
 
 import httpx
 import pytest
@@ -65,6 +66,34 @@ def test_an_upgrade_and_a_rollback_keep_files_open(container, shared_cluster):
     for target in targets:
         assert not mounts_at(target)
         assert shared_cluster.dfs("cat", f"{target.name}:/last").stdout == "not synced"
+
+
+def test_a_stream_continues_through_an_upgrade_from_0_6_and_a_rollback(
+    container, released_with_block_volumes
+):
+    def block(number):
+        return Random(number).randbytes(300_000)
+
+    def write_until(condition):
+        def write():
+            file.write(block(file.tell() // 300_000))
+            return condition()
+
+        wait_until(write, TIMEOUT, old.log)
+
+    old = container().begin(tree=released_with_block_volumes).wait_ready()
+    target = old.mount("streamed")
+    with open(target / "stream", "wb", buffering=0) as file:
+        new = container().begin()
+        write_until(lambda: new.serves(target))
+        os.kill(*servers_of(new.holder(target)), signal.SIGKILL)
+        write_until(new.ready.exists)
+        new.process.terminate()
+        write_until(lambda: new.process.poll() is not None)
+        assert old.serves(target), old.log()
+        count = file.tell() // 300_000
+    stored = old.cluster.dfs("cat", "streamed:/stream", text=False).stdout
+    assert stored == b"".join(map(block, range(count)))
 
 
 @pytest.mark.parametrize("event", ["reboot", "deletion", "force"])

@@ -294,7 +294,11 @@ def test_a_surviving_mount_of_a_release_is_taken_over(one_node, release, request
             log.write(b" and after")
             os.fsync(log.fileno())
             assert servers_of(supervisor) not in ([], [old])
-            assert os.pread(removed.fileno(), 99, 0) == b"content"
+            large = bytes(range(251)) * 3000  # It needs a slab, which the old log lacks.
+            removed.write(large)
+            os.kill(servers_of(supervisor)[-1], signal.SIGKILL)
+            os.posix_fadvise(removed.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+            assert os.pread(removed.fileno(), 1 << 20, 0) == b"content" + large
             with open(where / "log") as other, pytest.raises(BlockingIOError):
                 fcntl.flock(other, fcntl.LOCK_EX | fcntl.LOCK_NB)
         assert sorted(os.listdir(where)) == ["directory", "log"]

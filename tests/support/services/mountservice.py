@@ -35,12 +35,14 @@ class Service:
         self.client = MountService(self.socket)
         self.process = None
 
-    def start(self, *options, prefix=()):
+    def start(self, *options, prefix=(), tree=None):
+        """`tree` is the checkout of another release."""
         where = ["--socket", self.socket, "--socket", self.plugin, *self.places(), *options]
         with (self.base / "service.log").open("ab") as log:
             self.process = subprocess.Popen(
                 [*prefix, sys.executable, "-m", "dfs.cli.main", "mount-service", *map(str, where)],
-                env=self.cluster.env,
+                env=self.cluster.env | ({"PYTHONPATH": str(tree)} if tree else {}),
+                cwd=tree,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

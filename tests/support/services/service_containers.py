@@ -22,9 +22,9 @@ TIMEOUT = 180  # seconds
 class Container(Service):
     """A `--container` process.  Those with the same `base` are on the same node."""
 
-    def begin(self, *options):
+    def begin(self, *options, tree=None):
         self.ready = self.base / f"ready-{id(self)}"
-        return self.start("--container", "--ready-file", self.ready, *options)
+        return self.start("--container", "--ready-file", self.ready, *options, tree=tree)
 
     def answers(self):
         with contextlib.suppress(RemoteProtocolError):  # the older service stopped just then

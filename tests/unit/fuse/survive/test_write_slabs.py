@@ -2,7 +2,9 @@
 
 import errno
 import os
+import struct
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -10,6 +12,8 @@ import trio
 from dfs.base.buffers import immutable
 from dfs.fuse.survive import handoff_log
 from dfs.fuse.survive.handoff_log import SPACE_SIZE, SPACES, HandoffLog
+from dfs.fuse.survive.record_kinds import RecordKind
+from dfs.fuse.survive.request_log import LoggedRequestBuffer
 from dfs.fuse.survive.write_slabs import MIN_WRITE, SLAB, TRIM_INTERVAL
 
 
@@ -94,10 +98,36 @@ def test_a_write_needs_no_slab_if_shared_memory_is_short(file, monkeypatch):
     assert allocated_slabs(file) == 0
 
 
-def test_a_log_of_release_0_6_keeps_its_version_until_a_record_needs_a_slab(file):
+def version_of(file):
+    return memoryview(os.pread(file, 8, 8)).cast("Q")[0]
+
+
+def test_a_log_of_release_0_6_has_a_newer_version_only_while_a_record_needs_a_slab(file):
     HandoffLog(file).exclude_older_releases()
     os.ftruncate(file, SPACES + 2 * SPACE_SIZE)
     handoff = HandoffLog(file)
-    for size, version in (MIN_WRITE, 2), (SLAB, 3):
-        handoff.put(1, 0, keep(handoff, 1, size))
-        assert memoryview(os.pread(file, 8, 8)).cast("Q")[0] == version
+    for size, version in (MIN_WRITE, 2), (SLAB - 1, 3), (SLAB, 3):
+        handoff.put(1, size, keep(handoff, 1, size))
+        assert version_of(file) == version
+    for size, version in (SLAB - 1, 3), (SLAB, 2):
+        handoff.drop(1, size)
+        assert version_of(file) == version
+
+
+def test_an_offered_mount_uses_no_slabs_until_its_next_process(file):
+    handoff = HandoffLog(file)
+    handoff_log.mark_offered(file)
+    assert type(keep(handoff, 1)) is bytes
+    assert type(keep(HandoffLog(file), 1)) is memoryview
+
+
+def test_a_waiting_write_request_is_not_copied_again(file):
+    handoff = HandoffLog(file)
+    requests = LoggedRequestBuffer(handoff, SimpleNamespace(inherited=[]))
+    request = Random(1).randbytes(8) + struct.pack("Q", 7) + Random(2).randbytes(64 + SLAB)
+    requests.buffer[: len(request)] = request
+    requests.keep(requests.buffer[80 : len(request)])
+    before = allocated_slabs(file)
+    requests.park(len(request))
+    assert allocated_slabs(file) == before
+    assert dict(HandoffLog(file).records(RecordKind.REQUEST)) == {7: request}
