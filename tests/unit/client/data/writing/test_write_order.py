@@ -8,6 +8,7 @@ import trio
 
 from dfs.client.data.filelocks import LockSpec
 from dfs.client.data.writing import dirty
+from dfs.client.data.writing.writebuffer import WINDOW
 from dfs.client.posix.namespace import RENAME_EXCHANGE
 from dfs.errors import FsError
 from tests.unit.client.support import filesystem, names, new_leader, read_file, write_file
@@ -318,3 +319,33 @@ async def test_each_handle_reports_a_loss_until_its_fsync_and_later_handles_do_n
         for handle in (one, two, three):
             await fs.release(handle)
         assert not fs.files.errors.losses
+
+
+async def stream(fs, handle, windows):
+    """Write so fast that no data becomes old; return the most bytes that were uncommitted."""
+    most = 0
+    for number in range(windows):
+        await fs.write(handle, number * WINDOW, bytes([number + 1]) * WINDOW)
+        most = max(most, fs.files.dirty.size)
+        await trio.sleep(0.05)
+    return most
+
+
+async def test_a_stream_is_committed_before_its_writer_reaches_the_limit(monkeypatch):
+    monkeypatch.setattr(dirty, "MAX_DIRTY", 6 * WINDOW)
+    async with two_clients() as (_, fs, other):
+        attr, handle = await fs.create(1, b"f", 0o644)
+        assert await stream(fs, handle, 8) == 2 * WINDOW
+        assert (await other.getattr(attr.ino)).size == 8 * WINDOW
+
+
+async def test_a_stream_loses_nothing_if_its_background_commit_fails(monkeypatch):
+    monkeypatch.setattr(dirty, "MAX_DIRTY", 6 * WINDOW)
+    async with two_clients() as (leader, fs, other):
+        attr, handle = await fs.create(1, b"f", 0o644)
+        leader.chunks.broken = True
+        await stream(fs, handle, 2)
+        assert await error_of(fs.write(handle, 0, b"no")) == errno.EIO
+        leader.chunks.broken = False
+        await fs.fsync(handle)
+        assert await read_file(other, attr.ino) == b"\1" * WINDOW + b"\2" * WINDOW
