@@ -21,6 +21,7 @@ from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
+from deployed import busy_loops
 from workload import TICK, drop_caches, link_bytes, put, source_files
 
 from tests.support.waiting import wait_until
@@ -197,10 +198,12 @@ class SharedWorkload(NamedTuple):
     unit: str
     count: Callable[[Path], int] | None = None
     prepare: Callable[[Path, float], None] | None = None
+    busy_loops: int = 0  # that run beside it
 
     @property
     def name(self):
-        return f"{self.work.__name__}_{self.mounts}m"
+        suffix = "_busy" if self.busy_loops else ""
+        return f"{self.work.__name__}_{self.mounts}m{suffix}"
 
 
 WORKLOADS = [
@@ -216,6 +219,7 @@ WORKLOADS = [
         for mounts in (2, 4)
     ),
     SharedWorkload(maildir, 4, "files/s", count_delivered, make_maildir),
+    SharedWorkload(maildir, 4, "files/s", count_delivered, make_maildir, busy_loops=16),
     SharedWorkload(read_once, 4, "files/s", prepare=plant_tree),
     SharedWorkload(read_again, 4, "files/s", prepare=plant_tree),
     SharedWorkload(create_own, MANY, "files/s", count_files),
@@ -289,7 +293,10 @@ def measure(workload, client, mounts, run, scale):
     # arrives just before the worker blocks, and the pool then waits forever.
     default_action = signal.SIGTERM, signal.SIG_DFL
     fork = multiprocessing.get_context("fork")
-    with fork.Pool(len(roots), signal.signal, default_action) as pool:
+    with (
+        fork.Pool(len(roots), signal.signal, default_action) as pool,
+        busy_loops.running_beside(system, workload.busy_loops),
+    ):
         before = link_bytes(client.link_command)
         cpu, start = cpu_seconds(pids), time.monotonic() + 0.02 * len(roots)
         end = start + SECONDS * scale * (2 if workload.mounts == MANY else 1)

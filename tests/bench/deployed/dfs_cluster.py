@@ -5,11 +5,13 @@ import sys
 from collections import Counter
 
 import trio
+from deployed.busy_loops import unit_weight
 from deployed.system import CLIENT, SERVERS, DeployedSystem, on
 from overload import counters
 
 from dfs.csi.named_locks import NamedLocks
 from dfs.csi.volumes import VolumeController
+from dfs.system.command_line import command_line
 from tests.support.clusters.localcluster import ROOT
 from tests.support.rig.cluster import RigCluster
 
@@ -57,6 +59,11 @@ class Dfs(DeployedSystem):
         settings = [f"{name}={value}" for name, value in variables.items()]
         program = sys.executable, "-m", "dfs.cli.main"
         return on(machine, shlex.join(["env", *settings, *program, *map(str, arguments)]))
+
+    def cpu_weight(self, pid):
+        words = command_line(pid)
+        daemons = (name for name in ("metadata", "chunkserver") if name.encode() in words)
+        return unit_weight(self.checkout, f"dfs-{next(daemons, 'mount')}@.service")
 
     def pid_files(self):
         return f"{self.cluster.dir}/run/*.pid"

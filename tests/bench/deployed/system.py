@@ -5,6 +5,7 @@ import shlex
 import time
 from collections import Counter
 
+from deployed.busy_loops import DEFAULT_WEIGHT
 from sharing import cpu_seconds
 
 from tests.support.hosts.kernelcaches import sync_mount
@@ -82,6 +83,10 @@ class DeployedSystem:
 
     def pids(self):
         return [pid for machine in self.rig.machines.values() for pid in machine.pids()]
+
+    def cpu_weight(self, pid):
+        """The `CPUWeight` of the service with this main process."""
+        return DEFAULT_WEIGHT
 
     def pids_command(self):
         """A shell command that prints the processes, including those of later mounts."""
