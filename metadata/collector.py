@@ -25,6 +25,7 @@ from dfs.metadata.gc_database import FILE, MIN_FREE, DatabasePlace
 from dfs.metadata.leader.routing import VolumeDispatcher
 from dfs.rpc import calls
 from dfs.system.scheduling.beat import round_to_beat
+from dfs.system.scheduling.deferral import deferring_jobs
 from dfs.volume.history_budget import HistoryUsage
 from dfs.wire.methods import gc_rpc, node_rpc
 from dfs.wire.reports.gc_status import GcCycleResult, GcCycleStatus
@@ -43,6 +44,7 @@ FIRST_ALARM = 8  # The first cycle starts early if a disk loses this part of its
 URGENT_RETRY = 2.0  # seconds; a requested cycle that fails is repeated after 2, 4, ... times this
 URGENT_CYCLES = 4  # cycles after which all current garbage is deleted
 USEFUL_BYTES = 1 << 20  # Cycles and small commits leave less garbage than this all the time.
+MAX_DEFERRAL = 20.0  # seconds for which a routine cycle leaves busy CPUs to programs
 JOB = "dfs.metadata.gc.job"
 
 Collect = Callable[[bool, bool], Awaitable[GcCycleResult]]  # urgent, dry -> the round's report
@@ -90,6 +92,7 @@ class Collector(Worker):
         self._dry = False  # whether the next cycle was requested as a dry one
         self._retry = URGENT_RETRY
         self._ended = -inf  # when the last successful cycle ended, in monotonic seconds
+        self._is_space_wanted = False  # by a writer or an alarm, since the last cycle ended
         self._begun = 0  # cycles begun on this node
         self._in_vain = 0  # the last of them if it found nothing to free, otherwise 0
         self.freed_in = 0  # the last of them that made progress; see `_makes_progress`
@@ -110,6 +113,7 @@ class Collector(Worker):
 
     def request_space(self) -> None:
         """Start the next cycle for a writer that lacks space, but work at most half of the time."""
+        self._is_space_wanted = True
         rested = self._env.clock.monotonic() - self._ended
         if self.state not in (PAUSED, RUNNING) and rested >= self.report.get("took", 0):
             self.wake()
@@ -134,8 +138,10 @@ class Collector(Worker):
         self._dry = False
         self._begun += 1
         holds = self._holds()
+        began = self._env.clock.monotonic()
         try:
-            report = await self._collect(urgent, dry or bool(holds))
+            with deferring_jobs(unless=lambda: self._is_cycle_due(began)):
+                report = await self._collect(urgent, dry or bool(holds))
         except DfsError:
             self._dry |= dry and self._urgent_left == 1  # The repetition must not delete either.
             if urgent:
@@ -143,6 +149,7 @@ class Collector(Worker):
             raise
         report = {**report, "held_up": [*holds, *report["held_up"]]}
         self.report = report
+        self._is_space_wanted = False
         self._families = dict(report.pop("families", ()))
         usages = map(HistoryUsage._make, report.pop("history", ()))
         self.history = {usage.volume_id: usage for usage in usages}
@@ -170,6 +177,14 @@ class Collector(Worker):
         self.did(report["deleted"], report["deleted_bytes"])
         return report["deleted"]
 
+    def _is_cycle_due(self, began: float) -> bool:
+        """Whether the running cycle is awaited, is needed for space, or is falling behind."""
+        if self._urgent_left or self._is_space_wanted:
+            return True
+        if self.report.get("level") or self.report.get("pressing") or self.report.get("unfinished"):
+            return True
+        return self._env.clock.monotonic() >= began + MAX_DEFERRAL
+
     async def watch_disks(self) -> None:
         """Start a cycle as soon as a disk fills up, because writers may be fast."""
         while True:
@@ -177,6 +192,7 @@ class Collector(Worker):
             if not self._volumes.leads(SYSTEM_VOLUME):
                 continue
             if self.state != RUNNING and await self._filling_up():
+                self._is_space_wanted = True
                 self.wake()
 
     async def _filling_up(self) -> bool:

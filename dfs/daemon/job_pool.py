@@ -6,10 +6,11 @@ memory. A child that dies fails its job. Cancelling a job kills the child, since
 be stopped otherwise. Children exit when their input ends, and the kernel kills them if the parent
 dies.
 
-Children run at nice 10 and with a low CPU share (`cpu_share.py`), so that they do not delay the
-event loop. They use the parent's `sys.path`, whatever the working directory is.
+Children run at nice 10, so that they do not delay the event loop, and leave busy CPUs to other
+programs (`job_pacer.py`). They use the parent's `sys.path`, whatever the working directory is.
 """
 
+import io
 import os
 import subprocess
 import sys
@@ -20,12 +21,12 @@ from typing import Any
 import trio
 
 from dfs.base.codec import MAX_SIZE, pack, unpack
-from dfs.daemon.cpu_share import CpuShare
-from dfs.daemon.job_process import LENGTH
+from dfs.daemon.job_process import DEFERRED, DUE, LENGTH
 from dfs.errors import DfsError, InvalidArgument, from_wire
 from dfs.system.scheduling.beat import round_to_beat
+from dfs.system.scheduling.deferral import are_jobs_deferred
 
-CHECK = 0.5  # seconds between checks of a running job's CPU share
+CHECK = 0.25  # seconds between checks whether a running job is deferred
 LONG_JOB = 60.0  # seconds after which a job is checked less often, because it may never end
 LONG_JOB_CHECK = 2.0  # seconds between those checks
 LARGE = 64 << 20  # bytes of memory that a child may keep
@@ -74,8 +75,12 @@ class WorkerProcesses:
             raise from_wire(*value)
         return value
 
+    def _is_deferred(self) -> bool:
+        """A job that keeps another one from starting cannot wait."""
+        return are_jobs_deferred() and not self._slots.statistics().tasks_waiting
+
     def _start(self) -> "_Child":
-        child = _Child()
+        child = _Child(self._is_deferred)
         self._all.add(child)
         self._started += 1
         return child
@@ -137,23 +142,26 @@ async def run_dedicated(until: Callable[[], Awaitable[None]], function: str, *ar
 class _Child:
     """One child process and its pipes."""
 
-    def __init__(self) -> None:
+    def __init__(self, is_deferred: Callable[[], bool]) -> None:
         """Start it from this thread, which takes milliseconds.
 
         `trio.lowlevel.open_process` would do it from a thread that ends some time later, and the
         kernel's parent-death signal follows the thread, not the process.
         """
         path = os.pathsep.join(str(Path(p or ".").absolute()) for p in sys.path)
+        self._is_deferred = is_deferred
+        self._urgency = io.FileIO(os.memfd_create("job-urgency"), "w")
+        arguments = str(os.getpid()), str(self._urgency.fileno())
         self._process = subprocess.Popen(  # noqa: S603 - our own interpreter and module
-            [sys.executable, "-P", "-m", "dfs.daemon.job_process", str(os.getpid())],
+            [sys.executable, "-P", "-m", "dfs.daemon.job_process", *arguments],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             bufsize=0,
+            pass_fds=[self._urgency.fileno()],
             env={**os.environ, "PYTHONPATH": path},
             start_new_session=True,
         )
         self.idle_since = 0.0
-        self._share = CpuShare(self._process.pid)
         stdin = self._process.stdin
         stdout = self._process.stdout
         if stdin is None or stdout is None:
@@ -175,16 +183,20 @@ class _Child:
         return int(pages) * os.sysconf("SC_PAGE_SIZE")
 
     async def call(self, job: bytes) -> bytes:
-        self._share.begin()
+        self._publish_urgency()
         await self._stdin.send_all(LENGTH.pack(len(job)))
         for start in range(0, len(job), _PIECE):
             await self._stdin.send_all(memoryview(job)[start : start + _PIECE])
-            self._share.check()
         (length,) = LENGTH.unpack(await self._read(LENGTH.size))
         return await self._read(length)
 
+    def _publish_urgency(self) -> None:
+        if self._urgency.closed:  # The pool was closed during the job.
+            raise trio.ClosedResourceError
+        os.pwrite(self._urgency.fileno(), DEFERRED if self._is_deferred() else DUE, 0)
+
     async def _wait(self) -> None:
-        """Wait for more of the answer, and keep the child from starving meanwhile."""
+        """Wait for more of the answer, and keep the job's urgency up to date meanwhile."""
         answered = False
         began = trio.current_time()
         while not answered:
@@ -192,7 +204,7 @@ class _Child:
             with trio.move_on_after(round_to_beat(LONG_JOB_CHECK if is_long else CHECK)):
                 await trio.lowlevel.wait_readable(self._stdout.fileno())
                 answered = True
-            self._share.check()
+            self._publish_urgency()
 
     async def _read(self, count: int) -> bytes:
         data = bytearray()
@@ -213,6 +225,7 @@ class _Child:
             status = await trio.to_thread.run_sync(self._process.wait, limiter=own)
             await self._stdin.aclose()
             await self._stdout.aclose()
+            self._urgency.close()
         return status
 
 

@@ -3,6 +3,9 @@
 A frame in either direction is a little-endian u32 length followed by MessagePack. A job is
 (function, args). An answer is (True, result) or (False, (code, message, details)). Anything that a
 job prints goes to standard error, so that it cannot corrupt the frames.
+
+The arguments are the parent's PID and the descriptor of a file. That file holds `DEFERRED` while
+the current job can wait.
 """
 
 import contextlib
@@ -19,6 +22,7 @@ from typing import BinaryIO
 import trio
 
 from dfs.base.codec import pack, unpack
+from dfs.daemon.job_pacer import JobPacer, paced_by
 from dfs.errors import DfsError, leaves, to_wire
 from dfs.system.log_level import allow_log_level_changes
 from dfs.system.logs import start_logging
@@ -28,6 +32,8 @@ from dfs.system.scheduling import timeslice
 LENGTH = struct.Struct("<I")
 PR_SET_PDEATHSIG = 1
 NICE = 10
+DEFERRED = b"1"
+DUE = b"0"
 
 
 def serve(jobs: BinaryIO, answers: BinaryIO) -> None:
@@ -75,6 +81,13 @@ def _call(function: str, args: tuple[object, ...]) -> object:
     return target(*args)
 
 
+def _pacing(arguments: list[str]) -> contextlib.AbstractContextManager[None]:
+    if not arguments:  # COMPAT(0.6): its running daemon sets the CPU share of this process.
+        return contextlib.nullcontext()
+    urgency = int(arguments[0])
+    return paced_by(JobPacer(is_deferred=lambda: os.pread(urgency, 1, 0) == DEFERRED))
+
+
 def main() -> None:
     """Set up the process and serve on standard input and output."""
     parent = int(sys.argv[1])
@@ -89,7 +102,8 @@ def main() -> None:
     allow_log_level_changes(parent)
     answers = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)
-    serve(sys.stdin.buffer, answers)
+    with _pacing(sys.argv[2:]):
+        serve(sys.stdin.buffer, answers)
 
 
 if __name__ == "__main__":

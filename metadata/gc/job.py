@@ -11,8 +11,9 @@ from dfs.client.connect import Cluster
 from dfs.client.kv import KV
 from dfs.cluster import settings
 from dfs.cluster.map import ClusterMap
+from dfs.daemon.job_pacer import JobPacer
 from dfs.metadata.gc import retentionclock
-from dfs.metadata.gc.cycle import GcCycle
+from dfs.metadata.gc.cycle import TOOK, GcCycle
 from dfs.metadata.gc.refcounts import RefCounts, opened, verified
 from dfs.metadata.gc.report import GcReport
 from dfs.rpc.blobs import BlobClient
@@ -64,9 +65,13 @@ async def run_cycle(cluster: Cluster, counts: RefCounts, *, urgent: bool, dry: b
     time = await retentionclock.advance(cluster)
     reading = time.reading
     now = time.reading.now
+    deferred_before = JobPacer.deferred_seconds
     report = await GcCycle(
         cluster, counts, urgent=urgent, dry=dry, rate=rate, retention_time=now, time=time
     ).run()
+    if deferred := JobPacer.deferred_seconds - deferred_before:
+        # History gives way earlier if cycles are slow, but one that frees space is not deferred.
+        counts.put_note(TOOK, round(max(0.0, report.took - deferred)))
     if time.agreed.bound - time.agreed.estimate == MARGIN:
         report.clocks_behind = (reading.retention - reading.wall) / 1e9
     if (minutes := (reading.wall - now) // (60 * 10**9)) > 0:

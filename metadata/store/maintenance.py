@@ -33,6 +33,7 @@ from dfs.metadata.store.state import StoreState
 from dfs.metadata.store.tables import filters
 from dfs.metadata.store.tables.sorted_run import SortedRun, shares_of
 from dfs.metadata.store.tables.table import MetaFields, SSTable, TableMeta, open_table
+from dfs.system.scheduling.deferral import deferring_jobs
 
 JOBS = "dfs.metadata.store.compaction:"
 MAX_PAUSE = 60.0  # seconds between attempts of a job that fails
@@ -88,7 +89,8 @@ class Maintenance:
             did_work = False
             self._working.add(name)
             try:
-                did_work = await step()
+                with deferring_jobs(unless=self._is_behind):
+                    did_work = await step()
             except StoreFailed as e:
                 self._s.log.fail(e)
                 raise
@@ -107,6 +109,15 @@ class Maintenance:
             if not did_work:
                 with trio.move_on_after(POLL_INTERVAL if self._time_matters() else math.inf):
                     await self._s.wait_work()
+
+    def _is_behind(self) -> bool:
+        """Whether writers are halfway to a stall, or a repair or a caller awaits the loops."""
+        s = self._s
+        if 2 * len(s.frozen) >= s.options.max_frozen or 2 * len(s.runs) >= s.options.max_runs:
+            return True
+        if s.damaged or s.reserve.missing or self.wanted_bytes:
+            return True
+        return any(lock.statistics().tasks_waiting for lock in (self._flushing, self._merging))
 
     def _time_matters(self) -> bool:
         """Whether work can arise without a write: values expire, or the reserve fits again."""

@@ -14,6 +14,7 @@ from dfs.metadata.sums.spare_room import spare_room
 from dfs.metadata.sums.stores import SumsStore
 from dfs.metadata.sums.table import SummedTree
 from dfs.rpc import calls
+from dfs.system.scheduling.deferral import REQUEST_GRACE, deferring_jobs
 from dfs.volume import ageing
 from dfs.volume.directory_quotas import MAX_SUMS, MAX_SUMS_WAIT
 from dfs.volume.entries import JOURNALED
@@ -250,10 +251,15 @@ class SumsService:
         """Bring the table up to date, and return the seconds to rest."""
         began = self._now()
         time = self._env.clock.time_ns()
+
+        def is_awaited() -> bool:
+            return kept.current_at < kept.wanted_at and self._now() >= began + REQUEST_GRACE
+
         try:
             tree = SummedTree(*await self._checkpoint(volume), time)
-            while not await self._store.advance(volume, tree):
-                await trio.lowlevel.checkpoint()
+            with deferring_jobs(unless=is_awaited):
+                while not await self._store.advance(volume, tree):
+                    await trio.lowlevel.checkpoint()
         except DfsError as e:
             if kept.error is None:
                 log.info("the sums of volume %s are not updated: %s", volume.hex(), e)

@@ -3,6 +3,7 @@
 from dfs.daemon.workers import Worker
 from dfs.env import Env
 from dfs.metadata.store.engine import Store
+from dfs.system.scheduling.deferral import deferring_jobs
 
 WEEK = 7 * 86400.0
 FIRST = 600.0  # seconds after the start
@@ -26,7 +27,8 @@ class StoreScrub(Worker):
         before = len(self._store.quarantined)
         tables = int(self._store.statistics()["tables"])
         while True:
-            done = await self._store.verify_step()
+            with deferring_jobs():
+                done = await self._store.verify_step()
             checked += 1
             self.did(1)
             self.fraction = min(1.0, checked / max(1, tables))

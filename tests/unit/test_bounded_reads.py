@@ -24,6 +24,7 @@ FROM_THE_SYSTEM = {  # the kernel, the installation and Kubernetes
     "dfs/system/git_commit.py": 1,
     "dfs/system/memory/oom.py": 3,
     "dfs/system/progress.py": 4,
+    "dfs/system/scheduling/cpu_load.py": 1,
     "dfs/system/vfs/kernel_locks.py": 1,
     "dfs/system/vfs/loop.py": 3,
     "dfs/wire/catalogue.py": 1,

@@ -23,6 +23,7 @@ from dfs.metadata.leader.core import LeaderCore
 from dfs.metadata.leader.replica import READ_BYTES, VolumeReplica
 from dfs.metadata.leader.term import LeaderTerm
 from dfs.metadata.leader.view.tail import kind_of
+from dfs.system.scheduling.deferral import REQUEST_GRACE, deferring_jobs
 from dfs.volume import entries
 from dfs.volume.records.entry_types import MarkEntry, unpack_entry
 
@@ -39,6 +40,7 @@ WINDOW_NAMES = 500_000  # keys and groups in the conflict window that trigger a 
 THIN_PARTS = 16_000  # parts sent to such sessions that trigger a checkpoint
 LARGE_BYTES = 256 << 10  # of entries; larger checkpoints take turns, because they hold all of them
 TURNS = 2  # large checkpoints that a node builds at once: one for each worker process
+BEHIND = 1.25  # times the backlog that triggers a checkpoint; its build is then no longer deferred
 MAX_DELAY = 1.0  # seconds that a commit waits for checkpoints, at most
 POLL = (0.001, 0.05)  # shortest and longest polling interval of a throttled commit, in seconds
 
@@ -145,7 +147,9 @@ class Checkpointer:
             root = core.root
             tree_bytes = core.tree_bytes
             if data:
-                root, tree_bytes = await self._builder(root, core.params.get("salt", b""), data)
+                salt = core.params.get("salt", b"")
+                with deferring_jobs(unless=lambda: self._is_build_due(core, began)):
+                    root, tree_bytes = await self._builder(root, salt, data)
             if not term.ended:
                 await term.execute(Checkpoint(upto, root, tree_bytes, gc_cycle))
             took = self._clock.monotonic() - began
@@ -157,6 +161,15 @@ class Checkpointer:
         except DfsError as e:
             pause = throttle.checkpoint_failed(self._clock.monotonic())
             log.warning("volume %s: no checkpoint, next try in %.0f s: %s", name, pause, e)
+
+    def _is_build_due(self, core: LeaderCore, began: float) -> bool:
+        """Whether the running build is falling behind, or another volume or a MARK awaits it."""
+        uncovered, limit = self._backlog(core)
+        if uncovered > BEHIND * limit or self._replica.thin_parts > BEHIND * THIN_PARTS:
+            return True
+        if self._turns and self._turns.statistics().tasks_waiting:
+            return True
+        return core.marked > core.covered and self._clock.monotonic() >= began + REQUEST_GRACE
 
     def unthrottled(self, core: LeaderCore) -> bool:
         """Whether commits may proceed without a delay."""

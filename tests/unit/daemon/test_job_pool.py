@@ -11,10 +11,12 @@ from random import Random
 
 import pytest
 import trio
+import trio.testing
 
-from dfs.daemon.cpu_share import FAIR, CpuShare
+from dfs.daemon.job_pacer import SPRINT
 from dfs.daemon.job_pool import WorkerProcesses
 from dfs.errors import DfsError, NotFound
+from dfs.system.scheduling.deferral import deferring_jobs
 from dfs.testing.simulator.processes import SimProcesses
 
 
@@ -29,11 +31,15 @@ def make_module(tmp_path, monkeypatch):
         "def die():\n    os._exit(3)\n"
         "def hang():\n    time.sleep(1000)\n"
         "def nice():\n    return os.nice(0)\n"
-        "def share():\n"
-        "    return os.getsid(0), int(open('/proc/self/autogroup').read().split()[-1])\n"
-        "def starve(hog):\n"
-        "    os.sched_setaffinity(0, os.sched_getaffinity(hog))\n"
-        "    while share()[1]:\n        pass\n"
+        "def occupy_cpus():\n"
+        "    from dfs.system.scheduling import cpu_load\n"
+        "    load = cpu_load.CpuLoad(idle=1, per_thread=1)\n"
+        "    cpu_load.CpuLoad = lambda **_: load\n"
+        "def work(seconds):\n"
+        "    end = time.thread_time() + seconds\n"
+        "    while time.thread_time() < end:\n        sum(range(1000))\n"
+        "def is_deferred():\n    return os.pread(int(sys.argv[2]), 1, 0) == b'1'\n"
+        "def wait_until_due():\n    while is_deferred():\n        time.sleep(0.01)\n"
         "def size(data):\n    return len(data)\n"
         "def keep(count):\n    sys.kept = bytearray(b'x') * count\n    return os.getpid()\n"
     )
@@ -91,25 +97,35 @@ async def test_threads_that_hang_elsewhere_hold_up_no_job(tmp_path, monkeypatch)
                     await processes.run("jobs_for_test:die")
 
 
-@pytest.mark.full
 @pytest.mark.realtime
-async def test_a_job_yields_the_cpu_but_does_not_starve(tmp_path, monkeypatch):
-    if not Path("/proc/self/autogroup").exists():  # noqa: ASYNC240 - no disk
-        pytest.skip("this kernel does not group processes by session")
+async def test_a_deferred_job_pauses_on_busy_cpus_and_finishes(tmp_path, monkeypatch):
     make_module(tmp_path, monkeypatch)
-    spin = [sys.executable, "-c", "while True: pass"]
-    async with WorkerProcesses(count=1) as processes, trio.open_nursery() as nursery:
-        assert (await processes.run("jobs_for_test:share"))[0] != os.getsid(0)
-        hog = await nursery.start(partial(trio.run_process, spin, start_new_session=True))
-        os.sched_setaffinity(hog.pid, {min(os.sched_getaffinity(0))})
-        share = CpuShare(hog.pid)
-        share.begin()
-        share.check()
-        assert Path(f"/proc/{hog.pid}/autogroup").read_text().endswith("nice 19\n")  # noqa: ASYNC240
-        share._set(FAIR)
-        with trio.fail_after(60):  # ends once it has normal priority
-            await processes.run("jobs_for_test:starve", hog.pid)
-        nursery.cancel_scope.cancel()
+    async with WorkerProcesses(count=1) as processes:
+        await processes.run("jobs_for_test:occupy_cpus")
+        await trio.sleep(SPRINT)
+        began = trio.current_time()
+        with deferring_jobs():
+            await processes.run("jobs_for_test:work", 0.3)
+        assert trio.current_time() - began > 1.2  # 3 s are expected, and real load only adds time.
+
+
+@pytest.mark.realtime
+async def test_a_job_is_deferred_until_it_is_due_or_holds_up_another(tmp_path, monkeypatch):
+    make_module(tmp_path, monkeypatch)
+    due = trio.Event()
+    async with WorkerProcesses(count=1) as processes:
+        is_deferred = partial(processes.run, "jobs_for_test:is_deferred")
+        assert not await is_deferred()
+        with trio.fail_after(120), deferring_jobs(unless=due.is_set):
+            for holds_up_another in (True, False):
+                assert await is_deferred()
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(processes.run, "jobs_for_test:wait_until_due")
+                    await trio.testing.wait_all_tasks_blocked()
+                    if holds_up_another:
+                        await processes.run("jobs_for_test:size", b"")
+                    else:
+                        due.set()
 
 
 @pytest.mark.full

@@ -8,7 +8,9 @@ import trio
 from dfs.base.ids import SYSTEM_VOLUME
 from dfs.client.registry import create_volume
 from dfs.errors import NoQuorum
+from dfs.metadata.collector import MAX_DEFERRAL
 from dfs.metadata.gc.report import GcReport
+from dfs.system.scheduling.deferral import are_jobs_deferred
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 
 
@@ -164,3 +166,28 @@ async def test_held_up_cycles_and_traces_of_garbage_are_no_progress():
             await collector.run_once()
             assert collector.can_free_space
             assert collector.freed_in == freed_in
+
+
+async def test_a_cycle_is_deferred_until_it_is_needed_or_late():
+    async with make_whole_cluster(Random(3)) as world:
+        collector = await leading_collector(world)
+
+        async def is_deferred(meanwhile=lambda: None, seconds=0, **fields):
+            seen = []
+
+            async def collect(_urgent, _dry):
+                meanwhile()
+                await trio.sleep(seconds)
+                seen.append(are_jobs_deferred())
+                return cycle_report(**fields)
+
+            collector._collect = collect
+            await collector.run_once()
+            return seen[0]
+
+        assert not await is_deferred(collector.request_space)
+        assert not await is_deferred(seconds=MAX_DEFERRAL + 1)
+        for fields in ({"unfinished": ["deleting"]}, {"pressing": True}, {"level": 1}):
+            assert await is_deferred(**fields)
+            assert not await is_deferred()
+        assert not await is_deferred(collector.run_urgently)

@@ -9,6 +9,7 @@ import trio
 from dfs.metadata.sums.service import SumsService
 from dfs.metadata.sums.window_use import WindowTotals
 from dfs.rpc import calls
+from dfs.system.scheduling.deferral import are_jobs_deferred
 from dfs.wire.methods import sums_rpc
 
 VOLUME = bytes(16)
@@ -40,3 +41,26 @@ async def test_slow_updates_follow_only_the_gc_cycles(monkeypatch, seconds, per_
             nursery.start_soon(keep_asking, sums_rpc.CLEAN, CYCLE)
             nursery.start_soon(keep_asking, sums_rpc.AGED, 60)
     assert store.advance.await_count == per_cycle * CYCLES
+
+
+async def test_a_requested_update_is_deferred_only_briefly(monkeypatch):
+    deferred = []
+
+    async def advance(*_):
+        at_first = are_jobs_deferred()
+        await trio.sleep(1.1)
+        deferred.append((at_first, are_jobs_deferred()))
+        return True
+
+    mark = SimpleNamespace(marked=1, covered=1, root=b"")
+    monkeypatch.setattr(calls, "call", AsyncMock(return_value=(mark, b"")))
+    env = Mock(clock=Mock(monotonic=trio.current_time))
+    cluster = Mock(volume_replicas=lambda _: [NODE])
+    service = SumsService(env, NODE, lambda: cluster, AsyncMock(volumes=list, advance=advance))
+    with trio.move_on_after(CYCLE):
+        async with trio.open_nursery() as nursery:
+            service.start(nursery)
+            await service.handlers()[sums_rpc.CLEAN.name](Mock(), (VOLUME,), memoryview(b""))
+    requested, periodic = deferred
+    assert requested == (True, False)
+    assert periodic == (True, True)

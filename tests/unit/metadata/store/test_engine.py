@@ -20,6 +20,7 @@ from dfs.metadata.store.options import MAX_KEY, MAX_VALUE, LsmOptions
 from dfs.metadata.store.policy import KeyShare, MergePlan, pick
 from dfs.metadata.store.snapshot import prefix_end
 from dfs.metadata.store.state import MAX_ERRORS
+from dfs.system.scheduling.deferral import are_jobs_deferred
 from dfs.testing.simulator.disk import SimDisk
 from dfs.testing.simulator.processes import SimProcesses
 
@@ -409,3 +410,23 @@ async def test_the_newest_errors_are_kept_up_to_the_limit():
     for text in texts:
         store._state.note(text)
     assert store.errors == texts[5:]
+
+
+async def test_a_flush_is_deferred_until_more_memtables_wait():
+    deferred = []
+
+    class StuckProcesses:
+        async def run(self, *_):
+            while True:
+                deferred.append(are_jobs_deferred())
+                await trio.sleep(1)
+
+    store = await Store.open(make_env(processes=StuckProcesses()), options=SMALL)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(store.run)
+        for key in (b"a", b"b", b"c"):
+            await store.batch([(key, bytes(SMALL.memtable_bytes))])
+            await trio.sleep(2)
+        nursery.cancel_scope.cancel()
+    assert deferred[0]
+    assert not deferred[-1]

@@ -7,12 +7,16 @@ these keys as of the entry `base`, and writes inode 5. Its verdict is False if i
 
 from collections import namedtuple
 from itertools import pairwise
+from unittest.mock import Mock
 
 import pytest
 import trio
 
+from dfs.base.codec import pack
 from dfs.errors import NoQuorum
 from dfs.metadata.leader.checkpoints import checkpointer, throttle
+from dfs.metadata.leader.checkpoints.checkpointer import CHECKPOINT_BYTES, THIN_PARTS, Checkpointer
+from dfs.system.scheduling.deferral import are_jobs_deferred
 from dfs.testing.clusters.metadata_cluster import SALT, nonce
 from dfs.volume import entries
 from dfs.volume.items import inode_key
@@ -181,3 +185,31 @@ async def test_commits_are_throttled_to_the_checkpoint_rate(monkeypatch, mutant)
             if now - began > 5:  # the checkpoint rate is known
                 longest = max(longest, trio.current_time() - now)
         assert (longest < 0.2) == (not mutant), longest
+
+
+@pytest.mark.parametrize("cause", [None, "mark", "backlog", "thin parts", "another volume"])
+async def test_a_build_is_deferred_until_it_is_needed(cause):
+    deferred = []
+    turns = trio.Semaphore(1)
+    core = Mock(covered=0, marked=0, seq=1, tree_bytes=0, window_names=0)
+    term = Mock(core=core, ended=False)
+    replica = Mock(term=term, thin_parts=0, tail=Mock(uncovered_bytes=CHECKPOINT_BYTES))
+    replica.journal.entries.return_value = [(1, pack((entries.VERSION, entries.DATA)))]
+
+    async def build(*_):
+        core.marked = int(cause == "mark")
+        deferred.append(are_jobs_deferred())
+        if cause == "backlog":  # Commits are not throttled yet.
+            replica.tail.uncovered_bytes *= 1.5
+        elif cause == "thin parts":
+            replica.thin_parts = 1.5 * THIN_PARTS
+        elif cause == "another volume":
+            nursery.start_soon(turns.acquire)
+        await trio.sleep(1.1)
+        deferred.append(are_jobs_deferred())
+        await trio.sleep_forever()
+
+    with trio.move_on_after(2):
+        async with trio.open_nursery() as nursery:
+            Checkpointer(replica, Mock(monotonic=trio.current_time), nursery, build, turns).tick(0)
+    assert deferred == [True, cause is None]

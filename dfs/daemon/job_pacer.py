@@ -1,0 +1,102 @@
+"""Limits the CPU time of a job process while the machine has no CPU to spare.
+
+A job runs at full speed while a CPU is idle. Otherwise a deferred job
+(`dfs.system.scheduling.deferral`) takes `MIN_SHARE` of one CPU, and any other job takes as much as
+the average runnable thread, if that is more.
+
+The kernel cannot do this for us. A job shares the cgroup of its daemon, and with it the daemon's
+high weight. A nice value counts only within that cgroup, and a further cgroup needs privileges. The
+process therefore sleeps in the handler of a timer that counts its CPU time, which costs an idle job
+nothing. Time spent waiting for a CPU, a disk or a peer counts as sleep.
+"""
+
+import signal
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from math import inf
+from typing import ClassVar
+
+from dfs.system.scheduling.cpu_load import CpuLoad, read_cpu_load
+
+MIN_SHARE = 0.1  # of one CPU
+QUANTUM = 0.01  # CPU seconds between two pauses
+MAX_PAUSE = 0.25  # seconds; a long call into C must not make the job's requests time out afterwards
+WINDOW = 0.08  # seconds between readings of the load, at least; the kernel counts in steps of 0.01
+SPARE = 0.7  # idle CPUs in a window that count as a CPU to spare
+# Seconds of full speed after such a window. The job itself may then occupy the spare CPU, which
+# only its next pause reveals.
+SPRINT = 0.5
+
+
+class JobPacer:
+    """Computes the pauses of one process."""
+
+    deferred_seconds: ClassVar[float] = 0.0  # the pauses of all deferred jobs of this process
+
+    def __init__(
+        self,
+        is_deferred: Callable[[], bool],
+        read_load: Callable[[], CpuLoad | None] = read_cpu_load,
+    ) -> None:
+        self._is_deferred = is_deferred
+        self._read_load = read_load
+        self._load: CpuLoad | None = None
+        self._read_at = -inf
+        self._sprint_until = -inf
+        self._resumed_at = -inf
+        self._cpu_seconds = 0.0
+
+    def pause(self, now: float, cpu_seconds: float) -> float:
+        """Return the seconds to sleep, given the monotonic time and the process's CPU time."""
+        if now >= self._read_at + WINDOW:
+            self._measure(now)
+        used = cpu_seconds - self._cpu_seconds
+        resume_at = self._resumed_at + used / self._share(now)
+        pause = min(max(0.0, resume_at - now), MAX_PAUSE)
+        self._cpu_seconds = cpu_seconds
+        self._resumed_at = now + pause
+        if pause and self._is_deferred():
+            JobPacer.deferred_seconds += pause
+        return pause
+
+    def _measure(self, now: float) -> None:
+        load = self._read_load()
+        window = now - self._read_at
+        # After a long wait for work, the average says little about the present.
+        if load and self._load and window < SPRINT:
+            idle_cpus = (load.idle - self._load.idle) / window
+            if idle_cpus >= SPARE:
+                self._sprint_until = now + SPRINT
+        self._load = load
+        self._read_at = now
+
+    def _share(self, now: float) -> float:
+        if self._load is None or now < self._sprint_until:
+            return inf
+        if self._is_deferred():
+            return MIN_SHARE
+        return max(MIN_SHARE, self._load.per_thread)
+
+
+@contextmanager
+def paced_by(pacer: JobPacer) -> Iterator[None]:
+    """Make the main thread, which must be the caller, take the pacer's pauses."""
+    is_active = True
+
+    def on_timer(_number: int, _frame: object) -> None:
+        if not is_active:  # A timer that outlived the interpreter's handlers would kill it.
+            return
+        if pause := pacer.pause(time.monotonic(), time.process_time()):
+            time.sleep(pause)
+        # With a periodic timer, the work of other threads would nest these calls.
+        signal.setitimer(signal.ITIMER_PROF, QUANTUM)
+
+    signal.signal(signal.SIGPROF, on_timer)
+    signal.siginterrupt(signal.SIGPROF, False)
+    signal.setitimer(signal.ITIMER_PROF, QUANTUM)
+    try:
+        yield
+    finally:
+        is_active = False
+        signal.setitimer(signal.ITIMER_PROF, 0)
