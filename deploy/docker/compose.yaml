@@ -23,6 +23,7 @@ x-daemon: &daemon
   <<: *service
   entrypoint: [tini, --, python, -m, dfs.compose, daemon]
   stop_grace_period: 220s
+  cpu_shares: &weight 10240  # the default is 1024; busy containers must not starve their own storage
   # Large jobs write unlinked scratch files, which would take memory in /tmp.
   environment: {DFS_CLUSTER: /cluster/cluster.json, SQLITE_TMPDIR: /data}
 
@@ -115,6 +116,7 @@ services:
     pid: host  # lets the mount identify its callers, as `.snapshots` needs
     environment: {DFS_CLUSTER: /cluster/cluster.json, TINI_SUBREAPER: "1"}  # tini is not PID 1
     stop_grace_period: 140s  # dirty data gets up to two minutes to reach the cluster
+    cpu_shares: *weight
     devices: [/dev/fuse]
     cap_drop: []
     cap_add: [SYS_ADMIN, LINUX_IMMUTABLE]

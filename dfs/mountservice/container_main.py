@@ -129,6 +129,7 @@ class ServiceContainer:
     def _step(self) -> None:
         self._group_kill.keep_off()
         self._cpu_weight.keep_raised()
+        self._cpu_weight.keep_daemons_raised()
         if (status := self._reap()) is not None:
             log.warning("the mount service exited with status %d", status)
             self._failures += 1

@@ -7,6 +7,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
+import yaml
 
 from dfs.admin.local import LAUNCH
 from dfs.daemon.datadir import DIRECTORIES, PROGRAMS
@@ -29,7 +30,7 @@ OLD_DIRECTIVES = """
     RemainAfterExit RequiresMountsFor Restart RestartPreventExitStatus RestartSec
     RestrictAddressFamilies RestrictNamespaces RestrictSUIDSGID RuntimeDirectory
     RuntimeDirectoryPreserve StartLimitIntervalSec SuccessExitStatus TimeoutStartSec TimeoutStopSec
-    Type UMask User WantedBy Wants WatchdogSec
+    Type UMask User WantedBy Wants WatchdogSec CPUWeight Slice
 """
 # Later versions have added values to these directives.
 OLD_VALUES = {
@@ -82,6 +83,19 @@ def test_daemons_find_the_directories_that_format_makes(role):
     node = unit["Service"]["ReadWritePaths"]
     assert start[start.index("--data") + 1] == f"{node}/{DIRECTORIES[role]}"
     assert unit["Unit"]["RequiresMountsFor"] == node
+
+
+@pytest.mark.parametrize("name", ["metadata@", "chunkserver@", "mount@", "mounts"])
+def test_daemons_and_mounts_outweigh_other_services(name):
+    service = read(DEPLOY / f"systemd/dfs-{name}.service")["Service"]
+    assert int(service["CPUWeight"]) >= 10 * 100
+    assert "@" not in name or service["Slice"] == "system.slice"
+
+
+def test_daemons_and_mounts_outweigh_other_containers():
+    services = yaml.safe_load((DEPLOY / "docker/compose.yaml").read_text())["services"]
+    heavy = {name for name in services if services[name].get("cpu_shares", 0) >= 10 * 1024}
+    assert heavy == {"mount", *(name for name in services if name.startswith("node"))}
 
 
 def too_new(text):
