@@ -153,7 +153,7 @@ class ImageOperations(Operations):
         """READ, which needs space if it has to wait for a new session."""
         return await self._persist(super().read, fh, offset, size, thread, direct)
 
-    def write_nowait(self, fh: int, ino: int, offset: int, data: Buffer, flags: int) -> bool:
+    def write_nowait(self, fh: int, ino: int, offset: int, data: bytes, flags: int) -> bool:
         """The short path of WRITE, unless space is short or a write was lost."""
         if self.space.shortage or self._fs.files.errors.losses:
             return False
@@ -164,7 +164,7 @@ class ImageOperations(Operations):
         self,
         fh: int,
         offset: int,
-        data: bytes,
+        data: Buffer,
         ctx: FuseCaller | None = None,
         kill_privileges: bool = False,
         flags: int | None = None,

@@ -33,7 +33,7 @@ class SectorOverlay:
     def __init__(self) -> None:
         self._sectors: dict[int, bytes] = {}  # by offset
 
-    def write(self, offset: int, data: bytes) -> None:
+    def write(self, offset: int, data: Buffer) -> None:
         """Replace whole sectors."""
         for start in range(0, len(data), SECTOR):
             self._sectors[offset + start] = bytes(data[start : start + SECTOR])
@@ -99,7 +99,7 @@ class ReplayOperations(Operations):
         overlay = self._overlays.get(fh)
         return data if overlay is None else overlay.apply(offset, data)
 
-    def write_nowait(self, fh: int, ino: int, offset: int, data: Buffer, flags: int) -> bool:
+    def write_nowait(self, fh: int, ino: int, offset: int, data: bytes, flags: int) -> bool:
         """No write reaches the volume, so there is no short path."""
         return False
 
@@ -108,7 +108,7 @@ class ReplayOperations(Operations):
         self,
         fh: int,
         offset: int,
-        data: bytes,
+        data: Buffer,
         ctx: FuseCaller | None = None,
         kill_privileges: bool = False,
         flags: int | None = None,
