@@ -10,6 +10,7 @@ import trio
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.env import Answer, Env, Handler, RequestContext
 from dfs.errors import Busy, DfsError, InUse, InvalidArgument, VolumeDeleted, VolumeNotFound
+from dfs.metadata.leader.sessions import EXCLUSIVE
 from dfs.metadata.sums.spare_room import spare_room
 from dfs.metadata.sums.stores import SumsStore
 from dfs.metadata.sums.table import SummedTree
@@ -22,7 +23,7 @@ from dfs.volume.items import MAX_EXTENT
 from dfs.wire.methods import sums_rpc, volume_rpc
 from dfs.wire.methods.sums_rpc import AgedReply, SumsReply, SumsRequest, WastefulReply
 from dfs.wire.methods.volume_rpc import MarkRequest
-from dfs.wire.volume_fields import ReplicaRequest
+from dfs.wire.volume_fields import ReplicaRequest, VolumeRequest
 
 log = logging.getLogger(__name__)
 
@@ -222,6 +223,7 @@ class SumsService:
         try:
             if self._clean is not None and await self._needs_job(volume, kept):
                 async with self._one_cleaning:
+                    await self._require_no_exclusive_writer(volume)
                     await self._clean(volume)
         except DfsError as e:
             level = logging.DEBUG if isinstance(e, InUse) else logging.INFO
@@ -230,6 +232,16 @@ class SumsService:
             await trio.sleep(INTERVAL / 2)
         finally:
             self._cleaning.discard(volume)
+
+    async def _require_no_exclusive_writer(self, volume: bytes) -> None:
+        """Raise `InUse` if the leader would refuse the job, whose start costs a process."""
+        address = self._get_map().address(METADATA, self._number)
+        reply, _ = await calls.call(
+            self._env.rpc, address, volume_rpc.CLIENTS, VolumeRequest(volume), timeout=MARK_TIMEOUT
+        )
+        for session in reply.sessions:
+            if session.mode == EXCLUSIVE:
+                raise InUse("its exclusive writer does that itself", session.sid, session.idle)
 
     async def _needs_job(self, volume: bytes, kept: _KeptVolume) -> bool:
         """Decide whether to start the job now, and set `kept.cleans` if it may be needed later."""

@@ -150,9 +150,9 @@ async def test_the_cluster_frees_dead_pages_once_their_exclusive_writer_has_gone
             content = await leave_dead_pages(client.fs)
             assert await stored(cluster) > 6 * len(content)
             await trio.sleep(20)
-            assert attempts == ["refused"]
+            assert attempts == []  # No process starts only to be refused.
         await trio.sleep(130)
-        assert attempts == ["refused", "cleaned"]
+        assert attempts == ["cleaned"]
         assert await stored(cluster) <= 2 * len(content) + ALLOWANCE
         async with cluster.client() as client:
             assert await client.read_bytes("table") == content
