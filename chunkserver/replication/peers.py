@@ -22,6 +22,7 @@ from dfs.errors import (
     Unreachable,
 )
 from dfs.rpc import calls
+from dfs.rpc.peers import peers_of
 from dfs.wire.method import Method, ReplyT, RequestT, by_name
 from dfs.wire.methods import chunk_rpc
 from dfs.wire.methods.chunk_rpc import (
@@ -73,7 +74,6 @@ class ChunkPeers:
         self.number = number
         self._get_map = get_map
         self._flags: dict[int, tuple[int, bytes]] = {}  # redundancy class -> (epoch, flags)
-        self._backoff_until: dict[int, float] = {}  # server -> end of its backoff
 
     def map(self) -> ClusterMap:
         """The newest map known here."""
@@ -129,17 +129,20 @@ class ChunkPeers:
     @contextmanager
     def backoff(self, number: int, *, insist: bool = False) -> Iterator[None]:
         """Note a timeout in the block. Raises `Unreachable` soon after one, unless `insist`."""
-        if not insist and self._backoff_until.get(number, 0.0) > self._env.clock.monotonic():
-            raise Unreachable("did not answer a moment ago")
+        peers = peers_of(self._env.rpc, self._env.clock)
+        server = peers.chunk[number]
+        is_recent = self._env.clock.monotonic() < server.failed_at + BACKOFF
+        if server.outage and is_recent and not insist:
+            raise Unreachable(server.outage)
         try:
             yield
         except DeadlineExceeded:
-            self._backoff_until[number] = self._env.clock.monotonic() + BACKOFF
+            peers.failed(CHUNK, number, outage="did not answer a moment ago")
             raise
 
     def end_backoff(self, number: int) -> None:
         """Note that a server answers again."""
-        self._backoff_until.pop(number, None)
+        peers_of(self._env.rpc, self._env.clock).answered(CHUNK, number)
 
     async def call(
         self,

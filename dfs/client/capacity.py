@@ -34,7 +34,7 @@ from dfs.env import Priority
 from dfs.errors import DfsError, UnknownMethod
 from dfs.rpc import calls
 from dfs.rpc.hedging import all_answers
-from dfs.rpc.latency import latencies_of
+from dfs.rpc.peers import peers_of
 from dfs.wire.methods import gc_rpc, node_rpc
 from dfs.wire.reports.node_status import NodeSpace, NodeStatus
 
@@ -165,7 +165,7 @@ class ClusterWatch:
         for _ in range(MAX_SLOWDOWN):
             with trio.move_on_after(seconds):
                 await wanted.wait()
-            if wanted.is_set() or not latencies_of(self._cluster.rpc, self._cluster.clock).slow:
+            if wanted.is_set() or not peers_of(self._cluster.rpc, self._cluster.clock).slow:
                 return
 
     async def _follow_map(self) -> None:
@@ -394,11 +394,11 @@ async def stalled_by_disks(cluster: Cluster, volume: bytes) -> str:
     """
     known = cluster.get_map()
     replicas = known.volume_replicas(volume)
-    latencies = latencies_of(cluster.rpc, cluster.clock)
+    peers = peers_of(cluster.rpc, cluster.clock)
     found: Statuses = {}
     async with trio.open_nursery() as nursery:
         for number in replicas:
-            timeout = latencies.of(known.address(METADATA, number)).stretch(STALL_TIMEOUT)
+            timeout = peers.metadata[number].latency.stretch(STALL_TIMEOUT)
             nursery.start_soon(
                 _fetch_space, cluster, known, known.node(number), METADATA, found, timeout
             )

@@ -29,7 +29,7 @@ from dfs.rpc.endpoint import RpcEndpoint
 from dfs.rpc.grant_cache import UNKNOWN
 from dfs.rpc.hedging import first_answer
 from dfs.rpc.mapkeeper import MapKeeper
-from dfs.rpc.unresponsive import AVOIDED, UnresponsiveNodes, unresponsive_nodes_of
+from dfs.rpc.peers import AVOIDED, PeerRecords, peers_of
 from dfs.system import inputs
 from dfs.system.usertext import split_pem
 from dfs.wire.methods import map_rpc
@@ -153,7 +153,7 @@ class Cluster:
     @property
     def silent(self) -> Mapping[int, float]:
         """COMPAT(0.1): the monotonic time until which each unresponsive node is asked last."""
-        nodes = unresponsive_nodes_of(self.rpc, self.clock)
+        nodes = peers_of(self.rpc, self.clock)
         avoided = [n.number for n in self.get_map().nodes if nodes.avoids(METADATA, n.number)]
         return MappingProxyType({n: nodes.failed_at(METADATA, n) + AVOIDED for n in avoided})
 
@@ -171,7 +171,7 @@ class Cluster:
         addresses = [first] if first else []
         addresses += [n.metadata_addr for n in known.nodes if n.metadata_addr]
         with contextlib.suppress(Unreachable):
-            silence = unresponsive_nodes_of(self.rpc, self.clock)
+            silence = peers_of(self.rpc, self.clock)
             newest = await load_map(self.rpc, (*addresses, *self._seeds), silence)
             if isinstance(keeper, MapKeeper):
                 keeper.offer(newest)
@@ -180,7 +180,7 @@ class Cluster:
 
 
 async def load_map(
-    rpc: Rpc, seeds: tuple[str, ...], silence: UnresponsiveNodes | None = None
+    rpc: Rpc, seeds: tuple[str, ...], silence: PeerRecords | None = None
 ) -> ClusterMap:
     """Return the map of the first seed that answers, and note failed nodes in `silence`.
 
@@ -217,7 +217,7 @@ async def load_map(
 
 
 async def _first_map(
-    rpc: Rpc, seeds: tuple[str, ...], silence: UnresponsiveNodes, known: ClusterMap | None
+    rpc: Rpc, seeds: tuple[str, ...], silence: PeerRecords, known: ClusterMap | None
 ) -> ClusterMap:
     try:
         loaded = await load_map(rpc, seeds, silence)
@@ -260,7 +260,7 @@ async def connect(
     async with trio.open_nursery() as nursery:
         await nursery.start(rpc.run)
         try:
-            first = await _first_map(rpc, ref.seeds, unresponsive_nodes_of(rpc, clock), known)
+            first = await _first_map(rpc, ref.seeds, peers_of(rpc, clock), known)
             keeper = MapKeeper(first, rpc=rpc, clock=clock, random=random, seeds=ref.seeds)
             keepers.append(keeper)
             rpc.review()  # the seeds were reached before any revocation was known

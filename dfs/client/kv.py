@@ -53,8 +53,8 @@ from dfs.errors import (
 from dfs.rpc import calls
 from dfs.rpc.cluster_keys import ANY_REPLICA
 from dfs.rpc.flow.slow_requests import slow_requests_of
+from dfs.rpc.peers import peers_of
 from dfs.rpc.transport import REFUSED
-from dfs.rpc.unresponsive import unresponsive_nodes_of
 from dfs.system.forkguard import ForkGuard
 from dfs.wire.method import Method, ReplyT, RequestT
 from dfs.wire.methods import kv_rpc
@@ -230,7 +230,7 @@ class KV:
         self._space = space
         self._zone = ClientZone(cluster, zone)
         self._timeout = timeout
-        self._silence = unresponsive_nodes_of(cluster.rpc, cluster.clock)
+        self._peers = peers_of(cluster.rpc, cluster.clock)
         self._slow_requests = slow_requests_of(cluster.rpc)
         self._split_until = -math.inf  # monotonic seconds
         self._epoch = -1  # of the map from which `_orders` was computed
@@ -458,7 +458,7 @@ class KV:
             if len(silent) >= SEARCH_AFTER:
                 # The few nodes on this side must get a turn. The call outlasts the time for which a
                 # node is avoided, so the usual order would return to the first nodes for ever.
-                order = sorted(order, key=partial(self._silence.failed_at, METADATA))
+                order = sorted(order, key=partial(self._peers.failed_at, METADATA))
                 if (untried := len(order) - attempt) > 1:
                     limit = min(limit, max(SEARCH_TIMEOUT, left / (2 * untried)))
             if silent:
@@ -466,7 +466,8 @@ class KV:
                 # this key. Each node therefore gets its turn before a silent one gets another.
                 order = sorted(order, key=silent.__getitem__)
             node = order[tried % len(order)]
-            if key and self._silence and not attempt and not tried:
+            is_reordered = self._peers or self._cluster.clock.monotonic() < self._split_until
+            if key and is_reordered and not attempt and not tried:
                 node = self._needed_replica(call, partition, order) or node
             try:
                 return await self._send(node, call, limit)
@@ -480,9 +481,7 @@ class KV:
                 is_delete = isinstance(call.args, KvPutRequest) and call.args.value is None
                 is_final = isinstance(e, QuotaExceeded) and not is_delete
                 if isinstance(error, DiskFull) and self._space == USER_SPACE:  # Spare the wait.
-                    is_final |= all(
-                        n in without or self._silence.avoids(METADATA, n) for n in order
-                    )
+                    is_final |= all(n in without or self._peers.avoids(METADATA, n) for n in order)
                 if is_final or without.issuperset(order):
                     raise
             except _ELSEWHERE as e:
@@ -531,7 +530,7 @@ class KV:
     def _note_failure(self, node: int, error: DfsError) -> bool:
         """Try the node last for a while if it was unresponsive, and return whether it was."""
         if unresponsive := isinstance(error, Unreachable | DeadlineExceeded):
-            self._silence.failed(METADATA, node)
+            self._peers.failed(METADATA, node)
         return unresponsive
 
     async def _pause(self, failures: int, deadline: float) -> None:
@@ -585,7 +584,7 @@ class KV:
         result, _ = await calls.call(
             self._cluster.rpc, address, method, request, timeout=timeout, epoch=cluster_map.epoch
         )
-        self._silence.answered(METADATA, node)
+        self._peers.answered(METADATA, node)
         return result
 
     def _coordinators(self, partition: int) -> tuple[int, ...]:
@@ -611,7 +610,7 @@ class KV:
 
     def _order(self, nodes: Sequence[int]) -> Sequence[int]:
         if self._cluster.clock.monotonic() < self._split_until:
-            return sorted(nodes, key=partial(self._silence.failed_at, METADATA))
-        if not self._silence:
+            return sorted(nodes, key=partial(self._peers.failed_at, METADATA))
+        if not self._peers:
             return nodes
-        return sorted(nodes, key=partial(self._silence.avoids, METADATA))
+        return sorted(nodes, key=partial(self._peers.avoids, METADATA))

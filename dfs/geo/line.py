@@ -6,7 +6,7 @@ therefore small, and only as many are in flight as the line delivers in about a 
 is then a sign of progress, and a server is given up only when that progress stops.
 
 A request asks for 128 KiB to 1 MiB. It times out only after `STALL_TIMEOUT` without a reply from
-its server or to any earlier request. That server is then skipped until it answers a ping. The time
+its server or to any earlier request. That server is then skipped until it answers again. The time
 in which a crowded line delivers parts of replies does not count.
 """
 
@@ -18,13 +18,14 @@ from typing import Generic, NamedTuple
 import trio
 
 from dfs.client.connect import Cluster
+from dfs.cluster.map import ROLES
 from dfs.env import Buffer, Priority
-from dfs.errors import DeadlineExceeded, DfsError, Unreachable
+from dfs.errors import DfsError, Unreachable
 from dfs.rpc import calls
 from dfs.rpc.client import was_interrupted
 from dfs.rpc.flow.slow_requests import slow_requests_of
+from dfs.rpc.peers import peers_of
 from dfs.wire.method import Method, ReplyT, RequestT, by_name
-from dfs.wire.methods import node_rpc
 
 MIN_REQUEST, MAX_REQUEST = 128 << 10, 1 << 20  # bytes that one request asks for
 MAX_IN_FLIGHT = 32 << 20  # bytes
@@ -92,8 +93,7 @@ class PeerLine:
         self.window = window
         self._count = count
         self._running: dict[trio.CancelScope, str] = {}  # the address of each request, oldest first
-        self._silent: dict[str, str] = {}  # address -> why it is not asked until it answers a ping
-        self._probed: set[str] = set()
+        self._servers = peers_of(peer.rpc, peer.clock)
 
     async def transfer(
         self,
@@ -134,7 +134,9 @@ class PeerLine:
     async def _call(
         self, address: str, method: Method[RequestT, ReplyT], args: RequestT
     ) -> tuple[ReplyT, Buffer]:
-        if address not in self._silent:
+        role, node = self._server_at(address)
+        outage = self._servers.by_role[role][node].outage
+        if not outage:
             sent = trio.current_time()
             epoch = self.peer.get_map().epoch
             with slow_requests_of(self.peer.rpc).move_on_after(STALL_TIMEOUT) as scope:
@@ -152,18 +154,22 @@ class PeerLine:
                     self._note_progress(scope)
                 except Unreachable as e:
                     if not was_interrupted(e):  # Each attempt to connect could take seconds.
-                        self._silent[address] = str(e)
+                        self._servers.failed(role, node, outage=str(e))
                     raise
                 finally:
                     del self._running[scope]
             if not scope.cancelled_caught:
                 self.window.measured(len(data), trio.current_time() - sent)
                 self._count(len(data))
+                self._servers.answered(role, node)
                 return result, data
-            self._silent[address] = f"{address} has sent no reply for {STALL_TIMEOUT:g} s"
+            outage = f"{address} has sent no reply for {STALL_TIMEOUT:g} s"
+            self._servers.failed(role, node, outage)
             self.window.size = MIN_REQUEST
-        self._probe(address)
-        raise Unreachable(self._silent[address])
+        self._servers.recheck(
+            self.peer.rpc, role, node, address, timeout=STALL_TIMEOUT, priority=Priority.BACKGROUND
+        )
+        raise Unreachable(outage)
 
     def _note_progress(self, answered: trio.CancelScope) -> None:
         """Give more time to the requests that may have been waiting behind this reply."""
@@ -174,22 +180,9 @@ class PeerLine:
             if is_later or address == self._running[answered]:
                 scope.deadline = deadline
 
-    def _probe(self, address: str) -> None:
-        """Find out in the background whether a silent server is back."""
-
-        def answered(answer: object) -> None:
-            self._probed.discard(address)
-            if not isinstance(answer, Unreachable | DeadlineExceeded):
-                self._silent.pop(address, None)
-
-        if address not in self._probed:
-            self._probed.add(address)
-            calls.call_with_callback(
-                self.peer.rpc,
-                address,
-                node_rpc.PING,
-                (),
-                timeout=STALL_TIMEOUT,
-                on_reply=answered,
-                priority=Priority.BACKGROUND,
-            )
+    def _server_at(self, address: str) -> tuple[str, int]:
+        for node in self.peer.get_map().nodes:
+            for role in ROLES:
+                if node.address(role) == address:
+                    return role, node.number
+        raise Unreachable(f"the map of the other cluster has no server at {address}")

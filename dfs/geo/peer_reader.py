@@ -18,7 +18,7 @@ from dfs.cluster.map import CHUNK, METADATA
 from dfs.env import Buffer
 from dfs.errors import Corrupt, DfsError, NoQuorum, NotFound
 from dfs.geo.line import MIN_REQUEST, LineRequest, PeerLine
-from dfs.rpc.unresponsive import unresponsive_nodes_of
+from dfs.rpc.peers import peers_of
 from dfs.system.scheduling.threads import Offload
 from dfs.volume.trees.node import TARGET
 from dfs.volume.trees.nodecache import NodeCache
@@ -38,10 +38,8 @@ class PeerReader:
         self.line = line
         self._nodes = nodes
         self._replicas = _PiecewiseReader(line, offload)
-        unresponsive = unresponsive_nodes_of(peer.rpc, peer.clock)
-        self._stripes = StripeReader(
-            self._replicas, peer.get_map, unresponsive, offload, hedges=False
-        )
+        peers = peers_of(peer.rpc, peer.clock)
+        self._stripes = StripeReader(self._replicas, peer.get_map, peers, offload, hedges=False)
 
     async def read_encoded(self, chunk_id: bytes) -> Buffer:
         """See `ChunkClient.read_encoded`."""

@@ -47,7 +47,7 @@ from dfs.rpc import calls
 from dfs.rpc.budget import WriteBudget, WriteCharge
 from dfs.rpc.flow.progress import SLOW_AFTER
 from dfs.rpc.mapkeeper import MapKeeper
-from dfs.rpc.unresponsive import unresponsive_nodes_of
+from dfs.rpc.peers import peers_of
 from dfs.wire.method import Method, ReplyT, RequestT
 from dfs.wire.methods.blob_rpc import (
     GET,
@@ -93,7 +93,7 @@ class BlobClient:
         self.rpc = rpc
         self.get_map = get_map
         self.clock = clock
-        self._unresponsive = unresponsive_nodes_of(rpc, clock)
+        self._peers = peers_of(rpc, clock)
 
     async def put_many(
         self, blobs: Sequence[bytes], *, timeout: float = 10.0, sloppy: bool = True
@@ -146,15 +146,15 @@ class BlobClient:
 
     def trust(self, node: int) -> None:
         """Record that the node replied."""
-        self._unresponsive.answered(METADATA, node)
+        self._peers.answered(METADATA, node)
 
     def suspect(self, node: int) -> None:
         """Record that the node failed or is slow."""
-        self._unresponsive.failed(METADATA, node)
+        self._peers.failed(METADATA, node)
 
     def avoids(self, node: int) -> bool:
         """Whether other nodes should be asked before this one."""
-        return bool(self._unresponsive) and self._unresponsive.avoids(METADATA, node)
+        return self._peers.avoids(METADATA, node)
 
 
 class _SentRequest(NamedTuple):

@@ -5,16 +5,14 @@ every request before it is answered, and the queue keeps growing. Callers theref
 times as long as the slowest recent reply took (compare TCP's retransmission timer, RFC 6298).
 
 Only replies raise an estimate, so a dead or partitioned node is detected within the usual timeout.
-A caller whose requests all time out measures with a slow ping instead (`Latencies.probe`).
+A caller whose requests all time out measures with a slow ping instead (`Latency.probe`).
 
 No safety property depends on these estimates. Leases and freshness have fixed lengths.
 """
 
 from collections.abc import Callable
 from math import inf
-from weakref import WeakKeyDictionary
 
-from dfs.base.clock import Clock
 from dfs.env import Priority, Rpc
 from dfs.errors import DeadlineExceeded, Unreachable
 from dfs.rpc import calls
@@ -31,13 +29,15 @@ PASSES = 3  # a ping waits in one queue; a commit at the leader, a follower, and
 class Latency:
     """The slowest recent answer of one source; its weight halves every `HALF_LIFE`."""
 
-    __slots__ = ("_at", "_now", "_peak")
+    __slots__ = ("_at", "_now", "_peak", "_pinged_at", "_probed_at")
 
     def __init__(self, now: Callable[[], float]) -> None:
         """No answer was slow so far; `now` returns monotonic seconds."""
         self._now = now
         self._peak = 0.0
         self._at = now()
+        self._probed_at = -inf
+        self._pinged_at = inf  # when the first unanswered ping was sent
 
     @property
     def seconds(self) -> float:
@@ -53,47 +53,25 @@ class Latency:
         """How long to wait now for an answer that normally arrives well within `timeout` s."""
         return max(timeout, MARGIN * self.seconds)
 
-
-class Latencies:
-    """The estimates of one endpoint, by the address of the node."""
-
-    def __init__(self, now: Callable[[], float]) -> None:
-        self._now = now
-        self._nodes: dict[str, Latency] = {}
-        self._probed_at: dict[str, float] = {}
-        self._pinged_at: dict[str, float] = {}  # when the first unanswered ping was sent
-
-    def of(self, address: str) -> Latency:
-        """The estimate for a node."""
-        found = self._nodes.get(address)
-        if found is None:
-            found = self._nodes[address] = Latency(self._now)
-        return found
-
     @property
-    def slow(self) -> bool:
-        """Whether some node has been slow lately."""
-        return any(latency.seconds > SLOW for latency in self._nodes.values())
-
-    def at_least(self, address: str) -> float:
-        """The estimate for a node, or more if it has left pings unanswered for longer."""
-        now = self._now()
-        return max(self.of(address).seconds, PASSES * (now - self._pinged_at.get(address, now)))
+    def at_least(self) -> float:
+        """The estimate, or more if the node has left pings unanswered for longer."""
+        return max(self.seconds, PASSES * (self._now() - self._pinged_at))
 
     def probe(self, rpc: Rpc, address: str, *, every: float) -> None:
         """Measure the queue at a node with a ping, unless one was sent less than `every` s ago."""
         sent = self._now()
-        if sent < self._probed_at.get(address, -inf) + every:
+        if sent < self._probed_at + every:
             return
-        self._probed_at[address] = sent
-        self._pinged_at.setdefault(address, sent)
+        self._probed_at = sent
+        self._pinged_at = min(self._pinged_at, sent)
 
         def answered(answer: object) -> None:
             if isinstance(answer, DeadlineExceeded):
                 return
-            self._pinged_at.pop(address, None)
+            self._pinged_at = inf
             if not isinstance(answer, Unreachable):
-                self.of(address).note(PASSES * (self._now() - sent))
+                self.note(PASSES * (self._now() - sent))
 
         calls.call_with_callback(
             rpc,
@@ -104,14 +82,3 @@ class Latencies:
             on_reply=answered,
             priority=Priority.HIGH,
         )
-
-
-_of_endpoints: "WeakKeyDictionary[Rpc, Latencies]" = WeakKeyDictionary()
-
-
-def latencies_of(rpc: Rpc, clock: Clock) -> Latencies:
-    """The estimates of an endpoint, which all its sessions share."""
-    found = _of_endpoints.get(rpc)
-    if found is None:
-        found = _of_endpoints[rpc] = Latencies(clock.monotonic)
-    return found

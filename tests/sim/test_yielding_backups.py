@@ -13,6 +13,7 @@ from dfs.client.backup import yielding
 from dfs.client.scheduler.demand import Urgency, transferring
 from dfs.client.scheduler.scheduler import scheduler_of
 from dfs.cluster.map import CHUNK
+from dfs.rpc.peers import peers_of
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from tests.unit.client.backup.streams import chunks_of, send
 
@@ -129,7 +130,8 @@ async def test_a_whole_chunk_measures_its_server_by_its_true_size():
     async with scene(["program"]) as s:
         await s.program.read_encoded(s.chunk_id)
         speeds = scheduler_of(s.program.rpc, s.program.clock).speeds
-        (node,) = speeds.last_served
+        servers = peers_of(s.program.rpc, s.program.clock).chunk
+        (node,) = (node for node, server in servers.items() if server.last_served)
         assert speeds.expected(node, SIZE) == pytest.approx(SIZE / RATE, rel=0.1)
 
 

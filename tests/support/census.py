@@ -35,6 +35,7 @@ BOUNDED = {
     "_PageRoute": "PageFetcher._routes",
     "LaneFiles._files": "MAX_OPEN",
     "PartitionDigests._cache": "the budget in bytes",
+    "PeerRecord*": "MAX_PEERS",
     "Registry.found": "MAX_FOUND",
     "SegmentLedger.dead": "ChunkStoreOptions.remember",
     "Vitals": "the cache of decode_vitals",

@@ -29,7 +29,7 @@ from dfs.cluster.chunk_replicas import replicas_of
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Buffer, Rpc
 from dfs.errors import Corrupt, DfsError, UnknownMethod
-from dfs.rpc.unresponsive import unresponsive_nodes_of
+from dfs.rpc.peers import peers_of
 from dfs.wire.methods import chunk_rpc
 from dfs.wire.methods.chunk_rpc import ChunkGatherReply, ChunkGatherRequest
 
@@ -81,7 +81,7 @@ class BatchReader:
         scheduler = scheduler_of(rpc, clock)
         self._lane = scheduler.down
         self._speeds = scheduler.speeds
-        self._unresponsive = unresponsive_nodes_of(rpc, clock)
+        self._peers = peers_of(rpc, clock)
         self._old_until: dict[int, float] = {}  # COMPAT(0.5): by node, on trio's clock
 
     async def read_many(self, ranges: Sequence[ChunkRange], deliver: Deliver) -> None:
@@ -150,7 +150,7 @@ class BatchReader:
             asked = {r: stored for r in ranges if (stored := call.pending.get(r))}
             ranges = [*asked]
             request = ChunkGatherRequest(tuple(asked.values()))
-            race = ReadRace(transfer, chunk_rpc.GATHER, request, self._speeds, self._unresponsive)
+            race = ReadRace(transfer, chunk_rpc.GATHER, request, self._speeds, self._peers)
             is_responsible = may_sample = True
             try:
                 race.ask(self._get_map(), node)
@@ -172,7 +172,7 @@ class BatchReader:
             if isinstance(answer, DfsError):
                 if isinstance(answer, UnknownMethod):  # COMPAT(0.5)
                     self._old_until[node] = trio.current_time() + OLD_SERVER_DELAY
-                    self._unresponsive.answered(CHUNK, node)
+                    self._peers.answered(CHUNK, node)
                 if is_responsible:
                     self._start(call, ranges, _Attempt(tried, transfer.standstill))
                 return

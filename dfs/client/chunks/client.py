@@ -54,7 +54,7 @@ from dfs.cluster.map import ClusterMap
 from dfs.env import Buffer, Rpc
 from dfs.errors import Corrupt, DfsError, DiskFull, NoQuorum
 from dfs.rpc.descriptors import boot_id as this_machine
-from dfs.rpc.unresponsive import unresponsive_nodes_of
+from dfs.rpc.peers import peers_of
 from dfs.system.cgroup import usable_cores
 from dfs.system.network.stack import network_stack_id
 from dfs.system.scheduling.threads import Offload, ThreadPool
@@ -129,9 +129,9 @@ class ChunkClient:
             inline=INLINE,
             machine=this_machine() if machine is None else machine,
         )
-        unresponsive = unresponsive_nodes_of(rpc, clock)
+        peers = peers_of(rpc, clock)
         self._stripe_reader = StripeReader(
-            self._reader, get_map, unresponsive, offload, hedges=self._reader.takes_detours
+            self._reader, get_map, peers, offload, hedges=self._reader.takes_detours
         )
         self._batches = BatchReader(rpc, get_map, clock, self._reader, self._read_stored)
         self._next_fallback_warning = 0.0
@@ -150,7 +150,7 @@ class ChunkClient:
             stack = network_stack_id()
             # The pods of a machine share its link, but have separate network stacks.
             host = host or os.environ.get(MACHINE_NAME_VARIABLE, "")
-        self._routes = RelayRoutes(rpc, get_map, host, stack, random)
+        self._routes = RelayRoutes(rpc, get_map, host, stack, random, peers=peers)
         self._stripe_writer = StripeWriter(self._routes)
         self.quorum_watch = QuorumWatch(rpc, get_map, self._lane)
         # A cycle of references would keep the threads of a discarded client alive.

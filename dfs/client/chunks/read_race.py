@@ -9,12 +9,12 @@ from typing import Generic, NamedTuple
 
 import trio
 
-from dfs.client.scheduler.speeds import CLEARLY, ServedRead, ServerSpeeds
+from dfs.client.scheduler.speeds import CLEARLY, ServerSpeeds
 from dfs.client.scheduler.transfer import ScheduledTransfer, TransferLeg
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Buffer
 from dfs.errors import DfsError, NotFound, StaleEpoch
-from dfs.rpc.unresponsive import UnresponsiveNodes
+from dfs.rpc.peers import PeerRecords, ServedRead
 from dfs.wire.method import Method, ReplyT, RequestT
 
 HEAD_START = 0.2  # seconds before a request that moves is hedged, or any for which k are needed
@@ -48,7 +48,7 @@ class ReadRace(Generic[RequestT, ReplyT]):
         method: Method[RequestT, ReplyT],
         request: RequestT,
         speeds: ServerSpeeds,
-        unresponsive: UnresponsiveNodes,
+        peers: PeerRecords,
         size_of: Callable[[ReplyT], int] | None = None,
     ) -> None:
         """`size_of` returns the bytes that a reply delivers, if the transfer's size is a guess."""
@@ -59,9 +59,9 @@ class ReadRace(Generic[RequestT, ReplyT]):
         self._request = request
         self._sent: dict[int, float] = {}  # the time of the request to each node
         self._hedged_at = -inf  # the time of the latest hedge
-        self._probes: dict[int, float] = {}  # this read's part of `ServerSpeeds.probed_at`
+        self._probes: dict[int, float] = {}  # each `PeerRecord.hedged_at` that this read has set
         self._speeds = speeds
-        self._unresponsive = unresponsive
+        self._peers = peers
         self._size_of = size_of
 
     def ask(self, cluster: ClusterMap, node: int) -> None:
@@ -84,7 +84,7 @@ class ReadRace(Generic[RequestT, ReplyT]):
         """
         await self.transfer.wait()
         for node, leg in self.waiting.items():
-            served = self._speeds.last_served.get(node)
+            served = self._peers.chunk[node].last_served
             if served is not None and served.sent <= self._sent[node] < served.answered:
                 self.transfer.note_progress(leg, trio.current_time() - served.answered)
 
@@ -95,33 +95,33 @@ class ReadRace(Generic[RequestT, ReplyT]):
         if not isinstance(answer, DfsError):
             link_share = leg.on_link / leg.age if leg.age else 0.0
             served = ServedRead(self._sent[node], trio.current_time(), link_share)
-            self._speeds.last_served[node] = served
+            self._peers.chunk[node].last_served = served
             reply, _ = answer
             size = self._size_of(reply) if self._size_of else self.transfer.size
             self._speeds.note(node, size, served.answered - served.sent)
         elif not isinstance(answer, NotFound | StaleEpoch):
-            self._unresponsive.failed(CHUNK, node)
+            self._peers.failed(CHUNK, node)
             return
-        self._unresponsive.answered(CHUNK, node)
+        self._peers.answered(CHUNK, node)
 
     def accepts_hedge(self, node: int) -> bool:
         """Whether a server may be asked in addition to those that have not answered."""
-        if node not in self._speeds.probed_at or self.transfer.standstill >= MAX_RESTRAINT:
+        if self._peers.chunk[node].hedged_at == inf or self.transfer.standstill >= MAX_RESTRAINT:
             return True
         # The proof is a whole read within the second half of the delay.
         delay = min(leg.idle if leg.stalled else leg.age for leg in self.waiting.values())
-        served = self._speeds.last_served.get(node)
+        served = self._peers.chunk[node].last_served
         return served is not None and trio.current_time() - served.sent <= delay / 2
 
     def begin_probes(self, nodes: Iterable[int]) -> None:
         """Record that these servers are about to get a hedge."""
         for node in nodes:
-            if node not in self._speeds.probed_at:
-                self._speeds.probed_at[node] = self._probes[node] = trio.current_time()
+            if self._peers.chunk[node].hedged_at == inf:
+                self._peers.chunk[node].hedged_at = self._probes[node] = trio.current_time()
 
     def _end_probe(self, node: int, begun_by: float) -> None:
-        if self._speeds.probed_at.get(node, inf) <= begun_by:
-            del self._speeds.probed_at[node]
+        if self._peers.chunk[node].hedged_at <= begun_by:
+            self._peers.chunk[node].hedged_at = inf
 
     def claim_hedge(self, others: Sequence[int], cost: int = 1) -> bool:
         """Return whether to send `cost` more requests to `others` now, and pay for them."""
@@ -136,7 +136,7 @@ class ReadRace(Generic[RequestT, ReplyT]):
         self._hedged_at = trio.current_time()
         self.begin_probes(accepting[:cost])
         for node in self.waiting:
-            self._unresponsive.failed(CHUNK, node)  # until it answers
+            self._peers.failed(CHUNK, node)  # until it answers
         return True
 
     def _lags(self, leg: TransferLeg, others: Sequence[int], cost: int) -> bool:
@@ -165,6 +165,6 @@ class ReadRace(Generic[RequestT, ReplyT]):
             if leg.age > CLEARLY * (trio.current_time() - self._hedged_at):
                 self.transfer.refund_hedges()
             if self.transfer.expired:
-                self._unresponsive.failed(CHUNK, node)
+                self._peers.failed(CHUNK, node)
             self._speeds.note_loser(node, self.transfer.size, leg.age)
             leg.cancel()

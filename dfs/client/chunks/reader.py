@@ -49,7 +49,7 @@ from dfs.errors import (
 from dfs.rpc import calls
 from dfs.rpc.client import was_interrupted
 from dfs.rpc.mapkeeper import MapKeeper
-from dfs.rpc.unresponsive import unresponsive_nodes_of
+from dfs.rpc.peers import peers_of
 from dfs.system.scheduling.threads import Offload
 from dfs.wire.methods import chunk_rpc
 from dfs.wire.methods.chunk_rpc import ChunkGetReply, ChunkGetRequest, ChunkReportRequest
@@ -97,7 +97,7 @@ class ChunkReader:
         self._disks = scheduler.disks
         self._speeds = scheduler.speeds
         self._typical_chunk = chunks.MAX_CHUNK  # bytes to expect when a whole chunk is requested
-        self._unresponsive = unresponsive_nodes_of(rpc, clock)
+        self._peers = peers_of(rpc, clock)
         self._reads = self._bytes = self._hedges = self._corrupt = 0
 
     @property
@@ -121,7 +121,7 @@ class ChunkReader:
         dice = chunk_id[_SPREAD] if is_paged(chunk_id) else b""
         costs = self._speeds.costs(replicas)
         too_slow = max(SLOW, CLEARLY * min(costs, default=0.0))
-        may_avoid = bool(self._unresponsive or self._disks)
+        may_avoid = bool(self._peers or self._disks)
         keys: dict[int, tuple[bool, bool, bool, float]] = {}
         for rank, node in enumerate((*replicas, *others)):
             is_remote = not self._host or cluster.node(node).host != self._host
@@ -137,7 +137,7 @@ class ChunkReader:
 
     def avoids(self, node: int) -> bool:
         """Whether a server is asked last, because it or its disk has stopped answering."""
-        return self._unresponsive.avoids(CHUNK, node) or self.short_circuit.is_hung(node)
+        return self._peers.avoids(CHUNK, node) or self.short_circuit.is_hung(node)
 
     async def read(
         self, chunk_id: bytes, offset: int, length: int, detour: FragmentDetour | None = None
@@ -240,9 +240,7 @@ class ChunkReader:
                 transfer.standstill += detour.standstill
             if inherited:
                 transfer.standstill = max(transfer.standstill, inherited)
-            race = ReadRace(
-                transfer, chunk_rpc.GET, request, self._speeds, self._unresponsive, size_of
-            )
+            race = ReadRace(transfer, chunk_rpc.GET, request, self._speeds, self._peers, size_of)
             try:
                 reply, data = await self._search(race, chunk_id, order, verified, detour)
             finally:

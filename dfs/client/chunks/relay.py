@@ -154,7 +154,7 @@ class ChunkRelay:
 
     def _note_rate(self, rate: float) -> None:
         """A put would be about as fast as the offer. Even a small pull waits behind full chunks."""
-        self._routes.note_rate(self.source, rate)
+        self._routes.peers.chunk[self.source].offer_rate = rate
         self._link_timeout = max(MIN_LINK_TIMEOUT, ceil(CLEARLY * MAX_CHUNK / rate))
 
     def _has_waited_enough(self) -> bool:
@@ -250,5 +250,7 @@ class ChunkRelay:
         stands_still = self._stalled is not None and self._stalled.stalled
         if margin * needed < (inf if stands_still else self._seconds_left()):
             self._routes.demote(self.source, rival)
+            if stands_still:  # The rival's answer shows that the client's own link works.
+                self._routes.peers.failed(CHUNK, self.source)
         else:
             self._routes.confirm(self.source, seconds)

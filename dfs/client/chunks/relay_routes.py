@@ -17,6 +17,7 @@ from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Buffer, Rpc
 from dfs.errors import DfsError, UnknownMethod
 from dfs.rpc import calls
+from dfs.rpc.peers import PeerRecords
 from dfs.wire.methods import chunk_rpc
 from dfs.wire.methods.chunk_rpc import ChunkOfferReply, ChunkOfferRequest
 
@@ -42,7 +43,6 @@ class _RelayServer:
     reach: _Reach
     offered: int = 0  # bytes that are on their way to it
     turn: int = 0  # the lowest goes next, so that the servers forward equally much
-    rate: float = 0.0  # bytes a second of its last offer, or 0 once that has led to a trial
     next_probe: float = -inf
     awaited_until: float = -inf  # while a probe is under way
     next_trial: float = -inf
@@ -54,10 +54,18 @@ class RelayRoutes:
     """Chooses the *source* of each chunk: the replica from which the other replicas pull it."""
 
     def __init__(
-        self, rpc: Rpc, get_map: Callable[[], ClusterMap], host: str, stack: bytes, random: Random
+        self,
+        rpc: Rpc,
+        get_map: Callable[[], ClusterMap],
+        host: str,
+        stack: bytes,
+        random: Random,
+        *,
+        peers: PeerRecords,
     ) -> None:
         """A server is local if it has this `host` in the map, or this network `stack`."""
         self.probe = ChunkOfferRequest(bytes(DIGEST_SIZE), ticket=0, takers=0, stack=stack)
+        self.peers = peers
         self._rpc = rpc
         self._get_map = get_map
         self._host = host
@@ -81,9 +89,10 @@ class RelayRoutes:
     def choose(self, nodes: Collection[int], tried: Collection[int] = ()) -> int | None:
         """Return the best source for these replicas, or None if no source would save bytes."""
 
-        def cost(node: int) -> tuple[int, int, int]:
+        def cost(node: int) -> tuple[int, bool, int, int]:
             server = self._server(node)
-            return -len(self.takers(node, nodes)), server.offered, server.turn
+            is_silent = self.peers.avoids(CHUNK, node)
+            return -len(self.takers(node, nodes)), is_silent, server.offered, server.turn
 
         willing = [n for n in nodes if n not in tried and not self.is_demoted(n)]
         remote = [n for n in willing if self._server(n).reach is _Reach.REMOTE]
@@ -131,15 +140,11 @@ class RelayRoutes:
         """Record that a server could not pull from the source."""
         self._server(node).cut_until[source] = trio.current_time() + MEMORY
 
-    def note_rate(self, source: int, rate: float) -> None:
-        """Record the bytes a second at which an offer has reached its source."""
-        self._server(source).rate = rate
-
     def claim_faster(self, rivals: Collection[int], rate: float) -> int | None:
         """Return a server whose last offer has exceeded this rate. All their rates count once."""
-        faster = [node for node in rivals if self._server(node).rate > rate]
+        faster = [node for node in rivals if self.peers.chunk[node].offer_rate > rate]
         for node in faster:
-            self._server(node).rate = 0.0
+            self.peers.chunk[node].offer_rate = 0.0
         return faster[0] if faster else None
 
     def claim_trial(self, source: int) -> bool:

@@ -41,6 +41,7 @@ from dfs.env import Buffer, Priority, Rpc
 from dfs.errors import Corrupt, DeadlineExceeded, DfsError
 from dfs.rpc import calls
 from dfs.rpc.descriptors import Descriptor, DescriptorClient
+from dfs.rpc.peers import peers_of
 from dfs.system import linux
 from dfs.wire.methods import chunk_rpc
 from dfs.wire.methods.chunk_rpc import ChunkLocateRequest, ChunkReportRequest
@@ -123,7 +124,7 @@ class ShortCircuitReader:
         scheduler = scheduler_of(rpc, clock)
         self._disks = scheduler.disks
         self._speeds = scheduler.speeds
-        self._last_pace: dict[int, float] = {}  # of the latest read from each node's disk
+        self._peers = peers_of(rpc, clock)
         self._usage = LocalReadReporter(rpc, get_map)
         self._nursery: trio.Nursery | None = None
         self._servers: dict[int, _LocalServer] = {}
@@ -207,7 +208,7 @@ class ShortCircuitReader:
         if self.is_hung(node):
             return True
         # The speed also covers the server's replies, of which the first waits for a connection.
-        if self._last_pace.get(node, 0.0) <= SLOW:
+        if self._peers.chunk[node].disk_pace <= SLOW:
             return False
         (seconds,) = self._speeds.costs([node])
         return seconds > SLOW and next(iter(nodes()), node) != node
@@ -235,7 +236,7 @@ class ShortCircuitReader:
     def note_speed(self, node: int, size: int, seconds: float) -> None:
         """Record how long a read from a node's disk has taken."""
         self._speeds.note(node, size, seconds)
-        self._last_pace[node] = pace_of(size, seconds)
+        self._peers.chunk[node].disk_pace = pace_of(size, seconds)
 
     def count_reads(self, node: int, size: int, reads: int = 1) -> None:
         """Count reads of `size` bytes in all, and report them to their server."""
@@ -266,7 +267,7 @@ class ShortCircuitReader:
             return None
         self._locations[chunk_id] = location  # most recently used
         node = location.node
-        is_slow = self._last_pace.get(node, 0.0) > SLOW and self._speeds.costs([node])[0] > SLOW
+        is_slow = self._peers.chunk[node].disk_pace > SLOW and self._speeds.costs([node])[0] > SLOW
         return None if is_slow or self.is_hung(node) else location
 
     def locate_soon(self, chunk_id: bytes, nodes: Iterable[int]) -> None:

@@ -25,7 +25,7 @@ from dfs.cluster import chunk_replicas
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Buffer
 from dfs.errors import Corrupt, DfsError, InvalidArgument, NoQuorum, NotFound
-from dfs.rpc.unresponsive import UnresponsiveNodes
+from dfs.rpc.peers import PeerRecords
 from dfs.system.scheduling.threads import Offload
 
 
@@ -36,7 +36,7 @@ class StripeReader:
         self,
         reader: ChunkReader,
         get_map: Callable[[], ClusterMap],
-        unresponsive: UnresponsiveNodes,
+        unresponsive: PeerRecords,
         offload: Offload,
         *,
         hedges: bool = True,
@@ -46,7 +46,7 @@ class StripeReader:
         self._hedges = hedges
         self._reader = reader
         self._get_map = get_map
-        self._unresponsive = unresponsive
+        self._peers = unresponsive
         self._offload = offload
 
     async def read(self, stripe_id: bytes, offset: int, length: int) -> Buffer:
@@ -106,7 +106,7 @@ class StripeReader:
             raise search.invalid or search.error()
 
     def _avoids(self, node: int) -> bool:
-        return self._unresponsive.avoids(CHUNK, node) or self._reader.short_circuit.is_hung(node)
+        return self._peers.avoids(CHUNK, node) or self._reader.short_circuit.is_hung(node)
 
     async def _request(self, search: "_Search", index: int, detour: FragmentDetour | None) -> None:
         """Request one fragment: first from its homes, and the second time from all servers."""

@@ -19,7 +19,7 @@ from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Buffer, Rpc
 from dfs.errors import DfsError, UnknownMethod
 from dfs.rpc import calls
-from dfs.rpc.unresponsive import unresponsive_nodes_of
+from dfs.rpc.peers import peers_of
 from dfs.wire.method import Method, RequestT
 from dfs.wire.methods import chunk_rpc
 from dfs.wire.methods.chunk_rpc import ChunkReuseRequest, ChunkTouchReply, ChunkTouchRequest
@@ -51,7 +51,7 @@ class ChunkTouch:
         self._quorum = quorum
         self._stripe_quorum = stripe_quorum
         self._least = gc_cycle_of(least)
-        self._unresponsive = unresponsive_nodes_of(rpc, clock)
+        self._peers = peers_of(rpc, clock)
         self._gc_cycles: dict[bytes, list[int]] = {}  # of the copies of each chunk or fragment
         self._pending: dict[int, tuple[bytes, ...]] = {}  # server -> chunks, until it replies
         self._replied = trio.Event()
@@ -101,7 +101,7 @@ class ChunkTouch:
         if isinstance(answer, DfsError):
             learn_map(self._get_map, answer)
         else:
-            self._unresponsive.answered(CHUNK, node)
+            self._peers.answered(CHUNK, node)
             reply, _ = answer
             cycle = self._least if reply.cycle is None else reply.cycle  # COMPAT(0.1)
             for chunk_id, has in zip(asked, reply.renewed, strict=True):
@@ -117,7 +117,7 @@ class ChunkTouch:
         """
         began = self._clock.monotonic()
         asked = len(self._pending)
-        avoids = self._unresponsive.avoids
+        avoids = self._peers.avoids
         while self._pending and (
             len(self._pending) == asked or not all(avoids(CHUNK, node) for node in self._pending)
         ):
@@ -127,7 +127,7 @@ class ChunkTouch:
                 await self._replied.wait()
             if scope.cancelled_caught and len(self._pending) < asked:
                 for node in self._pending:
-                    self._unresponsive.failed(CHUNK, node)
+                    self._peers.failed(CHUNK, node)
             self._replied = trio.Event()
 
     def _is_undecided(self, cluster: ClusterMap, wanted: list[bytes]) -> bool:

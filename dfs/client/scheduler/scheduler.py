@@ -9,6 +9,7 @@ from dfs.client.scheduler.disk import LocalDiskQueue
 from dfs.client.scheduler.lane import Lane
 from dfs.client.scheduler.speeds import ServerSpeeds
 from dfs.env import Rpc
+from dfs.rpc.peers import peers_of
 
 READ_PATIENCE = 0.1, 2.0  # seconds; the bounds of `Lane.patience`
 WRITE_PATIENCE = 2.0, 4.0  # longer, because servers sync, and a stand-in must hand its copy over
@@ -21,7 +22,7 @@ class TransferScheduler:
     def __init__(self, rpc: Rpc, clock: Clock) -> None:
         self.up = Lane(rpc, writes=True, patience=WRITE_PATIENCE, max_express=inf)
         self.down = Lane(rpc, writes=False, patience=READ_PATIENCE, max_express=MAX_EXPRESS_READ)
-        self.speeds = ServerSpeeds(clock.monotonic)
+        self.speeds = ServerSpeeds(peers_of(rpc, clock), clock.monotonic)
         self.disks = defaultdict[int, LocalDiskQueue](LocalDiskQueue)  # by node number
 
 

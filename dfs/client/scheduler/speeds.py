@@ -1,7 +1,8 @@
 """The recent read speed of each chunkserver, over the network or from its local disk."""
 
 from collections.abc import Callable, Iterable
-from typing import NamedTuple
+
+from dfs.rpc.peers import PeerRecords
 
 UNIT = 256 << 10  # bytes that are assumed to cost as much as a request itself
 INITIAL_LATENCY = 0.001  # seconds for a unit; it is low, so that an unknown server gets a try
@@ -16,34 +17,21 @@ def pace_of(size: int, seconds: float) -> float:
     return seconds / (1 + size / UNIT)
 
 
-class _Pace(NamedTuple):
-    seconds: float  # for a unit
-    valid_until: float
-
-
-class ServedRead(NamedTuple):
-    """When a read was requested and answered, by trio's clock."""
-
-    sent: float
-    answered: float
-    link_share: float = 0.0  # of that time, in which bytes were moving
-
-
 class ServerSpeeds:
-    """Moving averages of the duration of reads, by node number."""
+    """Keeps a moving average of the duration of reads in the record of each server."""
 
-    def __init__(self, monotonic: Callable[[], float]) -> None:
+    def __init__(self, peers: PeerRecords, monotonic: Callable[[], float]) -> None:
         self._monotonic = monotonic
-        self._paces: dict[int, _Pace] = {}
-        self.last_served: dict[int, ServedRead] = {}  # over the network
-        self.probed_at: dict[int, float] = {}  # trio's time of each open probe; see `ReadRace`
+        self._servers = peers.chunk
 
     def note(self, node: int, size: int, seconds: float) -> None:
         """Record that a read of `size` bytes took so long."""
         pace = pace_of(size, seconds)
         if (old := self.expected(node)) is not None:
             pace = old + (pace - old) * _WEIGHT
-        self._paces[node] = _Pace(pace, self._monotonic() + MEMORY)
+        server = self._servers[node]
+        server.read_pace = pace
+        server.read_pace_until = self._monotonic() + MEMORY
 
     def note_loser(self, node: int, size: int, seconds: float) -> None:
         """Record that a read was cancelled after so long, and would have taken longer."""
@@ -52,21 +40,21 @@ class ServerSpeeds:
 
     def expected(self, node: int, size: int = 0) -> float | None:
         """Return the seconds that a read should take, or None for an unknown server."""
-        pace = self._paces.get(node)
-        if pace is None or pace.valid_until <= self._monotonic():
+        server = self._servers[node]
+        if server.read_pace_until <= self._monotonic():
             return None
-        return pace.seconds * (1 + size / UNIT)
+        return server.read_pace * (1 + size / UNIT)
 
     def expected_at_disk(self, node: int, size: int) -> float | None:
         """Like `expected`, but without the time on the link."""
         seconds = self.expected(node, size)
-        served = self.last_served.get(node)
+        served = self._servers[node].last_served
         return seconds * (1 - served.link_share) if seconds and served else seconds
 
     def costs(self, nodes: Iterable[int]) -> list[float]:
         """Return the seconds by which these servers are ranked."""
         now = self._monotonic()
         return [
-            pace.seconds if pace and pace.seconds and now < pace.valid_until else INITIAL_LATENCY
-            for pace in map(self._paces.get, nodes)
+            s.read_pace if s.read_pace and now < s.read_pace_until else INITIAL_LATENCY
+            for s in map(self._servers.__getitem__, nodes)
         ]

@@ -31,10 +31,10 @@ from dfs.errors import (
 from dfs.rpc import calls
 from dfs.rpc.flow.progress import SLOW_AFTER
 from dfs.rpc.hedging import HEAD_START
-from dfs.rpc.latency import MARGIN, MAX_TIMEOUT, latencies_of
-from dfs.rpc.unresponsive import unresponsive_nodes_of
+from dfs.rpc.latency import MARGIN, MAX_TIMEOUT
+from dfs.rpc.peers import peers_of
 from dfs.wire.method import Method, ReplyT, RequestT, by_name
-from dfs.wire.methods import node_rpc, session_rpc, watch_rpc
+from dfs.wire.methods import session_rpc, watch_rpc
 
 ATTEMPT_TIMEOUT = 3.0  # seconds for one replica to reply, unless it was recently slow
 # The leader answers these as soon as it can, apart from `waits`, so they show how busy it is.
@@ -83,8 +83,7 @@ class VolumeRouter:
         self._on_error = on_error
         self._cluster = cluster
         self._volume = volume
-        self._unresponsive = unresponsive_nodes_of(cluster.rpc, cluster.clock)
-        self._latencies = latencies_of(cluster.rpc, cluster.clock)
+        self._peers = peers_of(cluster.rpc, cluster.clock)
         self._now = cluster.clock.monotonic
         self.leader: int | None = None
         self._timed_out: int | None = None  # the last leader, if it only failed by timing out
@@ -96,7 +95,6 @@ class VolumeRouter:
         self._answered_by: int | None = None  # the node that sent the last reply
         self._relay: int | None = None  # the replica that forwards to a leader that is silent here
         self._relayed_at = -inf  # when it last did
-        self._ping_at = -inf  # when to check again whether that leader answers
 
     def replicas(self) -> tuple[int, ...]:
         """The node numbers of the volume's replicas; during a move, the old ones come last."""
@@ -112,11 +110,10 @@ class VolumeRouter:
     @property
     def latency(self) -> float:
         """The leader's recent latency in seconds, or the slowest replica's if none is known."""
-        current = self._cluster.get_map()
         replicas = self.replicas()
         if self.leader in replicas:
             replicas = (self.leader,)
-        return max(self._latencies.of(current.address(METADATA, node)).seconds for node in replicas)
+        return max(self._peers.metadata[node].latency.seconds for node in replicas)
 
     def stretch(self, seconds: float) -> float:
         """Lengthen a pause or a timeout while the leader is slow."""
@@ -145,29 +142,15 @@ class VolumeRouter:
         if not self._is_silent(leader) or self.latency > BUSY or relay not in self.replicas():
             self._relay = None
             return leader
-        self._ping(leader)
+        rpc = self._cluster.rpc
+        address = self._cluster.get_map().address(METADATA, leader)
+        self._peers.recheck(
+            rpc, METADATA, leader, address, timeout=MAX_TIMEOUT, priority=Priority.NORMAL
+        )
         return relay
 
     def _is_silent(self, node: int) -> bool:
-        return self._unresponsive.failed_at(METADATA, node) > -inf
-
-    def _ping(self, node: int) -> None:
-        """Find out in the background whether a node is still unresponsive."""
-        if self._now() < self._ping_at:
-            return
-        self._ping_at = self._now() + ATTEMPT_TIMEOUT
-
-        def answered(reply: object) -> None:
-            if not isinstance(reply, Unreachable | DeadlineExceeded):
-                self._unresponsive.answered(METADATA, node)
-                self._ping_at = -inf
-            elif self._is_silent(node):
-                self._unresponsive.failed(METADATA, node)
-
-        address = self._cluster.get_map().address(METADATA, node)
-        calls.call_with_callback(
-            self._cluster.rpc, address, node_rpc.PING, (), timeout=MAX_TIMEOUT, on_reply=answered
-        )
+        return self._peers.failed_at(METADATA, node) > -inf
 
     def _busy_leader(self) -> int | None:
         """The leader that timed out, if it has since proved to be alive and very busy.
@@ -177,17 +160,14 @@ class VolumeRouter:
         node = self._timed_out
         if node is None or node not in self.replicas():
             return None
-        address = self._cluster.get_map().address(METADATA, node)
-        return node if self._latencies.of(address).seconds > BUSY else None
+        return node if self._peers.metadata[node].latency.seconds > BUSY else None
 
     def _next_replica(self) -> int:
         """The next replica in rotation, preferring those that were not recently unresponsive."""
         replicas = self.replicas()
         at = self._rotation % len(replicas)
         replicas = (*replicas[at:], *replicas[:at])
-        if not self._unresponsive:
-            return replicas[0]
-        avoids = self._unresponsive.avoids
+        avoids = self._peers.avoids
         return next((node for node in replicas if not avoids(METADATA, node)), replicas[0])
 
     def note_leader(self, leader: int | None) -> None:
@@ -216,7 +196,7 @@ class VolumeRouter:
         if isinstance(method, str):  # COMPAT(0.5)
             method = by_name(method)
         node, address, epoch = self._choose()
-        timeout = waits + self._latencies.of(address).stretch(timeout - waits)
+        timeout = waits + self._peers.metadata[node].latency.stretch(timeout - waits)
         start = self._latency_start(method.name, node) + waits
         try:
             # Unlike a wait for a callback, `call` withdraws the request on cancellation.
@@ -230,12 +210,12 @@ class VolumeRouter:
                 epoch=epoch,
             )
         except DfsError as e:
-            self._measure(method.name, address, start, e)
+            self._measure(method.name, node, start, e)
             self._note_failure(node, e)
             await self._learn(node, e)
             raise
-        self._measure(method.name, address, start, result)
-        self._unresponsive.answered(METADATA, node)
+        self._measure(method.name, node, start, result)
+        self._peers.answered(METADATA, node)
         self._denied_by.clear()
         self._answered_by = node
         return result
@@ -247,12 +227,14 @@ class VolumeRouter:
         """
         return self._now() if node == self.leader and method in MEASURED else inf
 
-    def _measure(self, method: str, address: str, start: float, reply: object) -> None:
+    def _measure(self, method: str, node: int, start: float, reply: object) -> None:
         """Update a node's latency from its reply, or with a ping if the request timed out."""
+        latency = self._peers.metadata[node].latency
         if isinstance(reply, DeadlineExceeded) and method in PROBED:
-            self._latencies.probe(self._cluster.rpc, address, every=PING_INTERVAL)
+            address = self._cluster.get_map().address(METADATA, node)
+            latency.probe(self._cluster.rpc, address, every=PING_INTERVAL)
         elif not isinstance(reply, DfsError):
-            self._latencies.of(address).note(self._now() - start)
+            latency.note(self._now() - start)
 
     async def ask_any(
         self,
@@ -274,10 +256,8 @@ class VolumeRouter:
         arrived = trio.lowlevel.ParkingLot()
         last = -1
 
-        def answered(
-            node: int, at: str, start: float, reply: "tuple[ReplyT, Buffer] | DfsError"
-        ) -> None:
-            self._measure(method.name, at, start, reply)
+        def answered(node: int, start: float, reply: "tuple[ReplyT, Buffer] | DfsError") -> None:
+            self._measure(method.name, node, start, reply)
             if node == last or not isinstance(reply, Unreachable | DeadlineExceeded):
                 replies.append((node, reply))
                 arrived.unpark_all()
@@ -288,10 +268,8 @@ class VolumeRouter:
                 if self._busy_leader() == last:
                     break
             last, address, epoch = self._choose()
-            latency = self._latencies.of(address)
-            on_reply = partial(
-                answered, last, address, self._latency_start(method.name, last) + waits
-            )
+            latency = self._peers.metadata[last].latency
+            on_reply = partial(answered, last, self._latency_start(method.name, last) + waits)
             limit = waits + latency.stretch(timeout - waits)
             transfer = calls.call_with_callback(
                 self._cluster.rpc,
@@ -317,7 +295,7 @@ class VolumeRouter:
             self._note_failure(node, reply)
             await self._learn(node, reply)
             raise reply
-        self._unresponsive.answered(METADATA, node)
+        self._peers.answered(METADATA, node)
         self._denied_by.clear()
         self._answered_by = node
         return reply[0]
@@ -386,11 +364,11 @@ class VolumeRouter:
         if isinstance(method, str):  # COMPAT(0.5)
             method = by_name(method)
         node, address, epoch = self._choose()
-        latency = self._latencies.of(address)
+        latency = self._peers.metadata[node].latency
         start = self._latency_start(method.name, node)
 
         def answered(reply: "tuple[ReplyT, Buffer] | DfsError") -> None:
-            self._measure(method.name, address, start, reply)
+            self._measure(method.name, node, start, reply)
             if isinstance(reply, DfsError):
                 self._note_failure(node, reply)
                 then(reply)
@@ -421,7 +399,7 @@ class VolumeRouter:
         is_slow = isinstance(error, Busy) and session_rpc.LEADER_IS_SENDING in error.details
         if is_slow and node in (self.leader, self._timed_out):
             # Another replica would forward the request over the link that is full already.
-            self._latencies.of(self._cluster.get_map().address(METADATA, node)).note(MAX_TIMEOUT)
+            self._peers.metadata[node].latency.note(MAX_TIMEOUT)
             return
         # From a relay, `Busy` is the leader's answer, unless it lasts: the relay may be starting.
         is_relayed = node == self._relay and self._now() < self._relayed_at + MAX_TIMEOUT
@@ -430,7 +408,7 @@ class VolumeRouter:
         if isinstance(error, Forbidden):
             self._denied_by.add(node)
         if isinstance(error, Unreachable | DeadlineExceeded):
-            self._unresponsive.failed(METADATA, node)
+            self._peers.failed(METADATA, node)
         if node in (self.leader, self._timed_out):
             self._timed_out = node if isinstance(error, DeadlineExceeded) else None
         if node == (self.leader if self._relay is None else self._relay):

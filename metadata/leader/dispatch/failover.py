@@ -14,7 +14,6 @@ leader answers pings slowly (`dfs.rpc.latency`), because a failover would only a
 
 import logging
 from collections.abc import Callable
-from functools import partial
 
 from dfs.base.ids import NodeNumber
 from dfs.cluster.map import METADATA, ClusterMap
@@ -23,8 +22,8 @@ from dfs.errors import DeadlineExceeded, DfsError, NotHome, Unreachable
 from dfs.metadata.leader.dispatch.leader_route import RECHECK, LeaderRoute
 from dfs.metadata.leader.replica import VolumeReplica
 from dfs.rpc import calls
-from dfs.rpc.latency import MARGIN, latencies_of
-from dfs.rpc.unresponsive import unresponsive_nodes_of
+from dfs.rpc.latency import MARGIN
+from dfs.rpc.peers import peers_of
 from dfs.wire.methods import node_rpc
 
 log = logging.getLogger(__name__)
@@ -49,15 +48,14 @@ class FailoverPolicy:
         self._number = number
         self._get_map = get_map
         self._is_up = is_up
-        self._silence = unresponsive_nodes_of(env.rpc, env.clock)
-        self._latencies = latencies_of(env.rpc, env.clock)
+        self._peers = peers_of(env.rpc, env.clock)
 
     def probe(self, members: tuple[NodeNumber, ...]) -> None:
         """Measure the other replicas now, so that their latency is known when a call times out."""
         for member in members:
             if member != self._number:
                 address = self._get_map().address(METADATA, member)
-                self._latencies.probe(self._env.rpc, address, every=PROBE)
+                self._peers.metadata[member].latency.probe(self._env.rpc, address, every=PROBE)
 
     def target(
         self,
@@ -107,9 +105,8 @@ class FailoverPolicy:
         This is the leader's recent latency, or that of the majority which this node would need
         without it. If those replicas are slow too, the cause is the load or this node.
         """
-        address = partial(self._get_map().address, METADATA)
-        quickest = sorted(self._latencies.at_least(address(m)) for m in others)[:needed]
-        return max([self._latencies.of(address(leader)).seconds, *quickest])
+        quickest = sorted(self._peers.metadata[m].latency.at_least for m in others)[:needed]
+        return max([self._peers.metadata[leader].latency.seconds, *quickest])
 
     def _likely_leader(
         self,
@@ -138,7 +135,7 @@ class FailoverPolicy:
 
     def is_suspect(self, node: NodeNumber) -> bool:
         """Whether gossip or other calls have found the node unresponsive."""
-        return self._silence.avoids(METADATA, node) or not self._is_up(node)
+        return self._peers.avoids(METADATA, node) or not self._is_up(node)
 
     def record_reply(self, route: LeaderRoute) -> None:
         """Record a forwarded call's reply, and check from time to time whether a detour can end."""

@@ -26,8 +26,7 @@ from dfs.metadata.leader.clients.session_owners import RestrictedUser
 from dfs.metadata.leader.dispatch.failover import SUSPECT_TIMEOUT, FailoverPolicy
 from dfs.metadata.leader.dispatch.local_volumes import LocalVolumes
 from dfs.rpc import calls
-from dfs.rpc.latency import latencies_of
-from dfs.rpc.unresponsive import unresponsive_nodes_of
+from dfs.rpc.peers import peers_of
 from dfs.wire.message_format import WireTuple
 from dfs.wire.method import Method, ReplyT, RequestT
 from dfs.wire.methods import node_rpc, session_rpc
@@ -73,8 +72,7 @@ class RequestForwarder:
         self._get_map = get_map
         self._volumes = volumes
         self._failover = failover
-        self._silence = unresponsive_nodes_of(env.rpc, env.clock)
-        self._latencies = latencies_of(env.rpc, env.clock)
+        self._peers = peers_of(env.rpc, env.clock)
 
     async def forward(
         self,
@@ -95,7 +93,7 @@ class RequestForwarder:
             raise DeadlineExceeded(f"{method.name}: no time is left to forward it to node {target}")
         address = self._get_map().address(METADATA, target)
         self.forwarded += 1
-        latency = self._latencies.of(address)
+        latency = self._peers.metadata[target].latency
         timeout = latency.stretch(FORWARD_TIMEOUT) + waits
         if hops == ON_DETOUR:  # The target passes only a part of its time on to the leader.
             timeout /= LEAVE
@@ -118,7 +116,7 @@ class RequestForwarder:
                 timeout=min(left, timeout),
             )
         except (Unreachable, DeadlineExceeded) as e:
-            self._silence.failed(METADATA, target)
+            self._peers.failed(METADATA, target)
             route = self._volumes.routes.get(volume)
             if route is not None and isinstance(e, Unreachable):
                 route.unreachable.add(target)
@@ -129,7 +127,7 @@ class RequestForwarder:
             # The client would take this node's refusal for its own, and would try no other node.
             name = self._get_map().name_of(self._number)
             raise Busy(f"{name} may not forward requests ({e}): use another node") from e
-        self._silence.answered(METADATA, target)
+        self._peers.answered(METADATA, target)
         return reply
 
     async def _call_for(

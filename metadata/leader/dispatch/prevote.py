@@ -34,7 +34,8 @@ from dfs.metadata.leader.dispatch.leader_route import Detour, LeaderRoute, Votes
 from dfs.metadata.leader.dispatch.local_volumes import LocalVolumes
 from dfs.metadata.leader.replica import TAKE_OVER_WAIT, VolumeReplica
 from dfs.rpc import calls
-from dfs.rpc.latency import MAX_TIMEOUT, SLOW, latencies_of
+from dfs.rpc.latency import MAX_TIMEOUT, SLOW
+from dfs.rpc.peers import peers_of
 from dfs.wire.methods import lease_rpc, node_rpc
 from dfs.wire.methods.lease_rpc import VouchReply, VouchRequest
 
@@ -62,7 +63,7 @@ class LeaderPreVote:
         self._volumes = volumes
         self._failover = failover
         self._fitness = fitness
-        self._latencies = latencies_of(env.rpc, env.clock)
+        self._peers = peers_of(env.rpc, env.clock)
 
     # ---------------------------------------------------------------------------- the candidate
 
@@ -79,7 +80,7 @@ class LeaderPreVote:
 
         def ask() -> None:
             voters = (m for m in replica.journal.members if m not in (self._number, target))
-            if any(self._latencies.at_least(self._journals.address(m)) < SLOW for m in voters):
+            if any(self._peers.metadata[m].latency.at_least < SLOW for m in voters):
                 self._ask(replica, route.current_tally())
 
         async def ask_later() -> None:
@@ -218,7 +219,7 @@ class LeaderPreVote:
             tally.add(voter, None, self._now())  # COMPAT(0.5): its nodes reply `UnknownMethod`.
 
     def _stretch(self, node: NodeNumber, seconds: float) -> float:
-        return self._latencies.of(self._journals.address(node)).stretch(seconds)
+        return self._peers.metadata[node].latency.stretch(seconds)
 
     # -------------------------------------------------------------------------------- the voter
 

@@ -173,6 +173,7 @@ async def test_a_program_written_against_the_first_release_runs(cluster, tmp_pat
     from dfs.cli.client import connected
     from dfs.cli.network import somebody_serves
     from dfs.client.homes import Homes
+    from dfs.rpc.unresponsive import unresponsive_nodes_of
 
     from dfs.client import chunkio
     from dfs.client.capacity import ClusterWatch
@@ -184,7 +185,6 @@ async def test_a_program_written_against_the_first_release_runs(cluster, tmp_pat
     from dfs.cluster.map import METADATA
     from dfs.errors import ConfigError
     from dfs.fuse.__main__ import chunk_client
-    from dfs.rpc.unresponsive import unresponsive_nodes_of
 
     def chunks(session):
         salt = session.params["salt"]

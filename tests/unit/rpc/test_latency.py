@@ -5,7 +5,7 @@ from random import Random
 import pytest
 import trio
 
-from dfs.rpc.latency import HALF_LIFE, MARGIN, MAX_TIMEOUT, PASSES, Latency, latencies_of
+from dfs.rpc.latency import HALF_LIFE, MARGIN, MAX_TIMEOUT, PASSES, Latency
 from dfs.testing.clusters.chunk_cluster import SimClock
 from dfs.testing.simulator.network import SimNetwork
 
@@ -37,14 +37,14 @@ async def test_a_ping_distinguishes_a_slow_node_from_a_silent_one():
         node, rpc = network.endpoint("node"), network.endpoint("client")
         nursery.start_soon(lambda: node.serve(ADDRESS, handlers, started=lambda _: None))
         await trio.sleep(0.1)
-        latencies = latencies_of(rpc, clock)
+        latency = Latency(clock.monotonic)
         network.isolate("node")
-        latencies.probe(rpc, ADDRESS, every=1.0)
+        latency.probe(rpc, ADDRESS, every=1.0)
         await trio.sleep(2 * MAX_TIMEOUT)
-        assert latencies.of(ADDRESS).seconds == 0
-        assert latencies.at_least(ADDRESS) > 2 * MAX_TIMEOUT
+        assert latency.seconds == 0
+        assert latency.at_least > 2 * MAX_TIMEOUT
         network.heal()
-        latencies.probe(rpc, ADDRESS, every=1.0)
+        latency.probe(rpc, ADDRESS, every=1.0)
         await trio.sleep(0.501)
-        assert latencies.at_least(ADDRESS) == pytest.approx(PASSES * 0.5, rel=0.01)
+        assert latency.at_least == pytest.approx(PASSES * 0.5, rel=0.01)
         nursery.cancel_scope.cancel()

@@ -15,7 +15,7 @@ from dfs.cluster.map import METADATA, ClusterMap
 from dfs.env import Buffer
 from dfs.errors import DfsError, Forbidden, UnknownMethod
 from dfs.rpc import calls
-from dfs.rpc.unresponsive import unresponsive_nodes_of
+from dfs.rpc.peers import peers_of
 from dfs.wire.methods import lease_rpc
 from dfs.wire.volume_fields import LeaderReply, ReplicaRequest
 
@@ -64,7 +64,7 @@ class LeaderLocality:
     def _ask(self, current: ClusterMap, node: int) -> None:
         cluster = self._cluster
         name = current.name_of(node)
-        if unresponsive_nodes_of(cluster.rpc, cluster.clock).avoids(METADATA, node):
+        if peers_of(cluster.rpc, cluster.clock).avoids(METADATA, node):
             return
         now = cluster.clock.monotonic()
         if now >= self._ask_at + PAUSE_MAX:

@@ -10,7 +10,7 @@ from dfs.client.session.requests.sessionless import ask_until_answered
 from dfs.client.session.router import VolumeRouter
 from dfs.cluster.map import METADATA
 from dfs.errors import DeadlineExceeded, DfsError, Fenced, NoQuorum, Unreachable
-from dfs.rpc.unresponsive import AVOIDED, unresponsive_nodes_of
+from dfs.rpc.peers import AVOIDED, peers_of
 from dfs.wire.message_format import NO_FIELDS
 from dfs.wire.method import ANYBODY, Method, by_name
 
@@ -95,7 +95,7 @@ async def test_a_replica_that_answered_no_longer_counts_as_unresponsive():
     cluster = Cluster()
     cluster.failing = {1: NoQuorum("an answer, if no good one")}
     await ask(VolumeRouter(cluster, bytes(16)), 2)
-    assert not unresponsive_nodes_of(cluster, cluster.clock)
+    assert not peers_of(cluster, cluster.clock)
 
 
 @pytest.mark.parametrize("known", [None, 1])
@@ -108,7 +108,7 @@ async def test_all_are_asked_when_all_are_silent(known):
     assert cluster.asked[:3] == [1, 2, 3]
     cluster.failing = {}
     assert await ask(router) == "answer"
-    avoids = unresponsive_nodes_of(cluster, cluster.clock).avoids
+    avoids = peers_of(cluster, cluster.clock).avoids
     assert not all(avoids(METADATA, node) for node in NODES)
 
 
