@@ -28,6 +28,7 @@ from dfs.client.session.session import Session
 from dfs.errors import DfsError, FsError
 from dfs.fuse.cache.coherence import KernelCache
 from dfs.fuse.processes.visitor import run_visitor
+from dfs.fuse.survive.handoff_log import HandoffLog
 from dfs.fuse.survive.supervisor import is_disconnected
 from dfs.fuse.transport import FuseTransport
 from dfs.fuse.writeback import write_back
@@ -89,6 +90,7 @@ async def until_signal(
     cache: KernelCache,
     daemons: Pids,
     is_image: bool = False,
+    handoff: HandoffLog | None = None,
 ) -> None:
     """Wait for a signal, and then commit and stop the mount, or exit for an upgrade."""
     group = control_group()  # a shutdown moves the process
@@ -96,7 +98,7 @@ async def until_signal(
     if waits_for_containers(number):
         number = await _outlive_containers(signals, mountpoint, transport, cache)
     if number == signal.SIGUSR1:
-        await _exit_for_upgrade(fs)
+        await _exit_for_upgrade(fs, handoff)
     if await trio.to_thread.run_sync(must_outlive_programs, group, abandon_on_cancel=True):
         log.info("the machine is shutting down: serving until its programs have stopped")
         while current_phase() in (ShutdownPhase.ARMED, ShutdownPhase.PROGRAMS):  # noqa: ASYNC110 - another process sets it
@@ -179,7 +181,7 @@ async def _outlive_containers(
     return obeyed
 
 
-async def _exit_for_upgrade(fs: FileSystem) -> None:
+async def _exit_for_upgrade(fs: FileSystem, handoff: HandoffLog | None) -> None:
     """Commit and die for an upgrade; the next process finds the rest in the handoff log."""
     log.info("handing the mount over to a new process")
     try:
@@ -187,6 +189,8 @@ async def _exit_for_upgrade(fs: FileSystem) -> None:
             await fs.shut_down()
     except DfsError as e:
         log.warning("not everything is committed: %s", e)
+    if handoff is not None:
+        handoff.leave_slabs()
     os.kill(os.getpid(), signal.SIGKILL)
 
 

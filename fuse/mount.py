@@ -552,6 +552,7 @@ async def serve(
                 cache,
                 daemons,
                 options.image,
+                None if recovery is None else recovery.log,
             )
             if options.image:
                 _start_image_duties(nursery, fs, options, mount)

@@ -19,7 +19,7 @@ The layout is versioned, because another release of dfs may read it:
 A *reference* is an empty record of kind 0 with the number `position << 24 | length`. The content of
 the next record continues at that place in a slab. Release 0.6 skips references, so the version is 3
 exactly while such a record is live. A mount that has been offered to a successor adds no more of
-them, so that a rollback can take it over.
+them, and a process that exits for an upgrade leaves none, so that a rollback can take over.
 """
 
 import mmap
@@ -194,6 +194,18 @@ class HandoffLog:
             if mostly_dropped or (end > self.allowance.limit and live < end // 2):
                 self._compact()
 
+    def leave_slabs(self) -> None:
+        """Copy the data of all references into their records, for a successor of any release."""
+        size = self._live + self._referenced_bytes + 8 * len(self._index)  # with the padding
+        if not self._referenced or size > self._space_size - RESERVE:
+            return
+        inlined = self._referenced
+        self._live += self._referenced_bytes - _HEAD_SIZE * len(inlined)
+        self._referenced = {}
+        self._referenced_bytes = 0
+        self._compact(inlined)
+        self._lower_version()
+
     def _lower_version(self) -> None:
         if self._words[_VERSION_WORD] == SLAB_VERSION and not self._referenced:
             self._words[_VERSION_WORD] = OWN_INIT_VERSION
@@ -271,7 +283,7 @@ class HandoffLog:
         except OSError as e:
             raise HandoffLogFull(f"no memory for {len(part)} bytes: {e.strerror}") from None
 
-    def _compact(self) -> None:
+    def _compact(self, inlined: dict[int, memoryview] | None = None) -> None:
         """Copy the live records to the other space, and free most memory of this one."""
         view = self._view
         self._space ^= 1
@@ -281,6 +293,10 @@ class HandoffLog:
             heads = 2 * _HEAD_SIZE if key in self._referenced else _HEAD_SIZE
             size = end - start + heads
             view[at : at + size] = view[start - heads : end]
+            if inlined and (rest := inlined.get(key)):
+                view[at + size : at + size + len(rest)] = rest
+                size += len(rest)
+                _HEAD.pack_into(view, at, size, key)
             index[key] = (at + heads, at + size)
             at += size + -size % 8
         self._index, self._end = index, at - base

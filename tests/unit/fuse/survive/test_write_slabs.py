@@ -58,6 +58,9 @@ def test_no_record_or_transfer_sees_the_bytes_of_a_later_write(file, seed, monke
         records[number] = b"head" + bytes(data[7:])
         handoff.drop(1, dropped := random.randrange(6))
         records.pop(dropped, None)
+        if random.random() < 0.1:  # The process prepares for an upgrade.
+            handoff.leave_slabs()
+            assert version_of(file) < handoff_log.SLAB_VERSION
         if random.random() < 0.1:  # The process is killed.
             transfers.clear()
             handoff = HandoffLog(file)
