@@ -197,7 +197,7 @@ class HandoffLog:
     def leave_slabs(self) -> None:
         """Copy the data of all references into their records, for a successor of any release."""
         size = self._live + self._referenced_bytes + 8 * len(self._index)  # with the padding
-        if not self._referenced or size > self._space_size - RESERVE:
+        if self._words[_VERSION_WORD] != SLAB_VERSION or size > self._space_size - RESERVE:
             return
         inlined = self._referenced
         self._live += self._referenced_bytes - _HEAD_SIZE * len(inlined)

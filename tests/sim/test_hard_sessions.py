@@ -271,6 +271,8 @@ async def test_changes_that_commit_after_their_callers_were_killed_are_whole_and
             await trio.sleep(8)
             await a.session.refresh(ROOT_INO)
 
+        for fs in a, b:  # In a shared directory, the caller would die before its change is sent.
+            fs.session.oplocks.stop_sharing(600)
         await put(a, b"file", b"AAAA")
         ino = (await a.lookup(ROOT_INO, b"file")).ino
         handle = await a.open(ino, writable=True)
