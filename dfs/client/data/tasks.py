@@ -41,7 +41,7 @@ class BackgroundTasks:
         """Start all further tasks in this nursery."""
         self._nursery = nursery
 
-    def start_soon(self, function: Callable[[*Args], Awaitable[object]], *args: *Args) -> None:
+    def start_soon(self, function: Callable[[*Args], Awaitable[None]], *args: *Args) -> None:
         """Start a task that outlives the request that needs it."""
         if self._nursery is None:
             raise RuntimeError("Files.run is not running")

@@ -15,7 +15,7 @@ import errno
 import logging
 import sys
 from bisect import bisect_right
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from enum import Enum, auto
 from functools import partial
 from operator import attrgetter
@@ -252,9 +252,18 @@ class FileCommitter:
                 return results[-1]
         return await self._session.transact(change)
 
-    async def commit(self, file: OpenFile) -> None:
-        """Commit the file's buffered writes, after its earlier changes. Raises `FsError`."""
-        await self._queues.run(file, lambda _caller: self.commit_in_turn(file))
+    async def commit(self, file: OpenFile, on_turn: Callable[[], None] | None = None) -> None:
+        """Commit the file's buffered writes, after its earlier changes. Raises `FsError`.
+
+        `on_turn` is called when those have ended.
+        """
+
+        def begin(_caller: WaitingCaller) -> Awaitable[bool]:
+            if on_turn is not None:
+                on_turn()
+            return self.commit_in_turn(file)
+
+        await self._queues.run(file, begin)
 
     async def commit_in_turn(self, file: OpenFile, then: _Then | None = None) -> bool:
         """`commit` for the change that runs in the file's queue; returns whether there were writes.

@@ -5,7 +5,8 @@ that needs no wait and meets no error. All others take the general path, `write`
 
 A complete 4 MiB window of a file is uploaded at once, in the background. The rest is uploaded when
 the file is committed: on flush or fsync, when it is `MAX_AGE` old or has `MAX_SEGMENTS`, or when
-it has a third of the client's limit. After a failure the data stays buffered and is retried.
+the client has too much uncommitted data. A stream is committed earlier, in the background and at
+the end of a window. After a failure the data stays buffered and is retried.
 
 A writer that is ahead of the link waits for single uploads, so the link never runs empty. Only at
 the limit of uncommitted data does it wait for commits. Files with few writes wait at neither limit.
@@ -45,7 +46,8 @@ MAX_SHORT_WRITE = 64 << 10  # bytes; the bytes of a longer write cost more than 
 PARALLEL = 64  # files that are committed concurrently
 MAX_AGE = 1.0  # seconds after which dirty data is committed in the background
 MAX_SEGMENTS = 2000  # more are committed early, because building their commit blocks the event loop
-STREAM_SHARE = 3  # a file is also committed when it has this fraction of the client's limit
+STREAM_SHARE = 3  # a stream is committed when it has this fraction of the client's limit
+STREAM_AGE = 0.75 * MAX_AGE  # or this age
 APPENDED = (1 << 64) - 1  # the offset that `ChangeRecorder` gets for appended data
 
 
@@ -76,7 +78,7 @@ class WriteBack:
         self._site_updates = SiteUpdates(session)
         self._tasks = BackgroundTasks()
         self._stalled: set[int] = set()  # inodes whose commits `_try_commits` no longer waits for
-        self._committing: set[int] = set()  # inodes whose commits `_try_commits` has started
+        self._committing: set[int] = set()  # inodes whose commits run in the background
         self._kernel_times = kernel_times
         self._clock = session.cluster.clock
 
@@ -280,21 +282,39 @@ class WriteBack:
             for window in range(offset // WINDOW, (offset + len(data) - 1) // WINDOW + 1):
                 if buffer.loose.get(window, 0) == WINDOW and _may_pack(file, window):
                     self._uploads.start(buffer.pack_window(window))
-                    self._commit_stream(file)
 
-    def _commit_stream(self, file: OpenFile) -> None:
-        """Commit a large buffer in the background, so that its writer does not reach the limit."""
-        is_busy = file.queued or file.ino in self._committing
-        if is_busy or file.buffer.size < self._dirty.limit // STREAM_SHARE:
-            return
-        if file.dirty_since <= self._clock.monotonic():  # A failure has not delayed the retry.
-            self._committing.add(file.ino)
-            self._tasks.start_soon(self._try_commits, [file])
+    def _is_stream_due(self, file: OpenFile) -> bool:
+        """Whether to commit a buffer now, while it consists of whole windows.
+
+        A later commit, at the limit or at `MAX_AGE`, would cut a window at some place. The chunks
+        of that window would then differ between copies, and not be deduplicated.
+        """
+        buffer = file.buffer
+        if buffer.loose or buffer.size < WINDOW or file.queued or file.ino in self._committing:
+            return False
+        age = self._clock.monotonic() - file.dirty_since  # negative while a retry is delayed
+        return age >= STREAM_AGE or (age >= 0 and buffer.size >= self._dirty.limit // STREAM_SHARE)
+
+    async def _start_commit(self, file: OpenFile) -> None:
+        """Commit in the background. Return as soon as the commit has chosen its writes."""
+        begun = trio.Event()
+
+        async def commit() -> None:
+            try:
+                await self.try_commit(file, on_turn=begun.set)
+            finally:
+                self._committing.discard(file.ino)
+                begun.set()
+
+        self._committing.add(file.ino)
+        self._tasks.start_soon(commit)
+        await begun.wait()
 
     def _must_wait(self, file: OpenFile, coming: int, *, paced: bool) -> bool:
         """Whether the buffers are too full for `coming` more bytes of this file.
 
-        All writes wait for memory. Those that are `paced` also wait for the link.
+        All writes wait for memory. Those that are `paced` also wait for the link, and for the start
+        of a stream's commit.
         """
         dirty = self._dirty
         uploading = self._uploads.bytes
@@ -305,7 +325,9 @@ class WriteBack:
             or not dirty.allowance.allows(held)
             or (paced and (uploading > self._uploads.backlog_limit or dirty.outruns_link))
         )
-        return is_full and not dirty.fits_reserve(file, coming)
+        if is_full and not dirty.fits_reserve(file, coming):
+            return True
+        return paced and file.buffer.size >= WINDOW and self._is_stream_due(file)
 
     async def _throttle(self, file: OpenFile, coming: int, *, paced: bool) -> None:
         """Wait for what `_must_wait` has found lacking."""
@@ -315,6 +337,8 @@ class WriteBack:
         if lacks_memory or (paced and dirty.outruns_link):
             with as_one_call():
                 await self._commit_below_limit(file)
+        elif paced and self._is_stream_due(file):
+            await self._start_commit(file)
         retained = self._session.retained_bytes
         if retained and not dirty.allowance.allows(dirty.size + coming + retained):
             await self._session.commit_pending()
@@ -366,10 +390,12 @@ class WriteBack:
         file.failures.sync_failed(may_give_up=may_give_up)
         self._dirty.guard(file)
 
-    async def try_commit(self, file: OpenFile) -> FsError | None:
+    async def try_commit(
+        self, file: OpenFile, on_turn: Callable[[], None] | None = None
+    ) -> FsError | None:
         """Commit the file's writes. An error is returned, and kept for the file's next write."""
         try:
-            await self._commits.commit(file)
+            await self._commits.commit(file, on_turn)
         except FsError as e:
             if file.buffer:
                 file.failures.write_back_failed(e)

@@ -335,8 +335,21 @@ async def test_a_stream_is_committed_before_its_writer_reaches_the_limit(monkeyp
     monkeypatch.setattr(dirty, "MAX_DIRTY", 6 * WINDOW)
     async with two_clients() as (_, fs, other):
         attr, handle = await fs.create(1, b"f", 0o644)
-        assert await stream(fs, handle, 8) == 2 * WINDOW
-        assert (await other.getattr(attr.ino)).size == 8 * WINDOW
+        assert await stream(fs, handle, 8) <= 3 * WINDOW
+        assert (await other.getattr(attr.ino)).size == 6 * WINDOW
+
+
+@pytest.mark.parametrize(("size", "pause"), [(64 << 10, 0), (1 << 20, 0), (1 << 20, 0.047)])
+async def test_the_commits_of_a_stream_cut_no_window(monkeypatch, size, pause):
+    monkeypatch.setattr(dirty, "MAX_DIRTY", (24 if pause else 6) * WINDOW)
+    async with two_clients() as (leader, fs, _):
+        _, handle = await fs.create(1, b"f", 0o644)
+        for offset in range(0, 8 * WINDOW, size):
+            await fs.write(handle, offset, b"x" * size)
+            await trio.sleep(pause)
+        assert fs.files.commits.count
+        await fs.fsync(handle)
+        assert len(leader.chunks.stored) == 1
 
 
 async def test_a_stream_loses_nothing_if_its_background_commit_fails(monkeypatch):
@@ -344,8 +357,8 @@ async def test_a_stream_loses_nothing_if_its_background_commit_fails(monkeypatch
     async with two_clients() as (leader, fs, other):
         attr, handle = await fs.create(1, b"f", 0o644)
         leader.chunks.broken = True
-        await stream(fs, handle, 2)
+        await stream(fs, handle, 3)
         assert await error_of(fs.write(handle, 0, b"no")) == errno.EIO
         leader.chunks.broken = False
         await fs.fsync(handle)
-        assert await read_file(other, attr.ino) == b"\1" * WINDOW + b"\2" * WINDOW
+        assert await read_file(other, attr.ino) == b"\1" * WINDOW + b"\2" * WINDOW + b"\3" * WINDOW
