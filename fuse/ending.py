@@ -191,6 +191,7 @@ async def _exit_for_upgrade(fs: FileSystem, handoff: HandoffLog | None) -> None:
         log.warning("not everything is committed: %s", e)
     if handoff is not None:
         handoff.leave_slabs()
+        handoff.slabs.shrink(0)  # COMPAT(0.6): it would never free them.
     os.kill(os.getpid(), signal.SIGKILL)
 
 
