@@ -91,8 +91,10 @@ class Collector(Worker):
         self._urgent_left = 0  # remaining urgent cycles
         self._dry = False  # whether the next cycle was requested as a dry one
         self._retry = URGENT_RETRY
+        self._began_at = -inf  # when the latest cycle began
         self._ended = -inf  # when the last successful cycle ended, in monotonic seconds
         self._is_space_wanted = False  # by a writer or an alarm, since the last cycle ended
+        self._paused_for = 0.0  # seconds of the last cycle in which it left the CPUs to programs
         self._begun = 0  # cycles begun on this node
         self._in_vain = 0  # the last of them if it found nothing to free, otherwise 0
         self.freed_in = 0  # the last of them that made progress; see `_makes_progress`
@@ -115,7 +117,8 @@ class Collector(Worker):
         """Start the next cycle for a writer that lacks space, but work at most half of the time."""
         self._is_space_wanted = True
         rested = self._env.clock.monotonic() - self._ended
-        if self.state not in (PAUSED, RUNNING) and rested >= self.report.get("took", 0):
+        worked = self.report.get("took", 0) - self._paused_for
+        if self.state not in (PAUSED, RUNNING) and rested >= worked:
             self.wake()
 
     async def run_once(self) -> int:
@@ -138,9 +141,9 @@ class Collector(Worker):
         self._dry = False
         self._begun += 1
         holds = self._holds()
-        began = self._env.clock.monotonic()
+        self._began_at = self._env.clock.monotonic()
         try:
-            with deferring_jobs(unless=lambda: self._is_cycle_due(began)):
+            with deferring_jobs(unless=self._is_cycle_due) as deferral:
                 report = await self._collect(urgent, dry or bool(holds))
         except DfsError:
             self._dry |= dry and self._urgent_left == 1  # The repetition must not delete either.
@@ -150,6 +153,7 @@ class Collector(Worker):
         report = {**report, "held_up": [*holds, *report["held_up"]]}
         self.report = report
         self._is_space_wanted = False
+        self._paused_for = deferral.paused
         self._families = dict(report.pop("families", ()))
         usages = map(HistoryUsage._make, report.pop("history", ()))
         self.history = {usage.volume_id: usage for usage in usages}
@@ -177,13 +181,13 @@ class Collector(Worker):
         self.did(report["deleted"], report["deleted_bytes"])
         return report["deleted"]
 
-    def _is_cycle_due(self, began: float) -> bool:
+    def _is_cycle_due(self) -> bool:
         """Whether the running cycle is awaited, is needed for space, or is falling behind."""
         if self._urgent_left or self._is_space_wanted:
             return True
         if self.report.get("level") or self.report.get("pressing") or self.report.get("unfinished"):
             return True
-        return self._env.clock.monotonic() >= began + MAX_DEFERRAL
+        return self._env.clock.monotonic() >= self._began_at + MAX_DEFERRAL
 
     async def watch_disks(self) -> None:
         """Start a cycle as soon as a disk fills up, because writers may be fast."""
@@ -191,7 +195,8 @@ class Collector(Worker):
             await trio.sleep(round_to_beat(POLL_INTERVAL))
             if not self._volumes.leads(SYSTEM_VOLUME):
                 continue
-            if self.state != RUNNING and await self._filling_up():
+            is_hurrying = self.state == RUNNING and self._is_cycle_due()
+            if not is_hurrying and await self._filling_up():
                 self._is_space_wanted = True
                 self.wake()
 

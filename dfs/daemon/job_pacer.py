@@ -38,7 +38,10 @@ class JobPacer:
         self,
         is_deferred: Callable[[], bool],
         read_load: Callable[[], CpuLoad | None] = read_cpu_load,
+        report: Callable[[float], object] = lambda _seconds: None,
     ) -> None:
+        """`report` gets each new value of `deferred_seconds`."""
+        self._report = report
         self._is_deferred = is_deferred
         self._read_load = read_load
         self._load: CpuLoad | None = None
@@ -58,6 +61,7 @@ class JobPacer:
         self._resumed_at = now + pause
         if pause and self._is_deferred():
             JobPacer.deferred_seconds += pause
+            self._report(JobPacer.deferred_seconds)
         return pause
 
     def _measure(self, now: float) -> None:

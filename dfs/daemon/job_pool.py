@@ -21,10 +21,10 @@ from typing import Any
 import trio
 
 from dfs.base.codec import MAX_SIZE, pack, unpack
-from dfs.daemon.job_process import DEFERRED, DUE, LENGTH
+from dfs.daemon.job_process import DEFERRED, DUE, LENGTH, PAUSED
 from dfs.errors import DfsError, InvalidArgument, from_wire
 from dfs.system.scheduling.beat import round_to_beat
-from dfs.system.scheduling.deferral import are_jobs_deferred
+from dfs.system.scheduling.deferral import are_jobs_deferred, note_job_pauses
 
 CHECK = 0.25  # seconds between checks whether a running job is deferred
 LONG_JOB = 60.0  # seconds after which a job is checked less often, because it may never end
@@ -151,6 +151,7 @@ class _Child:
         path = os.pathsep.join(str(Path(p or ".").absolute()) for p in sys.path)
         self._is_deferred = is_deferred
         self._urgency = io.FileIO(os.memfd_create("job-urgency"), "w")
+        self._urgency.write(DUE + PAUSED.pack(0.0))
         arguments = str(os.getpid()), str(self._urgency.fileno())
         self._process = subprocess.Popen(  # noqa: S603 - our own interpreter and module
             [sys.executable, "-P", "-m", "dfs.daemon.job_process", *arguments],
@@ -184,16 +185,25 @@ class _Child:
 
     async def call(self, job: bytes) -> bytes:
         self._publish_urgency()
+        paused_before = self._paused()
         await self._stdin.send_all(LENGTH.pack(len(job)))
         for start in range(0, len(job), _PIECE):
             await self._stdin.send_all(memoryview(job)[start : start + _PIECE])
         (length,) = LENGTH.unpack(await self._read(LENGTH.size))
+        note_job_pauses(self._paused() - paused_before)
         return await self._read(length)
 
-    def _publish_urgency(self) -> None:
+    def _paused(self) -> float:
+        (seconds,) = PAUSED.unpack(os.pread(self._urgency_file(), PAUSED.size, len(DUE)))
+        return float(seconds)
+
+    def _urgency_file(self) -> int:
         if self._urgency.closed:  # The pool was closed during the job.
             raise trio.ClosedResourceError
-        os.pwrite(self._urgency.fileno(), DEFERRED if self._is_deferred() else DUE, 0)
+        return self._urgency.fileno()
+
+    def _publish_urgency(self) -> None:
+        os.pwrite(self._urgency_file(), DEFERRED if self._is_deferred() else DUE, 0)
 
     async def _wait(self) -> None:
         """Wait for more of the answer, and keep the job's urgency up to date meanwhile."""

@@ -5,7 +5,7 @@ A frame in either direction is a little-endian u32 length followed by MessagePac
 job prints goes to standard error, so that it cannot corrupt the frames.
 
 The arguments are the parent's PID and the descriptor of a file. That file holds `DEFERRED` while
-the current job can wait.
+the current job can wait. After that byte, the child keeps the sum of the pauses that this caused.
 """
 
 import contextlib
@@ -34,6 +34,7 @@ PR_SET_PDEATHSIG = 1
 NICE = 10
 DEFERRED = b"1"
 DUE = b"0"
+PAUSED = struct.Struct("<d")  # seconds
 
 
 def serve(jobs: BinaryIO, answers: BinaryIO) -> None:
@@ -85,7 +86,11 @@ def _pacing(arguments: list[str]) -> contextlib.AbstractContextManager[None]:
     if not arguments:  # COMPAT(0.6): its running daemon sets the CPU share of this process.
         return contextlib.nullcontext()
     urgency = int(arguments[0])
-    return paced_by(JobPacer(is_deferred=lambda: os.pread(urgency, 1, 0) == DEFERRED))
+    pacer = JobPacer(
+        is_deferred=lambda: os.pread(urgency, 1, 0) == DEFERRED,
+        report=lambda seconds: os.pwrite(urgency, PAUSED.pack(seconds), len(DEFERRED)),
+    )
+    return paced_by(pacer)
 
 
 def main() -> None:

@@ -269,7 +269,7 @@ class SumsService:
 
         try:
             tree = SummedTree(*await self._checkpoint(volume), time)
-            with deferring_jobs(unless=is_awaited):
+            with deferring_jobs(unless=is_awaited) as deferral:
                 while not await self._store.advance(volume, tree):
                     await trio.lowlevel.checkpoint()
         except DfsError as e:
@@ -278,7 +278,7 @@ class SumsService:
             kept.error = e
         else:
             kept.current_at = began
-            kept.took = self._now() - began
+            kept.took = self._now() - began - deferral.paused
             kept.error = None
         kept.updated.set()
         kept.updated = trio.Event()

@@ -146,14 +146,14 @@ class Checkpointer:
                 return  # a rollback replaced the tree to which these entries belong
             root = core.root
             tree_bytes = core.tree_bytes
-            if data:
-                salt = core.params.get("salt", b"")
-                with deferring_jobs(unless=lambda: self._is_build_due(core, began)):
+            salt = core.params.get("salt", b"")
+            with deferring_jobs(unless=lambda: self._is_build_due(core, began)) as deferral:
+                if data:
                     root, tree_bytes = await self._builder(root, salt, data)
             if not term.ended:
                 await term.execute(Checkpoint(upto, root, tree_bytes, gc_cycle))
             took = self._clock.monotonic() - began
-            throttle.checkpoint_done(size, took)
+            throttle.checkpoint_done(size, took - deferral.paused)
             left = self._replica.tail.uncovered_bytes
             log.info(
                 "volume %s: %d bytes checkpointed in %.2f s, %d remaining", name, size, took, left

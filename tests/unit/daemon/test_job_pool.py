@@ -104,9 +104,10 @@ async def test_a_deferred_job_pauses_on_busy_cpus_and_finishes(tmp_path, monkeyp
         await processes.run("jobs_for_test:occupy_cpus")
         await trio.sleep(SPRINT)
         began = trio.current_time()
-        with deferring_jobs():
+        with deferring_jobs() as deferral:
             await processes.run("jobs_for_test:work", 0.3)
         assert trio.current_time() - began > 1.2  # 3 s are expected, and real load only adds time.
+        assert 0 < deferral.paused < trio.current_time() - began - 0.25
 
 
 @pytest.mark.realtime

@@ -10,8 +10,10 @@ from dfs.client.registry import create_volume
 from dfs.errors import NoQuorum
 from dfs.metadata.collector import MAX_DEFERRAL
 from dfs.metadata.gc.report import GcReport
-from dfs.system.scheduling.deferral import are_jobs_deferred
+from dfs.system.scheduling.deferral import are_jobs_deferred, note_job_pauses
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
+from dfs.testing.history import small_node
+from tests.support.waiting import wait_until_async
 
 
 def searched(*, cycles, in_vain=0):
@@ -191,3 +193,33 @@ async def test_a_cycle_is_deferred_until_it_is_needed_or_late():
             assert await is_deferred(**fields)
             assert not await is_deferred()
         assert not await is_deferred(collector.run_urgently)
+
+
+@pytest.mark.parametrize("need", ["writer", "disk"])
+async def test_a_deferred_cycle_does_not_delay_the_one_that_frees_space(monkeypatch, need):
+    collect = small_node.SmallNode.collect
+    begun = []
+    ended = []
+
+    async def collect_with_pauses(node, urgent, dry):
+        begun.append(trio.current_time())
+        report = await collect(node, urgent, dry)
+        while are_jobs_deferred():
+            await trio.sleep(0.5)
+            note_job_pauses(0.5)
+        ended.append(trio.current_time())
+        return {**report, "took": ended[-1] - begun[-1]}
+
+    monkeypatch.setattr(small_node.SmallNode, "collect", collect_with_pauses)
+    monkeypatch.setattr(small_node, "FOREIGN", 40 << 20)
+    async with small_node.small_node(Random(1)) as node:
+        await create_volume(node.cluster, "v")
+        cycles = ended if need == "writer" else begun
+        await wait_until_async(lambda: len(cycles) == 2, timeout=600, interval=0.5)
+        await trio.sleep(1)
+        if need == "writer":
+            node.collector.request_space()
+        else:
+            monkeypatch.setattr(small_node, "FOREIGN", 110 << 20)
+        await trio.sleep(8)
+        assert len(begun) > 2
