@@ -139,6 +139,10 @@ class ChunkReader:
         """Whether a server is asked last, because it or its disk has stopped answering."""
         return self._peers.avoids(CHUNK, node) or self.short_circuit.is_hung(node)
 
+    def read_nowait(self, chunk_id: bytes, offset: int, length: int) -> Buffer | None:
+        """COMPAT(0.6): return None, which means that the caller must use `read`."""
+        return None
+
     async def read(
         self, chunk_id: bytes, offset: int, length: int, detour: FragmentDetour | None = None
     ) -> Buffer:

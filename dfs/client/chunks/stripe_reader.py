@@ -49,6 +49,10 @@ class StripeReader:
         self._peers = unresponsive
         self._offload = offload
 
+    def read_nowait(self, stripe_id: bytes, offset: int, length: int) -> Buffer | None:
+        """COMPAT(0.6): return None, which means that the caller must use `read`."""
+        return None
+
     async def read(self, stripe_id: bytes, offset: int, length: int) -> Buffer:
         """Return the verified plain bytes `[offset, offset + length)`."""
         parts = _parts(stripe_id, offset, length)
