@@ -28,6 +28,7 @@ from dfs.client.data.openfile import OpenFile
 from dfs.client.data.orphans import OrphanPurger
 from dfs.client.data.quotas.quota import NO_ROOM, Quota
 from dfs.client.data.tasks import BackgroundTasks
+from dfs.client.data.writing.change_queue import wait_for_changes
 from dfs.client.data.writing.commits import INLINE_LEASED, FileCommitter
 from dfs.client.data.writing.dirty import MAX_DIRTY, SMALL_WRITER, DirtyFiles
 from dfs.client.data.writing.site_updates import SiteUpdates
@@ -333,10 +334,12 @@ class WriteBack:
         """Wait for what `_must_wait` has found lacking."""
         dirty = self._dirty
         dirty.leave_reserve(file)
-        lacks_memory = dirty.over_limit or not dirty.allowance.allows(dirty.size + coming)
-        if lacks_memory or (paced and dirty.outruns_link):
+        if self._needs_commit(coming, paced=paced):
             with as_one_call():
-                await self._commit_below_limit(file)
+                if file.ino in self._committing:  # A second commit would cut a window.
+                    await wait_for_changes(file)
+                if self._needs_commit(coming, paced=paced):
+                    await self._commit_below_limit(file)
         elif paced and self._is_stream_due(file):
             await self._start_commit(file)
         retained = self._session.retained_bytes
@@ -344,6 +347,11 @@ class WriteBack:
             await self._session.commit_pending()
         backlog = self._uploads.backlog_limit if paced else MAX_DIRTY
         await self._uploads.wait_below(min(backlog, MAX_DIRTY, dirty.allowance.limit))
+
+    def _needs_commit(self, coming: int, *, paced: bool) -> bool:
+        dirty = self._dirty
+        lacks_memory = dirty.over_limit or not dirty.allowance.allows(dirty.size + coming)
+        return lacks_memory or (paced and dirty.outruns_link)
 
     async def _commit_below_limit(self, file: OpenFile) -> None:
         """Commit the writer's file, then the oldest ones, until the client is below its limit.
