@@ -1,8 +1,6 @@
 """Limits the CPU time of a job process while the machine has no CPU to spare.
 
-A job runs at full speed while a CPU is idle. Otherwise a deferred job
-(`dfs.system.scheduling.deferral`) takes `MIN_SHARE` of one CPU, and any other job takes as much as
-the average runnable thread, if that is more.
+A job runs at full speed while a CPU is idle. Otherwise its `JobUrgency` decides.
 
 The kernel cannot do this for us. A job shares the cgroup of its daemon, and with it the daemon's
 high weight. A nice value counts only within that cgroup, and a further cgroup needs privileges. The
@@ -14,6 +12,7 @@ import signal
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from enum import Enum
 from math import inf
 from typing import ClassVar
 
@@ -29,6 +28,14 @@ SPARE = 0.7  # idle CPUs in a window that count as a CPU to spare
 SPRINT = 0.5
 
 
+class JobUrgency(Enum):
+    """What a job takes of busy CPUs; see also `dfs.system.scheduling.deferral`."""
+
+    ORDINARY = b"0"  # as much as the average runnable thread, but at least `MIN_SHARE`
+    DEFERRED = b"1"  # `MIN_SHARE`
+    DUE = b"2"  # as much as its daemon's weight allows, because programs depend on it
+
+
 class JobPacer:
     """Computes the pauses of one process."""
 
@@ -36,13 +43,13 @@ class JobPacer:
 
     def __init__(
         self,
-        is_deferred: Callable[[], bool],
+        urgency: Callable[[], JobUrgency],
         read_load: Callable[[], CpuLoad | None] = read_cpu_load,
         report: Callable[[float], object] = lambda _seconds: None,
     ) -> None:
         """`report` gets each new value of `deferred_seconds`."""
         self._report = report
-        self._is_deferred = is_deferred
+        self._urgency = urgency
         self._read_load = read_load
         self._load: CpuLoad | None = None
         self._read_at = -inf
@@ -54,12 +61,13 @@ class JobPacer:
         """Return the seconds to sleep, given the monotonic time and the process's CPU time."""
         if now >= self._read_at + WINDOW:
             self._measure(now)
+        urgency = self._urgency()
         used = cpu_seconds - self._cpu_seconds
-        resume_at = self._resumed_at + used / self._share(now)
+        resume_at = self._resumed_at + used / self._share(now, urgency)
         pause = min(max(0.0, resume_at - now), MAX_PAUSE)
         self._cpu_seconds = cpu_seconds
         self._resumed_at = now + pause
-        if pause and self._is_deferred():
+        if pause and urgency is JobUrgency.DEFERRED:
             JobPacer.deferred_seconds += pause
             self._report(JobPacer.deferred_seconds)
         return pause
@@ -75,10 +83,10 @@ class JobPacer:
         self._load = load
         self._read_at = now
 
-    def _share(self, now: float) -> float:
-        if self._load is None or now < self._sprint_until:
+    def _share(self, now: float, urgency: JobUrgency) -> float:
+        if urgency is JobUrgency.DUE or self._load is None or now < self._sprint_until:
             return inf
-        if self._is_deferred():
+        if urgency is JobUrgency.DEFERRED:
             return MIN_SHARE
         return max(MIN_SHARE, self._load.per_thread)
 

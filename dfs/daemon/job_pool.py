@@ -21,10 +21,11 @@ from typing import Any
 import trio
 
 from dfs.base.codec import MAX_SIZE, pack, unpack
-from dfs.daemon.job_process import DEFERRED, DUE, LENGTH, PAUSED
+from dfs.daemon.job_pacer import JobUrgency
+from dfs.daemon.job_process import LENGTH, PAUSED, PAUSED_AT
 from dfs.errors import DfsError, InvalidArgument, from_wire
 from dfs.system.scheduling.beat import round_to_beat
-from dfs.system.scheduling.deferral import are_jobs_deferred, note_job_pauses
+from dfs.system.scheduling.deferral import are_jobs_deferred, are_jobs_due, note_job_pauses
 
 CHECK = 0.25  # seconds between checks whether a running job is deferred
 LONG_JOB = 60.0  # seconds after which a job is checked less often, because it may never end
@@ -75,12 +76,14 @@ class WorkerProcesses:
             raise from_wire(*value)
         return value
 
-    def _is_deferred(self) -> bool:
+    def _urgency(self) -> JobUrgency:
         """A job that keeps another one from starting cannot wait."""
-        return are_jobs_deferred() and not self._slots.statistics().tasks_waiting
+        if are_jobs_due() or self._slots.statistics().tasks_waiting:
+            return JobUrgency.DUE
+        return JobUrgency.DEFERRED if are_jobs_deferred() else JobUrgency.ORDINARY
 
     def _start(self) -> "_Child":
-        child = _Child(self._is_deferred)
+        child = _Child(self._urgency)
         self._all.add(child)
         self._started += 1
         return child
@@ -142,16 +145,16 @@ async def run_dedicated(until: Callable[[], Awaitable[None]], function: str, *ar
 class _Child:
     """One child process and its pipes."""
 
-    def __init__(self, is_deferred: Callable[[], bool]) -> None:
+    def __init__(self, get_urgency: Callable[[], JobUrgency]) -> None:
         """Start it from this thread, which takes milliseconds.
 
         `trio.lowlevel.open_process` would do it from a thread that ends some time later, and the
         kernel's parent-death signal follows the thread, not the process.
         """
         path = os.pathsep.join(str(Path(p or ".").absolute()) for p in sys.path)
-        self._is_deferred = is_deferred
+        self._get_urgency = get_urgency
         self._urgency = io.FileIO(os.memfd_create("job-urgency"), "w")
-        self._urgency.write(DUE + PAUSED.pack(0.0))
+        self._urgency.write(get_urgency().value + PAUSED.pack(0.0))
         arguments = str(os.getpid()), str(self._urgency.fileno())
         self._process = subprocess.Popen(  # noqa: S603 - our own interpreter and module
             [sys.executable, "-P", "-m", "dfs.daemon.job_process", *arguments],
@@ -194,7 +197,7 @@ class _Child:
         return await self._read(length)
 
     def _paused(self) -> float:
-        (seconds,) = PAUSED.unpack(os.pread(self._urgency_file(), PAUSED.size, len(DUE)))
+        (seconds,) = PAUSED.unpack(os.pread(self._urgency_file(), PAUSED.size, PAUSED_AT))
         return float(seconds)
 
     def _urgency_file(self) -> int:
@@ -203,7 +206,7 @@ class _Child:
         return self._urgency.fileno()
 
     def _publish_urgency(self) -> None:
-        os.pwrite(self._urgency_file(), DEFERRED if self._is_deferred() else DUE, 0)
+        os.pwrite(self._urgency_file(), self._get_urgency().value, 0)
 
     async def _wait(self) -> None:
         """Wait for more of the answer, and keep the job's urgency up to date meanwhile."""

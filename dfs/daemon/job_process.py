@@ -4,8 +4,8 @@ A frame in either direction is a little-endian u32 length followed by MessagePac
 (function, args). An answer is (True, result) or (False, (code, message, details)). Anything that a
 job prints goes to standard error, so that it cannot corrupt the frames.
 
-The arguments are the parent's PID and the descriptor of a file. That file holds `DEFERRED` while
-the current job can wait. After that byte, the child keeps the sum of the pauses that this caused.
+The arguments are the parent's PID and the descriptor of a file. That file begins with the current
+`JobUrgency`. After that byte, the child keeps the sum of the pauses of its deferred jobs.
 """
 
 import contextlib
@@ -22,7 +22,7 @@ from typing import BinaryIO
 import trio
 
 from dfs.base.codec import pack, unpack
-from dfs.daemon.job_pacer import JobPacer, paced_by
+from dfs.daemon.job_pacer import JobPacer, JobUrgency, paced_by
 from dfs.errors import DfsError, leaves, to_wire
 from dfs.system.log_level import allow_log_level_changes
 from dfs.system.logs import start_logging
@@ -32,8 +32,7 @@ from dfs.system.scheduling import timeslice
 LENGTH = struct.Struct("<I")
 PR_SET_PDEATHSIG = 1
 NICE = 10
-DEFERRED = b"1"
-DUE = b"0"
+PAUSED_AT = 1  # the offset in that file
 PAUSED = struct.Struct("<d")  # seconds
 
 
@@ -87,8 +86,8 @@ def _pacing(arguments: list[str]) -> contextlib.AbstractContextManager[None]:
         return contextlib.nullcontext()
     urgency = int(arguments[0])
     pacer = JobPacer(
-        is_deferred=lambda: os.pread(urgency, 1, 0) == DEFERRED,
-        report=lambda seconds: os.pwrite(urgency, PAUSED.pack(seconds), len(DEFERRED)),
+        urgency=lambda: JobUrgency(os.pread(urgency, 1, 0)),
+        report=lambda seconds: os.pwrite(urgency, PAUSED.pack(seconds), PAUSED_AT),
     )
     return paced_by(pacer)
 

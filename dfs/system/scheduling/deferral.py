@@ -42,6 +42,12 @@ def are_jobs_deferred() -> bool:
     return deferral is not None and not deferral.is_due()
 
 
+def are_jobs_due() -> bool:
+    """Whether the deferral of the calling task's jobs has ended, so that something awaits them."""
+    deferral = _deferral.get()
+    return deferral is not None and deferral.is_due()
+
+
 def note_job_pauses(seconds: float) -> None:
     """Record for how long a job of the calling task has paused because it was deferred."""
     if deferral := _deferral.get():

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from dfs.daemon.job_pacer import MAX_PAUSE, QUANTUM, JobPacer
+from dfs.daemon.job_pacer import MAX_PAUSE, QUANTUM, JobPacer, JobUrgency
 from dfs.system.scheduling.cpu_load import CpuLoad, read_cpu_load
 
 
@@ -15,7 +15,8 @@ class Machine:
         self.now = 0.0
         self.cpu_seconds = 0.0
         self.load = CpuLoad(idle=0.0, per_thread=1.0)
-        self.pacer = JobPacer(lambda: deferred, lambda: self.load)
+        self.urgency = JobUrgency.DEFERRED if deferred else JobUrgency.ORDINARY
+        self.pacer = JobPacer(lambda: self.urgency, lambda: self.load)
 
     def share(self, *, free=0.0, per_thread=0.5, waits=0.0):
         """Run for a minute. Other programs leave `free` CPUs."""
@@ -46,8 +47,15 @@ def test_a_deferred_job_gets_most_of_the_only_free_cpu():
 
 
 @pytest.mark.parametrize(("per_thread", "share"), [(2, 1), (0.5, 0.5), (0.001, 0.1)])
-def test_a_due_job_neither_outweighs_other_threads_nor_starves(per_thread, share):
+def test_an_ordinary_job_neither_outweighs_other_threads_nor_starves(per_thread, share):
     assert Machine(deferred=False).share(per_thread=per_thread) == share
+
+
+def test_a_job_that_becomes_due_takes_no_pauses():
+    machine = Machine(deferred=True)
+    assert machine.share() == 0.1
+    machine.urgency = JobUrgency.DUE
+    assert machine.share() == 1
 
 
 def test_a_job_that_mostly_waits_is_not_slowed():
@@ -63,7 +71,7 @@ def test_only_the_pauses_of_deferred_jobs_are_counted(deferred):
 
 @pytest.mark.parametrize(("load", "pause"), [(CpuLoad(1, 1), MAX_PAUSE), (None, 0)])
 def test_a_pause_is_short_and_needs_a_known_load(load, pause):
-    pacer = JobPacer(lambda: True, lambda: load)
+    pacer = JobPacer(lambda: JobUrgency.DEFERRED, lambda: load)
     assert pacer.pause(0, 0) == 0
     assert pacer.pause(30, 30) == pause
 

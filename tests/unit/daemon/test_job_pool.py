@@ -39,7 +39,8 @@ def make_module(tmp_path, monkeypatch):
         "    end = time.thread_time() + seconds\n"
         "    while time.thread_time() < end:\n        sum(range(1000))\n"
         "def is_deferred():\n    return os.pread(int(sys.argv[2]), 1, 0) == b'1'\n"
-        "def wait_until_due():\n    while is_deferred():\n        time.sleep(0.01)\n"
+        "def wait_until_due():\n"
+        "    while os.pread(int(sys.argv[2]), 1, 0) != b'2':\n        time.sleep(0.01)\n"
         "def size(data):\n    return len(data)\n"
         "def keep(count):\n    sys.kept = bytearray(b'x') * count\n    return os.getpid()\n"
     )
