@@ -236,15 +236,15 @@ PINS = {
         "kept_not_fetched": (3, "nobody wrote"),
     },
     "mounts": {
-        "unfenced": (101, "M5:"),
+        "unfenced": (38, "M5:"),
         "early_rename": (18, "M2: a write is missing after its rename"),
         "narrow_unlock": (2, "M2: a lock holder misses a change"),
         "late_write": (42, "M2: a failed change has landed late"),
         "provisional": (5, "M4:"),
-        "contested": (101, "M5:"),
+        "contested": (128, "M5:"),
         "own_truncation": (6, "after the truncate of"),
         "own_commit": (23, "M4: a record is repeated"),
-        "hasty_snapshot": (790, "M2: a snapshot lacks a change"),
+        "hasty_snapshot": (43, "M2: a snapshot lacks a change"),
         "silent_unlock": (165, "M2: a lock holder misses a change"),
     },
     "operator": {
@@ -260,7 +260,7 @@ PINS = {
     },
     "orphans": {
         "deaf": (0, "O1:"),
-        "trusting": (0, "O1:"),
+        "trusting": (2, "O1:"),
         "silent": (1, "O1:"),
     },
     "recovery": {
