@@ -41,6 +41,7 @@ class WriteSlabs:
         self._resident: set[int] = set()  # the slabs for which this process has allocated memory
         self._may_have_inherited = True  # memory that an earlier process has allocated
         self._rest = range(0)  # the unwritten positions of the newest slab
+        self._is_new = False  # whether the memory of that slab has just been allocated
         self._peak = 0  # bytes of slabs in use at once, since the last trim
 
     @property
@@ -56,7 +57,9 @@ class WriteSlabs:
         if size > len(self._rest) and not self._begin_slab(limit):
             return None
         copy = self.view(self._rest.start, size)
-        copy[:] = data
+        # In new memory, a system call costs half as much as a fault for each page.
+        written = os.pwrite(self._file, data, self._rest.start) if self._is_new else 0
+        copy[written:] = data[written:]
         self._rest = self._rest[size:]
         self._peak = max(self._peak, len(self._used) * SLAB)
         return copy
@@ -65,7 +68,8 @@ class WriteSlabs:
         start = next((at for at in self._starts[: limit // SLAB] if at not in self._used), None)
         if start is None:
             return False
-        if start not in self._resident:
+        self._is_new = start not in self._resident
+        if self._is_new:
             try:  # Without memory, a page fault would kill the process.
                 os.posix_fallocate(self._file, start, SLAB)
             except OSError as e:
