@@ -45,6 +45,10 @@ class DiskFile(Protocol):
         """Up to `length` bytes at `offset`; shorter only at the end of the file."""
         ...
 
+    def pread_uncached(self, length: int, offset: int) -> Buffer:
+        """Like `pread`, but bypass the page cache where possible."""
+        ...
+
     def append(self, buffers: Sequence[Buffer], *, cached: bool = True) -> int:
         """Write the buffers at the end of the file, and return the offset where they start.
 

@@ -2,20 +2,26 @@
 
 A read keeps its segment file open, so a concurrent unlink is harmless. A concurrent punch is not,
 so a read that has yielded checks afterwards that the index still has the same record.
+
+Like a large write, the first long read of some blocks bypasses the page cache. A stream thus saves
+a copy, and evicts no data that is in use. Blocks that are soon read again enter the cache.
 """
 
+from collections import OrderedDict
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from itertools import starmap
 
+from dfs.chunks.header import BLOCK
 from dfs.chunkserver.store.index import ChunkEntry, ChunkIndex
 from dfs.chunkserver.store.open_segments import OpenSegment
-from dfs.chunkserver.store.reading import read_chunk, read_range
+from dfs.chunkserver.store.reading import MIN_UNCACHED, read_chunk, read_range
 from dfs.env import Buffer, Disk, DiskFile
 from dfs.errors import Corrupt, DfsError, NotFound, StoreFailed
 
 SEGMENTS_OF_READ = 32  # that one `read_ranges` keeps open
+LONG_READS = 4096  # that are remembered, which cover 4 to 16 GiB
 
 _ChunkRead = Callable[[DiskFile, ChunkEntry], list[Buffer]]
 
@@ -27,6 +33,7 @@ class StoredChunkReader:
         self._disk = disk
         self._index = index
         self._segments = segments
+        self._long_reads: OrderedDict[tuple[bytes, int], None] = OrderedDict()  # (ID, first block)
 
     async def read(
         self, chunk_id: bytes, first: int = 0, count: int = -1
@@ -36,7 +43,19 @@ class StoredChunkReader:
         The client verifies the data. Raises `NotFound`, or `Corrupt` if the header is malformed or
         the disk cannot be read. Raises `Busy` if the segment cannot be opened.
         """
-        return await self._read(chunk_id, partial(read_chunk, first=first, count=count))
+        is_long = count < 0 or count * BLOCK >= MIN_UNCACHED
+        cached = not is_long or self._note_long_read(chunk_id, first)
+        read = partial(read_chunk, first=first, count=count, cached=cached)
+        return await self._read(chunk_id, read)
+
+    def _note_long_read(self, chunk_id: bytes, first: int) -> bool:
+        """Remember a read, and return whether it repeats a recent one."""
+        is_repeated = (chunk_id, first) in self._long_reads
+        self._long_reads[chunk_id, first] = None
+        self._long_reads.move_to_end((chunk_id, first))
+        if len(self._long_reads) > LONG_READS:
+            self._long_reads.popitem(last=False)
+        return is_repeated
 
     async def read_range(
         self, chunk_id: bytes, offset: int, length: int

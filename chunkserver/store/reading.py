@@ -10,13 +10,20 @@ from dfs.chunkserver.store.records import SegmentRecord
 from dfs.env import Buffer, DiskFile
 from dfs.errors import Corrupt, DfsError
 
+MIN_UNCACHED = 1 << 20  # bytes; shorter reads gain more from the kernel's read-ahead
 
-def read_chunk(file: DiskFile, entry: ChunkEntry, first: int, count: int) -> list[Buffer]:
-    """Header and blocks of a stored chunk, in one or two reads; blocking."""
+
+def read_chunk(
+    file: DiskFile, entry: ChunkEntry, first: int, count: int, *, cached: bool = True
+) -> list[Buffer]:
+    """Header and blocks of a stored chunk, in one or two reads; blocking.
+
+    With `cached=False`, a long run of blocks bypasses the page cache.
+    """
     blocks = chunks.block_count(entry.plain)
     last = blocks if count < 0 else min(blocks, first + count)
     if first == 0 and last == blocks:
-        whole = file.pread(entry.stored, entry.offset)
+        whole = _read(file, entry.stored, entry.offset, cached=cached)
         if len(whole) != entry.stored:
             raise Corrupt(f"segment {entry.segment} ends in the middle of a chunk")
         return [whole]
@@ -30,7 +37,14 @@ def read_chunk(file: DiskFile, entry: ChunkEntry, first: int, count: int) -> lis
         return [head]
     start = header.offsets[first]
     end = header.offsets[last]
-    return [head, file.pread(end - start, entry.offset + header.size + start)]
+    return [head, _read(file, end - start, entry.offset + header.size + start, cached=cached)]
+
+
+def _read(file: DiskFile, length: int, offset: int, *, cached: bool) -> Buffer:
+    # COMPAT(0.6): the files of a program's own `Disk` have only `pread`.
+    if cached or length < MIN_UNCACHED or not hasattr(file, "pread_uncached"):
+        return file.pread(length, offset)
+    return file.pread_uncached(length, offset)
 
 
 def read_range(

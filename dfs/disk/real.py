@@ -95,6 +95,26 @@ class RealFile:
         except OSError as e:
             self._fail(e, f"read {length} bytes at {offset} of")
 
+    def pread_uncached(self, length: int, offset: int) -> Buffer:
+        """See `DiskFile.pread_uncached`. With O_DIRECT, the disk fills the result itself."""
+        skip = offset % PAGE
+        end = skip + length
+        pages = allocate_aligned(end + -end % PAGE)
+        try:
+            direct = self._open_direct(os.O_RDONLY | os.O_NOATIME)
+            try:
+                filled = os.preadv(direct, [pages], offset - skip)
+            finally:
+                os.close(direct)
+        except OSError:  # O_DIRECT may be unavailable. `pread` reports a fault of the disk.
+            return self.pread(length, offset)
+        # The unfilled pages may still hold the bytes of another file.
+        return pages[skip:end] if filled >= end else self.pread(length, offset)
+
+    def _open_direct(self, flags: int) -> int:
+        """Open the file with O_DIRECT, by its descriptor, since its name may have been reused."""
+        return os.open(f"/proc/self/fd/{self._fd}", flags | os.O_DIRECT | os.O_CLOEXEC)
+
     def disable_read_ahead(self) -> None:
         """Make the kernel read only the requested bytes through this descriptor."""
         try:
@@ -176,9 +196,8 @@ class RealFile:
 
     def _write_all_pages(self, pages: memoryview, start: int) -> None:
         if self._direct == _UNTRIED:
-            try:  # by the descriptor: the name may be another file's by now
-                flags = os.O_WRONLY | os.O_DIRECT | os.O_CLOEXEC
-                self._direct = os.open(f"/proc/self/fd/{self._fd}", flags)
+            try:
+                self._direct = self._open_direct(os.O_WRONLY)
             except OSError:
                 self._direct = _NONE
         while True:

@@ -38,6 +38,7 @@ BOUNDED = {
     "PeerRecord*": "MAX_PEERS",
     "Registry.found": "MAX_FOUND",
     "SegmentLedger.dead": "ChunkStoreOptions.remember",
+    "StoredChunkReader._long_reads": "LONG_READS",
     "Vitals": "the cache of decode_vitals",
     "VolumeSchedule._*": "the due time of each entry",
     # These exist only in real processes.

@@ -172,6 +172,9 @@ class SimFile:
         self._disk.occupy(len(data))
         return data
 
+    def pread_uncached(self, length: int, offset: int) -> Buffer:
+        return memoryview(self.pread(length, offset))
+
     def append(self, buffers: Sequence[Buffer], *, cached: bool = True) -> int:
         del cached  # there is no cache
         offset = len(self._inode.data)

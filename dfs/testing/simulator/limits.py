@@ -53,6 +53,7 @@ LIMITS = {
     "metadata.store.options:LsmOptions.max_frozen": (1, 2),
     # Caches
     "chunkserver.store.open_segments:MAX_OPEN": (1, 4),
+    "chunkserver.store.reader:LONG_READS": (1, 4),
     "client.data.cache:ChunkCache.budget": (64 * KIB, 1024 * KIB),
     "client.data.reader:MAX_CACHED": (1, 8),
     "client.posix.namespace:COOKIES": (1, 8),
