@@ -187,6 +187,26 @@ async def test_calls_behind_a_failing_commit_fail_within_30_s_and_keep_the_data(
         assert await fs.read(handle, 0, MIB) == DATA
 
 
+@pytest.mark.parametrize("stopped_at", [3, 9, 17])
+async def test_a_writer_gets_the_error_of_the_background_commit_that_it_waits_for(stopped_at):
+    async def stream():
+        for number in range(200):
+            if number == stopped_at:
+                world.network.partition([["a"], [each.names()[0] for each in world.machines]])
+            await fs.write(handle, len(written), block := bytes([number]) * MIB)
+            written.extend(block)
+            await trio.sleep(0.02)
+
+    written = bytearray()
+    async with behind_link(1000 * MBIT) as (world, fs):
+        _, handle = await fs.create(ROOT_INO, b"f", 0o644)
+        with trio.fail_after(1.5 * DEADLINE), pytest.raises(FsError, match="quorum"):
+            await stream()
+        world.network.heal()
+        await fs.fsync(handle)
+        assert await fs.read(handle, 0, len(written) + 1) == written
+
+
 @pytest.mark.parametrize(("seconds", "deadline"), [(19, 30), (24, 30), (45, 30), (45, inf)])
 async def test_an_fsync_after_the_recovery_gets_no_stale_error(seconds, deadline):
     async with behind_link(100 * MBIT, deadline) as (world, fs):

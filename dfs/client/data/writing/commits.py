@@ -15,7 +15,7 @@ import errno
 import logging
 import sys
 from bisect import bisect_right
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from enum import Enum, auto
 from functools import partial
 from operator import attrgetter
@@ -252,16 +252,15 @@ class FileCommitter:
                 return results[-1]
         return await self._session.transact(change)
 
-    async def commit(self, file: OpenFile, on_turn: Callable[[], None] | None = None) -> None:
+    async def commit(self, file: OpenFile, on_turn: Callable[[], bool] | None = None) -> None:
         """Commit the file's buffered writes, after its earlier changes. Raises `FsError`.
 
-        `on_turn` is called when those have ended.
+        `on_turn` is called when those have ended, and returns whether the commit is still wanted.
         """
 
-        def begin(_caller: WaitingCaller) -> Awaitable[bool]:
-            if on_turn is not None:
-                on_turn()
-            return self.commit_in_turn(file)
+        async def begin(_caller: WaitingCaller) -> None:
+            if on_turn is None or on_turn():
+                await self.commit_in_turn(file)
 
         await self._queues.run(file, begin)
 

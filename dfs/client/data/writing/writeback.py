@@ -28,7 +28,6 @@ from dfs.client.data.openfile import OpenFile
 from dfs.client.data.orphans import OrphanPurger
 from dfs.client.data.quotas.quota import NO_ROOM, Quota
 from dfs.client.data.tasks import BackgroundTasks
-from dfs.client.data.writing.change_queue import wait_for_changes
 from dfs.client.data.writing.commits import INLINE_LEASED, FileCommitter
 from dfs.client.data.writing.dirty import MAX_DIRTY, SMALL_WRITER, DirtyFiles
 from dfs.client.data.writing.site_updates import SiteUpdates
@@ -300,9 +299,13 @@ class WriteBack:
         """Commit in the background. Return as soon as the commit has chosen its writes."""
         begun = trio.Event()
 
+        def note_turn() -> bool:
+            begun.set()
+            return True
+
         async def commit() -> None:
             try:
-                await self.try_commit(file, on_turn=begun.set)
+                await self.try_commit(file, note_turn)
             finally:
                 self._committing.discard(file.ino)
                 begun.set()
@@ -336,10 +339,7 @@ class WriteBack:
         dirty.leave_reserve(file)
         if self._needs_commit(coming, paced=paced):
             with as_one_call():
-                if file.ino in self._committing:  # A second commit would cut a window.
-                    await wait_for_changes(file)
-                if self._needs_commit(coming, paced=paced):
-                    await self._commit_below_limit(file)
+                await self._commit_below_limit(file, coming, paced=paced)
         elif paced and self._is_stream_due(file):
             await self._start_commit(file)
         retained = self._session.retained_bytes
@@ -353,12 +353,21 @@ class WriteBack:
         lacks_memory = dirty.over_limit or not dirty.allowance.allows(dirty.size + coming)
         return lacks_memory or (paced and dirty.outruns_link)
 
-    async def _commit_below_limit(self, file: OpenFile) -> None:
+    async def _commit_below_limit(self, file: OpenFile, coming: int, *, paced: bool) -> None:
         """Commit the writer's file, then the oldest ones, until the client is below its limit.
 
         If other files fail and the limit is still exceeded, the writer gets an error too.
         """
-        await self._commits.commit(file)
+
+        # A stream's background commit is usually ahead in the queue. If that one has made room, a
+        # second commit would only cut a window. If it has failed, a second one would make the
+        # program wait for the same outage again.
+        def is_still_needed() -> bool:
+            if paced:
+                file.failures.refuse_write()
+            return self._needs_commit(coming, paced=paced)
+
+        await self._commits.commit(file, is_still_needed)
         while self._dirty.over_limit and (others := self._unstalled()):
             failed: FsError | None = None
             for other in others:
@@ -399,7 +408,7 @@ class WriteBack:
         self._dirty.guard(file)
 
     async def try_commit(
-        self, file: OpenFile, on_turn: Callable[[], None] | None = None
+        self, file: OpenFile, on_turn: Callable[[], bool] | None = None
     ) -> FsError | None:
         """Commit the file's writes. An error is returned, and kept for the file's next write."""
         try:
