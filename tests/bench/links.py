@@ -168,9 +168,19 @@ def client_cpu(access):
     return commands.ru_utime + commands.ru_stime
 
 
+def main_thread_cpu(access):
+    """The CPU seconds of the main threads of the processes that run on the client's machine."""
+    nanoseconds = 0
+    for pid in access.system.rig[CLIENT].pids():
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # A helper has ended.
+            nanoseconds += int(Path(f"/proc/{pid}/schedstat").read_text().split()[0])
+    return nanoseconds / 1e9
+
+
 class Cost(NamedTuple):
     seconds: float
     cpu_seconds: float
+    main_thread_seconds: float
     link_bytes: int
 
 
@@ -178,6 +188,7 @@ def cost_of(access, work):
     """Run `work`. Late replicas and read-ahead count for the bytes and the CPU time."""
     bytes_before = link_bytes(access.system)
     cpu_before = client_cpu(access)
+    main_before = main_thread_cpu(access)
     began = time.monotonic()
     work()
     seconds = time.monotonic() - began
@@ -186,7 +197,12 @@ def cost_of(access, work):
         time.sleep(0.25)
         if link_bytes(access.system) - carried < 32 * KIB:
             break
-    return Cost(seconds, client_cpu(access) - cpu_before, link_bytes(access.system) - bytes_before)
+    return Cost(
+        seconds,
+        cpu_seconds=client_cpu(access) - cpu_before,
+        main_thread_seconds=main_thread_cpu(access) - main_before,
+        link_bytes=link_bytes(access.system) - bytes_before,
+    )
 
 
 def longest_stall(access, work, mib, begin_fault):
@@ -224,6 +240,8 @@ def copy(access, mib, mbit=0):
         else:
             yield f"{verb}, MiB/s", mib / cost.seconds
             yield f"{verb}, client's CPU s per GiB", cost.cpu_seconds * 1024 / mib
+            if access is access.mount:
+                yield f"{verb}, main thread's CPU s per GiB", cost.main_thread_seconds * 1024 / mib
         yield f"{verb}, link bytes per byte", cost.link_bytes / (mib * MIB)
 
     with random_files(access, mib) as source:
