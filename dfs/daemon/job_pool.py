@@ -24,6 +24,7 @@ from dfs.base.codec import MAX_SIZE, pack, unpack
 from dfs.daemon.job_pacer import JobUrgency
 from dfs.daemon.job_process import LENGTH, PAUSED, PAUSED_AT
 from dfs.errors import DfsError, InvalidArgument, from_wire
+from dfs.system import linux
 from dfs.system.scheduling.beat import round_to_beat
 from dfs.system.scheduling.deferral import are_jobs_deferred, are_jobs_due, note_job_pauses
 
@@ -153,7 +154,7 @@ class _Child:
         """
         path = os.pathsep.join(str(Path(p or ".").absolute()) for p in sys.path)
         self._get_urgency = get_urgency
-        self._urgency = io.FileIO(os.memfd_create("job-urgency"), "w")
+        self._urgency = io.FileIO(linux.memfd_create("job-urgency"), "w")
         self._urgency.write(get_urgency().value + PAUSED.pack(0.0))
         arguments = str(os.getpid()), str(self._urgency.fileno())
         self._process = subprocess.Popen(  # noqa: S603 - our own interpreter and module
