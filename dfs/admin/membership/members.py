@@ -1,6 +1,7 @@
 """Helpers for membership changes: describing new nodes, and querying the state of a change."""
 
 import contextlib
+import errno
 import secrets
 import socket
 from collections.abc import AsyncIterator, Sequence
@@ -55,7 +56,7 @@ def new_node(
     like: ClusterNode | None = None,
     by_size: bool = False,
 ) -> NewNode:
-    """Fill in what was not given: on a local cluster, the next free loopback ports and a zone.
+    """Fill in what was not given: on a local cluster, the next free ports and a zone.
 
     `weights` are those of the metadata and the chunk role.  Without `zone`, the node gets the zone
     and rack of its host's other nodes, or else of `like`.  Raises `ConfigError` if addresses are
@@ -67,14 +68,15 @@ def new_node(
     coming = [edit.node for edit in staged if isinstance(edit, Add | Replace)]
     default_zone = name
     if metadata is None and chunk is None:
-        if not ClusterDir.of_file(file).local_nodes(cluster):
+        local_nodes = ClusterDir.of_file(file).local_nodes(cluster)
+        if not local_nodes:
             raise ConfigError(
                 f"{name} needs an address to listen at: give --metadata ADDRESS, --chunk ADDRESS, "
                 "or both"
             )
         taken = {a for node in cluster.nodes for role in ROLES if (a := node.address(role))}
         taken |= {a for new in coming for a in (new.metadata_addr, new.chunk_addr)}
-        metadata, chunk = _free_addresses(taken)
+        metadata, chunk = _free_addresses(_common_host(local_nodes), taken)
         host = host or f"host-{name}"
         default_zone = _smallest_zone(cluster, coming)
     host = host or (metadata or chunk or "").removeprefix("tcp://").rpartition(":")[0]
@@ -110,22 +112,33 @@ def place_by_host(cluster: ClusterMap) -> list[Edit]:
     return edits
 
 
-def _free_addresses(taken: set[str]) -> tuple[str, str]:
-    """Return two free loopback addresses above the ports that the cluster uses."""
-    prefix = "tcp://127.0.0.1:"
+def _common_host(nodes: Sequence[ClusterNode]) -> str:
+    """Return the host in all addresses of these nodes, as `init --host` sets it, or loopback."""
+    addresses = (node.address(role) for node in nodes for role in ROLES)
+    hosts = {a.removeprefix("tcp://").rpartition(":")[0] for a in addresses if a.startswith("tcp")}
+    return hosts.pop() if len(hosts) == 1 else "127.0.0.1"
+
+
+def _free_addresses(host: str, taken: set[str]) -> tuple[str, str]:
+    """Return two free addresses of this machine's `host`, above the cluster's ports there."""
+    prefix = f"tcp://{host}:"
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
     ports = [int(a.removeprefix(prefix)) for a in taken if a.startswith(prefix)]
     found: list[str] = []
     for port in range(max(ports, default=7399) + 1, 65536):
-        with socket.socket() as probe:
+        with socket.socket(family) as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             try:
-                probe.bind(("127.0.0.1", port))
-            except OSError:
-                continue
+                probe.bind((host.strip("[]"), port))
+            except OSError as e:
+                if e.errno in (errno.EADDRINUSE, errno.EACCES):
+                    continue
+                message = f"cannot listen at {host} ({e.strerror}): give --metadata, --chunk"
+                raise ConfigError(message) from e
         found.append(f"{prefix}{port}")
         if len(found) == 2:
             return found[0], found[1]
-    raise ConfigError("no free loopback ports above those of the cluster: give --metadata, --chunk")
+    raise ConfigError("no free ports above those of the cluster: give --metadata, --chunk")
 
 
 def _smallest_zone(cluster: ClusterMap, coming: Sequence[NewNode]) -> str:

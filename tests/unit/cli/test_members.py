@@ -231,9 +231,9 @@ def test_on_a_local_cluster_ports_and_zones_are_chosen(cluster, local, monkeypat
         def bind(self, address):
             _host, port = address
             if port in taken:
-                raise OSError("in use")
+                raise OSError(errno.EADDRINUSE, "in use")
 
-    kernel = SimpleNamespace(socket=Probe, SOL_SOCKET=1, SO_REUSEADDR=2)
+    kernel = SimpleNamespace(socket=lambda _: Probe(), AF_INET=2, SOL_SOCKET=1, SO_REUSEADDR=2)
     monkeypatch.setattr(members, "socket", kernel)
     cluster.map = cluster.map.successor(
         [replace(n, zone="zone1" if n.number < 3 else f"zone{n.number}") for n in cluster.map.nodes]
@@ -249,7 +249,7 @@ def test_on_a_local_cluster_ports_and_zones_are_chosen(cluster, local, monkeypat
     assert [n.host for n in (first, second, third)] == ["host-node5", "host-node6", "h"]
     taken.update(range(7414, 65536))
     message = node("add", "node8", fails=ConfigError)
-    assert message == "no free loopback ports above those of the cluster: give --metadata, --chunk"
+    assert message == "no free ports above those of the cluster: give --metadata, --chunk"
 
 
 def test_edits_staged_by_another_version_can_be_dropped(cluster):

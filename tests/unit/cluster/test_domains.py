@@ -6,8 +6,9 @@ from dataclasses import replace
 
 import pytest
 
+from dfs.admin.local import ClusterDir
 from dfs.admin.membership.members import new_node, place_by_host
-from dfs.admin.membership.spec import read_spec
+from dfs.admin.membership.spec import local_nodes, read_spec
 from dfs.cluster.changes.change_plan import plan
 from dfs.cluster.changes.edits import Add, SetDomains, apply_edits, edit_fields, edit_from_fields
 from dfs.cluster.domains import avoidable_sharing, sharing_warning
@@ -53,6 +54,18 @@ def test_an_added_node_joins_the_zone_of_its_host(tmp_path):
 
     assert (add("x", "h2").zone, add("x", "h2").rack) == ("z2", "r")
     assert add("y", "new", Add(add("x", "new"))).zone == "x"
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "127.0.0.9"])
+def test_a_node_of_a_local_cluster_listens_where_clients_reach_the_others(tmp_path, host):
+    m = ClusterMap.create(bytes(16), local_nodes(3, 3, 24000, host))
+    directory = ClusterDir(tmp_path / "local")
+    directory.create(m, m.nodes)
+    new = new_node(
+        directory.path / "cluster.json", m, [], "new", metadata=None, chunk=None, zone=None,
+        rack="", host=None, weights=(1.0, 1.0),
+    )  # fmt: skip
+    assert {a.rpartition(":")[0] for a in (new.metadata_addr, new.chunk_addr)} == {f"tcp://{host}"}
 
 
 def test_no_host_has_a_majority_of_the_voters():
