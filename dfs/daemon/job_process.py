@@ -75,7 +75,12 @@ def _call(function: str, args: tuple[object, ...]) -> object:
 
         async def run() -> object:
             trio.lowlevel.spawn_system_task(trim_heap_periodically)  # Some jobs run for months.
-            return await target(*args)
+            try:
+                return await target(*args)
+            finally:
+                # Trio closes the socket to which signals write before it withdraws that descriptor.
+                # In between, the pacer's timer would write to a closed or reused descriptor.
+                signal.set_wakeup_fd(-1)
 
         return trio.run(run)
     return target(*args)
