@@ -80,3 +80,16 @@ async def test_blocks_enter_the_cache_when_they_are_read_again_soon(monkeypatch)
     assert not await bypasses_cache(first, 0, MIB)
     assert await bypasses_cache(second, 0, 2 * MIB)
     assert await bypasses_cache(first, MIB, MIB)  # The store has forgotten this read.
+
+
+def test_an_uncached_read_asks_the_kernel_for_direct_io(file, monkeypatch):
+    def record(path, flags):
+        opened.append(flags)
+        return open_file(path, flags)
+
+    opened = []
+    open_file = os.open
+    monkeypatch.setattr(os, "open", record)
+    file.pread_uncached(PAGE, 60)
+    monkeypatch.undo()
+    assert [flags & os.O_DIRECT for flags in opened] == [os.O_DIRECT]
