@@ -21,7 +21,7 @@ from dfs.env import Buffer, Disk, DiskFile
 from dfs.errors import Corrupt, DfsError, NotFound, StoreFailed
 
 SEGMENTS_OF_READ = 32  # that one `read_ranges` keeps open
-LONG_READS = 4096  # that are remembered, which cover 4 to 16 GiB
+LONG_READS = 4096  # that are remembered; a read of a whole chunk counts as long
 
 _ChunkRead = Callable[[DiskFile, ChunkEntry], list[Buffer]]
 

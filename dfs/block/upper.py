@@ -1,9 +1,16 @@
-"""Opens the *upper* file system of a stack, which is the one on its loop device."""
+"""Opens the *upper* file system of a stack, which is the one on its loop device.
+
+A descriptor of the target makes an unmount fail with EBUSY, and the mount process opens one at
+times that no user can foresee. `opened_upper` therefore holds a shared lock on the loop device, and
+a front end unmounts under the exclusive lock of `kept_closed`.
+"""
 
 import contextlib
 import errno
+import fcntl
 import os
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -12,6 +19,8 @@ from dfs.mounts.mount_users import other_namespaces
 from dfs.system.vfs.loop import device_id
 from dfs.system.vfs.mountinfo import MountEntry, superblock_options
 from dfs.volume.block import EXT4, XFS
+
+LOCK_POLL = 0.02  # seconds
 
 
 class UpperFileSystem(NamedTuple):
@@ -57,18 +66,55 @@ def _mounts_of(stack: BlockStack) -> Iterator[MountEntry]:
 
 
 @contextlib.contextmanager
+def _device_of(stack: BlockStack) -> Iterator[int | None]:
+    """Yield a descriptor of the loop device, or None if the stack has ended."""
+    with contextlib.ExitStack() as held:
+        try:
+            device = held.enter_context(stack.opened())
+        except OSError as e:
+            if e.errno != errno.ENXIO:
+                raise
+            device = None
+        yield device
+
+
+@contextlib.contextmanager
 def opened_upper(stack: BlockStack) -> Iterator[UpperFileSystem | None]:
     """Yield the file system, or None without a writable mount."""
     for target in filter(_is_writable, _mounts_of(stack)):
-        try:
-            directory = os.open(target.point, os.O_RDONLY | os.O_DIRECTORY)
-        except (FileNotFoundError, NotADirectoryError):  # It is gone, or the mount of one file.
-            continue
-        try:
-            # After an unmount, the path leads to a file system of the host, or of another volume.
-            if os.fstat(directory).st_dev == device_id(target.device) and stack.is_attached():
-                yield UpperFileSystem(directory, target.kind)
-                return
-        finally:
-            os.close(directory)
+        with _device_of(stack) as device:
+            if device is None:
+                break
+            fcntl.flock(device, fcntl.LOCK_SH)
+            try:
+                directory = os.open(target.point, os.O_RDONLY | os.O_DIRECTORY)
+            except (FileNotFoundError, NotADirectoryError):  # It is gone, or the mount of one file.
+                continue
+            try:
+                # After an unmount, the path leads to a file system of the host or another volume.
+                if os.fstat(directory).st_dev == device_id(target.device):
+                    yield UpperFileSystem(directory, target.kind)
+                    return
+            finally:
+                os.close(directory)
     yield None
+
+
+@contextlib.contextmanager
+def kept_closed(stack: BlockStack, gives_up: Callable[[], bool]) -> Iterator[None]:
+    """Wait until no process is in `opened_upper`, and keep all of them out for the block.
+
+    If `gives_up` returns true during the wait, the block runs without the lock.
+    """
+    with _device_of(stack) as device:
+        while device is not None and not _try_lock(device) and not gives_up():
+            time.sleep(LOCK_POLL)
+        yield
+
+
+def _try_lock(device: int) -> bool:
+    try:
+        fcntl.flock(device, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True

@@ -10,14 +10,18 @@ import signal
 import socket
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 
 import pytest
 
 from dfs.admin.mounting.block_mounts import IMAGE_MOUNTS
 from dfs.block.stack import stack_at, stack_over
+from dfs.block.upper import kept_closed, opened_upper
 from dfs.client.opening import open_volume
+from dfs.mounts.mount_users import pids
 from dfs.mounts.serving import servers_of, serving
+from dfs.system.progress import with_descendants
 from dfs.system.vfs.mountinfo import mounts, mounts_at
 from tests.mount.fstab_machine import Machine
 from tests.support.clusters.block_volumes import blocks, image_mount_of, supervisor_of  # noqa: F401
@@ -242,6 +246,47 @@ def test_a_busy_volume_keeps_its_unsynced_writes(blocks, fs_type, how):
     wait_until(lambda: not stack.is_attached())
     wait_gone(supervisor)
     assert has_data(blocks.mount(volume))
+
+
+def test_an_unmount_waits_for_the_upkeep_of_the_mount(blocks):
+    """A new mount process thaws and grows the target, so an unmount after an upgrade meets that."""
+    target = blocks.mount(blocks.create(size="64M"))
+    stack = stack_at(target)
+    servers = set(with_descendants([supervisor_of(target)]))
+
+    def is_waiting():
+        others = set(pids()) - servers - {os.getpid()}
+        return any(has_open(pid, stack.loop.path) for pid in others)
+
+    with ThreadPoolExecutor() as pool:
+        with opened_upper(stack):
+            unmount = pool.submit(blocks.cluster.umount, target)
+            wait_until(lambda: unmount.done() or is_waiting())
+            assert not wait([unmount], timeout=1).done
+        unmount.result()
+    assert not mounts_at(target)
+
+
+def has_open(pid, path):
+    with contextlib.suppress(OSError):  # The process has ended, or closed a descriptor.
+        return any(str(fd.readlink()) == path for fd in Path(f"/proc/{pid}/fd").iterdir())
+    return False
+
+
+def test_upkeep_waits_for_an_unmount_and_then_finds_no_file_system(blocks):
+    target = blocks.mount(blocks.create(size="64M"))
+    stack = stack_at(target)
+
+    def find_upper():
+        with opened_upper(stack) as upper:
+            return upper
+
+    with ThreadPoolExecutor() as pool:
+        with kept_closed(stack, lambda: False):
+            upper = pool.submit(find_upper)
+            assert not wait([upper], timeout=0.2).done
+            subprocess.run(["umount", target], check=True)
+        assert upper.result() is None
 
 
 @contextlib.contextmanager

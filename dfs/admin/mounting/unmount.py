@@ -29,6 +29,7 @@ from dfs.base.formatting import printable
 from dfs.block import freezing, lifetime
 from dfs.block.stack import DEVICE_NODE, BlockStack, is_raw, stack_at, stack_over
 from dfs.block.upkeep import UpkeepAction, upkeep_command
+from dfs.block.upper import kept_closed
 from dfs.errors import ConfigError, DfsError, InUse
 from dfs.mounts.local_daemons import LocalDaemons
 from dfs.mounts.mount_outcome import UNFINISHED, open_outcomes
@@ -116,7 +117,7 @@ def _unmount_stack(stack: BlockStack, target: MountEntry, *, lazy: bool, force: 
             _terminate(image, servers)  # The mount process first writes out the target.
         if stack_at(path) == stack:
             freezing.thaw(stack)  # Without its path, a frozen file system would stay for ever.
-            _run_umount(target, servers, lazy=lazy or force)
+            _unmount_target(stack, target, servers, lazy=lazy or force)
         lifetime.release(stack)
         if image is not None and not (lazy or force):
             _sync_if_used(stack, image, path, servers)
@@ -124,6 +125,17 @@ def _unmount_stack(stack: BlockStack, target: MountEntry, *, lazy: bool, force: 
             end_image_mount(Path(image.point))
     if errors:
         raise _lost_writes(path, errors)
+
+
+def _unmount_target(
+    stack: BlockStack, target: MountEntry, servers: list[int], *, lazy: bool
+) -> None:
+    """Wait for a freeze or a growth, which would make the target busy, and unmount it."""
+    if lazy or is_raw(target):
+        _run_umount(target, servers, lazy=lazy)
+        return
+    with kept_closed(stack, _deadline(TIMEOUT, servers).expired):
+        _run_umount(target, servers, lazy=False)
 
 
 def _sync_if_used(stack: BlockStack, image: MountEntry, path: Path, servers: list[int]) -> None:
