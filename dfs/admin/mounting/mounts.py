@@ -375,12 +375,14 @@ def _wait_ready(reader: int, child: StartedProcess, deadline: ProgressDeadline) 
     poll = select.poll()
     poll.register(reader, select.POLLIN)
     while not line.endswith(b"\n"):
-        if poll.poll(100):
+        # This comes first, because the mount can report and exit between the two checks.
+        is_over = child.poll() is not None or deadline.expired()
+        if poll.poll(0 if is_over else 100):
             part = os.read(reader, 4096)
             if not part:
                 break
             line += part
-        elif child.poll() is not None or deadline.expired():
+        elif is_over:
             break
     return line.decode(errors="replace").strip()
 
