@@ -276,6 +276,7 @@ def has_open(pid, path):
 def test_upkeep_waits_for_an_unmount_and_then_finds_no_file_system(blocks):
     target = blocks.mount(blocks.create(size="64M"))
     stack = stack_at(target)
+    supervisor = supervisor_of(target)
 
     def find_upper():
         with opened_upper(stack) as upper:
@@ -287,6 +288,7 @@ def test_upkeep_waits_for_an_unmount_and_then_finds_no_file_system(blocks):
             assert not wait([upper], timeout=0.2).done
             subprocess.run(["umount", target], check=True)
         assert upper.result() is None
+    wait_gone(supervisor)  # The end of the cluster would leave its image mount behind.
 
 
 @contextlib.contextmanager
