@@ -41,10 +41,19 @@ class NameChanges:
             return
         for directory in directories:
             changes = self._changes.pop(directory, None) or deque(maxlen=MAX_CHANGES)
+            while changes and _has_expired(changes[0], now):
+                changes.popleft()
             changes.append(_NameChange(now, sid))
             self._changes[directory] = changes
-            if len(self._changes) > MAX_DIRECTORIES:
-                del self._changes[next(iter(self._changes))]
+        self._forget_directories(now)
+
+    def _forget_directories(self, now: float) -> None:
+        """Drop the directories without a recent change, and the oldest of too many."""
+        while True:
+            directory, changes = next(iter(self._changes.items()))
+            if len(self._changes) <= MAX_DIRECTORIES and not _has_expired(changes[-1], now):
+                return
+            del self._changes[directory]
 
     def clear(self) -> None:
         """Forget all commits."""
@@ -71,7 +80,11 @@ class NameChanges:
         )
 
     def _recent(self, directory: Ino, now: float) -> list[_NameChange]:
-        return [each for each in self._changes.get(directory, ()) if each.at > now - SHARE_GAP]
+        return [each for each in self._changes.get(directory, ()) if not _has_expired(each, now)]
+
+
+def _has_expired(change: _NameChange, now: float) -> bool:
+    return change.at <= now - SHARE_GAP
 
 
 def with_changed_names(effects: Iterable[fx.Effect]) -> set[Ino]:
