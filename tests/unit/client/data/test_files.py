@@ -797,9 +797,9 @@ async def test_many_pieces_that_cannot_be_stored_are_not_tried_again_at_once():
         tried = []
         real = fs.files.commits.commit
 
-        async def commit(file):
+        async def commit(*args):
             tried.append(trio.current_time())
-            await real(file)
+            await real(*args)
 
         fs.files.commits.commit = commit
         for n in range(writeback.MAX_SEGMENTS + 1):
