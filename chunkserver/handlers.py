@@ -1,7 +1,8 @@
 """The `chunk.*` requests: the entry points of every write and read on a chunkserver.
 
 A put verifies every block before it stores or acknowledges anything. A get verifies nothing,
-because the client does so and can try another replica.
+because the client does so and can try another replica. Only a quarantined copy is verified, and
+its damaged parts count as absent.
 
 Each request carries the epoch of the caller's cluster map. A write from before the partition's last
 change is refused, so that no caller counts a former replica towards its quorum. Chunks never
@@ -17,6 +18,7 @@ set only for a restricted user, whose writes are charged to an account (`account
 import contextlib
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 import trio
 
@@ -26,6 +28,7 @@ from dfs.base.hashing import DIGEST_SIZE, PARTITIONS, partition_of
 from dfs.base.ids import WHOLE, index_of, is_paged, scheme_of
 from dfs.base.record_pages import pages_around
 from dfs.chunks import format as chunks
+from dfs.chunks import salvage
 from dfs.chunks.fingerprints import range_digests
 from dfs.chunkserver import older_clients
 from dfs.chunkserver.accounts import UserAccounts
@@ -72,6 +75,8 @@ from dfs.wire.methods.chunk_rpc import (
     ChunkReportReply,
     ChunkReportRequest,
     ChunkReuseRequest,
+    ChunkSalvageReply,
+    ChunkSalvageRequest,
     ChunkSummaryReply,
     ChunkSummaryRequest,
     ChunkSumsReply,
@@ -145,6 +150,7 @@ class ChunkHandlers:
                 calls.serve(chunk_rpc.QUEUE, self._describe_queue),
                 calls.serve(chunk_rpc.LOCATE, self._locate),
                 calls.serve(chunk_rpc.REPORT, self._report),
+                calls.serve(chunk_rpc.SALVAGE, self._salvage),
                 calls.serve(chunk_rpc.LIST, self._list),
                 calls.serve(chunk_rpc.SUMMARY, self._summary),  # COMPAT(0.3)
                 calls.serve(chunk_rpc.SUMS, self._sums),
@@ -229,6 +235,7 @@ class ChunkHandlers:
                 await self.repair.handle_corrupt(chunk_id, f"found by a write: {e}")
             else:
                 return
+        self.store.disk_watch.check_write(chunks.MAX_ENCODED)  # The quarantine may lack room.
         raise StoreFailed(f"the corrupt chunk {chunk_id.hex()[:16]} cannot be replaced")
 
     async def _reuse(
@@ -305,6 +312,7 @@ class ChunkHandlers:
             raise refusal_of_older_caller(f"chunk {chunk_id.hex()[:16]}")
         partition = _partition(chunk_id)
         entry = self.store.index.get(chunk_id)
+        stamp = entry.stamp if entry else 0
         arrived = self.env.clock.monotonic()
         try:
             if request.length:
@@ -314,14 +322,37 @@ class ChunkHandlers:
             plain, buffers = await read
         except NotFound:
             self._check_epoch(ctx, partition)
-            raise
+            if not self.store.is_quarantined(chunk_id):
+                raise
+            copy, stamp = await self.store.read_unverified(chunk_id)
+            plain, buffers = await self._read_intact(copy, request)
         except Corrupt as e:
             await self.repair.handle_corrupt(chunk_id, str(e))
             raise
         size = sum(map(len, buffers))
         self.served_bytes += size
         self._note_finished(ctx, size, arrived)
-        return ChunkGetReply(plain_length=plain, stamp=entry.stamp if entry else 0), buffers
+        return ChunkGetReply(plain_length=plain, stamp=stamp), buffers
+
+    async def _read_intact(self, copy: bytes, request: ChunkGetRequest) -> tuple[int, list[Buffer]]:
+        """Answer a get from a corrupt copy. Raises `NotFound` if the range is damaged."""
+        chunk_id = request.chunk_id
+        if request.length:
+            read = partial(salvage.intact_range, offset=request.offset or 0, length=request.length)
+        else:
+            read = partial(salvage.intact_blocks, first=request.first_block, count=request.blocks)
+        try:
+            plain, answer = await self.env.disk.run(read, copy, chunk_id)
+        except Corrupt as e:
+            text = f"this chunkserver's copy of chunk {chunk_id.hex()[:16]} is damaged: {e}"
+            raise NotFound(text, chunk_rpc.DAMAGED) from e
+        return plain, [answer]
+
+    async def _salvage(
+        self, _ctx: RequestContext, request: ChunkSalvageRequest, _data: memoryview
+    ) -> Answer[ChunkSalvageReply]:
+        data, stamp = await self.store.read_unverified(request.chunk_id)
+        return ChunkSalvageReply(stamp), data
 
     async def _gather(
         self, ctx: RequestContext, request: ChunkGatherRequest, _data: memoryview

@@ -2,7 +2,8 @@
 
 Recovery, readers' reports, failed reads and the scrubber fill its queue. The worker retries each
 chunk with a growing backoff until it is repaired or collected. A chunk that every other server
-lacks is reported as lost, and is retried rarely. A fragment is rebuilt (`rebuild.py`).
+lacks is reported as lost, and is retried rarely. A fragment is rebuilt (`rebuild.py`). If no
+server has a good copy, the corrupt ones are combined (`salvage.py`).
 
 A membership change waits for pending repairs (`chunk.fence`), but not for lost chunks. Nor does it
 wait for a server that is down and stays a member, because that server hands its chunks over when it
@@ -18,6 +19,7 @@ from dfs.base.backoff import backoff
 from dfs.base.ids import index_of, scheme_of
 from dfs.chunkserver.replication.peers import ChunkPeers, FetchedChunk
 from dfs.chunkserver.replication.rebuild import FragmentRebuilder
+from dfs.chunkserver.replication.salvage import ChunkSalvager
 from dfs.chunkserver.replication.transfers import RepairRate, TransferWorker, for_each
 from dfs.chunkserver.store.segments import SegmentStore
 from dfs.cluster.changes.lost_nodes import LostNodes
@@ -30,6 +32,7 @@ log = logging.getLogger(__name__)
 NOT_FOUND = "a reader did not find it on this chunkserver"
 MIN_BACKOFF, MAX_BACKOFF = 1.0, 300.0  # seconds between tries
 MAX_REPORTED = 50_000  # queued chunks beyond which absent ones are left to the catch-up worker
+SALVAGE_EVERY = 12  # tries, after as many at first; combining reads all copies of a lost chunk
 CONFIRMATIONS = 2  # failed attempts; the first may miss a chunk that is being moved
 
 
@@ -56,6 +59,7 @@ class Repair(TransferWorker):
         self._store = store
         self._peers = peers
         self._rebuilder = rebuilder
+        self._salvager = ChunkSalvager(env, store, peers, rate)
         self._on_foreign = on_foreign
         self._on_corrupt = on_corrupt
         self.queue: dict[bytes, tuple[str, int, float]] = {}
@@ -97,6 +101,9 @@ class Repair(TransferWorker):
             moved = await self._store.quarantine_chunk(chunk_id, reason, unless_intact=True)
         except StoreFailed as e:  # the copy stays, but readers verify it
             self.errors[str(e)] += 1
+            return
+        except DiskFull:  # The same holds, and `_repair` tries again.
+            self.add(chunk_id, reason)
             return
         self.add(chunk_id, reason)
         if moved and self._on_corrupt is not None:
@@ -184,6 +191,19 @@ class Repair(TransferWorker):
             due = self._env.clock.monotonic() + pause
             self.queue[chunk_id] = (reason, tries + 1, due)
 
+    async def _obtain(self, chunk_id: bytes) -> FetchedChunk:
+        """Fetch a good copy, or else combine corrupt ones. Raises the error of the fetch."""
+        try:
+            return await self._fetch(chunk_id)
+        except (NotFound, NoQuorum):
+            _, tries, _ = self.queue[chunk_id]
+            is_due = tries < SALVAGE_EVERY or tries % SALVAGE_EVERY == 0
+            if is_due and self._store.is_quarantined(chunk_id):
+                combined = await self._salvager.obtain(chunk_id)
+                if combined is not None:
+                    return combined
+            raise
+
     async def _fetch(self, chunk_id: bytes) -> FetchedChunk:
         if scheme := scheme_of(chunk_id):
             stripe = await self._rebuilder.survey(chunk_id, scheme)
@@ -197,12 +217,24 @@ class Repair(TransferWorker):
     async def _repair(self, chunk_id: bytes) -> bool:
         """Fetch the chunk, unless it is back or has a tombstone of any age. Failures raise."""
         store = self._store
+        if store.has(chunk_id) and store.is_quarantined(chunk_id):
+            # A full disk or a crash may have left the corrupt copy in its segment.
+            reason, _, _ = self.queue[chunk_id]
+            try:
+                moved = await store.quarantine_chunk(chunk_id, reason, unless_intact=True)
+            except (DiskFull, StoreFailed):
+                self._note_failure(chunk_id, ())  # It must not delay the change that adds a disk.
+                raise
+            if moved and self._on_corrupt is not None:
+                await self._on_corrupt()
         if not store.has(chunk_id) and not store.condemned(chunk_id, 0):
-            copy = await self._fetch(chunk_id)
+            copy = await self._obtain(chunk_id)
             size = len(copy.data)
             self.repaired += await store.put(
                 chunk_id, [copy.data], size, copy.plain, copy.stamp, copy=True
             )
+            await store.sync()
+        elif store.is_quarantined(chunk_id):  # Catch-up does not sync each copy that it stores.
             await store.sync()
         await store.release_quarantine(chunk_id)
         if store.has(chunk_id) and not self._peers.is_replica(chunk_id):

@@ -1,52 +1,96 @@
-"""Corrupt replicas that are kept for inspection, as `quarantine/<chunk id>.bad`.
+"""Corrupt replicas, which keep their intact parts in `quarantine/<chunk id>.bad`.
 
-A file is `pack((1, chunk id, segment, offset, reason, bytes))`. The bytes are omitted once the
-directory reaches `LIMIT`, so that a failing disk does not fill up. The file is removed when the
-chunk has been repaired or collected.
+A quarantined copy is not in the index, so nothing counts it as a replica. It still serves reads of
+its intact parts, and a repair combines it with other copies (`dfs.chunks.salvage`). The copy moves
+here from its segment, so the quarantine takes no additional space and has no limit. If the
+disk has no room for the move, the copy stays in its segment. A copy with a damaged header serves
+nothing until it is combined with another.
+
+A file is `pack((1, chunk id, segment, offset, reason, bytes))`. It is removed when the chunk has
+been repaired or collected. The files of release 0.6 and earlier may lack the bytes.
 """
 
 import contextlib
+import logging
 
-from dfs.base.codec import pack
-from dfs.env import Disk
-from dfs.errors import DiskFull
+from dfs.base.codec import pack, unpack
+from dfs.env import Disk, DiskFile
+from dfs.errors import DiskFull, NotFound, RemoteProtocolError, StoreFailed
+
+log = logging.getLogger(__name__)
 
 VERSION = 1
 DIRECTORY = "quarantine"
-LIMIT = 256 << 20
+SECTOR = 4096  # bytes that a disk fails to read at once
+MAX_FAILED_READS = 32  # of one copy; a failing disk takes seconds for each
 
 
 class Quarantine:
-    """The list of corrupt replicas that wait for repair."""
+    """The corrupt replicas that wait for repair."""
 
     def __init__(self, disk: Disk) -> None:
         """Read the listing; blocking."""
         self._disk = disk
-        self._sizes: dict[bytes, int] = {}  # of the files
         self.ids: set[bytes] = set()
         for name in disk.listdir(DIRECTORY):
             stem, _, kind = name.partition(".")
             if kind == "bad" and len(stem) == 64:
-                chunk_id = bytes.fromhex(stem)
-                self.ids.add(chunk_id)
-                with contextlib.closing(disk.open(f"{DIRECTORY}/{name}")) as file:
-                    self._sizes[chunk_id] = file.size()
-        self._bytes = sum(self._sizes.values())
+                self.ids.add(bytes.fromhex(stem))
 
     def add(self, chunk_id: bytes, segment: int, offset: int, reason: str, data: bytes) -> None:
-        """List a bad copy; blocking."""
-        if self._bytes + len(data) > LIMIT:
-            data = b""
+        """List a bad copy, and store its bytes durably; blocking.
+
+        After `DiskFull` or `StoreFailed`, the copy is listed but must stay in its segment.
+        """
         self.ids.add(chunk_id)
         content = pack((VERSION, chunk_id, segment, offset, reason, data))
-        with contextlib.suppress(DiskFull):  # then it is listed until the next start only
-            self._disk.write_atomic(f"{DIRECTORY}/{chunk_id.hex()}.bad", content)
-            self._bytes += len(content) - self._sizes.get(chunk_id, 0)
-            self._sizes[chunk_id] = len(content)
+        try:
+            self._disk.write_atomic(_name(chunk_id), content)
+        except DiskFull:
+            self._disk.unlink(f"{_name(chunk_id)}.tmp")
+            raise
+
+    def read(self, chunk_id: bytes) -> bytes:
+        """Return the unverified bytes of a copy, or b"" if there are none; blocking."""
+        try:
+            with contextlib.closing(self._disk.open(_name(chunk_id))) as file:
+                fields = unpack(read_around_errors(file, file.size(), 0))
+        except NotFound:
+            return b""
+        except (StoreFailed, RemoteProtocolError) as e:
+            log.warning("%s is unreadable: %s", self._disk.path(_name(chunk_id)), e)
+            return b""
+        match fields:
+            case (_, _, _, _, _, bytes(data)):
+                return data
+        return b""
 
     def remove(self, chunk_id: bytes) -> None:
         """Delete the file of a corrupt replica; blocking."""
-        self._disk.unlink(f"{DIRECTORY}/{chunk_id.hex()}.bad")
+        self._disk.unlink(_name(chunk_id))
         self._disk.sync_dir(DIRECTORY)  # Otherwise a power failure could start the repair again.
-        self._bytes -= self._sizes.pop(chunk_id, 0)
         self.ids.discard(chunk_id)
+
+
+def read_around_errors(file: DiskFile, length: int, offset: int) -> bytes:
+    """Read a range, with zeros for the unreadable sectors; blocking."""
+    data = bytearray(length)
+    failed = 0
+    pending = [range(offset, offset + length)]
+    while pending:
+        part = pending.pop()
+        try:
+            found = file.pread(len(part), part.start)
+        except StoreFailed:
+            failed += 1
+            middle = (part.start + part.stop + SECTOR) // 2 // SECTOR * SECTOR
+            if part.start < middle < part.stop and failed < MAX_FAILED_READS:
+                pending += range(middle, part.stop), range(part.start, middle)
+        else:
+            at = part.start - offset
+            data[at : at + len(found)] = found
+    return bytes(data)
+
+
+def _name(chunk_id: bytes) -> str:
+    return f"{DIRECTORY}/{chunk_id.hex()}.bad"

@@ -35,7 +35,7 @@ from dfs.chunkserver.store.index import ChunkEntry, ChunkIndex
 from dfs.chunkserver.store.ledger import SegmentLedger, SegmentUsage
 from dfs.chunkserver.store.open_segments import OpenSegment, RecentSegments
 from dfs.chunkserver.store.punch_marks import PunchMarks
-from dfs.chunkserver.store.quarantine import Quarantine
+from dfs.chunkserver.store.quarantine import Quarantine, read_around_errors
 from dfs.chunkserver.store.reader import StoredChunkReader
 from dfs.chunkserver.store.reading import read_verified
 from dfs.chunkserver.store.records import DROP, PUT, TOMBSTONE, TOUCH, SegmentRecord
@@ -297,6 +297,9 @@ class SegmentStore:
 
         A put may have replaced the copy since the caller found it corrupt. The new copy can be the
         only one of an acknowledged write, so `unless_intact` verifies it again under the lock.
+
+        Raises `DiskFull` if the quarantine has no room. The copy then stays, because it may have
+        the last intact version of a page.
         """
         async with self._quarantine_lock:
             entry = self.index.get(chunk_id)
@@ -626,6 +629,23 @@ class SegmentStore:
         await self._disk.run(chunks.verify, buffers[0], chunk_id)
         return len(buffers[0])
 
+    async def read_unverified(self, chunk_id: bytes) -> tuple[bytes, int]:
+        """Return the bytes and the stamp of a copy, even of a quarantined one. Raises as `read`."""
+        if entry := self.index.get(chunk_id):
+            with suppress(NotFound):  # The copy has moved to the quarantine meanwhile.
+                _, buffers = await self.read(chunk_id)
+                return b"".join(buffers), entry.stamp
+        stamp = self._ledger.quarantined_stamps.get(chunk_id, 0)
+        if self.is_quarantined(chunk_id):
+            data = await self._disk.run(self.quarantine.read, chunk_id)
+            if data:
+                return data, stamp
+        raise NotFound(f"chunk {chunk_id.hex()[:16]} is not on this chunkserver")
+
+    def is_quarantined(self, chunk_id: bytes) -> bool:
+        """Whether the quarantine lists a copy of a chunk that has not been collected."""
+        return chunk_id in self.quarantine.ids and not self.condemned(chunk_id, 0)
+
     def statistics(self) -> dict[str, int]:
         """Counts for status pages."""
         return {
@@ -645,11 +665,14 @@ class SegmentStore:
 
 def _examine(segment: OpenSegment, chunk_id: bytes, entry: ChunkEntry) -> tuple[bytes, bool]:
     """Return what can be read of a copy, and whether it is intact."""
-    data = b""
+    file = segment.open_file()
     try:
-        data = segment.open_file().pread(entry.stored, entry.offset)
+        data = file.pread(entry.stored, entry.offset)
+    except StoreFailed:
+        return read_around_errors(file, entry.stored, entry.offset), False
+    try:
         chunks.verify(data, chunk_id)
-    except (Corrupt, StoreFailed):
+    except Corrupt:
         return data, False
     return data, True
 

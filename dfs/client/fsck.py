@@ -35,7 +35,13 @@ import trio
 from dfs.base.formatting import count, local_time
 from dfs.base.ids import SYSTEM_VOLUME, redundancy_for, redundancy_of
 from dfs.client.check.losses import list_restore_points
-from dfs.client.chunks.replica_check import CheckedChunk, Progress, check_replicas, wait_repaired
+from dfs.client.chunks.replica_check import (
+    CheckedChunk,
+    Progress,
+    check_replicas,
+    may_be_combined,
+    wait_repaired,
+)
 from dfs.client.connect import Cluster
 from dfs.client.diagnosis import known_forks
 from dfs.client.history import pins
@@ -534,7 +540,7 @@ class _ChunkAudit:
             for chunk_id, copies in (
                 await check_replicas(self._job.cluster, current, show)
             ).items():
-                if self._job.repair and copies.good < copies.total:
+                if (self._job.repair and copies.good < copies.total) or may_be_combined(copies):
                     poor.add((chunk_id, current[chunk_id], copies.good))
                 else:
                     self._judge(chunk_id, copies, current=current[chunk_id])
@@ -548,9 +554,10 @@ class _ChunkAudit:
             for chunk_id, current, before in batch:
                 now = found[chunk_id].good
                 unit = found[chunk_id].unit
-                if now > before and len(report.repaired) >= LISTED:
+                is_repaired = self._job.repair and now > before
+                if is_repaired and len(report.repaired) >= LISTED:
                     report.unlisted_repairs += 1
-                elif now > before:
+                elif is_repaired:
                     text = f"chunk {chunk_id.hex()} has {now} good {unit} again; it had {before}"
                     report.repaired.append(("C1", text))
                 self._judge(chunk_id, found[chunk_id], current=current)
@@ -658,8 +665,9 @@ def _explain(node_map: ClusterMap, chunk_id: bytes, copies: CheckedChunk) -> tup
             f"bring back {', '.join(unresponsive)} and check again",
         )
     bad = sum(state == "quarantined" for _, state in copies.states())
+    reads = "reads of its damaged pages" if bad else "reads"
     return (
         f"{copies.shortage.format(server='chunkserver')} of chunk {short}"
         + (f", {bad} have a corrupt one" if bad else ""),
-        "restore it from a backup, or write it again; reads fail until then",
+        f"restore it from a backup, or write it again; {reads} fail until then",
     )

@@ -12,7 +12,7 @@ Erasure-coded chunks are written by `dfs.client.chunks.stripe_writer`, and read 
 
 import logging
 import os
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import islice
 from random import Random
@@ -28,6 +28,7 @@ from dfs.base.gc_epochs import gc_cycle_of
 from dfs.base.ids import Redundancy, redundancy_for, scheme_in, scheme_of, with_copies
 from dfs.chunks import format as chunks
 from dfs.client.chunks.batch_reader import BatchReader
+from dfs.client.chunks.damage import read_in_halves
 from dfs.client.chunks.fingerprint_reader import FingerprintReader
 from dfs.client.chunks.page_fetcher import PageFetcher
 from dfs.client.chunks.put import ChunkPut
@@ -559,8 +560,11 @@ class ChunkClient:
         data = await self.pages.read(chunk_id, offset, length)
         return await self._read_stored(chunk_id, offset, length) if data is None else data
 
-    def _read_stored(self, chunk_id: bytes, offset: int, length: int) -> Awaitable[Buffer]:
-        return self._reader_for(chunk_id).read(chunk_id, offset, length)
+    async def _read_stored(self, chunk_id: bytes, offset: int, length: int) -> Buffer:
+        try:
+            return await self._reader_for(chunk_id).read(chunk_id, offset, length)
+        except DfsError as e:
+            return await read_in_halves(self._read_stored, chunk_id, offset, length, e)
 
     def connect_local_servers(self) -> None:
         """Prepare short-circuit reads, so that even the first read is one. Needs `run`."""

@@ -30,6 +30,7 @@ from dfs.base.ids import WHOLE, index_of, is_paged, scheme_of
 from dfs.base.overrides import has_parameter
 from dfs.chunks import format as chunks
 from dfs.chunks.excerpts import MAX_EXCERPT
+from dfs.client.chunks.damage import damage_in
 from dfs.client.chunks.read_race import FragmentDetour, ReadRace
 from dfs.client.chunks.short_circuit import ShortCircuitReader
 from dfs.client.scheduler.demand import demand_for
@@ -421,8 +422,9 @@ def _failure(cluster: ClusterMap, chunk_id: bytes, failures: dict[int, DfsError]
         shown = {n: e for n, e in failures.items() if n in replicas} or failures
     reasons = "; ".join(f"{cluster.name_of(n)}: {e}" for n, e in shown.items())
     text = f"{what} cannot be read: {reasons}"
+    damage = damage_in(failures.values())
     if failures and all(isinstance(e, NotFound) for e in failures.values()):
-        return NotFound(text)
+        return NotFound(text, *damage)
     if any(isinstance(e, Corrupt) for e in failures.values()):
-        return Corrupt(text)
-    return NoQuorum(text)
+        return Corrupt(text, *damage)
+    return NoQuorum(text, *damage)

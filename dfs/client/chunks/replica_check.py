@@ -28,9 +28,11 @@ LOCATE_BATCH = 1000  # chunks that a server looks up in one request
 TIMEOUT = 60.0  # seconds; a server reads and hashes up to 4 MiB for each
 POLL_INTERVAL = 1.0  # seconds between checks of replicas that are being repaired
 REPAIR_TIMEOUT = 30.0  # seconds without progress
+COMBINE_TIMEOUT = 10.0  # the same while only corrupt copies are left
 
 GOOD = "ok"
-ABSENT = ("absent", "quarantined")  # the replies of a server that has no copy
+QUARANTINED = "quarantined"
+ABSENT = ("absent", QUARANTINED)  # the replies of a server that has no good copy
 
 Progress = Callable[[str, int, int], None]  # (what, done, total)
 
@@ -150,6 +152,11 @@ class StripeFragments:
 CheckedChunk = ChunkReplicas | StripeFragments
 
 
+def may_be_combined(chunk: CheckedChunk) -> bool:
+    """Whether a chunk counts as lost, although the servers may yet combine its corrupt copies."""
+    return chunk.lost and sum(state == QUARANTINED for _, state in chunk.states()) >= 2
+
+
 async def check_replicas(
     cluster: Cluster, chunks: Iterable[bytes], progress: Progress | None = None
 ) -> dict[bytes, CheckedChunk]:
@@ -235,18 +242,21 @@ async def wait_repaired(
 ) -> dict[bytes, CheckedChunk]:
     """Wait until each responsive replica has a good copy, and return the latest states.
 
-    Lost chunks are not waited for. The wait also ends after `timeout` seconds without progress.
+    Lost chunks are waited for only if they `may_be_combined`. The wait also ends after `timeout`
+    seconds without progress.
     """
     found = await check_replicas(cluster, chunks)
     best = -1
     since = trio.current_time()
     while True:
-        left = [chunk_id for chunk_id, copies in found.items() if copies.repairable]
+        left = [i for i, copies in found.items() if copies.repairable or may_be_combined(copies)]
         good = sum(copies.good for copies in found.values())
         if good > best:
             best = good
             since = trio.current_time()
-        if not left or trio.current_time() - since >= timeout:
+        has_sources = any(found[chunk_id].repairable for chunk_id in left)
+        patience = timeout if has_sources else min(timeout, COMBINE_TIMEOUT)
+        if not left or trio.current_time() - since >= patience:
             return found
         await trio.sleep(POLL_INTERVAL)
         found.update(await check_replicas(cluster, left))

@@ -18,6 +18,7 @@ from dfs.base.ids import fragment_id, rows_of
 from dfs.chunks import fragments
 from dfs.chunks.fragments import FragmentRows
 from dfs.chunks.header import BLOCK, block_count, first_block
+from dfs.client.chunks.damage import damage_in
 from dfs.client.chunks.read_race import FragmentDetour
 from dfs.client.chunks.reader import ChunkReader, read_pieces
 from dfs.client.chunks.stripe_quorum import require_homes, stripe_scheme
@@ -208,10 +209,11 @@ class _Search:
             f"{self.scheme} fragments, and has {len(self.known)}; {reasons}"
         )
         unknown = {i for i, e in self.errors.items() if not isinstance(e, NotFound | Corrupt)}
+        damage = damage_in(self.errors.values())
         if self._suffice(self.known.keys() | unknown):
-            return NoQuorum(text)
+            return NoQuorum(text, *damage)
         corrupt = any(isinstance(e, Corrupt) for e in self.errors.values())
-        return Corrupt(text) if corrupt else NotFound(text)
+        return Corrupt(text, *damage) if corrupt else NotFound(text, *damage)
 
 
 def _parts(stripe_id: bytes, offset: int, length: int) -> list[tuple[int, int, int]]:

@@ -27,6 +27,7 @@ from dfs.client.scheduler.demand import Demand, Urgency, current_demand
 from dfs.client.scheduler.ranges import ChunkRange, batched_reads_of
 from dfs.errors import DfsError
 from dfs.volume import extents
+from dfs.wire.methods.chunk_rpc import DAMAGED
 
 LARGE, SMALL = 1 << 20, 64 << 10  # bytes of the largest part, and of a block
 MAX_FETCH_PARTS = 4  # the most parts in one fetch
@@ -185,10 +186,21 @@ class ChunkCache:
             else:
                 self._hits += 1
             if part.error is not None:
-                raise part.error
-            if part.data is not None:
+                pieces.append(await self._read_within(part, part.error, offset, end))
+            elif part.data is not None:
                 pieces.append(part.data[max(0, offset - part.start) : end - part.start])
         return pieces
+
+    async def _read_within(
+        self, part: CachedPart, error: DfsError, offset: int, end: int
+    ) -> memoryview:
+        """Read only the wanted bytes of a failed part, since its damage may be beside them."""
+        start = max(offset, part.start)
+        stop = min(end, part.end)
+        units = _rounded(read_unit(part.chunk_id), start, stop, part.end)
+        if DAMAGED not in error.details or units == (part.start, part.end):
+            raise error
+        return memoryview(await self._chunks.read(part.chunk_id, start, stop - start))
 
     def prefetch(
         self, chunk_id: bytes, offset: int, length: int, chunk_length: int

@@ -198,6 +198,9 @@ SYNC = Method(
 )
 
 
+DAMAGED = "damaged"  # a detail of `NotFound`: the server has a copy, but the range is corrupt
+
+
 class ChunkGetRequest(NamedTuple):
     chunk_id: Hash
     first_block: Count
@@ -222,7 +225,8 @@ GET = Method(
     reply_payload="the header with those stored blocks, or an excerpt",
     about="`blocks` = -1 reads to the end of the chunk. A `length` above 0 asks for the plain bytes"
     " from `offset` instead, which may come as an excerpt (`dfs/chunks/excerpts.py`). Callers send"
-    " these two fields only for paged chunks, which no older server has. Errors: NotFound, Corrupt,"
+    " these two fields only for paged chunks, which no older server has. A quarantined copy serves"
+    ' its intact parts. Errors: NotFound (with the detail "damaged" for its other parts), Corrupt,'
     " and InvalidArgument if a client of release 0.5 or older asks for a paged chunk.",
 )
 
@@ -389,6 +393,26 @@ REPORT = Method(
     repeatable=True,
     about='A reader reports a corrupt or missing replica. The `action` is "ok", "quarantined" or'
     ' "absent".',
+)
+
+
+class ChunkSalvageRequest(NamedTuple):
+    chunk_id: Hash
+
+
+class ChunkSalvageReply(NamedTuple):
+    stamp: int
+
+
+SALVAGE = Method(
+    "chunk.salvage",
+    ChunkSalvageRequest,
+    ChunkSalvageReply,
+    senders=NODE,
+    repeatable=True,
+    reply_payload="the stored bytes, unverified",
+    about="Returns a copy even if it is quarantined, so that the caller can combine it with other"
+    " corrupt copies. Errors: NotFound, Corrupt.",
 )
 
 

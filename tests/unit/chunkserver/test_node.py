@@ -7,8 +7,6 @@ last put or touched. A *round* is a GC cycle, and a chunk that the collector has
 *condemned*.
 """
 
-import random
-from contextlib import asynccontextmanager
 from dataclasses import replace
 
 import pytest
@@ -19,7 +17,6 @@ from dfs.base.gc_epochs import gc_epoch_of
 from dfs.base.hashing import partition_of
 from dfs.chunks import format as chunks
 from dfs.chunkserver.handlers import ChunkHandlers
-from dfs.chunkserver.store import quarantine
 from dfs.chunkserver.store.segments import ChunkStoreOptions, SegmentStore
 from dfs.client.chunks import client as chunkio
 from dfs.cluster.map import CHUNK
@@ -34,26 +31,8 @@ from dfs.errors import (
     StaleEpoch,
     StoreFailed,
 )
-from dfs.testing.clusters.chunk_cluster import SALT, ChunkCluster, SimClock
-from dfs.testing.simulator.disk import SimDisk
-from dfs.testing.simulator.network import SimNetwork
-
-
-@asynccontextmanager
-async def chunk_cluster(count=4, **options):
-    rng = random.Random(1)
-    clock = SimClock()
-    async with SimNetwork(rng, clock) as network, trio.open_nursery() as nursery:
-        cluster = ChunkCluster(rng, network, clock, nursery, count, **options)
-        await cluster.start_all()
-        yield cluster
-        nursery.cancel_scope.cancel()
-
-
-async def connected(cluster):
-    client = cluster.client()
-    await cluster.nursery.start(client.run)
-    return client
+from dfs.testing.clusters.chunk_cluster import SALT
+from tests.unit.chunkserver.running_servers import chunk_cluster, connected
 
 
 def encoded(data, **options):
@@ -245,7 +224,7 @@ async def test_a_chunk_without_any_copy_is_reported_as_lost():
         with pytest.raises((Corrupt, NotFound, NoQuorum), match=r"read: .*\bn1: "):
             await client.read(chunk_id, 0, 10)
         await trio.sleep(30)
-        with pytest.raises(NotFound, match=r"\bn1: .*not on this chunkserver"):
+        with pytest.raises(NotFound, match=r"\bn1: .*is damaged"):
             await client.read(chunk_id, 0, 10)
         texts = [text for text, _ in cluster.nodes[1].status()["errors"]]
         assert "chunks with no good replica on any chunkserver" in texts
@@ -697,23 +676,3 @@ async def test_the_collector_also_examines_chunks_that_await_repair():
         await trio.sleep(400)
         assert node.status()["lost"] == 0
         assert not node.store.quarantine.ids
-
-
-async def test_bytes_of_bad_copies_are_kept_up_to_a_limit(monkeypatch):
-    monkeypatch.setattr(quarantine, "LIMIT", 300)
-    disk = SimDisk(random.Random(1))
-    disk.mkdir("quarantine")
-    listing = quarantine.Quarantine(disk)
-
-    def size(number):
-        return disk.open(f"quarantine/{bytes([number] * 32).hex()}.bad").size()
-
-    for number in range(1, 4):
-        listing.add(bytes([number] * 32), 1, 1, "", bytes(100))
-    assert size(1) == size(2) > size(3)
-    listing.remove(bytes([1] * 32))
-    listing.add(bytes([4] * 32), 1, 1, "", bytes(100))
-    assert size(4) == size(2)
-    again = quarantine.Quarantine(disk)
-    again.add(bytes([5] * 32), 1, 1, "", bytes(100))
-    assert size(5) == size(3)
