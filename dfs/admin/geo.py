@@ -1,5 +1,8 @@
 """Links volumes of two clusters, together with the users through which they read each other."""
 
+import logging
+from collections.abc import Callable
+
 from dfs.admin.access.users import UserAdmin, new_user_credential
 from dfs.client.connect import Cluster
 from dfs.client.opening import TIMEOUT
@@ -8,9 +11,12 @@ from dfs.client.volumes.links import VolumeLinks
 from dfs.errors import AlreadyExists, ConfigError
 from dfs.geo import linking
 from dfs.geo.control import require_site
+from dfs.geo.departure import prepare_removal
 from dfs.geo.linking import LinkEnd, choose_peer
 from dfs.geo.settings import require_links
 from dfs.wire.geo_report import MIRROR, SITE, SOURCE
+
+log = logging.getLogger(__name__)
 
 
 def peer_user(info: VolumeInfo, peer: str) -> str:
@@ -46,11 +52,24 @@ async def link_sites(here: LinkEnd, there: LinkEnd) -> str:
     return await linking.link_sites(here, there, _issue)
 
 
-async def remove_site(volumes: Registry, volume: str, name: str) -> VolumeLinks:
-    """End the link to a site. With this site's own name, end all and stop being a site."""
+async def remove_site(
+    volumes: Registry,
+    volume: str,
+    name: str,
+    *,
+    force: bool = False,
+    warn: Callable[[str], None] = log.warning,
+) -> VolumeLinks:
+    """End the link to a site. With this site's own name, end all and stop being a site.
+
+    Without `force`, this first runs `dfs.geo.departure.prepare_removal`, and raises its errors.
+    """
     info = await volumes.find(volume)
     links = require_site(info)
     leave = choose_peer(volume, name, [*links.named(SITE), links.site], SITE) == links.site
+    if not force:
+        for warning in await prepare_removal(volumes, info, links, name or links.site):
+            warn(warning)
     return await remove_peers(volumes, info, links.named(SITE) if leave else [name], leave=leave)
 
 

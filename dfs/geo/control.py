@@ -15,7 +15,7 @@ from dfs.client.chunks.replica_check import Progress
 from dfs.client.registry import SEALED_KEY, Registry, VolumeInfo
 from dfs.client.snapshots import flush_volume, mark_now
 from dfs.client.volumes.links import VolumeLinks
-from dfs.errors import DeadlineExceeded, InvalidArgument, NotFound
+from dfs.errors import DeadlineExceeded, DfsError, InvalidArgument, NotFound
 from dfs.geo.policy import UNION, parse_rules
 from dfs.geo.reports import ReportReader
 from dfs.geo.settings import change_links, require_links
@@ -41,6 +41,15 @@ async def current_report(volumes: Registry, volume: str) -> GeoReport:
     return await reports.wait_for(
         lambda r: r.paused or r.own.links.keys() <= {*r.progress, *r.errors}, FIRST_CONTACT
     )
+
+
+async def own_error(volumes: Registry, info: VolumeInfo) -> str:
+    """The worker's error about this end, such as lost data. It is "" if no worker answers."""
+    try:
+        report = await ReportReader(volumes.cluster, info.volume_id).read()
+    except DfsError:  # A failover must not depend on the worker.
+        return ""
+    return report.errors.get(report.site, "")
 
 
 async def set_paused(volumes: Registry, volume: str, *, paused: bool) -> None:
@@ -137,13 +146,32 @@ async def synchronize(
         if links.paused:
             await set_paused(volumes, volume, paused=False)
         info = await volumes.find(volume)
-        both_ways = [route for peer in peers for route in ((peer, links.site), (links.site, peer))]
-        await _wait(volumes, info, lambda _: both_ways, None, timeout, progress)
+        await exchange_changes(volumes, info, lambda _: peers, timeout, progress)
     finally:
         if links.paused:
             with trio.CancelScope(shield=True):
                 await set_paused(volumes, volume, paused=True)
     return peers
+
+
+async def exchange_changes(
+    volumes: Registry,
+    info: VolumeInfo,
+    peers: Callable[[GeoReport], list[str]],
+    timeout: float,
+    progress: Progress | None = None,
+) -> list[str]:
+    """Wait until this site and its `peers` have each other's changes, and return those peers.
+
+    Raises `DeadlineExceeded`.
+    """
+    own = require_links(info).site
+
+    def both_ways(report: GeoReport) -> list[tuple[str, str]]:
+        return [route for peer in peers(report) for route in ((peer, own), (own, peer))]
+
+    routes = await _wait(volumes, info, both_ways, None, timeout, progress)
+    return [origin for origin, target in routes if target == own]
 
 
 async def _wait(

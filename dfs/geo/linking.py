@@ -31,6 +31,7 @@ from dfs.geo.mirror import MIRRORED, has_files
 from dfs.geo.reports import TIMEOUT, TOO_OLD, ReportReader
 from dfs.geo.settings import change_links, require_links, store_credential
 from dfs.geo.storage import reader_of
+from dfs.geo.topology import store_topology
 from dfs.rpc import calls
 from dfs.rpc.hedging import all_answers
 from dfs.volume.block import fs_type_of
@@ -335,4 +336,7 @@ async def unlink(
         await store_credential(volumes.cluster, info.volume_id, name, None)
     follows = require_links(info).source in names
     async with _taken_from_worker(volumes, info) if follows else contextlib.nullcontext():
-        return await change_links(volumes, info, without)
+        links = await change_links(volumes, info, without)
+    if leave:
+        await store_topology(volumes.cluster, info.volume_id, {})
+    return links

@@ -12,7 +12,7 @@ from dfs.base.ids import scheme_of
 from dfs.chunks.header import BLOCK, ChunkHeader
 from dfs.client.chunks.client import INLINE
 from dfs.client.chunks.read_race import FragmentDetour
-from dfs.client.chunks.reader import ChunkReader
+from dfs.client.chunks.reader import ChunkReader, read_failure
 from dfs.client.chunks.stripe_reader import StripeReader
 from dfs.cluster.map import CHUNK, METADATA
 from dfs.env import Buffer
@@ -33,11 +33,14 @@ NODES_PER_REQUEST = MIN_REQUEST // TARGET
 class PeerReader:
     """Verifies all that it reads, and asks another server only after one has failed."""
 
-    def __init__(self, line: PeerLine, nodes: NodeCache, offload: Offload) -> None:
+    def __init__(
+        self, line: PeerLine, nodes: NodeCache, offload: Offload, *, reports_losses: bool = True
+    ) -> None:
+        """Without `reports_losses`, it may ask for chunks that the peer has never had."""
         peer = line.peer
         self.line = line
         self._nodes = nodes
-        self._replicas = _PiecewiseReader(line, offload)
+        self._replicas = _PiecewiseReader(line, offload, reports_losses=reports_losses)
         peers = peers_of(peer.rpc, peer.clock)
         self._stripes = StripeReader(self._replicas, peer.get_map, peers, offload, hedges=False)
 
@@ -60,13 +63,14 @@ class PeerReader:
 class _PiecewiseReader(ChunkReader):
     """Reads whole chunks and fragments in several requests."""
 
-    def __init__(self, line: PeerLine, offload: Offload) -> None:
+    def __init__(self, line: PeerLine, offload: Offload, *, reports_losses: bool) -> None:
         peer = line.peer
         super().__init__(
             peer.rpc, peer.get_map, peer.clock,
             random=peer.random, host="", offload=offload, inline=INLINE,
         )  # fmt: skip
         self._line = line
+        self._reports_losses = reports_losses
 
     async def fetch(
         self,
@@ -90,7 +94,9 @@ class _PiecewiseReader(ChunkReader):
                     self._report(node, chunk_id)
                 if self._line.peer.learn(e):
                     failures.clear()
-        raise self._give_up(chunk_id, failures)
+        if self._reports_losses:
+            raise self._give_up(chunk_id, failures)
+        raise read_failure(self._get_map(), chunk_id, failures)
 
     async def _read_from(self, node: int, chunk_id: bytes, first: int) -> bytes:
         """All pieces come from one server, because replicas may be compressed differently."""

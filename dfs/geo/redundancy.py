@@ -9,7 +9,7 @@ class, and converts replicated chunks that would survive fewer failures than the
 file is not updated while a chunk that it would gain is lost.
 """
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Iterable
 
 from dfs.base.codec import Buffer
 from dfs.base.ids import Redundancy, redundancy_for, redundancy_of, scheme_in, with_copies
@@ -69,17 +69,6 @@ class SiteChunks:
             for chunk_id in await self._fresh().lacking(unknown):
                 await self._read(chunk_id)  # It may only have fewer replicas than a write needs.
         return self.lost.isdisjoint(ids)
-
-    async def fetch_lost(self, read_at_peer: Callable[[bytes], Awaitable[Buffer]]) -> None:
-        """Store those of the lost chunks again that a peer has. The shared state retains them."""
-        fresh = self._fresh()
-        for chunk_id in sorted(self.lost):
-            try:
-                encoded = await read_at_peer(chunk_id)
-            except NotFound:
-                continue  # Another peer may have it, and each turn reports the file until then.
-            await fresh.put(PreparedChunk(chunk_id, (encoded,), ()))
-        await fresh.secure()
 
     def _fresh(self) -> FreshChunks:
         return FreshChunks(self._store.volumes, self._store.chunks)

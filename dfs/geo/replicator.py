@@ -4,8 +4,8 @@ A failure of a link affects only that link. Any other failure ends all tasks, an
 them again from what is stored.
 
 An *offer* is a peer's `GeoReport`, which names the roots that can be fetched. A *cycle* takes in
-the fetched offers, and renews this cluster's own offer (`VolumeRole.cycle`). `report.own.has` maps
-each site's name to a time: the volume has everything that was committed there before that time.
+the fetched offers, and renews this cluster's own offer (`VolumeRole.cycle`). `arrivals.py` says when
+an offer counts as arrived.
 """
 
 import logging
@@ -22,8 +22,11 @@ from dfs.client.chunks.client import ChunkClient
 from dfs.client.connect import Cluster
 from dfs.client.volumes.links import VolumeLinks
 from dfs.errors import DfsError, DiskFull, Fenced, Forbidden, InvalidArgument, WrongCluster
+from dfs.geo import topology
+from dfs.geo.arrivals import ArrivalTracker
 from dfs.geo.fetch import PeerStorage, TreeFetcher
 from dfs.geo.line import LineWindow, PeerLine
+from dfs.geo.lost_chunks import LostChunkFetcher, LostChunkSurvey
 from dfs.geo.merge.state import SiteActor
 from dfs.geo.mirror import MirrorRole
 from dfs.geo.peer_reader import PeerReader
@@ -36,13 +39,14 @@ from dfs.geo.trees import TreeReader
 from dfs.geo.worker_session import close_dead_sessions
 from dfs.volume.records.params import VolumeParams
 from dfs.volume.trees.tree import EMPTY
-from dfs.wire.geo_report import MIRROR, OPPOSITE, SITE, SOURCE, GeoReport
+from dfs.wire.geo_report import FROM_PEER, MIRROR, OPPOSITE, PEER_PAUSED, SITE, SOURCE, GeoReport
 
 log = logging.getLogger(__name__)
 
 CYCLE = 1.5  # seconds between cycles, unless an offer has been fetched
 POLL, POLL_PAUSED, POLL_FETCHING = 0.5, 3.0, 2.0  # seconds between requests for a peer's offer
 RETRY, RETRY_REFUSED = 2.0, 15.0  # seconds after a failure of a link
+OVERDUE = 10.0  # seconds after which a file that is not updated counts as an error
 ABANDON_AFTER = 7 * 24 * 3600 * 10**9  # ns without progress after which a partial fetch is dropped
 
 
@@ -64,8 +68,9 @@ class VolumeReplicator:
         actor: SiteActor,
         access: ClusterAccess,
         windows: Mapping[bytes, LineWindow],
+        survey: LostChunkSurvey | None = None,
     ) -> None:
-        """`windows` has a window for the ID of any other cluster, which all volumes share."""
+        """All volumes share the `survey`, and the `windows`, which are keyed by cluster ID."""
         self._windows = windows
         self._store = store
         self._links = links
@@ -74,8 +79,9 @@ class VolumeReplicator:
         self._access = access
         self._cluster = store.volumes.cluster
         self._offers: list[FetchedOffer] = []
-        self._included: dict[str, GeoReport] = {}  # offers that count once they are applied
-        self._applying = False  # True during a cycle, and after one that had problems
+        self._arrivals = ArrivalTracker(report)
+        self._lost = LostChunkFetcher(store, survey or LostChunkSurvey(self._cluster))
+        self._answered: set[str] = set()  # peers whose current connection has brought a report
         self._wake = trio.Event()
         self._why_full = ""  # why the metadata nodes have no room, or ""
 
@@ -89,7 +95,10 @@ class VolumeReplicator:
             watch = ClusterWatch(self._cluster)
             watch.tell(self._store.info.volume_id, self._note_space)
             nursery.start_soon(watch.run)
+            nursery.start_soon(self._lost.run)
             await self._cycle(role)
+            if self._links.group:
+                nursery.start_soon(self._remember_topology)
             for name in () if self._links.paused else self._links.peers:
                 nursery.start_soon(self._follow, role, name)
             while True:
@@ -115,26 +124,42 @@ class VolumeReplicator:
         self._offers = []
         self._wake = trio.Event()
         began = self._cluster.clock.elapsed_ns()
-        self._applying = True
+        self._arrivals.begin_cycle()
         await role.cycle(offers)
-        self._applying = bool(role.problems)
         self._report.own.has[self._report.site] = began
-        while self._included and not self._applying:
-            self._include(self._included.popitem()[1])
         for offer in offers:
-            self._include(offer.report)
+            self._arrivals.include(offer.report)
             offer.done.set()
-        note_error(self._report, self._store.info.name, self._report.site, *role.problems[:1])
+        self._arrivals.end_cycle(role.unapplied | self._lost.obstacles, trio.current_time())
+        problems = role.problems or self._lost.problems or await self._overdue_files(role)
+        note_error(self._report, self._store.info.name, self._report.site, *problems[:1])
 
-    def _include(self, offer: GeoReport) -> None:
-        """Record that the volume has all that a peer had, once it has been applied."""
-        if self._applying:
-            self._included[offer.site] = offer
-            return
-        has = self._report.own.has
-        for name, at in offer.own.has.items():
-            if name != self._report.site:
-                has[name] = max(at, has.get(name, at))
+    async def _overdue_files(self, role: VolumeRole) -> list[str]:
+        """Name a file that has kept changes from arriving for a while."""
+        files = self._arrivals.obstacles & role.unapplied
+        if not files or trio.current_time() < self._arrivals.blocked_since + OVERDUE:
+            return []
+        return [
+            f"{await role.path_of(min(files))} lacks the changes of another site, because local"
+            " programs keep changing it; it is updated when they pause"
+        ]
+
+    async def _remember_topology(self) -> None:
+        """Store the links between the sites whenever they change."""
+        volume_id = self._store.info.volume_id
+        stored: topology.Topology | None = None
+        while True:
+            try:
+                if stored is None:
+                    stored = await topology.load_topology(self._cluster, volume_id)
+                current = topology.updated(stored, self._report)
+                if current != stored:
+                    await topology.store_topology(self._cluster, volume_id, current)
+                    stored = current
+            except DfsError as e:  # Full disks refuse it, and must not stop the replication.
+                log.info("volume %s: the links are not stored yet: %s", self._store.info.name, e)
+                await trio.sleep(RETRY_REFUSED)
+            await trio.sleep(CYCLE)
 
     # ------------------------------------------------------------------ links
 
@@ -144,6 +169,7 @@ class VolumeReplicator:
         clear_error = partial(note_error, self._report, store.info.name, name)
         fetcher = TreeFetcher(store, name, lambda: self._why_full, clear_error)
         while True:
+            self._answered.discard(name)
             try:
                 file = await load_credential(self._cluster, store.info.volume_id, name)
                 async with self._access.connect(file) as peer:
@@ -151,6 +177,8 @@ class VolumeReplicator:
             except Fenced:
                 raise
             except DfsError as e:
+                if name not in self._answered:
+                    self._report.unreachable |= {name}
                 refused = isinstance(e, Forbidden | WrongCluster)
                 text = f"{e}; {self._how_to_renew(name)}" if refused else str(e)
                 note_error(self._report, store.info.name, name, text)
@@ -178,9 +206,14 @@ class VolumeReplicator:
         line = PeerLine(peer, window, partial(self._count, name))
         reader = PeerReader(line, store.nodes, store.chunks.offload)
         storage = PeerStorage(TreeReader(reader.load_nodes, store.nodes, store.salt), reader)
+        prober = PeerReader(line, store.nodes, store.chunks.offload, reports_losses=False)
         while True:
+            # This needs no agreement about the link, which a failover has ended.
+            await self._lost.fetch(name, prober.read_encoded, also=role.unreadable)
             offer = await reports.read()
             self._check(name, offer)
+            self._answered.add(name)
+            self._report.unreachable -= {name}
             self._learn_progress(offer)
             if its_role == SITE and offer.policy > self._links.policy:
                 await self._adopt_policy(offer)
@@ -193,7 +226,7 @@ class VolumeReplicator:
                 self._wake.set()
                 await fetched.done.wait()
             elif has_offer:
-                self._include(offer)
+                self._arrivals.include(offer)
                 await store.commit({}, {fetcher.name: EMPTY})  # Another peer has brought the rest.
             fetcher.failing = False
             await trio.sleep(POLL_PAUSED if offer.paused else POLL)
@@ -265,15 +298,12 @@ class VolumeReplicator:
         raise Fenced("the conflict policy has changed")
 
 
-# Marks an error that came from a peer. It is not passed on, or two peers would echo it.
-_THERE = "it reports: "
-
-
 def _troubles(offer: GeoReport, own_name: str) -> list[str]:
     """What keeps a reachable peer from replicating, as at most one message."""
-    found = ["replication is paused"] if offer.paused else []
-    found += [offer.errors[name] for name in (offer.site, own_name) if name in offer.errors]
-    return [_THERE + text for text in found if not text.startswith(_THERE)][:1]
+    if offer.paused:
+        return [PEER_PAUSED]
+    found = [offer.errors[name] for name in (offer.site, own_name) if name in offer.errors]
+    return [FROM_PEER + text for text in found if not text.startswith(FROM_PEER)][:1]
 
 
 def note_error(report: GeoReport, volume: str, name: str, text: str = "") -> None:

@@ -39,6 +39,8 @@ class VolumeRole:
 
     def __init__(self, store: ClusterTrees, report: GeoReport, worker_id: bytes) -> None:
         self.problems: list[str] = []  # of single files, in the last cycle
+        self.unapplied: frozenset[bytes] = frozenset()  # families that lack merged changes
+        self.unreadable: frozenset[bytes] = frozenset()  # chunks that their update needs
         self._store = store
         self._report = report
         self._worker = worker_id.hex()
@@ -55,6 +57,10 @@ class VolumeRole:
     async def cycle(self, offers: Sequence[FetchedOffer]) -> None:
         """Take in fetched offers, and offer all that the volume's journal had before the call."""
         await self._mark()
+
+    async def path_of(self, family_id: bytes) -> str:
+        """Describe one of `unapplied` for the operator."""
+        return "a file"
 
     async def _checkpoint(self) -> ForcedCheckpoint:
         cluster = self._store.volumes.cluster

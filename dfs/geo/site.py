@@ -13,12 +13,14 @@ from dfs.client.data.orphans import OrphanPurger
 from dfs.client.registry import SEALED_KEY
 from dfs.client.session.session import Session, open_session
 from dfs.client.session.state import timeline_of
+from dfs.geo.arrivals import MAX_OBSTACLES
 from dfs.geo.converted_chunks import read_converted
 from dfs.geo.fetch import PeerStorage, TreeFetcher
 from dfs.geo.local_writes import LocalWrites, give_up
 from dfs.geo.merge.editor import EditContext, merge_namespace
 from dfs.geo.merge.records import CONFLICT_KEYS, VersionVector
 from dfs.geo.merge.replica import BINDINGS, CAPTURED, SHARED, SiteReplica
+from dfs.geo.merge.settle import unapplied_families
 from dfs.geo.merge.state import SharedState, SiteActor
 from dfs.geo.policy import ConflictPolicy
 from dfs.geo.redundancy import SiteChunks
@@ -64,7 +66,6 @@ class SiteRole(VolumeRole):
 
     async def fetch(self, offer: GeoReport, peer: PeerStorage, fetcher: TreeFetcher) -> bool:
         """See `VolumeRole.fetch`."""
-        await self._volume.chunks.fetch_lost(peer.chunks.read_encoded)
         if offer.shared in (EMPTY, self._store.root(SHARED), self._merged.get(offer.site)):
             return False
         ours = self._vector
@@ -94,8 +95,27 @@ class SiteRole(VolumeRole):
             self.problems = await replica.apply(self._volume, token)
             self.problems += await self._volume.end_turn()
             await self._capture()
-        report.pending = await replica.bindings.count_pending()
+        self.unreadable = frozenset(self._volume.chunks.lost)
+        await self._report_unapplied()
         await self._volume.rest()
+
+    async def _report_unapplied(self) -> None:
+        listed: list[bytes] = []
+        pending = 0
+        async for family_id in unapplied_families(self._replica.state, self._replica.bindings):
+            pending += 1
+            if len(listed) < MAX_OBSTACLES:
+                listed.append(family_id)
+        self.unapplied = frozenset(listed)
+        self._report.pending = pending
+
+    async def path_of(self, family_id: bytes) -> str:
+        """See `VolumeRole.path_of`."""
+        state = self._replica.state
+        for file in (await state.family(family_id)).members.values():
+            for directory, name in file.locations:
+                return b"/".join([b"", *await state.path(directory), name]).decode(errors="replace")
+        return "a file that was deleted elsewhere"
 
     async def _capture(self) -> None:
         check_rollback = partial(self._is_rolled_back_after, self._captured_seq())

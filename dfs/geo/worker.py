@@ -14,6 +14,7 @@ from dfs.client.session.session import open_session
 from dfs.client.volumes.links import VolumeLinks
 from dfs.errors import DfsError, Fenced, leaves
 from dfs.geo.line import LineWindow
+from dfs.geo.lost_chunks import LostChunkSurvey
 from dfs.geo.merge.records import ACTOR_SIZE
 from dfs.geo.merge.state import SiteActor
 from dfs.geo.replicator import ClusterAccess, VolumeReplicator, note_error
@@ -63,6 +64,7 @@ class GeoWorker:
         self._access = access
         self._nodes = NodeCache(CACHE_BYTES)
         self._windows: dict[bytes, LineWindow] = defaultdict(LineWindow)
+        self._survey = LostChunkSurvey(self._cluster)
         self._served: dict[bytes, _Served] = {}
 
     async def run(self) -> None:
@@ -118,7 +120,13 @@ class GeoWorker:
             with trio.CancelScope() as served.attempt:
                 try:
                     await VolumeReplicator(
-                        store, links, served.report, served.actor, self._access, self._windows
+                        store,
+                        links,
+                        served.report,
+                        served.actor,
+                        self._access,
+                        self._windows,
+                        self._survey,
                     ).run()
                 except* Fenced as group:
                     log.info("volume %s: %s", info.name, next(iter(leaves(group))))

@@ -18,6 +18,9 @@ SESSION_NAME: str = WorkerName.GEO  # of the worker's sessions
 # What the other end of a link is.
 SITE, MIRROR, SOURCE = "site", "mirror", "source"
 OPPOSITE = {SITE: SITE, MIRROR: SOURCE, SOURCE: MIRROR}
+# Marks an error that came from a peer. It is not passed on, or two peers would echo it.
+FROM_PEER = "it reports: "
+PEER_PAUSED = f"{FROM_PEER}replication is paused"
 
 
 class SiteProgress(NamedTuple):
@@ -25,7 +28,7 @@ class SiteProgress(NamedTuple):
 
     at: int
     links: dict[str, str]  # name -> role
-    has: dict[str, int]  # name -> a time before which it has all that was committed there
+    has: dict[str, int]  # name -> a time before which all that was committed there has arrived
 
     def shifted(self, by: int) -> "SiteProgress":
         """The same on a clock that is ahead by so many ns."""
@@ -55,6 +58,7 @@ class EncodedGeoReport(TypedDict):
     newest: dict[str, int]
     actors: NotRequired[int]  # COMPAT(0.3)
     upgraded: NotRequired[tuple[str, ...]]  # COMPAT(0.5)
+    unreachable: NotRequired[tuple[str, ...]]  # COMPAT(0.6): any link with an error may be one
 
 
 @dataclass(slots=True)
@@ -79,6 +83,8 @@ class GeoReport:
     actors: int = 0  # items in the version vector
     # The sites and mirrors whose clusters are known to accept format 6. Peers pass the names on.
     upgraded: frozenset[str] = frozenset()
+    # The peers that gave no acceptable report in the last attempt. A failed fetch does not count.
+    unreachable: frozenset[str] = frozenset()
 
     @property
     def own(self) -> SiteProgress:
@@ -141,6 +147,7 @@ class GeoReport:
             "newest": self.newest,
             "actors": self.actors,
             "upgraded": tuple(sorted(self.upgraded)),
+            "unreachable": tuple(sorted(self.unreachable)),
         }
 
     @classmethod
@@ -169,4 +176,5 @@ class GeoReport:
             newest=value["newest"],
             actors=value.get("actors", 0),
             upgraded=frozenset(value.get("upgraded", ())),
+            unreachable=frozenset(value.get("unreachable", value["errors"])),
         )

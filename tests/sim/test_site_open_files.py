@@ -24,7 +24,7 @@ pytestmark = pytest.mark.full
 
 SLOW = 12_500  # bytes per second
 FAST = 100_000_000
-SETTLE = 6  # seconds for the cycles that apply a postponed version, which `sent` does not await
+SETTLE = 6  # seconds for the cycles that apply a postponed version
 
 
 @pytest.mark.parametrize("existed", [True, False])

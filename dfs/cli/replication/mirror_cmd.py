@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 import click
 
 from dfs.base.formatting import local_time
-from dfs.cli.common.invocation import JsonObject, cluster_option, json_result
+from dfs.cli.common.invocation import JsonObject, cluster_option, json_result, warn
 from dfs.cli.common.registry import with_registry
 from dfs.cli.common.spellings import CommandGroup
 from dfs.cli.display.progress_line import ProgressLine
@@ -91,14 +91,19 @@ def promote(cluster_path: str | None, volume: str) -> JsonObject:
     yourself if the source is still running.
     """
     from dfs.geo import linking
+    from dfs.geo.control import own_error
     from dfs.geo.settings import require_links
 
-    async def work(volumes: "Registry") -> tuple[bool, int | None]:
-        paused = require_links(await volumes.find(volume)).paused
-        return paused, await linking.promote(volumes, volume)
+    async def work(volumes: "Registry") -> tuple[bool, str, int | None]:
+        info = await volumes.find(volume)
+        paused = require_links(info).paused
+        error = await own_error(volumes, info)
+        return paused, error, await linking.promote(volumes, volume)
 
     with ProgressLine(f"promoting {volume}"):
-        paused, time = with_registry(cluster_path, work)
+        paused, error, time = with_registry(cluster_path, work)
+    if error:
+        warn(f"the mirror may be incomplete: {error}")
     state = "" if time is None else f", with the state of {local_time(time)}"
     click.echo(f"volume {volume} is writable here{state}")
     if paused:

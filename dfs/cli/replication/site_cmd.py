@@ -10,6 +10,7 @@ from dfs.cli.common.invocation import (
     echo_json,
     json_option,
     json_result,
+    warn,
 )
 from dfs.cli.common.registry import with_registry
 from dfs.cli.common.spellings import CommandGroup
@@ -166,18 +167,27 @@ def policy(cluster_path: str | None, as_json: bool, volume: str, rules: tuple[st
 @site.command()
 @cluster_option
 @json_result
+@click.option(
+    "--force", is_flag=True, help="Do not wait for changes, and allow other sites to be separated."
+)
 @geo.volume_argument
 @click.argument("name")
-def remove(cluster_path: str | None, volume: str, name: str) -> JsonObject:
+def remove(cluster_path: str | None, volume: str, name: str, force: bool = False) -> JsonObject:
     """End the link to the site NAME, and revoke its access.
 
     Run the command at each site that is linked to NAME; NAME need not be reachable. With this
     site's own name, the volume keeps its files and becomes an ordinary volume for good.
+
+    The command first exchanges the last changes with a reachable site. It fails if they do not
+    arrive within 30 seconds, or if the remaining sites would no longer reach each other.
     """
     from dfs.admin.geo import remove_site
     from dfs.wire.geo_report import SITE
 
-    links = with_registry(cluster_path, lambda volumes: remove_site(volumes, volume, name))
+    async def work(volumes: "Registry") -> "VolumeLinks":
+        return await remove_site(volumes, volume, name, force=force, warn=warn)
+
+    links = with_registry(cluster_path, work)
     if links.group:
         click.echo(f"volume {volume} is no longer linked to {name}")
         if not links.named(SITE):

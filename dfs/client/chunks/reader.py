@@ -315,7 +315,7 @@ class ChunkReader:
                 raise self._give_up(chunk_id, failures)
             if race.transfer.expired:
                 failures |= dict.fromkeys(waiting, DeadlineExceeded("no answer"))
-                raise _failure(self._get_map(), chunk_id, failures)
+                raise read_failure(self._get_map(), chunk_id, failures)
             await race.wait()
             if answers:
                 continue
@@ -351,7 +351,7 @@ class ChunkReader:
         if all(isinstance(e, NotFound) for e in failures.values()):
             for node in chunk_replicas.replicas_of(self._get_map(), chunk_id):
                 self._report(node, chunk_id)  # No server may know of this loss.
-        return _failure(self._get_map(), chunk_id, failures)
+        return read_failure(self._get_map(), chunk_id, failures)
 
     def report_corrupt(self, node: int, chunk_id: bytes) -> None:
         """Count a bad reply, and ask its server to verify the copy."""
@@ -413,7 +413,8 @@ def _plain_length(reply: ChunkGetReply) -> int:
     return reply.plain_length
 
 
-def _failure(cluster: ClusterMap, chunk_id: bytes, failures: dict[int, DfsError]) -> DfsError:
+def read_failure(cluster: ClusterMap, chunk_id: bytes, failures: dict[int, DfsError]) -> DfsError:
+    """Return the error for a chunk that no server has delivered, without reporting its loss."""
     what = f"chunk {chunk_id.hex()[:16]}"
     shown = failures
     if index_of(chunk_id) != WHOLE:  # Other servers are not expected to have it.

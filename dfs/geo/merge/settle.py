@@ -7,10 +7,13 @@ match its members in content, names and attributes, according to their bindings 
 Otherwise the family is *pending*.
 """
 
-from dfs.geo.merge.bindings import BindingTable, InodeBinding, fingerprint, wanted_aspects
+from collections.abc import AsyncIterator, Mapping
+
+from dfs.geo.merge.bindings import Aspect, BindingTable, InodeBinding, fingerprint, wanted_aspects
 from dfs.geo.merge.records import (
     ABSORBED,
     FAMILY_SIZE,
+    MTIME,
     NAME,
     ORIGINAL,
     ROOT_ID,
@@ -44,6 +47,23 @@ async def settle_families(
                 flipped.add((family_id, pending))
         for family_id, pending in flipped:
             await bindings.set_pending(family_id, pending)
+
+
+async def unapplied_families(state: SharedState, bindings: BindingTable) -> AsyncIterator[bytes]:
+    """Yield the pending families of which the volume lacks more than an mtime.
+
+    A directory that is busy at two sites never gets the other's mtime, and loses nothing by that.
+    """
+    async for family_id in bindings.each_pending():
+        family = await shown_family(state, family_id)
+        bound = await bindings.of_family(family_id)
+        is_applied = len(bound) == len(family.members)
+        for binding in bound:
+            file = family.members.get(binding.file_id[FAMILY_SIZE:])
+            wanted = await _wanted(bindings, binding, file)
+            is_applied &= wanted is not None and _differing(binding, wanted) <= {MTIME}
+        if not is_applied:
+            yield family_id
 
 
 async def shown_family(state: SharedState, family_id: bytes) -> FileFamily:
@@ -85,15 +105,26 @@ async def _is_shown(state: SharedState, bindings: BindingTable, family_id: bytes
 
 async def _adopt(bindings: BindingTable, binding: InodeBinding, file: SharedFile | None) -> bool:
     """If an inode already looks like the shared file, bind it to that file's facts."""
-    if file is None or file.version != binding.version:
-        return False
-    if binding.lacks_keeps(file):  # Only a transaction can tell that the inode still exists.
-        return False
-    inos = {parent: await bindings.ino_of(parent) for parent, _ in file.locations}
-    wanted = wanted_aspects(binding.kind, file, inos)
-    surplus = any(key[:1] in (NAME, XATTR) and key not in wanted for key in binding.aspects)
-    if surplus or any(binding.differs(key, value) for key, (value, _) in wanted.items()):
+    wanted = await _wanted(bindings, binding, file)
+    if wanted is None or _differing(binding, wanted):
         return False
     aspects = {key: (fingerprint(value), facts) for key, (value, facts) in wanted.items()}
     await bindings.replace(binding, binding._replace(aspects=binding.aspects | aspects))
     return True
+
+
+async def _wanted(
+    bindings: BindingTable, binding: InodeBinding, file: SharedFile | None
+) -> dict[bytes, Aspect] | None:
+    """The aspects that an inode should have, or None if it needs another update in any case."""
+    if file is None or file.version != binding.version:
+        return None
+    if binding.lacks_keeps(file):  # Only a transaction can tell that the inode still exists.
+        return None
+    inos = {parent: await bindings.ino_of(parent) for parent, _ in file.locations}
+    return wanted_aspects(binding.kind, file, inos)
+
+
+def _differing(binding: InodeBinding, wanted: Mapping[bytes, Aspect]) -> set[bytes]:
+    surplus = {key for key in binding.aspects if key[:1] in (NAME, XATTR) and key not in wanted}
+    return surplus | {key for key, (value, _) in wanted.items() if binding.differs(key, value)}
