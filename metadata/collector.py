@@ -28,7 +28,7 @@ from dfs.system.scheduling.beat import round_to_beat
 from dfs.system.scheduling.deferral import deferring_jobs
 from dfs.volume.history_budget import HistoryUsage
 from dfs.wire.methods import gc_rpc, node_rpc
-from dfs.wire.reports.gc_status import GcCycleResult, GcCycleStatus
+from dfs.wire.reports.gc_status import CollectorStatus, GcCycleResult, GcCycleStatus
 
 CYCLE_INTERVAL = 60.0  # seconds between cycles
 NEED = (
@@ -171,6 +171,8 @@ class Collector(Worker):
         self._interval = min(self._usual, pause)
         if self._in_vain and self._env.disk.usage()[1] < MIN_FREE:  # free bytes
             self._interval = self._usual  # Each cycle uses up a little of the disk's reserve.
+        if report.get("paused"):  # More cycles would free nothing.
+            self._interval = self._usual
         if self._urgent_left or unfinished:
             self.wake()
         held = f"; {report['held_up'][0]}" if report["held_up"] else ""
@@ -278,7 +280,8 @@ class Collector(Worker):
             _ctx: RequestContext, _request: tuple[()], _data: memoryview
         ) -> Answer[gc_rpc.GcStatusReply]:
             collects = self._volumes.leads(SYSTEM_VOLUME)
-            return gc_rpc.GcStatusReply(collects, report=self.report, worker=self.status()), b""
+            worker: CollectorStatus = {**self.status(), "reads_pause": True}
+            return gc_rpc.GcStatusReply(collects, report=self.report, worker=worker), b""
 
         def run(
             _ctx: RequestContext, request: gc_rpc.GcRunRequest, _data: memoryview
@@ -329,6 +332,8 @@ class Collector(Worker):
 
 def _may_free_space(report: GcCycleStatus) -> bool:
     """Whether this cycle has freed space, or later cycles could."""
+    if report.get("paused"):
+        return False
     if not report["swept"] or report.get("unfinished"):
         return True
     found = report["dropped"], report["deleted"], report["totals"]["waiting"]

@@ -1,9 +1,11 @@
 """Status and control of the garbage collector, for `dfs gc`."""
 
+import logging
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TypedDict
 
+from dfs.client.cluster import gc_pause
 from dfs.client.connect import Cluster
 from dfs.client.diagnosis import grouped, reason
 from dfs.client.opening import open_volume, registry
@@ -11,12 +13,22 @@ from dfs.client.paths import path_of
 from dfs.client.registry import CREATED
 from dfs.client.volumes.usage import usages
 from dfs.daemon.workers import PAUSED
-from dfs.errors import HOW_TO_START, DfsError, Forbidden, InvalidArgument, NoQuorum, UnknownMethod
+from dfs.errors import (
+    HOW_TO_START,
+    DfsError,
+    DiskFull,
+    Forbidden,
+    InvalidArgument,
+    NoQuorum,
+    UnknownMethod,
+)
 from dfs.rpc import calls
 from dfs.rpc.hedging import all_answers
 from dfs.wire.method import Method, ReplyT, RequestT
 from dfs.wire.methods import gc_rpc, node_rpc
 from dfs.wire.reports.gc_status import GcChunkStatus, GcCycleStatus
+
+log = logging.getLogger(__name__)
 
 TIMEOUT = 5.0  # seconds to wait for a node
 WORKER = "collect"
@@ -100,17 +112,23 @@ async def status(cluster: Cluster) -> GcStatus:
         "deleted_bytes": 0,
         "live_bytes": None,
     }
+    is_paused = False
+    try:
+        is_paused = bool(await gc_pause.paused_since(cluster, timeout=TIMEOUT))
+    except DfsError as e:
+        report["errors"].append(f"the stored pause: {e}")
     for name, answer in found.items():
         if isinstance(answer, DfsError):
             report["errors"].append(f"{name}: {_why(cluster, name, answer)}")
             continue
         worker = answer.worker
-        if worker["state"] == "paused":
+        state = PAUSED if is_paused and worker.get("reads_pause") else worker["state"]
+        if state == PAUSED:
             report["paused"].append(name)
         if answer.collects:
             report["node"] = name
             report["round"] = answer.report
-            report["state"] = worker["state"]
+            report["state"] = state
             report["next_in"] = worker["next_in"]
             report["last_error"] = worker["last_error"]
             report["deleted"] = worker["items"]
@@ -145,10 +163,40 @@ async def run(cluster: Cluster, *, dry: bool = False) -> None:
     await _ask_all(cluster, gc_rpc.RUN, gc_rpc.GcRunRequest(dry))
 
 
-async def pause_or_resume(cluster: Cluster, action: str) -> list[str]:
-    """Send `action` ("pause" or "resume") to all nodes. Return those that did not answer."""
-    found = await _ask_all(cluster, node_rpc.STEER, node_rpc.NodeSteerRequest(WORKER, action))
-    return [name for name, answer in found.items() if isinstance(answer, DfsError)]
+async def pause_or_resume(
+    cluster: Cluster, action: str, *, warn: Callable[[str], None] = log.warning
+) -> list[str]:
+    """Store a "pause" or a "resume", and return the nodes that did not answer.
+
+    Any other `action` is one of `node.steer`, and goes to the worker of each node.
+    """
+    if action == "pause" and await _store_pause(cluster, warn):
+        found = await _ask_all(cluster, gc_rpc.STATUS, ())
+        replies = [answer for answer in found.values() if not isinstance(answer, DfsError)]
+        # COMPAT(0.6): its collector can only be stopped, until its daemon restarts.
+        if all(reply.worker.get("reads_pause") for reply in replies):
+            action = "resume"  # The stored pause replaces an earlier one of the workers.
+    elif action == "resume":
+        await gc_pause.set_paused(cluster, paused=False)
+        action = "run"  # A paused collector waits for its usual interval, even on full disks.
+    steered = await _ask_all(cluster, node_rpc.STEER, node_rpc.NodeSteerRequest(WORKER, action))
+    return _unanswered(steered)
+
+
+async def _store_pause(cluster: Cluster, warn: Callable[[str], None]) -> bool:
+    try:
+        await gc_pause.set_paused(cluster, paused=True)
+    except (NoQuorum, DiskFull) as e:
+        warn(
+            f"the pause cannot be stored ({e}), so it also stops restore points, and a restart ends"
+            " it: repeat the command when the cluster accepts writes"
+        )
+        return False
+    return True
+
+
+def _unanswered(answers: Mapping[str, object]) -> list[str]:
+    return [name for name, answer in answers.items() if isinstance(answer, DfsError)]
 
 
 async def explain(cluster: Cluster, prefixes: Sequence[bytes]) -> list[ChunkExplanation]:

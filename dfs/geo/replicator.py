@@ -4,8 +4,8 @@ A failure of a link affects only that link. Any other failure ends all tasks, an
 them again from what is stored.
 
 An *offer* is a peer's `GeoReport`, which names the roots that can be fetched. A *cycle* takes in
-the fetched offers, and renews this cluster's own offer (`VolumeRole.cycle`). `arrivals.py` says when
-an offer counts as arrived.
+the fetched offers, and renews this cluster's own offer (`VolumeRole.cycle`). `arrivals.py` says
+when an offer counts as arrived.
 """
 
 import logging

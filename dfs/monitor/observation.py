@@ -98,6 +98,7 @@ class ClusterObservation:
     granted_sessions: list[tuple[str, SessionNameParts]] = field(default_factory=list)
     expired_early: dict[str, EarlyExpiryRecord] = field(default_factory=dict)  # by volume
     rotating_users: list[str] = field(default_factory=list)
+    gc_paused_since: int = 0  # ns; 0 if garbage collection is not paused
 
     def availability(self) -> Availability:
         """The model of what the daemons that work can do."""

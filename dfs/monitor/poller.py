@@ -18,6 +18,7 @@ from dfs.admin.backups.documents import ALL_VOLUMES
 from dfs.admin.backups.policies import PolicyWatcher
 from dfs.admin.status import ask_daemons
 from dfs.base.ids import SYSTEM_VOLUME
+from dfs.client.cluster import gc_pause
 from dfs.client.connect import Cluster
 from dfs.client.registry import CREATED
 from dfs.client.states import CLUSTER_BACKUP
@@ -63,6 +64,7 @@ class ClusterMonitor:
         self._policies = PolicyWatcher(cluster, timeout=TIMEOUT)
         self._backups: list[BackupSummary] = []
         self._mutes: Mutes = {}
+        self._gc_paused_since = 0
         self._search: LostFileSearch | None = None
         # The checks that the previous poll raised, by code; None before the first poll.
         self._raised: dict[str, Check] | None = None
@@ -81,10 +83,12 @@ class ClusterMonitor:
             if has_quorum:
                 nursery.start_soon(_attempt, seen, "backups", self._read_backups)
                 nursery.start_soon(_attempt, seen, "mutes", self._read_mutes)
+                nursery.start_soon(_attempt, seen, "garbage collection", self._read_gc_pause)
                 nursery.start_soon(_attempt, seen, "history", self._histories.update)
                 nursery.start_soon(_attempt, seen, "users", self._rotations.update)
             await self.disks.fill_in(seen, has_quorum=has_quorum)
         seen.backups, seen.mutes = self._backups, self._mutes
+        seen.gc_paused_since = self._gc_paused_since
         seen.rotating_users = self._rotations.users
         seen.expired_early = self._volumes.expired_early
         policies = defaultdict(list)
@@ -152,6 +156,9 @@ class ClusterMonitor:
 
     async def _read_mutes(self, _seen: ClusterObservation) -> None:
         self._mutes = await read_mutes(self._cluster, timeout=TIMEOUT)
+
+    async def _read_gc_pause(self, _seen: ClusterObservation) -> None:
+        self._gc_paused_since = await gc_pause.paused_since(self._cluster, timeout=TIMEOUT)
 
     async def _name_lost_files(self, seen: ClusterObservation) -> None:
         """Continue the search for the files that use lost chunks, which can take several polls."""

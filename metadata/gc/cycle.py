@@ -17,7 +17,7 @@ These terms recur:
 
 import logging
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
@@ -133,13 +133,15 @@ class GcCycle:
         rate: float = 0.0,
         retention_time: int | None = None,
         time: CycleTime | None = None,
+        paused_since: Callable[[], Awaitable[int]] | None = None,
     ) -> None:
         """Set the options of the cycle.
 
         `urgent` deletes all garbage at once, but no history. `dry` only counts garbage. `rate`
         limits the deletions per second unless space is low; what remains after a minute waits for
         the next cycle. `retention_time` is the time in ns for expiry, and `time` dates the restore
-        points. Both default to the local wall clock.
+        points. Both default to the local wall clock. `paused_since` returns the start of the
+        operator's pause, or 0.
         """
         self._cluster = cluster
         self._counts = counts
@@ -150,6 +152,8 @@ class GcCycle:
         self.report = GcReport(rate=rate)
         self._blocked: set[bytes] = set()  # volume families whose references are incomplete
         self._dry = dry
+        self._read_pause = paused_since
+        self._paused_since = 0  # Restore points up to this date do not expire.
         self._asked: set[bytes] = set()  # volumes that were to be marked
         self._waits = False  # this cycle deletes nothing
         self._answered: set[GcDisk] = set()  # the daemons that have acknowledged this cycle
@@ -188,7 +192,9 @@ class GcCycle:
             volumes = await registry.list()
             snapshot_roots = await self._listed(session, volumes)
             marks = await self._mark_all(volumes, number)
-            await self._purge(volumes, marks)
+            await self._check_pause()
+            if not report.paused:
+                await self._purge(volumes, marks)
             await self._keep_history(session, volumes, marks)
             # A client that got a tree before its volume was marked has registered it by now, or
             # must ask again (`dfs.client.snapshots`).
@@ -218,7 +224,8 @@ class GcCycle:
             await self._check_new_objects(ready, number)
         if not self._waits and not self._dry:
             await self._sweep(ready, number)
-            report.swept = True
+            await self._check_pause()  # History expires early only after a sweep.
+            report.swept = not report.paused
         self._counts.put_note("round", number)
         behind = not {COUNTING, RELEASING, DELETING}.isdisjoint(report.unfinished)
         self._counts.put_note(BEHIND, behind)
@@ -237,6 +244,13 @@ class GcCycle:
         report.took = clock.monotonic() - started
         self._counts.put_note(TOOK, round(report.took))
         return report
+
+    async def _check_pause(self) -> None:
+        """Make the rest of the cycle a dry one if the operator has paused the collection."""
+        if self._read_pause is not None and (since := await self._read_pause()):
+            self._paused_since = since
+            self._dry = True
+            self.report.paused = True
 
     def _raise_time_limits(self) -> None:
         self._counts.put_note(SCALE, min(2 * self._counts.note(SCALE) or 1, MAX_SCALE))
@@ -394,12 +408,15 @@ class GcCycle:
                 self.report.held_up.append(f"history of volume {info.name}: {e}")
                 self.report.states += len(stored)
                 continue
+            if self.report.paused:
+                due = [index for index in due if kept[index].time > self._paused_since]
             gone_seqs = {kept[index].seq for index in due}
             successors = {state.seq: state for state in inherit_writers(kept, gone_seqs)}
             left = [successors.get(s.seq, s) for s in kept if s.seq not in gone_seqs]
             new = sorted({*left} - {*stored})
             gone = [state for state in stored if state.seq in gone_seqs]
-            pins = await session.read(partial(expired, volume_id=volume, now=expiry))
+            pins_until = min(expiry, self._paused_since or expiry)
+            pins = await session.read(partial(expired, volume_id=volume, now=pins_until))
             if new or redated or gone or pins:
                 changes.append(HistoryChange(info, [*new, *redated], gone, pins))
             self.report.states += len(left)
@@ -655,6 +672,10 @@ class GcCycle:
                 named = self._counts.referenced(kind, [row.id for row in page])
                 due = [row for row in page if row.id not in named and self._due(row)]
                 due = self._unneeded_by_watches(due) if watched else due
+                if due:  # A pause must not wait for the end of a long sweep.
+                    await self._check_pause()
+                if report.paused:
+                    return
                 stayed = await self._delete(kind, due, ready, number)
                 gone = [row for row in due if row.id not in stayed]
                 with self._counts.transaction():

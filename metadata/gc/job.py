@@ -1,5 +1,6 @@
 """The entry points of the collector's worker process."""
 
+from functools import partial
 from random import SystemRandom
 
 import trio
@@ -7,6 +8,7 @@ import trio
 from dfs.auth.credentials import revocation_reason
 from dfs.base.clock import SystemClock
 from dfs.base.ids import CLUSTER_SPACE
+from dfs.client.cluster.gc_pause import paused_since
 from dfs.client.connect import Cluster
 from dfs.client.kv import KV
 from dfs.cluster import settings
@@ -67,7 +69,14 @@ async def run_cycle(cluster: Cluster, counts: RefCounts, *, urgent: bool, dry: b
     now = time.reading.now
     deferred_before = JobPacer.deferred_seconds
     report = await GcCycle(
-        cluster, counts, urgent=urgent, dry=dry, rate=rate, retention_time=now, time=time
+        cluster,
+        counts,
+        urgent=urgent,
+        dry=dry,
+        rate=rate,
+        retention_time=now,
+        time=time,
+        paused_since=partial(paused_since, cluster),
     ).run()
     if deferred := JobPacer.deferred_seconds - deferred_before:
         # History gives way earlier if cycles are slow, but one that frees space is not deferred.

@@ -37,6 +37,7 @@ class GcReport:
     at_risk: list[tuple[str, str]] = field(default_factory=list)  # volume, what is about to expire
     clocks_behind: float = 0.0  # seconds by which the nodes' clocks have gone back
     pressing: bool = False  # a disk needs the next cycle at once
+    paused: bool = False  # by `dfs gc pause`
     # The `Collector` takes the following out of the report.
     history_share: float = 0.0  # of the stored bytes of all chunks, which `reclaimable` takes
     history: list[HistoryUsage] = field(default_factory=list)
@@ -73,6 +74,7 @@ class GcReport:
             "at_risk": tuple(self.at_risk),
             "clocks_behind": self.clocks_behind,
             "pressing": self.pressing,
+            "paused": self.paused,
             "history_share": self.history_share,
             "history": tuple(self.history),
             "alarms": tuple(self.alarms),

@@ -122,10 +122,10 @@ def collect(system):
                     return
                 await trio.sleep(1)
 
-    system.cluster.dfs("gc", "resume")
+    system.cluster.steer_collectors("--resume")
     system.cluster.dfs("gc", "run")
     system.cluster.ask(wait)
-    system.cluster.dfs("gc", "pause")
+    system.cluster.steer_collectors("--pause")
 
 
 def measure(system, table, gib, arguments):
@@ -141,7 +141,7 @@ def measure(system, table, gib, arguments):
     seed_size = arguments.seed_mib * MIB
     system.provide(VOLUME, DATABASE)
     system.cluster.dfs("volume", "set", "--quota-bytes", "none", VOLUME)
-    system.cluster.dfs("gc", "pause")
+    system.cluster.steer_collectors("--pause")
     with opened(system) as fd:
         for _ in range(arguments.seed_mib):
             os.write(fd, os.urandom(MIB))

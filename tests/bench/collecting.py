@@ -30,7 +30,7 @@ def measure(cluster, mount, only, runs):
     for run in range(runs):
         for workload in only:
             for how in ("paused", "collecting") if run % 2 == 0 else ("collecting", "paused"):
-                cluster.dfs("gc", "pause" if how == "paused" else "resume")
+                cluster.steer_collectors("--pause" if how == "paused" else "--resume")
                 if how == "collecting":
                     cluster.dfs("gc", "run")
                 for row in run_workload(mount, how, run, ["--only", workload]):

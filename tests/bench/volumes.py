@@ -28,6 +28,8 @@ from dfs.admin import garbage_collection
 from dfs.base.codec import pack
 from dfs.client.diagnosis import reached
 from dfs.client.opening import open_volume, registry
+from dfs.rpc import calls
+from dfs.wire.methods import node_rpc
 from tests.support.clusters.localcluster import LocalCluster, end_in_order
 
 PARALLEL = 16  # volumes that are created, opened or closed at a time
@@ -87,7 +89,7 @@ async def gc_cycle(cluster, connected, what):
         await garbage_collection.pause_or_resume(connected, "run")
         while (last := await last_cycle())["round"] == before:  # noqa: ASYNC110 - no event to await
             await trio.sleep(0.5)
-        await garbage_collection.pause_or_resume(connected, "pause")
+        await stop_collector(connected)
     print(
         f"  GC cycle, {what}: {used.requests['vol.commit']} commits, {last['took']:.1f} s,"
         f" {used.cpu:.1f} s of CPU time; {dict(used.requests.most_common(5))}"
@@ -145,9 +147,16 @@ async def hold_open(cluster, count, seconds):
     print(f"  a synced write on each: median {waits[count // 2]:.2f} s, at most {waits[-1]:.2f} s")
 
 
+async def stop_collector(connected):
+    """Stop the cycles altogether. Under `dfs gc pause`, they would still make restore points."""
+    request = node_rpc.NodeSteerRequest("collect", "pause")
+    for node in connected.get_map().nodes:
+        await calls.call(connected.rpc, node.metadata_addr, node_rpc.STEER, request, timeout=10)
+
+
 async def measure(cluster, args):
     async with reached(cluster.dir / "cluster.json") as connected:
-        await garbage_collection.pause_or_resume(connected, "pause")
+        await stop_collector(connected)
         for have, count in zip([0, *args.counts], args.counts, strict=False):
             print(f"{count} volumes")
             await create(connected, range(have, count))

@@ -150,7 +150,11 @@ def run(cluster_path: str | None, dry_run: bool) -> JsonObject:
 @cluster_option
 @json_result
 def pause(cluster_path: str | None) -> JsonObject:
-    """Pause garbage collection until `dfs gc resume`."""
+    """Pause garbage collection until `dfs gc resume`.
+
+    Nothing is deleted, and no existing restore point expires, even if the disks fill up. New
+    restore points are still made. The pause survives restarts, and `dfs health` warns of it.
+    """
     return _control(cluster_path, "pause", "paused: nothing is deleted until `dfs gc resume`")
 
 
@@ -193,10 +197,10 @@ def _control(cluster_path: str | None, action: str, done: str) -> JsonObject:
     from dfs.admin.garbage_collection import pause_or_resume
 
     unreachable = run_async(
-        _call, cluster_file(cluster_path), partial(pause_or_resume, action=action)
+        _call, cluster_file(cluster_path), partial(pause_or_resume, action=action, warn=warn)
     )
     for name in unreachable:
-        click.echo(f"{name} does not answer: repeat the command when it is back", err=True)
+        click.echo(f"{name} does not answer: check `dfs gc status` when it is back", err=True)
     click.echo(done)
     return {"paused": action == "pause", "unreachable": unreachable}
 

@@ -433,6 +433,14 @@ _TYPES = (
         "Run `dfs node workers NODE --resume TASK`.",
     ),
     CheckType(
+        "GC_PAUSED",
+        WARNING,
+        "Garbage collection is paused",
+        "An operator has run `dfs gc pause`. Deleted data keeps its space, so the disks can fill"
+        " up.",
+        "Run `dfs gc resume`.",
+    ),
+    CheckType(
         "GC_HELD_UP",
         WARNING,
         "Garbage collection is held up",

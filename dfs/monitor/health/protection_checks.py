@@ -89,6 +89,8 @@ def _switched_off(seen: ClusterObservation) -> Iterator[Finding]:
         yield "SCRUB_OFF", "cluster", "`dfs cluster set --scrub-period` is never"
     if any(daemon.status.get("out_after") == 0 for daemon in seen.daemons()):
         yield "SELF_HEALING_OFF", "cluster", "`dfs cluster set --out-after` is never"
+    if seen.gc_paused_since:
+        yield "GC_PAUSED", "cluster", f"since {local_time(seen.gc_paused_since)}"
 
 
 def _uneven_disks(seen: ClusterObservation) -> Iterator[Finding]:

@@ -6,14 +6,13 @@ from dfs.volume.history_budget import HistoryUsage
 from dfs.wire.fields import Bytes, Count, Flag
 from dfs.wire.message_format import NO_FIELDS
 from dfs.wire.method import ANYBODY, NODE, OPERATOR, Method, Permission
-from dfs.wire.reports.gc_status import GcChunkStatus, GcCycleStatus
-from dfs.wire.reports.worker_status import WorkerStatus
+from dfs.wire.reports.gc_status import CollectorStatus, GcChunkStatus, GcCycleStatus
 
 
 class GcStatusReply(NamedTuple):
     collects: bool
     report: GcCycleStatus
-    worker: WorkerStatus
+    worker: CollectorStatus
 
 
 STATUS = Method(

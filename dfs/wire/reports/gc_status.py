@@ -1,7 +1,15 @@
 """The reports of `gc.status` and `gc.why`."""
 
 from collections.abc import Sequence
-from typing import TypedDict
+from typing import NotRequired, TypedDict
+
+from dfs.wire.reports.worker_status import WorkerStatus
+
+
+class CollectorStatus(WorkerStatus):
+    """The worker that runs the GC cycles."""
+
+    reads_pause: NotRequired[bool]  # COMPAT(0.6): absent, as it ignores the stored pause
 
 
 class GcTotals(TypedDict, total=False):
@@ -46,6 +54,7 @@ class GcCycleStatus(TypedDict, total=False):
     at_risk: tuple[tuple[str, str], ...]
     clocks_behind: float
     pressing: bool
+    paused: bool
 
 
 class GcCycleResult(GcCycleStatus, total=False):

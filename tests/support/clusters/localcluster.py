@@ -100,6 +100,11 @@ class LocalCluster:
         self.mounts = []
         self.env = {**os.environ, "DFS_CLUSTER": str(self.dir / "cluster.json"), "NO_COLOR": "1"}
 
+    def steer_collectors(self, flag):
+        """`--pause` or `--resume` the GC cycles. Under `dfs gc pause`, they still do most work."""
+        for node in self.nodes:
+            self.dfs("node", "workers", node, flag, "collect")
+
     def dfs(self, *args, check=True, timeout=120, prefix=(), variables=None, **kw):
         """Run `dfs ...` with these further environment `variables`; returns the CompletedProcess."""
         kw.setdefault("text", True)

@@ -191,6 +191,7 @@ CASES = [
         },
     ),
     ("WORKER_PAUSED node2", {"c2": {"workers": (("scrub", "paused", "", ""),)}}),
+    ("GC_PAUSED cluster", {"gc_paused_since": NOW * 10**9}),
     ("GC_HELD_UP node2", {"m2": {"gc_held_up": (3601, "why")}}),
     ("VERSION_MIXED node1 node2 node3 node4", {"c2": {"version": "0.1.0"}}),
     ("DATA_LOST cluster", LOST),
