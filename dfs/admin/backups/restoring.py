@@ -1,17 +1,19 @@
 """Restores a chain of backups as a new volume.
 
-The chain is received into a staging volume, which gets the requested name at the end. A volume with
-that name therefore never holds an intermediate state, and an existing volume is never changed.
+The final state of the chain is written into a staging volume, which gets the requested name at the
+end. A volume with that name is therefore always complete, and an existing one is never changed.
 """
 
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from enum import Enum, auto
 
 from dfs.admin.backups.age import AgeIdentities
 from dfs.admin.backups.catalog import Chain, StoredBackup
 from dfs.admin.backups.contents import SILENT, BackupReader, ByteProgress, missing_data
+from dfs.admin.backups.final_state import write_final_state
 from dfs.admin.backups.locking import locked
 from dfs.admin.backups.rebuilding import load_catalog
 from dfs.admin.backups.salvage.state import FileLoss
@@ -20,12 +22,10 @@ from dfs.base.formatting import count
 from dfs.client.backup.following import ReceiveRecord
 from dfs.client.backup.increment import discard_staging, staging_name
 from dfs.client.backup.stores import ObjectStore
-from dfs.client.backup.target import MakeChunks, receive
-from dfs.client.registry import CREATED, RECEIVING, Registry, VolumeInfo, check_name
+from dfs.client.backup.target import MakeChunks
+from dfs.client.registry import CREATED, PENDING, RECEIVING, Registry, VolumeInfo, check_name
 from dfs.client.snapshots import delete_snapshot, list_snapshots
 from dfs.errors import AlreadyExists, Corrupt, NotFound, VolumeNotFound, WrongVersion
-from dfs.volume.history_budget import BUDGET
-from dfs.volume.retention import MINIMUM
 
 log = logging.getLogger("dfs.backup")
 
@@ -64,7 +64,7 @@ async def restore_chain(
     or partial, the volume gets all that is intact, and `BackupDamaged` then names the rest.
     `note_losses` gets that list, even an empty one, before the volume gets its name.
     Raises `AlreadyExists`, `Corrupt` if nothing is left, `Forbidden` without the key, `NotFound` if
-    the chain expires in the meantime, and the errors of `receive`.
+    the chain expires in the meantime, and the errors of the store and the cluster.
     """
     check_name(name)
     for backup in chain:
@@ -102,44 +102,54 @@ class _ChainRestore:
 
     async def receive_all(self, begun: VolumeInfo | None) -> str:
         """Fill the staging volume from intact backups, or return what is wrong with one."""
-        volumes = self.volumes
-        staging = self.staging
         chain = self.chain
-        first = _resume_at(begun, chain)
+        progress = _progress_of(begun, chain)
+        if progress is _Staging.COMPLETE:
+            for state in await list_snapshots(self.volumes, self.staging):  # COMPAT(0.6)
+                if state.name != chain[-1].name:
+                    await delete_snapshot(self.volumes, self.staging, state.name)
+            await discard_staging(self.volumes, self.staging)
+            return ""
         for backup in chain:
             if problem := await missing_data(self.store, backup):
                 return f"backup {backup.name} is damaged: {problem}"
             if backup.lost or not backup.checksum:
                 return f"backup {backup.name} {'is partial' if backup.lost else 'has no checksum'}"
-        self.progress.expect(sum(backup.size for backup in chain[first:]))
-        for backup in chain[first:]:
-            reader = BackupReader(self.store, backup, self.progress)
-            try:
-                stream = reader.stream(self.identities)
-                got = await receive(
-                    volumes, staging, stream, self.make_chunks, by=self.by, final_name=self.name
-                )
-                reader.check_root(got.root)
-            except (Corrupt, WrongVersion) as e:  # The catalog's version covers that of streams.
-                return str(e).partition("; ")[0]
-            if backup.base and got.history is not None:
-                await volumes.update_params(staging, {"history": got.history})
-            if backup.base and got.history_minimum is not None:
-                await volumes.update_params(staging, {MINIMUM: got.history_minimum})
-            if backup.base and got.history_budget is not None:
-                await volumes.update_params(staging, {BUDGET: got.history_budget})
-        await discard_staging(volumes, staging)  # of a later increment that could not be read
-        for state in await list_snapshots(volumes, staging):
-            if state.name != chain[-1].name:
-                await delete_snapshot(volumes, staging, state.name)
+        self.progress.expect(sum(backup.size for backup in chain))
+        try:
+            if begun is not None and progress is _Staging.OTHER_STATE:
+                await self._require_same_source(begun)
+                await self._discard()
+            await write_final_state(
+                self.volumes,
+                self.staging,
+                self.store,
+                chain,
+                self.make_chunks,
+                self.identities,
+                by=self.by,
+                final_name=self.name,
+                progress=self.progress,
+            )
+        except (Corrupt, WrongVersion) as e:  # The catalog's version covers that of streams.
+            return str(e).partition("; ")[0]
         return ""
+
+    async def _require_same_source(self, begun: VolumeInfo) -> None:
+        """Raise `AlreadyExists` unless the staging volume is a copy of the backed-up volume."""
+        head = await BackupReader(self.store, self.chain[-1], SILENT).stream(self.identities).head()
+        if begun.params["salt"] != head.salt:
+            raise _not_ours(begun)
+
+    async def _discard(self) -> None:
+        await discard_staging(self.volumes, self.staging)  # COMPAT(0.6): its unfinished increment
+        with suppress(VolumeNotFound):
+            await self.volumes.delete(self.staging, force=True, by=self.by)
 
     async def salvage(self, warn: Callable[[str], None]) -> list[FileLoss]:
         """Replace the staging volume by one with all that is intact."""
         await self._check_listed()
-        await discard_staging(self.volumes, self.staging)
-        with suppress(VolumeNotFound):
-            await self.volumes.delete(self.staging, force=True, by=self.by)
+        await self._discard()
         losses = await salvage_chain(
             self.volumes,
             self.staging,
@@ -165,15 +175,32 @@ class _ChainRestore:
             )
 
 
-def _resume_at(staging: VolumeInfo | None, chain: Chain) -> int:
-    """Return the index of the first backup to receive."""
-    if staging is None or (staging.state != CREATED and RECEIVING in staging.params):
-        return 0
+class _Staging(Enum):
+    """What an interrupted restore has left in the staging volume."""
+
+    SAME_STATE = auto()  # nothing, or a part of the state that is wanted
+    COMPLETE = auto()
+    OTHER_STATE = auto()
+
+
+def _progress_of(staging: VolumeInfo | None, chain: Chain) -> _Staging:
+    """Raises `AlreadyExists` for a volume that no restore of this chain has left."""
+    if staging is None:
+        return _Staging.SAME_STATE
+    if staging.state != CREATED and RECEIVING in staging.params:
+        is_same = staging.params[RECEIVING].hex() == chain[-1].root
+        return _Staging.SAME_STATE if is_same else _Staging.OTHER_STATE
     record = ReceiveRecord.of(staging.params)
-    for index, backup in enumerate(chain):
+    for backup in chain:
         if (backup.name, backup.root) == (record.snapshot, record.root.hex()):
-            return max(index, 1)  # An increment may have arrived without being applied.
-    raise AlreadyExists(
+            # COMPAT(0.6): it listed each increment before it applied it.
+            is_complete = backup is chain[-1] and PENDING not in staging.params
+            return _Staging.COMPLETE if is_complete else _Staging.OTHER_STATE
+    raise _not_ours(staging)
+
+
+def _not_ours(staging: VolumeInfo) -> AlreadyExists:
+    return AlreadyExists(
         f"volume {staging.name} exists, and is not an interrupted restore of this backup: restore"
         f" under another name, or run `dfs volume delete --force {staging.name}`"
     )

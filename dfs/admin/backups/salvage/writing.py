@@ -1,44 +1,35 @@
 """Creates a volume from a damaged chain, in two passes over its parts.
 
-The first pass finds the items and the intact chunks. The items are committed before the second pass
-stores the chunks, so the collector finds each chunk referenced, however long the restore takes.
+The first pass finds the items and the intact chunks, and the second stores the chunks.
 """
 
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from functools import partial
 from random import Random
-from typing import TypeVar
 
 import trio
 
 from dfs.admin.backups.age import AgeIdentities
 from dfs.admin.backups.catalog import UNKNOWN_ROOT, Chain, StoredBackup
+from dfs.admin.backups.chunk_loader import ChunkLoader, for_each
 from dfs.admin.backups.contents import ByteProgress
-from dfs.admin.backups.salvage.reading import ChainRemains, DamagedParts, PartPlace, read_remains
+from dfs.admin.backups.salvage.reading import ChainRemains, DamagedParts, read_remains
 from dfs.admin.backups.salvage.state import FileLoss, SalvagedState
 from dfs.chunks.header import SALT_SIZE
 from dfs.client.backup.following import SETTINGS_KEY
-from dfs.client.backup.format import StreamChunk, StreamHead
-from dfs.client.backup.incoming import IncomingChunks
-from dfs.client.backup.receiving import PUTS
-from dfs.client.backup.scanning import chunks_in
-from dfs.client.backup.sending import ITEM_BYTES, ITEMS, chunk_uses
+from dfs.client.backup.format import StreamHead
+from dfs.client.backup.sending import ITEM_BYTES, ITEMS
 from dfs.client.backup.stores import ObjectStore
 from dfs.client.backup.target import MakeChunks, create_with
-from dfs.client.chunks.client import ChunkClient
-from dfs.client.data.replication import admit_chunk
 from dfs.client.registry import CHUNK_SIZE, Registry
 from dfs.client.session.session import Session
-from dfs.errors import Corrupt, DfsError
-from dfs.system.scratch import Scratch, ScratchSet
+from dfs.errors import Corrupt
+from dfs.system.scratch import Scratch
 from dfs.volume.block import fs_type_of
-from dfs.volume.effects import PUT, Effect
 from dfs.volume.fsck.salvage import LOST_CHUNK
 from dfs.volume.overlay import Item
-from dfs.volume.view import Txn
 
-T = TypeVar("T")
 _USUAL_PARAMS = {"chunk_size": CHUNK_SIZE, "compress": True, "acls": True, "class": "strict"}
 
 
@@ -80,16 +71,14 @@ async def salvage_chain(
                 state.elsewhere.add(chunk_id)
 
         absent = await trio.to_thread.run_sync(state.absent_chunks)
-        await _for_each(sorted(absent - {LOST_CHUNK}), look_in_cluster)
+        await for_each(sorted(absent - {LOST_CHUNK}), look_in_cluster)
         losses = await trio.to_thread.run_sync(state.settle, head.time)
 
         async def write(session: Session) -> None:
-            needed = ScratchSet[bytes](scratch)
+            loader = ChunkLoader(session, chunks, scratch)
             for batch in _batches(state.items()):
-                await session.transact(partial(_put_all, batch))
-                needed.update(chunk_id for _, chunk_id in chunk_uses(batch))
-            needed.discard(LOST_CHUNK)
-            await _store_chunks(session, chunks, parts, chain, remains, needed)
+                await loader.commit(batch)
+            await loader.finish(parts, chain, remains.chunks)
 
         await create_with(volumes, staging, head, write, by=by, final_name=final_name)
     return losses
@@ -124,59 +113,3 @@ def _batches(content: Iterable[Item]) -> Iterator[list[Item]]:
             size = 0
     if batch:
         yield batch
-
-
-def _put_all(batch: list[Item], txn: Txn) -> None:
-    effects: list[Effect] = [(PUT, key, value) for key, value in batch]
-    txn.extend(effects)
-
-
-async def _store_chunks(
-    session: Session,
-    chunks: ChunkClient,
-    parts: DamagedParts,
-    chain: Chain,
-    remains: ChainRemains,
-    needed: ScratchSet[bytes],
-) -> None:
-    landing = IncomingChunks(session, chunks)
-
-    async def put(chunk: StreamChunk) -> None:
-        await admit_chunk(session.cluster, chunk.chunk_id)
-        await landing.put(chunk)
-        landing.mark_referenced([chunk.chunk_id])
-        needed.discard(chunk.chunk_id)
-
-    async def put_again(chunk_id: bytes) -> None:
-        await put(StreamChunk(chunk_id, await chunks.read_encoded(chunk_id)))
-
-    places: set[PartPlace] = {place for i in needed if (place := remains.chunks.get(i))}
-    for place in sorted(places):
-        part = await parts.read(chain[place.backup], place.number)
-        found = await trio.to_thread.run_sync(list, chunks_in(part))
-        await _for_each([chunk for chunk in found if chunk.chunk_id in needed], put)
-    try:
-        await _for_each([*needed], put_again)
-    except DfsError as e:
-        raise Corrupt(f"data was lost during the restore ({e}): repeat the command") from e
-    await chunks.sync()
-
-
-async def _for_each(values: Iterable[T], work: Callable[[T], Awaitable[None]]) -> None:
-    """Work on several values at a time, and raise the first error."""
-    left = iter(values)
-    errors = list[DfsError]()
-
-    async def worker() -> None:
-        try:
-            for value in left:
-                await work(value)
-        except DfsError as e:
-            errors.append(e)
-            nursery.cancel_scope.cancel()
-
-    async with trio.open_nursery() as nursery:
-        for _ in range(PUTS):
-            nursery.start_soon(worker)
-    if errors:
-        raise errors[0]

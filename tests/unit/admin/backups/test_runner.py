@@ -262,7 +262,7 @@ async def test_a_backup_that_expires_during_its_restore_is_not_called_damaged():
 async def test_an_interrupted_restore_resumes_or_takes_an_earlier_backup():
     async with make_site() as site:
         runs = [await site.back_up() for _ in range(3)]
-        last_part = (await site.parts(2))[-1]
+        last_part = (await site.parts(0))[-1]  # A restore reads the oldest backup last.
         is_down = False
 
         async def time_out(operation, name):
@@ -278,10 +278,12 @@ async def test_an_interrupted_restore_resumes_or_takes_an_earlier_backup():
                 await site.restore(name)
             is_down = False
             assert name not in await site.volume_names()
-        with pytest.raises(AlreadyExists, match="not an interrupted restore of this backup"):
-            await site.restore("early", at=runs[0].name)
-        assert await site.restore("early", at=runs[1].name) == runs[1].root
         del site.store.before
+        await site.volumes.create("mine.restoring")
+        with pytest.raises(AlreadyExists, match="not an interrupted restore of this backup"):
+            await site.restore("mine")
+        await site.volumes.delete("mine.restoring")
+        assert await site.restore("early", at=runs[1].name) == runs[1].root
         assert await site.restore("late") == runs[2].root
         assert await site.volume_names() == ["early", "late", "v"]
 
