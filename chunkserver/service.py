@@ -44,6 +44,7 @@ from dfs.env import Answer, Env, Handler, Priority, RequestContext
 from dfs.errors import DfsError, StoreFailed
 from dfs.rpc import calls
 from dfs.rpc.mapkeeper import MapKeeper
+from dfs.system import kubelet
 from dfs.wire.methods import chunk_rpc, gc_rpc, map_rpc, node_rpc, reg_rpc
 from dfs.wire.reports.node_status import NodeStatus
 
@@ -334,6 +335,8 @@ class ChunkNode:
         space = self._status.space()
         without_handler = self.pages.served_bytes + self.foreground.local_bytes
         space["program_bytes"] = self.chunk_handlers.program_bytes + without_handler
+        space["disk_refusing"] = tuple(x.label for x in self.store.disk_watch.refusing_levels())
+        space["kubelet_watches"] = kubelet.watches_disk(space["disk_total"])
         return node_rpc.NodeSpaceReply(space=status_for(ctx.grants, space)), b""
 
     def _compact(

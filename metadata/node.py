@@ -72,6 +72,7 @@ from dfs.rpc.blobs import BlobClient
 from dfs.rpc.budget import WriteBudget
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.rpc.mapkeeper import MapKeeper
+from dfs.system import kubelet
 from dfs.system.git_commit import COMMIT
 from dfs.version import VERSION
 from dfs.wire.methods import auth_rpc, gc_rpc, lsm_rpc, map_rpc, node_rpc
@@ -136,7 +137,13 @@ class MetadataNode:
         self._builder = builder
         self._collect = collect
         self._started = 0.0
-        self._disk_watch = DiskWatch(DiskLimits(), env.disk.usage, env.disk.path(), credit=True)
+        self._disk_watch = DiskWatch(
+            DiskLimits(),
+            env.disk.usage,
+            env.disk.path(),
+            credit=True,
+            monotonic=env.clock.monotonic,
+        )
         self.health = Health(env.clock)
         self._health_host = HealthHost(env, number, get_map, self.is_up)
         self.store: Store
@@ -193,6 +200,7 @@ class MetadataNode:
             admit=self._admit, waiting=sync.pull_first.waiting, inflight=inflight,
             admit_user=self._admit_user,
             is_nearly_full=self._disk_watch.refuses_keys, on_stored=self._disk_watch.charge_keys,
+            on_refusal=self._disk_watch.note_refused_keys,
             on_lone_write=self._discard.expect_entries,
             check_zone=self._zones.check if self._zones else lambda zone, partition: None,
         )  # fmt: skip
@@ -566,7 +574,10 @@ class MetadataNode:
     def _space(
         self, ctx: RequestContext, _request: tuple[()], _data: memoryview
     ) -> Answer[node_rpc.NodeSpaceReply]:
-        return node_rpc.NodeSpaceReply(space=status_for(ctx.grants, self._space_fields())), b""
+        space = self._space_fields()
+        space["disk_refusing"] = tuple(x.label for x in self._disk_watch.refusing_levels())
+        space["kubelet_watches"] = kubelet.watches_disk(space["disk_total"])
+        return node_rpc.NodeSpaceReply(space=status_for(ctx.grants, space)), b""
 
     async def _compact(
         self, _ctx: RequestContext, request: gc_rpc.GcCompactRequest, _data: memoryview

@@ -114,7 +114,9 @@ class SegmentStore:
         self._group = GroupSync(env.disk, self._active_file)
         self.index: ChunkIndex = ledger.index
         self.reader = StoredChunkReader(env.disk, ledger.index, found.segments)
-        self.disk_watch = DiskWatch(options.limits, env.disk.usage, env.disk.path())
+        self.disk_watch = DiskWatch(
+            options.limits, env.disk.usage, env.disk.path(), monotonic=env.clock.monotonic
+        )
         self.quarantine = Quarantine(env.disk)
         self._punched = PunchMarks(env.disk)  # guarded by the append lock
         self.recovery = found

@@ -29,6 +29,7 @@ from dfs.errors import ConfigError, DiskFull
 
 UNCHECKED_BYTES = 1 << 20  # bytes of client writes between two queries below `near`
 UNCHECKED_WRITES = 64
+REFUSAL_MEMORY = 600.0  # seconds for which a level counts as refusing data
 # Per cent of the reserve. Cleaning frees nothing under a snapshot, so it must not get all of it.
 CLEANING_SHARE, LAST_WRITES_SHARE = 25, 50
 RETAINED_SHARE = 40  # the same for accepted writes whose chunks were collected before their commit
@@ -120,10 +121,12 @@ class DiskWatch:
         path: str,
         *,
         credit: bool = False,
+        monotonic: Callable[[], float] = lambda: 0.0,
     ) -> None:
         """`usage` returns the total and free bytes; `path` names the disk in messages.
 
         With `credit`, small writes skip the query while the level is OK.
+        `monotonic` is the clock by which refusals are forgotten.
         """
         self._credit = credit
         self.limits = limits
@@ -133,17 +136,38 @@ class DiskWatch:
         self._unseen = 0  # bytes that may be written before the next query
         self._unseen_writes = 0
         self._key_allowance = 0  # the bytes that are left of it
+        self._key_bytes = 0  # that were stored since the level was last OK
+        self._monotonic = monotonic
+        self._refused_at: dict[DiskLevel, float] = {}
         self.refused = 0
 
     def level(self) -> DiskLevel:
         """The level now."""
         total, free = self._usage()
-        self._level = level = self.limits.level(total, free, self._level)
+        level = self._update_level(total, free)
         if level is DiskLevel.OK:
             self._key_allowance = self.limits.key_allowance(total)
+            self._key_bytes = 0
         else:
             self._unseen = self._unseen_writes = 0
         return level
+
+    def _update_level(self, total: int, free: int) -> DiskLevel:
+        level = self.limits.level(total, free, self._level)
+        if level < self._level:
+            self._refused_at = {x: at for x, at in self._refused_at.items() if x <= level}
+        self._level = level
+        return level
+
+    def refusing_levels(self) -> list[DiskLevel]:
+        """The levels that have lately refused data. A level that no data meets is harmless."""
+        self.level()
+        since = self._monotonic() - REFUSAL_MEMORY
+        return sorted(level for level, at in self._refused_at.items() if at > since)
+
+    def note_refused_keys(self) -> None:
+        """Count `near` as refusing, because keys fail elsewhere for it, or soon will."""
+        self._refused_at[DiskLevel.NEAR] = self._monotonic()
 
     def room(self) -> int:
         """Bytes that clients may still write; none while the disk counts as full."""
@@ -196,7 +220,11 @@ class DiskWatch:
     def charge_keys(self, sizes: Iterable[int]) -> None:
         """Take stored key-value rows from the allowance. Below `near`, `sizes` is not read."""
         if self._level is not DiskLevel.OK:
-            self._key_allowance -= sum(sizes)
+            size = sum(sizes)
+            self._key_allowance -= size
+            self._key_bytes += size
+            if 0 < self._key_allowance < self._key_bytes:  # Half of the allowance is spent.
+                self.note_refused_keys()
 
     def check_move(self, size: int = 0) -> None:
         """Raise `DiskFull` if the disk no longer accepts data that another node could store."""
@@ -208,10 +236,11 @@ class DiskWatch:
 
     def _check(self, limit: DiskLevel, size: int, advice: str) -> None:
         total, free = self._usage()
-        self._level = level = self.limits.level(total, free, self._level)
+        level = self._update_level(total, free)
         # The check includes the new data, but the stored level follows the real usage.
         if self.limits.level(total, max(0, free - size), level) >= limit:
             self.refused += 1
+            self._refused_at[limit] = self._monotonic()
             raise DiskFull(
                 f"{self._path}: {free} of {total} bytes free, which is below the threshold for the"
                 f' disk level "{limit.label}"; {advice}'

@@ -33,7 +33,7 @@ from dfs.volume import items
 from dfs.volume.block import check_clone, check_limits, fs_type_of
 from dfs.volume.lineage import RESTORED
 from dfs.volume.parameters import KEYSPACE, parse_params
-from dfs.volume.retention import EXPIRED_EARLY, THINNED
+from dfs.volume.retention import COLLECTOR_RECORDS
 from dfs.volume.view import Txn
 
 log = logging.getLogger(__name__)
@@ -53,8 +53,7 @@ _NOT_CLONED = frozenset(
         RECEIVED,
         PENDING,
         RESTORED,
-        EXPIRED_EARLY,
-        THINNED,
+        *COLLECTOR_RECORDS,
         "csi",
         "docker",
         KEYSPACE,

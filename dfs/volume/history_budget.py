@@ -15,6 +15,7 @@ NONE = "none"  # COMPAT(0.5): a volume without the parameter has no budget eithe
 # One size holds the state before everything was deleted or overwritten, one the changes until a
 # person has noticed that, and one the older restore points.
 AUTO_FACTOR = 3
+BESIDE_ANCHORS = 2  # the first two of these sizes, which remain if the anchors need more than one
 ASSUMED_QUOTA = 1 << 30  # for a volume that has none
 
 
@@ -45,12 +46,14 @@ def storable_budget(value: object) -> str | int:
         raise InvalidArgument(f"{e}; a history budget can also be `{AUTO}`") from None
 
 
-def auto_budget(quota: int, largest: int) -> int:
+def auto_budget(quota: int, largest: int, anchor_bytes: int = 0) -> int:
     """Return the budget for a quota (0: none) and the size of the largest retained state.
 
     The current size must not count, because it is smallest when the history is needed most.
+    `anchor_bytes` is what the anchors hold (`dfs.metadata.gc.anchors`).
     """
-    return min(AUTO_FACTOR * max(quota or ASSUMED_QUOTA, largest), MAX_LIMIT)
+    usual = AUTO_FACTOR * max(quota or ASSUMED_QUOTA, largest)
+    return min(max(usual, anchor_bytes + BESIDE_ANCHORS * largest), MAX_LIMIT)
 
 
 def budget_of(params: Mapping[str, object], auto: int) -> int:

@@ -118,8 +118,9 @@ _TABLE = (
         history_budget.storable_budget,
         "Limit on the data and metadata that only the history holds: a size such as 50GiB, `none`"
         f" or `auto`. `auto` is {history_budget.AUTO_FACTOR} times the quota (1 GiB without one) or"
-        " the largest retained state, whichever is larger. A volume over its budget thins out its"
-        " own history, except for the minimum. Volumes from release 0.5 or earlier have no budget.",
+        " the largest retained state, whichever is larger, and grows if the anchors need more. A"
+        " volume over its budget thins out its own history, except for the minimum. Volumes from"
+        " release 0.5 or earlier have no budget.",
         default=history_budget.AUTO,
         flag="--history-budget",
         storage_class="historyBudget",
@@ -206,7 +207,7 @@ _INTERNAL: dict[str, type] = {
     **dict.fromkeys(("chunk_size", "created", "n", "w", "foreign", "format_6"), int),
     **dict.fromkeys(("class", "name", "copy_of", "pending"), str),
     **dict.fromkeys(("csi", "received"), dict),
-    **dict.fromkeys((retention.EXPIRED_EARLY, retention.THINNED), tuple),
+    **dict.fromkeys(retention.COLLECTOR_RECORDS, tuple),
 }
 HISTORY_PARAMS = (retention.PARAMETER, retention.MINIMUM, history_budget.BUDGET)
 # The parameters that backups, mirrors and sites take from their source.

@@ -22,6 +22,9 @@ NONE = "none"
 MINIMUM: Final = "history_minimum"  # of a volume: a duration, as text
 EXPIRED_EARLY: Final = "history_expired"  # of a volume: its `EarlyExpiryRecord`
 THINNED: Final = "history_thinned"  # of a volume: its `ThinnedPeriod`
+LONGEST_STATES: Final = "history_longest"  # of a volume; see `dfs.metadata.gc.anchors`
+# The parameters that the collector writes. They describe one history, so no copy gets them.
+COLLECTOR_RECORDS = (EXPIRED_EARLY, THINNED, LONGEST_STATES)
 EXPIRY_SHOWN = 24 * 3600 * 10**9  # ns for which health reports an early expiry
 _STORED = re.compile(r"\d{1,6}[smhdwy]:\d{1,6}[smhdwy]")
 

@@ -44,7 +44,7 @@ from dfs.cluster import chunk_replicas, stand_ins
 from dfs.cluster.map import ClusterNode
 from dfs.env import Priority
 from dfs.errors import DfsError, InvalidArgument, UnknownMethod, VolumeDeleted, VolumeNotFound
-from dfs.metadata.gc import accounts, dead_pages, deleted_volumes, orphans
+from dfs.metadata.gc import accounts, anchors, dead_pages, deleted_volumes, orphans
 from dfs.metadata.gc import refcounts as table
 from dfs.metadata.gc.bookkeeping import VolumeTrees
 from dfs.metadata.gc.budget import PhaseBudget
@@ -393,6 +393,7 @@ class GcCycle:
         writers = await self._writers(changed)
 
         changes: list[HistoryChange] = []
+        ended: list[tuple[VolumeInfo, anchors.StateLifetime]] = []
         for info in volumes:
             volume = info.volume_id
             stored = histories[info.volume_id]
@@ -401,6 +402,8 @@ class GcCycle:
             kept, redated = with_lowered_dates(stored, snapshots, latest, trusted)
             if volume in writers:
                 date = next_date([state.time for state in kept], latest)
+                if kept:
+                    ended.append((info, anchors.StateLifetime(kept[-1].time, date - kept[-1].time)))
                 kept.append(State(marks[volume].seq, date, marks[volume].root, "", writers[volume]))
             try:
                 due = surplus([state.time for state in kept], expiry, policy_of(info.params))
@@ -424,6 +427,7 @@ class GcCycle:
         # A failed commit ends the cycle: it may still take effect after the roots have been read.
         for batch in batches(changes):
             await session.transact(batch_transaction(batch, in_round))
+        await anchors.note_ended_states(session, ended, expiry)
 
     async def _writers(self, volumes: Sequence[bytes]) -> dict[bytes, tuple[str, ...]]:
         """The names of each volume's recent writers; empty for a volume that does not respond."""

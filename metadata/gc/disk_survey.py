@@ -113,6 +113,13 @@ class DiskOutlook(NamedTuple):
         return limits.free_to_leave(DiskLevel.NEAR, total) - limits.free_to_leave(level, total)
 
     @property
+    def refusing_levels(self) -> list[DiskLevel]:
+        """See `DiskWatch.refusing_levels`."""
+        # COMPAT(0.6): its daemons do not say, so the level that they have reached may refuse.
+        labels = self.space.get("disk_refusing", (self.space["disk_level"],))
+        return [DiskLevel[label.upper()] for label in labels]
+
+    @property
     def alarm(self) -> int:
         """The free bytes below which the next cycle must not wait for its time."""
         step = max((self.room - self.margin) // 4, int(self.space["disk_total"] * NOISE))

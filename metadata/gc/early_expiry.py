@@ -12,9 +12,10 @@ History then gives way in this order:
    first. If the disk has neither grown under this collector nor refused a write, they also wait
    for a warning period. The smallest histories stay if together they hold less than one cycle
    writes or deletes, because the disk would swing back at once.
-3. The state before a possible accident (`KeepingOrder.fallback`) goes last, and never for the part
-   of the margin that only a rate of growth suggests. A writer's goes sooner if it is far larger
-   than all other history.
+3. The anchors and the state before a possible accident (`KeepingOrder.last_resort`) go only for a
+   disk that refuses data, and only so that it accepts that data again. On a disk that kubelet
+   watches, they also go for a level or the lasting margin. A writer's go before the history of
+   others if they are far larger than all of it.
 
 After an expiry, the collector waits for the deletion, and allows for the compaction that follows
 (`promised_space.py`). A *note* is a named integer that `RefCounts` keeps between cycles, and is 0
@@ -109,6 +110,7 @@ class _DiskNeed(NamedTuple):
     goals: list[int]  # the bytes that take the disk out of each level, and its lasting margin
     margin: int  # the same for its whole margin, or 0
     next_margin: int  # the same for the margin below the level that the disk would reach next
+    urgent_goals: list[int]  # those for which even anchors expire
 
 
 class _Expiry(NamedTuple):
@@ -193,8 +195,8 @@ class EarlyExpiry:
         if only_writers and not plan.expiries:
             return
         if not plan.expiries and not garbage_flows and self._outweigh_others(writers):
-            firm = {disk: needs[disk].goals for disk in goals}
-            plan = self._plan(firm, writers, with_fallbacks=True)
+            urgent = {disk: needs[disk].urgent_goals for disk in goals}
+            plan = self._plan(urgent, writers, with_last_resort=True)
         if plan.expiries:
             counts.put_note(WARNED, 0)
         else:
@@ -240,8 +242,27 @@ class EarlyExpiry:
             goals += [shortage.least - coming, shortage.wanted - coming]
         next_level = DiskLevel(min(level + 1, DiskLevel.FULL))
         next_margin = goal(outlook.margin - outlook.beyond_near(next_level))
-        need = _DiskNeed(level, sorted(filter(None, goals)), goal(outlook.margin), next_margin)
-        return need if need.goals or need.margin else None
+        goals = sorted(filter(None, goals))
+        urgent_goals = self._urgent_goals(disk, shortage, coming)
+        if outlook.space.get("kubelet_watches"):
+            urgent_goals += goals
+        need = _DiskNeed(level, goals, goal(outlook.margin), next_margin, urgent_goals)
+        return need if need.goals or need.margin or need.urgent_goals else None
+
+    def _urgent_goals(self, disk: GcDisk, shortage: DiskShortage | None, coming: int) -> list[int]:
+        """Return the bytes with which a disk would accept the data that it refuses."""
+        if shortage is None:
+            return []
+        outlook = self.survey.outlooks[disk]
+        lacking = []
+        refusing = outlook.refusing_levels
+        # At `FULL`, writers wait for space instead of sending data that would be refused.
+        if shortage.level in (*refusing, DiskLevel.FULL) and shortage.least > coming:
+            lacking += [shortage.least, shortage.wanted]
+        for level in refusing:
+            if DiskLevel.OK < level < shortage.level:
+                lacking.append(-outlook.room - outlook.beyond_near(level))
+        return [size - coming for size in lacking if size > coming]
 
     def _portion(self, disk: GcDisk) -> int:
         """The least that helps a margin. Without it, slow growth would eat each small history."""
@@ -306,6 +327,7 @@ class EarlyExpiry:
         plan = self._plan_in_order(needs, givers)
         if not plan.expiries:
             counts.put_note(WARNED, 0)
+            self._warn_of_last_resort(needs, givers)
             return plan
         if garbage_flows or not counts.note(WARNED):
             counts.put_note(CALM_SINCE, report.round)
@@ -313,21 +335,34 @@ class EarlyExpiry:
         counts.put_note(WARNED, since)
         is_calm = report.round - counts.note(CALM_SINCE) >= SETTLE_CYCLES
         due = {}
-        for disk in plan.helped:
+        # The warning period of one disk must not delay the last resort for another.
+        urgent = [disk for disk, need in needs.items() if need.urgent_goals]
+        for disk in dict.fromkeys([*plan.helped, *urgent]):
             if self.survey.outlooks[disk].has_grown or self.survey.has_refused(disk):
-                report.pressing = True
+                report.pressing |= disk in plan.helped
                 wait = 0 if is_calm else GARBAGE_WAIT
             else:
                 wait = WARNING[needs[disk].level]
             if self.now - since >= wait * SECOND:
                 due[disk] = needs[disk]
         report.expiring = True
-        if not due:
+        ready = plan if due.keys() == plan.helped.keys() else self._plan_in_order(due, givers)
+        if not ready.expiries:
             cause = self._describe(plan)
             for expiry in plan.expiries:
                 what = f"{_describe_points(expiry.states)}, {cause}"
                 report.at_risk.append((expiry.volume.info.name, what))
-        return plan if due.keys() == plan.helped.keys() else self._plan_in_order(due, givers)
+        return ready
+
+    def _warn_of_last_resort(
+        self, needs: Mapping[GcDisk, _DiskNeed], givers: Container[bytes]
+    ) -> None:
+        """Report the anchors that keep a disk at its level, long before they must expire."""
+        goals = {disk: need.goals for disk, need in needs.items() if need.level}
+        plan = self._plan(goals, givers, with_last_resort=True)
+        for expiry in plan.expiries:
+            what = f"{_describe_points(expiry.states)}, {self._describe(plan)}"
+            self.report.at_risk.append((expiry.volume.info.name, f"{what} if it refuses data"))
 
     def _plan_in_order(
         self, needs: Mapping[GcDisk, _DiskNeed], givers: Container[bytes]
@@ -339,15 +374,18 @@ class EarlyExpiry:
             if need.margin and disk in self.survey.growing
         }
         plan = self._plan(firm | growing, givers)
-        return plan if plan.expiries else self._plan(firm, givers, with_fallbacks=True)
+        if plan.expiries:
+            return plan
+        urgent = {disk: need.urgent_goals for disk, need in needs.items()}
+        return self._plan(urgent, givers, with_last_resort=True)
 
     def _plan(
-        self, goals: _Goals, givers: Container[bytes], *, with_fallbacks: bool = False
+        self, goals: _Goals, givers: Container[bytes], *, with_last_resort: bool = False
     ) -> _ExpiryPlan:
         """Reach each disk's furthest goal that these volumes allow, and spare all that is left."""
         if not self._reachable(goals, self._stored()):
             return _ExpiryPlan([], {})
-        offers = [_offer(f, givers, with_fallbacks=with_fallbacks) for f in self.families]
+        offers = [_offer(f, givers, with_last_resort=with_last_resort) for f in self.families]
         offers.sort(key=lambda offer: max((volume.written for volume in offer.orders), default=0))
         held = sum((total_of(offer.space) for offer in offers), Counter[int]())
         helped = self._reachable(goals, held)
@@ -453,12 +491,13 @@ def _divide(goal: int, offered: Mapping[GcDisk, int]) -> dict[GcDisk, int]:
     return {disk: goal * size // sum(offered.values()) for disk, size in offered.items()}
 
 
-def _offer(family: FamilySpace, givers: Container[bytes], *, with_fallbacks: bool) -> _Offer:
+def _offer(family: FamilySpace, givers: Container[bytes], *, with_last_resort: bool) -> _Offer:
     orders = {}
     for volume in sorted(family.volumes, key=lambda volume: volume.written):
         if volume.info.volume_id in givers:
-            bits, fallback = family.keeping_order(volume)
-            orders[volume] = [bit for bit in bits if with_fallbacks or not fallback >> bit & 1]
+            bits, last_resort = family.keeping_order(volume)
+            spared = 0 if with_last_resort else last_resort
+            orders[volume] = [bit for bit in bits if not spared >> bit & 1]
     candidates = sum(map(holders_of, orders.values()))
     space = family.held_by(candidates, lambda holding: {holding.kind: holding.stored})
     return _Offer(family, orders, space)

@@ -15,6 +15,7 @@ from typing import NamedTuple, TypeVar
 from dfs.client.registry import VolumeInfo
 from dfs.client.states import State
 from dfs.errors import InvalidArgument
+from dfs.metadata.gc.anchors import PERIOD, anchor_indexes
 from dfs.metadata.gc.bookkeeping import VolumeTrees
 from dfs.metadata.gc.ledger import RETURNED, FamilyLedger, Holding
 from dfs.metadata.gc.object_ids import CHUNK, NODE
@@ -22,10 +23,9 @@ from dfs.volume import retention
 from dfs.volume.history_budget import AUTO, BUDGET, HistoryUsage, auto_budget, budget_of
 from dfs.volume.parameters import stored_limit
 
-# The newest restore points are kept first, until they hold this many times the volume's size. They
-# then include the state before everything was deleted or overwritten once.
+# The newest restore points rank high, until they hold this many times the volume's size. They then
+# include the state before everything was deleted or overwritten once.
 RECENT_SIZES = 1.75
-NOTICE_TIME = 3 * 24 * 3600 * 10**9  # ns in which a person notices such an accident
 # A volume that has lately written more than this many times its size does so by habit. Filling it
 # and one accident make two.
 HABIT_SIZES = 2.5
@@ -40,9 +40,9 @@ class KeepingOrder(NamedTuple):
     """A volume's expirable bits, the most useful first."""
 
     bits: list[int]
-    # The recent state that has lost most since, unless the volume is rewritten by habit. It may be
-    # the last one before an accident.
-    fallback: Holders
+    # The anchors, and the recent state that has lost most since, which may be the last one before
+    # an accident. A volume that is rewritten by habit has only the anchors.
+    last_resort: Holders
 
 
 @dataclass(eq=False, slots=True)
@@ -56,6 +56,8 @@ class VolumeHistory:
     points: dict[int, State] = field(default_factory=dict)  # by bit, oldest first
     holders: Holders = 0  # all of `points`
     expirable: Holders = 0  # those outside its minimum
+    anchors: list[int] = field(default_factory=list)  # the most useful first
+    anchor_bytes: int = 0  # plain bytes that they hold outside the minimum
     held: Counter[int] = field(default_factory=Counter)  # plain bytes by kind
     reclaimable: Counter[int] = field(default_factory=Counter)  # those that may expire early
     expirable_stored: Counter[int] = field(default_factory=Counter)  # the same on all disks
@@ -64,7 +66,8 @@ class VolumeHistory:
     @property
     def auto_budget(self) -> int:
         """The budget that `auto` stands for."""
-        return auto_budget(stored_limit(self.info.params.get("quota_bytes")), self.largest)
+        quota = stored_limit(self.info.params.get("quota_bytes"))
+        return auto_budget(quota, self.largest, self.anchor_bytes)
 
     @property
     def budget(self) -> int:
@@ -132,6 +135,9 @@ class FamilySpace:
                     self._listed |= 1 << found
                 if state.seq not in protected:
                     volume.expirable |= 1 << found
+            bits = [*volume.points]
+            dates = [state.time for state in volume.points.values()]
+            volume.anchors = [bits[i] for i in anchor_indexes(dates, trees.info.params, now)]
             self.volumes.append(volume)
         self._protected = sum(volume.holders - volume.expirable for volume in self.volumes)
         self._charge(ledger.holdings())
@@ -170,6 +176,8 @@ class FamilySpace:
                 if not holders & self._protected:
                     volume.reclaimable[holding.kind] += holding.size
                     volume.expirable_stored[holding.kind] += holding.stored
+                    if any(holders >> bit & 1 for bit in volume.anchors):
+                        volume.anchor_bytes += holding.size
 
     def held_by(
         self, candidates: Holders, weigh: Callable[[Holding], Mapping[K, int]]
@@ -184,7 +192,7 @@ class FamilySpace:
         return dict(space)
 
     def keeping_order(self, volume: VolumeHistory) -> KeepingOrder:
-        """Rank a volume's restore points: the newest, those before great losses, then a spread."""
+        """Rank restore points: the anchors, the newest, those before great losses, a spread."""
         bits = [bit for bit in volume.points if volume.expirable >> bit & 1]
         if not bits:
             return KeepingOrder([], 0)
@@ -202,18 +210,22 @@ class FamilySpace:
 
         newest_first = bits[::-1]
         costs = [*accumulate(last_held[bit] for bit in newest_first)]
-        order = newest_first[: bisect_right(costs, RECENT_SIZES * volume.largest)]
         ends = {bit: volume.points[later].time for bit, later in pairwise(volume.points)}
         ends.setdefault(bits[-1], self._now)
-        recent = [bit for bit in newest_first if self._now - ends[bit] < NOTICE_TIME]
+        recent = [bit for bit in newest_first if self._now - ends[bit] < PERIOD]
         fullest = _before_greatest_loss(newest_first, lost, ends)
         fallback = _before_greatest_loss(recent or newest_first, lost, ends)
-        order += [fallback, fullest]
+        is_habit = volume.written > HABIT_SIZES * volume.largest
+        last_resort = [bit for bit in volume.anchors if volume.expirable >> bit & 1]
+        if recent and lost[fallback] and not is_habit:
+            last_resort.append(fallback)
+
+        order = [*last_resort, *newest_first[: bisect_right(costs, volume.largest)], fallback]
+        order += newest_first[: bisect_right(costs, RECENT_SIZES * volume.largest)]
+        order.append(fullest)
         dates = [volume.points[bit].time for bit in bits]
         order += [bits[i] for i in reversed(retention.least_useful(dates, self._now, len(bits)))]
-        is_habit = volume.written > HABIT_SIZES * volume.largest
-        has_fallback = recent and lost[fallback] and not is_habit
-        return KeepingOrder([*dict.fromkeys(order)], 1 << fallback if has_fallback else 0)
+        return KeepingOrder([*dict.fromkeys(order)], holders_of({*last_resort}))
 
     def give_way(
         self,
@@ -283,6 +295,7 @@ class FamilySpace:
         volume.holders = holders_of(volume.points)
         volume.expirable &= volume.holders
         volume.holdings = []
+        volume.anchor_bytes = 0
         for counter in volume.held, volume.reclaimable, volume.expirable_stored:
             counter.clear()
         # The next cycle shows whether a further restore point holds what was meant to be freed.

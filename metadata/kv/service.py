@@ -98,6 +98,7 @@ class KvService:
         on_lone_write: Callable[[], None] = lambda: None,
         check_zone: Callable[[str | None, int], None] = lambda zone, partition: None,
         on_stored: Callable[[Iterable[int]], None] = lambda sizes: None,
+        on_refusal: Callable[[], None] = lambda: None,
     ) -> None:
         """Serve the registers in `store`.
 
@@ -118,6 +119,7 @@ class KvService:
         self._admit = admit
         self._admit_user = admit_user or admit
         self._is_nearly_full = is_nearly_full
+        self._on_refusal = on_refusal
         self._peer_space = PeerSpace(env, number, get_map)
         current = get_map()
         self.format = RegisterFormatSwitch(env.rpc, get_map, store)
@@ -414,6 +416,8 @@ class KvService:
         # The reply to a write or to an empty batch says if this disk is nearly full
         # (`peer_space.py`).
         is_nearly_full = not (only_reads and requests) and self._is_nearly_full()
+        if is_nearly_full and not requests:  # A coordinator asks so while it refuses values.
+            self._on_refusal()
         if only_reads:
             replies = self._read_now(epoch, requests)
             if replies is not None:

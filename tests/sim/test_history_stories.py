@@ -1,6 +1,7 @@
 """Written schedules for history on the one small disk of the scenario `year`.
 
 The disk has 128 MiB, which both daemons share with other programs. Its margin begins at 82 %.
+Kubelet watches it, unless a story says otherwise.
 """
 
 import contextlib
@@ -87,9 +88,9 @@ class Story:
 
 
 @contextlib.asynccontextmanager
-async def story(monkeypatch, **params):
+async def story(monkeypatch, *, has_kubelet=True, **params):
     monkeypatch.setattr(small_node, "FOREIGN", 60 * MIB)
-    async with small_node.small_node(Random(1)) as node:
+    async with small_node.small_node(Random(1), has_kubelet=has_kubelet) as node:
         await create_volume(node.cluster, "v", {"quota_bytes": 20 * MIB, **params})
         yield Story(node, monkeypatch)
 
@@ -414,3 +415,50 @@ async def test_a_writers_history_does_not_take_a_nearly_full_disk_to_the_next_le
             await trio.sleep(15)
             assert s.percent < 89.5  # At 90 %, it would refuse repairs and moves.
         assert len(await s.roots()) == 4
+
+
+async def overwritten_once(s, percent):
+    """Overwrite a file of 10 MiB, which takes the disk to `percent`. Return the root before."""
+    await s.put("large", 10 * MIB)
+    await s.fill_slowly(percent - 8)
+    good = (await s.roots())[-1]
+    await s.node.skip(DAY)
+    await s.put("large", 10 * MIB)
+    await s.settle()
+    return good
+
+
+@pytest.mark.parametrize("percent", [87, 93])
+async def test_anchors_outlast_levels_that_refuse_nothing_and_health_warns(monkeypatch, percent):
+    async with story(monkeypatch, has_kubelet=False) as s:
+        good = await overwritten_once(s, percent)
+        assert s.percent > 85
+        assert good in await s.roots()
+        ((volume, what),) = s.node.collector.report["at_risk"]
+        assert volume == "v"
+        assert "if it refuses data" in what
+
+
+async def test_anchors_expire_before_kubelet_evicts(monkeypatch):
+    async with story(monkeypatch) as s:
+        good = await overwritten_once(s, 87)
+        assert s.percent < 85
+        assert good not in await s.roots()
+
+
+async def test_anchors_expire_for_a_writer_that_would_fail(monkeypatch):
+    async with story(monkeypatch, has_kubelet=False) as s:
+        good = await overwritten_once(s, 93)
+        await s.put("more", 6 * MIB)
+        assert good not in await s.roots()
+
+
+async def test_anchors_expire_for_a_repair_that_the_disk_refuses(monkeypatch):
+    async with story(monkeypatch, has_kubelet=False) as s:
+        good = await overwritten_once(s, 93)
+        watch = s.node.chunk_disk
+        with pytest.raises(DiskFull):
+            watch.check_move(MIB)
+        await s.settle()
+        watch.check_move(MIB)
+        assert good not in await s.roots()

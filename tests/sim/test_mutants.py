@@ -369,6 +369,7 @@ PINS = {
         "quota_only": (13, "Y3:"),
         "no_minimum": (13, "Y5:"),
         "silent": (13, "Y4:"),
+        "no_anchors": (13, "Y7:"),
     },
 }
 

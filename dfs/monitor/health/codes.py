@@ -199,8 +199,9 @@ _TYPES = (
         "A disk is nearly full",
         "By default, this begins at 85 %. After a small allowance, the key-value writes of users"
         " need a majority of metadata replicas below it. From 90 % on, the disk accepts no data"
-        " from other nodes.",
-        "Delete data or add capacity. On a metadata node, `dfs kv list` shows what keys take.",
+        " from other nodes. When it refuses data, even the anchors of a history can expire.",
+        "Delete data or add capacity. On a metadata node, `dfs kv list` shows what keys take. To"
+        " keep a past state, run `dfs snapshot create --at TIME`.",
         "operations.md#disk-space",
     ),
     CheckType(
@@ -325,7 +326,8 @@ _TYPES = (
         " change that. While the disk is filling, volumes that write heavily give up history at"
         " once, and the others within a minute. On a disk that does not grow, the restore points"
         " expire after 15 minutes, after one minute if it is 90 % full, and at once if it refuses"
-        " writes.",
+        " writes. A volume's anchors stay until the disk refuses data, unless kubelet watches that"
+        " disk.",
         "Free space on that disk. To keep the restore points, run `dfs snapshot create --at TIME`"
         " or `dfs volume set --history-minimum`.",
         "snapshots.md#when-disks-fill-up",

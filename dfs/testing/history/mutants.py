@@ -15,6 +15,7 @@ DESCRIPTIONS = {
     "quota_only": "the default budget ignores the size of a volume's states",
     "no_minimum": "the minimum protects no restore point",
     "silent": "the collector does not report that a history falls short of its policy",
+    "no_anchors": "history has no anchors, as in release 0.6",
 }
 
 
@@ -37,9 +38,10 @@ _WRAPPERS: dict[str, list[Wrapper]] = {
     "aged_from_start": [(cycle, "surplus", _aged_from_start)],
     "no_budget": [(history_space, "budget_of", lambda *_: 0)],
     "no_margin": [(DiskOutlook, "of", _no_margin)],
-    "quota_only": [(history_space, "auto_budget", lambda real, quota, _: real(quota, 0))],
+    "quota_only": [(history_space, "auto_budget", lambda real, quota, *_: real(quota, 0))],
     "no_minimum": [(history_space, "protected_states", lambda *_: ())],
     "silent": [(ThinnedPeriod, "complete_since", lambda *_: 0)],
+    "no_anchors": [(history_space, "anchor_indexes", lambda *_: [])],
 }
 
 

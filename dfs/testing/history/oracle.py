@@ -20,6 +20,7 @@ STEPS = {HOUR: MINUTE, DAY: HOUR, SPAN: DAY}  # the default policy, by span
 LAG = 90 * SECOND  # until a GC cycle has seen a change
 EVICTION = 0.85  # the share of the disk at which kubelet evicts pods
 TIGHT = 0.72  # A disk that is emptier than this is no reason to expire anything.
+REACH = 7 * DAY  # six days, and the step of the policy at that age
 SAMPLES = 4  # changes around which each check restores a volume
 
 
@@ -58,6 +59,16 @@ class HistoryOracle:
             assert await self._restore(points, moment) == files, (
                 f"Y3: {diary.name} has lost its state before the accident of {self._date(moment)}"
             )
+
+    async def check_recovery(self, diary: VolumeDiary, accident: int) -> None:
+        """Check that the files of a state from the days before an accident can be restored."""
+        good = diary.during(self._node.clock.time_ns() - REACH, accident)
+        async with self._node.between_cycles:
+            _, points = await find_history(self._node.cluster, diary.name)
+            restored = await self._restore(points, accident, afresh=True)
+        assert any(version.files == restored for version in good), (
+            f"Y7: {diary.name} has no recent state from before {self._date(accident)}"
+        )
 
     async def check_data(self, diary: VolumeDiary) -> None:
         """Read the snapshots and the oldest restore point again, whose data GC must have kept."""
@@ -105,7 +116,8 @@ class HistoryOracle:
     async def _check_budget(self, diary: VolumeDiary, points: RestorePoints) -> None:
         if diary.budget == "none":
             return
-        budget = 3 * max(ASSUMED_QUOTA, diary.file_count * FILE_SIZE)
+        volume_size = diary.file_count * FILE_SIZE
+        budget = max(3 * ASSUMED_QUOTA, 5 * volume_size)
         if isinstance(diary.budget, int):
             budget = diary.budget
         held: set[int] = set()
@@ -122,13 +134,16 @@ class HistoryOracle:
             f" and a budget of {budget}"
         )
 
-    async def _restore(self, points: RestorePoints, moment: int) -> Files | None:
+    async def _restore(
+        self, points: RestorePoints, moment: int, *, afresh: bool = False
+    ) -> Files | None:
         when = f"@{moment // SECOND}.{moment % SECOND:09}"
         try:
             state = points.find(when, self._node.clock.time_ns())
         except NotFound:
             return None
-        return await self._read_once(points.volume, state)
+        read = self._read if afresh else self._read_once
+        return await read(points.volume, state)
 
     async def _read_once(self, volume: str, state: State) -> Files:
         if state.root not in self._contents:

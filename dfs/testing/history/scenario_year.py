@@ -12,6 +12,8 @@ clone, and the collector loses its database.
     Y4   The collector reports each volume that falls short of its policy, and up to which moment.
     Y5   Snapshots and the minimum never expire.
     Y6   The disk stays below kubelet's eviction threshold, and no write or key is refused.
+    Y7   For three days after any accident, a state of the last week from before it can be restored.
+         The volume may be rewritten all the while, also by a broken hourly job.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -142,6 +144,8 @@ class YearUsers:
             events.append(within(0, 365, partial(self._change, self._archive, 1)))
             events.append(within(100, 365, partial(self._change, self._clone, 1)))
             events.append(within(0, 365, partial(self._change, self._builds, 8)))
+        for harm in self._run_broken_job, self._delete_all, self._overwrite_all:
+            events.append(within(0, 365, partial(self._accident_at_work, harm)))
         return events
 
     async def _pause(self, longest: int) -> None:
@@ -202,6 +206,27 @@ class YearUsers:
         await self._oracle.check_undo(diary, moment, files)
         await self._oracle.check_data(diary)
         await self._write(diary, [name for name in diary.names if name not in diary.files])
+
+    async def _accident_at_work(self, harm: Callable[[VolumeDiary], Awaitable[None]]) -> None:
+        """Destroy the database between its regular changes, and notice that within three days."""
+        diary = self._database
+        await self._work()
+        await self._node.skip(self._random.randrange(2 * MINUTE, DAY))
+        moment = self._now()
+        noticed = moment + self._random.randrange(DAY, 3 * DAY - HOUR)
+        await harm(diary)
+        await self._node.skip(MINUTE)
+        await self._write(diary, [name for name in diary.names if name not in diary.files])
+        for _ in range(4):
+            await self._work()
+            await self._node.skip(max(0, noticed - self._now()) // 2)
+        await self._oracle.check_recovery(diary, moment)
+
+    async def _run_broken_job(self, diary: VolumeDiary) -> None:
+        for _ in range(6):
+            await self._overwrite_all(diary)
+            await self._node.skip(MINUTE)
+            await self._node.skip(HOUR)
 
     async def _delete_all(self, diary: VolumeDiary) -> None:
         async with self._node.open(diary.name) as volume:

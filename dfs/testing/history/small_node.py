@@ -12,15 +12,17 @@ from typing import Any
 
 import trio
 
+from dfs.base.disk_limits import DiskWatch
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.opening import open_volume
 from dfs.client.volume import Volume
-from dfs.cluster.map import METADATA
+from dfs.cluster.map import CHUNK, METADATA
 from dfs.metadata import node as metadata_node
 from dfs.metadata.collector import Collector
 from dfs.metadata.gc import cycle
 from dfs.metadata.gc.job import run_cycle
 from dfs.metadata.gc.refcounts import RefCounts
+from dfs.system import kubelet
 from dfs.testing.clusters.chunk_cluster import SimClock, inline
 from dfs.testing.clusters.whole_cluster import WholeCluster, whole_map
 from dfs.testing.simulator.disk import SimDisk
@@ -79,6 +81,11 @@ class SmallNode:
         collector: Collector = self._machine.services[METADATA].collector
         return collector
 
+    @property
+    def chunk_disk(self) -> DiskWatch:
+        watch: DiskWatch = self._machine.services[CHUNK].store.disk_watch
+        return watch
+
     def usage(self) -> tuple[int, int]:
         """The total and the free bytes of the disk."""
         used = sum(total - free for total, free in (usage() for usage in self._own_usages))
@@ -132,8 +139,8 @@ async def _no_grants(*_: object) -> set[bytes]:
 
 
 @contextlib.asynccontextmanager
-async def small_node(random: Random) -> AsyncIterator[SmallNode]:
-    """Start a machine that runs until the block ends."""
+async def small_node(random: Random, *, has_kubelet: bool = True) -> AsyncIterator[SmallNode]:
+    """Start a machine that runs until the block ends. `has_kubelet` lets kubelet watch its disk."""
     with contextlib.ExitStack() as stack:
         stack.enter_context(shrunk(LIMITS))
         network = SimNetwork(random, SimClock(), delay=(LATENCY, LATENCY))
@@ -145,6 +152,7 @@ async def small_node(random: Random) -> AsyncIterator[SmallNode]:
                 (SimDisk, "usage", lambda *_: node.usage()),
                 (metadata_node, "in_process", lambda *_: node.collect),
                 (cycle, "writable", _no_grants),
+                (kubelet, "watches_disk", lambda *_: has_kubelet),
             ]
             stack.enter_context(wrapped(wrappers))
             await world.start()

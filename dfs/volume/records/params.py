@@ -49,6 +49,7 @@ class VolumeParams(_OtherKeys, total=False):
     # Each of these belongs to one feature, which decodes its value.
     history_expired: object  # `dfs.volume.retention`
     history_thinned: object
+    history_longest: object
     receiving: bytes  # `dfs.client.backup`
     received: Mapping[str, Any]
     pending: str

@@ -26,6 +26,8 @@ class NodeSpace(TypedDict, total=False):
     used: int
     compacting: bool
     program_bytes: int  # that programs have read and written on a chunkserver; only in `node.space`
+    disk_refusing: tuple[str, ...]  # labels of `DiskWatch.refusing_levels`; only in `node.space`
+    kubelet_watches: bool  # whether kubelet evicts pods when the disk fills; only in `node.space`
 
     # Metadata nodes
     time_ns: int

@@ -124,6 +124,39 @@ def test_invalid_limits_are_refused():
             DiskLimits(**bad)
 
 
+@pytest.mark.parametrize("end", ["space", "time"])
+def test_a_level_counts_as_refusing_only_for_a_while_after_a_refusal(end):
+    disk = Disk(1000 * G)
+    now = 0
+    watch = DiskWatch(DiskLimits(), disk.usage, "/data", monotonic=lambda: now)
+    disk.used(92)
+    watch.check_write()
+    assert watch.refusing_levels() == []
+    with pytest.raises(DiskFull):
+        watch.check_move()
+    watch.check_write()
+    assert watch.refusing_levels() == [DiskLevel.BACKFILL]
+    if end == "space":
+        disk.used(87)
+        watch.level()
+        disk.used(92)
+    else:
+        now = 3600
+    assert watch.refusing_levels() == []
+
+
+def test_near_counts_as_refusing_before_keys_have_spent_their_allowance():
+    disk = Disk(1000 * G)
+    watch = DiskWatch(DiskLimits(), disk.usage, "/data")
+    watch.level()
+    disk.used(87)
+    for refusing in [], [DiskLevel.NEAR]:
+        watch.check_keys(1)
+        watch.charge_keys([watch.limits.key_allowance(1000 * G) // 3])
+        assert watch.refusing_levels() == refusing
+    assert not watch.refuses_keys()
+
+
 def test_a_watch_refuses_writes_beyond_the_limit():
     disk = Disk(1000 * G)
     watch = DiskWatch(DiskLimits(), disk.usage, "/data")

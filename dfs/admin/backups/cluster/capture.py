@@ -21,12 +21,12 @@ from dfs.client.volumes.links import COPY_OF
 from dfs.cluster import settings
 from dfs.volume.entries import FOREIGN
 from dfs.volume.parameters import KEYSPACE, SENT_PARAMS
-from dfs.volume.retention import EXPIRED_EARLY, THINNED
+from dfs.volume.retention import COLLECTOR_RECORDS
 
 ORIGIN_KEY = b"backup-origin"
 # A volume's own stream carries these parameters, or they make sense only in this cluster.
 _OMITTED = {*SENT_PARAMS, "salt", "copies", SEALED_KEY, "n", "w", "name"}
-_OMITTED |= {FOREIGN, RECEIVED, PENDING, COPY_OF, KEYSPACE, EXPIRED_EARLY, THINNED}
+_OMITTED |= {FOREIGN, RECEIVED, PENDING, COPY_OF, KEYSPACE, *COLLECTOR_RECORDS}
 
 
 async def origin_id(volumes: Registry) -> str:

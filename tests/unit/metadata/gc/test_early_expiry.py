@@ -3,7 +3,8 @@
 A disk's levels are `near` (85 %), `backfill` (90 %) and `full` (95 %). Restore points expire only
 if that takes the disk out of its level. At `near`, they are first reported as `at_risk` for 15
 minutes. In a report, `need` means that a disk has reached a level, and `dropped` counts the expired
-restore points. A volume's *minimum* is the recent history that never expires early.
+restore points. A volume's *minimum* is the recent history that never expires early. Kubelet watches
+the disks, so anchors can expire too; `test_history_stories.py` has the other case.
 """
 
 import contextlib
@@ -75,6 +76,7 @@ class Scene:
 async def scene(monkeypatch):
     monkeypatch.setattr("dfs.client.capacity.MIN_FREE_BYTES", 1000)
     monkeypatch.setattr("dfs.metadata.gc.early_expiry.MIN_FREE_BYTES", 1000)
+    monkeypatch.setattr("dfs.system.kubelet.watches_disk", lambda _: True)
     async with gc_cluster(history="1s:1d") as gc, open_registry(gc.world.connect("o")) as volumes:
         await volumes.create("w", {"history": "1s:1d"})
         yield Scene(gc, volumes)
