@@ -42,10 +42,12 @@ from dfs.daemon.datadir import (
     DIRECTORIES,
     MARKER,
     PROGRAMS,
+    RECOVERED_MAP,
     DirectoryMarker,
     format_directory,
     read_map,
 )
+from dfs.daemon.new_addresses import NEW_ADDRESSES, read_changes
 from dfs.disk.sharedfile import replace_file
 from dfs.errors import ConfigError, DfsError
 from dfs.mounts.upload_note import is_uploading
@@ -208,6 +210,10 @@ class ClusterDir:
         """Whether the cluster's map is here."""
         return (self.path / "map").exists()
 
+    def has_any_map(self) -> bool:
+        """Whether the cluster's map is here, or in the directory of a node."""
+        return any(map(os.path.exists, self._maps()))
+
     def load_map(self) -> ClusterMap:
         """Return the newest map in the directory or in a node's. Raises `ConfigError`.
 
@@ -241,7 +247,7 @@ class ClusterDir:
         found = [self.path / "map"]
         for _ in range(2):
             level = [path for place in level for path in _directories(place, ours)]
-            found += [path / "map" for path in level]
+            found += [path / name for path in level for name in ("map", RECOVERED_MAP)]
         return found
 
     def adopt(self, cluster: ClusterMap) -> None:
@@ -255,6 +261,26 @@ class ClusterDir:
             self._write_file(cluster, credential)
         except OSError as e:
             raise ConfigError(f"cannot write {e.filename}: {e.strerror}") from e
+
+    def write_seeds(self, cluster: ClusterMap) -> None:
+        """Save only the seed addresses of a map. Raises `ConfigError`."""
+        try:
+            self._write_file(cluster, self.embedded_credential(cluster))
+        except OSError as e:
+            raise ConfigError(f"cannot write {e.filename}: {e.strerror}") from e
+
+    def data_directories(self, cluster: ClusterMap) -> list[Path]:
+        """The directories of the local daemons."""
+        daemons = ((node, role) for node in cluster.nodes for role in self.roles(node))
+        return [self.path / node.name / DIRECTORIES[role] for node, role in daemons]
+
+    def address_changes(self, cluster: ClusterMap) -> dict[str, str]:
+        """The new addresses that local daemons have and the map lacks. Raises `ConfigError`."""
+        changes: dict[str, str] = {}
+        for data in self.data_directories(cluster):
+            if os.path.exists(data / NEW_ADDRESSES):  # noqa: PTH110 - A failed disk must not raise.
+                changes |= read_changes(data, cluster)
+        return changes
 
     def embedded_credential(self, cluster: ClusterMap) -> bytes:
         """Return the credential in the cluster file, or b"" unless that is a credential file.

@@ -25,6 +25,7 @@ from dfs.cluster.address import is_nowhere
 from dfs.cluster.availability import Availability
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap, ClusterNode
 from dfs.cluster.node import Table
+from dfs.daemon.new_addresses import read_changes
 from dfs.env import Priority, Rpc
 from dfs.errors import (
     Busy,
@@ -64,7 +65,10 @@ class TimedStatus(NodeStatus):
 async def endpoint(
     cluster: ClusterMap, directory: ClusterDir | None = None, credential: Credential | None = None
 ) -> AsyncIterator[Rpc]:
-    """Open an RPC endpoint for the cluster. It also trusts daemons of the directory's owner."""
+    """Open an RPC endpoint for the cluster. It also trusts daemons of the directory's owner.
+
+    If that is a data directory, the endpoint follows the addresses that nodes got offline.
+    """
     rpc = RpcEndpoint(
         cluster_id=cluster.cluster_id,
         name="dfs",
@@ -73,6 +77,7 @@ async def endpoint(
         epoch=lambda: cluster.epoch,
         trust=LocalTrust.of_servers(directory.path.stat().st_uid if directory else 0),
         credential=credential or (Credential.beside(directory.file) if directory else None),
+        redirects=read_changes(directory.path, cluster) if directory else None,
     )
     async with trio.open_nursery() as nursery:
         await nursery.start(rpc.run)

@@ -35,6 +35,7 @@ from dfs.client.diagnosis import reason
 from dfs.cluster.disks import disks_of, owner_of
 from dfs.cluster.map import METADATA, ROLES, ClusterMap, ClusterNode
 from dfs.daemon.datadir import AMNESIA
+from dfs.daemon.new_addresses import with_changes
 from dfs.env import Rpc
 from dfs.errors import LOST_DISK, MUST_NOT_VOTE, ConfigError, DfsError, Unreachable
 from dfs.mounts.local_waits import move_on_at_expiry, until_deadline
@@ -49,6 +50,7 @@ Failure = tuple[str, str]  # the process or node, what is wrong with it
 START_TIMEOUT = SoftTimeout(60.0)  # seconds for each step of `up`
 LOCK_TIMEOUT = SoftTimeout(60.0)  # seconds that `down` waits for a running `up`
 EXIT_TIMEOUT = SoftTimeout(10.0)  # seconds a process is given to notice that its port is taken
+ADDRESS_POLL = 0.2  # seconds
 GRACE = 5.0  # seconds after a daemon's death in which `up` waits for the outcome of the others
 
 
@@ -142,7 +144,8 @@ async def start(path: Path, names: tuple[str, ...], timeout: float) -> list[str]
     Once a daemon has died, the others have `GRACE` seconds left to answer or to fail.
     """
     directory = ClusterDir(path)
-    cluster = directory.load_map()
+    stored = directory.load_map()
+    cluster = with_changes(stored, directory.address_changes(stored))
     directory.become_owner(cluster)
     nodes = _choose(directory, cluster, names)
     failures = _refuse_blank(directory, nodes)
@@ -157,6 +160,8 @@ async def start(path: Path, names: tuple[str, ...], timeout: float) -> list[str]
             metadata = [daemon for daemon in started if daemon.role == METADATA]
             serves = partial(_wait_for_service, rpc, cluster, directory, timeout)
             await watch.for_each(metadata, serves)
+            if cluster is not stored and not watch.failures:
+                await _wait_for_new_addresses(directory, started, timeout)
         if not watch.failures and not names:
             await until_deadline(partial(bootstrap, rpc, cluster), timeout, directory.pids)
 
@@ -171,6 +176,20 @@ async def start(path: Path, names: tuple[str, ...], timeout: float) -> list[str]
         f"({count(new, 'process')} started, {len(started) - new} already running)"
     )
     return [node.name for node in nodes]
+
+
+async def _wait_for_new_addresses(
+    directory: ClusterDir, daemons: list[_AwaitedDaemon], timeout: float
+) -> None:
+    """Wait until the map has the addresses that daemons got offline, because clients follow it."""
+    wanted = {daemon.node.address(daemon.role) for daemon in daemons}
+    with trio.move_on_after(timeout):
+        while True:
+            nodes = directory.load_map().nodes
+            if wanted <= {node.address(role) for node in nodes for role in ROLES}:
+                return
+            await trio.sleep(ADDRESS_POLL)
+    raise DfsError("the cluster map lacks the new addresses: see the logs of the metadata daemons")
 
 
 def _refuse_blank(directory: ClusterDir, nodes: list[ClusterNode]) -> list[Failure]:

@@ -34,7 +34,7 @@ from dfs.cluster.address import is_address, is_local
 from dfs.cluster.disks import misplacement
 from dfs.cluster.eras import era_of
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap
-from dfs.daemon import trends
+from dfs.daemon import new_addresses, trends
 from dfs.daemon.arguments import metrics_address, parse_arguments, service_options
 from dfs.daemon.datadir import (
     MARKER,
@@ -160,7 +160,9 @@ def _run(role: str, make: MakeService, args: argparse.Namespace) -> None:
     try:
         cluster = load_map(disk, args.map, marker)
         node = cluster.node(marker.number)
-        address = args.listen or node.address(role)
+        changes = new_addresses.read_changes(args.data, cluster)
+        known_as = changes.get(node.address(role), node.address(role))
+        address = args.listen or known_as
         credential = find_credential(args.data)
         check_address(address, insecure=args.insecure_listen_any or credential is not None)
         metrics = metrics_address(args.metrics) if args.metrics else None
@@ -174,11 +176,12 @@ def _run(role: str, make: MakeService, args: argparse.Namespace) -> None:
             address,
             args.insecure_listen_any,
             metrics,
-            node.address(role),
+            known_as,
             choose_trust(args, credential),
             credential,
             AuditLog(args.audit, SystemClock(), opens=args.audit_opens) if args.audit else None,
             misplacement(node.name, args.data.parent.name),
+            changes,
         )
         try:
             trio.run(service.run, disk, cluster)
@@ -205,6 +208,7 @@ class _Daemon:
     credential: Credential | None
     audit: AuditLog | None
     misplaced: str  # only a warning, because a reboot can reorder the disks of all machines at once
+    address_changes: dict[str, str]  # that the map still lacks (`new_addresses.py`)
 
     async def run(self, disk: ReservingDisk, cluster: ClusterMap) -> None:
         await current_poller().enable()
@@ -222,6 +226,7 @@ class _Daemon:
             trust=self.trust,
             credential=self.credential,
             welcome=lambda peer: revocation_reason(keeper.current, peer),
+            redirects=self.address_changes,
         )
         endpoint = make_endpoint(audit=self.audit)
         keeper: MapKeeper = MapKeeper(
@@ -286,7 +291,7 @@ class _Daemon:
 
     def _check_address(self, cluster: ClusterMap) -> None:
         address = cluster.node(self.number).address(self.role)
-        if address != self.known_as:
+        if self.address_changes.get(address, address) != self.known_as:
             raise RestartRequired(
                 f"the cluster map of epoch {cluster.epoch} assigns the address {address}:"
                 " restarting to listen there"
@@ -343,7 +348,9 @@ class _Daemon:
             nursery.start_soon(keeper.poll)
             nursery.start_soon(trim_heap_periodically)
             nursery.start_soon(self._watch_map, keeper)
-            nursery.start_soon(self._watch_files, Path(disk.path()))
+            data = Path(disk.path())
+            nursery.start_soon(self._watch_files, data)
+            nursery.start_soon(new_addresses.forget_applied, data, self.address_changes, keeper)
             try:
                 bound = await nursery.start(service.run, self.address)
             except BaseException as e:
@@ -353,6 +360,9 @@ class _Daemon:
                     await self._look_for_address(keeper)
                 raise
             serving = True
+            if self.role == METADATA:
+                propose = new_addresses.propose_changes
+                nursery.start_soon(propose, endpoint, keeper, self.number, self.address_changes)
             nursery.start_soon(_sample_trends, service, disk, keeper)
             nursery.start_soon(sample_links, service.health.links, keeper, (self.number, self.role))
             freeze_startup_objects()

@@ -1,6 +1,6 @@
 """The production implementation of `dfs.env.Endpoint`, over TCP and Unix sockets."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from random import Random
 from typing import TYPE_CHECKING, Any, TypedDict
 
@@ -71,6 +71,7 @@ class RpcEndpoint:
     - `credential` authenticates this process to other machines, and `welcome` checks the
       certificates of clients and servers for revocation.
     - `users` supplies the grants of users, and `audit` records their requests.
+    - `redirects` maps addresses to those at which their daemons really listen, and may change.
     """
 
     def __init__(
@@ -88,6 +89,7 @@ class RpcEndpoint:
         welcome: RevocationCheck = never_revoked,
         users: GrantCache | None = None,
         audit: "AuditLog | None" = None,
+        redirects: Mapping[str, str] | None = None,
     ) -> None:
         self.cluster_id = cluster_id
         self.name = name
@@ -101,6 +103,7 @@ class RpcEndpoint:
         self._welcome = welcome
         self.users = users
         self._audit = audit
+        self._redirects = redirects
         self._servers: list[RpcServer] = []
         self._added_handlers: dict[str, Handler] = {}
         self._timers = Timers()
@@ -130,6 +133,7 @@ class RpcEndpoint:
                     trust=self.trust,
                     credential=self.credential,
                     welcome=self._welcome,
+                    redirects=self._redirects,
                 )
                 task_status.started()
                 try:

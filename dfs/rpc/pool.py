@@ -1,6 +1,6 @@
 """The links of an endpoint: one for each peer and traffic class that is in use."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from random import Random
 
@@ -44,7 +44,9 @@ class LinkPool:
         trust: LocalTrust,
         credential: Credential | None,
         welcome: RevocationCheck = never_revoked,
+        redirects: Mapping[str, str] | None = None,
     ) -> None:
+        self._redirects = redirects
         self._new_link = partial(
             Link,
             greet=greet,
@@ -69,6 +71,8 @@ class LinkPool:
 
     def link(self, address: str, priority: int, size: int) -> Link:
         """The link for a message of this priority and `size` bytes."""
+        if self._redirects:
+            address = self._redirects.get(address, address)
         traffic_class = classify(priority, size)
         link = self._links.get((address, traffic_class))
         if link is None:

@@ -282,25 +282,53 @@ def replace(
 @json_result
 @click.option("--metadata", metavar="ADDRESS", help="New address of the node's metadata daemon.")
 @click.option("--chunk", metavar="ADDRESS", help="New address of the node's chunkserver.")
+@click.option(
+    "--dir",
+    "directory",
+    type=click.Path(path_type=Path, exists=True, file_okay=False),
+    help="The directory of this machine's nodes, while the cluster is down. [default: that of the"
+    " selected cluster]",
+)
 @click.argument("name", shell_complete=node_names)
 def address(
-    cluster_path: str | None, metadata: str | None, chunk: str | None, name: str
+    cluster_path: str | None,
+    metadata: str | None,
+    chunk: str | None,
+    name: str,
+    directory: Path | None = None,
 ) -> JsonObject:
     """Stage new addresses for node NAME, which keeps its data.
 
     Change one node at a time. When the change is applied, the running daemons of the node
     restart automatically and listen at the new addresses.
 
+    If this machine's daemons are stopped and no majority answers, nothing is staged. The daemons
+    then use the addresses from their next start on, and apply the change themselves. In that
+    case, run the command on every machine, for every node that has moved.
+
     \b
     Example:
       dfs cluster node address node2 --metadata tcp://10.0.0.12:7401 --chunk tcp://10.0.0.12:7402
     """
-    from dfs.cluster.changes.edits import SetAddress
+    from dfs.admin.local import ClusterDir
+    from dfs.admin.membership import offline_addresses
+    from dfs.cluster.changes.edits import SetAddress, describe
 
     if not (metadata or chunk):
         raise click.UsageError("give --metadata ADDRESS, --chunk ADDRESS, or both")
     edit = SetAddress(name, metadata or "", chunk or "")
-    return _stage(cluster_file(cluster_path), lambda *_: [edit])
+    file = cluster_file(cluster_path)
+    nodes = ClusterDir(directory or file.parent)
+    if run_async(offline_addresses.is_down, nodes):
+        offline_addresses.record_addresses(nodes, file, edit)
+        click.echo(f"the cluster is down, so the daemons of this machine will {describe(edit)}")
+        click.echo("repeat the command on the other machines, and then start the daemons")
+        return {"changes": [describe(edit)], "epoch": None}
+    if directory is not None:
+        raise ConfigError(
+            f"{directory} has no nodes, or they or a majority still run: stop them, or omit --dir"
+        )
+    return _stage(file, lambda *_: [edit])
 
 
 @node.command()

@@ -51,3 +51,55 @@ def test_nodes_move_to_other_addresses(tmp_path):
         assert c.dfs("kv", "get", "a", "--level", "all").stdout == "1"
     finally:
         c.destroy()
+
+
+def give_address(cluster, name, port):
+    addresses = [f"tcp://127.0.0.1:{port + offset}" for offset in range(2)]
+    options = "--metadata", addresses[0], "--chunk", addresses[1]
+    assert "the cluster is down" in cluster.dfs("cluster", "node", "address", name, *options).stdout
+    return addresses
+
+
+def addresses_in(cluster):
+    return {node.name: [node.metadata_addr, node.chunk_addr] for node in cluster.map().nodes}
+
+
+def test_all_nodes_get_new_addresses_while_the_cluster_is_down(tmp_path):
+    c = LocalCluster(tmp_path, 3)
+    data = "x" * 100_000
+    try:
+        c.init().up()
+        c.dfs("volume", "create", "v")
+        c.dfs("put", "-", "v:/f", input=data)
+        old = addresses_in(c)
+        c.dfs("cluster", "down")
+        taken = "cluster", "node", "address", "node1", "--chunk", old["node2"][1]
+        assert "given twice" in c.refused(*taken)
+        base = free_ports(8)
+        give_address(c, "node1", base + 6)  # The next command corrects this mistake.
+        new = {name: give_address(c, name, base + 2 * i) for i, name in enumerate(old)}
+
+        c.up("node1", "node2")
+        assert addresses_in(c) == {**new, "node3": old["node3"]}
+        assert c.dfs("cat", "v:/f").stdout == data
+        c.up("node3")  # It has the old map, and finds the others by its own list.
+        assert addresses_in(c) == new
+        c.dfs("kv", "put", "a", "1", "--level", "all")
+        wait_until(lambda: not [*c.dir.glob("*/*/new-addresses")], what="the lists are deleted")
+    finally:
+        c.destroy()
+
+
+def test_the_survivor_of_a_recovery_starts_at_a_new_address(tmp_path):
+    c = LocalCluster(tmp_path, 3)
+    try:
+        c.init().up()
+        c.dfs("kv", "put", "a", "1", "--level", "all")
+        c.dfs("cluster", "down")
+        c.dfs("cluster", "recover", "--yes", "node1")
+        new = give_address(c, "node1", free_ports(2))
+        c.up("node1")
+        assert addresses_in(c) == {"node1": new}
+        assert c.dfs("kv", "get", "a").stdout == "1"
+    finally:
+        c.destroy()
