@@ -101,11 +101,13 @@ async def reach(file: Path, *, name: str = "dfs") -> AsyncIterator[Cluster]:
                 raise
             if isinstance(e, ConfigError):
                 log.warning(f"{e}")
-            client = await stack.enter_async_context(_from_map(directory.load_map(), directory))
+            client = await stack.enter_async_context(
+                connect_by_map(directory.load_map(), directory)
+            )
         yield client
 
 
-def _from_map(
+def connect_by_map(
     known: ClusterMap, directory: ClusterDir
 ) -> contextlib.AbstractAsyncContextManager[Cluster]:
     """Connect with a known map, and adopt newer ones when its members answer."""

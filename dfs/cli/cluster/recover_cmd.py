@@ -14,6 +14,7 @@ from dfs.errors import ConfigError
 
 if TYPE_CHECKING:
     from dfs.admin.membership.recovery import RecoveryPlan
+    from dfs.cli.cluster.recover_volumes import IncompleteVolumeJson
 
 RESTART_TIMEOUT = 300.0  # seconds for the daemon to restart and read its logs
 
@@ -37,6 +38,7 @@ class RecoveryJson(TypedDict):
     erasure_partitions_lost: dict[str, int]  # by scheme
     volumes: list[SurvivingJournalJson]
     recovered: bool
+    incomplete: "list[IncompleteVolumeJson] | None"  # None unless all volumes were checked
 
 
 @click.command()
@@ -74,6 +76,10 @@ def recover(
     asks for confirmation before it changes anything. It refuses to run while a majority is
     alive.
 
+    If the survivor's daemons run, the command then checks the volumes. For a volume whose data
+    is incomplete, it offers a rollback to the newest complete state, and keeps the newer state as
+    a snapshot. With --yes, only the first run rolls back, and by at most an hour.
+
     Run it once, on the machine of a surviving metadata node. It is safe to interrupt and to
     repeat. docs/disaster-recovery.md describes the whole procedure.
 
@@ -85,6 +91,7 @@ def recover(
     """
     from dfs.admin.local import ClusterDir
     from dfs.admin.membership import recovery
+    from dfs.cli.cluster.recover_volumes import offer_complete_states
     from dfs.cluster.map import METADATA
     from dfs.daemon.datadir import DIRECTORIES
 
@@ -111,12 +118,13 @@ def recover(
         run_async(recovery.request_recovery, plan, RESTART_TIMEOUT)
     if directory is not None:
         directory.adopt(plan.after)
+    incomplete = offer_complete_states(plan, yes=yes) if plan.running else None
     click.echo(f"recovered, map epoch {plan.after.epoch}. Next:")
-    click.echo("  1. start the survivors' daemons if they do not run")
+    click.echo("  1. if the survivors' daemons do not run, start them and repeat this command")
     click.echo("  2. restart all mounts and programs that use the cluster")
     click.echo("  3. check each volume: dfs fsck VOLUME")
     click.echo("  4. add nodes to restore the replication factor: dfs cluster node add NAME...")
-    return _as_json(plan, recovered=True)
+    return {**_as_json(plan, recovered=True), "incomplete": incomplete}
 
 
 def _as_json(plan: "RecoveryPlan", *, recovered: bool) -> RecoveryJson:
@@ -133,6 +141,7 @@ def _as_json(plan: "RecoveryPlan", *, recovered: bool) -> RecoveryJson:
             for volume, end in plan.journals.items()
         ],
         "recovered": recovered,
+        "incomplete": None,
     }
 
 
