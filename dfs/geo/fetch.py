@@ -5,7 +5,8 @@ batches. After an interruption it continues towards the peer's newest tree. The 
 retains nothing for its readers.
 
 Batches shrink with the window of the line, so a fetch saves its progress regularly on a slow line
-too.
+too. They also shrink when the disks are full. Otherwise the chunks of a failed batch would become
+garbage, whose deletion makes just enough room to fail again, so that no history would give way.
 
 A *named tree* is a root that is stored under a name, so that garbage collection retains it. The
 *line* is the connection to the peer, and its *window* is the number of bytes that may be in flight
@@ -76,6 +77,7 @@ class TreeFetcher:
         self._progressed = progressed
         self._why_full = why_full
         self._known_bytes = 0  # of the last batch's chunks that this cluster already had
+        self._space_limit = BATCH_CHUNK_BYTES  # on a batch's chunks; 1 allows a single chunk
         self._reached = b""  # the last key of an interrupted pass
         # The chunks of the batches that the current fetch has saved. The copy keeps them from GC,
         # so the many later batches that share them in an aged file need not ask for them again.
@@ -106,15 +108,36 @@ class TreeFetcher:
         finally:
             self._forget_saved()  # The next fetch may remove their extents.
 
+    async def drop_removed(self, peer: PeerStorage, root: bytes) -> None:
+        """Remove from the copy what `root` lacks, so that the copy retains no deleted data."""
+
+        async def nothing(_copy: TreeDraft, _key: bytes) -> bool:
+            return False
+
+        reached = self._reached
+        self._reached = b""
+        try:
+            await self._pass(peer, root, nothing)
+        finally:
+            self._reached = reached
+            self._forget_saved()
+
     def _forget_saved(self) -> None:
         self._saved.close()
         self._saved = KnownChunks()
 
     async def _pass(self, peer: PeerStorage, root: bytes, wanted: ItemFilter | None) -> None:
         """Copy the differences from the key `_reached` to the end of the tree."""
-        while last := await self._batch(peer, root, wanted):
-            self._reached = last
-        self._reached = b""
+        while True:
+            try:
+                self._reached = await self._batch(peer, root, wanted)
+            except DiskFull:
+                if self._space_limit == 1:
+                    raise
+                self._space_limit = 1
+            else:
+                if not self._reached:
+                    return
 
     async def _batch(self, peer: PeerStorage, root: bytes, wanted: ItemFilter | None) -> bytes:
         """Copy the next differences. Returns the last key, or b"" at the end of the tree."""
@@ -128,7 +151,7 @@ class TreeFetcher:
         keys: dict[bytes, bytes] = {}  # chunk ID -> the key of an extent
         count = size = chunk_bytes = 0
         line_budget = BATCH_WINDOWS * peer.chunks.line.window.size
-        limit = min(BATCH_CHUNK_BYTES, line_budget + self._known_bytes)
+        limit = min(self._space_limit, line_budget + self._known_bytes)
         async for key, _, value in store.differences(copy_root, root, self._reached, peer.trees):
             if value is not None and wanted is not None and not await wanted(copy, key):
                 continue
@@ -160,6 +183,7 @@ class TreeFetcher:
             await store.save({self.name: new_root}, nodes, fresh)
             self._saved.update(needed)
             self._saved_root = new_root
+            self._space_limit = min(BATCH_CHUNK_BYTES, max(self._space_limit, 2 * chunk_bytes))
             self.failing = False
             self._progressed()
         return last

@@ -13,10 +13,12 @@ from dfs.client.data.orphans import OrphanPurger
 from dfs.client.registry import SEALED_KEY
 from dfs.client.session.session import Session, open_session
 from dfs.client.session.state import timeline_of
+from dfs.errors import DiskFull
 from dfs.geo.arrivals import MAX_OBSTACLES
 from dfs.geo.converted_chunks import read_converted
 from dfs.geo.fetch import PeerStorage, TreeFetcher
 from dfs.geo.local_writes import LocalWrites, give_up
+from dfs.geo.merge.early_deletions import PeerDeletions, find_deletions
 from dfs.geo.merge.editor import EditContext, merge_namespace
 from dfs.geo.merge.records import CONFLICT_KEYS, VersionVector
 from dfs.geo.merge.replica import BINDINGS, CAPTURED, SHARED, SiteReplica
@@ -53,6 +55,7 @@ class SiteRole(VolumeRole):
         )
         self._vector = VersionVector()
         self._merged: dict[str, bytes] = {}  # peer -> the last of its roots that is included
+        self._deletions: dict[str, PeerDeletions] = {}  # by peer, for the next cycle
 
     async def start(self) -> None:
         """See `VolumeRole.start`."""
@@ -75,14 +78,31 @@ class SiteRole(VolumeRole):
             return False
         wanted = partial(self._replica.may_need, ours)
         substitute = partial(read_converted, peer, offer, self._store.chunks)
-        await fetcher.fetch(peer._replace(substitute=substitute), offer.shared, SHARED, wanted)
+        try:
+            await fetcher.fetch(peer._replace(substitute=substitute), offer.shared, SHARED, wanted)
+        except DiskFull:
+            await self._make_room(offer, peer, fetcher)
+            raise
         return True
+
+    async def _make_room(self, offer: GeoReport, peer: PeerStorage, fetcher: TreeFetcher) -> None:
+        """Take over the peer's deletions now, so that the next attempt can use their space."""
+        store = self._store
+        deletions = await find_deletions(store, store.root(SHARED), peer.trees, offer.shared)
+        if deletions.families:
+            self._deletions[offer.site] = deletions
+        await fetcher.drop_removed(peer, offer.shared)
+        fetcher.failing = True  # That progress must not hide the error.
 
     async def cycle(self, offers: Sequence[FetchedOffer]) -> None:
         """See `VolumeRole.cycle`."""
         replica = self._replica
         report = self._report
         await self._capture()
+        while self._deletions:
+            _, deletions = self._deletions.popitem()
+            await replica.merge_deletions(deletions, await self._time.now())
+            await self._report_state()
         for offer in offers:
             await replica.merge(offer.tree, await self._time.now())
             self._merged[offer.report.site] = offer.report.shared

@@ -11,6 +11,7 @@ from dfs.geo.merge.bindings import BindingTable
 from dfs.geo.merge.capture import LocalCapture, RollbackCheck, assume_rollback
 from dfs.geo.merge.content import PlainChunks
 from dfs.geo.merge.discarded import DiscardedVersions
+from dfs.geo.merge.early_deletions import PeerDeletions, drop_deleted
 from dfs.geo.merge.merger import FindFamily, StateMerger
 from dfs.geo.merge.receipts import RECEIPT_KEYS
 from dfs.geo.merge.reconcile import Reconciler
@@ -137,6 +138,13 @@ class SiteReplica:
 
         bindings = BindingTable(store.edit(BINDINGS))
         await self._change(join, theirs.family, bindings, {name: EMPTY}, now)
+
+    async def merge_deletions(self, deletions: PeerDeletions, now: int) -> None:
+        """Merge only some deletions of another site. See `early_deletions.py`."""
+        store = self._store
+        self._before_merges = self._before_merges or store.root(SHARED)
+        bindings = BindingTable(store.edit(BINDINGS))
+        await self._change(partial(drop_deleted, deletions), self.state.family, bindings, {}, now)
 
     async def _change(
         self,
