@@ -120,6 +120,7 @@ def _offer(plan: RecoveryPlan, volume: IncompleteVolume, *, yes: bool) -> bool:
             warn(f"volume {name} is not rolled back: {e}")
         else:
             click.echo(f"  It is rolled back. The snapshot {saved.name} has the newer files.")
+            click.echo("  Copy what you need from it, and delete it: fsck reports its damage.")
             return True
     click.echo(f"  To return to it, run: {_commands(name, complete)}")
     return False
