@@ -203,7 +203,7 @@ class _Daemon:
     address: str
     insecure: bool
     metrics: tuple[str, int] | None
-    known_as: str  # the address in the map, which may differ from `address`
+    known_as: str  # the address for others, which may differ from `address`
     trust: LocalTrust
     credential: Credential | None
     audit: AuditLog | None
@@ -238,6 +238,7 @@ class _Daemon:
             own=self.address,
             alarm=read_fork_alarm(disk),
             note=lambda text: disk.write_atomic(FORK, text.encode()),
+            known_as=self.known_as,
         )
         endpoint.users = users = GrantCache(endpoint, keeper, clock, random)
         async with WorkerProcesses() as processes:

@@ -44,6 +44,7 @@ class DaemonMembership(ABC):
             keeper,
             boot=boot,
             info=self._info,
+            address=keeper.known_as,
             on_duplicate=on_duplicate,
             silent=silent,
         )

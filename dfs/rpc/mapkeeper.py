@@ -76,10 +76,12 @@ class MapKeeper:
         own: str = "",
         alarm: str = "",
         note: Callable[[str], None] | None = None,
+        known_as: str = "",
     ) -> None:
         """Start with `initial`, which is already durable; `own` is an address that is never asked.
 
         `note` saves the message about a fork, and the next start passes that message as `alarm`.
+        `known_as` is the address at which others reach this daemon, even if the map still lacks it.
         """
         self.current = initial
         self.forked = bool(alarm)
@@ -88,6 +90,7 @@ class MapKeeper:
         self.behind = 0  # newest epoch heard of
         self.seeds = tuple(seeds)
         self.own = own
+        self.known_as = known_as
         self._save = save
         self._rpc = rpc
         self._clock = clock

@@ -5,6 +5,8 @@ import socket
 
 import pytest
 
+from dfs.rpc import calls
+from dfs.wire.methods.node_rpc import MEMBERS
 from tests.support.clusters.localcluster import LocalCluster, free_ports
 from tests.support.waiting import wait_until
 
@@ -64,6 +66,14 @@ def addresses_in(cluster):
     return {node.name: [node.metadata_addr, node.chunk_addr] for node in cluster.map().nodes}
 
 
+async def addresses_in_gossip(cluster):
+    found = set()
+    for node in cluster.get_map().nodes:
+        reply, _ = await calls.call(cluster.rpc, node.metadata_addr, MEMBERS, (), timeout=10)
+        found |= {member["address"] for member in reply.members}
+    return found
+
+
 def test_all_nodes_get_new_addresses_while_the_cluster_is_down(tmp_path):
     c = LocalCluster(tmp_path, 3)
     data = "x" * 100_000
@@ -86,6 +96,8 @@ def test_all_nodes_get_new_addresses_while_the_cluster_is_down(tmp_path):
         assert addresses_in(c) == new
         c.dfs("kv", "put", "a", "1", "--level", "all")
         wait_until(lambda: not [*c.dir.glob("*/*/new-addresses")], what="the lists are deleted")
+        daemons = {address for addresses in new.values() for address in addresses}
+        wait_until(lambda: c.ask(addresses_in_gossip) == daemons, what="gossip has the addresses")
     finally:
         c.destroy()
 
