@@ -53,9 +53,15 @@ class IncompleteVolume(NamedTuple):
         links = VolumeLinks.of(self.info.volume_id, self.info.params)
         return links is not None and bool(links.peers)
 
-    def is_recent(self, last_commit: int) -> bool:
-        """Whether a rollback would undo only the changes shortly before this time."""
-        return self.complete is not None and last_commit - self.complete.time <= UNASKED_SPAN
+    def only_lagged(self, failure: int) -> bool:
+        """Whether the survivors lack only writes from shortly before the time of the failure.
+
+        A volume with a redundancy of its own can have lost data of any age, so a rollback could
+        remove far more intact files than damaged ones.
+        """
+        if self.complete is None or self.info.params.get("copies"):
+            return False
+        return failure - self.complete.time <= UNASKED_SPAN
 
 
 async def find_incomplete(volumes: Registry, info: VolumeInfo) -> IncompleteVolume | None:

@@ -78,7 +78,8 @@ def recover(
 
     If the survivor's daemons run, the command then checks the volumes. For a volume whose data
     is incomplete, it offers a rollback to the newest complete state, and keeps the newer state as
-    a snapshot. With --yes, only the first run rolls back, and by at most an hour.
+    a snapshot. With --yes, only the first run rolls back, to at most an hour before the failure,
+    and only volumes with the cluster's replication factor.
 
     Run it once, on the machine of a surviving metadata node. It is safe to interrupt and to
     repeat. docs/disaster-recovery.md describes the whole procedure.

@@ -23,6 +23,7 @@ from dfs.cli.display.progress_line import ProgressLine
 from dfs.client.history.restore_points import reference
 from dfs.client.registry import CREATED, Registry, open_registry
 from dfs.client.states import State
+from dfs.cluster.map import CHUNK
 from dfs.daemon.new_addresses import read_changes
 from dfs.errors import DfsError
 from dfs.volume.parameters import KEYSPACE
@@ -103,17 +104,18 @@ def _offer(plan: RecoveryPlan, volume: IncompleteVolume, *, yes: bool) -> bool:
         click.echo(f"  No restore point is complete. `dfs fsck --lost {name}` lists the files.")
         return False
     click.echo(f"  The newest complete state is that of {local_time(complete.time)}.")
+    click.echo("  A rollback undoes all later changes, also those of intact files.")
     # Only the run that recovers the cluster has the journals. A later one must not undo new work
     # without a question. Nor does it end sessions, which are no longer those of dead mounts.
-    end = plan.journals.get(volume.info.volume_id)
+    failure = max((end.time_ns for end in plan.journals.values()), default=0)
     if volume.has_peers:
         is_wanted = False
     elif yes:
-        is_wanted = end is not None and volume.is_recent(end.time_ns)
+        is_wanted = failure > 0 and not plan.partitions_lost(CHUNK) and volume.only_lagged(failure)
     else:
         is_wanted = confirm(f"Roll volume {name} back to that state?")
     if is_wanted:
-        work = partial(return_to, volume=name, complete=complete, force=end is not None)
+        work = partial(return_to, volume=name, complete=complete, force=failure > 0)
         try:
             saved = run_async(_with_registry, plan, work)
         except DfsError as e:

@@ -53,8 +53,10 @@ async def test_a_volume_returns_to_its_newest_complete_state_and_keeps_the_newer
         assert found.complete.root == complete.root
         assert [point.files for point in found.newer] == [2, 1]
         assert found.examples == ["/a", "/b"]
-        assert found.is_recent(complete.time + UNASKED_SPAN)
-        assert not found.is_recent(complete.time + 2 * UNASKED_SPAN)
+        assert found.only_lagged(complete.time + UNASKED_SPAN)
+        assert not found.only_lagged(complete.time + 2 * UNASKED_SPAN)
+        with_two_copies = found._replace(info=found.info._replace(params={"copies": 2}))
+        assert not with_two_copies.only_lagged(complete.time)
 
         async with open_registry(p.cluster) as volumes:
             saved = await return_to(volumes, "v", found.complete, force=True)
