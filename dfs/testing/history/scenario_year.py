@@ -41,6 +41,7 @@ NAME = "year"
 MUTANTS = mutants.DESCRIPTIONS
 PAUSES = (HOUR, DAY, 10 * DAY, 30 * DAY, 45 * DAY)  # upper bounds, between two visits
 SEASONS = (45, 225)  # the first days of the periods with accidents
+ACCIDENTS_AT_WORK = (130, 180, 320)  # days, between and after the seasons
 BURST_FILES = (CAPACITY - FOREIGN) // FILE_SIZE
 BURST_PAUSES = (1.0, 1.5)  # seconds after each file, so that a burst takes 4 to 6 minutes
 
@@ -144,8 +145,9 @@ class YearUsers:
             events.append(within(0, 365, partial(self._change, self._archive, 1)))
             events.append(within(100, 365, partial(self._change, self._clone, 1)))
             events.append(within(0, 365, partial(self._change, self._builds, 8)))
-        for harm in self._run_broken_job, self._delete_all, self._overwrite_all:
-            events.append(within(0, 365, partial(self._accident_at_work, harm)))
+        at_work = self._run_broken_job, self._delete_all, self._overwrite_all
+        for day, harm in zip(ACCIDENTS_AT_WORK, at_work, strict=True):
+            events.append(YearEvent(day, partial(self._accident_at_work, harm)))
         return events
 
     async def _pause(self, longest: int) -> None:
