@@ -105,7 +105,7 @@ async def test_a_write_that_begins_while_a_mount_hangs_gets_a_conflict_copy():
 
 async def test_a_write_that_begins_during_a_slow_recall_gets_a_conflict_copy():
     async with slow_mount() as (a, b, volume, link):
-        for number in range(20):
+        for number in range(30):  # A mount gets the lease after about two seconds of writing.
             await volume.write_bytes(str(number), b"x")
             await trio.sleep(0.1)
         assert volume.fs.session.rights(ROOT_INO).writable
