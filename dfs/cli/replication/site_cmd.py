@@ -168,7 +168,10 @@ def policy(cluster_path: str | None, as_json: bool, volume: str, rules: tuple[st
 @cluster_option
 @json_result
 @click.option(
-    "--force", is_flag=True, help="Do not wait for changes, and allow other sites to be separated."
+    "-f",
+    "--force",
+    is_flag=True,
+    help="Do not wait for changes, and allow other sites to be separated.",
 )
 @geo.volume_argument
 @click.argument("name")
