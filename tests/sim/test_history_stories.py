@@ -449,7 +449,8 @@ async def test_anchors_expire_before_kubelet_evicts(monkeypatch):
 async def test_anchors_expire_for_a_writer_that_would_fail(monkeypatch):
     async with story(monkeypatch, has_kubelet=False) as s:
         good = await overwritten_once(s, 93)
-        await s.put("more", 6 * MIB)
+        for number in range(30):  # The node's limits are scaled for chunks of up to 256 KiB.
+            await s.put(f"more{number}", 200 * KIB)
         assert good not in await s.roots()
 
 
