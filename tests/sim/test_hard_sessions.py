@@ -10,6 +10,7 @@ import trio
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.data.writing import dirty
+from dfs.client.reintegration import moved_directories
 from dfs.client.reintegration.old_view import read_view
 from dfs.client.session.requests.checkpoints import force_checkpoint
 from dfs.client.session.view.fixed import FixedSession
@@ -180,6 +181,35 @@ async def test_a_session_is_fenced_when_another_has_taken_over(mode):
                     assert caught.value.errno == errno.EIO
                     assert await content(new, b"file") == b"synced"
                 crash.cancel()
+
+
+async def test_an_exclusive_client_returns_although_its_old_tree_was_collected(monkeypatch):
+    async def collected(*_):
+        raise NotFound("the tree of the lost session was collected")
+
+    monkeypatch.setattr(moved_directories, "read_view", collected)
+    name = "a (process 1, since 12:00)"  # Only a client with such a unique name may return.
+    async with (
+        cluster_with_volume() as world,
+        world.filesystem(world.connect("a"), "v", mode="rwx", deadline=inf, name=name) as fs,
+    ):
+        top = (await fs.mkdir(ROOT_INO, b"top", 0o755)).ino
+        _, handle = await fs.create(top, b"table", 0o644)
+        await fs.write(handle, 0, b"old")
+        await fs.fsync(handle)
+        await trio.sleep(5)
+        first_session = fs.session.sid
+        world.network.isolate("a")
+        await fs.write(handle, 0, b"new")
+        await fs.flush(handle)
+        await trio.sleep(30)
+        async with mount(world, "reader", mode="ro"):
+            await trio.sleep(40)
+        world.network.heal()
+        await fs.fsync(handle)
+        await fs.release(handle)
+        assert fs.session.sid != first_session
+        assert await content(fs, b"table", top) == b"new"
 
 
 async def test_writers_block_at_the_limit_and_closing_names_the_lost_file(monkeypatch):

@@ -39,7 +39,11 @@ class MovedDirectories:
 
     async def endangered_by(self, operations: Iterable[StrandedOperation]) -> set[int]:
         """Return the inodes below such directories that would lose a name or data."""
-        found = set()
+        found: set[int] = set()
+        # The leader readmits an exclusive client only if no other one has written. The old tree
+        # need not show that, and may have been collected during the outage.
+        if self._session.exclusive:
+            return found
         self._moved = {ROOT_INO: False}
         self._places = {}
         for op in operations:
