@@ -83,3 +83,18 @@ async def test_early_deletions_spare_replaced_and_changed_files(monkeypatch, has
         await sent(a)
         await sent(b)
         assert await a.files() == await b.files() == {**kept, "replaced": content("new")}
+
+
+async def test_what_fits_into_a_full_site_does_not_become_garbage(monkeypatch):
+    async with linked() as (a, b):
+        limit_space(monkeypatch, b, chunks=2)
+        b.cut_off()
+        await write(a, **files("1", "2", "3", "4"))
+        # The first attempt stores chunks in parallel, and may leave no room for the first file's.
+        for _ in range(2):
+            b.cut_off(cut=False)
+            with pytest.raises(DeadlineExceeded, match="no space"):
+                await sent(a, timeout=20)
+            b.cut_off()
+            await collect(b)
+        assert b.world.nodes(CHUNK)[0].store.index.stored_bytes // SIZE == 2
