@@ -70,7 +70,8 @@ def offer_complete_states(plan: RecoveryPlan, *, yes: bool) -> list[IncompleteVo
 async def _with_registry(plan: RecoveryPlan, work: Callable[[Registry], Awaitable[T]]) -> T:
     directory = ClusterDir(plan.data)
     with trio.move_on_after(TIMEOUT):  # A survivor that has moved first puts that into the map.
-        while read_changes(plan.data, directory.load_map()):  # noqa: ASYNC110 - another process
+        # The daemon is another process, so there is no event to wait for.
+        while read_changes(plan.data, directory.load_map()):  # noqa: ASYNC110
             await trio.sleep(POLL)
     async with (
         connect_by_map(directory.load_map(), directory) as cluster,
