@@ -53,6 +53,7 @@ from dfs.wire.methods.blob_rpc import ArrivedReply, ArrivedRequest
 from dfs.wire.methods.chunk_rpc import (
     ChunkAccountsReply,
     ChunkAccountsRequest,
+    ChunkAdoptRequest,
     ChunkDeleteReply,
     ChunkDeleteRequest,
     ChunkDigestReply,
@@ -131,7 +132,7 @@ class ChunkHandlers:
     def table(self) -> dict[str, Handler]:
         """Return the handlers by RPC name. The map keeper guards and counts the writes."""
 
-        def one(request: ChunkPutRequest) -> list[int]:
+        def one(request: ChunkPutRequest | ChunkAdoptRequest) -> list[int]:
             return [_partition(request.chunk_id)]
 
         def many(request: ChunkTouchRequest | ChunkReuseRequest | ChunkDeleteRequest) -> list[int]:
@@ -143,6 +144,7 @@ class ChunkHandlers:
                 calls.serve(chunk_rpc.TOUCH, self.keeper.guard(self._touch, many, role=CHUNK)),
                 calls.serve(chunk_rpc.REUSE, self.keeper.guard(self._reuse, many, role=CHUNK)),
                 calls.serve(chunk_rpc.DELETE, self.keeper.guard(self._delete, many, role=CHUNK)),
+                calls.serve(chunk_rpc.ADOPT, self.keeper.guard(self._adopt, one, role=CHUNK)),
                 calls.serve(chunk_rpc.SYNC, self._sync),
                 calls.serve(chunk_rpc.GATHER, self._gather),
                 calls.serve(chunk_rpc.GET, self._get),
@@ -353,6 +355,25 @@ class ChunkHandlers:
     ) -> Answer[ChunkSalvageReply]:
         data, stamp = await self.store.read_unverified(request.chunk_id)
         return ChunkSalvageReply(stamp), data
+
+    async def _adopt(
+        self, _ctx: RequestContext, request: ChunkAdoptRequest, data: memoryview
+    ) -> Answer[tuple[()]]:
+        """Keep the intact parts of a corrupt copy, unless a good one is here or it is garbage."""
+        chunk_id = request.chunk_id
+        self._check_disk()
+        if len(data) > chunks.MAX_ENCODED + salvage.MAX_HEADER:
+            raise InvalidArgument(f"{len(data)} bytes are no copy of a chunk")
+        if not self.peers.is_replica(chunk_id):
+            raise Busy(f"chunk {chunk_id.hex()[:16]} does not belong on this chunkserver")
+        await self._drop_if_corrupt(chunk_id)
+        stamp = self._stamp(request.stamp)
+        (has_good_copy,) = await self.store.touch([chunk_id], stamp)
+        if not has_good_copy and not self.store.condemned(chunk_id, stamp):
+            await self.store.adopt_corrupt(chunk_id, bytes(data), stamp, torn=request.torn)
+            self.repair.add(chunk_id, "corrupt on another server")
+            self.arrivals.note(chunk_id)
+        return (), b""
 
     async def _gather(
         self, ctx: RequestContext, request: ChunkGatherRequest, _data: memoryview

@@ -47,11 +47,12 @@ def measure(
     page.gauge("chunks", "Chunks stored on this chunkserver", len(store.index))
     page.gauge("chunks_bytes", "Encoded size of the stored chunks", store.index.stored_bytes)
     page.counter("chunks_lane_reads", "Small reads that a lane has answered", lane_reads)
-    page.gauge("chunks_quarantined", "Corrupt replicas in quarantine", len(store.quarantine.ids))
+    quarantined = store.quarantine.ids - store.quarantine.torn
+    page.gauge("chunks_quarantined", "Corrupt replicas in quarantine", len(quarantined))
     page.gauge(
         "chunks_lost", "Chunks without an intact replica on any server", len(node.repair.lost)
     )
-    page.gauge("chunks_repair_queue", "Chunks waiting for repair", len(node.repair.queue))
+    page.gauge("chunks_repair_queue", "Chunks waiting for repair", node.repair.backlog())
     page.gauge("chunks_to_move", "Chunks that must move to other servers", node.to_move())
     text = "Bytes of encoded chunks sent to readers, without short-circuit reads on this host"
     page.counter("chunks_get_bytes", text, served_bytes)

@@ -218,7 +218,7 @@ class ChunkNode:
         return {
             "catch-up": self.catch_up.waiting,
             "hand-over": self.hand_over.foreign(),
-            "repair": len(self.repair.queue) - len(self.repair.lost),
+            "repair": self.repair.backlog() - len(self.repair.lost),
         }
 
     def measure(self, page: MetricsPage) -> None:
@@ -244,7 +244,7 @@ class ChunkNode:
             await store.drop(chunk_id for chunk_id, _ in store.recovery.suspects)
         for chunk_id, reason in store.recovery.suspects:
             log.warning("recovery: chunk %s was written before a crash: %s", chunk_id.hex(), reason)
-            self.repair.add(chunk_id, reason, doubtful=True)
+            self.repair.add(chunk_id, reason)
         for chunk_id, reason in store.recovery.missing:
             self.repair.add(chunk_id, reason)
         for chunk_id in sorted(store.quarantine.ids):
@@ -282,6 +282,7 @@ class ChunkNode:
 
     def _map_changed(self, _old: ClusterMap, new: ClusterMap) -> None:
         self.catch_up.map_changed(new)
+        self.repair.map_changed()
         self.hand_over.wake()
 
     async def _note_corruption(self) -> None:

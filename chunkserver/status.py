@@ -44,7 +44,8 @@ class ChunkserverStatus:
 
     def to_move(self) -> int:
         """Count the chunks that this server has yet to hand over or to pull."""
-        return self.hand_over.foreign() + self.catch_up.waiting
+        corrupt = len(self.repair.salvager.unsaved())
+        return self.hand_over.foreign() + corrupt + self.catch_up.waiting
 
     def space(self) -> NodeSpace:
         """Return the fields of `node.space`."""
@@ -77,6 +78,11 @@ class ChunkserverStatus:
             )
         if lost:
             errors.append(("chunks with no good replica on any chunkserver", len(lost)))
+        quarantined = store.quarantine.ids - store.quarantine.torn
+        unsaved = self.repair.salvager.unsaved()
+        if obstacles := [*filter(None, map(self.repair.salvager.obstacles.get, unsaved))]:
+            text = f"corrupt replicas whose intact parts cannot be handed over ({obstacles[0]})"
+            errors.append((text, len(obstacles)))
         number, unresponsive = self.repair.missing()
         if number:
             names = ", ".join(node_map.node(n).name for n in unresponsive)
@@ -102,17 +108,15 @@ class ChunkserverStatus:
             "seals": True,  # accepts encrypted chunks
             "chunk_bytes": store.index.stored_bytes,
             "to_move": self.to_move(),
-            "single": self.hand_over.foreign_single_copies(),
+            "single": self.hand_over.foreign_single_copies() + len(unsaved),
             "incomplete": self.catch_up.incomplete(),
-            "quarantined": len(store.quarantine.ids),
-            "corrupt": sum(
-                i not in self.repair.lost and not store.has(i) for i in store.quarantine.ids
-            ),
+            "quarantined": len(quarantined),
+            "corrupt": sum(i not in self.repair.lost and not store.has(i) for i in quarantined),
             "unavailable": (number, tuple(unresponsive)),
             "fragments_foreign": self.hand_over.foreign_fragments(),
             "fragments_waiting": self.catch_up.fragments_waiting,
             "fragments_unobtainable": self.catch_up.unobtainable,
-            "repair_queue": len(self.repair.queue),
+            "repair_queue": self.repair.backlog(),
             "lost": len(lost),
             "lost_ids": tuple(sorted(lost)[:MAX_LOST_IDS]),
             "scrub": self.scrub.fields(),

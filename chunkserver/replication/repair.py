@@ -8,7 +8,7 @@ server has a good copy, the corrupt ones are combined (`salvage.py`).
 A membership change waits for pending repairs (`chunk.fence`), but not for lost chunks. Nor does it
 wait for a server that is down and stays a member, because that server hands its chunks over when it
 returns. It does wait for a server that is being removed, until that has been unresponsive for an
-hour.
+hour, and until another server has adopted the corrupt copies of one that is being emptied.
 """
 
 import logging
@@ -17,6 +17,8 @@ from collections.abc import Awaitable, Callable
 
 from dfs.base.backoff import backoff
 from dfs.base.ids import index_of, scheme_of
+from dfs.chunks.header import ChunkHeader
+from dfs.chunkserver.replication.completeness import is_draining
 from dfs.chunkserver.replication.peers import ChunkPeers, FetchedChunk
 from dfs.chunkserver.replication.rebuild import FragmentRebuilder
 from dfs.chunkserver.replication.salvage import ChunkSalvager
@@ -31,6 +33,7 @@ log = logging.getLogger(__name__)
 
 NOT_FOUND = "a reader did not find it on this chunkserver"
 MIN_BACKOFF, MAX_BACKOFF = 1.0, 300.0  # seconds between tries
+URGENT_BACKOFF = 30.0  # the longest while a change of members may be waiting
 MAX_REPORTED = 50_000  # queued chunks beyond which absent ones are left to the catch-up worker
 SALVAGE_EVERY = 12  # tries, after as many at first; combining reads all copies of a lost chunk
 CONFIRMATIONS = 2  # failed attempts; the first may miss a chunk that is being moved
@@ -59,7 +62,7 @@ class Repair(TransferWorker):
         self._store = store
         self._peers = peers
         self._rebuilder = rebuilder
-        self._salvager = ChunkSalvager(env, store, peers, rate)
+        self.salvager = ChunkSalvager(env, store, peers, rate)
         self._on_foreign = on_foreign
         self._on_corrupt = on_corrupt
         self.queue: dict[bytes, tuple[str, int, float]] = {}
@@ -70,21 +73,36 @@ class Repair(TransferWorker):
         self._may_have: dict[bytes, tuple[int, ...]] = {}  # chunk -> servers that may have it
         self._awaited: Counter[int] = Counter()  # server -> its mentions in `_may_have`
         self._silence = LostNodes()
-        self._doubtful: set[bytes] = set()  # chunks that may never have been acknowledged
 
-    def add(self, chunk_id: bytes, reason: str, *, doubtful: bool = False) -> None:
-        """Queue a chunk for repair. `doubtful` means that it may never have been acknowledged."""
-        if doubtful:
-            self._doubtful.add(chunk_id)
+    def add(self, chunk_id: bytes, reason: str) -> None:
+        """Queue a chunk for repair."""
         if chunk_id not in self.queue:
             self.queue[chunk_id] = (reason, 0, 0.0)
         self.wake()
+
+    def map_changed(self) -> None:
+        """Hand over the corrupt copies that now belong elsewhere."""
+        for chunk_id in self.salvager.misplaced():
+            self._retry_now(chunk_id)
+
+    def _retry_now(self, chunk_id: bytes) -> None:
+        if chunk_id in self.queue:
+            reason, _, _ = self.queue[chunk_id]
+            self.queue[chunk_id] = (reason, 0, 0.0)
+            self.wake()
+
+    def backlog(self) -> int:
+        """Count the queued chunks, except for those that may never have been acknowledged."""
+        return len(self.queue.keys() - self._store.quarantine.torn)
 
     async def verify(self, chunk_id: bytes) -> str:
         """Verify the local copy and queue any repair. Return "ok", "absent" or "quarantined"."""
         try:
             await self._store.check(chunk_id)
         except NotFound:
+            if chunk_id in self._store.quarantine.torn:  # A file needs it, so it has decayed.
+                self._store.quarantine.enlist(chunk_id, torn=False)
+                self._retry_now(chunk_id)
             if self._peers.is_replica(chunk_id) and len(self.queue) < MAX_REPORTED:
                 self.add(chunk_id, NOT_FOUND)
             return "quarantined" if chunk_id in self._store.quarantine.ids else "absent"
@@ -101,6 +119,7 @@ class Repair(TransferWorker):
             moved = await self._store.quarantine_chunk(chunk_id, reason, unless_intact=True)
         except StoreFailed as e:  # the copy stays, but readers verify it
             self.errors[str(e)] += 1
+            self.add(chunk_id, reason)  # Other servers can still adopt its intact parts.
             return
         except DiskFull:  # The same holds, and `_repair` tries again.
             self.add(chunk_id, reason)
@@ -115,17 +134,25 @@ class Repair(TransferWorker):
         now = self._env.clock.monotonic()
         leaving = set(m.transition.leaving) if m.transition is not None else set()
         leaving -= self._silence.lost(m, CHUNK, now)
-        return {
+        return self._holding_up() | {
             chunk_id
             for chunk_id in self.queue
             if self._failed.get(chunk_id, 0) < CONFIRMATIONS
             or leaving.intersection(self._may_have[chunk_id])
         }
 
+    def _holding_up(self) -> set[bytes]:
+        """Return the corrupt copies whose intact parts would leave the cluster with this server."""
+        m = self._peers.map()
+        is_leaving = m.transition is not None and is_draining(m, self._peers.number)
+        return set(self.salvager.unsaved() if is_leaving else ())
+
     def missing(self) -> tuple[int, list[int]]:
         """Return (number of chunks that only unresponsive servers may have, those servers)."""
         members = set(self._peers.numbers())
-        found = [down for ids in self._may_have.values() if (down := members.intersection(ids))]
+        torn = self._store.quarantine.torn
+        may_have = (ids for chunk_id, ids in self._may_have.items() if chunk_id not in torn)
+        found = [down for ids in may_have if (down := members.intersection(ids))]
         return len(found), sorted(set().union(*found))
 
     def _note_failure(self, chunk_id: bytes, may_have: tuple[int, ...]) -> None:
@@ -167,12 +194,12 @@ class Repair(TransferWorker):
             async with self.transfer(0):
                 finished = self._has_moved(chunk_id) or await self._repair(chunk_id)
         except (NotFound, DiskFull) as e:
-            # A torn chunk that no other server has was never acknowledged by a quorum.
-            finished = isinstance(e, NotFound) and chunk_id in self._doubtful
-            if not finished:
+            finished = False
+            if isinstance(e, NotFound):
+                self._note_failure(chunk_id, ())
+            if chunk_id not in self._store.quarantine.torn:
                 self.last_error = str(e)
                 if isinstance(e, NotFound):
-                    self._note_failure(chunk_id, ())
                     self.lost.add(chunk_id)
         except DfsError as e:
             self.last_error = str(e)
@@ -182,27 +209,47 @@ class Repair(TransferWorker):
         if finished:
             self.queue.pop(chunk_id, None)
             self.lost.discard(chunk_id)
-            self._doubtful.discard(chunk_id)
+            self.salvager.forget(chunk_id)
             self._failed.pop(chunk_id, None)
             self._awaited.subtract(self._may_have.pop(chunk_id, ()))
         elif chunk_id in self.queue:
             reason, tries, _ = self.queue[chunk_id]
-            pause = backoff(tries, MIN_BACKOFF, MAX_BACKOFF)
+            is_urgent = self._peers.map().transition and chunk_id in self.salvager.obstacles
+            pause = backoff(tries, MIN_BACKOFF, URGENT_BACKOFF if is_urgent else MAX_BACKOFF)
             due = self._env.clock.monotonic() + pause
             self.queue[chunk_id] = (reason, tries + 1, due)
 
-    async def _obtain(self, chunk_id: bytes) -> FetchedChunk:
-        """Fetch a good copy, or else combine corrupt ones. Raises the error of the fetch."""
+    async def _obtain(self, chunk_id: bytes) -> FetchedChunk | None:
+        """Fetch a good copy, or else combine corrupt ones. Raises the error of the fetch.
+
+        None means that the assigned servers have taken over the corrupt copy and its repair.
+        """
         try:
             return await self._fetch(chunk_id)
         except (NotFound, NoQuorum):
-            _, tries, _ = self.queue[chunk_id]
-            is_due = tries < SALVAGE_EVERY or tries % SALVAGE_EVERY == 0
-            if is_due and self._store.is_quarantined(chunk_id):
-                combined = await self._salvager.obtain(chunk_id)
-                if combined is not None:
-                    return combined
+            if not self._is_salvage_due(chunk_id):
+                raise
+            merged = await self.salvager.merge(chunk_id)
+            if merged.is_intact:
+                log.warning("chunk %s was restored from parts of corrupt copies", chunk_id.hex())
+                plain = ChunkHeader.parse(merged.data).length
+                return FetchedChunk(merged.data, plain, merged.stamp)
+            if await self.salvager.share(chunk_id, merged):
+                return None
             raise
+
+    async def _share_unrepaired(self, chunk_id: bytes) -> bool:
+        """Share a misplaced copy that this disk cannot replace. Return whether it is gone."""
+        if not self._is_salvage_due(chunk_id) or self._peers.is_replica(chunk_id):
+            return False
+        return await self.salvager.share(chunk_id, await self.salvager.merge(chunk_id))
+
+    def _is_salvage_due(self, chunk_id: bytes) -> bool:
+        _, tries, _ = self.queue[chunk_id]
+        is_due = tries < SALVAGE_EVERY or tries % SALVAGE_EVERY == 0
+        return self._store.is_quarantined(chunk_id) and (
+            is_due or not self._peers.is_replica(chunk_id)
+        )
 
     async def _fetch(self, chunk_id: bytes) -> FetchedChunk:
         if scheme := scheme_of(chunk_id):
@@ -224,15 +271,23 @@ class Repair(TransferWorker):
                 moved = await store.quarantine_chunk(chunk_id, reason, unless_intact=True)
             except (DiskFull, StoreFailed):
                 self._note_failure(chunk_id, ())  # It must not delay the change that adds a disk.
+                if await self._share_unrepaired(chunk_id):
+                    return True
                 raise
             if moved and self._on_corrupt is not None:
                 await self._on_corrupt()
         if not store.has(chunk_id) and not store.condemned(chunk_id, 0):
-            copy = await self._obtain(chunk_id)
+            if (copy := await self._obtain(chunk_id)) is None:
+                return True
             size = len(copy.data)
-            self.repaired += await store.put(
-                chunk_id, [copy.data], size, copy.plain, copy.stamp, copy=True
-            )
+            try:
+                self.repaired += await store.put(
+                    chunk_id, [copy.data], size, copy.plain, copy.stamp, copy=True
+                )
+            except (DiskFull, StoreFailed):
+                if await self._share_unrepaired(chunk_id):
+                    return True
+                raise
             await store.sync()
         elif store.is_quarantined(chunk_id):  # Catch-up does not sync each copy that it stores.
             await store.sync()

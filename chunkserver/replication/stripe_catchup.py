@@ -11,7 +11,9 @@ The partitions that the fewest servers hold come first.
 from collections import defaultdict
 from collections.abc import Collection
 
+from dfs.base.hashing import partition_of
 from dfs.base.ids import Scheme, fragment_id, index_of, scheme_in, scheme_of, whole_id
+from dfs.chunkserver.replication.completeness import is_draining
 from dfs.chunkserver.replication.peers import ChunkPeers, FetchedChunk, id_ranges
 from dfs.chunkserver.replication.rebuild import FragmentRebuilder, StripeSurvey
 from dfs.chunkserver.replication.stripe_completeness import StripeCompleteness
@@ -56,7 +58,7 @@ class StripePass:
         self._holders: dict[int, set[int]] = defaultdict(set)  # partition -> servers
         self._lacking: dict[int, int] = {}  # partition that differs -> fragments, at least
         self._sizes: dict[int, int] = {}  # partition -> most fragments in one summary
-        self._needed: dict[int, set[int]] = defaultdict(set)  # partition -> unresponsive servers
+        self._needed: dict[int, set[int]] = defaultdict(set)  # partition -> servers that may help
         self.unresponsive: set[int] = set()
         self._interrupted: set[int] = set()
         self.waiting = 0  # an estimate of the fragments that this pass has yet to obtain
@@ -92,6 +94,9 @@ class StripePass:
             if self._incoming:
                 fence, _ = await call(number, chunk_rpc.FENCE, ChunkFenceRequest(self._map.epoch))
                 self._fenced[number] = fence.fenced
+                if is_draining(self._map, number):  # It may have yet to hand over corrupt copies.
+                    for p in fence.partitions:
+                        self._needed[p].add(number)
             first = self._scheme.redundancy(0)
             classes, summary = await self._peers.summary(number, first)
             self._compare(number, summary)
@@ -178,12 +183,17 @@ class StripePass:
         if not self._rebuilder.can_obtain(chunk_id, stripe):
             return False
         cost = stripe.cost(index_of(chunk_id))
+        holders = {number for numbers in stripe.holders.values() for number in numbers}
         try:
             async with self._worker.transfer(cost, self.waiting * cost):
                 if self._is_missing(chunk_id, stripe):
                     await self._put(chunk_id, await self._rebuilder.obtain(chunk_id, stripe))
         except (NotFound, NoQuorum) as e:
             self._worker.last_error = str(e)
+            # A listed fragment may have turned out corrupt, which only the next fence reports.
+            self._needed[partition_of(chunk_id)] |= {
+                number for number in holders if is_draining(self._map, number)
+            }
             return False
         return True
 

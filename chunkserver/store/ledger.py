@@ -99,6 +99,8 @@ class SegmentLedger:
                     del self.dead[oldest]
         elif stamp:  # The DROP of a quarantined copy saves its stamp for the next PUT.
             self.quarantined_stamps[chunk_id] = stamp
+            if not self.condemned(chunk_id, stamp):  # An adopted copy can follow a tombstone.
+                self.dead.pop(chunk_id, None)
         return self.discard(chunk_id)
 
     def discard(self, chunk_id: bytes) -> ChunkEntry | None:

@@ -6,14 +6,18 @@ here from its segment, so the quarantine takes no additional space and has no li
 disk has no room for the move, the copy stays in its segment. A copy with a damaged header serves
 nothing until it is combined with another.
 
+A copy that a start finds corrupt after a crash is *torn*, and is named `<chunk id>.torn`. Most such
+copies were never acknowledged, so they count as damage only once a reader asks for them.
+
 A file is `pack((1, chunk id, segment, offset, reason, bytes))`. It is removed when the chunk has
-been repaired or collected. The files of release 0.6 and earlier may lack the bytes.
+been repaired, collected or handed over. The files of release 0.6 and earlier may lack the bytes.
 """
 
 import contextlib
 import logging
 
 from dfs.base.codec import pack, unpack
+from dfs.chunks import salvage
 from dfs.env import Disk, DiskFile
 from dfs.errors import DiskFull, NotFound, RemoteProtocolError, StoreFailed
 
@@ -21,6 +25,7 @@ log = logging.getLogger(__name__)
 
 VERSION = 1
 DIRECTORY = "quarantine"
+BAD, TORN = "bad", "torn"  # the endings of the files
 SECTOR = 4096  # bytes that a disk fails to read at once
 MAX_FAILED_READS = 32  # of one copy; a failing disk takes seconds for each
 
@@ -32,33 +37,56 @@ class Quarantine:
         """Read the listing; blocking."""
         self._disk = disk
         self.ids: set[bytes] = set()
+        self.torn: set[bytes] = set()  # those of `ids` that no reader has asked for
         for name in disk.listdir(DIRECTORY):
             stem, _, kind = name.partition(".")
-            if kind == "bad" and len(stem) == 64:
-                self.ids.add(bytes.fromhex(stem))
+            if kind in (BAD, TORN) and len(stem) == 64:
+                self.enlist(bytes.fromhex(stem), torn=kind == TORN)
 
-    def add(self, chunk_id: bytes, segment: int, offset: int, reason: str, data: bytes) -> None:
-        """List a bad copy, and store its bytes durably; blocking.
+    def enlist(self, chunk_id: bytes, *, torn: bool) -> None:
+        """List a copy in memory. A copy that is known to be damage never becomes a torn one."""
+        if not torn:
+            self.torn.discard(chunk_id)
+        elif chunk_id not in self.ids:
+            self.torn.add(chunk_id)
+        self.ids.add(chunk_id)
+
+    def add(
+        self,
+        chunk_id: bytes,
+        segment: int,
+        offset: int,
+        reason: str,
+        data: bytes,
+        *,
+        torn: bool = False,
+    ) -> None:
+        """List a bad copy, and store it durably with the intact parts of an earlier one; blocking.
 
         After `DiskFull` or `StoreFailed`, the copy is listed but must stay in its segment.
         """
-        self.ids.add(chunk_id)
-        content = pack((VERSION, chunk_id, segment, offset, reason, data))
+        if chunk_id in self.ids and (earlier := self.read(chunk_id)):
+            data = salvage.merge(chunk_id, [earlier, data], {})
+        self.enlist(chunk_id, torn=torn)
+        name = _name(chunk_id, TORN if chunk_id in self.torn else BAD)
         try:
-            self._disk.write_atomic(_name(chunk_id), content)
+            self._disk.write_atomic(name, pack((VERSION, chunk_id, segment, offset, reason, data)))
         except DiskFull:
-            self._disk.unlink(f"{_name(chunk_id)}.tmp")
+            self._disk.unlink(f"{name}.tmp")
             raise
 
     def read(self, chunk_id: bytes) -> bytes:
         """Return the unverified bytes of a copy, or b"" if there are none; blocking."""
+        return self._read(_name(chunk_id, BAD)) or self._read(_name(chunk_id, TORN))
+
+    def _read(self, name: str) -> bytes:
         try:
-            with contextlib.closing(self._disk.open(_name(chunk_id))) as file:
+            with contextlib.closing(self._disk.open(name)) as file:
                 fields = unpack(read_around_errors(file, file.size(), 0))
         except NotFound:
             return b""
         except (StoreFailed, RemoteProtocolError) as e:
-            log.warning("%s is unreadable: %s", self._disk.path(_name(chunk_id)), e)
+            log.warning("%s is unreadable: %s", self._disk.path(name), e)
             return b""
         match fields:
             case (_, _, _, _, _, bytes(data)):
@@ -66,10 +94,12 @@ class Quarantine:
         return b""
 
     def remove(self, chunk_id: bytes) -> None:
-        """Delete the file of a corrupt replica; blocking."""
-        self._disk.unlink(_name(chunk_id))
+        """Delete the files of a corrupt replica; blocking."""
+        self._disk.unlink(_name(chunk_id, TORN))
+        self._disk.unlink(_name(chunk_id, BAD))
         self._disk.sync_dir(DIRECTORY)  # Otherwise a power failure could start the repair again.
         self.ids.discard(chunk_id)
+        self.torn.discard(chunk_id)
 
 
 def read_around_errors(file: DiskFile, length: int, offset: int) -> bytes:
@@ -92,5 +122,5 @@ def read_around_errors(file: DiskFile, length: int, offset: int) -> bytes:
     return bytes(data)
 
 
-def _name(chunk_id: bytes) -> str:
-    return f"{DIRECTORY}/{chunk_id.hex()}.bad"
+def _name(chunk_id: bytes, kind: str) -> str:
+    return f"{DIRECTORY}/{chunk_id.hex()}.{kind}"

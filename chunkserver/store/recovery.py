@@ -6,28 +6,31 @@ header and lose its data. That is nothing after a clean stop, and 64 MiB or at m
 after a crash. Such data is also rewritten before it is read (`dfs.disk.resync`): an earlier sync
 may have failed, yet a repeated put of the chunk would be acknowledged.
 
-A bad tail is truncated, because it was never acknowledged as durable. A bad chunk before good ones
-is a *suspect*, which most likely was never synced. "Crash recovery" in `../README.md` lists all
-cases.
+A bad chunk most likely was never synced. It may also have decayed after its sync, because the hint
+lags, so its bytes go to the quarantine. A bad tail is then truncated, and a bad chunk before good
+ones is a *suspect*, which the server drops. "Crash recovery" in `../README.md` lists all cases.
 
 A *hint* is a file that repeats a segment's record headers up to the offset `covered`, below which
 all data was synced. A segment's `log` holds such headers in memory. Its *nonce* is a random value
 that is needed to check the CRCs of its records (`records.py`).
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 
 from dfs.chunks import format as chunks
 from dfs.chunkserver.store import records
 from dfs.chunkserver.store.index import ChunkEntry
 from dfs.chunkserver.store.ledger import SegmentLedger, SegmentUsage
 from dfs.chunkserver.store.open_segments import SEGMENTS, OpenSegment, RecentSegments, segment_name
+from dfs.chunkserver.store.punch_marks import PunchMarks
+from dfs.chunkserver.store.quarantine import Quarantine, read_around_errors
 from dfs.chunkserver.store.records import PUT, TOUCH, SegmentRecord
 from dfs.disk.resync import resync_range
 from dfs.env import Disk, DiskFile
-from dfs.errors import Corrupt, DfsError, NotFound, StoreFailed
+from dfs.errors import Corrupt, DfsError, DiskFull, NotFound, StoreFailed
 
 QUARANTINE = "quarantine"
 STEP = 32  # segments after which a start reports its progress and can be interrupted
@@ -44,6 +47,7 @@ class StoreRecovery:
 
     segments: dict[int, OpenSegment] = field(default_factory=dict)
     suspects: list[tuple[bytes, str]] = field(default_factory=list)  # indexed, but corrupt
+    kept: list[bytes] = field(default_factory=list)  # the same, with no room in the quarantine
     missing: list[tuple[bytes, str]] = field(default_factory=list)  # lost with their segment
     garbage: list[ChunkEntry] = field(default_factory=list)  # dead chunks whose space may be in use
     # The earlier copies of each chunk, which are used if its newest PUT is torn.
@@ -75,9 +79,10 @@ def recover_in_steps(disk: Disk, ledger: SegmentLedger, found: StoreRecovery) ->
             unproven[number] = unhinted
     _report_lost(disk, gone, lost, ledger, found)
     last = numbers[-1] if numbers else 0
+    keep = partial(_keep, Quarantine(disk), PunchMarks(disk).ids, ledger, found)
     for number, written in unproven.items():
         with found.segments[number]:
-            _verify_unhinted(ledger, number, written, found, is_last=number == last)
+            _verify_unhinted(ledger, number, written, found, keep, is_last=number == last)
 
 
 def _load(
@@ -235,6 +240,7 @@ def _verify_unhinted(
     number: int,
     written: list[SegmentRecord],
     found: StoreRecovery,
+    keep: Callable[[bytes, ChunkEntry, str], bool],
     *,
     is_last: bool,
 ) -> None:
@@ -255,10 +261,11 @@ def _verify_unhinted(
         try:
             _verify(file, record.chunk_id, entry, found)
         except DfsError as e:
-            bad[record.offset] = str(e)
             if (older := _newest_good_copy(record.chunk_id, found)) is not None:
                 ledger.revert_to(record.chunk_id, older)
                 replaced.add(record.offset)
+            if older is not None or keep(record.chunk_id, entry, str(e)):
+                bad[record.offset] = str(e)
     while is_last and written and written[-1].offset in bad:
         record = written.pop()
         del bad[record.offset]
@@ -273,6 +280,29 @@ def _verify_unhinted(
     found.suspects += [
         (r.chunk_id, bad[r.offset]) for r in written if r.offset in bad and r.offset not in replaced
     ]
+
+
+def _keep(
+    quarantine: Quarantine,
+    deleted: Container[bytes],
+    ledger: SegmentLedger,
+    found: StoreRecovery,
+    chunk_id: bytes,
+    entry: ChunkEntry,
+    reason: str,
+) -> bool:
+    """Copy a bad chunk to the quarantine. Return False if it must stay in its segment instead."""
+    if chunk_id in deleted:
+        return True
+    file = found.segments[entry.segment].open_file()
+    data = read_around_errors(file, entry.stored, entry.offset)
+    try:
+        quarantine.add(chunk_id, entry.segment, entry.offset, reason, data, torn=True)
+    except DiskFull:
+        found.kept.append(chunk_id)
+        return False
+    ledger.quarantined_stamps[chunk_id] = entry.stamp
+    return True
 
 
 def _verify(file: DiskFile, chunk_id: bytes, entry: ChunkEntry, found: StoreRecovery) -> None:

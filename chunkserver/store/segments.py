@@ -23,6 +23,7 @@ and a *mark* (`punch_marks.py`) stands in for the record until there is room.
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import NamedTuple
 
 import trio
@@ -118,6 +119,8 @@ class SegmentStore:
             options.limits, env.disk.usage, env.disk.path(), monotonic=env.clock.monotonic
         )
         self.quarantine = Quarantine(env.disk)
+        for chunk_id in found.kept:
+            self.quarantine.enlist(chunk_id, torn=True)
         self._punched = PunchMarks(env.disk)  # guarded by the append lock
         self.recovery = found
         self.failed = ""  # why writes are refused
@@ -312,8 +315,32 @@ class SegmentStore:
             if intact and unless_intact:
                 return False
             place = entry.segment, entry.offset
-            await self._disk.run(self.quarantine.add, chunk_id, *place, reason, data)
+            add = partial(self.quarantine.add, torn=chunk_id in self.quarantine.torn)
+            await self._disk.run(add, chunk_id, *place, reason, data)
             await self._remove(DROP, [chunk_id], None, lambda _, now: entry.same_record(now))
+            return True
+
+    async def adopt_corrupt(self, chunk_id: bytes, data: bytes, stamp: int, *, torn: bool) -> None:
+        """Add another server's corrupt copy durably to the quarantine. Raises as `put`."""
+        async with self._quarantine_lock:
+            self._check_failed()
+            self.disk_watch.check_write(len(data))
+            stamp = max(stamp, self._ledger.quarantined_stamps.get(chunk_id, 0))
+            await self._remove(DROP, [chunk_id], stamp, lambda _, entry: entry is None)
+            add = partial(self.quarantine.add, torn=torn)
+            await self._disk.run(add, chunk_id, 0, 0, "corrupt on another server", data)
+
+    async def give_up_corrupt(self, chunk_id: bytes, goes: Callable[[], bool]) -> bool:
+        """Remove a corrupt copy that other servers have adopted, if `goes` still approves."""
+        async with self._quarantine_lock:
+            if not goes():
+                return False
+            if entry := self.index.get(chunk_id):  # The quarantine had no room for it.
+                with self._segments[entry.segment] as segment:
+                    _, intact = await self._disk.run(_examine, segment, chunk_id, entry)
+                if not intact:
+                    await self.drop([chunk_id], lambda _, now: entry.same_record(now))
+            await self._disk.run(self.quarantine.remove, chunk_id)
             return True
 
     async def release_quarantine(self, chunk_id: bytes) -> None:

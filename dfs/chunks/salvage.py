@@ -74,7 +74,8 @@ def intact_range(copy: bytes, chunk_id: bytes, offset: int, length: int) -> tupl
     wanted = range(offset // PAGE, page_count(offset + length))
     for i in blocks:
         block = _block(copy, header, i)
-        table = _find_table(header, i, [block])
+        if (table := _find_table(header, i, [block])) is None:
+            raise Corrupt(f"the page table of block {i} of a chunk does not match its digest")
         for number, page in enumerate(_pages_of(table), i * BLOCK // PAGE):
             if number in wanted and blake3(block[page.place]).digest() != page.digest:
                 raise Corrupt(f"page {number} of a chunk does not match its digest")
@@ -114,25 +115,29 @@ def _pages_of(table: bytes) -> Iterator[_StoredPage]:
 # ----------------------------------------------------------------------------- several copies
 
 
-def combine(chunk_id: bytes, copies: Sequence[bytes], siblings: Mapping[int, bytes]) -> bytes:
-    """Return the verified chunk or fragment that damaged `copies` yield, or raise `Corrupt`.
+def merge(chunk_id: bytes, copies: Sequence[bytes], siblings: Mapping[int, bytes]) -> bytes:
+    """Return an unverified copy of a chunk or fragment, with all parts that `copies` yield.
 
-    `siblings` has other fragments of the stripe by their index, which may be damaged too.
+    `siblings` has other fragments of the stripe by their index, which may be damaged too. A part
+    that is damaged everywhere stays as the first copy has it.
     """
     starts = [copy[:MAX_HEADER] for copy in copies]
     if scheme_of(chunk_id):
         index = index_of(chunk_id)
         starts += [with_index(sibling[:MAX_HEADER], index) for sibling in siblings.values()]
-    error = Corrupt("no copy has an intact header")
+    copies = copies or [b""]
+    best = copies[0]
+    most_intact = -1
     # The ID of an ordinary chunk does not cover the stored lengths, so a header can be wrong.
     for encoded, header in _headers(chunk_id, starts):
-        try:
-            blocks = [_find_block(header, i, copies, siblings) for i in header.held]
-        except Corrupt as e:
-            error = e
-        else:
-            return b"".join((encoded, *blocks))
-    raise error
+        blocks = {i: _find_block(header, i, copies, siblings) for i in header.held}
+        intact = sum(_is_intact(header, i, block) for i, block in blocks.items())
+        if intact > most_intact:
+            best = b"".join((encoded, *blocks.values()))
+            most_intact = intact
+        if intact == len(blocks):
+            break
+    return best
 
 
 def _headers(chunk_id: bytes, starts: Sequence[bytes]) -> Iterator[tuple[bytes, ChunkHeader]]:
@@ -161,10 +166,9 @@ def _find_block(
         has_pages &= header.index < header.scheme.k
         if len(siblings) >= header.scheme.k:
             versions.append(_decoded(header, i, siblings))
-    for block in [_find_pages(header, i, versions)] if has_pages else _mixtures(versions):
-        if _is_intact(header, i, block):
-            return block
-    raise Corrupt(f"block {i} is damaged in every copy")
+    if has_pages:
+        return _find_pages(header, i, versions)
+    return next((x for x in _mixtures(versions) if _is_intact(header, i, x)), versions[0])
 
 
 def _decoded(header: FragmentHeader, i: int, siblings: Mapping[int, bytes]) -> bytes:
@@ -191,25 +195,23 @@ def _decoded(header: FragmentHeader, i: int, siblings: Mapping[int, bytes]) -> b
 
 def _find_pages(header: ChunkHeader, i: int, versions: Sequence[bytes]) -> bytes:
     """Put a block of a paged chunk together page by page."""
-    table = _find_table(header, i, versions)
+    if (table := _find_table(header, i, versions)) is None:
+        return versions[0]
     parts = [table]
-    for number, page in enumerate(_pages_of(table), i * BLOCK // PAGE):
+    for page in _pages_of(table):
         page_versions = [version[page.place] for version in versions]
-        parts.append(_find(page_versions, page.digest, f"page {number}"))
+        parts.append(_find(page_versions, page.digest) or page_versions[0])
     return b"".join(parts)
 
 
-def _find_table(header: ChunkHeader, i: int, versions: Sequence[bytes]) -> bytes:
+def _find_table(header: ChunkHeader, i: int, versions: Sequence[bytes]) -> bytes | None:
     size = page_count(header.block_length(i)) * PER_PAGE
     digest = header.page_index[i * DIGEST : (i + 1) * DIGEST]
-    return _find([version[:size] for version in versions], digest, f"the page table of block {i}")
+    return _find([version[:size] for version in versions], digest)
 
 
-def _find(versions: Sequence[bytes], digest: bytes, what: str) -> bytes:
-    for mixture in _mixtures(versions):
-        if blake3(mixture).digest() == digest:
-            return mixture
-    raise Corrupt(f"{what} is damaged in every copy")
+def _find(versions: Sequence[bytes], digest: bytes) -> bytes | None:
+    return next((x for x in _mixtures(versions) if blake3(x).digest() == digest), None)
 
 
 def _mixtures(versions: Sequence[bytes]) -> Iterator[bytes]:

@@ -416,6 +416,25 @@ SALVAGE = Method(
 )
 
 
+class ChunkAdoptRequest(NamedTuple):
+    chunk_id: Hash
+    stamp: Integer
+    torn: Flag
+
+
+ADOPT = Method(
+    "chunk.adopt",
+    ChunkAdoptRequest,
+    NO_FIELDS,
+    senders=NODE,
+    repeatable=True,
+    payload="a corrupt copy",
+    about="Makes the intact parts of a chunk that has no good copy durable on one of its assigned"
+    " servers. `torn` means that the copy may never have been acknowledged. Errors: Busy (the"
+    " server is not assigned), DiskFull, StaleEpoch.",
+)
+
+
 class ChunkListRequest(NamedTuple):
     after_id: Bytes
     limit: Count

@@ -52,7 +52,7 @@ def test_three_copies_with_a_flipped_bit_each_give_the_chunk(data, sealer, paged
     one_sector = range(start_of(good, 1) + 3000, start_of(good, 1) + 3100)
     for area in [header, one_sector, range(len(good))] * 5:
         copies = [flipped(good, place) for place in random.sample(area, 3)]
-        assert salvage.combine(chunk_id, copies, {}) == good
+        assert salvage.merge(chunk_id, copies, {}) == good
 
 
 @every_format
@@ -60,30 +60,30 @@ def test_two_copies_with_bad_sectors_in_one_block_give_the_chunk(data, sealer, p
     chunk_id, good = encoded(data, sealer=sealer, paged=paged)
     at = start_of(good, 1) + 1000
     copies = [good[:start] + bytes(1024) + good[start + 1024 :] for start in (at, at + 2048)]
-    assert salvage.combine(chunk_id, copies, {}) == good
-    assert salvage.combine(chunk_id, copies[::-1], {}) == good
+    assert salvage.merge(chunk_id, copies, {}) == good
+    assert salvage.merge(chunk_id, copies[::-1], {}) == good
 
 
 def test_each_page_may_come_from_another_copy():
     chunk_id, good = encoded(NOISE, paged=True)
     places = range(start_of(good, 0) + 1000, start_of(good, 1), PAGE)
     copies = [flipped(good, *places[::2]), flipped(good, *places[1::2])]
-    assert salvage.combine(chunk_id, copies, {}) == good
+    assert salvage.merge(chunk_id, copies, {}) == good
 
 
 def test_a_truncated_copy_contributes_what_it_has():
     chunk_id, good = encoded(NOISE)
-    assert salvage.combine(chunk_id, [good[:BLOCK], flipped(good, 10, 5000)], {}) == good
+    assert salvage.merge(chunk_id, [good[:BLOCK], flipped(good, 10, 5000)], {}) == good
 
 
 @every_format
-def test_a_place_that_is_damaged_everywhere_gives_no_chunk(data, sealer, paged):
+def test_a_place_that_is_damaged_everywhere_is_all_that_stays_damaged(data, sealer, paged):
     chunk_id, good = encoded(data, sealer=sealer, paged=paged)
     lost = start_of(good, 2) + 2000
-    with pytest.raises(Corrupt, match="damaged in every copy"):
-        salvage.combine(chunk_id, [flipped(good, lost, 5000 * n) for n in (1, 2, 3)], {})
-    with pytest.raises(Corrupt, match="header"):
-        salvage.combine(chunk_id, [encoded(data[1:])[1], b""], {})
+    copies = [flipped(good, lost, 5000 * n) for n in (1, 2, 3)]
+    assert salvage.merge(chunk_id, copies, {}) == flipped(good, lost)
+    other = encoded(data[1:])[1]
+    assert salvage.merge(chunk_id, [other, b""], {}) == other
 
 
 @every_format
@@ -116,4 +116,4 @@ def test_a_stripe_is_restored_although_every_fragment_is_damaged(paged, spacing)
     damaged = dict(enumerate(map(flipped, good, places)))
     for index, fragment in damaged.items():
         siblings = {i: copy for i, copy in damaged.items() if i != index}
-        assert salvage.combine(fragment_id(stripe_id, index), [fragment], siblings) == good[index]
+        assert salvage.merge(fragment_id(stripe_id, index), [fragment], siblings) == good[index]

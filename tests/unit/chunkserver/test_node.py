@@ -600,7 +600,11 @@ async def test_chunks_torn_by_a_crash_are_fetched_again_or_forgotten(monkeypatch
         assert node.store.has(shared)
         assert not node.store.has(alone)
         assert node.status()["errors"] == ()
+        assert [node.status()[key] for key in ("repair_queue", "quarantined", "lost")] == [0, 0, 0]
+        await node.store.delete([alone], 1 << 63)
+        await trio.sleep(60)
         assert not node.repair.queue
+        assert cluster.disks[1].listdir("quarantine") == []
 
 
 async def test_a_server_with_a_failed_disk_serves_reads_and_exits_once_a_restart_helps():
