@@ -26,7 +26,8 @@ from dfs.geo import topology
 from dfs.geo.arrivals import ArrivalTracker
 from dfs.geo.fetch import PeerStorage, TreeFetcher
 from dfs.geo.line import LineWindow, PeerLine
-from dfs.geo.lost_chunks import LostChunkFetcher, LostChunkSurvey
+from dfs.geo.losses.lost_chunks import LostChunkFetcher
+from dfs.geo.losses.survey import LostChunkSurvey, SurveyBasis
 from dfs.geo.merge.state import SiteActor
 from dfs.geo.mirror import MirrorRole
 from dfs.geo.peer_reader import PeerReader
@@ -80,7 +81,9 @@ class VolumeReplicator:
         self._cluster = store.volumes.cluster
         self._offers: list[FetchedOffer] = []
         self._arrivals = ArrivalTracker(report)
-        self._lost = LostChunkFetcher(store, survey or LostChunkSurvey(self._cluster))
+        self._survey = survey or LostChunkSurvey(self._cluster)
+        self._lost = LostChunkFetcher(store, self._survey)
+        self._fetch_bases: dict[str, SurveyBasis] = {}  # by tree, from when its fetch began
         self._answered: set[str] = set()  # peers whose current connection has brought a report
         self._wake = trio.Event()
         self._why_full = ""  # why the metadata nodes have no room, or ""
@@ -95,8 +98,9 @@ class VolumeReplicator:
             watch = ClusterWatch(self._cluster)
             watch.tell(self._store.info.volume_id, self._note_space)
             nursery.start_soon(watch.run)
-            nursery.start_soon(self._lost.run)
             await self._cycle(role)
+            await self._survey.refresh()
+            nursery.start_soon(self._lost.run)
             if self._links.group:
                 nursery.start_soon(self._remember_topology)
             for name in () if self._links.paused else self._links.peers:
@@ -126,6 +130,10 @@ class VolumeReplicator:
         began = self._cluster.clock.elapsed_ns()
         self._arrivals.begin_cycle()
         await role.cycle(offers)
+        if any(self._fetch_bases.get(offer.tree) != self._survey.basis for offer in offers):
+            self._lost.doubt()
+        if damaged := self._lost.take_damaged():
+            self._lost.want(await role.repair(damaged, frozenset(self._lost.in_files)))
         self._report.own.has[self._report.site] = began
         for offer in offers:
             self._arrivals.include(offer.report)
@@ -220,6 +228,8 @@ class VolumeReplicator:
             if not fetcher.failing:
                 note_error(self._report, store.info.name, name, *_troubles(offer, self._links.site))
             has_offer = its_role != MIRROR and offer.checkpoint and not offer.paused
+            if fetcher.name not in store.roots:
+                self._fetch_bases[fetcher.name] = self._survey.basis
             fetch = partial(role.fetch, offer, storage, fetcher)
             if has_offer and await self._keeping_contact(name, reports, fetch):
                 self._offers.append(fetched := FetchedOffer(offer, fetcher.name))

@@ -2,7 +2,7 @@
 
 import json
 import logging
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from dataclasses import dataclass, field
 
 import trio
@@ -57,6 +57,10 @@ class VolumeRole:
     async def cycle(self, offers: Sequence[FetchedOffer]) -> None:
         """Take in fetched offers, and offer all that the volume's journal had before the call."""
         await self._mark()
+
+    async def repair(self, inos: Sequence[int], lost: Set[bytes]) -> Set[bytes]:
+        """After a cycle, replace lost chunks that no peer has. Returns the chunks that it lacks."""
+        return frozenset()
 
     async def path_of(self, family_id: bytes) -> str:
         """Describe one of `unapplied` for the operator."""

@@ -1,6 +1,7 @@
 """The role of an active-active site, which runs a `SiteReplica` on a real cluster."""
 
-from collections.abc import Callable, Collection, Sequence
+import logging
+from collections.abc import Callable, Collection, Sequence, Set
 from functools import cached_property, partial
 from math import inf
 from typing import TypeVar
@@ -18,6 +19,8 @@ from dfs.geo.arrivals import MAX_OBSTACLES
 from dfs.geo.converted_chunks import read_converted
 from dfs.geo.fetch import PeerStorage, TreeFetcher
 from dfs.geo.local_writes import LocalWrites, give_up
+from dfs.geo.losses.rewritten_files import RewrittenFileRepair
+from dfs.geo.merge.applier import Contended
 from dfs.geo.merge.early_deletions import PeerDeletions, find_deletions
 from dfs.geo.merge.editor import EditContext, merge_namespace
 from dfs.geo.merge.records import CONFLICT_KEYS, VersionVector
@@ -30,9 +33,12 @@ from dfs.geo.roles import FetchedOffer, VolumeRole
 from dfs.geo.storage import MARKED, ClusterTrees
 from dfs.geo.worker_session import WorkerSession
 from dfs.volume import items
+from dfs.volume.commitsize import TooLarge
 from dfs.volume.trees.tree import EMPTY
 from dfs.volume.view import Txn
 from dfs.wire.geo_report import SESSION_NAME, GeoReport
+
+log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 LINGER = 30.0  # seconds for which an unused session stays open; each open recalls the lease on `/`
@@ -118,6 +124,16 @@ class SiteRole(VolumeRole):
         self.unreadable = frozenset(self._volume.chunks.lost)
         await self._report_unapplied()
         await self._volume.rest()
+
+    async def repair(self, inos: Sequence[int], lost: Set[bytes]) -> Set[bytes]:
+        """See `VolumeRole.repair`."""
+        repair = RewrittenFileRepair(self._store, self._replica, self._volume, lost)
+        for ino in inos:
+            try:
+                await repair.repair(ino)
+            except (Contended, DiskFull, TooLarge) as e:  # The next search finds the file again.
+                log.info("volume %s: inode %d is not repaired: %s", self._store.info.name, ino, e)
+        return repair.needed
 
     async def _report_unapplied(self) -> None:
         listed: list[bytes] = []

@@ -14,7 +14,7 @@ from dfs.client.session.session import open_session
 from dfs.client.volumes.links import VolumeLinks
 from dfs.errors import DfsError, Fenced, leaves
 from dfs.geo.line import LineWindow
-from dfs.geo.lost_chunks import LostChunkSurvey
+from dfs.geo.losses.survey import LostChunkSurvey
 from dfs.geo.merge.records import ACTOR_SIZE
 from dfs.geo.merge.state import SiteActor
 from dfs.geo.replicator import ClusterAccess, VolumeReplicator, note_error

@@ -9,7 +9,7 @@ import trio
 from dfs.client.registry import open_registry
 from dfs.cluster.map import CHUNK
 from dfs.errors import Busy, DeadlineExceeded, InvalidArgument
-from dfs.geo import control, departure, linking
+from dfs.geo import control, departure, fetch, linking
 from dfs.geo.peer_reader import PeerReader
 from dfs.geo.settings import require_links
 from dfs.testing.geo import site_cluster
@@ -101,6 +101,47 @@ async def test_a_lost_chunk_is_fetched_from_the_peer(role, damaged):
         await trio.sleep(25)
         assert await site.files() == {"ledger": DATA}
         assert (await site.operate(control.current_report)).errors == {}
+
+
+@pytest.mark.parametrize("role", [MIRROR, SITE])
+async def test_chunks_that_vanish_with_their_disk_have_not_arrived_until_they_are_back(role):
+    async with linked(role) as (a, b):
+        await write(a, ledger=DATA)
+        await sent(a, role)
+        await b.world.nodes(CHUNK)[0].store.drop(await chunks_of(b, "ledger"))
+        await b.power_cut(0)  # No chunkserver knows that the chunk has existed.
+        await sent(a, role)
+        a.cut_off()
+        assert await b.files() == {"ledger": DATA}
+
+
+async def test_a_disk_that_is_lost_during_a_transfer_is_noticed(monkeypatch):
+    monkeypatch.setattr(fetch, "BATCH_CHUNKS", 1)
+    read_encoded = PeerReader.read_encoded
+    asked = []
+    may_go_on = trio.Event()
+
+    async def stalling(self, chunk_id):
+        asked.append(chunk_id)
+        if len(asked) > 1:
+            await may_go_on.wait()
+        return await read_encoded(self, chunk_id)
+
+    monkeypatch.setattr(PeerReader, "read_encoded", stalling)
+    async with linked(MIRROR) as (a, b):
+        b.cut_off()
+        await write(a, first=DATA, second=DATA[::-1])
+        await trio.sleep(3)
+        b.cut_off(cut=False)
+        await trio.sleep(20)
+        assert len(asked) == 2
+        await b.world.nodes(CHUNK)[0].store.drop(asked[:1])
+        await b.power_cut(0)
+        await trio.sleep(10)
+        may_go_on.set()
+        await sent(a, MIRROR)
+        a.cut_off()
+        assert await b.files() == {"first": DATA, "second": DATA[::-1]}
 
 
 async def test_a_mirror_is_behind_while_no_cluster_has_a_chunk_of_its_files():

@@ -82,6 +82,25 @@ async def test_a_new_site_gets_a_converted_file_whose_old_chunk_is_lost(copies):
         assert await c.files() == {"d/f": DATA}
 
 
+@pytest.mark.parametrize(("offset", "old_is_lost"), [(0, False), (0, True), (1, True)])
+async def test_a_lost_chunk_that_only_this_site_had_is_replaced(offset, old_is_lost):
+    async with linked(machines=3) as (a, b):
+        await append_with_one_copy(a, DATA)
+        (old,) = await chunks_of(a, "f")
+        await convert(a, 2)
+        if offset:
+            await store_in_another_chunk(a, offset)
+        (own,) = await chunks_of(a, "f")
+        await sent(a)
+        for node in a.world.nodes(CHUNK):
+            await node.store.drop([own, old] if old_is_lost else [own])
+        await a.power_cut(0)
+        await sent(b, timeout=40)
+        assert await a.files() == await b.files() == {"f": DATA}
+        assert offset or await chunks_of(a, "f") == [own]
+        assert await chunks_of(b, "f") == [old]
+
+
 async def store_in_another_chunk(site, offset):
     async with site.mount() as volume:
         session, ino = volume.fs.session, (await volume.stat("f")).ino

@@ -1,8 +1,8 @@
 """Fetches the chunks that this cluster has lost from the peers of their volume.
 
-Chunkservers report a chunk as lost when no server has a good copy. They do not know its volume, so
-each linked volume searches its own trees. A peer must learn only the IDs of that volume, because an
-ID is all that it needs to read a chunk.
+Chunkservers do not know the volume of a lost chunk, so each linked volume searches its own trees
+(`survey.py`). A peer must learn only the IDs of that volume, because an ID is all that it needs to
+read a chunk.
 """
 
 import logging
@@ -15,51 +15,22 @@ from dfs.base.codec import Buffer
 from dfs.base.formatting import count
 from dfs.client.backup.sending import chunk_of
 from dfs.client.chunks.store import PreparedChunk
-from dfs.client.connect import Cluster
 from dfs.errors import Corrupt, DfsError, Fenced, NotFound
+from dfs.geo.losses.survey import POLL, LostChunkSurvey
 from dfs.geo.merge.replica import SHARED
 from dfs.geo.storage import MARKED, ClusterTrees, FreshChunks
-from dfs.rpc import calls
-from dfs.rpc.hedging import all_answers
 from dfs.volume import items
+from dfs.volume.fsck.salvage import LOST_CHUNK
 from dfs.volume.trees.tree import EMPTY
-from dfs.wire.methods import node_rpc
 
 log = logging.getLogger(__name__)
 
-POLL = 10.0  # seconds for which the chunkservers' reports count as current
-TIMEOUT = 5.0  # seconds for such a report
 RETRY = 30.0  # seconds before a peer that lacked a chunk is asked for it again
 SEARCH_SHARE = 0.1  # of the time that the searches of one volume may take
 SEARCH_AGAIN = 600.0  # seconds, because a rollback or a merge can bring a lost chunk into the trees
-UNSEARCHED = b""  # the obstacle that stands for what the first search will find
-
-
-class LostChunkSurvey:
-    """The lost chunks of a cluster. All volumes of a worker share one survey."""
-
-    def __init__(self, cluster: Cluster) -> None:
-        self._cluster = cluster
-        self._lock = trio.Lock()
-        self._ids: frozenset[bytes] = frozenset()
-        self._asked_at = -inf
-
-    async def current(self) -> frozenset[bytes]:
-        """Return the IDs that the responsive chunkservers report."""
-        cluster = self._cluster
-
-        async def ask(address: str) -> tuple[bytes, ...]:
-            reply, _ = await calls.call(cluster.rpc, address, node_rpc.STATUS, (), timeout=TIMEOUT)
-            return reply.status.get("lost_ids", ())
-
-        async with self._lock:
-            if (now := trio.current_time()) >= self._asked_at + POLL:
-                addresses = [node.chunk_addr for node in cluster.get_map().nodes if node.chunk_addr]
-                answers = (await all_answers(addresses, ask)).values()
-                reports = (ids for ids in answers if not isinstance(ids, DfsError))
-                self._ids = frozenset[bytes]().union(*reports)
-                self._asked_at = now
-        return self._ids
+LOCATED = 10_000  # references to chunks that are located together
+MAX_FOUND = 100_000  # references to lost chunks, after which a search leaves the rest to the next
+UNSEARCHED = b""  # the obstacle that stands for what the next search will find
 
 
 class LostChunkFetcher:
@@ -72,13 +43,16 @@ class LostChunkFetcher:
         self._survey = survey
         self._searched: frozenset[bytes] = frozenset()  # lost chunks that the trees lack
         self._searched_at = -inf  # when all lost chunks were last searched for
-        self._has_tried = False
+        self._damaged: set[int] = set()  # the inodes that the last search has found
+        self._for_repairs: set[bytes] = set()  # see `want`
+        self._doubts = 0  # calls of `doubt`
         self._next_attempt: dict[str, float] = {}  # by peer
 
     @property
     def obstacles(self) -> Set[bytes]:
         """What keeps the volume's files from being readable. See `dfs.geo.arrivals`."""
-        return self.in_files if self._has_tried else {UNSEARCHED}
+        is_verified = self._survey.is_verified(self._store.info.volume_id)
+        return self.in_files if is_verified else self.in_files | {UNSEARCHED}
 
     @property
     def problems(self) -> list[str]:
@@ -91,45 +65,88 @@ class LostChunkFetcher:
             f" fsck --lost {self._store.info.name}` lists"
         ]
 
+    def doubt(self) -> None:
+        """Note that the volume has gained chunks which were stored before a possible loss."""
+        self._doubts += 1
+        self._survey.forget(self._store.info.volume_id)
+
+    def take_damaged(self) -> list[int]:
+        """The inodes with lost chunks. Each search yields them once."""
+        inos = sorted(self._damaged)
+        self._damaged = set()
+        return inos
+
+    def want(self, ids: Set[bytes]) -> None:
+        """Also fetch these chunks of the shared state, from which files can be repaired."""
+        if ids - self._for_repairs:
+            self._next_attempt.clear()
+        self._for_repairs = {*ids}
+
     async def run(self) -> None:
-        """Keep the lists up to date. The trees are read only while the cluster has lost data."""
+        """Keep the lists up to date. The trees are read only if data may have been lost."""
         while True:
-            lost = await self._survey.current()
+            await self._survey.refresh()
             began = trio.current_time()
             try:
-                await self._search(lost)
+                await self._search(self._survey.reported)
             except DfsError as e:  # The tree may have been replaced and collected meanwhile.
                 log.info("volume %s: no search for lost chunks: %s", self._store.info.name, e)
-            self._has_tried = True
             await trio.sleep(max(POLL, (trio.current_time() - began) / SEARCH_SHARE))
 
     async def _search(self, lost: frozenset[bytes]) -> None:
+        survey = self._survey
+        volume_id = self._store.info.volume_id
         if trio.current_time() >= self._searched_at + SEARCH_AGAIN:
             self._searched = frozenset()
             self._searched_at = trio.current_time()
         wanted = lost - self._searched
-        in_files = await self._referenced(MARKED, wanted)
-        in_shared_state = await self._referenced(SHARED, wanted)
-        self.in_files = in_files
-        self._in_shared_state = in_shared_state
-        self._searched = lost - in_files - in_shared_state
+        basis = survey.basis
+        doubts = self._doubts
+        locates = not survey.is_verified(volume_id)
+        uses = await self._lost_uses(MARKED, wanted, locates=locates)
+        if locates and not uses and doubts == self._doubts:
+            survey.note_verified(volume_id, basis)
+        self.in_files = {chunk_id for _, chunk_id in uses}
+        self._damaged = {ino for ino, _ in uses}
+        if not uses:
+            self._for_repairs = set()
+        shared_uses = await self._lost_uses(SHARED, wanted, locates=False)
+        self._in_shared_state = {chunk_id for _, chunk_id in shared_uses}
+        if max(len(uses), len(shared_uses)) < MAX_FOUND:
+            self._searched = lost - {chunk_id for _, chunk_id in uses | shared_uses}
 
-    async def _referenced(self, tree: str, ids: Set[bytes]) -> set[bytes]:
-        found: set[bytes] = set()
-        if not ids:
-            return found
-        async for key, _, value in self._store.differences(EMPTY, self._store.root(tree)):
-            # Byte 8 of a key is the type of its item.
-            if value is not None and key[8] == items.EXTENT and (chunk := chunk_of(value)):
-                chunk_id, _ = chunk
-                found |= ids & {chunk_id}
+    async def _lost_uses(
+        self, tree: str, reported: Set[bytes], *, locates: bool
+    ) -> set[tuple[int, bytes]]:
+        """The (inode, chunk ID) of a tree's references to reported chunks, or to missing ones."""
+        found: set[tuple[int, bytes]] = set()
+        batch: set[tuple[int, bytes]] = set()
+
+        async def check_batch() -> None:
+            ids = {chunk_id for _, chunk_id in batch} - {LOST_CHUNK}
+            lost = ids & reported
+            if locates:
+                lost |= await self._survey.missing(ids)
+            found.update((ino, chunk_id) for ino, chunk_id in batch if chunk_id in lost)
+            batch.clear()
+
+        if reported or locates:
+            async for key, _, value in self._store.differences(EMPTY, self._store.root(tree)):
+                # A key begins with the inode number, and byte 8 is the type of its item.
+                if value is not None and key[8] == items.EXTENT and (chunk := chunk_of(value)):
+                    batch.add((int.from_bytes(key[:8]), chunk[0]))
+                if len(batch) >= LOCATED:
+                    await check_batch()
+                    if len(found) >= MAX_FOUND:
+                        break
+            await check_batch()
         return found
 
     async def fetch(
         self, peer: str, read_at_peer: Callable[[bytes], Awaitable[Buffer]], also: Set[bytes]
     ) -> None:
         """Store the lost chunks that a peer has, and those of `also`. The trees retain them."""
-        wanted = self.in_files | self._in_shared_state | also
+        wanted = self.in_files | self._in_shared_state | self._for_repairs | also
         if not wanted or trio.current_time() < self._next_attempt.get(peer, -inf):
             return
         try:
@@ -161,3 +178,4 @@ class LostChunkFetcher:
         found = wanted.difference(lacking) | stored
         self.in_files -= found
         self._in_shared_state -= found
+        self._for_repairs -= found
