@@ -25,17 +25,15 @@ from typing import NamedTuple
 import trio
 
 from dfs.base.disk_limits import DiskLevel
-from dfs.base.gc_epochs import gc_cycle_of, gc_epoch_of
+from dfs.base.gc_epochs import gc_epoch_of
 from dfs.base.hashing import partition_of
 from dfs.base.ids import SYSTEM_VOLUME, scheme_of, stored_ids, whole_id
 from dfs.client import states
 from dfs.client.connect import Cluster
-from dfs.client.history.pins import expired
 from dfs.client.registry import CREATED, ROOT, Registry, VolumeInfo
 from dfs.client.session.requests.checkpoints import (
     ForcedCheckpoint,
     force_checkpoint,
-    recent_writers,
 )
 from dfs.client.session.session import Session, open_session
 from dfs.client.states import State
@@ -43,31 +41,22 @@ from dfs.client.volumes.links import is_mirror
 from dfs.cluster import chunk_replicas, stand_ins
 from dfs.cluster.map import ClusterNode
 from dfs.env import Priority
-from dfs.errors import DfsError, InvalidArgument, UnknownMethod, VolumeDeleted, VolumeNotFound
-from dfs.metadata.gc import accounts, anchors, dead_pages, deleted_volumes, orphans
+from dfs.errors import DfsError, UnknownMethod, VolumeDeleted, VolumeNotFound
+from dfs.metadata.gc import accounts, dead_pages, deleted_volumes, orphans
 from dfs.metadata.gc import refcounts as table
 from dfs.metadata.gc.bookkeeping import VolumeTrees
 from dfs.metadata.gc.budget import PhaseBudget
 from dfs.metadata.gc.counting import RootCounter, Unreadable
 from dfs.metadata.gc.disk_survey import ROLES, DiskSurvey, GcDisk
-from dfs.metadata.gc.history import (
-    WRITERS,
-    HistoryChange,
-    batch_transaction,
-    batches,
-    inherit_writers,
-    with_lowered_dates,
-)
+from dfs.metadata.gc.history import HistoryUpkeep
 from dfs.metadata.gc.history_limits import ACCOUNTING, HistoryLimits
 from dfs.metadata.gc.quotas import QuotaEnforcer, writable
 from dfs.metadata.gc.refcounts import AT_REPLICAS, Garbage, RefCounts
 from dfs.metadata.gc.report import GcReport
 from dfs.metadata.gc.retentionclock import CycleTime
 from dfs.rpc import calls
-from dfs.volume.dates import TOLERANCE, next_date
 from dfs.volume.entries import BARRIER, NEXT
 from dfs.volume.records.session_kinds import WorkerName
-from dfs.volume.retention import policy_of, surplus
 from dfs.volume.watching import KEPT_FOR_WATCHES
 from dfs.wire.method import Method, ReplyT, RequestT
 from dfs.wire.methods import blob_rpc, chunk_rpc, gc_rpc, watch_rpc
@@ -195,7 +184,10 @@ class GcCycle:
             await self._check_pause()
             if not report.paused:
                 await self._purge(volumes, marks)
-            await self._keep_history(session, volumes, marks)
+            upkeep = HistoryUpkeep(
+                session, report, self._expiry_time(), self._time, self._paused_since
+            )
+            await upkeep.run(volumes, marks)
             # A client that got a tree before its volume was marked has registered it by now, or
             # must ask again (`dfs.client.snapshots`).
             await force_checkpoint(
@@ -370,87 +362,6 @@ class GcCycle:
                 self.report.held_up.append(f"deleted files of volume {info.name}: {e}")
 
     # ------------------------------------------------------------------------- what is kept
-
-    async def _keep_history(
-        self, session: Session, volumes: Sequence[VolumeInfo], marks: dict[bytes, ForcedCheckpoint]
-    ) -> None:
-        """Add this cycle's restore points, and expire others by policy."""
-        expiry = self._expiry_time()
-
-        def in_round() -> bool:
-            """Whether no other collector, which could delete these trees, has begun a cycle."""
-            return gc_cycle_of(session.min_gc_epoch) < self.report.round
-
-        histories: dict[bytes, list[State]] = {}
-        changed: list[bytes] = []
-        for info in volumes:
-            volume = info.volume_id
-            found = marks.get(info.volume_id)
-            kept = histories[volume] = await session.read(partial(states.history, volume_id=volume))
-            last = kept[-1].root if kept else b""
-            if found is not None and info.state == CREATED and found.root not in (b"", last):
-                changed.append(volume)
-        writers = await self._writers(changed)
-
-        changes: list[HistoryChange] = []
-        ended: list[tuple[VolumeInfo, anchors.StateLifetime]] = []
-        for info in volumes:
-            volume = info.volume_id
-            stored = histories[info.volume_id]
-            snapshots = await session.read(partial(states.snapshots, volume_id=volume))
-            latest, trusted = self._dates()
-            kept, redated = with_lowered_dates(stored, snapshots, latest, trusted)
-            if volume in writers:
-                date = next_date([state.time for state in kept], latest)
-                if kept:
-                    ended.append((info, anchors.StateLifetime(kept[-1].time, date - kept[-1].time)))
-                kept.append(State(marks[volume].seq, date, marks[volume].root, "", writers[volume]))
-            try:
-                due = surplus([state.time for state in kept], expiry, policy_of(info.params))
-            except InvalidArgument as e:  # this release cannot read its retention policy
-                self.report.held_up.append(f"history of volume {info.name}: {e}")
-                self.report.states += len(stored)
-                continue
-            if self.report.paused:
-                due = [index for index in due if kept[index].time > self._paused_since]
-            gone_seqs = {kept[index].seq for index in due}
-            successors = {state.seq: state for state in inherit_writers(kept, gone_seqs)}
-            left = [successors.get(s.seq, s) for s in kept if s.seq not in gone_seqs]
-            new = sorted({*left} - {*stored})
-            gone = [state for state in stored if state.seq in gone_seqs]
-            pins_until = min(expiry, self._paused_since or expiry)
-            pins = await session.read(partial(expired, volume_id=volume, now=pins_until))
-            if new or redated or gone or pins:
-                changes.append(HistoryChange(info, [*new, *redated], gone, pins))
-            self.report.states += len(left)
-            self.report.dropped += len(gone)
-        # A failed commit ends the cycle: it may still take effect after the roots have been read.
-        for batch in batches(changes):
-            await session.transact(batch_transaction(batch, in_round))
-        await anchors.note_ended_states(session, ended, expiry)
-
-    async def _writers(self, volumes: Sequence[bytes]) -> dict[bytes, tuple[str, ...]]:
-        """The names of each volume's recent writers; empty for a volume that does not respond."""
-        found: dict[bytes, tuple[str, ...]] = {}
-        slots = trio.Semaphore(VOLUMES)
-
-        async def one(volume: bytes) -> None:
-            async with slots:
-                names, _ = await recent_writers(self._cluster, volume)
-            found[volume] = tuple(dict.fromkeys(names))[:WRITERS]
-
-        async with trio.open_nursery() as nursery:
-            for volume in volumes:
-                nursery.start_soon(one, volume)
-        return found
-
-    def _dates(self) -> tuple[int, int]:
-        """The date of a state that exists now, and the latest date that may be right."""
-        if self._time is None:
-            return self._clock.time_ns(), 1 << 63
-        reading, agreed = self._time
-        latest = self._clock.time_ns() + agreed.bound
-        return latest, max(latest, reading.reached) + TOLERANCE
 
     async def _listed(self, session: Session, volumes: Sequence[VolumeInfo]) -> dict[bytes, bytes]:
         """The roots of snapshots and of the origins of clones: root -> family."""

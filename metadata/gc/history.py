@@ -1,15 +1,29 @@
-"""The changes that a GC cycle makes to the volumes' lists of restore points."""
+"""The upkeep of history: each GC cycle adds restore points, and expires others by policy."""
 
-from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
 from typing import NamedTuple
 
+import trio
+
+from dfs.base.gc_epochs import gc_cycle_of
 from dfs.client import states
-from dfs.client.registry import VolumeInfo
+from dfs.client.history.pins import expired
+from dfs.client.registry import CREATED, VolumeInfo
+from dfs.client.session.requests.checkpoints import ForcedCheckpoint, recent_writers
+from dfs.client.session.session import Session
 from dfs.client.states import State
-from dfs.volume.dates import lowered
+from dfs.errors import InvalidArgument
+from dfs.metadata.gc.anchors import StateLifetime, note_ended_states
+from dfs.metadata.gc.report import GcReport
+from dfs.metadata.gc.retentionclock import CycleTime
+from dfs.volume.dates import TOLERANCE, lowered, next_date
 from dfs.volume.items import ROUND_KEY, decode_volume, volume_key
+from dfs.volume.retention import policy_of, surplus
 from dfs.volume.view import Txn
 
+VOLUMES = 16  # asked for their writers at once
 WRITERS = 8  # writer names that a restore point records
 # Rows that one transaction changes. A row has at most 9 KiB, so a commit stays below `MAX_REQUEST`.
 MAX_ROWS = 512
@@ -44,6 +58,106 @@ class HistoryChange(NamedTuple):
             first_pins = pins[:room]
             pins = pins[room:]
             yield HistoryChange(info, first_new, first_gone, first_pins)
+
+
+@dataclass(frozen=True, slots=True)
+class HistoryUpkeep:
+    """Step 4 of one GC cycle. Times are in ns."""
+
+    session: Session  # of the system volume
+    report: GcReport
+    now: int  # on the retention clock
+    time: CycleTime | None  # dates the restore points; None stands for the local wall clock
+    paused_since: int  # Restore points up to this date do not expire.
+
+    async def run(
+        self, volumes: Sequence[VolumeInfo], marks: Mapping[bytes, ForcedCheckpoint]
+    ) -> None:
+        """Register the marked trees that are new, and expire by policy. Raises `DfsError`."""
+        histories: dict[bytes, list[State]] = {}
+        changed: list[bytes] = []
+        for info in volumes:
+            volume = info.volume_id
+            found = marks.get(volume)
+            stored = await self.session.read(partial(states.history, volume_id=volume))
+            histories[volume] = stored
+            last = stored[-1].root if stored else b""
+            if found is not None and info.state == CREATED and found.root not in (b"", last):
+                changed.append(volume)
+        writers = await self._writers(changed)
+
+        changes: list[HistoryChange] = []
+        ended: list[tuple[VolumeInfo, StateLifetime]] = []
+        for info in volumes:
+            volume = info.volume_id
+            stored = histories[volume]
+            snapshots = await self.session.read(partial(states.snapshots, volume_id=volume))
+            latest, trusted = self._dates()
+            kept, redated = with_lowered_dates(stored, snapshots, latest, trusted)
+            if volume in writers:
+                date = next_date([state.time for state in kept], latest)
+                if kept:
+                    ended.append((info, StateLifetime(kept[-1].time, date - kept[-1].time)))
+                kept.append(State(marks[volume].seq, date, marks[volume].root, "", writers[volume]))
+            try:
+                changes.append(await self._thin(info, stored, kept, redated))
+            except InvalidArgument as e:  # this release cannot read its retention policy
+                self.report.held_up.append(f"history of volume {info.name}: {e}")
+                self.report.states += len(stored)
+        # A failed commit ends the cycle: it may still take effect after the roots have been read.
+        for batch in batches(changes):
+            await self.session.transact(batch_transaction(batch, self._is_in_round))
+        await note_ended_states(self.session, ended, self.now)
+
+    async def _thin(
+        self,
+        info: VolumeInfo,
+        stored: Sequence[State],
+        kept: Sequence[State],
+        redated: Sequence[State],
+    ) -> HistoryChange:
+        """Return the change from the `stored` points to what the policy leaves of `kept`."""
+        due = surplus([state.time for state in kept], self.now, policy_of(info.params))
+        if self.report.paused:
+            due = [index for index in due if kept[index].time > self.paused_since]
+        gone_seqs = {kept[index].seq for index in due}
+        successors = {state.seq: state for state in inherit_writers(kept, gone_seqs)}
+        left = [successors.get(s.seq, s) for s in kept if s.seq not in gone_seqs]
+        new = sorted({*left} - {*stored})
+        gone = [state for state in stored if state.seq in gone_seqs]
+        pins_until = min(self.now, self.paused_since or self.now)
+        pins = await self.session.read(partial(expired, volume_id=info.volume_id, now=pins_until))
+        self.report.states += len(left)
+        self.report.dropped += len(gone)
+        return HistoryChange(info, [*new, *redated], gone, pins)
+
+    def _is_in_round(self) -> bool:
+        """Whether no other collector, which could delete the new trees, has begun a cycle."""
+        return gc_cycle_of(self.session.min_gc_epoch) < self.report.round
+
+    async def _writers(self, volumes: Sequence[bytes]) -> dict[bytes, tuple[str, ...]]:
+        """The names of each volume's recent writers; empty for a volume that does not respond."""
+        found: dict[bytes, tuple[str, ...]] = {}
+        slots = trio.Semaphore(VOLUMES)
+
+        async def one(volume: bytes) -> None:
+            async with slots:
+                names, _ = await recent_writers(self.session.cluster, volume)
+            found[volume] = tuple(dict.fromkeys(names))[:WRITERS]
+
+        async with trio.open_nursery() as nursery:
+            for volume in volumes:
+                nursery.start_soon(one, volume)
+        return found
+
+    def _dates(self) -> tuple[int, int]:
+        """The date of a state that exists now, and the latest date that may be right."""
+        wall_time = self.session.cluster.clock.time_ns()
+        if self.time is None:
+            return wall_time, 1 << 63
+        reading, agreed = self.time
+        latest = wall_time + agreed.bound
+        return latest, max(latest, reading.reached) + TOLERANCE
 
 
 def inherit_writers(kept: Sequence[State], gone: Container[int]) -> list[State]:

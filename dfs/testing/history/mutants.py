@@ -3,7 +3,7 @@
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 
-from dfs.metadata.gc import cycle, history_space
+from dfs.metadata.gc import history, history_space
 from dfs.metadata.gc.disk_survey import DiskOutlook
 from dfs.testing.simulator.wrapping import Wrapper, wrapped
 from dfs.volume.retention import ThinnedPeriod, Tier
@@ -35,7 +35,7 @@ def _no_margin(real: Callable[..., DiskOutlook], *args: object) -> DiskOutlook:
 
 
 _WRAPPERS: dict[str, list[Wrapper]] = {
-    "aged_from_start": [(cycle, "surplus", _aged_from_start)],
+    "aged_from_start": [(history, "surplus", _aged_from_start)],
     "no_budget": [(history_space, "budget_of", lambda *_: 0)],
     "no_margin": [(DiskOutlook, "of", _no_margin)],
     "quota_only": [(history_space, "auto_budget", lambda real, quota, *_: real(quota, 0))],

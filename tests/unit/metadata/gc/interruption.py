@@ -10,6 +10,6 @@ class Interrupted(GcCycle):
         super().__init__(*args)
         self.then = then
 
-    async def _keep_history(self, *args):
+    async def _purge(self, *args):
+        await super()._purge(*args)
         await self.then()
-        await super()._keep_history(*args)
