@@ -257,15 +257,24 @@ class Registry:
 
     there, keep, note = find_any_state, set_retention, update_params  # COMPAT(0.3)
 
-    async def rename(self, name: str, new: str, params: Mapping[str, object]) -> VolumeInfo:
+    async def rename(
+        self,
+        name: str,
+        new: str,
+        params: Mapping[str, object],
+        *,
+        expected: Mapping[str, object] | None = None,
+    ) -> VolumeInfo:
         """Rename a volume and update its registry parameters. Open sessions are not affected.
 
-        Raises `VolumeNotFound` or `AlreadyExists`.
+        Raises `AlreadyExists`, or `VolumeNotFound`, also unless it has the parameters `expected`.
         """
         check_name(new)
 
         def op(txn: Txn) -> VolumeInfo:
             there = _there(txn, name)
+            if any(there.params.get(key) != value for key, value in (expected or {}).items()):
+                raise VolumeNotFound(f"volume {name!r} was changed by another client")
             if (taken := _get(txn, new)) is not None:
                 raise _exists(taken)
             txn.delete(items.volume_key(name.encode()))

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable
 
 from dfs.client.registry import CREATED, SEALED_KEY, VolumeInfo
 from dfs.csi.identity import NAME
-from dfs.csi.names import ACCESS_MODES, VolumeId, own_record
+from dfs.csi.names import ACCESS_MODES, VolumeId, own_record, owning_claim
 from dfs.volume.block import RAW, fs_type_of
 from dfs.volume.lineage import VolumeLineage
 from dfs.volume.parameters import stored_limit
@@ -25,7 +25,7 @@ def persistent_volumes(
     """Return a manifest for each claim. `key_secret` names a Secret in the claim's namespace."""
     newest: dict[str, VolumeInfo] = {}
     for info in sorted(volumes, key=lambda info: VolumeLineage.of(info.name, info.params).created):
-        claim = own_record(info.name, info.params).get("claim", "")
+        claim = owning_claim(own_record(info.name, info.params))
         if "/" in claim and info.state == CREATED:
             if older := newest.get(claim):  # It was retained when its claim was deleted.
                 warn(f"claim {claim} gets volume {info.name}, and not the older {older.name}")
@@ -38,7 +38,7 @@ def persistent_volumes(
 
 def _manifest(info: VolumeInfo, storage_class: str, key_secret: str) -> dict[str, object]:
     record = own_record(info.name, info.params)
-    namespace, _, claim = record["claim"].partition("/")
+    namespace, _, claim = owning_claim(record).partition("/")
     modes = [_MODES.get(mode, "ReadWriteOnce") for mode in record.get(ACCESS_MODES, ())]
     handle = VolumeId(info.name, info.volume_id.hex())
     csi: dict[str, object] = {"driver": NAME, "volumeHandle": str(handle)}

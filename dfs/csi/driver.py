@@ -10,6 +10,8 @@ from dfs.csi.identity import IdentityService
 from dfs.csi.named_locks import NamedLocks
 from dfs.csi.node import NodeLocation, NodeService
 from dfs.csi.oversized import ALLOW_OVERSIZE, OversizePolicy
+from dfs.csi.restores.bindings import follow_bindings
+from dfs.csi.restores.filling import ClaimRestores
 from dfs.csi.server import serve, socket_of
 from dfs.csi.snapshots import SnapshotController
 from dfs.csi.volumes import VolumeController
@@ -23,6 +25,7 @@ async def run(
     mounts: Path,
     location: NodeLocation,
     oversize: OversizePolicy = ALLOW_OVERSIZE,
+    restores: ClaimRestores | None = None,
 ) -> None:
     """Serve until cancelled.  `file` is the cluster file, and `mounts` the service's socket."""
     locks = NamedLocks()
@@ -31,11 +34,13 @@ async def run(
     location = replace(location, zone_file=location.zone_file or Path(f"{socket}.zone"))
     services = (
         IdentityService(),
-        VolumeController(file, locks, oversize),
+        VolumeController(file, locks, oversize, restores),
         SnapshotController(file, locks),
         NodeService(file, MountService(mounts), locks, location),
     )
     known_addresses.share_beside(mounts)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(keep_addresses_known, file)
+        if restores is not None:
+            nursery.start_soon(follow_bindings, file, restores.claims)
         await serve(socket, services)

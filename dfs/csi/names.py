@@ -13,12 +13,16 @@ from typing import Final, NamedTuple, TypedDict, cast
 
 from dfs.base.hashing import digest
 from dfs.errors import VolumeNotFound
+from dfs.volume.block import RAW
 from dfs.volume.lineage import VolumeLineage
 from dfs.volume.records.params import VolumeParams
 
 RECORD: Final = "csi"  # the volume parameter that records the CreateVolume request
 LINKS: Final = "links"  # a key of `RECORD`: the `RequestedLinks`
 ACCESS_MODES: Final = "modes"  # a key of `RECORD`: the names of the requested CSI access modes
+BOUND: Final = "bound"  # a key of `RECORD`: the claim that has taken the volume over
+RESTORE: Final = "restore"  # a key of `RECORD`: the claim's annotations that name a source
+FILLED: Final = "filled"  # a key of `RECORD`: the backup or past state that the volume began with
 CREATOR = "the CSI driver"  # the author of a snapshot, as `dfs snapshot list` shows
 DELETED_PREFIX = "csi-deleted-"  # for deleted volumes that still have snapshots
 _PLAIN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")  # valid for both volumes and snapshots
@@ -38,6 +42,10 @@ class CsiRecord(TypedDict, total=False):
     linked: bool
     sizes: Sequence[Sequence[int]]  # see `dfs.csi.sizes`
     was: str  # see `dfs.csi.deletion`
+    bound: str
+    restore: Mapping[str, str]
+    filled: str
+    task: str  # of a staging volume; see `dfs.csi.restores.staging`
 
 
 def stored_record(params: Mapping[str, object]) -> CsiRecord:
@@ -67,6 +75,20 @@ def own_record(name: str, params: VolumeParams) -> CsiRecord:
         return {}
     created = linked_name(record["claim"]) if LINKS in record else dfs_name(record["name"])
     return record if created == name else {}
+
+
+def owning_claim(record: CsiRecord) -> str:
+    """Return NAMESPACE/NAME of the claim that a volume's data belongs to, or ""."""
+    return record.get(BOUND) or record.get("claim", "")
+
+
+def describe_kind(block: str) -> str:
+    """Name a kind of volume, and how a claim asks for it. `block` is "" for an ordinary one."""
+    if block == RAW:
+        return "a raw block volume, which needs `volumeMode: Block`"
+    if block:
+        return f"a block volume, which needs `volumeMode: Filesystem` and the fsType {block}"
+    return "an ordinary volume, which needs `volumeMode: Filesystem` and no fsType"
 
 
 def deleted_name(volume_id: bytes) -> str:

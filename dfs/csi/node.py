@@ -31,7 +31,8 @@ from dfs.csi.named_locks import NamedLocks
 from dfs.csi.names import VolumeId
 from dfs.csi.refusal import Refused
 from dfs.csi.requests import VolumeAccess, check_site_access, require_fields
-from dfs.csi.volumes import SHARED, is_shared, is_site
+from dfs.csi.specs import SHARED
+from dfs.csi.volumes import is_shared, is_site
 from dfs.disk.sharedfile import replace_file
 from dfs.errors import (
     ConfigError,

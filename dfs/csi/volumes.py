@@ -5,19 +5,20 @@ itself.  Any instance of the driver can therefore answer a repeated call.
 
 In the code, `wanted` is what a request asks for, and `there` is the volume that already has that
 name, if any.  A *linked* volume has sites or mirrors in other clusters.  To *join* is to become a
-site of a volume that another cluster already has.
+site of a volume that another cluster already has.  `restores/` follows a claim's annotations.
 """
 
 import contextlib
 import logging
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import trio
 
 from dfs.client.capacity import watching
+from dfs.client.history.timespec import utc_name
 from dfs.client.registry import CREATED, ROOT, SEALED_KEY, Registry, VolumeInfo, prepare_params
 from dfs.client.session.naming import make_session_name
 from dfs.client.session.view.fixed import FixedSession
@@ -37,174 +38,42 @@ from dfs.csi.links import lookup, open_linker, unlink
 from dfs.csi.named_locks import NamedLocks
 from dfs.csi.names import (
     ACCESS_MODES,
-    LINKS,
+    FILLED,
     RECORD,
-    CsiRecord,
+    RESTORE,
     SnapshotId,
     VolumeId,
-    dfs_name,
-    linked_name,
+    describe_kind,
     own_record,
     stored_record,
 )
 from dfs.csi.oversized import ALLOW_OVERSIZE, OversizePolicy
-from dfs.csi.protocol import text_fields
 from dfs.csi.refusal import Refused, invalid
 from dfs.csi.requests import (
-    DATABASE_POLICY,
     ENCRYPT,
     RequestedLinks,
     RequestedSize,
     VolumeAccess,
-    access_modes,
     check_site_access,
-    claim,
-    is_for_database,
-    needs_sharing,
     page,
     parameters,
     require_fields,
 )
-from dfs.csi.schema import ReceivedAs
+from dfs.csi.restores.creation import FirstContents, finish_claim, first_contents
+from dfs.csi.restores.filling import ClaimRestores
 from dfs.csi.sizes import clone_size, grow
+from dfs.csi.specs import SHARED, CsiVolumeSpec
 from dfs.errors import AlreadyExists, NotFound, VolumeNotFound
-from dfs.volume import items, retention
-from dfs.volume.block import BLOCK, fs_type_of
+from dfs.volume import items
+from dfs.volume.block import fs_type_of
 from dfs.volume.parameters import stored_limit
 from dfs.volume.records.params import as_volume_params
 from dfs.volume.redundancy import stored_params
 
 log = logging.getLogger(__name__)
 
-SHARED: Final = "shared"  # a key of `RECORD` and of the volume context; see `needs_sharing`
 LINKED: Final = "linked"  # a key of `RECORD`, set once its `LINKS` have been made
 CAPACITY_TIMEOUT = 5.0  # seconds for the servers to report their free space
-
-
-@dataclass(frozen=True, slots=True)
-class CsiVolumeSpec:
-    """A parsed CreateVolume request."""
-
-    name: str  # in dfs
-    given: str  # the orchestrator's name
-    room: RequestedSize
-    params: dict[str, Any]
-    source: str  # "volume ID", "snapshot ID", or "" for an empty volume
-    claim: str
-    shared: bool = False  # see `needs_sharing`
-    links: RequestedLinks = field(default_factory=RequestedLinks)
-    modes: tuple[str, ...] = ()
-    is_database: bool = False
-    block: str = ""  # the type of a block volume
-
-    @classmethod
-    def of(cls, request: messages.CreateVolumeRequest) -> "CsiVolumeSpec":
-        """Parse a request; raises `Refused`."""
-        require_fields(request, "name", "volume_capabilities")
-        block = block_rules.requested_type(request)
-        shared = needs_sharing(request.volume_capabilities)
-        source = ""
-        if request.HasField("volume_content_source"):
-            content = request.volume_content_source
-            source = f"{content.WhichOneof('type')} {_source_of(content)}"
-        links = RequestedLinks.of(request.parameters)
-        claimed = claim(request.parameters)
-        if links.site:
-            check_site_access(request.volume_capabilities)
-        if links.join and source:
-            raise invalid(f"a joining site gets its files from {links.join}: omit the data source")
-        if any(links) and "/" not in claimed:
-            raise invalid(
-                "a volume in several clusters is named after its claim: start the provisioner with"
-                " --extra-create-metadata"
-            )
-        room = RequestedSize.of(request)
-        if block and (room.size or not source):  # Otherwise a clone has the size of its source.
-            room = block_rules.fitted_size(block, room)
-        return cls(
-            linked_name(claimed) if any(links) else dfs_name(request.name),
-            request.name,
-            room,
-            {
-                **parameters(request.parameters),
-                **parameters(request.mutable_parameters, mutable=True),
-            },
-            source,
-            claimed,
-            shared,
-            links,
-            access_modes(request.volume_capabilities),
-            # An image is overwritten in place, like the files of a database.
-            bool(block) or is_for_database(request.volume_capabilities),
-            block,
-        )
-
-    def with_default_policy(self, there: VolumeInfo | None) -> "CsiVolumeSpec":
-        """Give a database its retention policy, unless the request names one.
-
-        `there` is the result of an earlier attempt. That attempt decides, because an upgrade may
-        have changed the driver or the class since.
-        """
-        applies = self.is_database
-        if there is not None:
-            applies = there.params.get(retention.PARAMETER) == DATABASE_POLICY
-        default = {retention.PARAMETER: DATABASE_POLICY} if applies else {}
-        return replace(self, params=default | self.params)
-
-    def check(self, there: VolumeInfo) -> None:
-        """Raise `AlreadyExists` unless the existing volume matches this request."""
-        record = stored_record(there.params)
-        params = there.params
-        why = ""
-        if record.get("name") != self.given:
-            why = "it was not created for this request"
-            if any(self.links):
-                why += ": bind the claim to it with a static PersistentVolume, or delete it"
-        elif RequestedLinks(**record.get(LINKS, {})) != self.links:
-            why = "it was made with other sites or mirrors"
-        elif record.get("source") != self.source:
-            why = f"it was made from {record.get('source') or 'nothing'}"
-        elif fs_type_of(params) != self.block:
-            why = f"it is {block_rules.describe(fs_type_of(params))}"
-        elif not self.room.fits(size := stored_limit(params.get("quota_bytes"))):
-            why = f"its size is {size} bytes"
-        elif self.shared and not record.get(SHARED):
-            why = "it was made for other access modes"
-        elif (SEALED_KEY in self.params) > (SEALED_KEY in params):
-            why = "it is not encrypted"
-        elif any(
-            params.get(name, default) != self.params.get(name, default)
-            for name, default in (("copies", 0), ("compress", True), ("acls", True))
-            # A clone or a joining site inherits the parameters that the request omits.
-            if name in self.params or not (self.source or self.links.join)
-        ):
-            why = "it has other parameters"
-        if why:
-            raise AlreadyExists(f"volume {there.name} exists, and {why}")
-
-    def registered(self) -> dict[str, object]:
-        """Return the parameters to store in the volume registry."""
-        record: CsiRecord = {"name": self.given, "source": self.source, "claim": self.claim}
-        if self.claim and self.modes:
-            record[ACCESS_MODES] = self.modes
-        if self.shared:
-            record[SHARED] = True
-        if any(self.links):
-            record[LINKS] = self.links._asdict()
-        size = {"quota_bytes": self.room.size} if self.room.size else {}
-        block = {BLOCK: self.block} if self.block else {}
-        return {**self.params, **size, **block, RECORD: record}
-
-
-def _source_of(content: ReceivedAs[messages.VolumeContentSource]) -> str:
-    fields = text_fields(content)
-    if content.WhichOneof("type") == "snapshot":
-        found = fields["snapshot"].get("snapshot_id")
-    else:
-        found = fields.get("volume", {}).get("volume_id")
-    if not found:
-        raise invalid("volume_content_source names nothing")
-    return found
 
 
 def volume_message(info: VolumeInfo) -> messages.CsiVolume:
@@ -260,16 +129,21 @@ class VolumeController:
     """The handlers for volumes; see `dfs.csi.server.find_handlers`."""
 
     def __init__(
-        self, file: Path, locks: NamedLocks, oversize: OversizePolicy = ALLOW_OVERSIZE
+        self,
+        file: Path,
+        locks: NamedLocks,
+        oversize: OversizePolicy = ALLOW_OVERSIZE,
+        restores: ClaimRestores | None = None,
     ) -> None:
         self._file = file
         self._locks = locks
         self._oversize = oversize
+        self._restores = restores
 
     async def create_volume(
         self, request: messages.CreateVolumeRequest
     ) -> messages.CreateVolumeResponse:
-        """Create an empty volume or a clone, or return the result of an earlier identical call."""
+        """Create, clone or restore a volume, or return the result of an earlier identical call."""
         wanted = CsiVolumeSpec.of(request)
         async with self._locks.hold(wanted.name), registry(self._file, request.secrets) as opened:
             volumes = guarded(opened, items.volume_key(wanted.name.encode()))
@@ -285,6 +159,8 @@ class VolumeController:
                 there = await self._create_linked(volumes, wanted, there, request.secrets)
             else:
                 there = await self._create(volumes, wanted, there)
+            if self._restores is not None and "/" in wanted.claim:
+                await finish_claim(self._restores, volumes, wanted, there)
             return {"volume": volume_message(there)}
 
     async def _check_size(self, volumes: Registry, wanted: CsiVolumeSpec) -> None:
@@ -305,17 +181,37 @@ class VolumeController:
             wanted.check(there)
         else:
             try:
-                if wanted.source:
-                    there = await self._clone(volumes, wanted)
-                else:
-                    there = await volumes.create_prepared(wanted.name, wanted.registered())
+                there = await self._fill(volumes, await self._contents(volumes, wanted, there))
             except (AlreadyExists, NotFound, Refused):
                 # After these errors, the caller assumes that no volume exists, and deletes none.
                 if (there := await _adopt(volumes, wanted)) is None:
                     raise
-        if wanted.source and (size := stored_limit(there.params.get("quota_bytes"))):
+        is_copy = wanted.source or FILLED in stored_record(there.params)
+        if is_copy and (size := stored_limit(there.params.get("quota_bytes"))):
             await grow(volumes, there, size)  # A late attempt writes the clone's first quota again.
         return there
+
+    async def _contents(
+        self, volumes: Registry, wanted: CsiVolumeSpec, there: VolumeInfo | None
+    ) -> FirstContents:
+        if there is not None:  # The attempt that has begun the volume has decided.
+            begun = stored_record(there.params)
+            return FirstContents(replace(wanted, restore=begun.get(RESTORE, {})))
+        if self._restores is None or "/" not in wanted.claim:
+            return FirstContents(wanted)
+        return await first_contents(self._restores, volumes, wanted)
+
+    async def _fill(self, volumes: Registry, contents: FirstContents) -> VolumeInfo:
+        wanted = contents.wanted
+        if contents.restored is not None:
+            return contents.restored
+        if contents.past is not None:
+            source, state = contents.past
+            filled = f"volume {source.name} at {utc_name(state.time)}"
+            return await self._clone(volumes, replace(wanted, filled=filled), source, state)
+        if wanted.source:
+            return await self._clone(volumes, wanted, *await _find_source(volumes, wanted))
+        return await volumes.create_prepared(wanted.name, wanted.registered())
 
     async def _create_linked(
         self,
@@ -338,6 +234,7 @@ class VolumeController:
         async with open_linker(volumes, wanted.name, wanted.links, secrets) as linker:
             await linker.check(there)
             if wanted.links.join:
+                await self._contents(volumes, wanted, there)  # This refuses a second source.
                 await linker.join()
                 size = wanted.room.size or None
                 files = wanted.params.get("quota_inodes")
@@ -350,10 +247,11 @@ class VolumeController:
             wanted.name, {RECORD: {**there.params[RECORD], LINKED: True}}
         )
 
-    async def _clone(self, volumes: Registry, wanted: CsiVolumeSpec) -> VolumeInfo:
-        source, state = await _find_source(volumes, wanted)
+    async def _clone(
+        self, volumes: Registry, wanted: CsiVolumeSpec, source: VolumeInfo, state: State | None
+    ) -> VolumeInfo:
         if (block := fs_type_of(source.params)) != wanted.block:
-            raise invalid(f"a copy of {original_name(source)} is {block_rules.describe(block)}")
+            raise invalid(f"a copy of {original_name(source)} is {describe_kind(block)}")
         if state is None:
             await flush_mounts(volumes, source)
         copies = source.params.get("copies", 0)
@@ -375,7 +273,8 @@ class VolumeController:
         try:
             return await clone_volume(volumes, source.name, wanted.name, state, params=params)
         except VolumeNotFound as e:
-            await _find_source(volumes, wanted)  # A snapshot outlives the name of its volume.
+            if wanted.source:
+                await _find_source(volumes, wanted)  # A snapshot outlives the name of its volume.
             raise Refused("ABORTED", f"another call came between ({e}): retry") from e
 
     async def delete_volume(

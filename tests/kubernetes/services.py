@@ -15,7 +15,7 @@ WORKLOADS = ("deploy/s3", "deploy/dashboard", "deploy/backup")
 TARGET = "s3://backups/dfs"
 
 
-def provide_backup_target(session):
+def provide_backup_target(session, more_entries=""):
     """Start an object store outside Kubernetes, and give the namespace `dfs` its keys."""
     control, address = session.cluster.control, f"{CONTROL}:9000"
     if not (bucket := control.path("/srv/minio/backups")).exists():
@@ -32,7 +32,7 @@ def provide_backup_target(session):
         "kubectl -n dfs create secret generic dfs-backup"
         f" --from-literal=AWS_ENDPOINT_URL=http://{address}"
         " --from-literal=AWS_ACCESS_KEY_ID=dummy-key"
-        " --from-literal=AWS_SECRET_ACCESS_KEY=dummy-secret"
+        f" --from-literal=AWS_SECRET_ACCESS_KEY=dummy-secret {more_entries}"
     )
     session.run("kubectl -n dfs annotate pod -l app.kubernetes.io/name=backup look=now")
     arrived = "kubectl -n dfs exec deploy/backup -- test -r /etc/dfs-backup-env/AWS_ACCESS_KEY_ID"

@@ -31,13 +31,14 @@ def empty_disk_caches(cluster):
 class Claim:
     """A claim like that of example/claim.yaml, with a pod on each node that is asked to use it."""
 
-    def __init__(self, session, **spec):
+    def __init__(self, session, annotations=None, **spec):
         self._session = session
         self.name = f"claim-{secrets.token_hex(3)}"
         self.digests = {}
         example = (images.REPO / "deploy/k8s/example/claim.yaml").read_text()
         self._claim, self._deployment = yaml.safe_load_all(example.replace("shared", self.name))
         self._spec = self._deployment["spec"]["template"]["spec"]
+        self._claim["metadata"]["annotations"] = annotations or {}
         self.create(**spec)
 
     def create(self, **spec):
@@ -182,9 +183,13 @@ class Database:
         secret = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "postgres"}}
         session.cluster.apply({**secret, "stringData": {"password": "unused"}})
         example = (images.REPO / "deploy/k8s/example/postgres.yaml").read_text()
-        session.cluster.apply(*yaml.safe_load_all(example.replace("dfs-db", storage_class)))
+        self._manifests = [*yaml.safe_load_all(example.replace("dfs-db", storage_class))]
+        self.apply()
         self.wait()
         session.run(f"{self.EXEC} pgbench --initialize --quiet --scale=2")
+
+    def apply(self):
+        self._session.cluster.apply(*self._manifests)
 
     @property
     def node(self):

@@ -27,7 +27,12 @@ spec:
       containers:
         - name: backup
           image: dfs:0.7
-          args: [sh, -c, "while :; do dfs backup run; sleep 300; done"]
+          args:
+            - sh
+            - -c
+            - |
+              while :; do dfs backup fill-claims --identity /etc/dfs-backup-env/backup.key; sleep 2; done &
+              while :; do dfs backup run; sleep 300; done
           env:
             - {name: DFS_CLUSTER, value: /etc/dfs/cluster.json}
             - {name: DFS_BACKUP_ENV_DIR, value: /etc/dfs-backup-env}  # the AWS_* variables

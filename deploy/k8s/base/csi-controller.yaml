@@ -88,7 +88,7 @@ spec:
       containers:
         - name: driver
           image: dfs:0.7
-          args: [dfs, --cluster, /etc/dfs/cluster.json, csi, --endpoint, unix:///csi/csi.sock, --oversized-claims=warn]
+          args: [dfs, --cluster, /etc/dfs/cluster.json, csi, --endpoint, unix:///csi/csi.sock, --oversized-claims=warn, --restore-claims]
           env:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
@@ -119,7 +119,7 @@ spec:
             failureThreshold: 5
         - name: provisioner
           image: registry.k8s.io/sig-storage/csi-provisioner:v5.3.0
-          args: [--csi-address=/csi/csi.sock, --leader-election, --extra-create-metadata, --timeout=60s]
+          args: [--csi-address=/csi/csi.sock, --leader-election, --extra-create-metadata, --retry-interval-max=30s, --timeout=60s]
           resources: *small
           securityContext: *locked
           volumeMounts: &sidecar

@@ -124,6 +124,7 @@ backup:
   enabled: false
   replicas: 1
   interval: 300
+  restoreFrom: ''
   envSecret: dfs-backup
   serviceAccountName: ''
   volumes: []

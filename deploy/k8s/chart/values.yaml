@@ -89,7 +89,10 @@ backup:  # runs the policies of `dfs backup add`; see docs/backup.md
   enabled: false
   replicas: 1  # a second pod runs the other policies during a long backup
   interval: 300  # seconds between the checks for policies that are due
-  envSecret: dfs-backup  # a Secret with the AWS_* variables, which each command reads anew, if it exists
+  # TARGET/POLICY of a lost cluster, such as s3://backups/dfs/cluster. New claims get their data from it. This starts the pod.
+  restoreFrom: ""
+  # A Secret with the AWS_* variables, and the age key `backup.key` for claims. Each command reads it anew, if it exists.
+  envSecret: dfs-backup
   serviceAccountName: ""  # for an IAM role
   volumes: []  # for directory targets, such as [{name: nas, persistentVolumeClaim: {claimName: nas}}]
   volumeMounts: []  # such as [{name: nas, mountPath: /mnt/backup}]

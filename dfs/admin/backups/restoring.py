@@ -85,6 +85,28 @@ async def restore_chain(
         raise BackupDamaged(name, chain[-1], losses)
 
 
+async def stage_chain(
+    volumes: Registry,
+    name: str,
+    store: ObjectStore,
+    chain: Chain,
+    make_chunks: MakeChunks,
+    identities: AgeIdentities,
+    *,
+    by: str,
+    progress: ByteProgress,
+) -> str:
+    """Like `restore_chain`, but only fill the staging volume, and return any damage instead.
+
+    The caller holds the lock of the volume `name`.
+    """
+    for backup in chain:
+        identities.check(backup.recipients, f"backup {backup.name}")
+    restore = _ChainRestore(volumes, name, store, chain, make_chunks, identities, by, progress)
+    existing = {info.name: info for info in await volumes.list()}
+    return await restore.receive_all(existing.get(restore.staging))
+
+
 @dataclass(slots=True)
 class _ChainRestore:
     volumes: Registry

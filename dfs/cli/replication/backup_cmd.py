@@ -22,7 +22,7 @@ from dfs.cli.common.spellings import CommandGroup
 from dfs.cli.common.suggestions import files
 from dfs.cli.common.units import duration
 from dfs.cli.replication import backup_output as output
-from dfs.cli.replication.backup_restore_cmd import claims, restore
+from dfs.cli.replication.backup_restore_cmd import claims, fill_claims, restore
 from dfs.cli.replication.backup_sources import (
     find_policies,
     from_option,
@@ -495,3 +495,4 @@ async def _report_check(
 
 backup.add_command(restore)
 backup.add_command(claims)
+backup.add_command(fill_claims)

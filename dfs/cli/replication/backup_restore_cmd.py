@@ -1,5 +1,6 @@
-"""`dfs backup restore` and `dfs backup claims`."""
+"""`dfs backup restore`, `dfs backup claims` and `dfs backup fill-claims`."""
 
+import os
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
@@ -14,9 +15,11 @@ from dfs.cli.common.invocation import (
     cluster_option,
     echo_json,
     json_option,
+    quorum_timeout,
     run_async,
     warn,
 )
+from dfs.cli.common.suggestions import files
 from dfs.cli.replication import backup_output as output
 from dfs.cli.replication.backup_sources import (
     from_option,
@@ -284,3 +287,40 @@ def claims(
         echo_json({"apiVersion": "v1", "kind": "List", "items": manifests})
     else:
         click.echo(yaml.safe_dump_all(manifests, sort_keys=False), nl=False)
+
+
+@click.command("fill-claims")
+@cluster_option
+@click.option(
+    "--identity",
+    "identity_file",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    shell_complete=files,
+    help="The file with the age secret key of encrypted backups. It need not exist yet.",
+)
+def fill_claims(cluster_path: str | None, identity_file: Path | None) -> None:
+    """Restore the Kubernetes claims that wait for a backup.
+
+    The command waits for such a claim, and ends when it has no more work. The pod `backup`
+    repeats it, so that it uses a changed Secret. Results appear as events of the claims.
+    """
+    from dfs.admin.backups.age import AgeIdentities
+    from dfs.cli.common.client import connect_registry
+    from dfs.client.backup.target import chunk_client
+    from dfs.client.diagnosis import reached
+    from dfs.csi.restores.worker import DueOrders, RestoreWorker
+    from dfs.system.logs import start_logging
+
+    start_logging(os.environ.get("DFS_LOG", "warning"))
+
+    def read_keys() -> AgeIdentities:
+        return AgeIdentities([identity_file] if identity_file and identity_file.exists() else [])
+
+    async def work() -> None:
+        async with reached(cluster_file(cluster_path)) as cluster:
+            await DueOrders(cluster, timeout=quorum_timeout()).wait()
+        async with connect_registry(cluster_file(cluster_path)) as volumes:
+            await RestoreWorker(volumes, partial(chunk_client, volumes.cluster), read_keys).run()
+
+    run_async(work)

@@ -55,6 +55,19 @@ from dfs.system.extras import extra_advice
     help="What to do about a claim that is created or expanded beyond the size of the whole "
     "cluster. `warn` records a Kubernetes event, with the service account of the pod.",
 )
+@click.option(
+    "--restore-claims",
+    is_flag=True,
+    help="Fill each new claim from the backup or the past time that its annotations name. The "
+    "driver reads them with the service account of the pod.",
+)
+@click.option(
+    "--restore-from",
+    default="",
+    metavar="TARGET/POLICY",
+    help="Also fill the first claim of each namespace and name from what a lost cluster has backed "
+    "up in this folder. It implies --restore-claims.",
+)
 def csi(
     cluster_path: str | None,
     endpoint: str,
@@ -63,6 +76,8 @@ def csi(
     mounts: Path | None,
     max_volumes: int | None,
     oversized_claims: str,
+    restore_claims: bool,
+    restore_from: str,
 ) -> None:
     """Run the Container Storage Interface (CSI) driver for Kubernetes.
 
@@ -81,10 +96,13 @@ def csi(
         if (e.name or "").partition(".")[0] not in ("grpc", "google"):
             raise
         raise ConfigError(f"the driver needs gRPC: {extra_advice('csi')}") from e
+    from dfs.admin.backups.targets import normalize_target
     from dfs.base.clock import SystemClock
     from dfs.csi.oversized import OversizePolicy
+    from dfs.csi.restores.filling import ClaimRestores
     from dfs.kubernetes.api import ApiServerClient
     from dfs.kubernetes.claim_events import warn_oversized
+    from dfs.kubernetes.claims import ApiClaims
     from dfs.mountservice.client import SOCKET
     from dfs.system.logs import start_logging
 
@@ -94,7 +112,10 @@ def csi(
     if oversized_claims == "warn":
         warn = partial(warn_oversized, ApiServerClient.in_pod(), SystemClock())
     oversize = OversizePolicy(refuse=oversized_claims == "refuse", warn=warn)
+    restores = None
+    if restore_claims or restore_from:
+        claims = ApiClaims(ApiServerClient.in_pod(), SystemClock())
+        restores = ClaimRestores(claims, restore_from and normalize_target(restore_from))
+    file = cluster_file(cluster_path)
     with contextlib.suppress(Interrupted):  # a signal is the normal way to stop
-        run_async(
-            run, endpoint, cluster_file(cluster_path), mounts or Path(SOCKET), place, oversize
-        )
+        run_async(run, endpoint, file, mounts or Path(SOCKET), place, oversize, restores)

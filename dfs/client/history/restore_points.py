@@ -6,7 +6,7 @@ from typing import NamedTuple
 from dfs.base.formatting import local_time
 from dfs.client import states
 from dfs.client.connect import Cluster
-from dfs.client.history.timespec import EXAMPLES, SECOND, parse
+from dfs.client.history.timespec import EXAMPLES, SECOND, exact_name, parse
 from dfs.client.registry import VolumeInfo
 from dfs.client.session.requests.checkpoints import force_checkpoint, recent_writers
 from dfs.client.session.session import DEADLINE, open_session
@@ -25,7 +25,7 @@ def reference(state: State) -> str:
     """Return the text for which `RestorePoints.find` selects exactly this restore point."""
     if state.name:
         return SNAPSHOT + state.name
-    return f"@{state.time // SECOND}.{state.time % SECOND:09}"
+    return exact_name(state.time)
 
 
 class RestorePoints(NamedTuple):

@@ -55,6 +55,11 @@ def utc_name(moment: int) -> str:
     return datetime.fromtimestamp(moment // SECOND, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
+def exact_name(moment: int) -> str:
+    """Format a time so that `parse` returns this very nanosecond."""
+    return f"@{moment // SECOND}.{moment % SECOND:09}"
+
+
 def _fraction(digits: str | None) -> int:
     """Return the nanoseconds for the digits after the point; without any, the second's last."""
     return SECOND - 1 if digits is None else int(digits.ljust(9, "0"))

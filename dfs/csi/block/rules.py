@@ -11,6 +11,7 @@ from collections.abc import Sequence
 
 from dfs.block.options import divide
 from dfs.csi import messages
+from dfs.csi.names import describe_kind as describe
 from dfs.csi.refusal import Refused, invalid
 from dfs.csi.requests import RequestedSize, VolumeAccess, access_modes, block_type_for
 from dfs.errors import InvalidArgument
@@ -62,15 +63,6 @@ def check_access(block: str, capabilities: Sequence[messages.VolumeCapability]) 
             divide(program_arguments(access.options))
         except InvalidArgument as e:
             raise invalid(f"mount_flags: {e}") from None
-
-
-def describe(block: str) -> str:
-    """Name a kind of volume, and how a claim asks for it."""
-    if block == RAW:
-        return "a raw block volume, which needs `volumeMode: Block`"
-    if block:
-        return f"a block volume, which needs `volumeMode: Filesystem` and the fsType {block}"
-    return "an ordinary volume, which needs `volumeMode: Filesystem` and no fsType"
 
 
 def fitted_size(block: str, requested: RequestedSize) -> RequestedSize:

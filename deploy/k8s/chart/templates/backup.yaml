@@ -1,7 +1,8 @@
 {{- include "dfs.defaults" . -}}
 {{- $backup := .Values.backup }}
-{{- if $backup.enabled }}
-# Makes the snapshots and backups that are due. Operators also run `dfs backup` here, because this pod has the keys.
+{{- if or $backup.enabled $backup.restoreFrom }}
+# Makes the snapshots and backups that are due, and restores claims.
+# Operators also run `dfs backup` here, because this pod has the keys.
 # A Job would need a deadline in case its pod cannot start, and a long backup might never meet that deadline.
 apiVersion: apps/v1
 kind: Deployment
@@ -23,7 +24,12 @@ spec:
             - {name: DFS_BACKUP_ENV_DIR, value: /etc/dfs-backup-env}
             {{- end }}
           {{- include "dfs.lockedContainer" . | nindent 10 }}
-          args: [sh, -c, "while :; do dfs backup run; sleep {{ int $backup.interval }}; done"]
+          args:
+            - sh
+            - -c
+            - |
+              while :; do dfs backup fill-claims --identity /etc/dfs-backup-env/backup.key; sleep 2; done &
+              while :; do dfs backup run; sleep {{ int $backup.interval }}; done
           volumeMounts:
             - {name: cluster, mountPath: /etc/dfs, readOnly: true}
             {{- if $backup.envSecret }}

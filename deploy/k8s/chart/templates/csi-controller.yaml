@@ -60,14 +60,12 @@ spec:
         - name: driver
           {{- include "dfs.container" (list . .Values.csiController) | nindent 10 }}
           {{- include "dfs.lockedContainer" . | nindent 10 }}
-          args: [dfs, --cluster, /etc/dfs/cluster.json, csi, --endpoint, unix:///csi/csi.sock, --oversized-claims={{ .Values.oversizedClaims }}]
+          args: [dfs, --cluster, /etc/dfs/cluster.json, csi, --endpoint, unix:///csi/csi.sock, --oversized-claims={{ .Values.oversizedClaims }}, --restore-claims{{ with .Values.backup.restoreFrom }}, --restore-from, {{ quote . }}{{ end }}]
           volumeMounts:
             - {name: socket, mountPath: /csi}
             - {name: cluster, mountPath: /etc/dfs, readOnly: true}
             - {name: tmp, mountPath: /tmp}
-            {{- if eq .Values.oversizedClaims "warn" }}
             - {name: token, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
-            {{- end }}
           readinessProbe:  # stops the rollout of an image whose driver does not start
             httpGet: {path: /healthz, port: 9808}
             timeoutSeconds: 10
@@ -83,7 +81,7 @@ spec:
             failureThreshold: 5
         - name: provisioner
           {{- include "dfs.sidecar" (list . "provisioner") | nindent 10 }}
-          args: [--csi-address=/csi/csi.sock, --leader-election, --extra-create-metadata, --timeout=60s{{ $gates }}]
+          args: [--csi-address=/csi/csi.sock, --leader-election, --extra-create-metadata, --retry-interval-max=30s, --timeout=60s{{ $gates }}]
           volumeMounts: &sidecar
             - {name: socket, mountPath: /csi}
             - {name: token, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}

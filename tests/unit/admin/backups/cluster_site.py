@@ -88,10 +88,11 @@ class Operator:
     def runner_on(self, volumes):
         return BackupRunner(volumes, self.chunks, open_store=lambda _, n: self.target.stores[n])
 
-    async def add_policy(self, **options):
+    async def add_policy(self, *, adopt=False, **options):
         now, origin = self.world.clock.time_ns(), await origin_id(self.volumes)
         policy = BackupPolicy("all", "*", origin, now, now, 3600, 9, "memory")
-        await self.runner.add(replace(policy, **{"recipients": self.target.recipients} | options))
+        policy = replace(policy, **{"recipients": self.target.recipients} | options)
+        await self.runner.add(policy, adopt=adopt)
 
     async def add_user(self, name, *volumes):
         credential = self.volumes.cluster.random.randbytes(8)

@@ -1,0 +1,1 @@
+"""Fills new claims from backups and from history. ../README.md explains the protocol."""

@@ -1,0 +1,101 @@
+"""Decides what a new volume of a claim starts with, and turns a staging volume into it."""
+
+from dataclasses import replace
+from typing import NamedTuple
+
+from dfs.admin.backups.restoring import SUFFIX
+from dfs.client.backup.increment import staging_name
+from dfs.client.registry import SEALED_KEY, Registry, VolumeInfo
+from dfs.client.states import State
+from dfs.client.volumes.usage import change_limits
+from dfs.csi.links import lookup
+from dfs.csi.names import FILLED, RECORD, RESTORE, stored_record
+from dfs.csi.refusal import Refused, invalid
+from dfs.csi.restores.annotations import NO_BACKUP, RestoreAnnotations
+from dfs.csi.restores.bindings import record_bindings
+from dfs.csi.restores.filling import ClaimRestores, find_past_state
+from dfs.csi.restores.orders import OrderTable, RestoreTask
+from dfs.csi.restores.staging import ClaimStaging
+from dfs.csi.specs import CsiVolumeSpec
+from dfs.errors import VolumeNotFound
+from dfs.volume.parameters import HISTORY_PARAMS, stored_limit
+
+
+class FirstContents(NamedTuple):
+    """The source of a new volume. Without either field, the CSI request alone decides."""
+
+    wanted: CsiVolumeSpec
+    restored: VolumeInfo | None = None  # the finished volume, from a backup
+    past: tuple[VolumeInfo, State] | None = None  # what to clone
+
+
+async def first_contents(
+    restores: ClaimRestores, volumes: Registry, wanted: CsiVolumeSpec
+) -> FirstContents:
+    """Follow the claim of a volume that does not exist yet. Raises `Refused` while it must wait."""
+    table = OrderTable(volumes.cluster, timeout=volumes.session.deadline)
+    if (facts := await restores.read(wanted.claim, wanted.given)) is None:
+        await table.withdraw(wanted.name, wanted.given)
+        raise Refused("FAILED_PRECONDITION", f"claim {wanted.claim} was deleted")
+    asked = RestoreAnnotations.parse(facts.annotations)
+    if asked.names_source:
+        if wanted.source or wanted.links.join:
+            raise invalid("a claim with a data source or a joining site cannot be restored too")
+        await record_bindings(volumes, await restores.claims.bindings())
+    wanted = replace(wanted, restore=asked.as_record())
+    may_be_rebuilt = restores.folder and asked.backup != NO_BACKUP and not wanted.links.join
+    is_rebuilt = bool(may_be_rebuilt) and not await table.has_had_volume(wanted.claim)
+    if is_rebuilt or asked.names_backup:
+        task = RestoreTask(
+            wanted.name,
+            wanted.given,
+            wanted.claim,
+            facts.created,
+            asked,
+            restores.folder,
+            is_rebuilt,
+            wanted.block,
+            SEALED_KEY in wanted.params,
+        )
+        if (staged := await restores.staged(volumes, task)) is not None:
+            return FirstContents(wanted, restored=await _publish(volumes, task, wanted, staged))
+    if asked.time:
+        claim = asked.source_claim(wanted.claim)
+        past = await find_past_state(volumes, claim, asked.time, facts.created)
+        return FirstContents(wanted, past=past)
+    return FirstContents(wanted)
+
+
+async def _publish(
+    volumes: Registry, task: RestoreTask, wanted: CsiVolumeSpec, staged: VolumeInfo
+) -> VolumeInfo:
+    """The volume keeps a larger size, because a manifest seldom shows that its claim has grown."""
+    size = stored_limit(staged.params.get("quota_bytes"))
+    if not wanted.room.fits(size and max(size, wanted.room.least)):
+        raise Refused("OUT_OF_RANGE", "the backup exceeds limit_bytes: ask for a larger volume")
+    registered = wanted.registered()
+    record = {**stored_record(registered), FILLED: stored_record(staged.params)[FILLED]}
+    history = {name: registered[name] for name in HISTORY_PARAMS if name in registered}
+    try:
+        larger = wanted.room.least if 0 < size < wanted.room.least else None
+        await change_limits(volumes, staged.name, larger, wanted.params.get("quota_inodes"))
+        return await ClaimStaging(volumes, task).publish(staged, {**history, RECORD: record})
+    except VolumeNotFound as e:
+        raise Refused("ABORTED", f"another call came between ({e}): retry") from e
+
+
+async def finish_claim(
+    restores: ClaimRestores, volumes: Registry, wanted: CsiVolumeSpec, info: VolumeInfo
+) -> None:
+    """End the restore of a claim whose volume exists. Each repeated call does this again."""
+    table = OrderTable(volumes.cluster, timeout=volumes.session.deadline)
+    if restores.folder:
+        await table.note_volume(wanted.claim)
+    # Other claims do not depend on the KV store, whose quorums differ from that of the registry.
+    record = stored_record(info.params)
+    staging = await lookup(volumes, staging_name(wanted.name, SUFFIX))
+    if restores.folder or RESTORE in record or staging is not None:
+        await table.withdraw(wanted.name, wanted.given)
+    if source := record.get(FILLED):
+        message = f"the volume has the data of {source}"
+        await restores.claims.notify(wanted.claim, "Restored", message, is_warning=False)
