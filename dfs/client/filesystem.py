@@ -44,6 +44,7 @@ from dfs.client.posix.held_bytes import reserved_end
 from dfs.client.posix.listing import Entry, Name
 from dfs.client.posix.namespace import Caller, Namespace
 from dfs.client.reintegration.crash import AfterConflict, ClientCrashes
+from dfs.client.reintegration.known_places import KnownPlaces
 from dfs.client.reintegration.reintegrator import Reintegrator
 from dfs.client.session.commit.change_recorder import ChangeRecorder
 from dfs.client.session.session import Session, SessionStatistics
@@ -135,7 +136,10 @@ class FileSystem:
             kernel_times=kernel_times,
         )
         self.crashes = ClientCrashes(session, self.files, self.handles, after_conflict)
-        self._reintegrator = Reintegrator(session, self.files, self.namespace, chunks, self.crashes)
+        self.known_places = KnownPlaces()
+        self._reintegrator = Reintegrator(
+            session, self.files, self.namespace, chunks, self.crashes, self.known_places
+        )
         self.ranges = RangeOperations(session, self.files)
         self.locks = FileLocks(session, self.files, self.handles)
         self._writeback = self.files.writeback
@@ -417,7 +421,11 @@ class FileSystem:
     async def find(self, parent: int, name: bytes) -> Attr | None:
         """Like `lookup`, but return None if the directory has no such name."""
         attr = await self._names.find(parent, name)
-        return self.files.overlay(attr) if attr is not None else None
+        if attr is None:
+            return None
+        if attr.kind == DIR:
+            self.known_places.note(attr.ino, parent, name)
+        return self.files.overlay(attr)
 
     async def find_held(self, parent: int, name: bytes) -> tuple[Attr | None, OpenFile | None]:
         """`find`, and open a regular file so that it outlives an unlink; see `Files.close`."""
@@ -451,6 +459,8 @@ class FileSystem:
         self._require_writable(parent)
         ino = ino or await self.session.allocate_ino()
         new = parent, name, kind, mode, ino, caller, self._time_ns()
+        if kind == DIR:
+            self.known_places.note(ino, parent, name)
 
         def op(txn: Txn) -> Attr:
             attr = self.namespace.create(txn, *new, rdev=rdev, target=target, umask=umask)
@@ -583,7 +593,10 @@ class FileSystem:
 
         try:
             moved, other = await earlier.precede(partial(self.session.transact, op))
-            if other and not flags & namespace.RENAME_EXCHANGE:
+            self.known_places.note_rename(moved, new_parent, new_name)
+            if flags & namespace.RENAME_EXCHANGE:
+                self.known_places.note_rename(other, parent, name)
+            elif other:
                 await self.files.check_unlinked(other)
             return moved, other
         finally:
@@ -659,6 +672,7 @@ class FileSystem:
             except (FsError, trio.Cancelled):
                 await self.release(handle)
                 raise
+        self.files.table.note_inode(file)
         return attr, self.handles.add(FileHandle(file, readable=readable, writable=True))
 
     async def create_unnamed(
@@ -716,6 +730,8 @@ class FileSystem:
             self._errors.check_inode(ino)
             self._errors.settle(ino)  # The program replaces all that the file has lost.
         h = FileHandle(self.files.open(ino), readable=readable, writable=writable)
+        if writable:
+            self.files.table.note_inode(h.file)
         self._errors.opened(h)
         handle = self.handles.add(h)
         if truncate:  # even an empty file, because its times change
@@ -1087,8 +1103,10 @@ class FileSystem:
     ) -> builtins.list[Entry]:
         entries = await self._names.entries(h.ino, cookie, limit, taken, h.confirmed)
         overlay = self.files.overlay
-        for entry in entries:
-            overlay(entry[2])
+        for name, _, attr in entries:
+            if attr.kind == DIR:
+                self.known_places.note(attr.ino, h.ino, name)
+            overlay(attr)
         return entries
 
     # Released names. They forward, so that they reach the overrides of subclasses.

@@ -104,6 +104,7 @@ class KernelCache:
             on_displaced=None if exclusive else self._name_displaced,
             on_history_inode=hooks.on_history_inode,
         )
+        fs.known_places.add_cache(self.inodes.name_of)
         self.open_inodes = OpenInodes() if open_inodes is None else open_inodes
         self.validity = CacheValidity(
             fs.session,

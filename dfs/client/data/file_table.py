@@ -11,6 +11,7 @@ from dfs.client.data.openfile import OpenFile
 from dfs.client.session.session import Session
 from dfs.errors import FsError
 from dfs.volume import items
+from dfs.volume.trees.node import Missing
 from dfs.volume.view import Txn
 
 if TYPE_CHECKING:
@@ -44,6 +45,17 @@ class FileTable:
         if not (file.handles or file.queued or file.buffer) and self.files.get(file.ino) is file:
             del self.files[file.ino]
 
+    def note_inode(self, file: OpenFile) -> None:
+        """Remember the file's INODE item, if the view has it at hand.
+
+        A reintegration needs the version that buffered writes overwrite, even after the view's tree
+        was collected. Versions only grow, so an outdated item causes a conflict and hides none.
+        """
+        try:
+            file.last_inode = self._session.view.get(items.inode_key(file.ino))
+        except Missing:
+            file.last_inode = None
+
     def mark_orphan(self, file: OpenFile) -> None:
         """Record that the file has lost its last name. Its open handles keep working."""
         file.orphan = True
@@ -65,6 +77,7 @@ class FileTable:
             for each in self.files.values():
                 each.cached_extents = None
                 each.size = -1
+                each.last_inode = None  # A rollback may have lowered the version.
             self.request_orphan_check()
         elif self.files:
             for key in keys:
@@ -74,6 +87,7 @@ class FileTable:
                     if key[8] == items.INODE and self._session.mode == "rw":
                         # Writes during an outage need the inode, and so does their reintegration.
                         self._session.prefetch_inode(file.ino)
+                        self.note_inode(file)
                 elif key.startswith(_ORPHANS) and (file := self.files.get(items.suffix_u64(key))):
                     self._mark_removed_elsewhere(file)
                     if file.unnamed:  # A cancelled `link` may have given it a name.

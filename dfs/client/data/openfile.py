@@ -18,8 +18,8 @@ class OpenFile(OldFailureNames):
     __slots__ = (
         "_turn",
         "append_length", "append_rest", "append_start", "appender", "buffer", "cached_extents",
-        "dirty_since", "failures", "handles", "has_unsynced_writes", "ino", "mtime", "orphan",
-        "queued", "quotas", "removed_elsewhere", "replaced_path", "reserved",
+        "dirty_since", "failures", "handles", "has_unsynced_writes", "ino", "last_inode", "mtime",
+        "orphan", "queued", "quotas", "removed_elsewhere", "replaced_path", "reserved",
         "rewritten", "size", "sync_count", "truncating_to", "unnamed", "written",
     )  # fmt: skip
 
@@ -35,6 +35,7 @@ class OpenFile(OldFailureNames):
         # Committed state, cached from the view.
         self.size = -1  # -1: unknown
         self.cached_extents: tuple[int, int, list[Extent]] | None = None  # (start, end, extents)
+        self.last_inode: bytes | None = None  # see `FileTable.note_inode`
         self.rewritten = False  # this client has committed since a read last looked up extents
         # Write-back.
         self.buffer = WriteBuffer()

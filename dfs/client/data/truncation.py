@@ -90,6 +90,7 @@ class Truncator:
         if file is not None:
             file.size = size
             file.cached_extents = None
+            self._table.note_inode(file)
         return True
 
     async def _truncate_in_turn(
@@ -173,6 +174,7 @@ class Truncator:
     def _finish(self, file: OpenFile, size: int, now: int) -> None:
         file.size = size
         file.cached_extents = None
+        self._table.note_inode(file)
         file.failures.changed_here()
         if file.buffer and not self._kernel_times:
             file.mtime = max(file.mtime, now)  # otherwise the next commit would set the time back

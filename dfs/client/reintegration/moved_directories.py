@@ -11,6 +11,7 @@ from dfs.base.ids import ROOT_INO
 from dfs.client.data.inode_paths import InodePaths
 from dfs.client.posix.namespace import Namespace
 from dfs.client.reintegration import merge
+from dfs.client.reintegration.known_places import KnownPlaces
 from dfs.client.reintegration.old_view import items_of, read_view
 from dfs.client.session.commit.stranded import StrandedChanges, StrandedOperation
 from dfs.client.session.session import Session
@@ -22,7 +23,10 @@ from dfs.volume.view import Txn
 class MovedDirectories:
     """Compares the paths in a new session with those that the lost session knew."""
 
-    def __init__(self, stranded: StrandedChanges, namespace: Namespace, session: Session) -> None:
+    def __init__(
+        self, stranded: StrandedChanges, namespace: Namespace, known: KnownPlaces, session: Session
+    ) -> None:
+        self._known = known
         self._view = stranded.view
         self._namespace = namespace
         self._session = session
@@ -81,15 +85,23 @@ class MovedDirectories:
     async def _is_in_place(self, ino: int) -> bool:
         try:
             parent, name = await self._find_place(ino)
-            if (parent, name, ino) not in self._own_places:
-                find = partial(self._namespace.find, parent=parent, name=name)
-                entry = await read_view(self._session, self._view, find)
-                if entry is None or entry[1] != ino:
-                    return False
-        except NotFound:  # It has just moved, or the old tree is gone and cannot tell.
+        except NotFound:  # It has just moved.
+            return False
+        if not await self._was_at(ino, parent, name):
             return False
         self._places[ino] = parent, name
         return True
+
+    async def _was_at(self, ino: int, parent: int, name: bytes) -> bool:
+        """Whether the lost session knew a directory by this name."""
+        if (parent, name, ino) in self._own_places:
+            return True
+        find = partial(self._namespace.find, parent=parent, name=name)
+        try:
+            entry = await read_view(self._session, self._view, find)
+        except NotFound:  # The old tree was collected.
+            return self._known.place_of(ino) == (parent, name)
+        return entry is not None and entry[1] == ino
 
     async def _find_place(self, ino: int) -> tuple[int, bytes]:
         try:

@@ -18,6 +18,7 @@ from dfs.client.reintegration.conflict_copies import ConflictCopies
 from dfs.client.reintegration.crash import ClientCrashes
 from dfs.client.reintegration.helper_sessions import HelperSessions
 from dfs.client.reintegration.journal_search import RecentCommits, last_commit_of, read_commits
+from dfs.client.reintegration.known_places import KnownPlaces
 from dfs.client.reintegration.merge import CHANGED, ReplayConflict
 from dfs.client.reintegration.old_view import items_of, read_view
 from dfs.client.reintegration.replay import StrandedReplay
@@ -51,10 +52,11 @@ class Reintegrator:
         namespace: Namespace,
         chunks: ChunkStore,
         crashes: ClientCrashes,
+        places: KnownPlaces,
     ) -> None:
         self._session = session
         self._errors = files.errors
-        self._begin = partial(Reintegration, session, files, namespace, chunks, crashes)
+        self._begin = partial(Reintegration, session, files, namespace, chunks, crashes, places)
         self._current: Reintegration | None = None
         session.on_fenced(self._on_fenced)
         session.on_opened(self._on_opened)
@@ -98,6 +100,7 @@ class Reintegration:
         namespace: Namespace,
         chunks: ChunkStore,
         crashes: ClientCrashes,
+        places: KnownPlaces,
         stranded: StrandedChanges,
     ) -> None:
         self._lost = session
@@ -108,7 +111,7 @@ class Reintegration:
         self._router = VolumeRouter(session.cluster, session.volume)
         self._sessions = HelperSessions(session, stranded, self._router)
         self._paths = InodePaths(items_of(stranded))
-        self._replay = StrandedReplay(stranded, namespace, chunks)
+        self._replay = StrandedReplay(stranded, namespace, chunks, places)
         self._copies = ConflictCopies(stranded, self._paths, namespace, chunks, files.commits)
         self._last_commit: LastCommit = ()
         self._failures = 0
@@ -242,8 +245,8 @@ class Reintegration:
                 continue
             try:
                 ours = await read_view(session, known, find)
-            except NotFound:
-                ours = None
+            except NotFound:  # The old tree was collected.
+                ours = items.Inode.decode(file.last_inode) if file.last_inode else None
             if ours is None or ours.dataver != theirs.dataver:
                 raise ReplayConflict(CHANGED, ino)
 

@@ -12,6 +12,7 @@ from dfs.client.data.contents import nearby_runs
 from dfs.client.posix.namespace import Namespace
 from dfs.client.reintegration import merge
 from dfs.client.reintegration.journal_search import RecentCommits, last_commit_of
+from dfs.client.reintegration.known_places import KnownPlaces
 from dfs.client.reintegration.merge import CHANGED, COLLECTED, ReplayConflict
 from dfs.client.reintegration.moved_directories import MovedDirectories
 from dfs.client.reintegration.old_view import read_view
@@ -63,7 +64,13 @@ class StrandedReplay:
     earlier ones were closed. They raise `ReplayConflict`, or a `DfsError` that needs a new attempt.
     """
 
-    def __init__(self, stranded: StrandedChanges, namespace: Namespace, chunks: ChunkStore) -> None:
+    def __init__(
+        self,
+        stranded: StrandedChanges,
+        namespace: Namespace,
+        chunks: ChunkStore,
+        places: KnownPlaces,
+    ) -> None:
         self.waiting = [op for op in stranded.operations if not merge.is_housekeeping(op)]
         sent = [op for op in self.waiting if op.number <= stranded.last_sent]
         self._sent: SentOperations | None = None
@@ -72,6 +79,7 @@ class StrandedReplay:
         self._stranded = stranded
         self._namespace = namespace
         self._chunks = chunks
+        self._places = places
 
     async def resolve(self, session: Session, recent: RecentCommits) -> None:
         """Remove the operations that earlier sessions have committed from `waiting`."""
@@ -126,7 +134,7 @@ class StrandedReplay:
         A part of them must not reach the volume before a conflict in the rest is found. That would
         be a prefix, but one that arrives after other clients have recovered from its absence.
         """
-        moved = MovedDirectories(self._stranded, self._namespace, session)
+        moved = MovedDirectories(self._stranded, self._namespace, self._places, session)
         await _require_in_place(moved, self.waiting)
         for group in group_operations(self.waiting):
             txn = await read_view(session, scratch, partial(self._merge_locally, group))
@@ -145,7 +153,7 @@ class StrandedReplay:
         oldest = await renew_written(session, self._chunks, self.waiting, self._stranded.retained)
         if any(op.copies_again for op in self.waiting):  # Their sources can conflict too.
             await self.rehearse(session, await session.read(lambda txn: txn.view.copy()))
-        moved = MovedDirectories(self._stranded, self._namespace, session)
+        moved = MovedDirectories(self._stranded, self._namespace, self._places, session)
         await _require_in_place(moved, self.waiting)  # It notes the files that did not exist yet.
         while self.waiting:
             group = next(group_operations(self.waiting))

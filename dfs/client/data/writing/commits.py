@@ -598,6 +598,7 @@ class FileCommitter:
         file.cached_extents = None
         file.size = size
         file.rewritten = True
+        self._table.note_inode(file)
         if fragmented:
             self._schedule_compaction(file, done)
         if not file.handles:
