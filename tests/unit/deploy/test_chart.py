@@ -422,7 +422,18 @@ def test_the_backup_pod_has_its_keys_and_targets_and_continues_after_a_failed_ru
     assert {"name": "DFS_BACKUP_ENV_DIR", "value": mount["mountPath"]} in container["env"]
     *shell, script = container["args"]
     fakes = 'dfs() { echo "$@"; false; }; sleep() { echo $1; [ $((n += 1)) = 1 ] || exit 0; }; '
-    assert subprocess.check_output([*shell, fakes + script]) == b"backup run\n1000000\n" * 2
+    lines = subprocess.check_output([*shell, fakes + script], text=True).splitlines()
+    fill = f"backup fill-claims --identity {mount['mountPath']}/backup.key"
+    assert sorted(lines) == sorted(["backup run", "1000000", fill, "2"] * 2)
+
+
+@pytest.mark.full
+def test_one_value_makes_the_driver_and_the_backup_pod_restore_claims():
+    folder = "s3://backups/a, b/cluster"
+    found = pods(render({"backup": {"restoreFrom": folder}}))
+    driver, *_ = found["Deployment/csi-controller"]["containers"]
+    assert csi.make_context("csi", driver["args"][4:]).params["restore_from"] == folder
+    assert "Deployment/backup" in found
 
 
 @pytest.mark.parametrize("metrics", [True, False])
@@ -671,12 +682,13 @@ def test_on_openshift_each_pod_may_use_the_weakest_constraint_that_admits_it():
 
 @pytest.mark.full
 @pytest.mark.parametrize("choice", ["warn", "refuse"])
-def test_the_driver_gets_a_token_only_to_warn_about_oversized_claims(choice):
+def test_the_driver_reads_claims_whatever_it_does_about_oversized_ones(choice):
     driver, *_ = pods(render({"oversizedClaims": choice}))["Deployment/csi-controller"][
         "containers"
     ]
-    assert csi.make_context("csi", driver["args"][4:]).params["oversized_claims"] == choice
-    assert any(m["name"] == "token" for m in driver["volumeMounts"]) == (choice == "warn")
+    options = csi.make_context("csi", driver["args"][4:]).params
+    assert (options["oversized_claims"], options["restore_claims"]) == (choice, True)
+    assert any(m["name"] == "token" for m in driver["volumeMounts"])
 
 
 @pytest.mark.full
