@@ -120,7 +120,10 @@ def _restore_point(volume: BrowsedVolume, path: bytes) -> State:
     if volume.state is None:
         raise InvalidArgument("no restore point is chosen: choose a version of the file first")
     if path == b"/":
-        raise InvalidArgument("to restore a whole volume, use `dfs snapshot rollback`")
+        raise InvalidArgument(
+            "to restore a whole volume, use `dfs snapshot rollback`, or at a site `dfs sync --at"
+            " NAME --delete VOLUME:/ VOLUME:/`"
+        )
     return volume.state
 
 

@@ -307,7 +307,7 @@ def restore(
     from dfs.client.history.restored_permissions import RestoredEntry, without_new_readers
 
     if not place.name and (target is None or not target.name):
-        raise _whole_volume(place)
+        raise _whole_volume(place, at)
     file = cluster_file(cluster_path)
     done = RestoreProgress()
     problems = ErrorReporter()
@@ -338,7 +338,7 @@ def restore(
         async with volume(file, place.volume, at=at) as (past, _):
             with prefix_errors(place):
                 source = await stat_location(past, place, follow=False)
-                into = target or await _original_place(past, place)
+                into = target or await _original_place(past, place, at)
             async with volume(file, into.volume, adds=True) as (fs, chunks):
                 job = Restore(past, fs, chunks, done, unreadable=unreadable, rule=rule)
                 if target is not None and place.name:
@@ -385,14 +385,17 @@ def restore(
     problems.finish()
 
 
-def _whole_volume(place: VolumeLocation) -> click.UsageError:
+def _whole_volume(place: VolumeLocation, at: str) -> click.UsageError:
+    from dfs.client.volumes.links import sync_command
+
     return click.UsageError(
         f"{place} is the whole volume: name a new directory with --to, or use `dfs snapshot "
-        "rollback` to restore the volume in place"
+        "rollback` to restore the volume in place; at a site, or while the volume is mounted, run "
+        f"`{sync_command(place.volume, at)}`"
     )
 
 
-async def _original_place(past: "FileSystem", place: VolumeLocation) -> VolumeLocation:
+async def _original_place(past: "FileSystem", place: VolumeLocation, at: str) -> VolumeLocation:
     """Return where the restored entry was, as a path without symbolic links and `..`."""
     from dfs.client.paths import real_path
 
@@ -401,7 +404,7 @@ async def _original_place(past: "FileSystem", place: VolumeLocation) -> VolumeLo
         return place._replace(path=await real_path(past, above)) / place.name
     directory = place._replace(path=await real_path(past, place.path))
     if not directory.name:
-        raise _whole_volume(place)
+        raise _whole_volume(place, at)
     return directory
 
 

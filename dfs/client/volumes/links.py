@@ -1,6 +1,7 @@
 """The links of a volume to its mirrors and sites, which the registry stores as a parameter."""
 
 import errno
+import shlex
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Final
@@ -51,6 +52,11 @@ def is_mirror(volume_id: bytes, params: VolumeParams) -> bool:
     return links is not None and bool(links.source)
 
 
+def sync_command(name: str, at: str = "NAME") -> str:
+    """Return the command that gives a volume the files of a restore point, even at a site."""
+    return shlex.join(["dfs", "sync", "--at", at, "--delete", f"{name}:/", f"{name}:/"])
+
+
 def check_mode(name: str, volume_id: bytes, params: VolumeParams, mode: str) -> None:
     """Raise an error if the volume's links rule out a session of this mode."""
     links = VolumeLinks.of(volume_id, params)
@@ -62,7 +68,7 @@ def check_mode(name: str, volume_id: bytes, params: VolumeParams, mode: str) -> 
         )
     if links is not None and links.group and mode == "rwx":
         raise InvalidArgument(
-            f"volume {name} is a site, so it cannot be used exclusively or replaced as a whole: use"
-            " `dfs restore` instead of a rollback, or make it an ordinary volume for good with"
-            f" `dfs site remove {name} {links.site}`"
+            f"volume {name} is a site, so it cannot be used exclusively or replaced as a whole: run"
+            f" `{sync_command(name)}` instead of a rollback, or make it an ordinary volume for good"
+            f" with `dfs site remove {name} {links.site}`"
         )

@@ -337,3 +337,21 @@ def test_the_status_is_available_as_json(shared, seoul, busan):
     assert peer.pop("fetched_bytes") >= 100_000
     assert peer.pop("last_change") >= (shared.there / "file").stat().st_mtime_ns
     assert peer == healthy | {"name": "busan", "direct": True}
+
+
+def test_the_advice_for_a_rollback_restores_all_sites(seoul, busan):
+    good = {"kept": b"kept", "changed": b"good", "removed": os.urandom(300_000)}
+    with linked("site", seoul, busan, good) as volume:
+        seoul.dfs("snapshot", "create", volume, "NAME")
+        seoul.write(volume, {"changed": b"evil", "added": b"evil"})
+        seoul.dfs("rm", f"{volume}:/removed")
+        seoul.wait("site", volume)
+        refusals = (
+            seoul.dfs("snapshot", "rollback", volume, "NAME", check=False),
+            seoul.dfs("restore", f"{volume}:/", "--at", "NAME", check=False),
+        )
+        first, second = (re.findall(r"`dfs (sync .*?)`", done.stderr) for done in refusals)
+        assert first == second == [f"sync --at NAME --delete {volume}:/ {volume}:/"]
+        seoul.dfs(*first[0].split())
+        seoul.wait("site", volume)
+        assert seoul.read(volume) == busan.read(volume) == good
