@@ -9,7 +9,7 @@ A chunk precedes the first item of its backup that refers to it. If that item is
 later one is not, the chunk has already been passed over, and its part is read again at the end.
 """
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -23,6 +23,7 @@ from dfs.admin.backups.salvage.reading import DamagedParts, PartPlace
 from dfs.client.backup.format import Change, PartEnd, StreamChunk, StreamHead, StreamReader
 from dfs.client.backup.incoming import MAX_BUFFERED
 from dfs.client.backup.receiving import CHECKPOINT_TIMEOUT, CURSOR
+from dfs.client.backup.sending import chunk_uses
 from dfs.client.backup.stores import ObjectStore
 from dfs.client.backup.target import MakeChunks, create_with
 from dfs.client.registry import Registry
@@ -63,7 +64,7 @@ async def write_final_state(
         with Scratch() as scratch:
             loader = ChunkLoader(session, make_chunks({"salt": head.salt}), scratch)
             merger = _StateMerger(loader, scratch)
-            await _pipe(backups, merger)
+            await _pipe(backups, merger.add)
             await loader.finish(DamagedParts(store, identities), chain, merger.passed_over)
         await session.transact(lambda txn: txn.delete(CURSOR))  # of an interrupted full stream
         written = await force_checkpoint(
@@ -74,6 +75,39 @@ async def write_final_state(
 
     full_head = replace(head, base=None)
     await create_with(volumes, staging, full_head, write, by=by, final_name=final_name)
+
+
+async def measure_chunks(
+    store: ObjectStore,
+    chain: Chain,
+    identities: AgeIdentities,
+    progress: ByteProgress,
+    sizes: ScratchMap[bytes, int],
+    *,
+    every_state: bool,
+) -> bytes:
+    """Add the stored size of each chunk of the final state to `sizes`, and return the salt.
+
+    Raises `Corrupt` if a backup is damaged, and the errors of the store.
+    """
+    backups = _ChainReader(store, chain, identities, progress)
+    head = await backups.open_newest()
+    with Scratch() as scratch:
+        keys = _DecidedKeys(scratch)
+        found = ScratchMap[bytes, int](scratch)
+        needed = ScratchSet[bytes](scratch)
+
+        async def note(group: _FrameGroup) -> None:
+            for chunk in group.chunks:
+                found[chunk.chunk_id] = len(chunk.encoded)
+            final: list[Change] = [*keys.final_items(group)]
+            needed.update(chunk_id for _, chunk_id in chunk_uses(final))
+
+        await _pipe(backups, note)
+        for chunk_id, size in found.items():
+            if every_state or chunk_id in needed:
+                sizes[chunk_id] = size
+    return head.salt
 
 
 class _ChainReader:
@@ -127,16 +161,14 @@ async def _send_groups(
             return
 
 
-class _StateMerger:
-    """Keeps the first change of each key."""
+class _DecidedKeys:
+    """Selects the first change of each key."""
 
-    def __init__(self, loader: ChunkLoader, scratch: Scratch) -> None:
-        self.passed_over = ScratchMap[bytes, PartPlace](scratch)  # by chunk ID
-        self._loader = loader
+    def __init__(self, scratch: Scratch) -> None:
         self._scratch = scratch
         self._decided = ScratchSet[bytes](scratch)  # tags of keys, since a key can contain a name
 
-    async def add(self, group: _FrameGroup) -> None:
+    def final_items(self, group: _FrameGroup) -> list[tuple[bytes, bytes]]:
         final = []
         for key, value in group.changes:
             tag = self._scratch.tag(key)
@@ -146,7 +178,19 @@ class _StateMerger:
                 self._decided.add(tag)
             if value is not None:
                 final.append((key, value))
-        if final:
+        return final
+
+
+class _StateMerger:
+    """Commits the final items, and stores their chunks."""
+
+    def __init__(self, loader: ChunkLoader, scratch: Scratch) -> None:
+        self.passed_over = ScratchMap[bytes, PartPlace](scratch)  # by chunk ID
+        self._loader = loader
+        self._keys = _DecidedKeys(scratch)
+
+    async def add(self, group: _FrameGroup) -> None:
+        if final := self._keys.final_items(group):
             await self._loader.commit(final)
         for chunk in group.chunks:
             if not self._loader.needs(chunk.chunk_id):
@@ -154,8 +198,8 @@ class _StateMerger:
         await self._loader.store(group.chunks)
 
 
-async def _pipe(backups: _ChainReader, merger: _StateMerger) -> None:
-    """Read the next group while the previous one is stored. Raises the first error of either."""
+async def _pipe(backups: _ChainReader, consume: Callable[[_FrameGroup], Awaitable[None]]) -> None:
+    """Read the next group while the previous one is consumed. Raises the first error of either."""
     errors: list[DfsError | OSError] = []
     groups, ready = trio.open_memory_channel[_FrameGroup](0)
 
@@ -170,7 +214,7 @@ async def _pipe(backups: _ChainReader, merger: _StateMerger) -> None:
         nursery.start_soon(read)
         try:
             async for group in ready:
-                await merger.add(group)
+                await consume(group)
         except (DfsError, OSError) as e:
             errors.append(e)
             nursery.cancel_scope.cancel()

@@ -66,6 +66,12 @@ if TYPE_CHECKING:
     help="With --all and --at, take users, grants and access keys from that backup instead of the "
     "newest. This brings back access that was revoked in between.",
 )
+@click.option(
+    "--snapshots",
+    is_flag=True,
+    help="Also restore each earlier backup of the chain as a snapshot of NEW_VOLUME. The cluster "
+    "then needs room for the whole chain.",
+)
 @click.argument("policy", shell_complete=policy_names)
 @click.argument("new_volume", required=False)
 def restore(
@@ -80,11 +86,13 @@ def restore(
     volume: str | None,
     keyspace: str | None,
     old_access: bool,
+    snapshots: bool = False,
 ) -> None:
     """Restore a backup as NEW_VOLUME, a keyspace, or a whole cluster.
 
     With --from, nothing is needed from the cluster that made the backup. The volume appears only
-    when it is complete and verified. If the command is interrupted, repeat it to resume.
+    when it is complete and verified. If the command is interrupted, repeat it to resume. If the
+    file data cannot fit, the command says how much is needed, and stores none.
 
     If the backup is damaged or partial, the volume gets every intact file. The command names
     the others, and exits with 1.
@@ -119,6 +127,8 @@ def restore(
         )
     if old_access and not (whole_cluster and at):
         raise click.UsageError("--old-access needs --all and --at")
+    if snapshots and (whole_cluster or keyspace is not None):
+        raise click.UsageError("--snapshots needs NEW_VOLUME: restore that volume with --volume")
     identities = AgeIdentities(identity_files)
     store = run_async(policy_store, cluster_path, target, policy)
     catalog = run_async(load_catalog, store, identities, warn_printable)
@@ -173,6 +183,7 @@ def restore(
                         by=by,
                         progress=progress,
                         warn=warn_printable,
+                        snapshots=snapshots,
                     )
                 except BackupDamaged as e:
                     damage.append(e)

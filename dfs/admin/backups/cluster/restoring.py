@@ -38,6 +38,7 @@ from dfs.admin.backups.locking import locked
 from dfs.admin.backups.policies import POLICY, BackupPolicy, PolicyTable
 from dfs.admin.backups.rebuilding import identify, load_catalog
 from dfs.admin.backups.restoring import BackupDamaged, restore_chain
+from dfs.admin.backups.room import LocatedChain, require_room
 from dfs.auth import access_keys, grants
 from dfs.base.codec import pack, unpack
 from dfs.base.formatting import count, local_time
@@ -88,8 +89,8 @@ class ClusterRestore:
     async def run(self, backup: StoredBackup, access: StoredBackup) -> ClusterRestoreReport:
         """Restore `backup`, with the users, grants and access keys of the backup `access`.
 
-        Raises `Corrupt`, `Forbidden`, `InUse` or `WrongCluster` before it restores anything. The
-        failure of one item does not stop the others, and is part of the report.
+        Raises `Corrupt`, `DiskFull`, `Forbidden`, `InUse` or `WrongCluster` before it restores
+        anything. The failure of one item does not stop the others, and is part of the report.
         """
         try:
             index = rights = await read_index(self._store, backup, self._identities)
@@ -183,6 +184,8 @@ class ClusterRestore:
         included = {bytes.fromhex(v.volume_id): v for v in volumes_of(backup, index)}
         new_ids = await self._new_ids(index)
         present = {info.volume_id: info for info in await self._volumes.list()}
+        absent = (old for old in index[records.VOLUME] if new_ids.get(old) not in present)
+        await self._require_room([included[old] for old in absent if old in included])
         cause = (
             "was deleted before the backup ended" if backup.checksum else "is not in the records"
         )
@@ -207,6 +210,23 @@ class ClusterRestore:
                 elif volume.backup:
                     await self._check_restored(volume, info)
                 self._report.volumes.append(volume.name)
+
+    async def _require_room(self, volumes: Iterable[IncludedVolume]) -> None:
+        """Raise `DiskFull` if these volumes cannot fit together."""
+        taken = {info.name for info in await self._volumes.list()}
+        chains = []
+        for volume in (volume for volume in volumes if volume.name not in taken):
+            with contextlib.suppress(DfsError):  # The restore of that volume reports it.
+                found = await volume_chain(self._store, volume, self._identities)
+                chains.append(LocatedChain(*found))
+        await require_room(
+            self._cluster,
+            chains,
+            self._make_chunks,
+            self._identities,
+            self._progress,
+            alternative="restore single volumes with --volume",
+        )
 
     async def _check_restored(self, volume: IncludedVolume, info: VolumeInfo) -> None:
         """Raise `AlreadyExists` if an earlier restore took an older or a damaged state."""
@@ -253,6 +273,7 @@ class ClusterRestore:
                 progress=self._progress,
                 params=kept | VolumeLineage.of(name, params).after_restore(name, old_id),
                 warn=lambda text: self._report.warnings.append(f"volume {name}: {text}"),
+                has_room=True,
             )
         except BackupDamaged as e:
             self._report.errors += [f"{name}:{loss}" for loss in e.losses]
