@@ -26,6 +26,7 @@ LONGEST_STATES: Final = "history_longest"  # of a volume; see `dfs.metadata.gc.a
 # The parameters that the collector writes. They describe one history, so no copy gets them.
 COLLECTOR_RECORDS = (EXPIRED_EARLY, THINNED, LONGEST_STATES)
 EXPIRY_SHOWN = 24 * 3600 * 10**9  # ns for which health reports an early expiry
+ANCHOR_SHOWN = 4 * EXPIRY_SHOWN  # the same for an anchor, whose loss must outlast a long weekend
 _STORED = re.compile(r"\d{1,6}[smhdwy]:\d{1,6}[smhdwy]")
 
 
@@ -44,13 +45,19 @@ class EarlyExpiryRecord(NamedTuple):
     oldest: int = 0
     newest: int = 0
     cause: str = ""
+    anchor_time: int = 0  # of the last expiry of an anchor
+    anchor: int = 0  # the date of the oldest anchor that has lately expired
 
     @classmethod
     def of(cls, params: Mapping[str, object]) -> "EarlyExpiryRecord":
         """The record of a volume with these parameters."""
         match params.get(EXPIRED_EARLY):
-            case (int(time), int(points), int(oldest), int(newest), str(cause), *_):
-                return cls(time, points, oldest, newest, cause)
+            case (int(time), int(points), int(oldest), int(newest), str(cause), *more):
+                record = cls(time, points, oldest, newest, cause)
+                match more:  # COMPAT(0.6): its records end here.
+                    case (int(anchor_time), int(anchor), *_):
+                        return record._replace(anchor_time=anchor_time, anchor=anchor)
+                return record
         return cls()
 
     def is_recent(self, now: int) -> bool:
@@ -61,7 +68,19 @@ class EarlyExpiryRecord(NamedTuple):
         """Add the restore points with these dates."""
         earlier = self.points if self.is_recent(now) else 0
         span = [*dates, self.oldest, self.newest] if earlier else [*dates] or [0]
-        return EarlyExpiryRecord(now, earlier + len(dates), min(span), max(span), cause)
+        points = earlier + len(dates)
+        return self._replace(
+            time=now, points=points, oldest=min(span), newest=max(span), cause=cause
+        )
+
+    def has_recent_anchor(self, now: int) -> bool:
+        """Whether health still reports the expiry of an anchor."""
+        return self.anchor_time > 0 and abs(now - self.anchor_time) < ANCHOR_SHOWN
+
+    def with_anchor(self, now: int, date: int) -> "EarlyExpiryRecord":
+        """Add the anchor with this date."""
+        oldest = min(self.anchor, date) if self.has_recent_anchor(now) else date
+        return self._replace(anchor_time=now, anchor=oldest)
 
 
 def parse(text: object) -> tuple[Tier, ...]:

@@ -17,6 +17,9 @@ History then gives way in this order:
    watches, they also go for a level or the lasting margin. A writer's go before the history of
    others if they are far larger than all of it.
 
+Step 3 has no warning period, because it cannot wait. `warn_of_anchors` instead reports them while
+the disk is still some distance from the earliest usage at which they can go.
+
 After an expiry, the collector waits for the deletion, and allows for the compaction that follows
 (`promised_space.py`). A *note* is a named integer that `RefCounts` keeps between cycles, and is 0
 if it is not set.
@@ -27,9 +30,10 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Collection, Container, Mapping, Sequence
 from dataclasses import dataclass
-from functools import cached_property, partial
+from functools import cached_property, partial, reduce
 from itertools import accumulate
 from math import ceil, inf
+from operator import or_
 from typing import NamedTuple
 
 from dfs.base.disk_limits import DiskLevel
@@ -42,7 +46,7 @@ from dfs.client.session.session import Session, open_session
 from dfs.client.states import State
 from dfs.cluster.map import CHUNK
 from dfs.errors import InvalidArgument
-from dfs.metadata.gc.disk_survey import ROLES, SECOND, DiskSurvey, GcDisk, limits_of
+from dfs.metadata.gc.disk_survey import LASTING_MARGIN, ROLES, SECOND, DiskSurvey, GcDisk, limits_of
 from dfs.metadata.gc.history import HistoryChange, batch_transaction, inherit_writers
 from dfs.metadata.gc.history_space import FamilySpace, Holders, VolumeHistory, holders_of, total_of
 from dfs.metadata.gc.promised_space import PromisedSpace
@@ -65,6 +69,7 @@ GARBAGE_WAIT = 60  # seconds after which a steady flow of garbage no longer spar
 NOTABLE = 0.001  # of a disk, for the bytes that one cycle adds or deletes
 WRITERS_SHARE = 0.25  # of what the heaviest writer has written
 OUTWEIGHS = 3  # times the history of all other volumes
+KUBELET_LEAD = 0.05  # of a disk that kubelet watches, from the warning to the lasting margin
 TIMEOUT = 30.0  # seconds for a commit
 _SETTINGS = (retention.MINIMUM, BUDGET, "quota_bytes")  # which decide what may expire
 
@@ -210,7 +215,56 @@ class EarlyExpiry:
             counts.put_note(EXPIRED_IN, report.round)
             report.expiring = report.pressing = True
 
+    def warn_of_anchors(self) -> None:
+        """Report each volume whose anchors may expire if a disk grows by a few per cent."""
+        near = [disk for disk in self.survey.outlooks if self._to_warning(disk) < 0]
+        if not near:
+            return
+        givers = {volume.info.volume_id for volume in self._volumes}
+        others = [_offer(family, givers, with_last_resort=False) for family in self.families]
+        spare = sum((total_of(offer.space) for offer in others), Counter[int]())
+        if not (disks := [disk for disk in near if self._needs_anchors_soon(disk, spare)]):
+            return
+        kinds = {user.kind for disk in disks for user in self.survey.sharing(disk)}
+        worst = min(disks, key=self._to_warning)
+        name = self.cluster.get_map().name_of(worst.number)
+        when = "before kubelet evicts pods" if self._has_kubelet(worst) else "if it refuses data"
+        for offer in others:
+            space = _offer(offer.family, givers, with_last_resort=True).space
+            holding = reduce(
+                or_, (h for h, sizes in space.items() if any(map(sizes.get, kinds))), 0
+            )
+            for volume, first_to_go in offer.orders.items():
+                last = holding & volume.expirable & ~holders_of(first_to_go)
+                dates = [local_time(s.time) for bit, s in volume.points.items() if last >> bit & 1]
+                if dates:
+                    what = f"its anchors ({', '.join(dates)}), to free space on {name} {when}"
+                    self.report.at_risk.append((volume.info.name, what))
+
     # ------------------------------------------------------------------ what disks need
+
+    def _has_kubelet(self, disk: GcDisk) -> bool:
+        return bool(self.survey.outlooks[disk].space.get("kubelet_watches"))
+
+    def _to_warning(self, disk: GcDisk) -> float:
+        """Return the bytes until anchors are at risk, if no other history gives way."""
+        outlook = self.survey.outlooks[disk]
+        margin = LASTING_MARGIN + KUBELET_LEAD if self._has_kubelet(disk) else 0
+        return outlook.room - margin * outlook.space["disk_total"]
+
+    def _needs_anchors_soon(self, disk: GcDisk, spare: Counter[int]) -> bool:
+        """Whether a disk lacks more than the `spare` history can give, and anchors would help."""
+
+        def on_disk(stored: Counter[int]) -> float:
+            users = self.survey.sharing(disk)
+            return sum(stored[user.kind] * self._shares.get(user, 0) for user in users)
+
+        held = on_disk(self._stored())
+        portion = self._portion(disk)
+        # A margin takes no less than a portion, and a writer may go before the history of others.
+        certain = max(0, on_disk(spare) - portion - (held - on_disk(spare)) / OUTWEIGHS)
+        is_useful = self.survey.outlooks[disk].room < 0 or held >= portion / 2
+        return is_useful and self._to_warning(disk) + certain < 0
 
     def _stored(self) -> Counter[int]:
         return sum((volume.expirable_stored for volume in self._volumes), Counter[int]())
@@ -244,7 +298,7 @@ class EarlyExpiry:
         next_margin = goal(outlook.margin - outlook.beyond_near(next_level))
         goals = sorted(filter(None, goals))
         urgent_goals = self._urgent_goals(disk, shortage, coming)
-        if outlook.space.get("kubelet_watches"):
+        if self._has_kubelet(disk):
             urgent_goals += goals
         need = _DiskNeed(level, goals, goal(outlook.margin), next_margin, urgent_goals)
         return need if need.goals or need.margin or need.urgent_goals else None
@@ -327,7 +381,6 @@ class EarlyExpiry:
         plan = self._plan_in_order(needs, givers)
         if not plan.expiries:
             counts.put_note(WARNED, 0)
-            self._warn_of_last_resort(needs, givers)
             return plan
         if garbage_flows or not counts.note(WARNED):
             counts.put_note(CALM_SINCE, report.round)
@@ -353,16 +406,6 @@ class EarlyExpiry:
                 what = f"{_describe_points(expiry.states)}, {cause}"
                 report.at_risk.append((expiry.volume.info.name, what))
         return ready
-
-    def _warn_of_last_resort(
-        self, needs: Mapping[GcDisk, _DiskNeed], givers: Container[bytes]
-    ) -> None:
-        """Report the anchors that keep a disk at its level, long before they must expire."""
-        goals = {disk: need.goals for disk, need in needs.items() if need.level}
-        plan = self._plan(goals, givers, with_last_resort=True)
-        for expiry in plan.expiries:
-            what = f"{_describe_points(expiry.states)}, {self._describe(plan)}"
-            self.report.at_risk.append((expiry.volume.info.name, f"{what} if it refuses data"))
 
     def _plan_in_order(
         self, needs: Mapping[GcDisk, _DiskNeed], givers: Container[bytes]
@@ -458,8 +501,9 @@ class EarlyExpiry:
                 min(earlier.start, thinned.start), max(earlier.end, thinned.end)
             )
         successors = inherit_writers(volume.history, {state.seq for state in gone})
+        anchors = {volume.points[bit] for bit in volume.anchors if bit in expiry.bits}
         for change in HistoryChange(volume.info, successors, gone, ()).parts():
-            await session.transact(partial(self._commit, change, thinned, cause))
+            await session.transact(partial(self._commit, change, thinned, cause, anchors))
         params = {**volume.info.params, retention.THINNED: tuple(thinned)}
         volume.info = volume.info._replace(params=as_volume_params(params))
         rewritten = {state.seq: state for state in successors}
@@ -468,7 +512,14 @@ class EarlyExpiry:
         self.report.states -= len(gone)
         self.report.dropped += len(gone)
 
-    def _commit(self, change: HistoryChange, thinned: ThinnedPeriod, cause: str, txn: Txn) -> None:
+    def _commit(
+        self,
+        change: HistoryChange,
+        thinned: ThinnedPeriod,
+        cause: str,
+        anchors: Container[State],
+        txn: Txn,
+    ) -> None:
         def noted(params: dict[str, object]) -> dict[str, object]:
             if any(params.get(key) != change.info.params.get(key) for key in _SETTINGS):
                 raise InvalidArgument(f"a setting of volume {change.info.name} has just changed")
@@ -476,6 +527,8 @@ class EarlyExpiry:
             if cause and change.gone:
                 dates = [state.time for state in change.gone]
                 record = EarlyExpiryRecord.of(params).extended(self.now, dates, cause)
+                if lost := [state.time for state in change.gone if state in anchors]:
+                    record = record.with_anchor(self.now, min(lost))
                 params[retention.EXPIRED_EARLY] = tuple(record)
             return params
 

@@ -97,6 +97,7 @@ class HistoryLimits:
                 )
         except DfsError as e:
             report.held_up.append(f"history cannot expire early: {e}")
+        step.warn_of_anchors()
         histories = [volume for family in families for volume in family.volumes]
         histories += [
             VolumeHistory(v.info, [], written=0, largest=0) for v in self._without_history

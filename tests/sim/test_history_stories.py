@@ -10,6 +10,7 @@ from random import Random
 import pytest
 import trio
 
+from dfs.base.formatting import local_time
 from dfs.client.kv import KV
 from dfs.client.opening import find_history
 from dfs.client.registry import create_volume, delete_volume, open_registry
@@ -19,6 +20,7 @@ from dfs.client.volumes.reconfigure import change_volume
 from dfs.errors import DiskFull
 from dfs.metadata.gc.history_limits import HistoryLimits
 from dfs.testing.history import small_node
+from dfs.volume.retention import EarlyExpiryRecord
 
 pytestmark = pytest.mark.full
 
@@ -444,6 +446,50 @@ async def test_anchors_expire_before_kubelet_evicts(monkeypatch):
         good = await overwritten_once(s, 87)
         assert s.percent < 85
         assert good not in await s.roots()
+
+
+@pytest.mark.parametrize(
+    ("has_kubelet", "size", "warned_at"),
+    [(True, 4 * MIB, 78), (False, 4 * MIB, 85), (False, 1500 * KIB, 85)],
+    ids=["kubelet", "refused repair", "live data holds the level"],
+)
+async def test_health_warns_before_gradual_growth_takes_an_anchor_and_says_so_afterwards(
+    monkeypatch, has_kubelet, size, warned_at
+):
+    async with story(monkeypatch, has_kubelet=has_kubelet) as s:
+        await s.put("large", size)
+        await s.node.skip(DAY)
+        _, points = await find_history(s.node.cluster, "v")
+        good = points.history[-1]
+        await s.remove("large")
+        warnings = {}
+        for percent in 76, *range(warned_at, 92):
+            s.fill(percent + 0.05)
+            await s.node.skip(60 * MINUTE)
+            await trio.sleep(15)
+            with contextlib.suppress(DiskFull):
+                s.node.chunk_disk.check_move()
+            await s.node.skip(MINUTE)
+            if good.root not in await s.roots():
+                break
+            warnings[percent] = s.node.collector.report["at_risk"]
+        assert not warnings.pop(76)
+        assert len(warnings) >= 4
+        for ((volume, what),) in warnings.values():
+            assert volume == "v"
+            assert local_time(good.time) in what
+        async with open_registry(s.node.cluster) as volumes:
+            record = EarlyExpiryRecord.of((await volumes.find("v")).params)
+        assert record.anchor == good.time
+        later = record.extended(record.time + 2 * DAY, [good.time + DAY], "another disk")
+        assert later.has_recent_anchor(later.time + DAY)
+
+
+async def test_no_anchor_is_reported_while_other_history_can_give_way(monkeypatch):
+    async with story(monkeypatch, quota_bytes=40 * MIB) as s:
+        await s.rewrite_daily(24, 600 * KIB)
+        await s.fill_slowly(80)
+        assert not s.node.collector.report["at_risk"]
 
 
 async def test_anchors_expire_for_a_writer_that_would_fail(monkeypatch):

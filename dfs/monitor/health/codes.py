@@ -326,8 +326,9 @@ _TYPES = (
         " change that. While the disk is filling, volumes that write heavily give up history at"
         " once, and the others within a minute. On a disk that does not grow, the restore points"
         " expire after 15 minutes, after one minute if it is 90 % full, and at once if it refuses"
-        " writes. A volume's anchors stay until the disk refuses data, unless kubelet watches that"
-        " disk.",
+        " writes. A volume's anchors stay until the disk refuses data, and are reported from 84 %"
+        " on. If kubelet watches the disk, they stay until 82 %, and are reported from 77 % on."
+        " These are the defaults, and other history that can expire first delays the report.",
         "Free space on that disk. To keep the restore points, run `dfs snapshot create --at TIME`"
         " or `dfs volume set --history-minimum`.",
         "snapshots.md#when-disks-fill-up",
@@ -338,8 +339,8 @@ _TYPES = (
         "Restore points have expired early",
         "A disk needed their space, so the history is thinner or shorter than its policy says."
         " History gives way before a growing disk is nearly full, so no disk check may be raised."
-        " The check ends a day after the last such expiry, and HISTORY_SHORT then reports any gap"
-        " that remains.",
+        " The check ends a day after the last such expiry, or four days after that of an anchor."
+        " HISTORY_SHORT reports any gap that remains.",
         "Add capacity, or limit the busiest volumes with `dfs volume set --history-budget` or"
         " `--history`.",
         "snapshots.md#when-disks-fill-up",

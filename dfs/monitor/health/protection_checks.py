@@ -43,6 +43,9 @@ def _history(seen: ClusterObservation) -> Iterator[Finding]:
             span = f"from {local_time(record.oldest)} to {local_time(record.newest)}"
             when = f"last at {local_time(record.time)}, {record.cause}"
             yield "HISTORY_EXPIRED", name, f"{count(record.points, 'restore point')} {span}; {when}"
+        if record.has_recent_anchor(int(seen.time * 1e9)):
+            text = f"it has lost anchors back to {local_time(record.anchor)}"
+            yield "HISTORY_EXPIRED", name, f"{text}, last at {local_time(record.anchor_time)}"
 
 
 def _reach(seen: ClusterObservation) -> Iterator[Finding]:

@@ -82,6 +82,12 @@ async def scene(monkeypatch):
         yield Scene(gc, volumes)
 
 
+def at_risk(report):
+    return sorted(
+        (name, "anchors" if "anchors" in what else "due") for name, what in report.at_risk
+    )
+
+
 async def test_a_disk_that_another_program_fills_costs_no_history(monkeypatch):
     async with scene(monkeypatch) as s:
         await s.pass_through("v", b"contract")
@@ -89,7 +95,8 @@ async def test_a_disk_that_another_program_fills_costs_no_history(monkeypatch):
         for minutes, percent in ((20, 88), (40, 93), (60, 99)):
             s.fill(percent)
             report = await s.after(minutes)
-            assert (report.need, report.at_risk, report.expiring) == (True, [], False)
+            assert (report.need, report.expiring) == (True, False)
+            assert at_risk(report) == [("v", "anchors")]  # They would help at the next level.
         assert await s.history() == before
 
 
@@ -101,8 +108,9 @@ async def test_health_warns_first_and_only_the_needed_restore_point_expires(monk
         await s.pass_through("v", b"large", 3 * SIZE)
         before, others = await s.history(), await s.history("w")
         s.fill(87)
-        assert [name for name, _ in (await s.after(0)).at_risk] == ["v"]
-        assert (await s.after(14)).at_risk
+        for minutes in 0, 14:
+            risks = at_risk(await s.after(minutes))
+            assert risks == [("v", "anchors"), ("v", "due"), ("w", "anchors")]
         assert await s.history() == before
         report = await s.after(16, rounds=5)
         assert not report.need

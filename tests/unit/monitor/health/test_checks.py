@@ -36,6 +36,7 @@ from dfs.volume.retention import EarlyExpiryRecord
 MAP = ClusterMap.create(bytes(16), local_nodes(4, 4, 7400))
 OUT = ClusterMap.decode(with_out(MAP.encode(), (4,), (4,)))
 NOW, GIB = 1_800_000_000, 1 << 30
+LOST_ANCHOR = EarlyExpiryRecord(1, 3, anchor_time=(NOW - 3 * 86400) * 10**9, anchor=1)
 DOWN, HUNG = Unreachable("refused", REFUSED), DeadlineExceeded("slow")
 HEALTHY = {
     "version": "0.3.0", "map_epoch": MAP.epoch, "uptime": 100, "awake": 100, "time_ns": NOW * 10**9,
@@ -247,6 +248,8 @@ CASES = [
     ("HISTORY_AT_RISK v", {"m1": {"history_at_risk": (("v", "3 restore points"),)}}),
     ("HISTORY_EXPIRED v", {"expired_early": {"v": EarlyExpiryRecord(NOW * 10**9, 3, 1, 2, "why")}}),
     ("", {"expired_early": {"v": EarlyExpiryRecord((NOW - 86401) * 10**9, 3, 1, 2, "why")}}),
+    ("HISTORY_EXPIRED v", {"expired_early": {"v": LOST_ANCHOR}}),
+    ("", {"expired_early": {"v": LOST_ANCHOR._replace(anchor_time=(NOW - 5 * 86400) * 10**9)}}),
     ("", history(chunk_bytes=9 * GIB)),
     ("HISTORY_SHORT v", history(complete_since=2)),
     (
