@@ -104,10 +104,11 @@ class HistoryUpkeep:
             except InvalidArgument as e:  # this release cannot read its retention policy
                 self.report.held_up.append(f"history of volume {info.name}: {e}")
                 self.report.states += len(stored)
+        # This comes first, because a later cycle notices an end only until its successor is listed.
+        await note_ended_states(self.session, ended, self.now)
         # A failed commit ends the cycle: it may still take effect after the roots have been read.
         for batch in batches(changes):
             await self.session.transact(batch_transaction(batch, self._is_in_round))
-        await note_ended_states(self.session, ended, self.now)
 
     async def _thin(
         self,
