@@ -1,11 +1,18 @@
-"""The entry point of the process that logs the health checks to its metadata daemon's log."""
+"""The entry point of the process that logs the health checks to its metadata daemon's log.
+
+It also rescues the intact parts of lost chunks.
+"""
 
 import logging
 from collections.abc import Callable
+from functools import partial
 
 import trio
 
+from dfs.admin.storage.rescuing import rescue_all
+from dfs.client.backup.target import chunk_client
 from dfs.client.connect import ClusterRef, connect
+from dfs.client.data.rewriting.rescue import rescue_when_damaged
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import DfsError
 from dfs.monitor.loss_audit import LossAudit
@@ -25,6 +32,8 @@ async def watch(map_bytes: bytes, number: int) -> None:
     """Poll the cluster for the metadata node `number` until the process is killed."""
     configure_log_level(logging.ERROR)
     configure_log_level(logging.INFO, "dfs.monitor")
+    configure_log_level(logging.WARNING, rescue_all.__module__)
+    configure_log_level(logging.WARNING, rescue_when_damaged.__module__)
     freeze_startup_objects()
     known = ClusterMap.decode(map_bytes)
     address = known.address(METADATA, number)
@@ -35,6 +44,8 @@ async def watch(map_bytes: bytes, number: int) -> None:
         monitor = ClusterMonitor(cluster)
         report = await monitor.poll()
         nursery.start_soon(_audit, monitor.audit, lambda: report.volumes)
+        rescue = partial(rescue_all, cluster, partial(chunk_client, cluster))
+        nursery.start_soon(rescue_when_damaged, cluster, rescue)
         shared = None
         while True:
             since = {check.code: check.since or report.time for check in report.checks}

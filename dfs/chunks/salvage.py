@@ -26,7 +26,7 @@ from dfs.chunks.header import (
     block_count,
     with_index,
 )
-from dfs.chunks.pages import LENGTHS, PAGE, PER_PAGE, page_count
+from dfs.chunks.pages import FANOUT, LENGTHS, PAGE, PER_PAGE, page_count
 from dfs.errors import Corrupt
 
 SECTOR = 512  # bytes
@@ -47,12 +47,12 @@ def intact_blocks(copy: bytes, chunk_id: bytes, first: int, count: int) -> tuple
 
     Raises `Corrupt` if any of that is damaged.
     """
-    header = _verified_header(copy, chunk_id)
+    header = verified_header(copy, chunk_id)
     end = len(header.stored) if count < 0 else first + count
     parts = [copy[: header.size]]
     for i in header.held:
         if first <= i < end:
-            block = _block(copy, header, i)
+            block = stored_block(copy, header, i)
             header.verify_block(i, block)
             parts.append(block)
     return header.length, b"".join(parts)
@@ -60,7 +60,7 @@ def intact_blocks(copy: bytes, chunk_id: bytes, first: int, count: int) -> tuple
 
 def intact_range(copy: bytes, chunk_id: bytes, offset: int, length: int) -> tuple[int, bytes]:
     """Like `intact_blocks`, with what `dfs.chunks.format.decode_range` needs for a plain range."""
-    header = _verified_header(copy, chunk_id)
+    header = verified_header(copy, chunk_id)
     blocks = range(offset // BLOCK, block_count(offset + length))
 
     def pread(size: int, position: int) -> bytes:
@@ -73,22 +73,32 @@ def intact_range(copy: bytes, chunk_id: bytes, offset: int, length: int) -> tupl
         return intact_blocks(copy, chunk_id, blocks.start, len(blocks))
     wanted = range(offset // PAGE, page_count(offset + length))
     for i in blocks:
-        block = _block(copy, header, i)
-        if (table := _find_table(header, i, [block])) is None:
-            raise Corrupt(f"the page table of block {i} of a chunk does not match its digest")
-        for number, page in enumerate(_pages_of(table), i * BLOCK // PAGE):
-            if number in wanted and blake3(block[page.place]).digest() != page.digest:
+        intact = intact_pages(header, i, stored_block(copy, header, i))
+        for number in range(i * FANOUT, (i + 1) * FANOUT):
+            if number in wanted and number % FANOUT not in intact:
                 raise Corrupt(f"page {number} of a chunk does not match its digest")
     return header.length, excerpt
 
 
-def _verified_header(copy: bytes, chunk_id: bytes) -> ChunkHeader:
+def intact_pages(header: ChunkHeader, i: int, block: bytes) -> dict[int, bytes]:
+    """Return the stored pages of block `i` that verify, by their position in the block."""
+    if (table := _find_table(header, i, [block])) is None:
+        return {}
+    return {
+        number: block[page.place]
+        for number, page in enumerate(_pages_of(table))
+        if blake3(block[page.place]).digest() == page.digest
+    }
+
+
+def verified_header(copy: bytes, chunk_id: bytes) -> ChunkHeader:
+    """Return the header of a copy, or raise `Corrupt`."""
     header = ChunkHeader.parse(copy)
     header.verify_id(chunk_id)
     return header
 
 
-def _block(copy: bytes, header: ChunkHeader, i: int) -> bytes:
+def stored_block(copy: bytes, header: ChunkHeader, i: int) -> bytes:
     """Return a copy's version of a stored block. Zeros stand for what a short copy lacks."""
     start = header.size + header.offsets[i]
     size = header.stored_length(i)
@@ -145,7 +155,7 @@ def _headers(chunk_id: bytes, starts: Sequence[bytes]) -> Iterator[tuple[bytes, 
     seen = set()
     for start in _mixtures([start.ljust(MAX_HEADER, b"\0") for start in starts]):
         try:
-            header = _verified_header(start, chunk_id)
+            header = verified_header(start, chunk_id)
         except Corrupt:
             continue
         encoded = start[: header.size]
@@ -157,7 +167,7 @@ def _headers(chunk_id: bytes, starts: Sequence[bytes]) -> Iterator[tuple[bytes, 
 def _find_block(
     header: ChunkHeader, i: int, copies: Sequence[bytes], siblings: Mapping[int, bytes]
 ) -> bytes:
-    versions = [_block(copy, header, i) for copy in copies]
+    versions = [stored_block(copy, header, i) for copy in copies]
     for version in versions:
         if _is_intact(header, i, version):
             return version
@@ -185,7 +195,7 @@ def _decoded(header: FragmentHeader, i: int, siblings: Mapping[int, bytes]) -> b
             intact[index] = b""
             continue
         number = its_header.held[row]
-        block = _block(sibling, its_header, number)
+        block = stored_block(sibling, its_header, number)
         group = intact if _is_intact(its_header, number, block) else damaged
         group[index] = block
     sources = dict([*intact.items(), *damaged.items()][: header.scheme.k])

@@ -16,8 +16,8 @@ the state of a large volume, which GC could otherwise remove meanwhile.
 A repair uses an exclusive session, so that the volume cannot change and no orphan is still open. It
 commits the plan of `dfs.volume.fsck.repair` in small transactions, new items first, so an
 interrupted repair loses nothing and can be repeated. It then checks again, and waits for the
-chunkservers to restore missing replicas. Unrecoverable data is listed with its path, range and
-advice.
+chunkservers to restore missing replicas. It rescues the intact parts of lost chunks. Unrecoverable
+data is listed with its path, range and advice.
 
 If tree nodes are lost on all replicas, `dfs.client.history.salvage` first rebuilds the volume.
 """
@@ -35,6 +35,7 @@ import trio
 from dfs.base.formatting import count, local_time
 from dfs.base.ids import SYSTEM_VOLUME, redundancy_for, redundancy_of
 from dfs.client.check.losses import list_restore_points
+from dfs.client.chunks.client import ChunkClient
 from dfs.client.chunks.replica_check import (
     CheckedChunk,
     Progress,
@@ -43,6 +44,8 @@ from dfs.client.chunks.replica_check import (
     wait_repaired,
 )
 from dfs.client.connect import Cluster
+from dfs.client.data.contents import FileContents
+from dfs.client.data.rewriting.rescue import ChunkRescue
 from dfs.client.diagnosis import known_forks
 from dfs.client.history import pins
 from dfs.client.history.damage import (
@@ -56,6 +59,7 @@ from dfs.client.history.salvage import SalvageResult, lost_nodes, salvage_and_ch
 from dfs.client.history.tree_scan import FETCH as FETCH  # COMPAT(0.3)
 from dfs.client.history.tree_scan import TreeScan, run_steps, take_nodes
 from dfs.client.history.tree_walk import TreeWalk
+from dfs.client.posix.namespace import Namespace
 from dfs.client.registry import VolumeInfo, open_registry, open_volume_by_name
 from dfs.client.session.session import DEADLINE, Session, open_session
 from dfs.client.session.view.fixed import FixedSession
@@ -307,7 +311,7 @@ class _FsckJob:
             self.cluster, info.volume_id, info.params, root, seq, deadline=self.deadline
         )
 
-    async def _run_intact(self) -> Report:
+    async def _run_intact(self, *, rescues: bool = True) -> Report:
         report = Report(self.info.name)
         mode = "rwx" if self.repair else "ro"
         async with (
@@ -332,7 +336,23 @@ class _FsckJob:
             report.problems += [("V3", state.defect)] if state.defect else []
             _add_findings(report, state.checker.found)
             await _ChunkAudit(self, state.checker, report).run(session, state.walk)
+            rescued = await self._rescue(session) if self.repair and rescues and report.lost else 0
+        if rescued:
+            text = f"moved the intact parts of {count(rescued, 'extent')} out of lost chunks"
+            done = [*report.repaired, ("C1", text)]
+            report = await self._run_intact(rescues=False)
+            report.repaired[:0] = done
         return report
+
+    async def _rescue(self, session: Session) -> int:
+        cluster = self.cluster
+        salt = session.view.salt
+        chunks = ChunkClient(
+            cluster.rpc, cluster.get_map, cluster.clock,
+            salt=salt, random=cluster.random, offload=_inline, machine=b"",
+        )  # fmt: skip
+        contents = FileContents(Namespace(salt), clear_privileges=False)
+        return await ChunkRescue(cluster, chunks).run(session, contents)
 
     async def _examine(
         self, session: Session, stack: contextlib.AsyncExitStack, report: Report, *, plan: bool
@@ -395,6 +415,10 @@ class _FsckJob:
             done += len(part)
             if self.progress is not None:
                 self.progress("repairs", done, len(effects))
+
+
+async def _inline(work: Callable[..., T], *args: object) -> T:
+    return work(*args)
 
 
 async def _is_large(session: Session) -> bool:

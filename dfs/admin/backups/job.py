@@ -96,6 +96,10 @@ class SnapshotSource(Protocol):
         """Whether the volume still has a partial backup's lost extents, and cannot read them."""
         ...
 
+    async def rescue(self, backup: StoredBackup, lost: Collection[str]) -> bool:
+        """Save the readable bytes of these extents. Return whether a new backup would have more."""
+        ...
+
     async def name_files(self, backup: StoredBackup, lost: Collection[str]) -> list[str]:
         """Return the paths of the files with these extents in the snapshot of a backup."""
         ...
@@ -236,10 +240,18 @@ async def back_up(
     only if the new one would be better.
     Raises `RunnerSuperseded`, `WrongCluster`, and the errors of the source and the store.
     """
-    writer, catalog = await begin_generation(store, source.cluster_id, policy, random)
-    pins = await pinned(catalog) if pinned else ()
-    job = _Job(policy, source, writer, catalog, outcome, progress, pins)
-    return await job.run(full=full, only_to_repair=only_to_repair)
+
+    async def begin() -> _Job:
+        writer, catalog = await begin_generation(store, source.cluster_id, policy, random)
+        pins = await pinned(catalog) if pinned else ()
+        return _Job(policy, source, writer, catalog, outcome, progress, pins)
+
+    job = await begin()
+    backup = await job.run(full=full, only_to_repair=only_to_repair)
+    if backup.lost and await source.rescue(backup, job.lost.union(backup.lost)):
+        outcome.error, outcome.unreadable = "", []
+        backup = await (await begin()).run(full=False, only_to_repair=False)
+    return backup
 
 
 @dataclass(slots=True)

@@ -19,6 +19,7 @@ from dfs.admin.backups.catalog import LOST_NODE, StoredBackup, read_catalog
 from dfs.admin.backups.contents import ByteProgress, usable_length
 from dfs.admin.backups.job import BEHIND, StorePart
 from dfs.admin.backups.policies import SECOND, BackupPolicy, DerivedPolicy
+from dfs.admin.storage.rescuing import rescue_for_backup
 from dfs.client import states
 from dfs.client.backup import parts
 from dfs.client.backup.lost_nodes import SkippedKeys, SurvivingDiff
@@ -231,6 +232,17 @@ class PolicySnapshots:
             for _ in range(PROBES):
                 nursery.start_soon(try_all)
         return not readable
+
+    async def rescue(self, backup: StoredBackup, lost: Collection[str]) -> bool:
+        """See `SnapshotSource`."""
+        info = await self._volumes.find(self._policy.volume)
+        extents, _ = _parse_lost(lost)
+        tree = self._reader(info, bytes.fromhex(backup.root))
+        try:
+            return await rescue_for_backup(self._volumes, info, self._make_chunks, tree, extents)
+        except DfsError as e:
+            self._warn(f"backup {backup.name} may lack readable parts of damaged files: {e}")
+            return False
 
     async def name_files(self, backup: StoredBackup, lost: Collection[str]) -> list[str]:
         """See `SnapshotSource`."""

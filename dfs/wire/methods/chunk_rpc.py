@@ -408,7 +408,7 @@ SALVAGE = Method(
     "chunk.salvage",
     ChunkSalvageRequest,
     ChunkSalvageReply,
-    senders=NODE,
+    senders=ANYBODY,
     repeatable=True,
     reply_payload="the stored bytes, unverified",
     about="Returns a copy even if it is quarantined, so that the caller can combine it with other"

@@ -4,10 +4,11 @@ from random import Random
 
 import pytest
 
-from dfs.base.ids import Scheme, fragment_id
+from dfs.base.ids import Scheme, fragment_id, stored_ids
 from dfs.chunks import format as chunks
 from dfs.chunks import fragments, salvage
 from dfs.chunks.format import BLOCK, PAGE, ChunkHeader
+from dfs.chunks.remnant import make_remnant
 from dfs.chunks.sealing import Sealer
 from dfs.errors import Corrupt
 
@@ -117,3 +118,27 @@ def test_a_stripe_is_restored_although_every_fragment_is_damaged(paged, spacing)
     for index, fragment in damaged.items():
         siblings = {i: copy for i, copy in damaged.items() if i != index}
         assert salvage.merge(fragment_id(stripe_id, index), [fragment], siblings) == good[index]
+
+
+@every_format
+@pytest.mark.parametrize("scheme", [None, Scheme(2, 1)], ids=["whole", "stripe"])
+def test_a_remnant_is_a_valid_chunk_with_all_but_the_damaged_unit(data, sealer, paged, scheme):
+    chunk_id, good = encoded(data, sealer=sealer, paged=paged)
+    parts = {chunk_id: good}
+    if scheme:  # The parity is lost.
+        chunk_id, split = fragments.split([good], scheme)
+        parts = {fragment_id(chunk_id, i): b"".join(split[i]) for i in range(2)}
+    first = next(iter(parts))
+    header = ChunkHeader.parse(parts[first])
+    parts[first] = flipped(parts[first], header.size + header.offsets[1] + 1000)
+    copies = {i: [parts[i]] if i in parts else [] for i in stored_ids(chunk_id)}
+
+    remnant = make_remnant(chunk_id, copies)
+    assert remnant.intact == [range(BLOCK), range(BLOCK + (PAGE if paged else BLOCK), len(data))]
+    new_id = ChunkHeader.parse(remnant.encoded).chunk_id
+    chunks.verify(remnant.encoded, new_id)
+    for saved in remnant.intact:
+        _, answer = salvage.intact_range(remnant.encoded, new_id, saved.start, len(saved))
+        plain = chunks.decode_range(answer, new_id, saved.start, len(saved), sealer)
+        assert plain == data[saved.start : saved.stop]
+    assert make_remnant(chunk_id, {i: [b"noise"] for i in copies}) is None

@@ -21,6 +21,8 @@ from dfs.client.connect import Cluster
 from dfs.client.data.files import Files
 from dfs.client.data.replication import read_copies
 from dfs.client.data.rewriting.recopy import ExtentToRecopy, recopy_extents
+from dfs.client.data.rewriting.rescue import ChunkRescue, rescue_when_damaged
+from dfs.client.scheduler.demand import Urgency, transferring
 from dfs.client.session.session import Session
 from dfs.errors import DfsError, NoQuorum, NotFound
 from dfs.volume import extents, items
@@ -139,15 +141,20 @@ async def run_paced(step: Callable[[], Awaitable[bool]]) -> None:
 
 @asynccontextmanager
 async def recoding(session: Session, files: Files, chunks: ChunkClient) -> AsyncIterator[None]:
-    """Convert the chunks of a volume that `session` has open exclusively, during a block."""
+    """Convert and rescue the chunks of a volume that `session` has open exclusively."""
 
     def forget_extents(ino: int) -> None:
         if file := files.table.files.get(ino):
             file.cached_extents = None
 
+    async def rescue() -> None:
+        with transferring(Urgency.BACKGROUND):
+            await ChunkRescue(session.cluster, chunks).run(session, files.contents, forget_extents)
+
     convert = partial(recopy_extents, session, files.contents, chunks, replaced=forget_extents)
     scheme = scheme_in(await read_copies(session))  # No other session can change it.
     async with trio.open_nursery() as nursery:
+        nursery.start_soon(rescue_when_damaged, session.cluster, rescue)
         if scheme:
             scan = FallbackScan(session.cluster, scheme)
             nursery.start_soon(run_paced, lambda: scan.step(session.view.root, convert))

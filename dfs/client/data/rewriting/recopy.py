@@ -6,7 +6,7 @@ run can be repeated and continues with what is left. The old chunks are collecte
 point references them.
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import islice
 from typing import NamedTuple
@@ -21,6 +21,7 @@ from dfs.client.data.replication import read_copies
 from dfs.client.posix.namespace import Namespace
 from dfs.client.posix.object_marks import renew_mark, valid_mark
 from dfs.client.session.session import Session
+from dfs.env import Buffer
 from dfs.errors import DfsError, NotFound, Outdated
 from dfs.system.scratch import Scratch, ScratchSet
 from dfs.volume import extents, items
@@ -37,7 +38,7 @@ PASSES = 5  # over the volume, because mounts may learn the new class slightly l
 
 
 class ExtentToRecopy(NamedTuple):
-    """An extent whose chunk has another redundancy class than the volume asks for."""
+    """An extent whose chunk may have to be stored again."""
 
     ino: int
     extent: extents.Extent
@@ -62,7 +63,7 @@ async def recopy(
     `progress(bytes)` is called after each chunk. Read and write errors are raised.
     """
     copies = await read_copies(session)
-    work = _Recopier(
+    work = ExtentRecopier(
         session, FileContents(namespace, clear_privileges=False), chunks, copies, progress
     )
     for _ in range(PASSES):
@@ -90,7 +91,7 @@ async def recopy_extents(
             x for x in found if x.extent in find_extents(txn, x.ino, x.extent.offset, x.extent.end)
         ]
 
-    work = _Recopier(session, contents, chunks, await read_copies(session), lambda _size: None)
+    work = ExtentRecopier(session, contents, chunks, await read_copies(session), lambda _size: None)
     try:
         await work.replace(await session.read(current))
     finally:
@@ -99,7 +100,34 @@ async def recopy_extents(
     return sum(extent.chunk_id in work.lost for _, extent in found)
 
 
-class _Recopier:
+class ChunkExtentScan:
+    """An asynchronous iterator over pages of a volume's extents that refer to chunks."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._after = b""
+
+    def __aiter__(self) -> "ChunkExtentScan":
+        return self
+
+    async def __anext__(self) -> list[ExtentToRecopy]:
+        await trio.lowlevel.checkpoint()
+        page = await self._session.read(partial(_page, after=self._after))
+        if not page:
+            raise StopAsyncIteration
+        self._after, _ = page[-1]
+        found = []
+        for key, value in page:
+            if key[GROUP_SIZE - 1] == items.EXTENT:
+                (extent,) = extents.decode([(key, value)])
+                if extent.chunk_id:
+                    found.append(ExtentToRecopy(int.from_bytes(key[:8], "big"), extent))
+        return found
+
+
+class ExtentRecopier:
+    """Stores chunks under new IDs without decoding them, and updates their extents."""
+
     def __init__(
         self,
         session: Session,
@@ -121,10 +149,8 @@ class _Recopier:
         """Go through the volume once."""
         waiting: list[ExtentToRecopy] = []
         sizes: dict[bytes, int] = {}
-        after = b""
-        while page := await self._session.read(partial(_page, after=after)):
-            after = page[-1][0]
-            for item in self._select(page):
+        async for found in ChunkExtentScan(self._session):
+            for item in filter(self._is_unconverted, found):
                 waiting.append(item)
                 sizes[item.extent.chunk_id] = item.extent.chunk_length
                 if len(waiting) >= BATCH or sum(sizes.values()) >= BATCH_BYTES:
@@ -134,14 +160,18 @@ class _Recopier:
         if waiting:
             await self.replace(waiting)
 
-    def _select(self, page: Iterable[tuple[bytes, bytes]]) -> Iterator[ExtentToRecopy]:
-        for key, value in page:
-            if key[GROUP_SIZE - 1] == items.EXTENT:
-                (extent,) = extents.decode([(key, value)])
-                chunk_id = extent.chunk_id
-                wanted = redundancy_for(self._copies, extent.chunk_length)
-                if chunk_id and redundancy_of(chunk_id) != wanted and chunk_id not in self.lost:
-                    yield ExtentToRecopy(int.from_bytes(key[:8], "big"), extent)
+    def _is_unconverted(self, item: ExtentToRecopy) -> bool:
+        chunk_id = item.extent.chunk_id
+        wanted = redundancy_for(self._copies, item.extent.chunk_length)
+        return redundancy_of(chunk_id) != wanted and chunk_id not in self.lost
+
+    async def read_chunk(self, chunk_id: bytes) -> Buffer:
+        """Return the encoded chunk to store in place of one. Raises `NotFound` if it is lost."""
+        return await self._chunks.read_encoded(chunk_id)
+
+    def replacement(self, extent: extents.Extent, new_id: bytes) -> list[extents.Extent]:
+        """Return what replaces an extent whose chunk has been stored under a new ID."""
+        return [extent._replace(chunk_id=new_id)]
 
     async def replace(self, batch: list[ExtentToRecopy]) -> None:
         """Store the chunks under their new IDs, and update the extents."""
@@ -167,14 +197,12 @@ class _Recopier:
     def _update_extents(
         self, batch: list[ExtentToRecopy], new: dict[bytes, bytes], txn: Txn
     ) -> None:
-        originals: dict[int, dict[bytes, bytes]] = {}
+        batch = [each for each in batch if each.extent.chunk_id in new]
+        marks = {ino: valid_mark(txn, ino) for ino in dict.fromkeys(ino for ino, _ in batch)}
         for ino, extent in batch:
-            if extent.chunk_id in new:
-                other = extent._replace(chunk_id=new[extent.chunk_id])
-                if self._contents.replace(txn, ino, [extent], [other]):
-                    originals.setdefault(ino, {})[_value(other)] = _value(extent)
-        for ino, values in originals.items():  # Copies of an S3 object keep its ETag.
-            mark = valid_mark(txn, ino, values)
+            others = self.replacement(extent, new[extent.chunk_id])
+            self._contents.replace(txn, ino, [extent], others)
+        for ino, mark in marks.items():  # Copies of an S3 object keep its ETag.
             renew_mark(txn, ino, mark, removes_old=self._session.allows_format_6)
 
     async def _store(
@@ -192,7 +220,7 @@ class _Recopier:
                 if errors:
                     return
                 try:
-                    encoded = await self._chunks.read_encoded(chunk_id)
+                    encoded = await self.read_chunk(chunk_id)
                     header = ChunkHeader.parse(encoded)
                     prepared = await self._chunks.prepare_encoded(encoded, self._copies)
                     gc_epoch = await self._chunks.put_prepared(prepared, durable=True, least=least)
@@ -213,10 +241,6 @@ class _Recopier:
         self.lost_chunks += sum(chunk_id not in self.lost for chunk_id in lost)
         self.lost.update(lost)
         return new, gc_epochs
-
-
-def _value(e: extents.Extent) -> bytes:
-    return items.encode_chunk(e.length, e.chunk_id, e.chunk_offset, e.chunk_length)
 
 
 def _page(txn: Txn, after: bytes) -> list[tuple[bytes, bytes]]:
