@@ -18,10 +18,11 @@ Rest = Callable[[int, int], Awaitable[None]]  # takes the bytes read, and the si
 
 
 def note_losses(sync: Synchroniser, losses: Iterable[Loss]) -> None:
-    """Mark all partitions of blobs as damaged if patches may be lost, since any may have one."""
+    """Mark the partitions with blobs as damaged if patches may be lost, since any may have one."""
     if sync.blobs.may_patch() and any(first < END and last > PREFIX for first, last, _ in losses):
         for partition in range(PARTITIONS):
-            sync.digests.damaged[BLOBS, partition] = None
+            if sync.digests.total(BLOBS, partition):
+                sync.digests.damaged[BLOBS, partition] = None
 
 
 async def remove_unreadable(sync: Synchroniser, partition: int, rest: Rest) -> None:

@@ -384,11 +384,16 @@ class StorageRepair(SyncWorker):
         lost_registers: Callable[[], Steps[None]],
         *,
         interval: float = 60.0,
+        on_rebuilt: Callable[[], None] = lambda: None,
     ) -> None:
-        """`lost_registers` switches the node to a new KV actor."""
+        """`lost_registers` switches the node to a new KV actor.
+
+        `on_rebuilt` is called when new digests show lost blobs, which only anti-entropy fetches.
+        """
         super().__init__(env, sync, interval, first=1.0)
         self._usual = interval
         self._lost_registers = lost_registers
+        self._on_rebuilt = on_rebuilt
         self._silence = LostNodes()
         recall(sync.store, sync.digests)
         sync.store.on_damage(self._damage)
@@ -465,6 +470,8 @@ class StorageRepair(SyncWorker):
         ops = remember(sync.digests)
         if sync.store.get(REBUILD) != ops[0][1]:  # The stored list of damage is out of date.
             await sync.run(_write(ops))
+        if any(where not in sync.digests.damaged for where in damaged):
+            self._on_rebuilt()
         return not sync.digests.damaged
 
     async def _rebuilt(self, partition: int, work: Awaitable[object]) -> bool:
@@ -602,10 +609,11 @@ def workers(
     env: Env, sync: Synchroniser, lost_registers: Callable[[], Steps[None]]
 ) -> tuple[AntiEntropyWorker, HintDelivery, TombstonePurge, DigestCheck, StorageRepair]:
     """Create all workers of this module."""
+    anti_entropy = AntiEntropyWorker(env, sync)
     return (
-        AntiEntropyWorker(env, sync),
+        anti_entropy,
         HintDelivery(env, sync),
         TombstonePurge(env, sync),
         DigestCheck(env, sync),
-        StorageRepair(env, sync, lost_registers),
+        StorageRepair(env, sync, lost_registers, on_rebuilt=anti_entropy.wake),
     )

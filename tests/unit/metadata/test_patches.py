@@ -1,5 +1,6 @@
 """A metadata node stores the versions of a leaf of extents as patches, and nobody else notices."""
 
+from dataclasses import replace
 from pathlib import Path
 from random import Random
 
@@ -23,6 +24,7 @@ from dfs.metadata.patches.format import (
     read_base,
 )
 from dfs.metadata.store.engine import Store
+from dfs.metadata.sync.patch_repair import note_losses
 from dfs.testing.clusters.metadata_cluster import MetadataCluster
 from dfs.testing.simulator.disk import SimDisk
 from dfs.testing.simulator.network import SimNetwork
@@ -215,6 +217,48 @@ async def test_a_damaged_block_is_repaired_from_replicas_and_leaves_no_rows(posi
         assert one.sync.digests.drift == 0
         await one.sync.blobs.discard(names, lambda: True)
         assert one.store.scan(PREFIX) == []
+        nursery.cancel_scope.cancel()
+
+
+async def damage_base(nursery, node, number):
+    """Flip a bit in the table block of one base, and return the tree nodes that this hides."""
+    base = node.store.get(bases(node.store)[number].base_key)
+    names = [row[1:] for row in node.rows()]
+    await node.store.flush()
+    node.crash()
+    (table,) = [f"lsm/{n}" for n in node.disk.listdir("lsm") if n.endswith(".sst")]
+    file = node.disk.open(table)
+    node.disk.flip(table, file.pread(file.size(), 0).index(base) + 100 * node.number)
+    await nursery.start(node.start)
+    return {name for name in names if node.sync.blobs.get(name) is None}
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("damaged", [(5, 20, 35), (20, 20), (20, 20, 20)], ids=str)
+async def test_only_the_nodes_whose_base_is_damaged_in_every_replica_are_lost(damaged):
+    async with trio.open_nursery() as nursery:
+        cluster = Cluster(nursery)
+        cluster.options = replace(cluster.options, compression=0)
+        nodes = [*await cluster.start()]
+        leaves = [leaf for ino in range(9, 49) for leaf in versions(3, seed=ino, ino=ino)]
+        for node in nodes:
+            node.may_patch = True
+            names = await node.sync.blobs.put(leaves)
+        hidden = [await damage_base(nursery, *each) for each in zip(nodes, damaged, strict=False)]
+        assert all(0 < len(each) <= 15 for each in hidden)
+        lost = set.intersection(*hidden) if len(hidden) == len(nodes) else set()
+        assert bool(lost) == (damaged == (20, 20, 20))
+        note_losses(nodes[0].sync, nodes[0].store.lost())
+        assert 0 < len(nodes[0].sync.digests.damaged) <= len(names)
+        for node in nodes:
+            nursery.start_soon(node.antientropy.run)
+        await trio.sleep(100)  # The next regular exchange is ten minutes away.
+        for node in nodes:
+            nursery.start_soon(node.repair.run)
+        await trio.sleep(60)
+        for node in nodes:
+            assert {name for name in names if node.sync.blobs.get(name) is None} == lost
+            assert node.totals() == nodes[0].totals()
         nursery.cancel_scope.cancel()
 
 
