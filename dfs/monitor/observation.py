@@ -151,6 +151,12 @@ class ClusterObservation:
             if isinstance(answer, dict):
                 yield RunningDaemon(number, role, self.map.name_of(number), answer)
 
+    def unlisted_chunks(self) -> int:
+        """Count the IDs that the lists of lost chunks leave out. Some may count several times."""
+        statuses = (daemon.status for daemon in self.daemons())
+        by_servers = sum(s.get("lost", 0) - len(s.get("lost_ids", ())) for s in statuses)
+        return by_servers + sum(a.lost_chunks - len(a.lost_in_files) for a in self.audits.values())
+
     def lost_chunks(self) -> tuple[frozenset[bytes], int]:
         """Return the IDs of lost chunks, and their number. Servers list only the first IDs."""
         ids = frozenset(i for d in self.daemons() for i in d.status.get("lost_ids", ()))

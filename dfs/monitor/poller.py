@@ -162,7 +162,8 @@ class ClusterMonitor:
 
     async def _name_lost_files(self, seen: ClusterObservation) -> None:
         """Continue the search for the files that use lost chunks, which can take several polls."""
-        chunks, lost_count = seen.lost_chunks()
+        chunks, _ = seen.lost_chunks()
+        unlisted = seen.unlisted_chunks()
         if not chunks:
             self._search = None
             return
@@ -171,17 +172,9 @@ class ClusterMonitor:
         names = {bytes.fromhex(v.id): v.name for v in seen.volumes if v.state == CREATED}
         replicas = {key: at for key, at in best_replicas(seen).items() if key in names}
         with trio.move_on_after(seconds):
-            failures = await search.advance(chunks, replicas)
+            failures = await search.advance(chunks, replicas, unlisted)
             seen.failures.update((names[key], error) for key, error in failures.items())
-        seen.lost_files, searched_all = search.found(chunks, names)
-        # Servers and audits list only a limited number of IDs, so some may be unknown.
-        seen.lost_files_complete = (
-            searched_all
-            and lost_count == len(chunks)
-            and all(
-                d.status.get("lost", 0) == len(d.status.get("lost_ids", ())) for d in seen.daemons()
-            )
-        )
+        seen.lost_files, seen.lost_files_complete = search.found(chunks, names, unlisted)
 
     def _track(self, checks: list[Check], now: float) -> list[Check]:
         """Record which subjects of each check are new or gone, and fill in `since`."""

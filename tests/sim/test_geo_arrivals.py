@@ -6,6 +6,7 @@ from random import Random
 import pytest
 import trio
 
+from dfs.chunkserver import status
 from dfs.client.registry import open_registry
 from dfs.cluster.map import CHUNK
 from dfs.errors import Busy, DeadlineExceeded, InvalidArgument
@@ -112,6 +113,17 @@ async def test_chunks_that_vanish_with_their_disk_have_not_arrived_until_they_ar
         await b.power_cut(0)  # No chunkserver knows that the chunk has existed.
         await sent(a, role)
         a.cut_off()
+        assert await b.files() == {"ledger": DATA}
+
+
+@pytest.mark.parametrize("role", [MIRROR, SITE])
+async def test_a_chunk_beyond_the_limit_of_the_reports_is_fetched_too(role, monkeypatch):
+    monkeypatch.setattr(status, "MAX_LOST_IDS", 0)
+    async with linked(role) as (a, b):
+        await write(a, ledger=DATA)
+        await sent(a, role)
+        await decay(b)
+        await trio.sleep(25)
         assert await b.files() == {"ledger": DATA}
 
 

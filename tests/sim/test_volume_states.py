@@ -12,6 +12,7 @@ import trio
 from dfs.admin.status import ask_daemons
 from dfs.base import ids
 from dfs.base.ids import ROOT_INO, SYSTEM_VOLUME, Scheme
+from dfs.chunkserver import status
 from dfs.client.kv import KV
 from dfs.client.paths import read_path, write_path
 from dfs.client.registry import open_registry, open_volume_by_name
@@ -406,6 +407,17 @@ async def test_health_says_so_if_it_names_only_some_damaged_files(monkeypatch):
         await stage.restart_all(stage.holders())
         codes, _ = await stage.health()
         assert sorted(codes["DATA_LOST"]) == ["cluster", "one:/f0"]
+
+
+@pytest.mark.full
+async def test_health_names_the_files_of_lost_chunks_that_no_list_has(monkeypatch):
+    monkeypatch.setattr(loss_audit, "MAX_LOST", 1)
+    monkeypatch.setattr(status, "MAX_LOST_IDS", 1)
+    async with staged(one=1) as stage:
+        await stage.write("one")
+        await stage.restart_all(stage.holders())
+        codes, _ = await stage.health()
+        assert sorted(codes["DATA_LOST"]) == ["one:/f0", "one:/f1"]
 
 
 @pytest.mark.parametrize("disturbed", [1, 2])

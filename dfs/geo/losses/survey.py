@@ -30,6 +30,7 @@ class SurveyBasis(NamedTuple):
 
     epoch: int
     runs: dict[int, int]  # node number -> the random ID of its chunkserver process
+    unlisted: int = 0  # lost chunks beyond the limit of the servers' reports
 
 
 class LostChunkSurvey:
@@ -53,7 +54,8 @@ class LostChunkSurvey:
             statuses = await chunkservers(self._cluster)
             answered = (node for node in known.nodes if node.name in statuses)
             runs = {node.number: statuses[node.name].get("run", 0) for node in answered}
-            self.basis = SurveyBasis(known.epoch, runs)
+            unlisted = sum(s.get("lost", 0) - len(s.get("lost_ids", ())) for s in statuses.values())
+            self.basis = SurveyBasis(known.epoch, runs, unlisted)
             self.reported = frozenset(i for s in statuses.values() for i in s.get("lost_ids", ()))
             self._asked_at = now
 
