@@ -45,7 +45,7 @@ async def watch(map_bytes: bytes, number: int) -> None:
         report = await monitor.poll()
         nursery.start_soon(_audit, monitor.audit, lambda: report.volumes)
         rescue = partial(rescue_all, cluster, partial(chunk_client, cluster))
-        nursery.start_soon(rescue_when_damaged, cluster, rescue)
+        nursery.start_soon(rescue_when_damaged, cluster, rescue, 2 * INTERVAL)
         shared = None
         while True:
             since = {check.code: check.since or report.time for check in report.checks}

@@ -80,7 +80,7 @@ class ChunkSalvager:
         errors: dict[int, DfsError] = {}
         for number in replicas if merged.data else ():
             if is_misplaced or (not torn and await self._improves(chunk_id, merged, number)):
-                request = chunk_rpc.ChunkAdoptRequest(chunk_id, merged.stamp, torn)
+                request = chunk_rpc.ChunkAdoptRequest(chunk_id, stamp=merged.stamp, torn=torn)
                 self._rate.charge(len(merged.data))
                 try:
                     with peers.backoff(number):

@@ -39,6 +39,7 @@ from dfs.volume.items import IN_CHUNK
 from dfs.volume.trees.node import Missing
 from dfs.volume.trees.paged_diff import changes
 from dfs.volume.trees.tree import EMPTY, Difference
+from dfs.wire.methods.chunk_rpc import DAMAGED
 
 log = logging.getLogger(__name__)
 
@@ -328,6 +329,8 @@ class StreamSender:
         file = f"inode {ino:x}" if names is None else os.fsdecode(b"/" + b"/".join(names))
         advice = "start the nodes that do not answer, or " if type(error) is NoQuorum else ""
         volume = head.volume
+        if DAMAGED in error.details:
+            advice += f"overwrite its damaged pages and run `dfs fsck --repair {volume}`, or "
         return type(error)(
             f"volume {volume} was not sent completely, because {printable(file)} cannot be read:"
             f" {error}; {advice}delete the file or restore an older version (`dfs restore`), and"

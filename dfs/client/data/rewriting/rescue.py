@@ -184,7 +184,9 @@ class _RemnantCopier(ExtentRecopier):
         return split(extent, self._intact, new_id)
 
 
-async def rescue_when_damaged(cluster: Cluster, rescue: Callable[[], Awaitable[object]]) -> None:
+async def rescue_when_damaged(
+    cluster: Cluster, rescue: Callable[[], Awaitable[object]], interval: float = POLL_INTERVAL
+) -> None:
     """Call `rescue` whenever the servers have other corrupt copies that they cannot repair.
 
     A call that raises `DfsError` is repeated.
@@ -192,7 +194,7 @@ async def rescue_when_damaged(cluster: Cluster, rescue: Callable[[], Awaitable[o
     handled: object = None
     repeat_at = 0.0
     while True:
-        await trio.sleep(POLL_INTERVAL)
+        await trio.sleep(interval)
         damage = {
             name: (status.get("run"), status["quarantined"], status.get("lost"))
             for name, status in (await chunkservers(cluster)).items()

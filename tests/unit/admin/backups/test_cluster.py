@@ -249,7 +249,9 @@ async def test_a_lost_chunk_costs_one_file_of_one_volume(target, loses_catalogs)
         newest = (await load_catalog(target.store, target.keys)).backups[-1]
         restore = ClusterRestore(new.volumes, "all", target.store, new.chunks, target.keys)
         report = await restore.run(newest, newest)
-        assert (report.volumes, report.errors) == (["a", "b"], ["a:/lost is not restored"])
+        (error,) = report.errors
+        assert report.volumes == ["a", "b"]
+        assert error.startswith("a:/lost is not restored; what is left of it")
         assert await new.access() == {"alice": ["a"]}
 
 

@@ -216,7 +216,7 @@ async def test_what_is_left_of_a_large_file_is_private_in_lost_found():
 
 async def test_a_backup_saves_all_readable_files_and_never_expires_the_last_complete_one():
     files = {f"/{n}": Random(n).randbytes(LARGE) for n in range(3)}
-    files["/twin"] = files["/1"]
+    files["/twin"] = files["/1"] = files["/1"][:60_000]  # One block, so that nothing is left of it.
     async with make_site(keep=1, full_every=2) as site:
         await write(site, files)
         complete = await run(site)

@@ -47,8 +47,8 @@ def key_and_short_stripes(monkeypatch, tmp_path):
 
 
 @asynccontextmanager
-async def damaged_site(kind="plain"):
-    """Block 1 of "/file" is damaged in each replica, or in fragment 0 and the parity."""
+async def damaged_site(kind="plain", block=1):
+    """A block of "/file" is damaged in each replica, or in fragment 0 and the parity."""
     async with (
         make_whole_cluster(Random(1), schemes=[Scheme(2, 1)] * (kind == "coded")) as world,
         registry(world) as volumes,
@@ -62,8 +62,8 @@ async def damaged_site(kind="plain"):
             store = machine.services["chunk"].store
             ((part, entry),) = store.index.after(b"", 9)
             _, (copy,) = await store.read(part)
-            if 1 in (header := ChunkHeader.parse(copy)).held:
-                at = entry.offset + header.size + header.offsets[1] + 1000
+            if block in (header := ChunkHeader.parse(copy)).held:
+                at = entry.offset + header.size + header.offsets[block] + 1000
                 machine.disks[CHUNK].flip(f"segments/{entry.segment:08d}.seg", at)
         yield site
 
@@ -91,15 +91,16 @@ async def test_a_backup_has_a_file_whose_lost_block_was_overwritten(kind):
         assert await salvage(site, ["/file"]) == ({"/file": PATCHED}, {})
 
 
-async def test_a_backup_has_all_but_the_lost_block():
-    async with damaged_site() as site:
+@pytest.mark.parametrize("block", [0, 1])
+async def test_a_backup_has_all_but_the_lost_block(block):
+    async with damaged_site(block=block) as site:
         assert (await run(site)).unreadable == ["/file"]
-        assert await lost_ranges(site) == [(BLOCK, BLOCK)]
+        assert await lost_ranges(site) == [(block * BLOCK, BLOCK)]
         async with opened(site, "v") as volume:
             rest = f"/lost+found/#{(await volume.stat('/file')).ino:x}"
         await empty_the_cluster(site)
         found, _ = await salvage(site, [rest])
-        assert found == {rest: DATA[:BLOCK] + bytes(BLOCK) + DATA[2 * BLOCK :]}
+        assert found == {rest: DATA[: block * BLOCK] + bytes(BLOCK) + DATA[(block + 1) * BLOCK :]}
 
 
 async def test_a_backup_waits_for_the_rescue_by_an_exclusive_mount():
