@@ -23,7 +23,9 @@ async def read_converted(
 ) -> Buffer | None:
     """Read a chunk that equals `chunk_id`, to which the offered extent with this key refers."""
     state = SharedState(peer.trees.open(offer.shared))
-    parent, name = (await state.file(key[len(EXTENT_KEYS) : -8])).locations[0]
+    if (file := await state.find(key[len(EXTENT_KEYS) : -8])) is None:
+        return None
+    parent, name = file.locations[0]
     path, offset = [*await state.path(parent), name], int.from_bytes(key[-8:])
     volume = peer.trees.transaction(offer.checkpoint)
     other = await peer.trees.run(partial(_chunk_at, volume, path, offset))

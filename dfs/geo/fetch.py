@@ -26,6 +26,7 @@ from dfs.client.data.replication import admit_chunk, admit_class
 from dfs.client.scheduler.demand import Urgency, transferring
 from dfs.errors import DfsError, DiskFull, NotFound
 from dfs.geo.peer_reader import PeerReader
+from dfs.geo.space.demand import SpaceCheck
 from dfs.geo.storage import INCOMING, ClusterTrees, FreshChunks
 from dfs.geo.trees import TreeDraft, TreeReader
 from dfs.volume import items
@@ -70,7 +71,9 @@ class TreeFetcher:
         peer: str,
         why_full: Callable[[], str],
         progressed: Callable[[], None],
+        space: SpaceCheck,
     ) -> None:
+        self.space = space
         self.name = INCOMING + peer
         self.failing = False  # whether a fetch has failed since the last batch
         self._store = store
@@ -84,20 +87,31 @@ class TreeFetcher:
         self._saved = KnownChunks()
         self._saved_root = b""  # of the copy that refers to them
 
-    async def fetch(
-        self, peer: PeerStorage, root: bytes, base: str, wanted: ItemFilter | None = None
-    ) -> None:
-        """Make the copy equal to `root`. A new copy starts from the tree with the name `base`."""
+    async def begin(self, base: str) -> None:
+        """Start a copy from the tree with the name `base`, unless there is one."""
         store = self._store
         if self.name not in store.roots:
             await store.save_rows(lambda: [store.row(self.name, store.root(base))])
+
+    async def fetch(
+        self,
+        peer: PeerStorage,
+        root: bytes,
+        base: str,
+        wanted: ItemFilter | None = None,
+        awaited: ItemFilter | None = None,
+    ) -> None:
+        """Make the copy equal to `root`. The `awaited` extents come without their chunks."""
+        await self.begin(base)
         try:
             if self._reached:  # Otherwise, files that keep changing could starve the later ones.
-                await self._pass(peer, root, wanted)
-            await self._pass(peer, root, wanted)
+                await self._pass(peer, root, wanted, awaited)
+            await self._pass(peer, root, wanted, awaited)
+            self.space.forget()
         except DfsError as e:
             self.failing = True
             if isinstance(e, DiskFull):
+                await self.drop_outdated(peer, root)
                 raise DiskFull(f"the receiving cluster has no space: {e}") from e
             if not isinstance(e, NotFound):
                 raise
@@ -108,29 +122,42 @@ class TreeFetcher:
         finally:
             self._forget_saved()  # The next fetch may remove their extents.
 
-    async def drop_removed(self, peer: PeerStorage, root: bytes) -> None:
-        """Remove from the copy what `root` lacks, so that the copy retains no deleted data."""
+    async def drop_outdated(self, peer: PeerStorage, root: bytes) -> None:
+        """Remove the extents that `root` lacks, so that the copy retains no intermediate state."""
+        store = self._store
+        if self.name not in store.roots:
+            return
+        rows = store.differences(store.root(self.name), root, b"", peer.trees)
+        keys = []
+        async for key, ours, _ in rows:
+            if ours is not None and key[8] == items.EXTENT and chunk_of(ours):
+                keys.append(key)
+            if len(keys) >= BATCH_ITEMS:
+                await self._remove(keys)
+                keys = []
+        if keys:
+            await self._remove(keys)
 
-        async def nothing(_copy: TreeDraft, _key: bytes) -> bool:
-            return False
-
-        reached = self._reached
-        self._reached = b""
-        try:
-            await self._pass(peer, root, nothing)
-        finally:
-            self._reached = reached
-            self._forget_saved()
+    async def _remove(self, keys: list[bytes]) -> None:
+        copy = self._store.open(self._store.root(self.name))
+        for key in keys:
+            await copy.put(key, None)
+        root, nodes = await copy.build()
+        await self._store.save(
+            {self.name: root}, nodes, FreshChunks(self._store.volumes, self._store.chunks)
+        )
 
     def _forget_saved(self) -> None:
         self._saved.close()
         self._saved = KnownChunks()
 
-    async def _pass(self, peer: PeerStorage, root: bytes, wanted: ItemFilter | None) -> None:
+    async def _pass(
+        self, peer: PeerStorage, root: bytes, wanted: ItemFilter | None, awaited: ItemFilter | None
+    ) -> None:
         """Copy the differences from the key `_reached` to the end of the tree."""
         while True:
             try:
-                self._reached = await self._batch(peer, root, wanted)
+                self._reached = await self._batch(peer, root, wanted, awaited)
             except DiskFull:
                 if self._space_limit == 1:
                     raise
@@ -139,7 +166,9 @@ class TreeFetcher:
                 if not self._reached:
                     return
 
-    async def _batch(self, peer: PeerStorage, root: bytes, wanted: ItemFilter | None) -> bytes:
+    async def _batch(
+        self, peer: PeerStorage, root: bytes, wanted: ItemFilter | None, awaited: ItemFilter | None
+    ) -> bytes:
         """Copy the next differences. Returns the last key, or b"" at the end of the tree."""
         store = self._store
         copy_root = self._store.root(self.name)
@@ -162,7 +191,7 @@ class TreeFetcher:
             if value is not None and key[8] == items.EXTENT:
                 if chunk := chunk_of(value):  # (ID, length), or None for inline data
                     await admit_chunk(store.volumes.cluster, chunk[0])
-                    if chunk[0] not in self._saved:
+                    if chunk[0] not in self._saved and not (awaited and await awaited(copy, key)):
                         chunk_bytes += chunk[1] - needed.get(chunk[0], 0)
                         needed[chunk[0]], keys[chunk[0]] = chunk[1], key
                 elif why := self._why_full():  # Tree nodes are accepted even by full disks.

@@ -22,6 +22,7 @@ from dfs.client.snapshots import free_name
 from dfs.errors import Corrupt, InvalidArgument
 from dfs.geo.fetch import PeerStorage, TreeFetcher
 from dfs.geo.roles import FetchedOffer, VolumeRole
+from dfs.geo.space.demand import PlannedFetch
 from dfs.geo.storage import MARKED, ClusterTrees
 from dfs.geo.trees import TreeDraft
 from dfs.geo.worker_session import WorkerSession
@@ -38,6 +39,10 @@ MIRRORED = ".mirrored"  # the source's state that the volume has, or is about to
 REPLACED = ".replaced"  # the state before it, until the switch is complete
 SAVED = "before-mirror-"  # the prefix of snapshots with local changes
 MAX_COMMIT = commitsize.MAX_REQUEST // 2
+_WAY_OUT = (
+    "add capacity there, or delete data at either end. A mirror keeps its present state until the"
+    " new one is complete"
+)
 
 
 async def has_files(volume: TreeDraft) -> bool:
@@ -74,7 +79,12 @@ class MirrorRole(VolumeRole):
         if offer.checkpoint == store.root(MIRRORED):
             return False
         self._check_lineage(offer)
-        await fetcher.fetch(peer, offer.checkpoint, MARKED)
+        root = offer.checkpoint
+        plan = PlannedFetch(peer.trees, peer.chunks, store.root(MARKED), root, root)
+        if shortage := await fetcher.space.shortage(plan):
+            await fetcher.drop_outdated(peer, root)
+            raise shortage.error(shortage.demand.added, _WAY_OUT)
+        await fetcher.fetch(peer, root, MARKED)
         if store.root(fetcher.name) != offer.checkpoint:
             raise Corrupt("the copied tree differs from the source's: run `dfs fsck` on the source")
         return True

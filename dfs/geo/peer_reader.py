@@ -8,7 +8,7 @@ from typing import TypeVar
 import trio
 
 from dfs.base.hashing import digest, partition_of
-from dfs.base.ids import scheme_of
+from dfs.base.ids import scheme_of, stored_ids
 from dfs.chunks.header import BLOCK, ChunkHeader
 from dfs.client.chunks.client import INLINE
 from dfs.client.chunks.read_race import FragmentDetour
@@ -28,6 +28,7 @@ from dfs.wire.methods.chunk_rpc import ChunkGetReply, ChunkGetRequest
 
 T = TypeVar("T")
 NODES_PER_REQUEST = MIN_REQUEST // TARGET
+HEADER = 4 << 10  # bytes that the header of a chunk takes of the line's window
 
 
 class PeerReader:
@@ -48,6 +49,25 @@ class PeerReader:
         """See `ChunkClient.read_encoded`."""
         reader = self._stripes if scheme_of(chunk_id) else self._replicas
         return await reader.read_encoded(chunk_id)
+
+    async def stored_length(self, chunk_id: bytes) -> int | None:
+        """The size of a chunk after compression, or None if no home supplies its header."""
+        found: list[ChunkHeader] = []
+
+        def take(_reply: ChunkGetReply, data: Buffer) -> None:
+            found.append(ChunkHeader.parse(data))
+
+        for part in stored_ids(chunk_id):
+            for node in self._replicas.order(part):
+                address = self.line.peer.get_map().address(CHUNK, node)
+                request = LineRequest(ChunkGetRequest(part, first_block=0, blocks=0), HEADER, take)
+                try:
+                    await self.line.transfer(address, chunk_rpc.GET, iter([request]))
+                except DfsError as e:
+                    self.line.peer.learn(e)
+                else:
+                    return found[0].size + found[0].offsets[-1]
+        return None
 
     async def load_nodes(self, names: Sequence[bytes]) -> Mapping[bytes, bytes]:
         """The tree nodes with these hashes. Raises `NotFound` or `NoQuorum`."""

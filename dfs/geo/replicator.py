@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import trio
 
@@ -21,7 +21,16 @@ from dfs.client.capacity import ClusterWatch
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.connect import Cluster
 from dfs.client.volumes.links import VolumeLinks
-from dfs.errors import DfsError, DiskFull, Fenced, Forbidden, InvalidArgument, WrongCluster
+from dfs.errors import (
+    Busy,
+    DfsError,
+    DiskFull,
+    Fenced,
+    Forbidden,
+    InvalidArgument,
+    NotFound,
+    WrongCluster,
+)
 from dfs.geo import topology
 from dfs.geo.arrivals import ArrivalTracker
 from dfs.geo.fetch import PeerStorage, TreeFetcher
@@ -35,6 +44,7 @@ from dfs.geo.reports import ReportReader
 from dfs.geo.roles import FetchedOffer, VolumeRole
 from dfs.geo.settings import change_links, load_credential
 from dfs.geo.site import SiteRole
+from dfs.geo.space.demand import SpaceCheck
 from dfs.geo.storage import ClusterTrees
 from dfs.geo.trees import TreeReader
 from dfs.geo.worker_session import close_dead_sessions
@@ -44,6 +54,7 @@ from dfs.wire.geo_report import FROM_PEER, MIRROR, OPPOSITE, PEER_PAUSED, SITE, 
 
 log = logging.getLogger(__name__)
 
+T = TypeVar("T")
 CYCLE = 1.5  # seconds between cycles, unless an offer has been fetched
 POLL, POLL_PAUSED, POLL_FETCHING = 0.5, 3.0, 2.0  # seconds between requests for a peer's offer
 RETRY, RETRY_REFUSED = 2.0, 15.0  # seconds after a failure of a link
@@ -86,6 +97,7 @@ class VolumeReplicator:
         self._fetch_bases: dict[str, SurveyBasis] = {}  # by tree, from when its fetch began
         self._answered: set[str] = set()  # peers whose current connection has brought a report
         self._wake = trio.Event()
+        self._watch = ClusterWatch(self._cluster)
         self._why_full = ""  # why the metadata nodes have no room, or ""
 
     async def run(self) -> None:
@@ -95,9 +107,8 @@ class VolumeReplicator:
         async with trio.open_nursery() as nursery:
             role = self._role(nursery)
             await role.start()
-            watch = ClusterWatch(self._cluster)
-            watch.tell(self._store.info.volume_id, self._note_space)
-            nursery.start_soon(watch.run)
+            self._watch.tell(self._store.info.volume_id, self._note_space)
+            nursery.start_soon(self._watch.run)
             await self._cycle(role)
             await self._survey.refresh()
             nursery.start_soon(self._lost.run)
@@ -175,7 +186,8 @@ class VolumeReplicator:
         """Keep polling the peer `name`, and reconnect after each failure of the link."""
         store = self._store
         clear_error = partial(note_error, self._report, store.info.name, name)
-        fetcher = TreeFetcher(store, name, lambda: self._why_full, clear_error)
+        space = SpaceCheck(store, self._watch)
+        fetcher = TreeFetcher(store, name, lambda: self._why_full, clear_error, space)
         while True:
             self._answered.discard(name)
             try:
@@ -187,6 +199,7 @@ class VolumeReplicator:
             except DfsError as e:
                 if name not in self._answered:
                     self._report.unreachable |= {name}
+                fetcher.failing |= isinstance(e, DiskFull)
                 refused = isinstance(e, Forbidden | WrongCluster)
                 text = f"{e}; {self._how_to_renew(name)}" if refused else str(e)
                 note_error(self._report, store.info.name, name, text)
@@ -227,23 +240,46 @@ class VolumeReplicator:
                 await self._adopt_policy(offer)
             if not fetcher.failing:
                 note_error(self._report, store.info.name, name, *_troubles(offer, self._links.site))
-            has_offer = its_role != MIRROR and offer.checkpoint and not offer.paused
-            if fetcher.name not in store.roots:
-                self._fetch_bases[fetcher.name] = self._survey.basis
-            fetch = partial(role.fetch, offer, storage, fetcher)
-            if has_offer and await self._keeping_contact(name, reports, fetch):
-                self._offers.append(fetched := FetchedOffer(offer, fetcher.name))
-                self._wake.set()
-                await fetched.done.wait()
-            elif has_offer:
-                self._arrivals.include(offer)
-                await store.commit({}, {fetcher.name: EMPTY})  # Another peer has brought the rest.
+            if its_role != MIRROR and offer.checkpoint and not offer.paused:
+                # A chunk that the peer itself awaits is not lost.
+                source = storage._replace(chunks=prober) if offer.awaits else storage
+                fetch_awaited = partial(role.fetch_awaited, offer, storage._replace(chunks=prober))
+                try:
+                    await self._take_in(role, offer, source, fetcher, reports)
+                except (DiskFull, NotFound, Busy):  # Earlier offers must not wait for this one.
+                    await self._keeping_contact(
+                        name, reports, partial(fetch_awaited, is_merged=False)
+                    )
+                    raise
+                await self._keeping_contact(name, reports, partial(fetch_awaited, is_merged=True))
             fetcher.failing = False
             await trio.sleep(POLL_PAUSED if offer.paused else POLL)
 
+    async def _take_in(
+        self,
+        role: VolumeRole,
+        offer: GeoReport,
+        peer: PeerStorage,
+        fetcher: TreeFetcher,
+        reports: ReportReader,
+    ) -> None:
+        """Fetch an offer, and wait for the cycle that takes it in."""
+        if fetcher.name not in self._store.roots:
+            self._fetch_bases[fetcher.name] = self._survey.basis
+        fetch = partial(role.fetch, offer, peer, fetcher)
+        if await self._keeping_contact(offer.site, reports, fetch):
+            self._offers.append(fetched := FetchedOffer(offer, fetcher.name))
+            self._wake.set()
+            await fetched.done.wait()
+        else:
+            self._arrivals.include(offer)
+            await self._store.commit(
+                {}, {fetcher.name: EMPTY}
+            )  # Another peer has brought the rest.
+
     async def _keeping_contact(
-        self, name: str, reports: ReportReader, fetch: Callable[[], Awaitable[bool]]
-    ) -> bool:
+        self, name: str, reports: ReportReader, fetch: Callable[[], Awaitable[T]]
+    ) -> T:
         """Run a fetch, which can take hours, and keep learning the peer's progress meanwhile."""
 
         async def listen() -> None:
@@ -255,7 +291,7 @@ class VolumeReplicator:
                 except DfsError as e:  # The fetch may succeed without the peer's worker.
                     log.debug("volume %s, %s: no report: %s", self._store.info.name, name, e)
 
-        result: bool | DfsError
+        result: T | DfsError
         async with trio.open_nursery() as nursery:
             nursery.start_soon(listen)
             try:

@@ -54,6 +54,9 @@ class VolumeRole:
         """Fetch a peer's offer, or return False if it has nothing new. This runs beside `cycle`."""
         return False
 
+    async def fetch_awaited(self, offer: GeoReport, peer: PeerStorage, *, is_merged: bool) -> None:
+        """Fetch the chunks that earlier offers have come without. This runs beside `cycle`."""
+
     async def cycle(self, offers: Sequence[FetchedOffer]) -> None:
         """Take in fetched offers, and offer all that the volume's journal had before the call."""
         await self._mark()

@@ -14,23 +14,27 @@ from dfs.client.data.orphans import OrphanPurger
 from dfs.client.registry import SEALED_KEY
 from dfs.client.session.session import Session, open_session
 from dfs.client.session.state import timeline_of
-from dfs.errors import DiskFull
+from dfs.errors import Busy, DiskFull, NotFound
 from dfs.geo.arrivals import MAX_OBSTACLES
 from dfs.geo.converted_chunks import read_converted
-from dfs.geo.fetch import PeerStorage, TreeFetcher
+from dfs.geo.fetch import ItemFilter, PeerStorage, TreeFetcher
 from dfs.geo.local_writes import LocalWrites, give_up
 from dfs.geo.losses.rewritten_files import RewrittenFileRepair
 from dfs.geo.merge.applier import Contended
+from dfs.geo.merge.awaited import is_replaced, may_await
 from dfs.geo.merge.early_deletions import PeerDeletions, find_deletions
 from dfs.geo.merge.editor import EditContext, merge_namespace
-from dfs.geo.merge.records import CONFLICT_KEYS, VersionVector
+from dfs.geo.merge.records import CONFLICT_KEYS, EXTENT_KEYS, VersionVector
 from dfs.geo.merge.replica import BINDINGS, CAPTURED, SHARED, SiteReplica
 from dfs.geo.merge.settle import unapplied_families
 from dfs.geo.merge.state import SharedState, SiteActor
 from dfs.geo.policy import ConflictPolicy
 from dfs.geo.redundancy import SiteChunks
 from dfs.geo.roles import FetchedOffer, VolumeRole
+from dfs.geo.space.catch_up import StepwiseCatchUp, all_workers_can_await
+from dfs.geo.space.demand import PlannedFetch
 from dfs.geo.storage import MARKED, ClusterTrees
+from dfs.geo.trees import TreeDraft
 from dfs.geo.worker_session import WorkerSession
 from dfs.volume import items
 from dfs.volume.commitsize import TooLarge
@@ -43,6 +47,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 LINGER = 30.0  # seconds for which an unused session stays open; each open recalls the lease on `/`
 FLUSH_TIMEOUT = 20.0  # seconds; the leader has closed an unresponsive session by then
+_WAY_OUT = "add capacity or delete data there, or delete files at another site"
 
 
 class SiteRole(VolumeRole):
@@ -55,7 +60,9 @@ class SiteRole(VolumeRole):
     ) -> None:
         super().__init__(store, report, actor.id)
         chunks = None if SEALED_KEY in store.info.params else store.written
-        self._replica = SiteReplica(store, actor, ConflictPolicy(*report.policy), chunks)
+        self._catch_up = StepwiseCatchUp(store, report)
+        policy = ConflictPolicy(*report.policy)
+        self._replica = SiteReplica(store, actor, policy, chunks)
         self._volume = _SessionVolume(
             WorkerSession(store, "rw", nursery), SiteChunks(store), report.site
         )
@@ -66,6 +73,7 @@ class SiteRole(VolumeRole):
     async def start(self) -> None:
         """See `VolumeRole.start`."""
         await super().start()
+        self._report.awaits = self._catch_up.is_active
         await self._report_state()
 
     @cached_property
@@ -85,25 +93,65 @@ class SiteRole(VolumeRole):
         wanted = partial(self._replica.may_need, ours)
         substitute = partial(read_converted, peer, offer, self._store.chunks)
         try:
-            await fetcher.fetch(peer._replace(substitute=substitute), offer.shared, SHARED, wanted)
-        except DiskFull:
-            await self._make_room(offer, peer, fetcher)
+            awaited = await self._plan_space(offer, peer, fetcher, theirs, wanted)
+            source = peer._replace(substitute=substitute)
+            await fetcher.fetch(source, offer.shared, SHARED, wanted, awaited)
+        except DiskFull:  # The next attempt can use the space of the peer's deletions.
+            store = self._store
+            deletions = await find_deletions(store, store.root(SHARED), peer.trees, offer.shared)
+            if deletions.families:
+                self._deletions[offer.site] = deletions
             raise
+        except NotFound as e:
+            if not offer.awaits:
+                raise
+            raise Busy("it takes in changes file by file, and passes them on afterwards") from e
         return True
 
-    async def _make_room(self, offer: GeoReport, peer: PeerStorage, fetcher: TreeFetcher) -> None:
-        """Take over the peer's deletions now, so that the next attempt can use their space."""
-        store = self._store
-        deletions = await find_deletions(store, store.root(SHARED), peer.trees, offer.shared)
-        if deletions.families:
-            self._deletions[offer.site] = deletions
-        await fetcher.drop_removed(peer, offer.shared)
-        fetcher.failing = True  # That progress must not hide the error.
+    async def _plan_space(
+        self,
+        offer: GeoReport,
+        peer: PeerStorage,
+        fetcher: TreeFetcher,
+        seen: VersionVector,
+        wanted: ItemFilter,
+    ) -> ItemFilter | None:
+        """Select the extents to fetch without their chunks, or raise `DiskFull`."""
+        theirs = peer.trees.open(offer.shared)
+
+        async def loses(key: bytes) -> bool:
+            return await is_replaced(self._replica.state, seen, key[len(EXTENT_KEYS) : -8])
+
+        async def awaited(copy: TreeDraft, key: bytes) -> bool:
+            file_id = key[len(EXTENT_KEYS) : -8]
+            return await may_await(self._replica.state, SharedState(copy), seen, file_id)
+
+        roots = self._store.root(SHARED), offer.shared, offer.checkpoint
+        plan = PlannedFetch(peer.trees, peer.chunks, *roots, partial(wanted, theirs), loses)
+        if (shortage := await fetcher.space.shortage(plan)) is None:
+            return None
+        await fetcher.drop_outdated(peer, offer.shared)
+        # The data of an awaited version must be at a linked site.
+        is_possible = not offer.awaits and await all_workers_can_await(self._store.volumes.cluster)
+        needed = shortage.demand.stepwise if is_possible else shortage.demand.added
+        if needed > shortage.free:
+            raise shortage.error(needed, _WAY_OUT)
+        await fetcher.begin(SHARED)
+        await self._catch_up.begin()
+        return awaited
+
+    async def fetch_awaited(self, offer: GeoReport, peer: PeerStorage, *, is_merged: bool) -> None:
+        """See `VolumeRole.fetch_awaited`."""
+        substitute = partial(read_converted, peer, offer, self._store.chunks)
+        source = peer._replace(substitute=substitute)
+        await self._catch_up.fetch_chunks(offer, source, is_merged=is_merged)
 
     async def cycle(self, offers: Sequence[FetchedOffer]) -> None:
         """See `VolumeRole.cycle`."""
         replica = self._replica
         report = self._report
+        # An offer that lacks chunks is fetched after the catch-up has begun.
+        replica.is_awaited = self._catch_up.is_awaited if self._catch_up.is_active else None
         await self._capture()
         while self._deletions:
             _, deletions = self._deletions.popitem()
@@ -113,6 +161,9 @@ class SiteRole(VolumeRole):
             await replica.merge(offer.tree, await self._time.now())
             self._merged[offer.report.site] = offer.report.shared
             await self._report_state()
+        if abandoned := await self._catch_up.take_abandoned():
+            await replica.abandon(abandoned, await self._time.now())
+            await self._report_state()
         self.problems = []
         self._volume.begin_turn()
         if await replica.has_work():
@@ -121,6 +172,7 @@ class SiteRole(VolumeRole):
             self.problems = await replica.apply(self._volume, token)
             self.problems += await self._volume.end_turn()
             await self._capture()
+        self.problems += await self._catch_up.end_cycle()
         self.unreadable = frozenset(self._volume.chunks.lost)
         await self._report_unapplied()
         await self._volume.rest()

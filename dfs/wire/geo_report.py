@@ -59,6 +59,7 @@ class EncodedGeoReport(TypedDict):
     actors: NotRequired[int]  # COMPAT(0.3)
     upgraded: NotRequired[tuple[str, ...]]  # COMPAT(0.5)
     unreachable: NotRequired[tuple[str, ...]]  # COMPAT(0.6): any link with an error may be one
+    awaits: NotRequired[bool]  # COMPAT(0.6)
 
 
 @dataclass(slots=True)
@@ -85,6 +86,7 @@ class GeoReport:
     upgraded: frozenset[str] = frozenset()
     # The peers that gave no acceptable report in the last attempt. A failed fetch does not count.
     unreachable: frozenset[str] = frozenset()
+    awaits: bool = False  # whether the shared state may have versions whose chunks are yet to come
 
     @property
     def own(self) -> SiteProgress:
@@ -148,6 +150,7 @@ class GeoReport:
             "actors": self.actors,
             "upgraded": tuple(sorted(self.upgraded)),
             "unreachable": tuple(sorted(self.unreachable)),
+            "awaits": self.awaits,
         }
 
     @classmethod
@@ -177,4 +180,5 @@ class GeoReport:
             actors=value.get("actors", 0),
             upgraded=frozenset(value.get("upgraded", ())),
             unreachable=frozenset(value.get("unreachable", value["errors"])),
+            awaits=value.get("awaits", False),
         )

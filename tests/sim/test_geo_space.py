@@ -1,5 +1,6 @@
-"""A site whose disks are full makes room with the deletions that it is about to get."""
+"""A transfer needs room for its result and little more, and says early what does not fit."""
 
+from contextlib import asynccontextmanager, suppress
 from random import Random
 
 import pytest
@@ -7,6 +8,9 @@ import trio
 
 from dfs.cluster.map import CHUNK
 from dfs.errors import DeadlineExceeded, DiskFull
+from dfs.geo import control, fetch, linking
+from dfs.testing.geo.site_cluster import make_sites
+from dfs.wire.geo_report import MIRROR, SITE
 from tests.sim.linked_sites import linked, sent, write
 
 SIZE = 100_000
@@ -20,15 +24,25 @@ def files(*names):
     return {name: content(name) for name in names}
 
 
-def limit_space(monkeypatch, site, chunks):
-    """Let a site's chunkserver store only so many files."""
+def stored(site):
+    """The number of files for which a site's chunkserver has data."""
+    return site.world.nodes(CHUNK)[0].store.index.stored_bytes // SIZE
+
+
+def limit_space(monkeypatch, site, chunks, *, reported=False):
+    """Let a site's chunkserver store only so many files. Unless `reported`, that is a surprise."""
     store = site.world.nodes(CHUNK)[0].store
 
+    def room():
+        return max(0, int((chunks + 0.5) * SIZE) - store.index.stored_bytes)
+
     def check_write(size=0):
-        if store.index.stored_bytes + size > (chunks + 0.5) * SIZE:
+        if size > room():
             raise DiskFull("the test's limit")
 
     monkeypatch.setattr(store.disk_watch, "check_write", check_write)
+    if reported:
+        monkeypatch.setattr(store.disk_watch, "room", room)
 
 
 async def collect(site):
@@ -50,7 +64,7 @@ async def test_a_site_catches_up_with_rotated_files_in_the_space_of_the_result(m
         await trio.sleep(3)
         b.cut_off(cut=False)
         with pytest.raises(DeadlineExceeded, match="no space"):
-            await sent(a, timeout=10)
+            await sent(a, timeout=15)
         await collect(b)
         await sent(a)
         assert await a.files() == await b.files() == files("new1", "new2", "new3")
@@ -97,4 +111,154 @@ async def test_what_fits_into_a_full_site_does_not_become_garbage(monkeypatch):
                 await sent(a, timeout=20)
             b.cut_off()
             await collect(b)
-        assert b.world.nodes(CHUNK)[0].store.index.stored_bytes // SIZE == 2
+        assert stored(b) == 2
+
+
+def rewritten(*names):
+    return {name: content(f"new {name}") for name in names}
+
+
+@asynccontextmanager
+async def outage(site):
+    site.cut_off()
+    yield
+    await trio.sleep(3)
+    site.start_worker()  # It looks at the free space at once.
+    site.cut_off(cut=False)
+
+
+async def catch_up(origin, site, role=SITE):
+    """Collect the garbage of a site until the changes have arrived."""
+    for _ in range(6):
+        await collect(site)
+        with suppress(DeadlineExceeded):
+            return await sent(origin, role, timeout=8)
+    return await sent(origin, role, timeout=8)
+
+
+async def replace_by_rename(site, **contents):
+    for name, data in contents.items():
+        await write(site, temporary=data)
+        async with site.mount() as volume:
+            await volume.rename("temporary", name)
+
+
+@pytest.mark.parametrize("save", [write, replace_by_rename])
+async def test_a_site_takes_in_rewritten_files_one_by_one(monkeypatch, save):
+    async with linked() as (a, b):
+        old, new = files(*"123"), rewritten(*"123")
+        await write(a, **old)
+        await sent(a)
+        limit_space(monkeypatch, b, chunks=5, reported=True)
+        async with outage(b):
+            await save(a, **new)
+        with pytest.raises(DeadlineExceeded, match="It has yet to fetch up to 9"):
+            await sent(a, timeout=10)
+        halfway = await b.files()
+        assert halfway.keys() == old.keys()
+        assert sorted([halfway[n] == new[n], halfway[n] == old[n]] for n in old) == [
+            [False, True],
+            *2 * [[True, False]],
+        ]
+        b.start_worker()
+        await catch_up(a, b)
+        assert await b.files() == new
+        report = await b.operate(control.current_report)
+        assert (report.errors, report.awaits) == ({}, False)
+        assert b.world.nodes(CHUNK)[0].status()["lost"] == 0
+
+
+@pytest.mark.full
+async def test_writes_and_a_third_site_do_not_disturb_a_stepwise_catch_up(monkeypatch):
+    async with make_sites(Random(1), dict.fromkeys("abc", 1)) as (a, b, c):
+        await a.add(b, SITE)
+        await b.add(c, SITE)
+        await write(a, **files(*"1234"))
+        await sent(a)
+        limit_space(monkeypatch, b, chunks=5, reported=True)
+        async with outage(b):
+            await write(a, **rewritten(*"1234"))
+        await trio.sleep(10)
+        assert await b.files() == files(*"234") | rewritten("1")
+        assert await c.files() == files(*"1234")
+        await write(b, **{"1": b"after", "2": b"concurrent"})
+        await write(c, other=b"at c")
+        await write(a, **{"3": content("newest")})
+        await trio.sleep(5)
+        await a.collect()
+        await catch_up(a, b)
+        for site in b, c:
+            await sent(site)
+        found = await a.files()
+        assert found == await b.files() == await c.files()
+        (copy,) = [name for name in found if name.startswith("2.conflict-a")]
+        assert found == rewritten("4") | {
+            "1": b"after",
+            "2": b"concurrent",
+            copy: content("new 2"),
+            "3": content("newest"),
+            "other": b"at c",
+        }
+
+
+@pytest.mark.full
+async def test_the_earlier_files_stay_if_their_successors_are_lost_with_a_site(monkeypatch):
+    async def unlink(volumes, volume):
+        await linking.unlink(volumes, await volumes.find(volume), ["a"], leave=False)
+
+    async with make_sites(Random(1), dict.fromkeys("abc", 1)) as (a, b, c):
+        await a.add(b, SITE)
+        await b.add(c, SITE)
+        await write(a, **files(*"123"))
+        await sent(a)
+        with monkeypatch.context() as full:
+            limit_space(full, b, chunks=4, reported=True)
+            async with outage(b):
+                await write(a, **rewritten("1", "2"))
+                await replace_by_rename(a, **rewritten("3"))
+            await trio.sleep(10)
+            a.cut_off()
+        await write(b, later=b"at b")
+        with pytest.raises(DeadlineExceeded):
+            await sent(b, timeout=20)
+        assert (await b.operate(control.current_report)).pending == 3
+        await b.operate(unlink)
+        await sent(b)
+        expected = rewritten("1") | files("2", "3") | {"later": b"at b"}
+        assert await b.files() == await c.files() == expected
+
+
+@pytest.mark.parametrize("role", [MIRROR, SITE])
+async def test_what_cannot_fit_is_reported_before_anything_is_copied(monkeypatch, role):
+    async with linked(role) as (a, b):
+        limit_space(monkeypatch, b, chunks=2, reported=True)
+        async with outage(b):
+            await write(a, **files(*"1234"))
+        with pytest.raises(DeadlineExceeded, match=r"about 391 KiB, and 244 KiB .* add capacity"):
+            await sent(a, role, timeout=15)
+        assert stored(b) == 0
+        async with a.mount() as volume:
+            for name in "123":
+                await volume.remove(name)
+        await write(a, compressible=b"0123456789" * SIZE)
+        await sent(a, role)
+
+
+@pytest.mark.parametrize("reported", [False, True])
+async def test_a_mirror_needs_no_room_for_the_state_of_an_interrupted_fetch(monkeypatch, reported):
+    monkeypatch.setattr(fetch, "BATCH_CHUNKS", 1)
+    async with linked(MIRROR) as (a, b):
+        await write(a, first=b"", second=b"", third=b"", fourth=b"")
+        await sent(a, MIRROR)
+        limit_space(monkeypatch, b, chunks=2)
+        async with outage(b):
+            await write(a, **files("second", "third", "fourth"))
+        await trio.sleep(5)
+        await collect(b)
+        assert stored(b) == 2
+        limit_space(monkeypatch, b, chunks=2, reported=reported)
+        newest = files("first") | {"second": b"", "third": b"", "fourth": b""}
+        async with outage(b):
+            await write(a, **newest)
+        await catch_up(a, b, MIRROR)
+        assert await b.files() == newest

@@ -17,7 +17,7 @@ from dfs.errors import Busy, Corrupt
 from dfs.geo.merge import editor
 from dfs.geo.merge.arriving import ArrivingChunks, ArrivingExtents
 from dfs.geo.merge.bindings import BindingTable, InodeBinding
-from dfs.geo.merge.content import StoredContent
+from dfs.geo.merge.content import AwaitedCheck, StoredContent
 from dfs.geo.merge.editor import EditContext, FileUpdate, NewContent, VolumeEditor
 from dfs.geo.merge.local_layout import LocalLayout
 from dfs.geo.merge.receipts import TURN_KEY, ApplyTurn, write_receipt
@@ -114,6 +114,7 @@ class ChangeApplier:
         token: bytes,
         policy: ConflictPolicy,
         earlier: bytes = EMPTY,
+        is_awaited: AwaitedCheck | None = None,
     ) -> None:
         """`earlier` is the root of the shared state before this cycle's merges, if it is known."""
         self.problems: list[str] = []
@@ -130,6 +131,8 @@ class ChangeApplier:
         self._seen = VersionVector()
         self._scratch = scratch = Scratch()
         self._receipts = ScratchMap[int, bytes](scratch)  # of this turn; empty for a removed inode
+        self._is_awaited = is_awaited
+        self._awaited = ScratchMap[FileId, bool](scratch)  # It must not change within a turn.
         self._new_inos = ScratchMap[FileId, int](scratch)
 
     async def run(self) -> None:
@@ -196,6 +199,8 @@ class ChangeApplier:
                 taken += 1
             batch = steps[:taken]
             steps = steps[taken:]
+            if not updates:
+                continue
             try:
                 await self._commit([*updates.values()], bindings)
             except (Contended, TooLarge) as e:
@@ -223,6 +228,8 @@ class ChangeApplier:
 
         A file that it displaces joins the batch, so that replacing a file by a rename is atomic.
         """
+        if await self._must_wait(step.file_id, with_occupants=True):
+            return 0
         size = 0
         sets_mtime = step.phase != _Phase.DIRECTORIES
         todo = [step.file_id]
@@ -245,6 +252,35 @@ class ChangeApplier:
                     if other.kind != DIR and file_id == step.file_id:
                         todo.append(other.file_id)
         return size
+
+    async def _must_wait(self, file_id: FileId, *, with_occupants: bool) -> bool:
+        """Whether a file is awaited, or would leave a name vacant for one that is."""
+        if self._is_awaited is None:
+            return False
+        if await self._lacks_chunks(file_id):
+            return True
+        bound = await self._bindings.of_file(file_id)
+        for ino, name in bound.names if bound else ():
+            if parent := await self._binding(ino):
+                for successor in await self._state.files_at((parent.file_id, name)):
+                    if await self._lacks_chunks(successor):
+                        return True
+        file = await self._state.find(file_id) if with_occupants else None
+        for directory, name in file.locations if file else ():
+            other = await self._occupant(await self._bindings.of_file(directory), name)
+            if other and await self._must_wait(other.file_id, with_occupants=False):
+                return True
+        return False
+
+    async def _lacks_chunks(self, file_id: FileId) -> bool:
+        if (known := self._awaited.get(file_id)) is None:
+            file = await self._state.find(file_id)
+            bound = await self._bindings.of_file(file_id)
+            known = False
+            if self._is_awaited and file and file.version != (bound and bound.version):
+                known = await self._is_awaited(self._state.content(file_id))
+            self._awaited[file_id] = known
+        return known
 
     async def _load(
         self, file_id: FileId, bindings: dict[FileId, InodeBinding]

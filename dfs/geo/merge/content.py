@@ -105,6 +105,10 @@ class StoredContent(NamedTuple):
         return True
 
 
+# Whether chunks of a version are yet to be fetched (`awaited.py`).
+AwaitedCheck = Callable[[StoredContent], Awaitable[bool]]
+
+
 async def _assemble(found: list[Extent], start: int, size: int, chunks: PlainChunks) -> bytearray:
     window = bytearray(min(WINDOW, size - start))
     for e in found:

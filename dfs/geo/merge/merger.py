@@ -256,6 +256,8 @@ class StateMerger:
                 _, counter = held.version.dot
                 copies.append((counter, location, file_id, held))
         for _, location, file_id, held in sorted(copies)[:-MAX_COPIES]:
+            if await self._reconciler.is_awaited(held):
+                continue
             kind = (await self.state.family(file_id)).kind
             await self._reconciler.discard(kind, await self._path(location), held)
             await self._rename(file_id, {location: None})

@@ -4,7 +4,7 @@ import logging
 from typing import NamedTuple
 
 from dfs.errors import NotFound
-from dfs.geo.merge.content import PlainChunks, StoredContent, store_content
+from dfs.geo.merge.content import AwaitedCheck, PlainChunks, StoredContent, store_content
 from dfs.geo.merge.discarded import DiscardedVersions
 from dfs.geo.merge.records import CLOCK_SLACK, ContentVersion, Fact, SharedFile
 from dfs.geo.merge.state import SiteActor
@@ -35,7 +35,9 @@ class Reconciler:
         chunks: PlainChunks | None,
         discarded: DiscardedVersions,
         now: int,
+        is_awaited: AwaitedCheck | None = None,
     ) -> None:
+        self._is_awaited = is_awaited
         self.dropped: set[ContentVersion] = set()  # the versions that it has discarded
         self._now = now
         self._actor = actor
@@ -57,6 +59,8 @@ class Reconciler:
 
         Without `may_share`, different users have access to them, so they do not become one file.
         """
+        if await self.is_awaited(first) or await self.is_awaited(second):
+            return None
         older, newer = sorted((first, second), key=lambda held: held.version)
         action = self._policy.action_for(b"/" + b"/".join(path))
         try:
@@ -77,6 +81,10 @@ class Reconciler:
             older, newer = newer, older._replace(version=version)
         await self.discard(kind, path, older)
         return newer
+
+    async def is_awaited(self, held: HeldVersion) -> bool:
+        """Whether a version can be neither read nor saved yet."""
+        return self._is_awaited is not None and await self._is_awaited(held.content)
 
     def _is_overrated(self, version: ContentVersion, other: ContentVersion) -> bool:
         """Whether a version outranks a later one only because it has inherited a future date.

@@ -1,15 +1,16 @@
 """One site's replica of a volume, and its three steps: capture, merge and apply."""
 
 import logging
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import partial
 
 from dfs.errors import NotFound
 from dfs.geo.merge import rules
 from dfs.geo.merge.applier import ChangeApplier, LiveVolume
+from dfs.geo.merge.awaited import AbandoningCapture, AwaitedVersion
 from dfs.geo.merge.bindings import BindingTable
 from dfs.geo.merge.capture import LocalCapture, RollbackCheck, assume_rollback
-from dfs.geo.merge.content import PlainChunks
+from dfs.geo.merge.content import AwaitedCheck, PlainChunks
 from dfs.geo.merge.discarded import DiscardedVersions
 from dfs.geo.merge.early_deletions import PeerDeletions, drop_deleted
 from dfs.geo.merge.merger import FindFamily, StateMerger
@@ -53,6 +54,7 @@ class SiteReplica:
         self._actor = actor
         self._policy = policy
         self._chunks = chunks
+        self.is_awaited: AwaitedCheck | None = None  # set while versions may lack chunks
         self._before_merges = EMPTY  # the shared state, if a merge has followed the last capture
 
     @property
@@ -146,6 +148,15 @@ class SiteReplica:
         bindings = BindingTable(store.edit(BINDINGS))
         await self._change(partial(drop_deleted, deletions), self.state.family, bindings, {}, now)
 
+    async def abandon(self, versions: Collection[AwaitedVersion], now: int) -> None:
+        """Give up versions whose chunks will never come. See `awaited.py`."""
+        store = self._store
+        bindings = BindingTable(store.edit(BINDINGS))
+        captured = store.root(CAPTURED)
+        capture = AbandoningCapture(store, captured, captured, bindings, self._actor, self._chunks)
+        run = partial(capture.abandon, versions, self.state)
+        await self._change(run, capture.directory, bindings, {}, now)
+
     async def _change(
         self,
         add: Callable[[StateMerger], Awaitable[None]],
@@ -161,7 +172,7 @@ class SiteReplica:
         discarded = DiscardedVersions(
             store, store.open(roots.get(CAPTURED) or store.root(CAPTURED)), now
         )
-        reconciler = Reconciler(actor, self._policy, self._chunks, discarded, now)
+        reconciler = Reconciler(actor, self._policy, self._chunks, discarded, now, self.is_awaited)
         merger = StateMerger(state, actor, reconciler, (self.state.family, source))
         await add(merger)
         await merger.repair()
@@ -179,7 +190,14 @@ class SiteReplica:
         """Update the volume, and describe the files that do not fit. `token` must be unique."""
         captured = self._store.root(CAPTURED)
         applier = ChangeApplier(
-            self.state, self.bindings, captured, volume, token, self._policy, self._before_merges
+            self.state,
+            self.bindings,
+            captured,
+            volume,
+            token,
+            self._policy,
+            self._before_merges,
+            self.is_awaited,
         )
         await applier.run()
         return applier.problems

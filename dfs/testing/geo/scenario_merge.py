@@ -14,6 +14,7 @@ several sites resolve the same conflict at once.
                                a user has overwritten that write in place.
     lost attribute             The root has a value that no program has replaced.
     unsound tree               `fsck` finds nothing after each transaction.
+    used too early             A version whose chunks are awaited is neither shown nor discarded.
     false conflict             A site that was only behind ends with the other site's state.
     not applied                Without local changes, one turn makes the volume show the state.
     endless merging            Healing in lockstep, in a mesh or a one-way ring, comes to an end.
@@ -38,6 +39,8 @@ from dfs.client.posix.attributes import get_inode
 from dfs.errors import Corrupt, Fenced
 from dfs.geo import trees
 from dfs.geo.merge import applier, editor, merger
+from dfs.geo.merge.awaited import may_await
+from dfs.geo.merge.content import StoredContent
 from dfs.geo.merge.records import (
     ENTRY_KEYS,
     EXTENT_KEYS,
@@ -109,6 +112,8 @@ class _Site:
         self.fetched: dict[_Site, _Offer] = {}
         self.skew = random.randrange(1000)
         self.now = 0
+        self.is_short_of_space = False
+        self.awaited: set[bytes] = set()  # the contents whose chunks count as not fetched yet
         self._objects = objects
         self._policy = policy
         self._random = random
@@ -140,6 +145,7 @@ class _Site:
         if done.made <= heard.made and done.labels <= heard.labels:
             self.restart()
             self.volume.restore(checkpoint)
+            self.awaited = set()
             self.programs.shown = frozenset()
             self.programs.removed = [*self._removed_in_image]
             self.store.roots, self.heard, self.programs.done = dict(roots), heard, done | Hearsay()
@@ -167,6 +173,9 @@ class _Site:
 
     async def cycle(self, *offers: _Offer | None) -> None:
         changes = self.programs.changes
+        if self.is_short_of_space:
+            self.awaited = {data for data in sorted(self.awaited) if self._random.random() < 0.7}
+            self.replica.is_awaited = self._is_awaited
         await self._capture()
         for offer in filter(None, offers):
             await self._merge(offer)
@@ -176,16 +185,36 @@ class _Site:
             await self._capture()
             if changes == self.programs.changes:
                 require(shared == self.store.root(SHARED), "false conflict: applying made a change")
-                require(not await self.replica.bindings.pending(), "not applied")
+                require(self.awaited or not await self.replica.bindings.pending(), "not applied")
 
     async def _apply(self) -> None:
         before = self.programs.writes()
         changes = self.programs.changes
         with suppress(Fenced):  # by the late commit of a killed worker
             await self.replica.apply(self.volume, self._random.randbytes(8))
+        if self.awaited:
+            used = {data for data, _ in (*self.programs.writes().values(), *self._discarded())}
+            require(self.awaited.isdisjoint(used), "used too early")
         if changes == self.programs.changes:
             for ino, write in self.programs.writes().items():
                 self._oracle.check_update(self.volume.site, before.get(ino, write), write)
+
+    async def _is_awaited(self, content: StoredContent) -> bool:
+        return await self._data(content) in self.awaited
+
+    async def _data(self, content: StoredContent) -> bytes:
+        found, _ = await content.window(0)
+        return await content.read(found[-1].end if found else 0, self._objects)
+
+    async def _leave_out_chunks(self, root: bytes) -> None:
+        """Treat the new contents of an offer as awaited, as far as a real fetch may."""
+        theirs = SharedState(self.store.open(root))
+        seen = await theirs.vector()
+        known = {data for data, _ in self.heard.made} | {COMMON}
+        async for key, _ in theirs.tree.scan(EXTENT_KEYS):
+            file_id = key[len(EXTENT_KEYS) : -8]
+            if await may_await(self.replica.state, theirs, seen, file_id):
+                self.awaited |= {await self._data(theirs.content(file_id))} - known
 
     async def _fetch(self, root: bytes) -> None:
         """Copy only the items that a real fetch would, so that the merge can read no others."""
@@ -213,6 +242,8 @@ class _Site:
         if offer.root == self.store.root(SHARED) or (ours != theirs and ours.includes(theirs)):
             return
         await self._fetch(offer.root)
+        if self.is_short_of_space:
+            await self._leave_out_chunks(offer.root)
         await self._judge(self.replica.merge(INCOMING, self.now), offer.heard)
         if theirs.includes(ours) and self.heard.killed == offer.heard.killed:
             require(
@@ -305,6 +336,7 @@ def run_beside(old: type[SiteReplica] | None, seed: int, mutant: str | None = No
             _Site(f"s{n}", objects, policy, oracle, random, old if old and n % 2 else SiteReplica)
             for n in range(random.choice([3, 3, 4, 5]))
         ]
+        sites[0].is_short_of_space = seed % 2 == 1 and not (mutant or old)
         for site in sites:
             stack.callback(site.restart)
         try:
@@ -376,6 +408,8 @@ def _heal(sites: list[_Site], random: Random) -> None:
     """Exchange offers without faults until all states are equal, and compare the volumes."""
     ring = random.random() < 0.5
     for site in sites:
+        site.is_short_of_space = False
+        site.awaited = set()
         site.restart()
         finish(site.cycle())
     for _ in range(ROUNDS * (len(sites) if ring else 1)):

@@ -1,0 +1,1 @@
+"""Transfers into a cluster that has little free space."""

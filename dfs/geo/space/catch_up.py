@@ -1,0 +1,281 @@
+"""Lets a site take in changes file by file, if they do not fit beside the files that they replace.
+
+The site fetches and merges the peer's shared state without the chunks (`dfs.geo.merge.awaited`).
+It then copies the chunks of one file after the other. Each cycle applies the complete files, and
+garbage collection frees their old chunks for the next ones.
+
+The only stored state is the named tree `MARKER`. It is saved before the first extent without a
+chunk, and removed once no such extent is left. While it exists, the chunkservers are asked about
+each version before it is used, so a crash needs no recovery.
+"""
+
+import logging
+from collections.abc import Collection, Iterator
+from math import inf
+
+import trio
+
+from dfs.base.formatting import count, human_size
+from dfs.client.backup.sending import chunk_of
+from dfs.client.chunks.store import PreparedChunk
+from dfs.client.connect import Cluster
+from dfs.client.scheduler.demand import Urgency, transferring
+from dfs.errors import Corrupt, DfsError, DiskFull, NotFound
+from dfs.geo.fetch import PeerStorage
+from dfs.geo.merge.awaited import AwaitedVersion
+from dfs.geo.merge.bindings import BindingTable
+from dfs.geo.merge.content import StoredContent
+from dfs.geo.merge.records import PRESENT
+from dfs.geo.merge.replica import BINDINGS, SHARED
+from dfs.geo.merge.state import SharedState
+from dfs.geo.space.demand import ASKED, request_collection
+from dfs.geo.storage import INCOMING, ClusterTrees, FreshChunks
+from dfs.rpc import calls
+from dfs.rpc.hedging import all_answers
+from dfs.system.scratch import Scratch, ScratchSorter
+from dfs.volume.fsck.salvage import LOST_CHUNK
+from dfs.volume.items import REG
+from dfs.volume.trees.tree import EMPTY
+from dfs.wire.geo_report import SITE, GeoReport
+from dfs.wire.methods import node_rpc
+
+log = logging.getLogger(__name__)
+
+MARKER = ".awaiting"
+_MARKER_KEY = b"dfs-wait\0"
+PARALLEL = 8  # chunks that are copied at a time
+GROUP_BYTES = 1 << 20  # of small files that are copied together
+RETRY = 5.0  # seconds after a pass that has left files incomplete
+TIMEOUT = 5.0  # seconds for a node's status
+MAX_ABANDONED = 10_000  # versions at a time
+
+
+async def all_workers_can_await(cluster: Cluster) -> bool:
+    """COMPAT(0.6): its worker would apply a new file without asking for the chunks."""
+
+    async def ask(address: str) -> str:
+        reply, _ = await calls.call(cluster.rpc, address, node_rpc.STATUS, (), timeout=TIMEOUT)
+        return reply.status.get("version", "0.0")
+
+    addresses = [node.metadata_addr for node in cluster.get_map().nodes if node.metadata_addr]
+    answers = (await all_answers(addresses, ask)).values()
+    versions = [answer.split(".")[:2] for answer in answers if not isinstance(answer, DfsError)]
+    return all([*map(int, version)] >= [0, 7] for version in versions)
+
+
+class StepwiseCatchUp:
+    """The awaited versions of one volume."""
+
+    def __init__(self, store: ClusterTrees, report: GeoReport) -> None:
+        self._store = store
+        self._report = report
+        self._lacking_bytes = 0  # after a pass that full disks have stopped
+        self._next_pass: dict[str, float] = {}  # by peer
+        self._unsupplied: dict[str, set[AwaitedVersion]] = {}  # by peer
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the shared state or a fetched tree may lack chunks."""
+        return MARKER in self._store.roots
+
+    async def begin(self) -> None:
+        """Allow extents without chunks in a fetched tree, which must exist already."""
+        marker = self._store.open(EMPTY)
+        await marker.put(_MARKER_KEY, PRESENT)
+        root, nodes = await marker.build()
+        await self._store.save({MARKER: root}, nodes)
+        self._report.awaits = True
+
+    async def end_cycle(self) -> list[str]:
+        """End the catch-up if it is complete, or else describe it for the operator."""
+        store = self._store
+        problems = []
+        if self.is_active and await self._awaits_any():
+            problems.append(self._problem())
+        elif self.is_active:
+            self._lacking_bytes = 0
+            self._unsupplied = {}
+            await store.save_rows(
+                lambda: (
+                    []
+                    if any(name.startswith(INCOMING) for name in store.roots)
+                    else [store.row(MARKER, EMPTY)]
+                )
+            )
+        self._report.awaits = self.is_active
+        return problems
+
+    def _problem(self) -> str:
+        text = "this site has no space for all changes at once, and takes them in file by file"
+        if not self._lacking_bytes:
+            return text
+        return (
+            f"{text}. It has yet to fetch up to {human_size(self._lacking_bytes)}, and waits for"
+            " garbage collection. If that figure stays, add capacity, or delete data or snapshots"
+        )
+
+    async def _awaits_any(self) -> bool:
+        state = self._state()
+        with Scratch() as scratch:
+            for file_id, _ in await self._unshown(state, scratch):
+                if await self.is_awaited(state.content(file_id)):
+                    return True
+        return False
+
+    def _state(self) -> SharedState:
+        return SharedState(self._store.open(self._store.root(SHARED)))
+
+    async def _unshown(self, state: SharedState, scratch: Scratch) -> Iterator[AwaitedVersion]:
+        """The versions that the volume lacks. Those that add least come first, to make room."""
+        bindings = BindingTable(self._store.open(self._store.root(BINDINGS)))
+        found = ScratchSorter[tuple[int, AwaitedVersion]](scratch)
+        async for family_id in bindings.each_pending():
+            family = await state.family(family_id)
+            for copy, (version, _) in family.members.items() if family.kind == REG else ():
+                binding = await bindings.of_file(family_id + copy)
+                shown = binding.version if binding else None
+                if version is not None and version != shown:
+                    growth = version.size - (shown.size if shown else 0)
+                    found.add((growth, (family_id + copy, version)))
+        return (awaited for _, awaited in found)
+
+    async def is_awaited(self, content: StoredContent) -> bool:
+        """Whether a version may not be used yet."""
+        if self.is_active:
+            after: bytes | None = b""
+            while after is not None:
+                lacking, after = await self._lacking(content, after)
+                if lacking:
+                    return True
+        return False
+
+    async def _lacking(
+        self, content: StoredContent, after: bytes
+    ) -> tuple[list[tuple[bytes, bytes, int]], bytes | None]:
+        """(key, chunk ID, length) of absent chunks after a key, and the key to continue from."""
+        chunks: dict[bytes, tuple[bytes, bytes, int]] = {}
+        last = None
+        async for key, value in content.tree.scan(content.prefix, after):
+            if (chunk := chunk_of(value)) and chunk[0] != LOST_CHUNK:
+                chunks[chunk[0]] = key, *chunk
+            if len(chunks) >= ASKED:
+                last = key
+                break
+        fresh = FreshChunks(self._store.volumes, self._store.chunks)
+        return [chunks[chunk_id] for chunk_id in await fresh.lacking([*chunks])], last
+
+    async def fetch_chunks(self, offer: GeoReport, peer: PeerStorage, *, is_merged: bool) -> None:
+        """Copy awaited chunks from a peer while they fit. This runs beside the cycles."""
+        if not self.is_active or trio.current_time() < self._next_pass.get(offer.site, -inf):
+            return
+        state = self._state()
+        copier = _ChunkCopier(self._store, peer)
+        with Scratch() as scratch:
+            for awaited in await self._unshown(state, scratch):
+                after: bytes | None = b""
+                while after is not None and awaited not in copier.missing:
+                    lacking, after = await self._lacking(state.content(awaited[0]), after)
+                    await copier.add(awaited, lacking)
+        await copier.flush()
+        if copier.refused_bytes or not copier.missing:
+            self._lacking_bytes = copier.refused_bytes
+        if copier.refused_bytes:
+            await request_collection(self._store.volumes.cluster)
+        if copier.refused_bytes or copier.missing:
+            self._next_pass[offer.site] = trio.current_time() + RETRY
+        self._unsupplied.pop(offer.site, None)
+        if is_merged:
+            theirs = SharedState(peer.trees.open(offer.shared))
+            self._unsupplied[offer.site] = {
+                awaited
+                for awaited in sorted(copier.missing)[:MAX_ABANDONED]
+                if not await self._may_get(offer, theirs, awaited)
+            }
+
+    async def _may_get(
+        self, offer: GeoReport, theirs: SharedState, version: AwaitedVersion
+    ) -> bool:
+        """Whether a peer that lacks chunks of a version may still get them."""
+        files = (await theirs.family(version[0])).members.values()
+        if all(file.version != version[1] for file in files):
+            return False
+        known = {self._report.site, *self._report.own.links}
+        others = {name for name, role in offer.own.links.items() if role == SITE} - known
+        return not offer.awaits or bool(others)
+
+    async def take_abandoned(self) -> Collection[AwaitedVersion]:
+        """The awaited versions that none of the linked sites can supply."""
+        peers = [name for name, role in self._report.own.links.items() if role == SITE]
+        if not self.is_active or not all(map(self._unsupplied.get, peers)):
+            return []
+        state = self._state()
+        found = []
+        with Scratch() as scratch:
+            for awaited in await self._unshown(state, scratch):
+                if all(awaited in self._unsupplied.get(peer, ()) for peer in peers):
+                    if await self.is_awaited(state.content(awaited[0])):
+                        found.append(awaited)
+                    if len(found) == MAX_ABANDONED:
+                        break
+        if found:
+            log.warning(
+                "volume %s: no linked site has the data of %s, so the earlier contents stay",
+                self._store.info.name,
+                count(len(found), "changed file"),
+            )
+        return found
+
+
+class _ChunkCopier:
+    """Copies the chunks of files in their order, so that full disks leave few files incomplete."""
+
+    def __init__(self, store: ClusterTrees, peer: PeerStorage) -> None:
+        self.missing: set[AwaitedVersion] = set()  # versions of which the peer lacks a chunk
+        self.refused_bytes = 0  # plain bytes, from the first chunk that did not fit
+        self._store = store
+        self._peer = peer
+        self._group: list[tuple[AwaitedVersion, bytes, bytes, int]] = []
+        self._group_bytes = 0
+
+    async def add(self, awaited: AwaitedVersion, chunks: list[tuple[bytes, bytes, int]]) -> None:
+        """Copy chunks of a file, now or with the next `flush`."""
+        self._group += [(awaited, *chunk) for chunk in chunks]
+        self._group_bytes += sum(length for *_, length in chunks)
+        if self._group_bytes >= GROUP_BYTES or len(self._group) >= ASKED:
+            await self.flush()
+
+    async def flush(self) -> None:
+        """Copy all added chunks. Raises the errors of the link."""
+        left = iter(self._group)
+        self._group = []
+        self._group_bytes = 0
+        errors: list[DfsError] = []
+
+        async def work() -> None:
+            for awaited, key, chunk_id, length in left:
+                if self.refused_bytes:
+                    self.refused_bytes += length
+                elif not errors and awaited not in self.missing:
+                    try:
+                        await self._copy(awaited, key, chunk_id)
+                    except DiskFull:
+                        self.refused_bytes += length
+                    except DfsError as e:
+                        errors.append(e)
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(PARALLEL):
+                nursery.start_soon(work)
+        if errors:
+            raise errors[0]
+
+    async def _copy(self, awaited: AwaitedVersion, key: bytes, chunk_id: bytes) -> None:
+        try:
+            encoded = await self._peer.read_chunk(key, chunk_id)
+        except (NotFound, Corrupt):
+            self.missing.add(awaited)
+            return
+        least = self._store.volumes.session.min_gc_epoch
+        with transferring(Urgency.BACKGROUND):
+            chunk = PreparedChunk(chunk_id, (encoded,), ())
+            await self._store.chunks.put_prepared(chunk, durable=True, least=least)
