@@ -58,6 +58,7 @@ T = TypeVar("T")
 CYCLE = 1.5  # seconds between cycles, unless an offer has been fetched
 POLL, POLL_PAUSED, POLL_FETCHING = 0.5, 3.0, 2.0  # seconds between requests for a peer's offer
 RETRY, RETRY_REFUSED = 2.0, 15.0  # seconds after a failure of a link
+COMPARE = 5.0  # seconds for which a starting site waits for its peers' offers
 OVERDUE = 10.0  # seconds after which a file that is not updated counts as an error
 ABANDON_AFTER = 7 * 24 * 3600 * 10**9  # ns without progress after which a partial fetch is dropped
 
@@ -109,6 +110,8 @@ class VolumeReplicator:
             await role.start()
             self._watch.tell(self._store.info.volume_id, self._note_space)
             nursery.start_soon(self._watch.run)
+            if role.may_be_restored and not self._links.paused:
+                await self._compare_with_sites(role)
             await self._cycle(role)
             await self._survey.refresh()
             nursery.start_soon(self._lost.run)
@@ -182,6 +185,30 @@ class VolumeReplicator:
 
     # ------------------------------------------------------------------ links
 
+    async def _compare_with_sites(self, role: VolumeRole) -> None:
+        async def compare(name: str) -> None:
+            _, volume = self._links.peers[name]
+            try:
+                file = await load_credential(self._cluster, self._store.info.volume_id, name)
+                async with self._access.connect(file) as peer:
+                    reports = ReportReader(peer, bytes.fromhex(volume))
+                    offer = await reports.wait_for(lambda r: bool(r.shared), COMPARE)
+                    self._check(name, offer)
+                    await role.compare_with(offer, self._storage_of(name, peer))
+            except DfsError as e:  # `_follow` reports the errors of the link.
+                log.info("volume %s, %s: no first offer: %s", self._store.info.name, name, e)
+
+        with trio.move_on_after(COMPARE):
+            async with trio.open_nursery() as nursery:
+                for name in self._links.named(SITE):
+                    nursery.start_soon(compare, name)
+
+    def _storage_of(self, name: str, peer: Cluster) -> PeerStorage:
+        store = self._store
+        line = PeerLine(peer, self._windows[peer.get_map().cluster_id], partial(self._count, name))
+        reader = PeerReader(line, store.nodes, store.chunks.offload)
+        return PeerStorage(TreeReader(reader.load_nodes, store.nodes, store.salt), reader)
+
     async def _follow(self, role: VolumeRole, name: str) -> None:
         """Keep polling the peer `name`, and reconnect after each failure of the link."""
         store = self._store
@@ -223,10 +250,8 @@ class VolumeReplicator:
         store = self._store
         (its_role, volume) = self._links.peers[name]
         reports = ReportReader(peer, bytes.fromhex(volume))
-        window = self._windows[peer.get_map().cluster_id]
-        line = PeerLine(peer, window, partial(self._count, name))
-        reader = PeerReader(line, store.nodes, store.chunks.offload)
-        storage = PeerStorage(TreeReader(reader.load_nodes, store.nodes, store.salt), reader)
+        storage = self._storage_of(name, peer)
+        line = storage.chunks.line
         prober = PeerReader(line, store.nodes, store.chunks.offload, reports_losses=False)
         while True:
             # This needs no agreement about the link, which a failover has ended.

@@ -50,6 +50,14 @@ class VolumeRole:
         """Report what is stored, before the first cycle."""
         self._report_checkpoint()
 
+    @property
+    def may_be_restored(self) -> bool:
+        """Whether the first cycle should wait briefly, for `compare_with` on each peer's offer."""
+        return False
+
+    async def compare_with(self, offer: GeoReport, peer: PeerStorage) -> None:
+        """Learn from a peer whether this cluster was restored from an image."""
+
     async def fetch(self, offer: GeoReport, peer: PeerStorage, fetcher: TreeFetcher) -> bool:
         """Fetch a peer's offer, or return False if it has nothing new. This runs beside `cycle`."""
         return False

@@ -67,6 +67,8 @@ class SiteRole(VolumeRole):
             WorkerSession(store, "rw", nursery), SiteChunks(store), report.site
         )
         self._vector = VersionVector()
+        self._actor = actor
+        self._seen_by_peers = VersionVector()  # by those that know more of this site, at the start
         self._merged: dict[str, bytes] = {}  # peer -> the last of its roots that is included
         self._deletions: dict[str, PeerDeletions] = {}  # by peer, for the next cycle
 
@@ -75,6 +77,24 @@ class SiteRole(VolumeRole):
         await super().start()
         self._report.awaits = self._catch_up.is_active
         await self._report_state()
+
+    @property
+    def may_be_restored(self) -> bool:
+        """See `VolumeRole.may_be_restored`. A restore always starts a new worker."""
+        return bool(self._vector) and not self._actor.seen
+
+    async def compare_with(self, offer: GeoReport, peer: PeerStorage) -> None:
+        """See `VolumeRole.compare_with`."""
+        site = self._actor.site
+        if offer.newest.get(site, 0) > self._report.newest.get(site, 0):
+            log.warning(
+                "volume %s: %s knows later changes of this site, as after a restore",
+                self._store.info.name,
+                offer.site,
+            )
+            seen = await SharedState(peer.trees.open(offer.shared)).vector()
+            known = self._seen_by_peers
+            known.update({actor: max(row, known.get(actor, row)) for actor, row in seen.items()})
 
     @cached_property
     def _time(self) -> TimeTracker:
@@ -207,7 +227,10 @@ class SiteRole(VolumeRole):
 
     async def _capture(self) -> None:
         check_rollback = partial(self._is_rolled_back_after, self._captured_seq())
-        await self._replica.capture(await self._mark(), await self._time.now(), check_rollback)
+        seen_by_peers = None if self._actor.id in self._vector else self._seen_by_peers
+        self._seen_by_peers = VersionVector()
+        now = await self._time.now()  # The checkpoint then has the commits from before its dots.
+        await self._replica.capture(await self._mark(), now, check_rollback, seen_by_peers)
         self._store.written.clear()
         if self._report.shared != self._store.root(SHARED):
             await self._report_state()

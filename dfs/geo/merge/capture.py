@@ -246,7 +246,7 @@ class LocalCapture:
         if changed:
             # The MODE fact of a set-ID file names its owner and version, so it is renewed too.
             changed |= {MODE} if _is_privileged(seen.inode) else set()
-            dot = self._actor.new_dot()
+            dot = self._dot_for(seen.inode)
             version = _new_version(old, seen, dot) if written else old.version
             facts = await self._facts(seen, version, dot)
             aspects = {key: aspect for key, aspect in old.aspects.items() if key not in changed}
@@ -257,6 +257,10 @@ class LocalCapture:
             new = old._replace(dataver=seen.inode.dataver, version=version, aspects=aspects)
             await self._record(old, new, facts, merger)
         await self._bindings.replace(stored, new)
+
+    def _dot_for(self, inode: Inode) -> Dot:
+        """Identify the changes of an inode."""
+        return self._actor.new_dot()
 
     async def _current_names(self, binding: InodeBinding, state: SharedState) -> set[bytes]:
         """The aspects of those names that no other site has removed meanwhile."""

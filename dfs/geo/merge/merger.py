@@ -126,6 +126,17 @@ class StateMerger:
                 kept.append(rival)
         return kept
 
+    async def save_version(self, file_id: FileId, version: ContentVersion) -> None:
+        """Save a version of a family among the discarded ones, because a later merge drops it."""
+        family = await self.state.family(file_id)
+        for copy, file in family.members.items():
+            if file.version == version:
+                content = self.state.content(file_id[:FAMILY_SIZE] + copy)
+                path = await self._path(file.locations[0])
+                await self._reconciler.save(
+                    family.kind, path, HeldVersion(version, file.facts, content)
+                )
+
     async def repair(self) -> None:
         """Make the names a tree again. Each repair relies on those listed before it."""
         while True:

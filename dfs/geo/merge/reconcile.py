@@ -97,6 +97,10 @@ class Reconciler:
     async def discard(self, kind: int, path: list[bytes], held: HeldVersion) -> None:
         """Save a version that the caller is about to drop."""
         self.dropped.add(held.version)
+        await self.save(kind, path, held)
+
+    async def save(self, kind: int, path: list[bytes], held: HeldVersion) -> None:
+        """Add a version to the snapshot of discarded ones."""
         site = self._actor.seen[held.version.dot[0]][1]
         file = SharedFile(held.version, held.facts)
         await self._discarded.add(path, site, kind, held.version, file, held.content)

@@ -24,6 +24,7 @@ from dfs.geo.merge.records import (
     VersionVector,
 )
 from dfs.geo.merge.recovery import RecoveryCapture
+from dfs.geo.merge.restored import FirstCapture
 from dfs.geo.merge.settle import settle_families
 from dfs.geo.merge.state import SharedState, SiteActor
 from dfs.geo.policy import ConflictPolicy
@@ -68,9 +69,16 @@ class SiteReplica:
         return BindingTable(self._store.open(self._store.root(BINDINGS)))
 
     async def capture(
-        self, checkpoint: bytes, now: int, check_rollback: RollbackCheck = assume_rollback
+        self,
+        checkpoint: bytes,
+        now: int,
+        check_rollback: RollbackCheck = assume_rollback,
+        seen_by_peers: VersionVector | None = None,
     ) -> None:
-        """Record the local changes up to a checkpoint of the volume, which must be retained."""
+        """Record the local changes up to a checkpoint of the volume, which must be retained.
+
+        `seen_by_peers` may be given until the actor has made a dot; see `restored.py`.
+        """
         store = self._store
         self._before_merges = EMPTY
         if checkpoint == store.root(CAPTURED):
@@ -82,11 +90,14 @@ class SiteReplica:
                 log.warning("all files count as new, because their bindings are lost: %s", e)
             else:
                 return
-        await self._capture(LocalCapture, "", checkpoint, now, check_rollback)
+        kind: Callable[..., LocalCapture] = LocalCapture
+        if seen_by_peers is not None and store.root(CAPTURED):
+            kind = partial(FirstCapture, seen_by_peers, now)
+        await self._capture(kind, "", checkpoint, now, check_rollback)
 
     async def _capture(
         self,
-        kind: type[LocalCapture],
+        kind: Callable[..., LocalCapture],
         suffix: str,
         checkpoint: bytes,
         now: int,

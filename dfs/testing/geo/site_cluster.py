@@ -1,7 +1,7 @@
 """Several simulated clusters with geo-replication workers, and the long lines between them."""
 
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from functools import cache, partial
 from itertools import count
 from random import Random
@@ -139,11 +139,17 @@ class SimulatedSite:
                 names = near._network.cut_off
                 near._network.cut_off = names | {far.name} if cut else names - {far.name}
 
-    async def power_cut(self, seconds: float) -> None:
+    def take_image(self) -> list[Callable[[], None]]:
+        """Copy all disks, for `power_cut`."""
+        return [disk.image() for machine in self.world.machines for disk in machine.disks.values()]
+
+    async def power_cut(self, seconds: float, image: Iterable[Callable[[], None]] = ()) -> None:
         for name in [*self._workers]:
             self.kill_worker(name)
         for machine in self.world.machines:
             machine.crash()
+        for restore in image:
+            restore()
         await trio.sleep(seconds)
         for machine in self.world.machines:
             await machine.start()

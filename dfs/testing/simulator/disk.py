@@ -313,6 +313,21 @@ class SimDisk:
             if inode.stale and self._random.random() < 0.5:
                 inode.forget(self._random)
 
+    def image(self) -> Callable[[], None]:
+        """Copy the files. The result restores them, and is called after a `crash`."""
+        files = {name: bytes(inode.data) for name, inode in self._names.items()}
+        directories = {*self._dirs}
+
+        def restore() -> None:
+            self._names = {name: _Inode() for name in files}
+            for name, inode in self._names.items():
+                inode.data = bytearray(files[name])
+                inode.durable = bytearray(files[name])
+            self._durable = dict(self._names)
+            self._dirs = {*directories}
+
+        return restore
+
     def hang(self) -> None:
         """Make `run` and `sync` wait for `resume`."""
         self._resumed = self._resumed or trio.Event()
