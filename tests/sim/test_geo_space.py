@@ -143,7 +143,7 @@ async def replace_by_rename(site, **contents):
             await volume.rename("temporary", name)
 
 
-@pytest.mark.parametrize("save", [write, replace_by_rename])
+@pytest.mark.parametrize("save", [write, pytest.param(replace_by_rename, marks=pytest.mark.full)])
 async def test_a_site_takes_in_rewritten_files_one_by_one(monkeypatch, save):
     async with linked() as (a, b):
         old, new = files(*"123"), rewritten(*"123")
@@ -228,6 +228,7 @@ async def test_the_earlier_files_stay_if_their_successors_are_lost_with_a_site(m
         assert await b.files() == await c.files() == expected
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("role", [MIRROR, SITE])
 async def test_what_cannot_fit_is_reported_before_anything_is_copied(monkeypatch, role):
     async with linked(role) as (a, b):
@@ -244,6 +245,7 @@ async def test_what_cannot_fit_is_reported_before_anything_is_copied(monkeypatch
         await sent(a, role)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("reported", [False, True])
 async def test_a_mirror_needs_no_room_for_the_state_of_an_interrupted_fetch(monkeypatch, reported):
     monkeypatch.setattr(fetch, "BATCH_CHUNKS", 1)
