@@ -419,7 +419,7 @@ async def test_a_site_hides_its_trees_refuses_a_rollback_and_leaves_nothing_behi
         with pytest.raises(NotFound):
             await b.operate(delete_snapshot, ".shared")
         await b.operate(create_snapshot, "s")
-        with pytest.raises(InvalidArgument, match="dfs restore"):
+        with pytest.raises(InvalidArgument, match="dfs sync --at"):
             await b.operate(roll_back, "s")
         with pytest.raises(InUse, match="dfs site remove v b"):
             await b.operate(Registry.delete)

@@ -100,17 +100,15 @@ async def test_early_deletions_spare_replaced_and_changed_files(monkeypatch, has
 
 
 async def test_what_fits_into_a_full_site_does_not_become_garbage(monkeypatch):
+    monkeypatch.setattr(fetch, "MAX_WINDOW", 1)  # Parallel writes could exceed the test's limit.
     async with linked() as (a, b):
         limit_space(monkeypatch, b, chunks=2)
+        async with outage(b):
+            await write(a, **files("1", "2", "3", "4"))
+        with pytest.raises(DeadlineExceeded, match="no space"):
+            await sent(a, timeout=20)
         b.cut_off()
-        await write(a, **files("1", "2", "3", "4"))
-        # The first attempt stores chunks in parallel, and may leave no room for the first file's.
-        for _ in range(2):
-            b.cut_off(cut=False)
-            with pytest.raises(DeadlineExceeded, match="no space"):
-                await sent(a, timeout=20)
-            b.cut_off()
-            await collect(b)
+        await collect(b)
         assert stored(b) == 2
 
 
