@@ -427,8 +427,8 @@ async def test_a_lost_chunk_is_reported_and_blocks_no_map_change():
         cluster.publish(new)
         await trio.sleep(60)
         assert not cluster.lacking()
-        for replica in replicas:
-            assert cluster.nodes[replica].status()["lost"] == 1
+        reporting = {number for number, node in cluster.nodes.items() if node.status()["lost"]}
+        assert reporting == set(new.replicas(CHUNK, partition_of(chunk_id)))
 
 
 @pytest.mark.full
