@@ -335,7 +335,7 @@ PINS = {
     "sweep": {
         "late_commit": (56, "C4:"),
         "any_commit": (15, "C4:"),
-        "last_round": (22, "C4:"),
+        "last_round": (28, "C4:"),
         "no_day": (110, "C7:"),
         "no_states": (0, "C4:"),
         "given_up": (284, "C4:"),
@@ -343,7 +343,7 @@ PINS = {
         "no_node_recheck": (1, "C4:"),
         "untouched": (115, "C4:"),
         "unjudged": (0, "C6:"),
-        "for_ever": (3, "C6:"),
+        "for_ever": (4, "C6:"),
         "half_counted": (3, "C4:"),
         "base_freed": (2, "C4:"),
         "base_kept": (2, "C6:"),

@@ -24,6 +24,7 @@ from dfs.testing.geo.site_cluster import chunk_client
 from tests.unit.admin.backups import cluster_site
 from tests.unit.admin.backups.backup_site import NO_KEYS, Site, make_site
 from tests.unit.client.backup.streams import registry
+from tests.unit.client.coded_cluster import WIDE, coded_cluster
 
 SIZE = 200_000
 
@@ -194,3 +195,24 @@ async def test_snapshots_are_restored_if_the_last_attempt_asks_for_them(first, s
         async with site.world.filesystem(cluster := site.world.connect("reader"), "copy") as fs:
             volume = Volume(fs, chunk_client(cluster, fs.session.params))
             assert await volume.read_bytes("/a") == noise(4)
+
+
+@pytest.mark.full
+async def test_a_stripe_needs_only_its_fragments():
+    async with coded_cluster() as coded:
+        await write(coded.world, {"/large": Random(1).randbytes(12 * SIZE)})
+        await coded.convert(WIDE.redundancy())
+        assert coded.fragments()
+        old = Site(coded.world, coded.volumes)
+        await old.add()
+        backup = await old.back_up()
+    made = make_whole_cluster(Random(2), machines=4, schemes=(WIDE,))
+    async with made as world, registry(world) as volumes:
+        site = Site(world, volumes)
+        site.store = old.store
+        limit(world, 3, 3, 3, 3)
+        with pytest.raises(DiskFull, match=r"the 2\.7 MiB that"):
+            await site.restore()
+        assert not puts(world)
+        limit(world, 7, 7, 7, 7)
+        assert await site.restore() == backup.root
