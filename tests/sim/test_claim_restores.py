@@ -213,6 +213,7 @@ async def test_a_rebuilt_cluster_fills_each_claim_once_from_its_own_backup(insta
         assert await k8s.files(name) == ["money"]
         assert (await k8s.site.volumes.find(name)).params["quota_bytes"] == 3 * GIB
         assert await k8s.contents("other/data") == []
+        assert k8s.events["other/data"][-1][0] == "NotRestored"
         assert await k8s.contents("shop/gone") == []
 
         before = await k8s.names()

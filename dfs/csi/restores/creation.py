@@ -59,6 +59,9 @@ async def first_contents(
         )
         if (staged := await restores.staged(volumes, task)) is not None:
             return FirstContents(wanted, restored=await _publish(volumes, task, wanted, staged))
+        if not asked.names_source:
+            message = f"the last backup in {restores.folder} has no volume of this claim"
+            await restores.claims.notify(wanted.claim, "NotRestored", message, is_warning=False)
     if asked.time:
         claim = asked.source_claim(wanted.claim)
         past = await find_past_state(volumes, claim, asked.time, facts.created)
