@@ -338,7 +338,6 @@ PINS = {
         "last_round": (28, "C4:"),
         "no_day": (110, "C7:"),
         "no_states": (0, "C4:"),
-        "given_up": (284, "C4:"),
         "no_recheck": (11, "C4:"),
         "no_node_recheck": (1, "C4:"),
         "untouched": (115, "C4:"),
@@ -392,7 +391,7 @@ DIRECTED = {
     "mounts": {"early_record"},  # test_mounts.py
     "spool": set(oplock_stories.STORIES),  # test_oplock_hazards.py
     "subtrees": set(STORIES),  # test_lease_hazards.py
-    "sweep": {"unaware"},  # tests/unit/metadata/gc/test_missed_rounds.py
+    "sweep": {"unaware", "given_up"},  # unit/metadata/gc: test_missed_rounds.py, test_midround.py
     "sync": {"oldhint", "nograce"},  # test_sync.py
 }
 # One run of these scenarios takes many CPU seconds, so the full tier has only their first mutant.

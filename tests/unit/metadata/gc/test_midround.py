@@ -10,6 +10,7 @@ from dfs.client.fsck import fsck
 from dfs.client.registry import Registry, open_registry
 from dfs.client.rollback import roll_back
 from dfs.client.snapshots import clone_volume, create_snapshot, delete_snapshot, find_snapshot
+from dfs.errors import NotFound
 from dfs.metadata.gc.cycle import GcCycle
 from dfs.metadata.gc.refcounts import RefCounts
 from tests.unit.metadata.gc.gc_cluster import gc_cluster
@@ -19,6 +20,21 @@ from tests.unit.metadata.gc.interruption import Interrupted
 @pytest.mark.full
 @pytest.mark.parametrize("how", ["rolled back", "cloned"])
 async def test_a_snapshot_that_became_a_volume_may_be_deleted_at_once(monkeypatch, how):
+    await delete_during_cycle(monkeypatch, how)
+
+
+@pytest.mark.full
+async def test_the_mutant_given_up_loses_the_data_of_such_a_volume(monkeypatch):
+    async def list_nothing(*_):
+        return {}
+
+    monkeypatch.setattr(GcCycle, "_listed", list_nothing)
+    with pytest.raises(ExceptionGroup) as raised:
+        await delete_during_cycle(monkeypatch, "rolled back")
+    assert raised.group_contains(NotFound, match="on none of their replicas")
+
+
+async def delete_during_cycle(monkeypatch, how):
     async with gc_cluster() as gc, open_registry(gc.world.connect("o")) as volumes:
         async with gc.world.filesystem(gc.world.connect("c"), "v") as fs:
             await gc.write(fs, b"old")
