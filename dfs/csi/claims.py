@@ -4,9 +4,9 @@ from collections.abc import Callable, Iterable
 
 from dfs.client.registry import CREATED, SEALED_KEY, VolumeInfo
 from dfs.csi.identity import NAME
-from dfs.csi.names import ACCESS_MODES, VolumeId, own_record, owning_claim
+from dfs.csi.names import ACCESS_MODES, VolumeId, own_record
+from dfs.csi.restores.tenures import tenures_of
 from dfs.volume.block import RAW, fs_type_of
-from dfs.volume.lineage import VolumeLineage
 from dfs.volume.parameters import stored_limit
 
 UNLIMITED = "1Pi"  # Kubernetes requires a capacity, which must cover the claim's request.
@@ -23,22 +23,31 @@ def persistent_volumes(
     volumes: Iterable[VolumeInfo], storage_class: str, key_secret: str, warn: Callable[[str], None]
 ) -> list[dict[str, object]]:
     """Return a manifest for each claim. `key_secret` names a Secret in the claim's namespace."""
+    own = [i for i in volumes if i.state == CREATED and own_record(i.name, i.params)]
+    open_tenures = [(t, i) for i in own for t in tenures_of(i.name, i.params) if not t.until]
     newest: dict[str, VolumeInfo] = {}
-    for info in sorted(volumes, key=lambda info: VolumeLineage.of(info.name, info.params).created):
-        claim = owning_claim(own_record(info.name, info.params))
-        if "/" in claim and info.state == CREATED:
-            if older := newest.get(claim):  # It was retained when its claim was deleted.
-                warn(f"claim {claim} gets volume {info.name}, and not the older {older.name}")
-            newest[claim] = info
+    for tenure, info in sorted(open_tenures, key=lambda pair: pair[0].since):
+        older = newest.get(tenure.claim, info)
+        if older is not info:  # It was retained when its claim was deleted.
+            warn(f"claim {tenure.claim} gets volume {info.name}, and not the older {older.name}")
+        newest[tenure.claim] = info
     for info in newest.values():
         if info.params.get(SEALED_KEY) and not key_secret:
             warn(f"volume {info.name} is encrypted: name the Secret of its key with --key-secret")
-    return [_manifest(newest[claim], storage_class, key_secret) for claim in sorted(newest)]
+    # A volume has one PersistentVolume, although static ones may have shared it with other claims.
+    first_claims = {info.name: claim for claim, info in reversed(newest.items())}
+    return [
+        _manifest(newest[claim], claim, storage_class, key_secret)
+        for claim in sorted(newest)
+        if claim == first_claims[newest[claim].name]
+    ]
 
 
-def _manifest(info: VolumeInfo, storage_class: str, key_secret: str) -> dict[str, object]:
+def _manifest(
+    info: VolumeInfo, owner: str, storage_class: str, key_secret: str
+) -> dict[str, object]:
     record = own_record(info.name, info.params)
-    namespace, _, claim = owning_claim(record).partition("/")
+    namespace, _, claim = owner.partition("/")
     modes = [_MODES.get(mode, "ReadWriteOnce") for mode in record.get(ACCESS_MODES, ())]
     handle = VolumeId(info.name, info.volume_id.hex())
     csi: dict[str, object] = {"driver": NAME, "volumeHandle": str(handle)}

@@ -72,7 +72,7 @@ class ClaimLinker:
         if theirs is not None and not (own and _is_copy(theirs, own)):
             raise AlreadyExists(
                 f"{peer} already has a volume {name}, such as the mirror of an earlier claim:"
-                " delete it there, or give the claim another name"
+                " promote it if you need its data, delete it there, or give the claim another name"
             )
 
     async def join(self) -> None:

@@ -20,7 +20,7 @@ from dfs.volume.records.params import VolumeParams
 RECORD: Final = "csi"  # the volume parameter that records the CreateVolume request
 LINKS: Final = "links"  # a key of `RECORD`: the `RequestedLinks`
 ACCESS_MODES: Final = "modes"  # a key of `RECORD`: the names of the requested CSI access modes
-BOUND: Final = "bound"  # a key of `RECORD`: the claim that has taken the volume over
+TENURES: Final = "tenures"  # a key of `RECORD`, also of volumes that the driver has not created
 RESTORE: Final = "restore"  # a key of `RECORD`: the claim's annotations that name a source
 FILLED: Final = "filled"  # a key of `RECORD`: the backup or past state that the volume began with
 CREATOR = "the CSI driver"  # the author of a snapshot, as `dfs snapshot list` shows
@@ -42,7 +42,7 @@ class CsiRecord(TypedDict, total=False):
     linked: bool
     sizes: Sequence[Sequence[int]]  # see `dfs.csi.sizes`
     was: str  # see `dfs.csi.deletion`
-    bound: str
+    tenures: Sequence[tuple[str, int, int, bool]]  # see `dfs.csi.restores.tenures`
     restore: Mapping[str, str]
     filled: str
     task: str  # of a staging volume; see `dfs.csi.restores.staging`
@@ -75,11 +75,6 @@ def own_record(name: str, params: VolumeParams) -> CsiRecord:
         return {}
     created = linked_name(record["claim"]) if LINKS in record else dfs_name(record["name"])
     return record if created == name else {}
-
-
-def owning_claim(record: CsiRecord) -> str:
-    """Return NAMESPACE/NAME of the claim that a volume's data belongs to, or ""."""
-    return record.get(BOUND) or record.get("claim", "")
 
 
 def describe_kind(block: str) -> str:

@@ -59,7 +59,7 @@ from dfs.csi.requests import (
     parameters,
     require_fields,
 )
-from dfs.csi.restores.creation import FirstContents, finish_claim, first_contents
+from dfs.csi.restores.creation import FirstContents, finish_claim, first_contents, require_same_wish
 from dfs.csi.restores.filling import ClaimRestores
 from dfs.csi.sizes import clone_size, grow
 from dfs.csi.specs import SHARED, CsiVolumeSpec
@@ -194,12 +194,14 @@ class VolumeController:
     async def _contents(
         self, volumes: Registry, wanted: CsiVolumeSpec, there: VolumeInfo | None
     ) -> FirstContents:
-        if there is not None:  # The attempt that has begun the volume has decided.
-            begun = stored_record(there.params)
-            return FirstContents(replace(wanted, restore=begun.get(RESTORE, {})))
         if self._restores is None or "/" not in wanted.claim:
             return FirstContents(wanted)
-        return await first_contents(self._restores, volumes, wanted)
+        if there is None:
+            return await first_contents(self._restores, volumes, wanted)
+        if ROOT not in there.params:
+            await require_same_wish(self._restores, wanted)
+        # The attempt that has begun the volume has decided.
+        return FirstContents(replace(wanted, restore=stored_record(there.params).get(RESTORE, {})))
 
     async def _fill(self, volumes: Registry, contents: FirstContents) -> VolumeInfo:
         wanted = contents.wanted

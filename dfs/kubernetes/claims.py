@@ -27,22 +27,29 @@ class ApiClaims:
         if found is None:
             return None
         metadata = found["metadata"]
-        created = int(datetime.fromisoformat(metadata["creationTimestamp"]).timestamp())
-        return metadata["uid"], created * 10**9, metadata.get("annotations", {})
+        created = _end_of_second(metadata["creationTimestamp"])
+        return metadata["uid"], created, metadata.get("annotations", {})
 
-    async def bindings(self) -> list[tuple[str, str]]:
-        """Return the volume handle and the claim of each bound PersistentVolume of the driver."""
+    async def bindings(self) -> list[tuple[str, str, int]]:
+        """Return the handle, the claim and the time of each binding of the driver's volumes."""
         return await trio.to_thread.run_sync(self._bindings, abandon_on_cancel=True)
 
-    def _bindings(self) -> list[tuple[str, str]]:
+    def _bindings(self) -> list[tuple[str, str, int]]:
         found = []
         for volume in self._api.items(VOLUMES):
             csi = volume["spec"].get("csi", {})
-            if csi.get("driver") == DRIVER and volume.get("status", {}).get("phase") == "Bound":
+            status = volume.get("status", {})
+            if csi.get("driver") == DRIVER and status.get("phase") == "Bound":
                 claim = volume["spec"]["claimRef"]
-                found.append((csi["volumeHandle"], f"{claim['namespace']}/{claim['name']}"))
+                since = _end_of_second(status.get("lastPhaseTransitionTime", ""))
+                found.append((csi["volumeHandle"], f"{claim['namespace']}/{claim['name']}", since))
         return found
 
     async def notify(self, claim: str, reason: str, message: str, *, is_warning: bool) -> None:
         """Leave an event on a claim."""
         await record_event(self._api, self._clock, claim, reason, message, is_warning=is_warning)
+
+
+def _end_of_second(stamp: str) -> int:
+    """Return the latest time in ns that a timestamp of Kubernetes can mean, or 0 for ""."""
+    return (int(datetime.fromisoformat(stamp).timestamp()) + 1) * 10**9 - 1 if stamp else 0

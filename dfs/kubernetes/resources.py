@@ -48,6 +48,7 @@ class PhaseStatus(TypedDict, total=False):
     """The status of a pod or a PersistentVolume."""
 
     phase: str
+    lastPhaseTransitionTime: str  # of a PersistentVolume, since Kubernetes 1.29
 
 
 class ResourceRequirements(TypedDict, total=False):

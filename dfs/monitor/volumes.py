@@ -195,7 +195,7 @@ def _note_claim(volume: VolumeSummary, info: VolumeInfo, snapshots: list[states.
     """Add what the CSI driver has recorded; see `dfs.csi.names` and `dfs.csi.deletion`."""
     is_hidden = info.name == f"csi-deleted-{volume.id}"
     record = {} if is_hidden else info.params.get("csi", {})
-    volume.claim = record.get("bound") or record.get("claim") or record.get("name", "")
+    volume.claim = record.get("claim") or record.get("name", "")
     volume.left_behind = is_hidden and all(
         states.until(state.name) or states.is_backup_base(state) for state in snapshots
     )

@@ -6,6 +6,7 @@ from collections import defaultdict
 from functools import partial
 from pathlib import Path
 from random import Random
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -14,8 +15,9 @@ from dfs.admin.backups import documents
 from dfs.admin.backups.age import AgeIdentities
 from dfs.client.history.timespec import exact_name
 from dfs.client.opening import open_volume
-from dfs.client.registry import SEALED_KEY, open_registry
-from dfs.client.snapshots import create_snapshot
+from dfs.client.registry import SEALED_KEY, Registry, open_registry
+from dfs.client.snapshots import clone_volume, create_snapshot
+from dfs.csi.claims import persistent_volumes
 from dfs.csi.named_locks import NamedLocks
 from dfs.csi.protocol import CLASSES
 from dfs.csi.refusal import Refused, as_refusal
@@ -62,7 +64,7 @@ class Kubernetes:
         return self.claims.get(claim)
 
     async def bindings(self):
-        return [*self.bound.items()]
+        return [(handle, claim, 0) for handle, claim in self.bound.items()]
 
     async def notify(self, claim, reason, message, *, is_warning):
         self.events[claim].append((reason, message))
@@ -125,7 +127,7 @@ class Kubernetes:
         return str(refused)
 
     async def delete(self, claim, *, retain=False):
-        del self.claims[claim]
+        self.claims.pop(claim, None)
         (handle,) = (handle for handle, owner in self.bound.items() if owner == claim)
         del self.bound[handle]
         if not retain:
@@ -142,7 +144,7 @@ class Kubernetes:
     def open_folder(self, folder):
         return self.site.target.stores.get(folder.removeprefix("memory/")) or MemoryStore()
 
-    async def fill_claims(self):
+    async def fill_claims(self, **options):
         """Do what one `dfs backup fill-claims` does."""
         connection = self.site.world.connect(f"backup{next(self._numbers)}")
         with contextlib.closing(connection.rpc):
@@ -151,7 +153,7 @@ class Kubernetes:
                 chunks = partial(chunks_of, connection)
                 await RestoreWorker(
                     volumes, chunks, lambda: self.keys, open_folder=self.open_folder
-                ).run()
+                ).run(**options)
 
     async def backup_pod(self):
         while True:
@@ -201,7 +203,7 @@ async def lose_a_cluster(installed):
         return first
 
 
-async def test_a_rebuilt_cluster_fills_each_claim_once_from_its_own_backup(installed):
+async def test_a_rebuilt_cluster_fills_each_claim_from_its_own_backup(installed):
     await lose_a_cluster(installed)
     async with installed(2, folder=FOLDER) as k8s:
         name = await k8s.create("shop/data")
@@ -214,23 +216,41 @@ async def test_a_rebuilt_cluster_fills_each_claim_once_from_its_own_backup(insta
         assert (await k8s.site.volumes.find(name)).params["quota_bytes"] == 3 * GIB
         assert await k8s.contents("other/data") == []
         assert k8s.events["other/data"][-1][0] == "NotRestored"
-        assert await k8s.contents("shop/gone") == []
 
         before = await k8s.names()
         await k8s.delete("shop/data")
         assert len(await k8s.names()) == len(before) - 1
-        assert await k8s.contents("shop/data") == []
+        assert await k8s.contents("shop/data") == ["new", "old"]  # after a failed Helm release
         await trio.sleep(30)
         assert await OrderTable(k8s.site.volumes.cluster, timeout=10).volumes() == []
 
 
-async def test_a_deleted_claim_does_not_return_in_the_cluster_that_made_the_backup(installed):
+async def test_a_folder_without_backups_empties_no_claim(installed):
     async with installed(1) as k8s:
-        await k8s.create("shop/data", "old")
-        await back_up(k8s)
-        await k8s.delete("shop/data")
-        k8s.restores = ClaimRestores(k8s, FOLDER)
-        assert await k8s.contents("shop/data") == []
+        await k8s.site.add_policy()
+    async with installed(2, folder=FOLDER) as k8s:
+        assert "no complete backup" in await k8s.refusal("shop/data")
+
+
+async def test_a_waiting_claim_outlasts_the_option_and_its_backups(installed, target):
+    await lose_a_cluster(installed)
+    _damage_all(target, "volumes/")
+    async with installed(2, folder=FOLDER) as k8s:
+        k8s.apply("shop/gone")
+        await k8s.provision("shop/gone", attempts=2)
+        k8s.restores = ClaimRestores(k8s)
+        assert "damaged" in str(await k8s.provision("shop/gone", attempts=2))
+
+
+async def test_a_claim_whose_backups_expire_while_it_waits_does_not_start_empty(installed, target):
+    await lose_a_cluster(installed)
+    async with installed(2, folder=FOLDER) as k8s:
+        _damage_first_backups(target)
+        await k8s.refusal("shop/data")
+        await k8s.site.add_policy(adopt=True, keep=1)
+        for _ in range(2):
+            await back_up(k8s)
+        assert "have expired" in str(await k8s.provision("shop/data", attempts=20))
 
 
 async def test_a_second_loss_keeps_the_claims_that_were_not_yet_applied_again(installed):
@@ -308,21 +328,99 @@ async def test_no_claim_reads_the_data_of_another_namespace(installed, kind):
         for source in ("data", name, "bank/data", "../bank/data", "bank.data"):
             await k8s.refusal("shop/copy", claim=source, **state)
 
+        then = {kind: exact_name(k8s.site.world.clock.time_ns())}
+        await trio.sleep(1)
         (handle,) = k8s.bound
         k8s.bound[handle] = "vault/moved"
-        await k8s.refusal("bank/copy", claim="data", **state)
-        assert await k8s.contents("vault/copy", claim="moved", **state) == ["money"]
+        await k8s.refusal("vault/copy", claim="moved", **state)
+        await k8s.site.change(name, b"gold")
+        await create_snapshot(k8s.site.volumes, name)
+        await back_up(k8s)
+        assert await k8s.contents("bank/copy", claim="data", **then) == ["money"]
+        if kind == "backup":
+            assert await k8s.contents("bank/last", claim="data", **state) == ["money"]
+        else:
+            await k8s.refusal("bank/last", claim="data", **state)
+        assert await k8s.contents("vault/copy", claim="moved", **state) == ["gold", "money"]
 
 
-async def test_a_rebuilt_cluster_gives_a_moved_volume_to_its_last_claim(installed):
+@pytest.mark.parametrize("how", ["rebound", "cloned", "shared", "deleted"])
+async def test_a_claim_gets_the_volume_that_it_last_had_and_no_retained_one(installed, how):
     async with installed(1) as k8s:
-        name = await k8s.create("bank/data", "money")
+        first = await k8s.create("shop/data", "first")
+        await create_snapshot(k8s.site.volumes, first)
         await back_up(k8s)
-        await record_bindings(k8s.site.volumes, [(name, "vault/moved")])
+        await k8s.delete("shop/data", retain=True)
+        used = await k8s.create("shop/data", "second")
+        if how == "shared":
+            k8s.bound[used] = "reports/view"
+        elif how != "deleted":
+            await k8s.delete("shop/data", retain=True)
+            used = first
+            if how == "cloned":
+                used = (await clone_volume(k8s.site.volumes, first, "repaired")).name
+            k8s.bound[used] = "shop/data"
+        await record_bindings(k8s.site.volumes, k8s)
+        await k8s.site.change(used, b"last")
         await back_up(k8s)
+        await k8s.delete("shop/data", retain=how != "deleted")
+        await back_up(k8s)
+        assert "last" in await k8s.contents("shop/a", claim="data", backup="latest")
+        if how == "deleted":
+            assert "exists" in await k8s.refusal("shop/b", claim="data", time="now")
+        if how in ("rebound", "shared"):
+            manifests = persistent_volumes(await k8s.site.volumes.list(), "dfs", "", print)
+            assert used in [manifest["metadata"]["name"] for manifest in manifests]
     async with installed(2, folder=FOLDER) as k8s:
-        assert await k8s.contents("bank/data") == []
-        assert await k8s.contents("vault/moved") == ["money"]
+        assert "last" in await k8s.contents("shop/data")
+
+
+async def test_a_restore_leaves_a_volume_alone_that_is_called_like_its_staging_volume(installed):
+    await lose_a_cluster(installed)
+    async with installed(2, folder=FOLDER) as k8s:
+        k8s.apply("shop/data")
+        name = f"pvc-{k8s.claims['shop/data'][0]}.restoring"
+        await k8s.site.volumes.create(name)
+        assert "in the way" in str(await k8s.provision("shop/data", attempts=2))
+        del k8s.claims["shop/data"]
+        await k8s.call("shop/data")
+        await trio.sleep(30)
+        assert await k8s.names() == [name]
+
+
+async def test_an_annotation_after_a_failed_attempt_gives_no_empty_volume(installed, monkeypatch):
+    async with installed(1, has_pod=False) as k8s:
+        k8s.apply("shop/data")
+        with monkeypatch.context() as patch:
+            patch.setattr(Registry, "genesis", AsyncMock(side_effect=Unreachable("down")))
+            await k8s.call("shop/data")
+        k8s.annotate("shop/data", backup="latest")
+        assert "named a source" in str(await k8s.call("shop/data"))
+
+
+async def test_the_name_in_the_event_selects_the_backup_again(installed):
+    await lose_a_cluster(installed)
+    async with installed(2, folder=FOLDER) as k8s:
+        await k8s.create("shop/data")
+        name = k8s.events["shop/data"][-1][1].partition("backup ")[2].split()[0]
+        assert await k8s.contents("shop/a", claim="data", backup=name) == ["new", "old"]
+
+
+async def test_a_worker_with_failures_ends_when_its_secret_changes(installed, target):
+    await lose_a_cluster(installed)
+
+    async def wrong_endpoint(operation, name):
+        await trio.sleep(20)
+        raise Unreachable("the request failed")
+
+    target.store.before = wrong_endpoint
+    async with installed(2, folder=FOLDER, has_pod=False) as k8s:
+        for number in range(12):
+            k8s.apply(f"shop/data{number}")
+            with trio.move_on_after(1):
+                await k8s.call(f"shop/data{number}")
+        with trio.fail_after(60):
+            await k8s.fill_claims(is_outdated=lambda: True)
 
 
 def _unreachable(k8s, target):
@@ -336,6 +434,14 @@ def _damage_all(target, prefix):
     for name in [name for name in target.store.objects if name.startswith(prefix)]:
         if ".dfs" in name or name.endswith(".spare"):
             target.store.objects[name] = target.store.objects[name][::-1]
+
+
+def _damage_first_backups(target):
+    """Leave the newest backup of each volume readable, but not the one that it builds on."""
+    for name in target.parts("volumes/"):
+        folder = name.rpartition("/")[0]
+        if name == target.parts(name.partition("/data/")[0])[0]:
+            _damage_all(target, folder)
 
 
 def _delete_all(target, prefix):
@@ -364,7 +470,7 @@ async def test_an_unusable_backup_never_gives_an_empty_volume(installed, target,
 
         target.store.objects.update(objects)
         target.store.before, k8s.keys, k8s.is_reachable = before, target.keys, True
-        assert await k8s.files(await k8s.provision("shop/data")) == ["new", "old"]
+        assert await k8s.files(await k8s.provision("shop/data", 30)) == ["new", "old"]
 
 
 async def test_a_damaged_increment_is_read_once_and_an_older_backup_is_the_way_out(
@@ -377,9 +483,15 @@ async def test_a_damaged_increment_is_read_once_and_an_older_backup_is_the_way_o
             await k8s.site.change(name, later)
             await back_up(k8s)
     middle = target.parts("volumes/")[1]
-    target.store.objects[middle] = target.store.objects[middle][::-1]
+    _damage_all(target, middle.rpartition("/")[0])
+
+    async def slowly(operation, name):
+        await trio.sleep(1 if operation == "get" and ".dfs" in name else 0)
+
+    target.store.before = slowly
     async with installed(2, folder=FOLDER) as k8s:
-        assert "an older backup" in await k8s.refusal("shop/data")
+        k8s.apply("shop/data")
+        assert "an older backup" in str(await k8s.provision("shop/data", attempts=4))
         assert k8s.events["shop/data"][-1][0] == "RestoreFailed"
         assert await k8s.names() == []
         reads = []
@@ -394,21 +506,22 @@ async def test_a_damaged_increment_is_read_once_and_an_older_backup_is_the_way_o
         assert await k8s.files(await k8s.provision("shop/data")) == ["old"]
 
 
-async def test_damaged_records_do_not_matter_if_other_backups_name_the_same_volumes(
-    installed, target
+@pytest.mark.parametrize("damaged", [0, -1])
+async def test_damaged_records_do_not_matter_if_a_later_backup_or_any_names_the_volume(
+    installed, target, damaged
 ):
     await lose_a_cluster(installed)
-    _damage_all(target, (await target.backups())[-1].folder)
+    _damage_all(target, (await target.backups())[damaged].folder)
     async with installed(2, folder=FOLDER) as k8s:
         assert await k8s.contents("shop/data") == ["new", "old"]
 
 
-async def test_a_lost_catalog_is_rebuilt(installed, target):
+async def test_lost_catalogs_are_rebuilt(installed, target):
     await lose_a_cluster(installed)
-    _delete_all(target, "catalog/")
+    for name in [name for name in target.store.objects if "catalog/" in name]:
+        del target.store.objects[name]
     async with installed(2, folder=FOLDER) as k8s:
         assert await k8s.contents("shop/data") == ["new", "old"]
-        assert await k8s.contents("shop/gone") == []
 
 
 @pytest.mark.parametrize(
@@ -461,11 +574,6 @@ async def test_a_claim_that_is_deleted_while_it_waits_leaves_nothing(
             await trio.sleep(900)
         await k8s.fill_claims()
         assert await k8s.names() == []
-
-        k8s.apply("shop/data")  # The first claim has had no volume, so this one is filled.
-        await k8s.call("shop/data")
-        await k8s.fill_claims()
-        assert await k8s.files(await k8s.call("shop/data")) == ["new", "old"]
 
 
 async def test_a_stalled_driver_cannot_publish_what_the_backup_pod_has_withdrawn(installed):
@@ -541,7 +649,7 @@ async def test_killed_drivers_and_backup_pods_and_a_changed_claim_give_a_whole_v
 
 def test_stored_orders_and_reports_can_be_read():
     asked = RestoreAnnotations("data", "", "latest")
-    task = RestoreTask("pvc-1", "pvc-1", "shop/copy", 5, asked, FOLDER, True, "xfs", False)
+    task = RestoreTask("pvc-1", "pvc-1", "shop/copy", 5, asked, FOLDER, "xfs", False)
     for kind, value in (
         (orders.ORDER, RestoreOrder(task, 7)),
         (orders.REPORT, RestoreReport(task.token, orders.FAILED, "the bucket is down", 9)),

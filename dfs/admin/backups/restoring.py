@@ -106,15 +106,19 @@ async def stage_chain(
     by: str,
     progress: ByteProgress,
 ) -> str:
-    """Like `restore_chain`, but only fill the staging volume, and return any damage instead.
+    """Like `restore_chain`, but only fill the staging volume.
 
-    The caller holds the lock of the volume `name`.
+    Returns the damage if it has cost anything. The caller holds the lock of the volume `name`.
     """
     for backup in chain:
         identities.check(backup.recipients, f"backup {backup.name}")
     restore = _ChainRestore(volumes, name, store, chain, make_chunks, identities, by, progress)
     existing = {info.name: info for info in await volumes.list()}
-    return await restore.receive_all(existing.get(restore.staging))
+    damage = await restore.receive_all(existing.get(restore.staging))
+    try:
+        return damage if damage and await restore.salvage(log.warning) else ""
+    except Corrupt:  # Nothing is left.
+        return damage
 
 
 @dataclass(slots=True)

@@ -318,6 +318,7 @@ def fill_claims(cluster_path: str | None, identity_file: Path | None) -> None:
     """
     from dfs.admin.backups.age import AgeIdentities
     from dfs.cli.common.client import connect_registry
+    from dfs.client.backup.environment import watch_variables
     from dfs.client.backup.target import chunk_client
     from dfs.client.diagnosis import reached
     from dfs.csi.restores.worker import DueOrders, RestoreWorker
@@ -331,7 +332,9 @@ def fill_claims(cluster_path: str | None, identity_file: Path | None) -> None:
     async def work() -> None:
         async with reached(cluster_file(cluster_path)) as cluster:
             await DueOrders(cluster, timeout=quorum_timeout()).wait()
+        has_new_secret = watch_variables()
         async with connect_registry(cluster_file(cluster_path)) as volumes:
-            await RestoreWorker(volumes, partial(chunk_client, volumes.cluster), read_keys).run()
+            worker = RestoreWorker(volumes, partial(chunk_client, volumes.cluster), read_keys)
+            await worker.run(is_outdated=has_new_secret)
 
     run_async(work)

@@ -65,8 +65,8 @@ from dfs.system.extras import extra_advice
     "--restore-from",
     default="",
     metavar="TARGET/POLICY",
-    help="Also fill the first claim of each namespace and name from what a lost cluster has backed "
-    "up in this folder. It implies --restore-claims.",
+    help="Also fill each new claim from the newest backup of its namespace and name in this folder "
+    "of a lost cluster. It implies --restore-claims.",
 )
 def csi(
     cluster_path: str | None,

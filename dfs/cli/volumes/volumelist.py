@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, TypedDict
 from dfs.base.formatting import count, human_size, local_time, printable
 from dfs.base.ids import scheme_in
 from dfs.cli.display.tables import table_lines
-from dfs.csi.names import own_record, owning_claim
+from dfs.csi.names import own_record
 from dfs.volume.block import fs_type_of
 from dfs.volume.records.params import VolumeParams, as_volume_params
 
@@ -84,7 +84,7 @@ def table(
 
 def claim_of(entry: "VolumeInfo") -> str | None:
     """Return NAMESPACE/NAME of the Kubernetes claim for which a volume was created."""
-    return owning_claim(own_record(entry.name, entry.params)) or None
+    return own_record(entry.name, entry.params).get("claim") or None
 
 
 def with_default_copies(entry: "VolumeInfo", cluster: "ClusterMap") -> "VolumeInfo":

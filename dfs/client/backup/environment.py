@@ -5,6 +5,7 @@ A container's environment is fixed when it starts, whereas kubelet keeps a mount
 
 import os
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 from dfs.errors import ConfigError
@@ -31,6 +32,15 @@ def load_variables() -> None:
         ) from e
     del os.environ[DIRECTORY]
     time.tzset()
+
+
+def watch_variables() -> Callable[[], bool]:
+    """Return a function that tells whether the directory has changed. Call it before any load."""
+    if not (directory := usertext.variable(DIRECTORY)):
+        return lambda: False
+    link = Path(directory) / _CURRENT
+    first = link.resolve()
+    return lambda: link.resolve() != first
 
 
 def _read_one_version(directory: Path) -> dict[str, str]:

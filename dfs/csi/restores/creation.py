@@ -3,13 +3,10 @@
 from dataclasses import replace
 from typing import NamedTuple
 
-from dfs.admin.backups.restoring import SUFFIX
-from dfs.client.backup.increment import staging_name
 from dfs.client.registry import SEALED_KEY, Registry, VolumeInfo
 from dfs.client.states import State
 from dfs.client.volumes.usage import change_limits
-from dfs.csi.links import lookup
-from dfs.csi.names import FILLED, RECORD, RESTORE, stored_record
+from dfs.csi.names import FILLED, RECORD, stored_record
 from dfs.csi.refusal import Refused, invalid
 from dfs.csi.restores.annotations import NO_BACKUP, RestoreAnnotations
 from dfs.csi.restores.bindings import record_bindings
@@ -41,26 +38,27 @@ async def first_contents(
     if asked.names_source:
         if wanted.source or wanted.links.join:
             raise invalid("a claim with a data source or a joining site cannot be restored too")
-        await record_bindings(volumes, await restores.claims.bindings())
+        await record_bindings(volumes, restores.claims)
     wanted = replace(wanted, restore=asked.as_record())
-    may_be_rebuilt = restores.folder and asked.backup != NO_BACKUP and not wanted.links.join
-    is_rebuilt = bool(may_be_rebuilt) and not await table.has_had_volume(wanted.claim)
-    if is_rebuilt or asked.names_backup:
+    # A claim that already waits goes on waiting, even if the driver has lost its option.
+    placed = await table.order_of(wanted.name, wanted.given)
+    folder = restores.folder or (placed.task.folder if placed else "")
+    may_restore = asked.backup != NO_BACKUP and not wanted.links.join
+    if may_restore and (folder or asked.names_backup):
         task = RestoreTask(
             wanted.name,
             wanted.given,
             wanted.claim,
             facts.created,
             asked,
-            restores.folder,
-            is_rebuilt,
+            folder,
             wanted.block,
             SEALED_KEY in wanted.params,
         )
         if (staged := await restores.staged(volumes, task)) is not None:
             return FirstContents(wanted, restored=await _publish(volumes, task, wanted, staged))
         if not asked.names_source:
-            message = f"the last backup in {restores.folder} has no volume of this claim"
+            message = f"{folder} has no backup of this claim"
             await restores.claims.notify(wanted.claim, "NotRestored", message, is_warning=False)
     if asked.time:
         claim = asked.source_claim(wanted.claim)
@@ -72,19 +70,38 @@ async def first_contents(
 async def _publish(
     volumes: Registry, task: RestoreTask, wanted: CsiVolumeSpec, staged: VolumeInfo
 ) -> VolumeInfo:
-    """The volume keeps a larger size, because a manifest seldom shows that its claim has grown."""
+    """The volume keeps larger quotas, because a manifest seldom shows that they were raised."""
     size = stored_limit(staged.params.get("quota_bytes"))
     if not wanted.room.fits(size and max(size, wanted.room.least)):
         raise Refused("OUT_OF_RANGE", "the backup exceeds limit_bytes: ask for a larger volume")
     registered = wanted.registered()
+    files = stored_limit(staged.params.get("quota_inodes"))
+    asked_files = stored_limit(registered.get("quota_inodes"))
     record = {**stored_record(registered), FILLED: stored_record(staged.params)[FILLED]}
     history = {name: registered[name] for name in HISTORY_PARAMS if name in registered}
     try:
-        larger = wanted.room.least if 0 < size < wanted.room.least else None
-        await change_limits(volumes, staged.name, larger, wanted.params.get("quota_inodes"))
+        await change_limits(
+            volumes, staged.name, _raised(size, wanted.room.least), _raised(files, asked_files)
+        )
         return await ClaimStaging(volumes, task).publish(staged, {**history, RECORD: record})
     except VolumeNotFound as e:
         raise Refused("ABORTED", f"another call came between ({e}): retry") from e
+
+
+def _raised(quota: int, least: int) -> int | None:
+    """Return the new value of a quota, or None to keep it. 0 is unlimited."""
+    return least if 0 < quota < least else None
+
+
+async def require_same_wish(restores: ClaimRestores, wanted: CsiVolumeSpec) -> None:
+    """Refuse to complete an empty volume for a claim that has named a source since it began."""
+    facts = await restores.read(wanted.claim, wanted.given)
+    if facts is not None and RestoreAnnotations.parse(facts.annotations).names_source:
+        raise Refused(
+            "FAILED_PRECONDITION",
+            "the claim has named a source after its empty volume was begun: remove the annotations"
+            " until it is bound, and then create it again with them",
+        )
 
 
 async def finish_claim(
@@ -92,13 +109,7 @@ async def finish_claim(
 ) -> None:
     """End the restore of a claim whose volume exists. Each repeated call does this again."""
     table = OrderTable(volumes.cluster, timeout=volumes.session.deadline)
-    if restores.folder:
-        await table.note_volume(wanted.claim)
-    # Other claims do not depend on the KV store, whose quorums differ from that of the registry.
-    record = stored_record(info.params)
-    staging = await lookup(volumes, staging_name(wanted.name, SUFFIX))
-    if restores.folder or RESTORE in record or staging is not None:
-        await table.withdraw(wanted.name, wanted.given)
-    if source := record.get(FILLED):
+    await table.withdraw(wanted.name, wanted.given)
+    if source := stored_record(info.params).get(FILLED):
         message = f"the volume has the data of {source}"
         await restores.claims.notify(wanted.claim, "Restored", message, is_warning=False)

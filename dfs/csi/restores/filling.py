@@ -12,13 +12,12 @@ from dfs.client.history import timespec
 from dfs.client.history.restore_points import read_restore_points
 from dfs.client.registry import CREATED, Registry, VolumeInfo
 from dfs.client.states import State
-from dfs.csi.names import own_record, owning_claim
 from dfs.csi.refusal import Refused
 from dfs.csi.restores import annotations
 from dfs.csi.restores.orders import FAILED, NOT_NEEDED, OrderTable, RestoreTask
 from dfs.csi.restores.staging import ClaimStaging
+from dfs.csi.restores.tenures import is_state_of, newest_first, tenures_of
 from dfs.errors import InvalidArgument, NotFound
-from dfs.volume.lineage import VolumeLineage
 
 WAIT = 10.0  # seconds that one call waits for the backup pod
 POLL = 0.5  # seconds
@@ -36,14 +35,17 @@ class ClaimFacts(NamedTuple):
     annotations: Mapping[str, str]
 
 
+Binding = tuple[str, str, int]  # a volume handle, its claim, and since when (ns; 0 if unknown)
+
+
 class KubernetesClaims(Protocol):
     """The claims of Kubernetes, each named NAMESPACE/NAME. Reading raises `DfsError`."""
 
     async def read(self, claim: str) -> tuple[str, int, Mapping[str, str]] | None:
         """Return the fields of `ClaimFacts`, or None if the claim does not exist."""
 
-    async def bindings(self) -> Sequence[tuple[str, str]]:
-        """Return the volume handle and the claim of each PersistentVolume of the driver."""
+    async def bindings(self) -> Sequence[Binding]:
+        """Describe each bound PersistentVolume of the driver."""
 
     async def notify(self, claim: str, reason: str, message: str, *, is_warning: bool) -> None:
         """Leave an event on a claim, unless it has this one already."""
@@ -98,16 +100,19 @@ async def find_past_state(
             f"the annotation {annotations.TIME} is {text!r}: give a time such as"
             f" {timespec.EXAMPLES}"
         )
-    by_creation = {
-        VolumeLineage.of(info.name, info.params).created: info
-        for info in await volumes.list()
-        if info.state == CREATED and owning_claim(own_record(info.name, info.params)) == claim
-    }
-    if not (earlier := [created for created in by_creation if created <= moment]):
+    present = {info.name: info for info in await volumes.list() if info.state == CREATED}
+    tenures = {name: tenures_of(name, info.params) for name, info in present.items()}
+    names = newest_first(tenures, claim, moment)
+    if not (names and is_state_of(tenures[names[0]], claim, moment)):
         raise NotFound(
             f"no volume that claim {claim} had at {timespec.utc_name(moment)} exists: name the"
             f" right claim in {annotations.CLAIM}, or use {annotations.BACKUP}"
         )
-    source = by_creation[max(earlier)]
+    source = present[names[0]]
     points = await volumes.read(partial(read_restore_points, info=source))
+
+    def own(states: list[State]) -> list[State]:
+        return [state for state in states if is_state_of(tenures[source.name], claim, state.time)]
+
+    points = points._replace(history=own(points.history), snapshots=own(points.snapshots))
     return source, points.find(timespec.exact_name(moment), await cluster_now(volumes.cluster))

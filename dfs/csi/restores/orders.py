@@ -4,14 +4,11 @@ For the volume NAME, the cluster's KV store has `claim-orders/NAME/order`, which
 writes, and `claim-orders/NAME/report`, which only the backup pod writes. Both have the envelope of
 `dfs.admin.backups.documents`. The backup pod deletes them. After each write of an order,
 `claim-orders-version` gets a new random value, so that waiting for orders needs no scan.
-
-`restore/claim/NAMESPACE/NAME` marks a claim that has had a volume in this cluster.
 """
 
 from dataclasses import dataclass
 from typing import NamedTuple, TypeVar
 
-from dfs.admin import restore_marks
 from dfs.admin.backups import documents
 from dfs.base.hashing import digest
 from dfs.base.ids import CLUSTER_SPACE
@@ -40,7 +37,6 @@ class RestoreTask:
     claim_created: int  # ns
     annotations: RestoreAnnotations
     folder: str = ""  # of the cluster policy that `dfs csi --restore-from` names
-    is_rebuilt: bool = False  # whether the claim gets what it had in the cluster of `folder`
     block: str = ""  # the type of block volume that the claim needs
     is_encrypted: bool = False  # whether the claim's class demands encryption
 
@@ -66,6 +62,7 @@ class RestoreReport:
     state: str
     text: str = ""  # the progress, or the cause of the failure
     retry_at: int = 0  # ns
+    has_backup: bool = False  # whether any attempt has found a backup for the task
 
 
 class OrderStatus(NamedTuple):
@@ -111,11 +108,19 @@ class OrderTable:
             await self._put(RestoreOrder(task, now + LIFETIME))
         return status.report if status is not None and is_same else None
 
+    async def order_of(self, volume: str, request: str) -> RestoreOrder | None:
+        """Return the order of a request, unless it was withdrawn.
+
+        Every new claim asks this, so it needs no quorum.
+        """
+        value = (await self._kv.get_or_stale(_key(volume, ORDER))).value
+        order = None if value is None else _decode(ORDER, RestoreOrder, value, volume)
+        return order if order and order.until and order.task.request == request else None
+
     async def withdraw(self, volume: str, request: str) -> None:
-        """End the order of this request, if it has one."""
-        status = await self.get(volume)
-        if status is not None and status.order.task.request == request and status.order.until:
-            await self._put(RestoreOrder(status.order.task, until=0))
+        """End the order of a request, if it has one."""
+        if (order := await self.order_of(volume, request)) is not None:
+            await self._put(RestoreOrder(order.task, until=0))
 
     async def _put(self, order: RestoreOrder) -> None:
         await self._replace(_key(order.task.volume, ORDER), documents.encode(ORDER, order))
@@ -131,25 +136,12 @@ class OrderTable:
         await self._kv.delete(_key(volume, REPORT))
         await self._kv.delete(_key(volume, ORDER), context=status.context)
 
-    async def has_had_volume(self, claim: str) -> bool:
-        """Whether `note_volume` was called for the claim NAMESPACE/NAME."""
-        return await restore_marks.is_done(self._kv, _mark(claim))
-
-    async def note_volume(self, claim: str) -> None:
-        """Record that a claim has a volume, so that its successors start empty as usual."""
-        if not await self.has_had_volume(claim):
-            await restore_marks.mark_done(self._kv, _mark(claim))
-
     async def _replace(self, key: bytes, value: bytes) -> None:
         await self._kv.put(key, value, context=(await self._kv.get(key)).context)
 
 
 def _key(volume: str, kind: str) -> bytes:
     return PREFIX + f"{volume}/{kind}".encode()
-
-
-def _mark(claim: str) -> bytes:
-    return f"claim/{claim}".encode()
 
 
 def _decode(kind: str, cls: type[T], value: bytes, volume: str) -> T:

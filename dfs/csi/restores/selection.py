@@ -3,14 +3,10 @@
 from collections.abc import Callable
 
 from dfs.admin.backups.age import AgeIdentities
-from dfs.admin.backups.cluster.capture import ORIGIN_KEY
 from dfs.admin.backups.contents import SILENT, BackupReader
 from dfs.admin.backups.policies import PolicyTable
-from dfs.base.ids import CLUSTER_SPACE
 from dfs.client.backup.following import SourceSettings
 from dfs.client.backup.stores import ObjectStore
-from dfs.client.cluster.agreed_time import cluster_now
-from dfs.client.kv import KV
 from dfs.client.registry import Registry
 from dfs.csi.names import RESTORE, describe_kind
 from dfs.csi.restores.annotations import BACKUP, LATEST, moment_of
@@ -36,7 +32,7 @@ class BackupSelector:
 
     async def select(self) -> VolumeBackup | None:
         """Return the backup, or None if the claim needs none. Raises `DfsError`."""
-        found = await self._of_lost_cluster() if self._task.is_rebuilt else None
+        found = await self._of_lost_cluster() if self._task.folder else None
         if found is None and self._task.annotations.names_backup:
             found = await self._requested()
         if found is not None:
@@ -48,14 +44,11 @@ class BackupSelector:
 
         Annotations that the lost claim had too named its first contents, which are outdated.
         """
-        backups = await self._read(self._task.folder)
-        lost = next((v for v in backups.volumes_of(self._task.claim) if v.is_lost), None)
-        if lost is None:
-            return None
         asked = self._task.annotations.as_record()
-        if asked and asked != lost.record.get(RESTORE):
+        backups = await self._read(self._task.folder)
+        if asked and asked != backups.last_record(self._task.claim).get(RESTORE):
             return None
-        return await backups.newest(lost)
+        return await backups.until(self._task.claim, None)
 
     async def _requested(self) -> VolumeBackup:
         folders = await self._folders()
@@ -84,12 +77,10 @@ class BackupSelector:
 
     async def _requested_in(self, backups: ClaimBackups) -> VolumeBackup | None:
         text = self._task.annotations.backup
-        if text == LATEST:
-            volumes = backups.volumes_of(self._source)
-            return await backups.newest(volumes[0]) if volumes else None
-        if (moment := moment_of(text, self._task.claim_created)) is None:
+        if self._is_name():
             return await backups.named(self._source, text)
-        return await backups.at(self._source, moment, await cluster_now(self._volumes.cluster))
+        moment = None if text == LATEST else moment_of(text, self._task.claim_created)
+        return await backups.until(self._source, moment)
 
     async def _folders(self) -> list[str]:
         table = PolicyTable(self._volumes.cluster, timeout=self._volumes.session.deadline)
@@ -103,11 +94,8 @@ class BackupSelector:
         return folders
 
     async def _read(self, folder: str) -> ClaimBackups:
-        volumes = self._volumes
-        kv = KV(volumes.cluster, space=CLUSTER_SPACE, timeout=volumes.session.deadline)
-        origin = (await kv.get(ORIGIN_KEY)).value or b""
         store = self._open_folder(folder)
-        return await ClaimBackups.read(store, self._keys, origin.hex(), await volumes.list())
+        return await ClaimBackups.read(store, self._keys, await self._volumes.list())
 
     async def _check_kind(self, found: VolumeBackup) -> None:
         """Raise `InvalidArgument` if the claim could not use the restored volume."""

@@ -14,7 +14,7 @@ from dfs.client.registry import Registry, VolumeInfo, change_params
 from dfs.client.snapshots import delete_snapshot, list_snapshots
 from dfs.csi.names import RECORD, CsiRecord, stored_record
 from dfs.csi.restores.orders import RestoreTask
-from dfs.errors import VolumeNotFound
+from dfs.errors import AlreadyExists, VolumeNotFound
 
 
 class ClaimStaging:
@@ -42,16 +42,19 @@ class ClaimStaging:
         await self._volumes.update_params(self._name, {RECORD: record})
 
     async def unseal(self) -> None:
-        """Withdraw the volume from the driver, for whichever task it was sealed."""
+        """Withdraw the volume from the driver, for any task. Raises `AlreadyExists`."""
         with suppress(VolumeNotFound):
             info = await self._volumes.find_any_state(self._name)
+            # The volume of a site's claim may be called like this.
+            if info.params.get("name") != self._task.volume:
+                raise AlreadyExists(f"volume {self._name} is in the way: use another claim name")
             unseal = partial(change_params, info=info, change=_unsealed)
             await self._volumes.session.transact(unseal)
 
     async def discard(self, by: str) -> None:
         """Delete the staging volume, if there is one."""
-        await self.unseal()
-        with suppress(VolumeNotFound):
+        with suppress(AlreadyExists, VolumeNotFound):
+            await self.unseal()
             await self._volumes.delete(self._name, force=True, by=by)
 
     async def publish(self, sealed: VolumeInfo, params: dict[str, object]) -> VolumeInfo:

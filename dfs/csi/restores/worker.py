@@ -19,7 +19,7 @@ from dfs.client.cluster.agreed_time import cluster_now
 from dfs.client.connect import Cluster
 from dfs.client.registry import Registry
 from dfs.client.session.naming import make_session_name
-from dfs.csi.restores.annotations import BACKUP
+from dfs.csi.restores.annotations import BACKUP, NO_BACKUP
 from dfs.csi.restores.lookup import VolumeBackup
 from dfs.csi.restores.orders import (
     FAILED,
@@ -32,7 +32,7 @@ from dfs.csi.restores.orders import (
 )
 from dfs.csi.restores.selection import BackupSelector, OpenFolder
 from dfs.csi.restores.staging import ClaimStaging
-from dfs.errors import AlreadyExists, Corrupt, DfsError, InUse, leaves
+from dfs.errors import AlreadyExists, Corrupt, DfsError, DiskFull, InUse, NotFound, leaves
 
 log = logging.getLogger("dfs.backup")
 
@@ -40,7 +40,10 @@ POLL = 2.0  # seconds between the checks for new orders
 RESCAN = 300.0  # seconds; a driver may have died before it changed the version
 RETRY = 30 * 10**9  # ns after a failure
 RECHECK = 600 * 10**9  # ns after a success that the driver has not taken up
-RETRY_DAMAGED = 86400 * 10**9  # ns; each attempt would download the whole chain
+# After damage or a lack of space, each attempt may download the whole chain in vain. The pause is
+# then this many times as long as the attempt.
+REST_FACTOR = 20
+MAX_REST = 86400 * 10**9  # ns
 REPORT_INTERVAL = 5.0  # seconds
 RESTORES = 2  # at a time
 LOOKUPS = 4  # at a time; they never wait for a restore
@@ -84,6 +87,7 @@ def _is_due(status: OrderStatus, now: int) -> bool:
 class _Attempt:
     task: RestoreTask
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+    has_backup: bool = False  # see `RestoreReport`
 
 
 class RestoreWorker:
@@ -106,9 +110,13 @@ class RestoreWorker:
         self._restores = trio.CapacityLimiter(RESTORES)
         self._lookups = trio.CapacityLimiter(LOOKUPS)
         self._attempts: dict[str, _Attempt] = {}  # by volume
+        self._has_failed = False
 
-    async def run(self) -> None:
-        """Work until no attempt is running. Orders that arrive meanwhile are included."""
+    async def run(self, is_outdated: Callable[[], bool] = lambda: False) -> None:
+        """Work until no attempt is running, or until the process `is_outdated` and one fails.
+
+        Orders that arrive meanwhile are included.
+        """
         cluster = self._volumes.cluster
         orders = DueOrders(cluster, timeout=self._volumes.session.deadline)
         async with trio.open_nursery() as nursery:
@@ -116,7 +124,8 @@ class RestoreWorker:
                 for status in await orders.read():
                     self._start_or_cancel(nursery, status, await cluster_now(cluster))
                 await trio.sleep(POLL)
-                if not self._attempts:
+                if not self._attempts or (self._has_failed and is_outdated()):
+                    nursery.cancel_scope.cancel()
                     return
 
     def _start_or_cancel(self, nursery: trio.Nursery, status: OrderStatus, now: int) -> None:
@@ -140,8 +149,9 @@ class RestoreWorker:
                     await ClaimStaging(self._volumes, attempt.task).discard(self._by)
                     await self._table.delete(status)
                     return
+                attempt.has_backup = status.report is not None and status.report.has_backup
                 with attempt.scope:
-                    await self._table.report(volume, await self._outcome(attempt.task))
+                    await self._table.report(volume, await self._outcome(attempt))
         except InUse as e:
             log.debug("claim %s is left to another worker: %s", attempt.task.claim, e)
         except DfsError as e:  # The order stays due, and other claims go on.
@@ -149,23 +159,33 @@ class RestoreWorker:
         finally:
             del self._attempts[volume]
 
-    async def _outcome(self, task: RestoreTask) -> RestoreReport:
+    async def _outcome(self, attempt: _Attempt) -> RestoreReport:
         """A success is checked again too, because an operator may delete the staging volume."""
-        delay = RECHECK
+        task = attempt.task
+        began = await cluster_now(self._volumes.cluster)
         try:
-            state = RESTORING if await self._fill(task) else NOT_NEEDED
-            text = "the restore is complete"
+            state = RESTORING if await self._fill(attempt) else NOT_NEEDED
         except Exception as e:  # Even a bug must show on the claim, and not stop other claims.
-            state = FAILED
+            self._has_failed = True
             text = describe_error(e)
-            delay = RETRY_DAMAGED if isinstance(e, _ChainDamaged) else RETRY
-            is_bug = not all(isinstance(cause, DfsError) for cause in leaves(e))
+            causes = [*leaves(e)]
+            is_bug = not all(isinstance(cause, DfsError) for cause in causes)
             log.warning("claim %s is not restored: %s", task.claim, text, exc_info=is_bug)
-        retry_at = await cluster_now(self._volumes.cluster) + delay
-        return RestoreReport(task.token, state, text, retry_at)
+            now = await cluster_now(self._volumes.cluster)
+            rest = RETRY
+            if any(isinstance(cause, _ChainDamaged | DiskFull) for cause in causes):
+                # Its data would only keep the disks full for the other volumes.
+                await ClaimStaging(self._volumes, task).discard(self._by)
+                rest += min(REST_FACTOR * (now - began), MAX_REST)
+                text += "; a claim that is created again is tried again at once"
+            return RestoreReport(task.token, FAILED, text, now + rest, attempt.has_backup)
+        retry_at = await cluster_now(self._volumes.cluster) + RECHECK
+        text = "the restore is complete"
+        return RestoreReport(task.token, state, text, retry_at, attempt.has_backup)
 
-    async def _fill(self, task: RestoreTask) -> bool:
+    async def _fill(self, attempt: _Attempt) -> bool:
         """Return False if the claim needs no backup."""
+        task = attempt.task
         staging = ClaimStaging(self._volumes, task)
         if await staging.sealed() is not None:
             return True
@@ -176,7 +196,13 @@ class RestoreWorker:
         async with self._lookups:
             found = await BackupSelector(self._volumes, task, self._open_folder, keys).select()
         if found is not None:
+            attempt.has_backup = True
             await self._restore(task, staging, found, keys)
+        elif attempt.has_backup:
+            raise NotFound(
+                f"the backups of the claim have expired: for an empty volume, set {BACKUP} to"
+                f" {NO_BACKUP} until the claim is bound"
+            )
         return found is not None
 
     async def _restore(
@@ -194,7 +220,6 @@ class RestoreWorker:
                 damage = await self._stage(task, staging, found, keys, progress)
             nursery.cancel_scope.cancel()
         if damage:
-            await staging.discard(self._by)
             raise _ChainDamaged(
                 f"{damage}: set {BACKUP} to the name or the time of an older backup, or save what"
                 " is intact with `dfs backup restore --volume`"
@@ -232,7 +257,7 @@ class RestoreWorker:
         reported = ""
         while True:
             if (text := progress.describe()) != reported:
-                report = RestoreReport(task.token, RESTORING, text)
+                report = RestoreReport(task.token, RESTORING, text, has_backup=True)
                 try:
                     await self._table.report(task.volume, report)
                     reported = text

@@ -18,7 +18,7 @@ async def test_a_claim_has_its_uid_time_and_annotations():
     metadata = {"name": "data", "creationTimestamp": "1970-01-01T00:01:00Z"}
     api.create(CLAIMS, {"metadata": metadata | {"annotations": {"a": "b"}}})
     claims = ApiClaims(api, SystemClock())
-    assert await claims.read("shop/data") == ("1", 60 * 10**9, {"a": "b"})
+    assert await claims.read("shop/data") == ("1", 61 * 10**9 - 1, {"a": "b"})
     assert await claims.read("bank/data") is None
 
 
@@ -34,7 +34,7 @@ async def test_only_bound_volumes_of_the_driver_are_bindings():
             "claimRef": {"namespace": "shop", "name": "data"},
         }
         api.create(VOLUMES, {"metadata": {"name": name}, "spec": spec, "status": {"phase": phase}})
-    assert await ApiClaims(api, SystemClock()).bindings() == [("bound", "shop/data")]
+    assert await ApiClaims(api, SystemClock()).bindings() == [("bound", "shop/data", 0)]
 
 
 async def test_repeated_calls_leave_each_event_once():

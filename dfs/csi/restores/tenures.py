@@ -1,0 +1,57 @@
+"""Which claim has had which volume, and when. This alone decides what a claim may restore.
+
+A claim's name can have several volumes over time, and an administrator can bind any volume to any
+claim. A volume's record therefore lists its *tenures*, and backups copy that list. A tenure
+outlasts a deleted claim, until the volume has another claim, or the claim another volume.
+"""
+
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple, TypeVar
+
+from dfs.csi.names import TENURES, own_record, stored_record
+from dfs.volume.lineage import VolumeLineage
+from dfs.volume.records.params import VolumeParams
+
+K = TypeVar("K")
+
+
+class Tenure(NamedTuple):
+    """A period in which a claim had a volume. Times are in ns."""
+
+    claim: str  # NAMESPACE/NAME
+    since: int
+    until: int = 0  # 0 while it lasts
+    is_creator: bool = False  # whether the volume was created for the claim
+
+    def covers(self, time: int) -> bool:
+        """Whether the volume's state of this time is the claim's. 0 is an unknown time."""
+        has_begun = self.is_creator or self.since <= time
+        return has_begun and (not self.until or 0 < time <= self.until)
+
+
+def tenures_of(name: str, params: VolumeParams) -> list[Tenure]:
+    """Return the tenures of a volume. Most have only that of the claim that created them."""
+    if stored := stored_record(params).get(TENURES):
+        return [Tenure(*row) for row in stored]
+    claim = own_record(name, params).get("claim", "")
+    created = VolumeLineage.of(name, params).created
+    return [Tenure(claim, created, is_creator=True)] if "/" in claim else []
+
+
+def newest_first(
+    volumes: Mapping[K, Iterable[Tenure]], claim: str, moment: int | None = None
+) -> list[K]:
+    """Return the volumes that a claim has had until `moment`, beginning with the last one."""
+    begun = [
+        (tenure.since, key)
+        for key, tenures in volumes.items()
+        for tenure in tenures
+        if tenure.claim == claim and (moment is None or tenure.since <= moment)
+    ]
+    begun.sort(key=lambda pair: pair[0], reverse=True)
+    return [*dict.fromkeys(key for _, key in begun)]
+
+
+def is_state_of(tenures: Iterable[Tenure], claim: str, time: int) -> bool:
+    """Whether a volume's state of this time belongs to the claim."""
+    return any(tenure.claim == claim and tenure.covers(time) for tenure in tenures)
