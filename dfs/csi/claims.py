@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable
 from dfs.client.registry import CREATED, SEALED_KEY, VolumeInfo
 from dfs.csi.identity import NAME
 from dfs.csi.names import ACCESS_MODES, VolumeId, own_record
-from dfs.csi.restores.tenures import tenures_of
+from dfs.csi.restores.tenures import all_tenures
 from dfs.volume.block import RAW, fs_type_of
 from dfs.volume.parameters import stored_limit
 
@@ -23,24 +23,28 @@ def persistent_volumes(
     volumes: Iterable[VolumeInfo], storage_class: str, key_secret: str, warn: Callable[[str], None]
 ) -> list[dict[str, object]]:
     """Return a manifest for each claim. `key_secret` names a Secret in the claim's namespace."""
-    own = [i for i in volumes if i.state == CREATED and own_record(i.name, i.params)]
-    open_tenures = [(t, i) for i in own for t in tenures_of(i.name, i.params) if not t.until]
+    created = [info for info in volumes if info.state == CREATED]
+    lasting = [(t, i) for i in created for t in all_tenures(i.name, i.params) if not t.until]
     newest: dict[str, VolumeInfo] = {}
-    for tenure, info in sorted(open_tenures, key=lambda pair: pair[0].since):
+    for tenure, info in sorted(lasting, key=lambda pair: pair[0].since):
         older = newest.get(tenure.claim, info)
         if older is not info:  # It was retained when its claim was deleted.
             warn(f"claim {tenure.claim} gets volume {info.name}, and not the older {older.name}")
         newest[tenure.claim] = info
-    for info in newest.values():
+    owners: dict[str, str] = {}  # by volume; each gets one PersistentVolume
+    for claim, info in newest.items():
+        record = own_record(info.name, info.params)
+        if record and (info.name not in owners or claim == record.get("claim")):
+            owners[info.name] = claim
+    manifests = []
+    for claim, info in sorted(newest.items()):
+        if owners.get(info.name) != claim:
+            warn(f"claim {claim} needs its static PersistentVolume for volume {info.name} again")
+            continue
         if info.params.get(SEALED_KEY) and not key_secret:
             warn(f"volume {info.name} is encrypted: name the Secret of its key with --key-secret")
-    # A volume has one PersistentVolume, although static ones may have shared it with other claims.
-    first_claims = {info.name: claim for claim, info in reversed(newest.items())}
-    return [
-        _manifest(newest[claim], claim, storage_class, key_secret)
-        for claim in sorted(newest)
-        if claim == first_claims[newest[claim].name]
-    ]
+        manifests.append(_manifest(info, claim, storage_class, key_secret))
+    return manifests
 
 
 def _manifest(

@@ -41,6 +41,6 @@ async def run(
     known_addresses.share_beside(mounts)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(keep_addresses_known, file)
-        if restores is not None:
-            nursery.start_soon(follow_bindings, file, restores.claims)
+        if restores is not None and restores.cluster is not None:
+            nursery.start_soon(follow_bindings, file, restores.claims, restores.cluster)
         await serve(socket, services)

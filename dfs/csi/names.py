@@ -20,6 +20,7 @@ from dfs.volume.records.params import VolumeParams
 RECORD: Final = "csi"  # the volume parameter that records the CreateVolume request
 LINKS: Final = "links"  # a key of `RECORD`: the `RequestedLinks`
 ACCESS_MODES: Final = "modes"  # a key of `RECORD`: the names of the requested CSI access modes
+CLUSTER: Final = "cluster"  # a key of `RECORD`: the name of the Kubernetes cluster, if it has one
 TENURES: Final = "tenures"  # a key of `RECORD`, also of volumes that the driver has not created
 RESTORE: Final = "restore"  # a key of `RECORD`: the claim's annotations that name a source
 FILLED: Final = "filled"  # a key of `RECORD`: the backup or past state that the volume began with
@@ -42,7 +43,8 @@ class CsiRecord(TypedDict, total=False):
     linked: bool
     sizes: Sequence[Sequence[int]]  # see `dfs.csi.sizes`
     was: str  # see `dfs.csi.deletion`
-    tenures: Sequence[tuple[str, int, int, bool]]  # see `dfs.csi.restores.tenures`
+    tenures: Sequence[tuple[str, int, int, bool, str]]  # see `dfs.csi.restores.tenures`
+    cluster: str
     restore: Mapping[str, str]
     filled: str
     task: str  # of a staging volume; see `dfs.csi.restores.staging`

@@ -9,6 +9,7 @@ from dfs.csi import messages
 from dfs.csi.block import rules as block_rules
 from dfs.csi.names import (
     ACCESS_MODES,
+    CLUSTER,
     FILLED,
     LINKS,
     RECORD,
@@ -59,6 +60,7 @@ class CsiVolumeSpec:
     block: str = ""  # the type of a block volume
     restore: Mapping[str, str] = field(default_factory=dict)  # see `RESTORE`
     filled: str = ""  # see `FILLED`
+    cluster: str = ""  # see `CLUSTER`
 
     @classmethod
     def of(cls, request: messages.CreateVolumeRequest) -> "CsiVolumeSpec":
@@ -154,6 +156,8 @@ class CsiVolumeSpec:
             record[SHARED] = True
         if any(self.links):
             record[LINKS] = self.links._asdict()
+        if self.cluster:
+            record[CLUSTER] = self.cluster
         if self.restore:
             record[RESTORE] = self.restore
         if self.filled:

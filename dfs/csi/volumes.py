@@ -24,6 +24,7 @@ from dfs.client.session.naming import make_session_name
 from dfs.client.session.view.fixed import FixedSession
 from dfs.client.snapshots import clone_volume, flush_before_capture, mark_now
 from dfs.client.states import State
+from dfs.client.volumes.links import PARAMETER as LINKS_PARAMETER
 from dfs.client.volumes.links import VolumeLinks
 from dfs.client.volumes.reconfigure import change_volume
 from dfs.client.volumes.settings import VolumeSettings, read_settings
@@ -38,6 +39,7 @@ from dfs.csi.links import lookup, open_linker, unlink
 from dfs.csi.named_locks import NamedLocks
 from dfs.csi.names import (
     ACCESS_MODES,
+    CLUSTER,
     FILLED,
     RECORD,
     RESTORE,
@@ -201,7 +203,10 @@ class VolumeController:
         if ROOT not in there.params:
             await require_same_wish(self._restores, wanted)
         # The attempt that has begun the volume has decided.
-        return FirstContents(replace(wanted, restore=stored_record(there.params).get(RESTORE, {})))
+        begun = stored_record(there.params)
+        return FirstContents(
+            replace(wanted, restore=begun.get(RESTORE, {}), cluster=begun.get(CLUSTER, ""))
+        )
 
     async def _fill(self, volumes: Registry, contents: FirstContents) -> VolumeInfo:
         wanted = contents.wanted
@@ -296,7 +301,10 @@ class VolumeController:
                 has_id = wanted.id in ("", info.volume_id.hex())
                 if has_id and wanted.name in (info.name, original_name(info)):
                     await unlink(volumes, info, by)
-                    await delete_claimed(volumes, info, by)
+                    unlinked = {k: v for k, v in info.params.items() if k != LINKS_PARAMETER}
+                    await delete_claimed(
+                        volumes, info._replace(params=as_volume_params(unlinked)), by
+                    )
         return {}
 
     async def list_volumes(

@@ -30,19 +30,21 @@ class ApiClaims:
         created = _end_of_second(metadata["creationTimestamp"])
         return metadata["uid"], created, metadata.get("annotations", {})
 
-    async def bindings(self) -> list[tuple[str, str, int]]:
-        """Return the handle, the claim and the time of each binding of the driver's volumes."""
+    async def bindings(self) -> list[tuple[str, str, int, bool]]:
+        """Return the handle, the claim, the time and the validity of each binding of the driver."""
         return await trio.to_thread.run_sync(self._bindings, abandon_on_cancel=True)
 
-    def _bindings(self) -> list[tuple[str, str, int]]:
+    def _bindings(self) -> list[tuple[str, str, int, bool]]:
         found = []
         for volume in self._api.items(VOLUMES):
             csi = volume["spec"].get("csi", {})
             status = volume.get("status", {})
-            if csi.get("driver") == DRIVER and status.get("phase") == "Bound":
-                claim = volume["spec"]["claimRef"]
+            if csi.get("driver") == DRIVER and status.get("phase") in ("Bound", "Released"):
+                if (claim := volume["spec"].get("claimRef")) is None:
+                    continue  # An administrator is just making it available again.
                 since = _end_of_second(status.get("lastPhaseTransitionTime", ""))
-                found.append((csi["volumeHandle"], f"{claim['namespace']}/{claim['name']}", since))
+                name = f"{claim['namespace']}/{claim['name']}"
+                found.append((csi["volumeHandle"], name, since, status["phase"] == "Bound"))
         return found
 
     async def notify(self, claim: str, reason: str, message: str, *, is_warning: bool) -> None:

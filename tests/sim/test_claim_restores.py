@@ -28,6 +28,7 @@ from dfs.csi.restores.bindings import record_bindings
 from dfs.csi.restores.filling import ClaimRestores
 from dfs.csi.restores.orders import OrderTable, RestoreOrder, RestoreReport, RestoreTask
 from dfs.csi.restores.staging import ClaimStaging
+from dfs.csi.restores.tenures import all_tenures
 from dfs.csi.restores.worker import DueOrders, RestoreWorker
 from dfs.csi.volumes import VolumeController
 from dfs.errors import DfsError, Unreachable, VolumeNotFound
@@ -64,7 +65,7 @@ class Kubernetes:
         return self.claims.get(claim)
 
     async def bindings(self):
-        return [(handle, claim, 0) for handle, claim in self.bound.items()]
+        return [(handle, claim, 0, True) for handle, claim in self.bound.items()]
 
     async def notify(self, claim, reason, message, *, is_warning):
         self.events[claim].append((reason, message))
@@ -506,14 +507,79 @@ async def test_a_damaged_increment_is_read_once_and_an_older_backup_is_the_way_o
         assert await k8s.files(await k8s.provision("shop/data")) == ["old"]
 
 
-@pytest.mark.parametrize("damaged", [0, -1])
-async def test_damaged_records_do_not_matter_if_a_later_backup_or_any_names_the_volume(
-    installed, target, damaged
-):
-    await lose_a_cluster(installed)
-    _damage_all(target, (await target.backups())[damaged].folder)
+async def test_damaged_records_matter_only_if_no_later_backup_has_the_claim(installed, target):
+    first = await lose_a_cluster(installed)
+    older, newer = await target.backups()
     async with installed(2, folder=FOLDER) as k8s:
+        _damage_all(target, older.folder)
         assert await k8s.contents("shop/data") == ["new", "old"]
+        for backup in (older, newer):  # This undoes the first damage.
+            _damage_all(target, backup.folder)
+        assert "an older backup" in await k8s.refusal("bank/data")
+        assert await k8s.contents("bank/data", backup=first) == ["money"]
+
+
+async def test_a_claim_whose_backups_have_all_failed_does_not_start_empty(installed, target):
+    async with installed(1) as k8s:
+        name = await k8s.create("shop/data", "old")
+        await k8s.site.add_policy()
+        before = target.store.before
+        target.refuse(f"volumes/{name}")
+        assert (await k8s.site.back_up()).error
+        target.store.before = before
+    async with installed(2, folder=FOLDER) as k8s:
+        assert "have failed" in await k8s.refusal("shop/data")
+
+
+async def test_a_deleted_claim_whose_volume_is_kept_for_a_snapshot_is_restored(installed):
+    async with installed(1) as k8s:
+        name = await k8s.create("shop/data", "old")
+        await create_snapshot(k8s.site.volumes, name)
+        await back_up(k8s)
+        then = exact_name(k8s.site.world.clock.time_ns())
+        await k8s.delete("shop/data")
+        assert await k8s.contents("shop/a", claim="data", backup="latest") == ["old"]
+        assert await k8s.contents("shop/b", claim="data", time=then) == ["old"]
+
+
+async def test_kubernetes_clusters_that_share_dfs_see_only_their_own_claims(installed):
+    async with installed(1) as k8s:
+        for name in ("staging", "production"):
+            k8s.restores, k8s.bound = ClaimRestores(k8s, cluster=name), {}
+            await k8s.create("shop/data", name)
+            await k8s.create(f"shop/{name}", name)
+            await record_bindings(k8s.site.volumes, k8s, name)
+        await back_up(k8s)
+        await k8s.refusal("shop/a", claim="staging", backup="latest")
+        k8s.restores = ClaimRestores(k8s, cluster=None)
+        assert "clusterName" in await k8s.refusal("shop/b", claim="data", backup="latest")
+    async with installed(2) as k8s:
+        for name in ("staging", "production"):
+            k8s.restores = ClaimRestores(k8s, FOLDER, name)
+            assert await k8s.contents("shop/data") == [name]
+
+
+async def test_the_tenures_of_a_volume_with_many_claims_stay_small(installed):
+    async with installed(1, has_pod=False) as k8s:
+        name = await k8s.create("shop/data")
+        for number in range(60):
+            k8s.bound[name] = f"reports/{'x' * 200}{number}"
+            await record_bindings(k8s.site.volumes, k8s)
+        info = await k8s.site.volumes.find(name)
+        lasting = {tenure.claim for tenure in all_tenures(name, info.params) if not tenure.until}
+        assert lasting == {"shop/data", k8s.bound[name]}
+        await record_bindings(k8s.site.volumes, k8s)
+        assert await k8s.site.volumes.find(name) == info
+
+
+async def test_the_creator_gets_nothing_of_a_volume_that_has_moved_unrecorded(installed):
+    async with installed(1) as k8s:
+        name = await k8s.create("bank/data")
+        await trio.sleep(1)
+        await k8s.site.change(name, b"gold of the next tenant")
+        await back_up(k8s)
+        k8s.bound = {name: "vault/data"}
+        await k8s.refusal("bank/data", backup="latest")
 
 
 async def test_lost_catalogs_are_rebuilt(installed, target):

@@ -18,6 +18,7 @@ namespace: dfs
 clusterDomain: ''
 existingSecret: ''
 externalCluster: ''
+clusterName: ''
 kubeletDir: /var/lib/kubelet
 localReads: true
 zoneLabel: topology.kubernetes.io/zone

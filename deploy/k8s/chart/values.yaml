@@ -19,6 +19,8 @@ clusterDomain: ""  # follows `.svc`; only links between clusters need it
 existingSecret: ""
 # A Secret whose key cluster.json is an operator's file of a dfs cluster elsewhere. The chart then runs no daemons.
 externalCluster: ""
+# Tells apart the Kubernetes clusters that use one dfs. With externalCluster, restoring claims needs it. Keep it in a rebuild.
+clusterName: ""
 kubeletDir: /var/lib/kubelet
 localReads: true  # the mounts of a node read the files of its chunkserver directly
 zoneLabel: topology.kubernetes.io/zone  # a node without this label is a zone of its own

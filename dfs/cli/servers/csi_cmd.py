@@ -68,6 +68,12 @@ from dfs.system.extras import extra_advice
     help="Also fill each new claim from the newest backup of its namespace and name in this folder "
     "of a lost cluster. It implies --restore-claims.",
 )
+@click.option(
+    "--cluster-name",
+    metavar="NAME",
+    help="The name of this Kubernetes cluster among those that use the same dfs. Claims are "
+    "restored only from claims of the same cluster. An empty name refuses all restores.",
+)
 def csi(
     cluster_path: str | None,
     endpoint: str,
@@ -78,6 +84,7 @@ def csi(
     oversized_claims: str,
     restore_claims: bool,
     restore_from: str,
+    cluster_name: str | None,
 ) -> None:
     """Run the Container Storage Interface (CSI) driver for Kubernetes.
 
@@ -115,7 +122,10 @@ def csi(
     restores = None
     if restore_claims or restore_from:
         claims = ApiClaims(ApiServerClient.in_pod(), SystemClock())
-        restores = ClaimRestores(claims, restore_from and normalize_target(restore_from))
+        folder = restore_from and normalize_target(restore_from)
+        restores = ClaimRestores(
+            claims, folder, "" if cluster_name is None else cluster_name or None
+        )
     file = cluster_file(cluster_path)
     with contextlib.suppress(Interrupted):  # a signal is the normal way to stop
         run_async(run, endpoint, file, mounts or Path(SOCKET), place, oversize, restores)

@@ -11,6 +11,7 @@ from dfs.errors import InvalidArgument
 PREFIX = "csi.dfs/restore"
 CLAIM, TIME, BACKUP = f"{PREFIX}-claim", f"{PREFIX}-time", f"{PREFIX}-backup"
 LATEST, NO_BACKUP = "latest", "none"  # values of `BACKUP`, beside names and times
+USE_OLDER = f"set {BACKUP} to the name or the time of an older backup"
 _MAX_LENGTH = 253
 _CLAIM_NAME = re.compile(r"[a-z0-9][a-z0-9.-]*")
 

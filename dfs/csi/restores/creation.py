@@ -35,11 +35,17 @@ async def first_contents(
         await table.withdraw(wanted.name, wanted.given)
         raise Refused("FAILED_PRECONDITION", f"claim {wanted.claim} was deleted")
     asked = RestoreAnnotations.parse(facts.annotations)
+    cluster = restores.cluster or ""
+    if restores.cluster is None and (asked.names_source or restores.folder):
+        raise Refused(
+            "FAILED_PRECONDITION",
+            "other Kubernetes clusters may use this dfs: restores need the Helm value clusterName",
+        )
     if asked.names_source:
         if wanted.source or wanted.links.join:
             raise invalid("a claim with a data source or a joining site cannot be restored too")
-        await record_bindings(volumes, restores.claims)
-    wanted = replace(wanted, restore=asked.as_record())
+        await record_bindings(volumes, restores.claims, cluster)
+    wanted = replace(wanted, restore=asked.as_record(), cluster=cluster)
     # A claim that already waits goes on waiting, even if the driver has lost its option.
     placed = await table.order_of(wanted.name, wanted.given)
     folder = restores.folder or (placed.task.folder if placed else "")
@@ -53,7 +59,9 @@ async def first_contents(
             asked,
             folder,
             wanted.block,
-            SEALED_KEY in wanted.params,
+            is_encrypted=SEALED_KEY in wanted.params,
+            has_data_source=bool(wanted.source),
+            cluster=cluster,
         )
         if (staged := await restores.staged(volumes, task)) is not None:
             return FirstContents(wanted, restored=await _publish(volumes, task, wanted, staged))
@@ -62,7 +70,7 @@ async def first_contents(
             await restores.claims.notify(wanted.claim, "NotRestored", message, is_warning=False)
     if asked.time:
         claim = asked.source_claim(wanted.claim)
-        past = await find_past_state(volumes, claim, asked.time, facts.created)
+        past = await find_past_state(volumes, claim, asked.time, facts.created, cluster)
         return FirstContents(wanted, past=past)
     return FirstContents(wanted)
 

@@ -12,6 +12,7 @@ from dfs.client.history import timespec
 from dfs.client.history.restore_points import read_restore_points
 from dfs.client.registry import CREATED, Registry, VolumeInfo
 from dfs.client.states import State
+from dfs.csi.deletion import original_name
 from dfs.csi.refusal import Refused
 from dfs.csi.restores import annotations
 from dfs.csi.restores.orders import FAILED, NOT_NEEDED, OrderTable, RestoreTask
@@ -35,7 +36,13 @@ class ClaimFacts(NamedTuple):
     annotations: Mapping[str, str]
 
 
-Binding = tuple[str, str, int]  # a volume handle, its claim, and since when (ns; 0 if unknown)
+class Binding(NamedTuple):
+    """A PersistentVolume that has or had a claim."""
+
+    handle: str
+    claim: str
+    since: int = 0  # ns, by the clock of Kubernetes; 0 if unknown
+    is_bound: bool = True  # False once it is released
 
 
 class KubernetesClaims(Protocol):
@@ -44,8 +51,8 @@ class KubernetesClaims(Protocol):
     async def read(self, claim: str) -> tuple[str, int, Mapping[str, str]] | None:
         """Return the fields of `ClaimFacts`, or None if the claim does not exist."""
 
-    async def bindings(self) -> Sequence[Binding]:
-        """Describe each bound PersistentVolume of the driver."""
+    async def bindings(self) -> Sequence[tuple[str, str, int, bool]]:
+        """Return the fields of each `Binding` of the driver's volumes."""
 
     async def notify(self, claim: str, reason: str, message: str, *, is_warning: bool) -> None:
         """Leave an event on a claim, unless it has this one already."""
@@ -57,6 +64,9 @@ class ClaimRestores:
 
     claims: KubernetesClaims
     folder: str = ""
+    # The name of this Kubernetes cluster. None refuses all restores, because other clusters that
+    # use the same dfs may have the same namespaces.
+    cluster: str | None = ""
 
     async def read(self, claim: str, request: str) -> ClaimFacts | None:
         """Return the claim for which the provisioner has made a request, unless it was deleted."""
@@ -92,7 +102,7 @@ class ClaimRestores:
 
 
 async def find_past_state(
-    volumes: Registry, claim: str, text: str, claim_created: int
+    volumes: Registry, claim: str, text: str, claim_created: int, cluster: str
 ) -> tuple[VolumeInfo, State]:
     """Return the volume that a claim had at a time, and its last restore point until then."""
     if (moment := annotations.moment_of(text, claim_created)) is None:
@@ -101,7 +111,7 @@ async def find_past_state(
             f" {timespec.EXAMPLES}"
         )
     present = {info.name: info for info in await volumes.list() if info.state == CREATED}
-    tenures = {name: tenures_of(name, info.params) for name, info in present.items()}
+    tenures = {name: tenures_of(original_name(i), i.params, cluster) for name, i in present.items()}
     names = newest_first(tenures, claim, moment)
     if not (names and is_state_of(tenures[names[0]], claim, moment)):
         raise NotFound(

@@ -5,6 +5,7 @@ lists the volumes of each backup, so records are read only where an unknown volu
 """
 
 from collections.abc import Iterable
+from math import inf
 from typing import NamedTuple
 
 from dfs.admin.backups.age import AgeIdentities
@@ -17,6 +18,7 @@ from dfs.base.codec import unpack
 from dfs.client.backup.stores import ObjectStore
 from dfs.client.registry import VolumeInfo
 from dfs.csi.names import CsiRecord, own_record
+from dfs.csi.restores.annotations import USE_OLDER
 from dfs.csi.restores.tenures import Tenure, is_state_of, newest_first, tenures_of
 from dfs.errors import Corrupt, DfsError, Forbidden, InvalidArgument, NotFound
 from dfs.volume.records.params import VolumeParams
@@ -33,81 +35,84 @@ class _KnownVolume(NamedTuple):
     volume: IncludedVolume
     record: CsiRecord
     tenures: list[Tenure]
-    age: int  # the number of later backups, all of which lack the volume
+    described_at: float  # ns; a later backup of it may have the data of an unknown claim
 
-
-class _HiddenVolume(NamedTuple):
-    """A volume that only unreadable records describe."""
-
-    age: int
-    cause: DfsError
+    def has_state_of(self, claim: str, backup: StoredBackup) -> bool:
+        return backup.time <= self.described_at and is_state_of(self.tenures, claim, backup.time)
 
 
 class ClaimBackups:
     """The backups of one cluster policy, by claim. Use `read`."""
 
-    def __init__(self, store: ObjectStore, catalog: BackupCatalog, keys: AgeIdentities) -> None:
+    def __init__(
+        self, store: ObjectStore, catalog: BackupCatalog, keys: AgeIdentities, cluster: str
+    ) -> None:
         self._store = store
         self._catalog = catalog
         self._keys = keys
+        self._cluster = cluster
         self._known: dict[str, _KnownVolume] = {}  # by ID
-        self._hidden: dict[str, _HiddenVolume] = {}  # by ID
+        self._unreadable: dict[StoredBackup, DfsError] = {}  # whose records were needed
 
     @classmethod
     async def read(
-        cls, store: ObjectStore, keys: AgeIdentities, present: Iterable[VolumeInfo]
+        cls, store: ObjectStore, keys: AgeIdentities, present: Iterable[VolumeInfo], cluster: str
     ) -> "ClaimBackups":
-        """Read a folder for the cluster with these volumes. Raises `NotFound` if it is empty."""
+        """Read a folder for the dfs with these volumes, and the Kubernetes with this name."""
         catalog = await load_catalog(store, keys)
         if not catalog.whole_cluster:
             raise InvalidArgument(
                 f"{store.location} has the backups of one volume, which do not name its claim: use"
                 " a policy with --all"
             )
-        if not catalog.backups:
-            raise NotFound(f"{store.location} has no complete backup of a cluster yet")
-        backups = cls(store, catalog, keys)
+        backups = cls(store, catalog, keys, cluster)
         await backups._identify({info.volume_id.hex(): info for info in present})
         return backups
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether the policy has yet to complete a backup."""
+        return not self._catalog.backups
+
     async def _identify(self, present: dict[str, VolumeInfo]) -> None:
-        for age, backup in enumerate(reversed(self._catalog.backups)):
-            listed = [volume.volume_id for volume in backup.volumes]
-            for info in filter(None, map(present.get, listed)):
-                self._add(info.volume_id, info.name, info.params, age)
-            if not (unknown := set(listed) - self._known.keys()):
+        for backup in reversed(self._catalog.backups):
+            for volume in (v for v in backup.volumes if v.volume_id in present):
+                self._add(volume, present[volume.volume_id].params, inf)
+            if all(volume.volume_id in self._known for volume in backup.volumes):
                 continue
             try:
                 volumes = await _read_volumes(self._store, backup, self._keys)
             except (Corrupt, Forbidden) as e:
-                self._hidden = dict.fromkeys(unknown, _HiddenVolume(age, e)) | self._hidden
+                self._unreadable[backup] = e
                 continue
             for key, (name, params) in volumes.items():
-                self._add(key, name.decode(), unpack(params), age)
+                # A rebuilt catalog may lack the time.
+                self._add(
+                    IncludedVolume(name.decode(), key.hex()), unpack(params), backup.time or inf
+                )
 
-    def _add(self, volume_id: bytes, name: str, params: VolumeParams, age: int) -> None:
-        volume = IncludedVolume(name, volume_id.hex())
-        hidden = self._hidden.pop(volume.volume_id, None)
-        record = own_record(name, params)
-        found = _KnownVolume(
-            volume, record, tenures_of(name, params), hidden.age if hidden else age
-        )
+    def _add(self, volume: IncludedVolume, params: VolumeParams, described_at: float) -> None:
+        record = own_record(volume.name, params)
+        tenures = tenures_of(volume.name, params, self._cluster)
+        found = _KnownVolume(volume, record, tenures, described_at)
         self._known.setdefault(volume.volume_id, found)
 
-    def last_record(self, claim: str) -> CsiRecord:
-        """Return the record of the last volume that a claim is known to have had, or {}."""
-        return next((known.record for known in self._volumes_of(claim, None)), CsiRecord())
+    def records_of(self, claim: str) -> list[CsiRecord]:
+        """Return the records of the volumes that a claim is known to have had."""
+        return [known.record for known in self._volumes_of(claim, None)]
 
     async def until(self, claim: str, moment: int | None) -> VolumeBackup | None:
         """Return the last backup of a claim until a time, or of all. Raises `DfsError`."""
         for known in self._volumes_of(claim, moment):
-            self._require_none_hidden(known.age)
             folder, chains = await self._chains_of(known)
             for chain in reversed(chains):
                 is_early = moment is None or 0 < chain[-1].time <= moment
-                if is_early and is_state_of(known.tenures, claim, chain[-1].time):
+                if is_early and known.has_state_of(claim, chain[-1]):
+                    self._require_readable(chain[-1].time, moment)
                     return VolumeBackup(folder, chain)
-        self._require_none_hidden(len(self._catalog.backups))
+            if not chains and moment is None:
+                self._require_no_failure(known)
+        self._require_readable(-1, moment)
         return None
 
     async def named(self, claim: str, name: str) -> VolumeBackup | None:
@@ -118,24 +123,30 @@ class ClaimBackups:
             ids = {included.backup for backup in whole if (included := _included(backup, known))}
             for chain in chains:
                 is_named = chain[-1].id in ids if whole else chain[-1].name == name
-                if is_named and is_state_of(known.tenures, claim, chain[-1].time):
+                if is_named and known.has_state_of(claim, chain[-1]):
                     return VolumeBackup(folder, chain)
-        self._require_none_hidden(len(self._catalog.backups))
+        self._require_readable(-1, None)
         return None
 
     def _volumes_of(self, claim: str, moment: int | None) -> list[_KnownVolume]:
         tenures = {key: known.tenures for key, known in self._known.items()}
         return [self._known[key] for key in newest_first(tenures, claim, moment)]
 
-    def _require_none_hidden(self, age: int) -> None:
-        """Raise if this or a later backup has a volume that may be the claim's."""
-        for hidden in (hidden for hidden in self._hidden.values() if hidden.age <= age):
-            if isinstance(hidden.cause, Forbidden):
-                raise hidden.cause
-            raise Corrupt(
-                f"{hidden.cause}, so it is not known which claims it has: restore the volumes with"
-                " `dfs backup restore --volume`"
-            )
+    def _require_readable(self, after: int, until: int | None) -> None:
+        """Raise if a backup of this period may have data of the claim that cannot be found."""
+        for backup, cause in self._unreadable.items():
+            if after < backup.time and (until is None or backup.time <= until):
+                if isinstance(cause, Forbidden):
+                    raise cause
+                raise Corrupt(f"{cause}, so it is not known which claims it has: {USE_OLDER}")
+
+    def _require_no_failure(self, known: _KnownVolume) -> None:
+        for backup in self._catalog.backups:
+            if any(volume.folder == known.volume.folder for volume in backup.failed_volumes):
+                raise NotFound(
+                    f"all backups of the claim's last volume, {known.volume.name}, have failed:"
+                    f" {USE_OLDER}"
+                )
 
     async def _chains_of(self, known: _KnownVolume) -> tuple[VolumeFolder, list[Chain]]:
         """Return a chain for each backup of a volume, oldest first. Raises `Corrupt`."""

@@ -39,6 +39,8 @@ class RestoreTask:
     folder: str = ""  # of the cluster policy that `dfs csi --restore-from` names
     block: str = ""  # the type of block volume that the claim needs
     is_encrypted: bool = False  # whether the claim's class demands encryption
+    has_data_source: bool = False
+    cluster: str = ""  # the name of the Kubernetes cluster
 
     @property
     def token(self) -> str:

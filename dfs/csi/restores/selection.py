@@ -42,13 +42,19 @@ class BackupSelector:
     async def _of_lost_cluster(self) -> VolumeBackup | None:
         """Return what the claim last had, unless it now asks for something else.
 
-        Annotations that the lost claim had too named its first contents, which are outdated.
+        A source that the lost claim had too named its first contents, which are outdated.
         """
-        asked = self._task.annotations.as_record()
-        backups = await self._read(self._task.folder)
-        if asked and asked != backups.last_record(self._task.claim).get(RESTORE):
+        task = self._task
+        backups = await self._read(task.folder)
+        if backups.is_empty:
+            raise NotFound(f"{task.folder} has no complete backup of a cluster")
+        had = backups.records_of(task.claim)
+        asked = task.annotations.as_record()
+        if asked and not any(record.get(RESTORE) == asked for record in had):
             return None
-        return await backups.until(self._task.claim, None)
+        if task.has_data_source and not any(record.get("source") for record in had):
+            return None
+        return await backups.until(task.claim, None)
 
     async def _requested(self) -> VolumeBackup:
         folders = await self._folders()
@@ -95,7 +101,9 @@ class BackupSelector:
 
     async def _read(self, folder: str) -> ClaimBackups:
         store = self._open_folder(folder)
-        return await ClaimBackups.read(store, self._keys, await self._volumes.list())
+        return await ClaimBackups.read(
+            store, self._keys, await self._volumes.list(), self._task.cluster
+        )
 
     async def _check_kind(self, found: VolumeBackup) -> None:
         """Raise `InvalidArgument` if the claim could not use the restored volume."""

@@ -3,12 +3,14 @@
 A claim's name can have several volumes over time, and an administrator can bind any volume to any
 claim. A volume's record therefore lists its *tenures*, and backups copy that list. A tenure
 outlasts a deleted claim, until the volume has another claim, or the claim another volume.
+
+Several Kubernetes clusters can use one dfs. Each then has a name, and sees only its own tenures.
 """
 
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple, TypeVar
 
-from dfs.csi.names import TENURES, own_record, stored_record
+from dfs.csi.names import CLUSTER, TENURES, own_record, stored_record
 from dfs.volume.lineage import VolumeLineage
 from dfs.volume.records.params import VolumeParams
 
@@ -21,7 +23,8 @@ class Tenure(NamedTuple):
     claim: str  # NAMESPACE/NAME
     since: int
     until: int = 0  # 0 while it lasts
-    is_creator: bool = False  # whether the volume was created for the claim
+    is_creator: bool = False  # whether it stands for the creation, and not for a binding
+    cluster: str = ""
 
     def covers(self, time: int) -> bool:
         """Whether the volume's state of this time is the claim's. 0 is an unknown time."""
@@ -29,13 +32,20 @@ class Tenure(NamedTuple):
         return has_begun and (not self.until or 0 < time <= self.until)
 
 
-def tenures_of(name: str, params: VolumeParams) -> list[Tenure]:
-    """Return the tenures of a volume. Most have only that of the claim that created them."""
+def all_tenures(name: str, params: VolumeParams) -> list[Tenure]:
+    """Return the tenures of the volume that was created or backed up under this name."""
     if stored := stored_record(params).get(TENURES):
         return [Tenure(*row) for row in stored]
-    claim = own_record(name, params).get("claim", "")
+    record = own_record(name, params)
+    if "/" not in record.get("claim", ""):
+        return []
     created = VolumeLineage.of(name, params).created
-    return [Tenure(claim, created, is_creator=True)] if "/" in claim else []
+    return [Tenure(record["claim"], created, is_creator=True, cluster=record.get(CLUSTER, ""))]
+
+
+def tenures_of(name: str, params: VolumeParams, cluster: str) -> list[Tenure]:
+    """Return those of `all_tenures` that the claims of one Kubernetes cluster have."""
+    return [tenure for tenure in all_tenures(name, params) if tenure.cluster == cluster]
 
 
 def newest_first(

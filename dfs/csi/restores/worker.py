@@ -19,7 +19,7 @@ from dfs.client.cluster.agreed_time import cluster_now
 from dfs.client.connect import Cluster
 from dfs.client.registry import Registry
 from dfs.client.session.naming import make_session_name
-from dfs.csi.restores.annotations import BACKUP, NO_BACKUP
+from dfs.csi.restores.annotations import BACKUP, NO_BACKUP, USE_OLDER
 from dfs.csi.restores.lookup import VolumeBackup
 from dfs.csi.restores.orders import (
     FAILED,
@@ -32,7 +32,16 @@ from dfs.csi.restores.orders import (
 )
 from dfs.csi.restores.selection import BackupSelector, OpenFolder
 from dfs.csi.restores.staging import ClaimStaging
-from dfs.errors import AlreadyExists, Corrupt, DfsError, DiskFull, InUse, NotFound, leaves
+from dfs.errors import (
+    AlreadyExists,
+    Corrupt,
+    DfsError,
+    DiskFull,
+    Forbidden,
+    InUse,
+    NotFound,
+    leaves,
+)
 
 log = logging.getLogger("dfs.backup")
 
@@ -171,6 +180,8 @@ class RestoreWorker:
             causes = [*leaves(e)]
             is_bug = not all(isinstance(cause, DfsError) for cause in causes)
             log.warning("claim %s is not restored: %s", task.claim, text, exc_info=is_bug)
+            if any(isinstance(cause, Forbidden) for cause in causes):
+                text += "; the backup pod takes its keys and `backup.key` from its Secret"
             now = await cluster_now(self._volumes.cluster)
             rest = RETRY
             if any(isinstance(cause, _ChainDamaged | DiskFull) for cause in causes):
@@ -221,8 +232,7 @@ class RestoreWorker:
             nursery.cancel_scope.cancel()
         if damage:
             raise _ChainDamaged(
-                f"{damage}: set {BACKUP} to the name or the time of an older backup, or save what"
-                " is intact with `dfs backup restore --volume`"
+                f"{damage}: {USE_OLDER}, or save what is intact with `dfs backup restore --volume`"
             )
         await staging.seal(description)
         log.info("claim %s has the data of %s", task.claim, description)

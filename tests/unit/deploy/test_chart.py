@@ -436,6 +436,20 @@ def test_one_value_makes_the_driver_and_the_backup_pod_restore_claims():
     assert "Deployment/backup" in found
 
 
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("values", "name"),
+    [
+        ({}, None),
+        ({"externalCluster": "x"}, ""),
+        ({"externalCluster": "x", "clusterName": "a"}, "a"),
+    ],
+)
+def test_a_driver_for_an_external_cluster_restores_only_under_a_name(values, name):
+    driver, *_ = pods(render(values))["Deployment/csi-controller"]["containers"]
+    assert csi.make_context("csi", driver["args"][4:]).params["cluster_name"] == name
+
+
 @pytest.mark.parametrize("metrics", [True, False])
 def test_mount_metrics_reach_only_prometheus(metrics):
     values = {"mounts": {"metrics": metrics}, "mountDefault": {"enabled": True, "metrics": metrics}}

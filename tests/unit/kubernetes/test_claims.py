@@ -22,7 +22,7 @@ async def test_a_claim_has_its_uid_time_and_annotations():
     assert await claims.read("bank/data") is None
 
 
-async def test_only_bound_volumes_of_the_driver_are_bindings():
+async def test_only_the_volumes_of_the_driver_are_bindings():
     api = MemoryApi()
     for name, driver, phase in (
         ("bound", "csi.dfs", "Bound"),
@@ -34,7 +34,10 @@ async def test_only_bound_volumes_of_the_driver_are_bindings():
             "claimRef": {"namespace": "shop", "name": "data"},
         }
         api.create(VOLUMES, {"metadata": {"name": name}, "spec": spec, "status": {"phase": phase}})
-    assert await ApiClaims(api, SystemClock()).bindings() == [("bound", "shop/data", 0)]
+    assert await ApiClaims(api, SystemClock()).bindings() == [
+        ("bound", "shop/data", 0, True),
+        ("released", "shop/data", 0, False),
+    ]
 
 
 async def test_repeated_calls_leave_each_event_once():

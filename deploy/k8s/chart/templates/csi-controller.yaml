@@ -60,7 +60,7 @@ spec:
         - name: driver
           {{- include "dfs.container" (list . .Values.csiController) | nindent 10 }}
           {{- include "dfs.lockedContainer" . | nindent 10 }}
-          args: [dfs, --cluster, /etc/dfs/cluster.json, csi, --endpoint, unix:///csi/csi.sock, --oversized-claims={{ .Values.oversizedClaims }}, --restore-claims{{ with .Values.backup.restoreFrom }}, --restore-from, {{ quote . }}{{ end }}]
+          args: [dfs, --cluster, /etc/dfs/cluster.json, csi, --endpoint, unix:///csi/csi.sock, --oversized-claims={{ .Values.oversizedClaims }}, --restore-claims{{ with .Values.backup.restoreFrom }}, --restore-from, {{ quote . }}{{ end }}{{ if or .Values.externalCluster .Values.clusterName }}, --cluster-name={{ .Values.clusterName }}{{ end }}]
           volumeMounts:
             - {name: socket, mountPath: /csi}
             - {name: cluster, mountPath: /etc/dfs, readOnly: true}
