@@ -167,6 +167,20 @@ async def test_a_site_takes_in_rewritten_files_one_by_one(monkeypatch, save):
 
 
 @pytest.mark.full
+async def test_a_rename_that_frees_space_comes_before_smaller_new_files(monkeypatch):
+    monkeypatch.setattr("dfs.geo.space.catch_up.PARALLEL", 1)  # for the test's limit
+    async with linked() as (a, b):
+        await write(a, db=Random(1).randbytes(5 * SIZE))
+        await sent(a)
+        limit_space(monkeypatch, b, chunks=7, reported=True)
+        new = files(*"123") | {"db": Random(2).randbytes(2 * SIZE)}
+        async with outage(b):
+            await replace_by_rename(a, **new)
+        await catch_up(a, b)
+        assert await b.files() == new
+
+
+@pytest.mark.full
 async def test_writes_and_a_third_site_do_not_disturb_a_stepwise_catch_up(monkeypatch):
     async with make_sites(Random(1), dict.fromkeys("abc", 1)) as (a, b, c):
         await a.add(b, SITE)
