@@ -36,6 +36,7 @@ from dfs.geo.arrivals import ArrivalTracker
 from dfs.geo.fetch import PeerStorage, TreeFetcher
 from dfs.geo.line import LineWindow, PeerLine
 from dfs.geo.losses.lost_chunks import LostChunkFetcher
+from dfs.geo.losses.renewal import PeerDenial, SharedLosses
 from dfs.geo.losses.survey import LostChunkSurvey, SurveyBasis
 from dfs.geo.merge.state import SiteActor
 from dfs.geo.mirror import MirrorRole
@@ -95,6 +96,7 @@ class VolumeReplicator:
         self._arrivals = ArrivalTracker(report)
         self._survey = survey or LostChunkSurvey(self._cluster)
         self._lost = LostChunkFetcher(store, self._survey)
+        self._denials = dict.fromkeys(links.named(SITE), PeerDenial(frozenset(), {}))
         self._fetch_bases: dict[str, SurveyBasis] = {}  # by tree, from when its fetch began
         self._answered: set[str] = set()  # peers whose current connection has brought a report
         self._wake = trio.Event()
@@ -148,6 +150,9 @@ class VolumeReplicator:
             self._lost.doubt()
         if damaged := self._lost.take_damaged():
             self._lost.want(await role.repair(damaged, frozenset(self._lost.in_files)))
+        if by_file := self._lost.take_damaged_shared():
+            in_volume = frozenset(self._lost.in_files)
+            await role.renew(SharedLosses(by_file, in_volume, [*self._denials.values()]))
         self._report.own.has[self._report.site] = began
         for offer in offers:
             self._arrivals.include(offer.report)
@@ -258,6 +263,8 @@ class VolumeReplicator:
             await self._lost.fetch(name, prober.read_encoded, also=role.unreadable)
             offer = await reports.read()
             self._check(name, offer)
+            if its_role == SITE:
+                self._denials[name] = PeerDenial(self._lost.denied_by(name), offer.newest)
             self._answered.add(name)
             self._report.unreachable -= {name}
             self._learn_progress(offer)

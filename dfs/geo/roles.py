@@ -11,6 +11,7 @@ from dfs.client.session.requests.checkpoints import ForcedCheckpoint, force_chec
 from dfs.client.states import State
 from dfs.cluster.eras import era_of
 from dfs.geo.fetch import PeerStorage, TreeFetcher
+from dfs.geo.losses.renewal import SharedLosses
 from dfs.geo.storage import MARKED, ClusterTrees
 from dfs.geo.trees import DOUBTED
 from dfs.volume.entries import JOURNALED
@@ -72,6 +73,9 @@ class VolumeRole:
     async def repair(self, inos: Sequence[int], lost: Set[bytes]) -> Set[bytes]:
         """After a cycle, replace lost chunks that no peer has. Returns the chunks that it lacks."""
         return frozenset()
+
+    async def renew(self, losses: SharedLosses) -> None:
+        """After a cycle, stop offering the lost chunks that no file needs (`losses/renewal.py`)."""
 
     async def path_of(self, family_id: bytes) -> str:
         """Describe one of `unapplied` for the operator."""

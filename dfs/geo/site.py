@@ -8,6 +8,7 @@ from typing import TypeVar
 
 import trio
 
+from dfs.base.formatting import count
 from dfs.client.cluster.agreed_time import TimeTracker
 from dfs.client.data.file_table import FileTable
 from dfs.client.data.orphans import OrphanPurger
@@ -19,6 +20,7 @@ from dfs.geo.arrivals import MAX_OBSTACLES
 from dfs.geo.converted_chunks import read_converted
 from dfs.geo.fetch import ItemFilter, PeerStorage, TreeFetcher
 from dfs.geo.local_writes import LocalWrites, give_up
+from dfs.geo.losses.renewal import SharedLosses, renewable_inodes
 from dfs.geo.losses.rewritten_files import RewrittenFileRepair
 from dfs.geo.merge.applier import Contended
 from dfs.geo.merge.awaited import is_replaced, may_await
@@ -206,6 +208,14 @@ class SiteRole(VolumeRole):
             except (Contended, DiskFull, TooLarge) as e:  # The next search finds the file again.
                 log.info("volume %s: inode %d is not repaired: %s", self._store.info.name, ino, e)
         return repair.needed
+
+    async def renew(self, losses: SharedLosses) -> None:
+        """See `VolumeRole.renew`."""
+        if inos := await renewable_inodes(self._store, self._replica, losses):
+            what = count(len(inos), "file")
+            log.warning("volume %s: offers %s without lost chunks", self._store.info.name, what)
+            await self._replica.renew(inos, await self._time.now())
+            await self._report_state()
 
     async def _report_unapplied(self) -> None:
         listed: list[bytes] = []

@@ -17,6 +17,7 @@ from dfs.client.backup.sending import chunk_of
 from dfs.client.chunks.store import PreparedChunk
 from dfs.errors import Corrupt, DfsError, Fenced, NotFound
 from dfs.geo.losses.survey import POLL, LostChunkSurvey
+from dfs.geo.merge.records import EXTENT_KEYS, FileId
 from dfs.geo.merge.replica import SHARED
 from dfs.geo.storage import MARKED, ClusterTrees, FreshChunks
 from dfs.volume import items
@@ -44,6 +45,8 @@ class LostChunkFetcher:
         self._searched: frozenset[bytes] = frozenset()  # lost chunks that the trees lack
         self._searched_at = -inf  # when all lost chunks were last searched for
         self._damaged: set[int] = set()  # the inodes that the last search has found
+        self._damaged_shared: dict[FileId, set[bytes]] = {}  # likewise, with the lost chunks
+        self._denied: dict[str, Set[bytes]] = {}  # by peer, in its last complete answer
         self._for_repairs: set[bytes] = set()  # see `want`
         self._doubts = 0  # calls of `doubt`
         self._next_attempt: dict[str, float] = {}  # by peer
@@ -76,6 +79,16 @@ class LostChunkFetcher:
         self._damaged = set()
         return inos
 
+    def take_damaged_shared(self) -> dict[FileId, set[bytes]]:
+        """The lost chunks of each file of the shared state. Each search yields them once."""
+        found = self._damaged_shared
+        self._damaged_shared = {}
+        return found
+
+    def denied_by(self, peer: str) -> Set[bytes]:
+        """The chunks that a peer could not supply when it was last asked."""
+        return self._denied.get(peer, frozenset())
+
     def want(self, ids: Set[bytes]) -> None:
         """Also fetch these chunks of the shared state, from which files can be repaired."""
         if ids - self._for_repairs:
@@ -107,34 +120,37 @@ class LostChunkFetcher:
         if locates and not uses and doubts == self._doubts:
             survey.note_verified(volume_id, basis)
         self.in_files = {chunk_id for _, chunk_id in uses}
-        self._damaged = {ino for ino, _ in uses}
+        self._damaged = {int.from_bytes(prefix[:8]) for prefix, _ in uses}
         if not uses:
             self._for_repairs = set()
         shared_uses = await self._lost_uses(SHARED, wanted, locates=False)
         self._in_shared_state = {chunk_id for _, chunk_id in shared_uses}
+        self._damaged_shared = {}
+        for prefix, chunk_id in shared_uses:
+            self._damaged_shared.setdefault(prefix[len(EXTENT_KEYS) :], set()).add(chunk_id)
         if max(len(uses), len(shared_uses)) < MAX_FOUND:
             self._searched = lost - {chunk_id for _, chunk_id in uses | shared_uses}
 
     async def _lost_uses(
         self, tree: str, reported: Set[bytes], *, locates: bool
-    ) -> set[tuple[int, bytes]]:
-        """The (inode, chunk ID) of a tree's references to reported chunks, or to missing ones."""
-        found: set[tuple[int, bytes]] = set()
-        batch: set[tuple[int, bytes]] = set()
+    ) -> set[tuple[bytes, bytes]]:
+        """The (key prefix of the file, chunk ID) of a tree's reported or missing chunks."""
+        found: set[tuple[bytes, bytes]] = set()
+        batch: set[tuple[bytes, bytes]] = set()
 
         async def check_batch() -> None:
             ids = {chunk_id for _, chunk_id in batch} - {LOST_CHUNK}
             lost = ids & reported
             if locates:
                 lost |= await self._survey.missing(ids)
-            found.update((ino, chunk_id) for ino, chunk_id in batch if chunk_id in lost)
+            found.update((prefix, chunk_id) for prefix, chunk_id in batch if chunk_id in lost)
             batch.clear()
 
         if reported or locates:
             async for key, _, value in self._store.differences(EMPTY, self._store.root(tree)):
-                # A key begins with the inode number, and byte 8 is the type of its item.
+                # Byte 8 of a key is the type of its item, and the last 8 are an extent's offset.
                 if value is not None and key[8] == items.EXTENT and (chunk := chunk_of(value)):
-                    batch.add((int.from_bytes(key[:8]), chunk[0]))
+                    batch.add((key[:-8], chunk[0]))
                 if len(batch) >= LOCATED:
                     await check_batch()
                     if len(found) >= MAX_FOUND:
@@ -160,8 +176,9 @@ class LostChunkFetcher:
     async def _fetch(
         self, peer: str, read_at_peer: Callable[[bytes], Awaitable[Buffer]], wanted: set[bytes]
     ) -> None:
+        # The servers' reports may be outdated. `fresh` must not know the chunks that stay lost.
+        lacking = await FreshChunks(self._store.volumes, self._store.chunks).lacking(sorted(wanted))
         fresh = FreshChunks(self._store.volumes, self._store.chunks)
-        lacking = await fresh.lacking(sorted(wanted))  # The servers' reports may be outdated.
         stored = set()
         for chunk_id in lacking:
             try:
@@ -176,6 +193,7 @@ class LostChunkFetcher:
             what = count(len(stored), "lost chunk")
             log.warning("volume %s: fetched %s from %s", self._store.info.name, what, peer)
         found = wanted.difference(lacking) | stored
+        self._denied[peer] = wanted - found
         self.in_files -= found
         self._in_shared_state -= found
         self._for_repairs -= found

@@ -360,6 +360,18 @@ class LocalCapture:
         return InodeBinding(ino, file_id, inode.kind, inode.btime, 0, None, {})
 
 
+class RenewingCapture(LocalCapture):
+    """A capture that only makes new versions. Both of its checkpoints are the captured one."""
+
+    async def renew(self, inos: Iterable[int], merger: StateMerger) -> None:
+        """Record the content of these inodes again."""
+        for ino in inos:
+            await self._capture(ino, merger)
+
+    async def _was_written(self, old: InodeBinding, inode: Inode) -> bool:
+        return True
+
+
 def _is_privileged(inode: Inode) -> bool:
     return inode.kind == REG and bool(inode.mode & SET_ID)
 

@@ -1,7 +1,7 @@
 """One site's replica of a volume, and its three steps: capture, merge and apply."""
 
 import logging
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from functools import partial
 
 from dfs.errors import NotFound
@@ -9,7 +9,7 @@ from dfs.geo.merge import rules
 from dfs.geo.merge.applier import ChangeApplier, LiveVolume
 from dfs.geo.merge.awaited import AbandoningCapture, AwaitedVersion
 from dfs.geo.merge.bindings import BindingTable
-from dfs.geo.merge.capture import LocalCapture, RollbackCheck, assume_rollback
+from dfs.geo.merge.capture import LocalCapture, RenewingCapture, RollbackCheck, assume_rollback
 from dfs.geo.merge.content import AwaitedCheck, PlainChunks
 from dfs.geo.merge.discarded import DiscardedVersions
 from dfs.geo.merge.early_deletions import PeerDeletions, drop_deleted
@@ -167,6 +167,14 @@ class SiteReplica:
         capture = AbandoningCapture(store, captured, captured, bindings, self._actor, self._chunks)
         run = partial(capture.abandon, versions, self.state)
         await self._change(run, capture.directory, bindings, {}, now)
+
+    async def renew(self, inos: Sequence[int], now: int) -> None:
+        """Give inodes a new version with their captured content, as if they had been written."""
+        store = self._store
+        bindings = BindingTable(store.edit(BINDINGS))
+        captured = store.root(CAPTURED)
+        capture = RenewingCapture(store, captured, captured, bindings, self._actor, self._chunks)
+        await self._change(partial(capture.renew, inos), capture.directory, bindings, {}, now)
 
     async def _change(
         self,
