@@ -1,7 +1,7 @@
 """Reads chunks and tree nodes from another cluster, each from one server at a time."""
 
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence, Set
 from functools import partial
 from typing import TypeVar
 
@@ -52,22 +52,43 @@ class PeerReader:
 
     async def stored_length(self, chunk_id: bytes) -> int | None:
         """The size of a chunk after compression, or None if no home supplies its header."""
-        found: list[ChunkHeader] = []
-
-        def take(_reply: ChunkGetReply, data: Buffer) -> None:
-            found.append(ChunkHeader.parse(data))
-
         for part in stored_ids(chunk_id):
             for node in self._replicas.order(part):
-                address = self.line.peer.get_map().address(CHUNK, node)
-                request = LineRequest(ChunkGetRequest(part, first_block=0, blocks=0), HEADER, take)
-                try:
-                    await self.line.transfer(address, chunk_rpc.GET, iter([request]))
-                except DfsError as e:
-                    self.line.peer.learn(e)
-                else:
-                    return found[0].size + found[0].offsets[-1]
+                if head := await self._read_block(node, part, None):
+                    header = ChunkHeader.parse(head)
+                    return header.size + header.offsets[-1]
         return None
+
+    async def read_partial_copies(self, part_id: bytes, blocks: Set[int]) -> list[bytes]:
+        """Unverified copies of a chunk or fragment, with zeros but for the intact `blocks`."""
+        copies = []
+        for node in self._replicas.order(part_id):
+            if head := await self._read_block(node, part_id, None):
+                header = ChunkHeader.parse(head)
+                parts = [head[: header.size]]
+                for i in header.held:
+                    data = await self._read_block(node, part_id, i) if i in blocks else b""
+                    parts.append(data[header.size :].ljust(header.stored_length(i), b"\0"))
+                copies.append(b"".join(parts))
+        return copies
+
+    async def _read_block(self, node: int, part_id: bytes, block: int | None) -> bytes:
+        """A server's header, with one block unless that is None. Returns b"" if it sends none."""
+        found = []
+
+        def take(_reply: ChunkGetReply, data: Buffer) -> None:
+            ChunkHeader.parse(data)  # It raises `Corrupt`.
+            found.append(bytes(data))
+
+        count = int(block is not None)
+        args = ChunkGetRequest(part_id, first_block=block or 0, blocks=count)
+        request = LineRequest(args, HEADER + count * BLOCK, take)
+        address = self.line.peer.get_map().address(CHUNK, node)
+        try:
+            await self.line.transfer(address, chunk_rpc.GET, iter([request]))
+        except DfsError as e:
+            self.line.peer.learn(e)
+        return b"".join(found)
 
     async def load_nodes(self, names: Sequence[bytes]) -> Mapping[bytes, bytes]:
         """The tree nodes with these hashes. Raises `NotFound` or `NoQuorum`."""

@@ -35,6 +35,7 @@ from dfs.geo import topology
 from dfs.geo.arrivals import ArrivalTracker
 from dfs.geo.fetch import PeerStorage, TreeFetcher
 from dfs.geo.line import LineWindow, PeerLine
+from dfs.geo.losses.combining import read_or_combine
 from dfs.geo.losses.lost_chunks import LostChunkFetcher
 from dfs.geo.losses.renewal import PeerDenial, SharedLosses
 from dfs.geo.losses.survey import LostChunkSurvey, SurveyBasis
@@ -258,9 +259,10 @@ class VolumeReplicator:
         storage = self._storage_of(name, peer)
         line = storage.chunks.line
         prober = PeerReader(line, store.nodes, store.chunks.offload, reports_losses=False)
+        read_lost = partial(read_or_combine, store, prober)
         while True:
             # This needs no agreement about the link, which a failover has ended.
-            await self._lost.fetch(name, prober.read_encoded, also=role.unreadable)
+            await self._lost.fetch(name, read_lost, also=role.unreadable)
             offer = await reports.read()
             self._check(name, offer)
             if its_role == SITE:

@@ -11,6 +11,7 @@ from dfs.client.fsck import fsck
 from dfs.cluster.map import CHUNK
 from dfs.errors import NoQuorum
 from dfs.testing.geo.site_cluster import chunk_client
+from dfs.wire.geo_report import MIRROR, SITE
 from tests.sim.linked_sites import chunks_of, linked, sent, write
 
 pytestmark = pytest.mark.full
@@ -76,3 +77,19 @@ async def test_a_rescue_does_not_revive_a_file_that_a_peer_has_deleted(monkeypat
 
 async def interrupted_fetch(*_args):
     raise NoQuorum("the test's outage")
+
+
+@pytest.mark.parametrize("role", [MIRROR, SITE])
+async def test_two_clusters_repair_different_blocks_of_a_chunk_for_each_other(role):
+    async with linked(role) as (a, b):
+        await write(a, file=DATA)
+        await sent(a, role)
+        b.cut_off()
+        await decay(a, block=1)
+        await decay(b, block=3)
+        await write(a, later=b"later")
+        await trio.sleep(10)
+        b.cut_off(cut=False)
+        await trio.sleep(10)
+        await sent(a, role)
+        assert await a.files() == await b.files() == {"file": DATA, "later": b"later"}

@@ -131,14 +131,15 @@ class ChunkRescue:
 
         The result is also None for a stripe with a silent server, as in any short outage.
         """
-        copies = {part_id: await self._read_copies(part_id) for part_id in stored_ids(chunk_id)}
+        copies = {part_id: await self.read_copies(part_id) for part_id in stored_ids(chunk_id)}
         servers = replicas_of(self._cluster.get_map(), chunk_id)
         if not any(copies.values()) or (scheme_of(chunk_id) and self._silent.intersection(servers)):
             return None
         remnant: Remnant | None = await self._chunks.offload(make_remnant, chunk_id, copies)
         return remnant
 
-    async def _read_copies(self, part_id: bytes) -> list[bytes]:
+    async def read_copies(self, part_id: bytes) -> list[bytes]:
+        """Return the responsive servers' unverified copies of a chunk or fragment."""
         cluster = self._cluster
         node_map = cluster.get_map()
 
