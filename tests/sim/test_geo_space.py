@@ -167,6 +167,36 @@ async def test_a_site_takes_in_rewritten_files_one_by_one(monkeypatch, save):
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("room", [3, 4])
+async def test_the_files_of_a_replaced_directory_go_one_by_one_if_they_can(monkeypatch, room):
+    monkeypatch.setattr("dfs.geo.space.catch_up.PARALLEL", 1)  # for the test's limit
+    names = [f"d/sub/{n}" for n in "123"]
+
+    async def create(site, contents):
+        async with site.mount() as volume:
+            await volume.mkdir("d")
+            await volume.mkdir("d/sub")
+        await write(site, **contents)
+
+    async with linked() as (a, b):
+        await create(a, files(*names))
+        await sent(a)
+        limit_space(monkeypatch, b, chunks=room, reported=True)
+        async with outage(b):
+            async with a.mount() as volume:
+                await volume.remove("d", recursive=True)
+            await create(a, rewritten(*names))
+        await trio.sleep(10)
+        halfway = sorted(path[-1] for path in await b.files())
+        assert halfway == ([*"123"] if room > len(names) else [])
+        await catch_up(a, b)
+        await sent(b)
+        assert await a.files() == await b.files() == rewritten(*names)
+        async with b.mount() as volume:
+            assert await volume.list() == ["d"]
+
+
+@pytest.mark.full
 async def test_a_rename_that_frees_space_comes_before_smaller_new_files(monkeypatch):
     monkeypatch.setattr("dfs.geo.space.catch_up.PARALLEL", 1)  # for the test's limit
     async with linked() as (a, b):

@@ -31,6 +31,7 @@ from dfs.geo.merge.records import (
 )
 from dfs.geo.merge.settle import shown_family
 from dfs.geo.merge.state import SharedState
+from dfs.geo.merge.successors import successors
 from dfs.geo.policy import NEWEST, ConflictPolicy
 from dfs.system.scratch import Key, Scratch, ScratchMap, ScratchSorter
 from dfs.volume import items
@@ -254,17 +255,15 @@ class ChangeApplier:
         return size
 
     async def _must_wait(self, file_id: FileId, *, with_occupants: bool) -> bool:
-        """Whether a file is awaited, or would leave a name vacant for one that is."""
+        """Whether a file is awaited, or would leave a path vacant for one that is."""
         if self._is_awaited is None:
             return False
         if await self._lacks_chunks(file_id):
             return True
         bound = await self._bindings.of_file(file_id)
-        for ino, name in bound.names if bound else ():
-            if parent := await self._binding(ino):
-                for successor in await self._state.files_at((parent.file_id, name)):
-                    if await self._lacks_chunks(successor):
-                        return True
+        for successor in await successors(self._state, self._bindings, bound) if bound else ():
+            if await self._lacks_chunks(successor):
+                return True
         file = await self._state.find(file_id) if with_occupants else None
         for directory, name in file.locations if file else ():
             other = await self._occupant(await self._bindings.of_file(directory), name)

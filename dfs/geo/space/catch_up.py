@@ -11,7 +11,6 @@ each version before it is used, so a crash needs no recovery.
 
 import logging
 from collections.abc import Collection, Iterator
-from functools import partial
 from math import inf
 
 import trio
@@ -20,7 +19,6 @@ from dfs.base.formatting import count, human_size
 from dfs.client.backup.sending import chunk_of
 from dfs.client.chunks.store import PreparedChunk
 from dfs.client.connect import Cluster
-from dfs.client.posix.namespace import Namespace
 from dfs.client.scheduler.demand import Urgency, transferring
 from dfs.errors import Corrupt, DfsError, DiskFull, NotFound
 from dfs.geo.fetch import PeerStorage
@@ -28,13 +26,14 @@ from dfs.geo.merge.awaited import AwaitedVersion
 from dfs.geo.merge.bindings import BindingTable
 from dfs.geo.merge.content import StoredContent
 from dfs.geo.merge.records import PRESENT, FileId
-from dfs.geo.merge.replica import BINDINGS, CAPTURED, SHARED
+from dfs.geo.merge.replica import BINDINGS, SHARED
 from dfs.geo.merge.state import SharedState
+from dfs.geo.merge.successors import successors
 from dfs.geo.space.demand import ASKED, request_collection
 from dfs.geo.storage import INCOMING, ClusterTrees, FreshChunks
 from dfs.rpc import calls
 from dfs.rpc.hedging import all_answers
-from dfs.system.scratch import Scratch, ScratchSorter
+from dfs.system.scratch import Scratch, ScratchMap, ScratchSorter
 from dfs.volume.fsck.salvage import LOST_CHUNK
 from dfs.volume.items import REG
 from dfs.volume.trees.tree import EMPTY
@@ -130,6 +129,7 @@ class StepwiseCatchUp:
     async def _unshown(self, state: SharedState, scratch: Scratch) -> Iterator[AwaitedVersion]:
         """The versions that the volume lacks. Those that add least come first, to make room."""
         bindings = BindingTable(self._store.open(self._store.root(BINDINGS)))
+        displaced = await _displaced_bytes(state, bindings, scratch)
         found = ScratchSorter[tuple[int, AwaitedVersion]](scratch)
         async for family_id in bindings.each_pending():
             family = await state.family(family_id)
@@ -138,26 +138,9 @@ class StepwiseCatchUp:
                 shown = binding.version if binding else None
                 if version is not None and version != shown:
                     growth = version.size - (shown.size if shown else 0)
-                    growth -= await self._displaced_bytes(state, bindings, family_id + copy)
+                    growth -= displaced.get(family_id + copy) or 0
                     found.add((growth, (family_id + copy, version)))
         return (awaited for _, awaited in found)
-
-    async def _displaced_bytes(
-        self, state: SharedState, bindings: BindingTable, file_id: FileId
-    ) -> int:
-        """What other files free once this one takes their names. They wait for it until then."""
-        captured = self._store.transaction(self._store.root(CAPTURED))
-        find = partial(Namespace(self._store.salt).find, captured)
-        freed = {}
-        for directory, name in (await state.file(file_id)).locations:
-            parent = await bindings.ino_of(directory)
-            entry = await self._store.run(partial(find, parent, name)) if parent else None
-            other = await bindings.of_inode(entry[1]) if entry else None
-            if other and other.version and other.file_id != file_id:
-                file = await state.find(other.file_id)
-                left = file.version.size if file and file.version else 0
-                freed[other.ino] = max(0, other.version.size - left)
-        return sum(freed.values())
 
     async def is_awaited(self, content: StoredContent) -> bool:
         """Whether a version may not be used yet."""
@@ -244,6 +227,21 @@ class StepwiseCatchUp:
                 count(len(found), "changed file"),
             )
         return found
+
+
+async def _displaced_bytes(
+    state: SharedState, bindings: BindingTable, scratch: Scratch
+) -> ScratchMap[FileId, int]:
+    """For each file, what other files free once it has taken their place."""
+    displaced = ScratchMap[FileId, int](scratch)
+    async for family_id in bindings.each_pending():
+        for old in await bindings.of_family(family_id):
+            file = await state.find(old.file_id)
+            left = file.version.size if file and file.version else 0
+            if old.version and old.version.size > left:
+                for file_id in await successors(state, bindings, old):
+                    displaced[file_id] = (displaced.get(file_id) or 0) + old.version.size - left
+    return displaced
 
 
 class _ChunkCopier:
