@@ -13,7 +13,7 @@ from dfs.geo.merge.state import SharedState
 
 async def successors(state: SharedState, bindings: BindingTable, old: InodeBinding) -> set[FileId]:
     """The other files that have one of the inode's names, or its path if it is deleted."""
-    found = set()
+    found: set[FileId] = set()
     is_deleted = await state.find(old.file_id) is None
     for ino, name in old.names:
         if parent := await bindings.of_inode(ino):
