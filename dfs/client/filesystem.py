@@ -137,6 +137,8 @@ class FileSystem:
         )
         self.crashes = ClientCrashes(session, self.files, self.handles, after_conflict)
         self.known_places = KnownPlaces()
+        if session.mode == "rw":  # Only such a session can have rivals for its writes.
+            session.on_change(lambda keys: self.known_places.follow(session.view, keys))
         self._reintegrator = Reintegrator(
             session, self.files, self.namespace, chunks, self.crashes, self.known_places
         )

@@ -36,13 +36,17 @@ async def make_directories(world):
     return top, db
 
 
-async def overwrite_in_outage(gc, fs, *, flush):
+async def overwrite_in_outage(gc, fs, *, flush, renames_itself=True):
     """Overwrite /top/data/table, which was synced under another path. Return inode and handle."""
     top = (await fs.lookup(ROOT_INO, b"top")).ino
     attr, handle = await fs.create((await fs.lookup(top, b"db")).ino, b"table", 0o644)
     await fs.write(handle, 0, b"old")
-    await fs.rename(top, b"db", top, b"data")
-    await fs.fsync(handle)
+    async with nullcontext(fs) if renames_itself else mount(gc.world, "c") as renamer:
+        await renamer.rename(top, b"db", top, b"data")
+    for _ in range(1 if renames_itself else 10):  # The client regains the write lease.
+        await fs.write(handle, 0, b"old")
+        await fs.fsync(handle)
+        await trio.sleep(5)
     await force_checkpoint(gc.cluster, fs.session.volume)
     await trio.sleep(5)
     view = fs.session.view  # The cache of a large volume does not have all nodes of its tree.
@@ -60,14 +64,22 @@ async def overwrite_in_outage(gc, fs, *, flush):
 
 @pytest.mark.parametrize(
     ("write", "rival"),
-    [("flushed", None), ("flushed", "renames"), ("buffered", None), ("buffered", "writes")],
+    [
+        ("flushed", None),
+        ("flushed after another client's rename", None),
+        ("flushed", "renames"),
+        ("buffered", None),
+        ("buffered", "writes"),
+    ],
 )
 async def test_an_overwrite_is_applied_unless_a_rival_has_moved_or_written_the_file(write, rival):
     async with gc_cluster() as gc:
         top, db = await make_directories(gc.world)
         with pytest.raises(FsError, match="were lost") if rival else nullcontext():
             async with mount(gc.world, "a") as fs:
-                ino, handle = await overwrite_in_outage(gc, fs, flush=write == "flushed")
+                ino, handle = await overwrite_in_outage(
+                    gc, fs, flush=write != "buffered", renames_itself="rename" not in write
+                )
                 async with mount(gc.world, "b") as other:
                     if rival == "renames":
                         await other.rename(top, b"data", top, b"db")

@@ -4,10 +4,13 @@ Garbage collection may delete the tree of a lost session during an outage, and t
 journal just as soon. Only the client then knows under which paths its programs have worked.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from itertools import islice
 
+from dfs.volume import items
 from dfs.volume.fsck.inode_names import Link
+from dfs.volume.trees.node import Missing
+from dfs.volume.view import View
 
 MAX_DIRECTORIES = 16_384  # about 4 MiB
 
@@ -37,6 +40,18 @@ class KnownPlaces:
         """Record the new name of an inode, if it is a known directory."""
         if ino in self._places:
             self.note(ino, parent, name)
+
+    def follow(self, view: View, keys: Sequence[bytes] | None) -> None:
+        """Record the renames among the changes of other sessions that `view` has applied."""
+        for key in keys if keys and self._places else ():
+            if key[items.GROUP_SIZE - 1] != items.ENTRY:
+                continue
+            try:
+                value = view.get(key)
+            except Missing:  # The old place then causes a conflict, which hides no rename.
+                continue
+            for name, ino, _ in items.decode_entries(value) if value is not None else ():
+                self.note_rename(ino, int.from_bytes(key[:8]), name)
 
     def place_of(self, ino: int) -> Link | None:
         """Return the place at which a directory was last seen, or None if that is unknown."""
