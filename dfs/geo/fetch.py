@@ -47,6 +47,8 @@ class PeerStorage(NamedTuple):
     chunks: PeerReader
     # Finds the data of an unreadable chunk elsewhere, by the key of its extent and its ID.
     substitute: Callable[[bytes, bytes], Awaitable[Buffer | None]] | None = None
+    # Set if the peer awaits chunks. It is called before an extent is saved without such a chunk.
+    allow_missing: Callable[[], Awaitable[None]] | None = None
 
     async def read_chunk(self, key: bytes, chunk_id: bytes) -> Buffer:
         """The encoded chunk of the extent with this key."""
@@ -226,6 +228,7 @@ class TreeFetcher:
     ) -> None:
         in_flight, freed = 0, trio.lowlevel.ParkingLot()
         errors: list[DfsError] = []
+        missing: list[bytes] = []
 
         async def copy_one(chunk_id: bytes, share: int) -> None:
             nonlocal in_flight
@@ -234,7 +237,11 @@ class TreeFetcher:
                 with transferring(Urgency.BACKGROUND):
                     await fresh.put(PreparedChunk(chunk_id, (encoded,), ()))
             except DfsError as e:
-                errors.append(e)
+                if peer.allow_missing and isinstance(e, NotFound):
+                    missing.append(chunk_id)
+                    fresh.forget(chunk_id)
+                else:
+                    errors.append(e)
             in_flight -= share
             freed.unpark_all()
 
@@ -249,3 +256,5 @@ class TreeFetcher:
                 nursery.start_soon(copy_one, chunk_id, share)
         if errors:
             raise errors[0]
+        if missing and peer.allow_missing:
+            await peer.allow_missing()

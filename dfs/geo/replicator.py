@@ -146,6 +146,8 @@ class VolumeReplicator:
         self._wake = trio.Event()
         began = self._cluster.clock.elapsed_ns()
         self._arrivals.begin_cycle()
+        for checked in role.take_checked():
+            self._arrivals.include(checked)
         await role.cycle(offers)
         if any(self._fetch_bases.get(offer.tree) != self._survey.basis for offer in offers):
             self._lost.doubt()
@@ -156,11 +158,15 @@ class VolumeReplicator:
             await role.renew(SharedLosses(by_file, in_volume, [*self._denials.values()]))
         self._report.own.has[self._report.site] = began
         for offer in offers:
-            self._arrivals.include(offer.report)
+            self._include(offer.report)
             offer.done.set()
         self._arrivals.end_cycle(role.unapplied | self._lost.obstacles, trio.current_time())
         problems = role.problems or self._lost.problems or await self._overdue_files(role)
         note_error(self._report, self._store.info.name, self._report.site, *problems[:1])
+
+    def _include(self, offer: GeoReport) -> None:
+        if not self._report.awaits:  # Otherwise it counts once `take_checked` returns it.
+            self._arrivals.include(offer)
 
     async def _overdue_files(self, role: VolumeRole) -> list[str]:
         """Name a file that has kept changes from arriving for a while."""
@@ -306,7 +312,7 @@ class VolumeReplicator:
             self._wake.set()
             await fetched.done.wait()
         else:
-            self._arrivals.include(offer)
+            self._include(offer)
             await self._store.commit(
                 {}, {fetcher.name: EMPTY}
             )  # Another peer has brought the rest.

@@ -66,6 +66,10 @@ class VolumeRole:
     async def fetch_awaited(self, offer: GeoReport, peer: PeerStorage, *, is_merged: bool) -> None:
         """Fetch the chunks that earlier offers have come without. This runs beside `cycle`."""
 
+    def take_checked(self) -> list[GeoReport]:
+        """The offers for which `fetch_awaited` has found out what their sites cannot supply."""
+        return []
+
     async def cycle(self, offers: Sequence[FetchedOffer]) -> None:
         """Take in fetched offers, and offer all that the volume's journal had before the call."""
         await self._mark()

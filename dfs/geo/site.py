@@ -15,7 +15,7 @@ from dfs.client.data.orphans import OrphanPurger
 from dfs.client.registry import SEALED_KEY
 from dfs.client.session.session import Session, open_session
 from dfs.client.session.state import timeline_of
-from dfs.errors import Busy, DiskFull, NotFound
+from dfs.errors import Busy, DiskFull
 from dfs.geo.arrivals import MAX_OBSTACLES
 from dfs.geo.converted_chunks import read_converted
 from dfs.geo.fetch import ItemFilter, PeerStorage, TreeFetcher
@@ -23,7 +23,7 @@ from dfs.geo.local_writes import LocalWrites, give_up
 from dfs.geo.losses.renewal import SharedLosses, renewable_inodes
 from dfs.geo.losses.rewritten_files import RewrittenFileRepair
 from dfs.geo.merge.applier import Contended
-from dfs.geo.merge.awaited import is_replaced, may_await
+from dfs.geo.merge.awaited import StalledFiles, is_replaced, may_await
 from dfs.geo.merge.early_deletions import PeerDeletions, find_deletions
 from dfs.geo.merge.editor import EditContext, merge_namespace
 from dfs.geo.merge.records import CONFLICT_KEYS, EXTENT_KEYS, VersionVector
@@ -69,6 +69,7 @@ class SiteRole(VolumeRole):
             WorkerSession(store, "rw", nursery), SiteChunks(store), report.site
         )
         self._vector = VersionVector()
+        self._stalled = StalledFiles()
         self._actor = actor
         self._seen_by_peers = VersionVector()  # by those that know more of this site, at the start
         self._merged: dict[str, bytes] = {}  # peer -> the last of its roots that is included
@@ -116,7 +117,8 @@ class SiteRole(VolumeRole):
         substitute = partial(read_converted, peer, offer, self._store.chunks)
         try:
             awaited = await self._plan_space(offer, peer, fetcher, theirs, wanted)
-            source = peer._replace(substitute=substitute)
+            allow_missing = self._await_with_peer if offer.awaits else None
+            source = peer._replace(substitute=substitute, allow_missing=allow_missing)
             await fetcher.fetch(source, offer.shared, SHARED, wanted, awaited)
         except DiskFull:  # The next attempt can use the space of the peer's deletions.
             store = self._store
@@ -124,11 +126,16 @@ class SiteRole(VolumeRole):
             if deletions.families:
                 self._deletions[offer.site] = deletions
             raise
-        except NotFound as e:
-            if not offer.awaits:
-                raise
-            raise Busy("it takes in changes file by file, and passes them on afterwards") from e
         return True
+
+    async def _await_with_peer(self) -> None:
+        catch_up = self._catch_up
+        if not (catch_up.is_active or await all_workers_can_await(self._store.volumes.cluster)):
+            raise Busy(
+                "it lacks the data of some changes, and can pass on the others only after all"
+                " metadata nodes of this cluster are upgraded"
+            )
+        await catch_up.begin()
 
     async def _plan_space(
         self,
@@ -153,8 +160,7 @@ class SiteRole(VolumeRole):
         if (shortage := await fetcher.space.shortage(plan)) is None:
             return None
         await fetcher.drop_outdated(peer, offer.shared)
-        # The data of an awaited version must be at a linked site.
-        is_possible = not offer.awaits and await all_workers_can_await(self._store.volumes.cluster)
+        is_possible = await all_workers_can_await(self._store.volumes.cluster)
         needed = shortage.demand.stepwise if is_possible else shortage.demand.added
         if needed > shortage.free:
             raise shortage.error(needed, _WAY_OUT)
@@ -167,6 +173,10 @@ class SiteRole(VolumeRole):
         substitute = partial(read_converted, peer, offer, self._store.chunks)
         source = peer._replace(substitute=substitute)
         await self._catch_up.fetch_chunks(offer, source, is_merged=is_merged)
+
+    def take_checked(self) -> list[GeoReport]:
+        """See `VolumeRole.take_checked`."""
+        return self._catch_up.take_checked()
 
     async def cycle(self, offers: Sequence[FetchedOffer]) -> None:
         """See `VolumeRole.cycle`."""
@@ -183,9 +193,6 @@ class SiteRole(VolumeRole):
             await replica.merge(offer.tree, await self._time.now())
             self._merged[offer.report.site] = offer.report.shared
             await self._report_state()
-        if abandoned := await self._catch_up.take_abandoned():
-            await replica.abandon(abandoned, await self._time.now())
-            await self._report_state()
         self.problems = []
         self._volume.begin_turn()
         if await replica.has_work():
@@ -194,7 +201,9 @@ class SiteRole(VolumeRole):
             self.problems = await replica.apply(self._volume, token)
             self.problems += await self._volume.end_turn()
             await self._capture()
-        self.problems += await self._catch_up.end_cycle()
+        unsupplied = await self._catch_up.unsupplied()
+        self.problems += await self._catch_up.end_cycle(unsupplied)
+        await self._report_stalled(await replica.stalled(self._volume, unsupplied))
         self.unreadable = frozenset(self._volume.chunks.lost)
         await self._report_unapplied()
         await self._volume.rest()
@@ -217,10 +226,23 @@ class SiteRole(VolumeRole):
             await self._replica.renew(inos, await self._time.now())
             await self._report_state()
 
+    async def _report_stalled(self, stalled: StalledFiles) -> None:
+        before, self._stalled = self._stalled, stalled
+        if stalled.hidden_conflicts != before.hidden_conflicts:
+            await self._report_state()
+        if paths := stalled.paths:
+            others = f" (and {count(len(paths) - 1, 'other file')})" if paths[1:] else ""
+            self.problems.append(
+                f"{min(paths).decode(errors='replace')}{others} is not updated until a linked site"
+                " has the data of a newer version. If that data is gone for good, delete the file"
+                " here, or move a copy over it"
+            )
+
     async def _report_unapplied(self) -> None:
+        state, bindings = self._replica.state, self._replica.bindings
         listed: list[bytes] = []
         pending = 0
-        async for family_id in unapplied_families(self._replica.state, self._replica.bindings):
+        async for family_id in unapplied_families(state, bindings, self._stalled.excused):
             pending += 1
             if len(listed) < MAX_OBSTACLES:
                 listed.append(family_id)
@@ -260,7 +282,8 @@ class SiteRole(VolumeRole):
     async def _report_state(self) -> None:
         report = self._report
         state = self._replica.state
-        self._vector, report.conflicts = await state.vector(), await state.tree.count(CONFLICT_KEYS)
+        self._vector, conflicts = await state.vector(), await state.tree.count(CONFLICT_KEYS)
+        report.conflicts = max(0, conflicts - self._stalled.hidden_conflicts)
         report.shared, report.newest = self._store.root(SHARED), self._vector.by_site()
         report.actors = len(self._vector)
 

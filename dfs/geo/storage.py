@@ -95,6 +95,10 @@ class FreshChunks:
         await self.put(PreparedChunk(stripe_id, (encoded,), ()))
         return True
 
+    def forget(self, chunk_id: bytes) -> None:
+        """Leave out a chunk that the tree references although the cluster lacks it."""
+        del self._epochs[chunk_id]
+
     def clear(self) -> None:
         """Forget the chunks, because a saved tree references all that are needed."""
         self._epochs.clear()

@@ -1,48 +1,31 @@
 """A transfer needs room for its result and little more, and says early what does not fit."""
 
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 from random import Random
 
 import pytest
 import trio
 
 from dfs.cluster.map import CHUNK
-from dfs.errors import DeadlineExceeded, DiskFull
+from dfs.errors import DeadlineExceeded
 from dfs.geo import control, fetch, linking
 from dfs.testing.geo.site_cluster import make_sites
 from dfs.wire.geo_report import MIRROR, SITE
+from tests.sim.full_sites import (
+    SIZE,
+    content,
+    files,
+    limit_space,
+    outage,
+    replace_by_rename,
+    rewritten,
+)
 from tests.sim.linked_sites import linked, sent, write
-
-SIZE = 100_000
-
-
-def content(name):
-    return Random(name).randbytes(SIZE)
-
-
-def files(*names):
-    return {name: content(name) for name in names}
 
 
 def stored(site):
     """The number of files for which a site's chunkserver has data."""
     return site.world.nodes(CHUNK)[0].store.index.stored_bytes // SIZE
-
-
-def limit_space(monkeypatch, site, chunks, *, reported=False):
-    """Let a site's chunkserver store only so many files. Unless `reported`, that is a surprise."""
-    store = site.world.nodes(CHUNK)[0].store
-
-    def room():
-        return max(0, int((chunks + 0.5) * SIZE) - store.index.stored_bytes)
-
-    def check_write(size=0):
-        if size > room():
-            raise DiskFull("the test's limit")
-
-    monkeypatch.setattr(store.disk_watch, "check_write", check_write)
-    if reported:
-        monkeypatch.setattr(store.disk_watch, "room", room)
 
 
 async def collect(site):
@@ -112,19 +95,6 @@ async def test_what_fits_into_a_full_site_does_not_become_garbage(monkeypatch):
         assert stored(b) == 2
 
 
-def rewritten(*names):
-    return {name: content(f"new {name}") for name in names}
-
-
-@asynccontextmanager
-async def outage(site):
-    site.cut_off()
-    yield
-    await trio.sleep(3)
-    site.start_worker()  # It looks at the free space at once.
-    site.cut_off(cut=False)
-
-
 async def catch_up(origin, site, role=SITE):
     """Collect the garbage of a site until the changes have arrived."""
     for _ in range(6):
@@ -132,13 +102,6 @@ async def catch_up(origin, site, role=SITE):
         with suppress(DeadlineExceeded):
             return await sent(origin, role, timeout=8)
     return await sent(origin, role, timeout=8)
-
-
-async def replace_by_rename(site, **contents):
-    for name, data in contents.items():
-        await write(site, temporary=data)
-        async with site.mount() as volume:
-            await volume.rename("temporary", name)
 
 
 @pytest.mark.parametrize("save", [write, pytest.param(replace_by_rename, marks=pytest.mark.full)])
@@ -221,8 +184,7 @@ async def test_writes_and_a_third_site_do_not_disturb_a_stepwise_catch_up(monkey
         async with outage(b):
             await write(a, **rewritten(*"1234"))
         await trio.sleep(10)
-        assert await b.files() == files(*"234") | rewritten("1")
-        assert await c.files() == files(*"1234")
+        assert await b.files() == await c.files() == files(*"234") | rewritten("1")
         await write(b, **{"1": b"after", "2": b"concurrent"})
         await write(c, other=b"at c")
         await write(a, **{"3": content("newest")})

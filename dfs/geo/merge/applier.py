@@ -254,6 +254,10 @@ class ChangeApplier:
                         todo.append(other.file_id)
         return size
 
+    async def is_held_back(self, file_id: FileId) -> bool:
+        """Whether an awaited version keeps this turn from updating a file."""
+        return await self._must_wait(file_id, with_occupants=True)
+
     async def _must_wait(self, file_id: FileId, *, with_occupants: bool) -> bool:
         """Whether a file is awaited, or would leave a path vacant for one that is."""
         if self._is_awaited is None:

@@ -4,20 +4,23 @@ Such an *awaited* version is merged like any other, so the version vector keeps 
 volume shows the previous version until the chunks are here, and a local write meanwhile is
 concurrent. No merge reads or discards an awaited version.
 
-If no site can supply the chunks any more, the version is *abandoned*. That is a local change, in
-which the content that the volume still shows replaces the awaited one.
+A site passes such a version on as it has it, so its peers await it too, and get all other changes.
+
+A version is never given up, because no site can know that its chunks exist nowhere. While no linked
+site has them, the version and the files that wait for it are *stalled*. That changes only what the
+site reports, so a wrong guess destroys nothing.
 """
 
-from collections.abc import Collection
+from collections.abc import Awaitable, Callable, Set
+from dataclasses import dataclass, field
 
-from dfs.geo.merge.capture import LocalCapture
-from dfs.geo.merge.merger import StateMerger
-from dfs.geo.merge.records import FAMILY_SIZE, ContentVersion, FileId, VersionVector
-from dfs.geo.merge.rules import JoinedFamily
+from dfs.base.ids import ROOT_INO
+from dfs.client.volumes.site_names import parse_conflict
+from dfs.geo.merge.bindings import BindingTable, InodeBinding
+from dfs.geo.merge.records import ContentVersion, FileId, VersionVector
 from dfs.geo.merge.state import SharedState
 
 AwaitedVersion = tuple[FileId, ContentVersion]
-_WRITTEN = -1  # a `dataver` that no inode has, so the capture gives the inode a new version
 
 
 async def is_replaced(own: SharedState, seen: VersionVector, file_id: FileId) -> bool:
@@ -36,40 +39,47 @@ async def may_await(
     return all([await is_replaced(own, seen, rival) for rival in rivals])
 
 
-class AbandoningCapture(LocalCapture):
-    """A capture that only abandons versions. Both of its checkpoints are the captured one."""
+@dataclass(slots=True)
+class StalledFiles:
+    """The files whose update needs chunks that no linked site has."""
 
-    async def abandon(
-        self, versions: Collection[AwaitedVersion], before: SharedState, merger: StateMerger
-    ) -> None:
-        """Replace those of the versions that the shared state still has."""
-        for file_id, version in sorted(versions):
-            file = await before.find(file_id)
-            if file is None or file.version != version:
+    excused: set[FileId] = field(default_factory=set)  # They keep no offer from arriving.
+    paths: list[bytes] = field(default_factory=list)  # of those that the volume shows
+    hidden_conflicts: int = 0  # conflict names of those that it does not show
+
+
+async def find_stalled(
+    state: SharedState,
+    bindings: BindingTable,
+    unsupplied: Set[FileId],
+    must_wait: Callable[[FileId], Awaitable[bool]],
+) -> StalledFiles:
+    """Find the pending files that `must_wait` for the versions of the `unsupplied` ones."""
+    stalled = StalledFiles()
+    async for family_id in bindings.each_pending():
+        files = {family_id + copy: f for copy, f in (await state.family(family_id)).members.items()}
+        bound = {binding.file_id: binding for binding in await bindings.of_family(family_id)}
+        for file_id in files.keys() | bound.keys():
+            if not await must_wait(file_id):
                 continue
-            if binding := await self._bindings.of_file(file_id):
-                if binding.version != version:
-                    replacing = binding._replace(version=version, dataver=_WRITTEN)
-                    await self._bindings.replace(binding, replacing)
-                    self._suspect(binding.ino, ())
-            else:
-                await self._remove(file_id, version, merger)
-            for parent, name in file.locations:
-                await self._keep_displaced(await self._bindings.ino_of(parent), name, before)
-        await self.run(before, merger)
+            file, binding = files.get(file_id), bound.get(file_id)
+            # A write whose data is here has not arrived until the volume shows it.
+            if not file or file_id in unsupplied or file.version == (binding and binding.version):
+                stalled.excused.add(file_id)
+            if binding and binding.names:
+                way = await _way_from_root(bindings, binding)
+                stalled.paths.append(b"".join(b"/" + each.names[0][1] for each in way))
+                for directory in way[:-1]:
+                    if await state.find(directory.file_id) is None:  # It goes once it is empty.
+                        stalled.excused.add(directory.file_id)
+            elif file:
+                stalled.hidden_conflicts += sum(bool(parse_conflict(n)) for _, n in file.locations)
+    return stalled
 
-    async def _remove(self, file_id: FileId, version: ContentVersion, merger: StateMerger) -> None:
-        family = await merger.state.family(file_id)
-        joined = JoinedFamily.of(family)
-        del joined.versions[version]
-        del joined.facts[file_id[FAMILY_SIZE:]]
-        self._actor.new_dot()  # The vector then shows which sites know of the deletion.
-        await merger.add(file_id[:FAMILY_SIZE], joined, family, family, merger.state.content)
 
-    async def _keep_displaced(self, parent: int, name: bytes, before: SharedState) -> None:
-        """Keep the deleted file whose name an abandoned one was to take."""
-        entry = await self._trees.run(lambda: self._namespace.find(self._txn, parent, name))
-        binding = entry and await self._bindings.of_inode(entry[1])
-        if binding and binding.version and await before.find(binding.file_id) is None:
-            await self._bindings.replace(binding, None)
-            self._suspect(binding.ino, binding.names)
+async def _way_from_root(bindings: BindingTable, binding: InodeBinding) -> list[InodeBinding]:
+    """The directories below the root that lead to an inode's first name, and then the inode."""
+    way = [binding]
+    while (ino := way[0].names[0][0]) != ROOT_INO and (parent := await bindings.of_inode(ino)):
+        way.insert(0, parent)
+    return way

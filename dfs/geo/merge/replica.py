@@ -1,16 +1,16 @@
 """One site's replica of a volume, and its three steps: capture, merge and apply."""
 
 import logging
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence, Set
 from functools import partial
 
 from dfs.errors import NotFound
 from dfs.geo.merge import rules
 from dfs.geo.merge.applier import ChangeApplier, LiveVolume
-from dfs.geo.merge.awaited import AbandoningCapture, AwaitedVersion
+from dfs.geo.merge.awaited import StalledFiles, find_stalled
 from dfs.geo.merge.bindings import BindingTable
 from dfs.geo.merge.capture import LocalCapture, RenewingCapture, RollbackCheck, assume_rollback
-from dfs.geo.merge.content import AwaitedCheck, PlainChunks
+from dfs.geo.merge.content import AwaitedCheck, PlainChunks, StoredContent
 from dfs.geo.merge.discarded import DiscardedVersions
 from dfs.geo.merge.early_deletions import PeerDeletions, drop_deleted
 from dfs.geo.merge.merger import FindFamily, StateMerger
@@ -21,6 +21,7 @@ from dfs.geo.merge.records import (
     EXTENT_KEYS,
     FAMILY_KEYS,
     FileFamily,
+    FileId,
     VersionVector,
 )
 from dfs.geo.merge.recovery import RecoveryCapture
@@ -159,15 +160,6 @@ class SiteReplica:
         bindings = BindingTable(store.edit(BINDINGS))
         await self._change(partial(drop_deleted, deletions), self.state.family, bindings, {}, now)
 
-    async def abandon(self, versions: Collection[AwaitedVersion], now: int) -> None:
-        """Give up versions whose chunks will never come. See `awaited.py`."""
-        store = self._store
-        bindings = BindingTable(store.edit(BINDINGS))
-        captured = store.root(CAPTURED)
-        capture = AbandoningCapture(store, captured, captured, bindings, self._actor, self._chunks)
-        run = partial(capture.abandon, versions, self.state)
-        await self._change(run, capture.directory, bindings, {}, now)
-
     async def renew(self, inos: Sequence[int], now: int) -> None:
         """Give inodes a new version with their captured content, as if they had been written."""
         store = self._store
@@ -207,16 +199,31 @@ class SiteReplica:
 
     async def apply(self, volume: LiveVolume, token: bytes) -> list[str]:
         """Update the volume, and describe the files that do not fit. `token` must be unique."""
-        captured = self._store.root(CAPTURED)
-        applier = ChangeApplier(
+        applier = self._applier(volume, token, self.is_awaited)
+        await applier.run()
+        return applier.problems
+
+    async def stalled(self, volume: LiveVolume, unsupplied: Set[FileId]) -> StalledFiles:
+        """What `apply` leaves undone while the versions of these files lack their chunks."""
+        if not unsupplied:
+            return StalledFiles()
+
+        async def is_unsupplied(content: StoredContent) -> bool:
+            return content.prefix[len(EXTENT_KEYS) :] in unsupplied
+
+        applier = self._applier(volume, b"", is_unsupplied)
+        return await find_stalled(self.state, self.bindings, unsupplied, applier.is_held_back)
+
+    def _applier(
+        self, volume: LiveVolume, token: bytes, is_awaited: AwaitedCheck | None
+    ) -> ChangeApplier:
+        return ChangeApplier(
             self.state,
             self.bindings,
-            captured,
+            self._store.root(CAPTURED),
             volume,
             token,
             self._policy,
             self._before_merges,
-            self.is_awaited,
+            is_awaited,
         )
-        await applier.run()
-        return applier.problems

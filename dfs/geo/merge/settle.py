@@ -7,7 +7,7 @@ match its members in content, names and attributes, according to their bindings 
 Otherwise the family is *pending*.
 """
 
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Container, Mapping
 
 from dfs.geo.merge.bindings import Aspect, BindingTable, InodeBinding, fingerprint, wanted_aspects
 from dfs.geo.merge.records import (
@@ -19,6 +19,7 @@ from dfs.geo.merge.records import (
     ROOT_ID,
     XATTR,
     FileFamily,
+    FileId,
     SharedFile,
 )
 from dfs.geo.merge.state import SharedState
@@ -49,15 +50,17 @@ async def settle_families(
             await bindings.set_pending(family_id, pending)
 
 
-async def unapplied_families(state: SharedState, bindings: BindingTable) -> AsyncIterator[bytes]:
+async def unapplied_families(
+    state: SharedState, bindings: BindingTable, ignored: Container[FileId] = ()
+) -> AsyncIterator[bytes]:
     """Yield the pending families of which the volume lacks more than an mtime.
 
     A directory that is busy at two sites never gets the other's mtime, and loses nothing by that.
     """
     async for family_id in bindings.each_pending():
         family = await shown_family(state, family_id)
-        bound = await bindings.of_family(family_id)
-        is_applied = len(bound) == len(family.members)
+        bound = [b for b in await bindings.of_family(family_id) if b.file_id not in ignored]
+        is_applied = len(bound) == sum(family_id + copy not in ignored for copy in family.members)
         for binding in bound:
             file = family.members.get(binding.file_id[FAMILY_SIZE:])
             wanted = await _wanted(bindings, binding, file)

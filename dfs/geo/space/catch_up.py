@@ -7,15 +7,17 @@ garbage collection frees their old chunks for the next ones.
 The only stored state is the named tree `MARKER`. It is saved before the first extent without a
 chunk, and removed once no such extent is left. While it exists, the chunkservers are asked about
 each version before it is used, so a crash needs no recovery.
+
+A peer's progress covers no version that the peer itself awaits, so such a version need not keep its
+offer from arriving. An offer therefore counts only after a pass has found what its site lacks.
 """
 
-import logging
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator, Set
 from math import inf
 
 import trio
 
-from dfs.base.formatting import count, human_size
+from dfs.base.formatting import human_size
 from dfs.client.backup.sending import chunk_of
 from dfs.client.chunks.store import PreparedChunk
 from dfs.client.connect import Cluster
@@ -40,15 +42,12 @@ from dfs.volume.trees.tree import EMPTY
 from dfs.wire.geo_report import SITE, GeoReport
 from dfs.wire.methods import node_rpc
 
-log = logging.getLogger(__name__)
-
 MARKER = ".awaiting"
 _MARKER_KEY = b"dfs-wait\0"
 PARALLEL = 8  # chunks that are copied at a time
 GROUP_BYTES = 1 << 20  # of small files that are copied together
 RETRY = 5.0  # seconds after a pass that has left files incomplete
 TIMEOUT = 5.0  # seconds for a node's status
-MAX_ABANDONED = 10_000  # versions at a time
 
 
 async def all_workers_can_await(cluster: Cluster) -> bool:
@@ -72,7 +71,8 @@ class StepwiseCatchUp:
         self._report = report
         self._lacking_bytes = 0  # after a pass that full disks have stopped
         self._next_pass: dict[str, float] = {}  # by peer
-        self._unsupplied: dict[str, set[AwaitedVersion]] = {}  # by peer
+        self._peers_await: dict[str, set[AwaitedVersion]] = {}  # by peer, in its last pass
+        self._checked: dict[str, GeoReport] = {}  # by peer; the offer of that pass
 
     @property
     def is_active(self) -> bool:
@@ -81,21 +81,23 @@ class StepwiseCatchUp:
 
     async def begin(self) -> None:
         """Allow extents without chunks in a fetched tree, which must exist already."""
+        if self.is_active:
+            return
         marker = self._store.open(EMPTY)
         await marker.put(_MARKER_KEY, PRESENT)
         root, nodes = await marker.build()
         await self._store.save({MARKER: root}, nodes)
         self._report.awaits = True
 
-    async def end_cycle(self) -> list[str]:
-        """End the catch-up if it is complete, or else describe it for the operator."""
+    async def end_cycle(self, unsupplied: Set[FileId]) -> list[str]:
+        """End the catch-up if it is complete, or describe it if a linked site can advance it."""
         store = self._store
         problems = []
-        if self.is_active and await self._awaits_any():
+        if self.is_active and await self._awaits_any(but=unsupplied):
             problems.append(self._problem())
-        elif self.is_active:
+        elif self.is_active and not unsupplied:
             self._lacking_bytes = 0
-            self._unsupplied = {}
+            self._peers_await = {}
             await store.save_rows(
                 lambda: (
                     []
@@ -107,7 +109,9 @@ class StepwiseCatchUp:
         return problems
 
     def _problem(self) -> str:
-        text = "this site has no space for all changes at once, and takes them in file by file"
+        text = (
+            "this site takes in changes file by file, because a site has no space for all at once"
+        )
         if not self._lacking_bytes:
             return text
         return (
@@ -115,11 +119,11 @@ class StepwiseCatchUp:
             " garbage collection. If that figure stays, add capacity, or delete data or snapshots"
         )
 
-    async def _awaits_any(self) -> bool:
+    async def _awaits_any(self, *, but: Set[FileId]) -> bool:
         state = self._state()
         with Scratch() as scratch:
             for file_id, _ in await self._unshown(state, scratch):
-                if await self.is_awaited(state.content(file_id)):
+                if file_id not in but and await self.is_awaited(state.content(file_id)):
                     return True
         return False
 
@@ -186,47 +190,36 @@ class StepwiseCatchUp:
             await request_collection(self._store.volumes.cluster)
         if copier.refused_bytes or copier.missing:
             self._next_pass[offer.site] = trio.current_time() + RETRY
-        self._unsupplied.pop(offer.site, None)
         if is_merged:
             theirs = SharedState(peer.trees.open(offer.shared))
-            self._unsupplied[offer.site] = {
-                awaited
-                for awaited in sorted(copier.missing)[:MAX_ABANDONED]
-                if not await self._may_get(offer, theirs, awaited)
+            self._peers_await[offer.site] = {
+                (file_id, version)
+                for file_id, version in (copier.missing if offer.awaits else ())
+                if any(
+                    f.version == version for f in (await theirs.family(file_id)).members.values()
+                )
             }
+            self._checked[offer.site] = offer
 
-    async def _may_get(
-        self, offer: GeoReport, theirs: SharedState, version: AwaitedVersion
-    ) -> bool:
-        """Whether a peer that lacks chunks of a version may still get them."""
-        files = (await theirs.family(version[0])).members.values()
-        if all(file.version != version[1] for file in files):
-            return False
-        known = {self._report.site, *self._report.own.links}
-        others = {name for name, role in offer.own.links.items() if role == SITE} - known
-        return not offer.awaits or bool(others)
+    def take_checked(self) -> list[GeoReport]:
+        """The merged offers that a pass has followed since the last call."""
+        offers = [*self._checked.values()]
+        self._checked = {}
+        return offers
 
-    async def take_abandoned(self) -> Collection[AwaitedVersion]:
-        """The awaited versions that none of the linked sites can supply."""
+    async def unsupplied(self) -> set[FileId]:
+        """The files with an awaited version that all linked sites await too."""
         peers = [name for name, role in self._report.own.links.items() if role == SITE]
-        if not self.is_active or not all(map(self._unsupplied.get, peers)):
-            return []
+        if not self.is_active or not all(map(self._peers_await.get, peers)):
+            return set()
         state = self._state()
-        found = []
         with Scratch() as scratch:
-            for awaited in await self._unshown(state, scratch):
-                if all(awaited in self._unsupplied.get(peer, ()) for peer in peers):
-                    if await self.is_awaited(state.content(awaited[0])):
-                        found.append(awaited)
-                    if len(found) == MAX_ABANDONED:
-                        break
-        if found:
-            log.warning(
-                "volume %s: no linked site has the data of %s, so the earlier contents stay",
-                self._store.info.name,
-                count(len(found), "changed file"),
-            )
-        return found
+            return {
+                file_id
+                for file_id, version in await self._unshown(state, scratch)
+                if all((file_id, version) in self._peers_await[peer] for peer in peers)
+                and await self.is_awaited(state.content(file_id))
+            }
 
 
 async def _displaced_bytes(
