@@ -2,7 +2,8 @@
 
 Such an *awaited* version is merged like any other, so the version vector keeps its meaning. The
 volume shows the previous version until the chunks are here, and a local write meanwhile is
-concurrent. No merge reads or discards an awaited version.
+concurrent. No merge reads or discards an awaited version, and no directory around the previous one
+opens up to more users.
 
 A site passes such a version on as it has it, so its peers await it too, and get all other changes.
 
@@ -11,16 +12,20 @@ site has them, the version and the files that wait for it are *stalled*. That ch
 site reports, so a wrong guess destroys nothing.
 """
 
-from collections.abc import Awaitable, Callable, Set
+from collections.abc import AsyncIterator, Awaitable, Callable, Set
 from dataclasses import dataclass, field
 
+from dfs.base.codec import unpack
 from dfs.base.ids import ROOT_INO
 from dfs.client.volumes.site_names import parse_conflict
 from dfs.geo.merge.bindings import BindingTable, InodeBinding
-from dfs.geo.merge.records import ContentVersion, FileId, VersionVector
+from dfs.geo.merge.records import MODE, ROOT_ID, ContentVersion, FileId, VersionVector
 from dfs.geo.merge.state import SharedState
+from dfs.volume.items import DIR
 
 AwaitedVersion = tuple[FileId, ContentVersion]
+WaitCheck = Callable[[FileId], Awaitable[bool]]
+_SEARCH = 0o011  # the mode bits that let a directory's group and others reach its files
 
 
 async def is_replaced(own: SharedState, seen: VersionVector, file_id: FileId) -> bool:
@@ -52,7 +57,7 @@ async def find_stalled(
     state: SharedState,
     bindings: BindingTable,
     unsupplied: Set[FileId],
-    must_wait: Callable[[FileId], Awaitable[bool]],
+    must_wait: WaitCheck,
 ) -> StalledFiles:
     """Find the pending files that `must_wait` for the versions of the `unsupplied` ones."""
     stalled = StalledFiles()
@@ -66,20 +71,59 @@ async def find_stalled(
             # A write whose data is here has not arrived until the volume shows it.
             if not file or file_id in unsupplied or file.version == (binding and binding.version):
                 stalled.excused.add(file_id)
-            if binding and binding.names:
-                way = await _way_from_root(bindings, binding)
-                stalled.paths.append(b"".join(b"/" + each.names[0][1] for each in way))
-                for directory in way[:-1]:
+            if binding and binding.kind != DIR:
+                parent, name = binding.names[0]
+                above = await _ancestors(bindings, parent)
+                names = [each.names[0][1] for each in above if each.ino != ROOT_INO]
+                stalled.paths.append(b"/".join([b"", *names, name]))
+                for directory in above:
                     if await state.find(directory.file_id) is None:  # It goes once it is empty.
                         stalled.excused.add(directory.file_id)
-            elif file:
+            elif file and not binding:
                 stalled.hidden_conflicts += sum(bool(parse_conflict(n)) for _, n in file.locations)
     return stalled
 
 
-async def _way_from_root(bindings: BindingTable, binding: InodeBinding) -> list[InodeBinding]:
-    """The directories below the root that lead to an inode's first name, and then the inode."""
-    way = [binding]
-    while (ino := way[0].names[0][0]) != ROOT_INO and (parent := await bindings.of_inode(ino)):
-        way.insert(0, parent)
-    return way
+async def opening_directories(
+    state: SharedState,
+    bindings: BindingTable,
+    mode_of: Callable[[int], Awaitable[int]],
+    must_wait: WaitCheck,
+) -> AsyncIterator[FileId]:
+    """Yield the directories whose new mode or place would expose a file that `must_wait`.
+
+    An update that also shuts users out is not among them, because new files may rely on it.
+    """
+    async for family_id in bindings.each_pending():
+        for binding in await bindings.of_family(family_id):
+            if binding.kind == DIR or not await must_wait(binding.file_id):
+                continue
+            for parent in sorted({parent for parent, _ in binding.names}):
+                now = _SEARCH
+                for directory in await _ancestors(bindings, parent):
+                    now &= await mode_of(directory.ino)
+                    then = await _shared_search_bits(state, directory.file_id)
+                    if then != now and then & now == now:
+                        yield directory.file_id
+
+
+async def _shared_search_bits(state: SharedState, directory: FileId) -> int:
+    """The bits of `_SEARCH` that a directory and all its ancestors have in the shared state."""
+    bits = _SEARCH
+    while file := await state.find(directory):
+        bits &= unpack(mode)[0] if (mode := file.value(MODE)) else _SEARCH
+        if directory == ROOT_ID:
+            break
+        directory, _ = file.locations[0]
+    return bits if directory == ROOT_ID else 0
+
+
+async def _ancestors(bindings: BindingTable, directory: int) -> list[InodeBinding]:
+    """The directories from the root down to this one."""
+    found: list[InodeBinding] = []
+    while binding := await bindings.of_inode(directory):
+        found.insert(0, binding)
+        if directory == ROOT_INO:
+            break
+        directory, _ = binding.names[0]
+    return found
