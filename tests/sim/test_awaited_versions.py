@@ -127,7 +127,7 @@ async def test_old_content_keeps_its_permissions_and_its_place(monkeypatch):
                 for name in "moved", "published":
                     await volume.rename(f"private/{name}", name)
                 await volume.rename("gone/t", "t")
-                await volume.rmdir("gone")
+                await volume.remove("gone")
                 for name in "written", "replaced", "opened":
                     await volume.chmod(name, 0o755)
         a.cut_off()
