@@ -555,7 +555,11 @@ class FileSystem:
         """Remove an empty directory, and return the attributes that it had."""
         self._require_writable(parent)
         now = self._time_ns()
-        return await self.session.transact(lambda txn: self.namespace.rmdir(txn, parent, name, now))
+        if not self.session.has_pending:
+            self.known_places.forget_removed()
+        attr = await self.session.transact(lambda txn: self.namespace.rmdir(txn, parent, name, now))
+        self.known_places.note_removal(attr.ino)
+        return attr
 
     async def rename(
         self,

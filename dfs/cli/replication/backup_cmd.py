@@ -312,7 +312,7 @@ def run(
     jobs: int,
     policies: tuple[str, ...],
 ) -> None:
-    """Make the backups and snapshots that are due, and expire old ones.
+    """Make the due backups and snapshots, and expire old ones.
 
     Without POLICY, all policies are considered. Each backup is read back and verified before it
     counts. An interrupted backup is resumed, and a failed one is tried again by the next run.

@@ -88,7 +88,7 @@ def restore(
     old_access: bool,
     snapshots: bool = False,
 ) -> None:
-    """Restore a backup as NEW_VOLUME, a keyspace, or a whole cluster.
+    """Restore a backup as NEW_VOLUME, a keyspace or a cluster.
 
     With --from, nothing is needed from the cluster that made the backup. The volume appears only
     when it is complete and verified. If the command is interrupted, repeat it to resume. If the

@@ -20,6 +20,7 @@ class KnownPlaces:
 
     def __init__(self) -> None:
         self._places: dict[int, Link] = {}  # by inode, the least recently seen first
+        self._removed: set[int] = set()
         self._limit = MAX_DIRECTORIES
         self._cached: Callable[[int], Link | None] = lambda _ino: None
 
@@ -40,6 +41,16 @@ class KnownPlaces:
         """Record the new name of an inode, if it is a known directory."""
         if ino in self._places:
             self.note(ino, parent, name)
+
+    def note_removal(self, ino: int) -> None:
+        """Record that this client has removed a directory. A replay may still need its place."""
+        if ino in self._places:
+            self._removed.add(ino)
+
+    def forget_removed(self) -> None:
+        """Drop the removed directories. All removals must be committed."""
+        while self._removed:
+            self._places.pop(self._removed.pop(), None)
 
     def follow(self, view: View, keys: Sequence[bytes] | None) -> None:
         """Record the renames among the changes of other sessions that `view` has applied."""
@@ -66,4 +77,5 @@ class KnownPlaces:
                 kept.add(ino)
                 ino, _ = self._places[ino]
         self._places = {ino: place for ino, place in self._places.items() if ino in kept}
+        self._removed &= kept
         self._limit = len(kept) + MAX_DIRECTORIES // 2
