@@ -322,6 +322,7 @@ async def test_a_claim_names_a_past_time_and_needs_no_backup_pod(installed):
 async def test_no_claim_reads_the_data_of_another_namespace(installed, kind):
     async with installed(1) as k8s:
         name = await k8s.create("bank/data", "money")
+        await record_bindings(k8s.site.volumes, k8s)
         await create_snapshot(k8s.site.volumes, name)
         await back_up(k8s)
         state = {kind: "now"}
@@ -333,6 +334,8 @@ async def test_no_claim_reads_the_data_of_another_namespace(installed, kind):
         await trio.sleep(1)
         (handle,) = k8s.bound
         k8s.bound[handle] = "vault/moved"
+        await record_bindings(k8s.site.volumes, k8s)
+        await trio.sleep(2)
         await k8s.refusal("vault/copy", claim="moved", **state)
         await k8s.site.change(name, b"gold")
         await create_snapshot(k8s.site.volumes, name)
@@ -640,6 +643,21 @@ async def test_a_claim_that_is_deleted_while_it_waits_leaves_nothing(
             await trio.sleep(900)
         await k8s.fill_claims()
         assert await k8s.names() == []
+
+
+async def test_a_corrected_claim_does_not_wait_for_the_restore_that_it_has_begun(installed, target):
+    first = await lose_a_cluster(installed)
+    newest = {target.parts(name.partition("/data/")[0])[-1] for name in target.parts("volumes/")}
+
+    async def hang(operation, name):
+        if name in newest:
+            await trio.sleep_forever()
+
+    target.store.before = hang
+    async with installed(2, folder=FOLDER) as k8s:
+        await k8s.refusal("shop/data")
+        k8s.annotate("shop/data", backup=first)
+        assert await k8s.files(await k8s.provision("shop/data")) == ["old"]
 
 
 async def test_a_stalled_driver_cannot_publish_what_the_backup_pod_has_withdrawn(installed):
