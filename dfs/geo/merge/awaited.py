@@ -2,8 +2,8 @@
 
 Such an *awaited* version is merged like any other, so the version vector keeps its meaning. The
 volume shows the previous version until the chunks are here, and a local write meanwhile is
-concurrent. No merge reads or discards an awaited version, and no directory around the previous one
-opens up to more users.
+concurrent. No merge reads or discards an awaited version. A directory around the previous one
+gains no search bits for its group or others, but a change of its owner or ACL is applied.
 
 A site passes such a version on as it has it, so its peers await it too, and get all other changes.
 
