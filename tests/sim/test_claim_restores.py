@@ -556,7 +556,8 @@ async def test_kubernetes_clusters_that_share_dfs_see_only_their_own_claims(inst
         await k8s.refusal("shop/a", claim="staging", backup="latest")
         k8s.restores = ClaimRestores(k8s, cluster=None)
         assert "clusterName" in await k8s.refusal("shop/b", claim="data", backup="latest")
-    async with installed(2) as k8s:
+    async with installed(2, folder=FOLDER) as k8s:
+        assert "clusterName" in await k8s.refusal("shop/data")
         for name in ("staging", "production"):
             k8s.restores = ClaimRestores(k8s, FOLDER, name)
             assert await k8s.contents("shop/data") == [name]

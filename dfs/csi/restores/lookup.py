@@ -19,7 +19,7 @@ from dfs.client.backup.stores import ObjectStore
 from dfs.client.registry import VolumeInfo
 from dfs.csi.names import CsiRecord, own_record
 from dfs.csi.restores.annotations import USE_OLDER
-from dfs.csi.restores.tenures import Tenure, is_state_of, newest_first, tenures_of
+from dfs.csi.restores.tenures import Tenure, all_tenures, is_state_of, newest_first, tenures_of
 from dfs.errors import Corrupt, DfsError, Forbidden, InvalidArgument, NotFound
 from dfs.volume.records.params import VolumeParams
 
@@ -52,6 +52,7 @@ class ClaimBackups:
         self._keys = keys
         self._cluster = cluster
         self._known: dict[str, _KnownVolume] = {}  # by ID
+        self.cluster_names: set[str] = set()  # of the Kubernetes clusters whose claims it has
         self._unreadable: dict[StoredBackup, DfsError] = {}  # whose records were needed
 
     @classmethod
@@ -92,6 +93,7 @@ class ClaimBackups:
                 )
 
     def _add(self, volume: IncludedVolume, params: VolumeParams, described_at: float) -> None:
+        self.cluster_names |= {tenure.cluster for tenure in all_tenures(volume.name, params)}
         record = own_record(volume.name, params)
         tenures = tenures_of(volume.name, params, self._cluster)
         found = _KnownVolume(volume, record, tenures, described_at)

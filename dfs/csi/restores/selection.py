@@ -48,6 +48,11 @@ class BackupSelector:
         backups = await self._read(task.folder)
         if backups.is_empty:
             raise NotFound(f"{task.folder} has no complete backup of a cluster")
+        if backups.cluster_names and task.cluster not in backups.cluster_names:
+            raise NotFound(
+                f"{task.folder} has no claims of a Kubernetes cluster with the name"
+                f" {task.cluster!r}: set the Helm value clusterName as it was in the lost cluster"
+            )
         had = backups.records_of(task.claim)
         asked = task.annotations.as_record()
         if asked and not any(record.get(RESTORE) == asked for record in had):
