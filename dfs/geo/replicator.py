@@ -37,8 +37,9 @@ from dfs.geo.fetch import PeerStorage, TreeFetcher
 from dfs.geo.line import LineWindow, PeerLine
 from dfs.geo.losses.combining import read_or_combine
 from dfs.geo.losses.lost_chunks import LostChunkFetcher
-from dfs.geo.losses.renewal import PeerDenial, SharedLosses
+from dfs.geo.losses.renewal import PATIENCE, PeerDenial, SharedLosses
 from dfs.geo.losses.survey import LostChunkSurvey, SurveyBasis
+from dfs.geo.merge.records import FileId
 from dfs.geo.merge.state import SiteActor
 from dfs.geo.mirror import MirrorRole
 from dfs.geo.peer_reader import PeerReader
@@ -97,7 +98,8 @@ class VolumeReplicator:
         self._arrivals = ArrivalTracker(report)
         self._survey = survey or LostChunkSurvey(self._cluster)
         self._lost = LostChunkFetcher(store, self._survey)
-        self._denials = dict.fromkeys(links.named(SITE), PeerDenial(frozenset(), {}))
+        unasked = PeerDenial(frozenset(), {}, trio.current_time())
+        self._denials = dict.fromkeys(links.named(SITE), unasked)
         self._fetch_bases: dict[str, SurveyBasis] = {}  # by tree, from when its fetch began
         self._answered: set[str] = set()  # peers whose current connection has brought a report
         self._wake = trio.Event()
@@ -154,8 +156,7 @@ class VolumeReplicator:
         if damaged := self._lost.take_damaged():
             self._lost.want(await role.repair(damaged, frozenset(self._lost.in_files)))
         if by_file := self._lost.take_damaged_shared():
-            in_volume = frozenset(self._lost.in_files)
-            await role.renew(SharedLosses(by_file, in_volume, [*self._denials.values()]))
+            await role.renew(self._shared_losses(by_file))
         self._report.own.has[self._report.site] = began
         for offer in offers:
             self._include(offer.report)
@@ -163,6 +164,15 @@ class VolumeReplicator:
         self._arrivals.end_cycle(role.unapplied | self._lost.obstacles, trio.current_time())
         problems = role.problems or self._lost.problems or await self._overdue_files(role)
         note_error(self._report, self._store.info.name, self._report.site, *problems[:1])
+
+    def _shared_losses(self, by_file: dict[FileId, set[bytes]]) -> SharedLosses:
+        denials = [
+            denial
+            for name, denial in self._denials.items()
+            if name not in self._report.unreachable or trio.current_time() < denial.at + PATIENCE
+        ]
+        in_volume = frozenset(self._lost.in_files)
+        return SharedLosses(by_file, in_volume, denials, len(denials) < len(self._denials))
 
     def _include(self, offer: GeoReport) -> None:
         if not self._report.awaits:  # Otherwise it counts once `take_checked` returns it.
@@ -272,7 +282,8 @@ class VolumeReplicator:
             offer = await reports.read()
             self._check(name, offer)
             if its_role == SITE:
-                self._denials[name] = PeerDenial(self._lost.denied_by(name), offer.newest)
+                denied = self._lost.denied_by(name)
+                self._denials[name] = PeerDenial(denied, offer.newest, trio.current_time())
             self._answered.add(name)
             self._report.unreachable -= {name}
             self._learn_progress(offer)

@@ -10,7 +10,8 @@ from dfs.chunks.format import BLOCK, ChunkHeader
 from dfs.client.fsck import fsck
 from dfs.cluster.map import CHUNK
 from dfs.errors import NoQuorum
-from dfs.testing.geo.site_cluster import chunk_client
+from dfs.geo import control
+from dfs.testing.geo.site_cluster import chunk_client, make_sites
 from dfs.wire.geo_report import MIRROR, SITE
 from tests.sim.linked_sites import chunks_of, linked, sent, write
 
@@ -51,6 +52,25 @@ async def test_sites_exchange_rescued_files_whose_chunks_were_lost_before_they_w
         await sent(a)
         await sent(b)
         assert await a.files() == await b.files() == {"at a": PATCHED, "at b": PATCHED}
+
+
+async def test_an_absent_site_does_not_keep_a_rescued_file_from_the_others(monkeypatch):
+    monkeypatch.setattr("dfs.geo.replicator.PATIENCE", 20)
+    async with make_sites(Random(1), dict.fromkeys("abc", 1)) as (a, b, c):
+        for site in b, c:
+            await a.add(site, SITE)
+        await sent(a)
+        for site in b, c:
+            site.cut_off()
+        await write(a, file=DATA)
+        await overwrite_block(a, "file")
+        await decay(a)
+        b.cut_off(cut=False)
+        await a.operate(control.wait_until_sent, SITE, 1, 120)
+        assert await b.files() == {"file": PATCHED}
+        c.cut_off(cut=False)
+        await sent(a)
+        assert await a.files() == await c.files() == {"file": PATCHED}
 
 
 async def test_a_rescue_does_not_revive_a_file_that_a_peer_has_deleted(monkeypatch):

@@ -6,7 +6,8 @@ although all files are readable. A *renewal* captures such a file as if a progra
 
 A new version conflicts with the concurrent changes of other sites, and revives a file that they
 have deleted. It is therefore made only if no linked site has the chunk, or may have replaced the
-present version.
+present version. A site that stays unreachable is left out if another one is waiting for the
+version, because an outage of one site must not stop the others.
 """
 
 from collections.abc import Collection, Mapping, Set
@@ -18,20 +19,24 @@ from dfs.geo.merge.replica import CAPTURED, SiteReplica
 from dfs.geo.trees import TreeDraft, TreeStore
 from dfs.volume import items
 
+PATIENCE = 300.0  # seconds after which an unreachable site counts as absent
+
 
 class PeerDenial(NamedTuple):
     """The lost chunks that a peer has not supplied, and its `GeoReport.newest` after that."""
 
     chunks: Set[bytes]
     newest: Mapping[str, int]
+    at: float  # in monotonic seconds
 
 
 class SharedLosses(NamedTuple):
-    """The lost chunks of shared files, and those of the volume. Each linked site has a denial."""
+    """The lost chunks of shared files, and those of the volume."""
 
     by_file: Mapping[FileId, Set[bytes]]
     in_volume: Set[bytes]
-    denials: Collection[PeerDenial]
+    denials: Collection[PeerDenial]  # of each linked site that is not absent
+    has_absent_sites: bool
 
 
 async def renewable_inodes(
@@ -56,6 +61,9 @@ async def renewable_inodes(
         actor, counter = file.version.dot
         _, author = seen[actor]
         if any(newest.get(author, 0) >= counter for newest in unmerged):
+            continue
+        is_wanted = any(denial.newest.get(author, 0) < counter for denial in losses.denials)
+        if losses.has_absent_sites and not is_wanted:
             continue
         denied = {i for i in lost if all(i in denial.chunks for denial in losses.denials)}
         # The version may be later than the search. A damaged inode is left to the user.
