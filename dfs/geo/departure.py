@@ -10,6 +10,7 @@ from dfs.geo.reports import ReportReader
 from dfs.wire.geo_report import PEER_PAUSED, SITE, GeoReport
 
 LAST_EXCHANGE = 30.0  # seconds that a removal waits for changes to arrive
+NEW_LINK = 10.0  # seconds in which both ends of a new link report it
 SILENCE = 3 * 10**9  # ns without a report after which an unreachable peer counts as absent
 _WAYS_OUT = "Repeat the command later, or give up those changes with --force"
 
@@ -23,7 +24,7 @@ async def prepare_removal(
     `InvalidArgument` if other sites would be separated, and `Busy` if changes do not arrive.
     """
     known = await topology.load_topology(volumes.cluster, info.volume_id)
-    _refuse_split(info.name, known, await _report(volumes, info), name)
+    await _refuse_split(volumes, info, known, name)
     now = volumes.cluster.clock.elapsed_ns
     peers = links.named(SITE) if name == links.site else [name]
 
@@ -37,8 +38,8 @@ async def prepare_removal(
         raise Busy(f"{e}. {_WAYS_OUT}") from e
     if name == links.site:
         await _require_applied(volumes, info)
+    await _refuse_split(volumes, info, known, name)  # The exchange may have shown new links.
     report = await _report(volumes, info)
-    _refuse_split(info.name, known, report, name)  # The exchange may have shown new links.
     return [_warning(report, peer, now()) for peer in peers if peer not in exchanged]
 
 
@@ -52,13 +53,25 @@ async def _report(volumes: Registry, info: VolumeInfo) -> GeoReport:
         ) from e
 
 
-def _refuse_split(volume: str, known: topology.Topology, report: GeoReport, removed: str) -> None:
-    groups = topology.separated(topology.updated(known, report), report.site, removed)
+async def _refuse_split(
+    volumes: Registry, info: VolumeInfo, known: topology.Topology, removed: str
+) -> None:
+    def groups_in(report: GeoReport) -> list[set[str]]:
+        return topology.separated(topology.updated(known, report), report.site, removed)
+
+    def is_decided(report: GeoReport) -> bool:
+        links = topology.updated(known, report)
+        return len(groups_in(report)) <= 1 or topology.working_links(links) == links
+
+    report = await _report(volumes, info)
+    if not is_decided(report):
+        report = await ReportReader(volumes.cluster, info.volume_id).wait_for(is_decided, NEW_LINK)
+    groups = groups_in(report)
     if len(groups) > 1:
         parts = " from ".join(", ".join(sorted(group)) for group in groups[:2])
         raise InvalidArgument(
             f"removing {removed} would separate {parts}, because no other link connects them: link"
-            f" them first with `dfs site link {volume} --with FILE`, or pass --force"
+            f" them first with `dfs site link {info.name} --with FILE`, or pass --force"
         )
 
 

@@ -36,11 +36,20 @@ def updated(known: Topology, report: GeoReport) -> Topology:
     return {site: merged[site] for site in sorted(reachable(merged, report.site) & merged.keys())}
 
 
+def working_links(topology: Topology) -> Topology:
+    """Return the topology without the links that their other end is known not to have."""
+    return {
+        site: tuple(other for other in links if site in topology.get(other, (site,)))
+        for site, links in topology.items()
+    }
+
+
 def separated(topology: Topology, own: str, removed: str) -> list[set[str]]:
     """Return the groups into which the sites fall without `removed`, as `own` sees them.
 
     If `removed` is another site, only the link to it ends, and other links may still lead there.
     """
+    topology = working_links(topology)
     if removed == own:
         rest = {site: links for site, links in topology.items() if site != own}
         rest = {site: tuple(n for n in links if n != own) for site, links in rest.items()}

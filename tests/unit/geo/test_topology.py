@@ -7,6 +7,7 @@ from dfs.wire.geo_report import MIRROR, SITE, GeoReport, SiteProgress
 
 STAR = {"hub": ("a", "b"), "a": ("hub",), "b": ("hub",)}
 TRIANGLE = {"hub": ("a", "b"), "a": ("b", "hub"), "b": ("a", "hub")}
+HALF_LINKED = TRIANGLE | {"b": ("hub",)}  # b has removed a
 
 
 @pytest.mark.parametrize(
@@ -18,6 +19,9 @@ TRIANGLE = {"hub": ("a", "b"), "a": ("b", "hub"), "b": ("a", "hub")}
         (STAR, "a", "a", [{"hub", "b"}]),
         (TRIANGLE, "a", "hub", [{"a", "b", "hub"}]),
         (TRIANGLE, "hub", "hub", [{"a", "b"}]),
+        (HALF_LINKED, "hub", "hub", [{"a"}, {"b"}]),
+        (HALF_LINKED, "a", "hub", [{"a"}, {"b"}]),
+        (HALF_LINKED, "a", "b", [{"a", "b", "hub"}]),
         ({"a": ()}, "a", "a", []),
     ],
 )
