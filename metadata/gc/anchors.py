@@ -8,8 +8,9 @@ three days, and the anchors are the states at these moments:
 3. The beginning of the longest-lived state of the two periods. An accident ends a quiet time, and
    its own states are short.
 
-The state at a moment is the newest restore point that is not later, or else the oldest one. The
-retention policy ignores anchors, so they lie within it.
+The state at a moment is the newest restore point that is not later, or else the oldest one. Anchors
+lie within the retention policy, whose steps spare the longest-lived states until its longest span
+ends. The first two anchors need no such rule, because the policy covers every moment.
 
 A gap between two restore points does not show how long the first state has lasted, because others
 may have expired in it. The collector therefore stores the longest-lived state of each period in a
@@ -25,7 +26,7 @@ from typing import NamedTuple
 from dfs.client.registry import VolumeInfo, change_params
 from dfs.client.session.session import Session
 from dfs.errors import InvalidArgument
-from dfs.volume.retention import LONGEST_STATES
+from dfs.volume.retention import LONGEST_STATES, policy_of
 from dfs.volume.view import Txn
 
 log = logging.getLogger(__name__)
@@ -92,4 +93,23 @@ def anchor_indexes(dates: Sequence[int], params: Mapping[str, object], now: int)
     newest_first = reversed(longest_states(params, now))
     longest = max(newest_first, key=lambda state: state.duration, default=None)
     moments = [oldest, *([longest.start] if longest else []), oldest + PERIOD]
-    return [*dict.fromkeys(max(0, bisect_right(dates, moment) - 1) for moment in moments)]
+    return [*dict.fromkeys(_index_at(dates, moment) for moment in moments)]
+
+
+def spared_indexes(
+    dates: Sequence[int], params: Mapping[str, object], ended: StateLifetime | None, now: int
+) -> set[int]:
+    """Return the restore points that the policy's steps must not expire.
+
+    `ended` is a state that has ended after the parameters were read.
+    """
+    longest = longest_states(params, now)
+    if ended is not None:
+        longest = with_ended_state(longest, ended, now)
+    reach = max((tier.span for tier in policy_of(params)), default=0)
+    within = [state for state in longest if reach and now - state.start - state.duration < reach]
+    return {_index_at(dates, state.start) for state in within}
+
+
+def _index_at(dates: Sequence[int], moment: int) -> int:
+    return max(0, bisect_right(dates, moment) - 1)

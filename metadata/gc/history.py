@@ -15,7 +15,7 @@ from dfs.client.session.requests.checkpoints import ForcedCheckpoint, recent_wri
 from dfs.client.session.session import Session
 from dfs.client.states import State
 from dfs.errors import InvalidArgument
-from dfs.metadata.gc.anchors import StateLifetime, note_ended_states
+from dfs.metadata.gc.anchors import StateLifetime, note_ended_states, spared_indexes
 from dfs.metadata.gc.report import GcReport
 from dfs.metadata.gc.retentionclock import CycleTime
 from dfs.volume.dates import TOLERANCE, lowered, next_date
@@ -94,13 +94,15 @@ class HistoryUpkeep:
             snapshots = await self.session.read(partial(states.snapshots, volume_id=volume))
             latest, trusted = self._dates()
             kept, redated = with_lowered_dates(stored, snapshots, latest, trusted)
+            lifetime = None
             if volume in writers:
                 date = next_date([state.time for state in kept], latest)
                 if kept:
-                    ended.append((info, StateLifetime(kept[-1].time, date - kept[-1].time)))
+                    lifetime = StateLifetime(kept[-1].time, date - kept[-1].time)
+                    ended.append((info, lifetime))
                 kept.append(State(marks[volume].seq, date, marks[volume].root, "", writers[volume]))
             try:
-                changes.append(await self._thin(info, stored, kept, redated))
+                changes.append(await self._thin(info, stored, kept, redated, lifetime))
             except InvalidArgument as e:  # this release cannot read its retention policy
                 self.report.held_up.append(f"history of volume {info.name}: {e}")
                 self.report.states += len(stored)
@@ -116,9 +118,12 @@ class HistoryUpkeep:
         stored: Sequence[State],
         kept: Sequence[State],
         redated: Sequence[State],
+        ended: StateLifetime | None,
     ) -> HistoryChange:
         """Return the change from the `stored` points to what the policy leaves of `kept`."""
-        due = surplus([state.time for state in kept], self.now, policy_of(info.params))
+        dates = [state.time for state in kept]
+        spared = spared_indexes(dates, info.params, ended, self.now)
+        due = [i for i in surplus(dates, self.now, policy_of(info.params)) if i not in spared]
         if self.report.paused:
             due = [index for index in due if kept[index].time > self.paused_since]
         gone_seqs = {kept[index].seq for index in due}

@@ -130,3 +130,20 @@ async def test_the_longest_lived_state_stays_readable(monkeypatch, event, step):
             await create_snapshot(volumes, accident.name, "good", state=state)
         async with node.open(accident.name, mode="ro", at="good") as volume:
             assert await volume.read_bytes("table") == good
+
+
+@pytest.mark.parametrize(
+    ("policy", "stays"), [("1m:1h 1h:1d 1d:30d", True), ("1d:30d", True), ("1m:1h 1h:1d", False)]
+)
+async def test_a_policy_spares_the_longest_lived_state_within_its_span(monkeypatch, policy, stays):
+    monkeypatch.setattr(trio.to_thread, "run_sync", inline)
+    async with small_node(Random(1)) as node:
+        accident = Accident(node, monkeypatch)
+        await create_volume(node.cluster, "v", {"history": policy})
+        await node.skip(PERIOD - node.clock.time_ns() % PERIOD + HOUR)
+        for hours in 2, 2, 9:
+            await accident.overwrite(hours)
+        good = (await accident.points())[-1]
+        for _ in range(12):
+            await accident.overwrite(4)
+        assert (good.root in [point.root for point in await accident.points()]) == stays
