@@ -73,12 +73,15 @@ class SiteRole(VolumeRole):
         self._actor = actor
         self._seen_by_peers = VersionVector()  # by those that know more of this site, at the start
         self._merged: dict[str, bytes] = {}  # peer -> the last of its roots that is included
+        self._peers_pending: dict[str, int] = {}  # by peer, its last `GeoReport.pending`
         self._deletions: dict[str, PeerDeletions] = {}  # by peer, for the next cycle
 
     async def start(self) -> None:
         """See `VolumeRole.start`."""
         await super().start()
         self._report.awaits = self._catch_up.is_active
+        if self._report.awaits:  # Peers read it before the first cycle; see `_report_unapplied`.
+            self._report.pending = await self._replica.bindings.count_pending()
         await self._report_state()
 
     @property
@@ -170,6 +173,7 @@ class SiteRole(VolumeRole):
 
     async def fetch_awaited(self, offer: GeoReport, peer: PeerStorage, *, is_merged: bool) -> None:
         """See `VolumeRole.fetch_awaited`."""
+        self._peers_pending[offer.site] = offer.pending
         substitute = partial(read_converted, peer, offer, self._store.chunks)
         source = peer._replace(substitute=substitute)
         await self._catch_up.fetch_chunks(offer, source, is_merged=is_merged)
@@ -234,18 +238,31 @@ class SiteRole(VolumeRole):
             others = f" (and {count(len(paths) - 1, 'other file')})" if paths[1:] else ""
             self.problems.append(
                 f"{min(paths).decode(errors='replace')}{others} is not updated until a linked site"
-                " has the data of a newer version. If that data is gone for good, delete the file"
-                " here, or move a copy over it"
+                " has the data of a newer version. Only if the site that wrote that version is gone"
+                " for good, delete the file here, or move a copy over it"
             )
 
     async def _report_unapplied(self) -> None:
+        """Report the files that lack changes, and make them obstacles.
+
+        No user can delete a hidden stalled file, so it must not keep offers from arriving for ever.
+        It does so only while a peer may show an earlier version, which would be lost with that
+        peer. It never counts as `pending`, or two sites would wait for each other.
+        """
         state, bindings = self._replica.state, self._replica.bindings
         listed: list[bytes] = []
         pending = 0
-        async for family_id in unapplied_families(state, bindings, self._stalled.excused):
+        async for family_id in unapplied_families(state, bindings, self._stalled.hidden):
             pending += 1
             if len(listed) < MAX_OBSTACLES:
                 listed.append(family_id)
+        behind = [peer for peer, files in self._peers_pending.items() if files]
+        if self._stalled.hidden and behind:
+            listed += sorted(self._stalled.hidden)[: MAX_OBSTACLES - len(listed)]
+            self.problems.append(
+                f"this site lacks {count(len(self._stalled.hidden), 'file')}, whose newest data"
+                f" {min(behind)} is waiting for too: see `dfs site status` there"
+            )
         self.unapplied = frozenset(listed)
         self._report.pending = pending
 

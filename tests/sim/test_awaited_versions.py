@@ -1,11 +1,13 @@
 """A version that no linked site can supply destroys nothing, and holds up only its own file."""
 
+import struct
 from contextlib import asynccontextmanager
 from random import Random
 
 import pytest
 import trio
 
+from dfs.client.posix import acl
 from dfs.client.registry import open_registry
 from dfs.errors import DeadlineExceeded
 from dfs.geo import control, linking
@@ -138,7 +140,76 @@ async def test_old_content_keeps_its_permissions_and_its_place(monkeypatch):
             for name in secrets:
                 assert await volume.read_bytes(name) == content(name)
                 assert (await volume.stat(name.split("/")[0])).mode & 0o777 == 0o700
-        assert (await b.operate(control.current_report)).pending == 0
+
+
+def admitting(uid):
+    """The access ACL of a directory that only its owner and this user can enter."""
+    entries = (1, 7, -1), (2, 5, uid), (4, 0, -1), (16, 5, -1), (32, 0, -1)
+    return struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda volume: volume.chown("d", uid=7),
+        lambda volume: volume.chown("d", gid=7),
+        lambda volume: volume.chmod("d", 0o705),
+        lambda volume: volume.setxattr("d", acl.ACCESS, admitting(7)),
+        lambda volume: volume.rename("d", "other/d"),
+    ],
+    ids=["owner", "group", "mode", "acl", "move"],
+)
+async def test_a_directory_changes_hands_together_with_its_content(monkeypatch, change):
+    async def permissions(volume, name):
+        found = await volume.stat(name)
+        return found.uid, found.gid, found.mode, await volume.listxattr(name)
+
+    async with linked() as (a, b):
+        async with a.mount() as volume:
+            for name, gid in ("d", 5), ("other", 7):
+                await volume.mkdir(name)
+                await volume.chown(name, 0, gid)
+                await volume.chmod(name, 0o750)
+            before = await permissions(volume, "d")
+        await write(a, **files("0", "1", "d/old secret"))
+        await sent(a)
+        async with awaited_by(monkeypatch, b, chunks=4):
+            await write(a, **rewritten("0", "1"), **{"d/old secret": content("public") + b"!"})
+            await write(a, **{"d/new secret": b"for the new users"})
+            async with a.mount() as volume:
+                await change(volume)
+        a.cut_off()
+        monkeypatch.undo()
+        await trio.sleep(8)
+        async with b.mount("ro") as volume:
+            is_moved = "d" in await volume.list("other")
+            path = "other/d" if is_moved else "d"
+            assert await volume.read_bytes(f"{path}/old secret") == content("d/old secret")
+            assert await permissions(volume, path) == before
+            assert ("new secret" in await volume.list(path)) == is_moved
+        a.cut_off(cut=False)
+        await sent(a, timeout=300)
+        assert await b.files() == await a.files()
+
+
+async def test_a_new_site_has_not_got_the_files_that_its_peer_shows_outdated(monkeypatch):
+    async with make_sites(Random(1), dict.fromkeys("abc", 1)) as (a, b, c):
+        await a.add(b, SITE)
+        await write(a, **files(*"123"))
+        await sent(a)
+        async with awaited_by(monkeypatch, b, chunks=4):
+            await write(a, **rewritten(*"123"))
+        a.cut_off()
+        monkeypatch.undo()
+        await remove_a(b)
+        await b.add(c, SITE)
+        with pytest.raises(DeadlineExceeded):
+            await sent(b, timeout=20)
+        assert "lacks 2 files" in (await c.operate(control.current_report)).errors["c"]
+        kept = await b.files()
+        await replace_by_rename(b, **{name: kept[name] for name in "23"})
+        await sent(b)
+        assert await c.files() == await b.files() == kept
 
 
 async def test_stalled_files_are_named_until_users_replace_them(monkeypatch):
@@ -152,7 +223,10 @@ async def test_stalled_files_are_named_until_users_replace_them(monkeypatch):
         a.cut_off()
         monkeypatch.undo()
         await remove_a(b)
-        await sent(b)
+        async with b.mount() as volume:
+            await volume.chmod("4", 0o600)
+        with pytest.raises(DeadlineExceeded, match="not updated"):
+            await sent(b, timeout=15)
         for site in b, c:
             report = await site.operate(control.current_report)
             assert report.errors[site.name].startswith("/2 (and 2 other files) is not updated")

@@ -227,7 +227,8 @@ async def test_the_earlier_files_stay_if_their_successors_are_lost_with_a_site(m
             await sent(b, timeout=20)
         assert (await b.operate(control.current_report)).pending == 3
         await b.operate(unlink)
-        await sent(b)
+        with pytest.raises(DeadlineExceeded, match=r"/2 \(and 1 other file\) is not updated"):
+            await sent(b, timeout=20)
         expected = rewritten("1") | files("2", "3") | {"later": b"at b"}
         assert await b.files() == await c.files() == expected
 

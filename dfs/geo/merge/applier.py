@@ -16,14 +16,16 @@ from dfs.client.posix.attributes import get_inode
 from dfs.errors import Busy, Corrupt
 from dfs.geo.merge import editor
 from dfs.geo.merge.arriving import ArrivingChunks, ArrivingExtents
-from dfs.geo.merge.awaited import opening_directories
-from dfs.geo.merge.bindings import BindingTable, InodeBinding
+from dfs.geo.merge.bindings import BindingTable, InodeBinding, read_attributes
 from dfs.geo.merge.content import AwaitedCheck, StoredContent
 from dfs.geo.merge.editor import EditContext, FileUpdate, NewContent, VolumeEditor
+from dfs.geo.merge.exposure import HeldDirectories, SearchGuard
 from dfs.geo.merge.local_layout import LocalLayout
 from dfs.geo.merge.receipts import TURN_KEY, ApplyTurn, write_receipt
 from dfs.geo.merge.records import (
     FAMILY_SIZE,
+    MODE,
+    OWNER,
     ROOT_ID,
     FileId,
     Location,
@@ -34,7 +36,7 @@ from dfs.geo.merge.settle import shown_family
 from dfs.geo.merge.state import SharedState
 from dfs.geo.merge.successors import successors
 from dfs.geo.policy import NEWEST, ConflictPolicy
-from dfs.system.scratch import Key, Scratch, ScratchMap, ScratchSet, ScratchSorter
+from dfs.system.scratch import Key, Scratch, ScratchMap, ScratchSorter
 from dfs.volume import items
 from dfs.volume.commitsize import EFFECT_OVERHEAD, TooLarge
 from dfs.volume.items import DIR, REG, Inode
@@ -135,14 +137,14 @@ class ChangeApplier:
         self._receipts = ScratchMap[int, bytes](scratch)  # of this turn; empty for a removed inode
         self._is_awaited = is_awaited
         self._awaited = ScratchMap[FileId, bool](scratch)  # It must not change within a turn.
-        self._kept_closed = ScratchSet[FileId](scratch)  # directories around waiting files
+        self._held_directories = HeldDirectories(state, bindings, scratch)
         self._new_inos = ScratchMap[FileId, int](scratch)
 
     async def run(self) -> None:
         """Apply what local changes allow, and remove the receipts of the last turn."""
         self._turn = ApplyTurn.decode(await self._trees.run(lambda: self._captured.get(TURN_KEY)))
         self._seen = await self._state.vector()
-        await self.find_waiting_directories()
+        await self._hold_directories()
         steps = await self._plan()
         if not steps:  # Even an empty transaction begins a turn, and so removes the receipts.
             await self._transact(lambda _txn, _ctx: None)
@@ -257,16 +259,16 @@ class ChangeApplier:
                         todo.append(other.file_id)
         return size
 
-    async def find_waiting_directories(self) -> None:
-        """Prepare `is_held_back`."""
+    async def _hold_directories(self) -> None:
+        def guard_of(ino: int) -> SearchGuard:
+            values = read_attributes(self._captured, ino, get_inode(self._captured, ino))
+            return SearchGuard.of(values[MODE], values[OWNER])
 
-        async def mode_of(ino: int) -> int:
-            return (await self._trees.run(partial(get_inode, self._captured, ino))).mode
+        async def local_guard(ino: int) -> SearchGuard:
+            return await self._trees.run(partial(guard_of, ino))
 
         if self._is_awaited is not None:
-            found = opening_directories(self._state, self._bindings, mode_of, self.is_held_back)
-            async for directory in found:
-                self._kept_closed.add(directory)
+            await self._held_directories.find(local_guard, self.is_held_back)
 
     async def is_held_back(self, file_id: FileId) -> bool:
         """Whether an awaited version keeps this turn from updating a file."""
@@ -276,7 +278,7 @@ class ChangeApplier:
         """Whether a file is awaited, or would leave a path vacant for one that is."""
         if self._is_awaited is None:
             return False
-        if file_id in self._kept_closed or await self._lacks_chunks(file_id):
+        if await self._held_directories.hold_up(file_id) or await self._lacks_chunks(file_id):
             return True
         bound = await self._bindings.of_file(file_id)
         for successor in await successors(self._state, self._bindings, bound) if bound else ():

@@ -24,6 +24,7 @@ from typing import NamedTuple
 
 from dfs.base.codec import pack, unpack
 from dfs.base.hashing import DIGEST_SIZE, digest
+from dfs.base.ids import ROOT_INO
 from dfs.client.posix import acl
 from dfs.client.posix.attributes import FLAG_XATTRS, MAX_TIME
 from dfs.client.posix.object_marks import CONTENT_XATTR, FURTHER_PREFIX
@@ -188,6 +189,16 @@ class BindingTable:
         """The binding of a shared file, or None."""
         ino = await self.ino_of(file_id)
         return await self.of_inode(ino) if ino else None
+
+    async def path_to(self, directory: int) -> list[InodeBinding]:
+        """The bindings of the directories from the root down to this one."""
+        found: list[InodeBinding] = []
+        while binding := await self.of_inode(directory):
+            found.insert(0, binding)
+            if directory == ROOT_INO:
+                break
+            directory, _ = binding.names[0]
+        return found
 
     async def of_family(self, family_id: bytes) -> list[InodeBinding]:
         """The bindings of a family's members."""

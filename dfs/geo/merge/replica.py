@@ -212,7 +212,6 @@ class SiteReplica:
             return content.prefix[len(EXTENT_KEYS) :] in unsupplied
 
         applier = self._applier(volume, b"", is_unsupplied)
-        await applier.find_waiting_directories()
         return await find_stalled(self.state, self.bindings, unsupplied, applier.is_held_back)
 
     def _applier(
