@@ -17,6 +17,7 @@ from dfs.client.history.timespec import exact_name
 from dfs.client.opening import open_volume
 from dfs.client.registry import SEALED_KEY, Registry, open_registry
 from dfs.client.snapshots import clone_volume, create_snapshot
+from dfs.cluster.map import CHUNK
 from dfs.csi.claims import persistent_volumes
 from dfs.csi.named_locks import NamedLocks
 from dfs.csi.protocol import CLASSES
@@ -532,6 +533,22 @@ async def test_a_claim_whose_backups_have_all_failed_does_not_start_empty(instal
         target.store.before = before
     async with installed(2, folder=FOLDER) as k8s:
         assert "have failed" in await k8s.refusal("shop/data")
+
+
+async def test_a_backup_of_a_damaged_volume_leaves_only_its_claim_pending(installed):
+    async with installed(1) as k8s:
+        name = await k8s.create("shop/data")
+        await k8s.create("shop/whole", "old")
+        async with open_volume(k8s.site.world.connect("writer"), name) as volume:
+            await volume.write_bytes("lost", Random(1).randbytes(100_000))
+        await trio.sleep(5)
+        for server in k8s.site.world.nodes(CHUNK):
+            await server.store.drop([part for part, _ in server.store.index.after(b"", 99)])
+        await k8s.site.add_policy()
+        assert (await k8s.site.back_up()).error
+    async with installed(2, folder=FOLDER) as k8s:
+        assert "is partial" in await k8s.refusal("shop/data")
+        assert await k8s.contents("shop/whole") == ["old"]
 
 
 async def test_a_deleted_claim_whose_volume_is_kept_for_a_snapshot_is_restored(installed):
