@@ -9,6 +9,7 @@ from random import Random
 import pytest
 
 from dfs.blocking import connect
+from dfs.cluster.map import CHUNK
 from tests.nemesis import volumes
 from tests.nemesis.audit import Auditor
 from tests.nemesis.checks import safety
@@ -152,6 +153,12 @@ def test_the_audit_waits_for_the_catch_up_and_reports_one_that_never_comes(place
             with cluster.network.cut([OPERATOR], ["node1"]):
                 cluster.admin("put", place.home / name, f"replicated:/{name}")
 
+        def is_ready():
+            """A server that is paused before its first pass stays behind, and health says so."""
+            status = cluster.node_status("node1", role=CHUNK).get("node1")
+            return status and not status["catching_up"]
+
+        wait_until(is_ready, 60)
         write_without_node1("late")
         auditor = Auditor(cluster, place.ledger, timeout=60)
         wait_until(lambda: cluster.alarms().keys() == {"WORKER_PAUSED"}, 60, cluster.alarms)

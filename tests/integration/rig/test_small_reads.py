@@ -16,6 +16,7 @@ import pytest
 from dfs.client.chunks.page_lanes import TIMEOUT
 from dfs.mounts.serving import servers_of
 from dfs.wire.page_records import REQUEST
+from tests.integration.releases.upgraded_site import allows_format_6
 from tests.support.clusters.localcluster import wait_gone
 from tests.support.rig.cluster import RigCluster
 from tests.support.rig.machines import Rig
@@ -97,6 +98,9 @@ def reader(tmp_path, monkeypatch, local_node):
     content = Random(1).randbytes(SIZE)
     with Rig(tmp_path, [*NODES, "client"]) as rig, PodCluster(rig, NODES) as cluster:
         cluster.dfs("volume", "create", "v")
+        # A new cluster needs seconds to allow pages. Whole blocks are too slow for the slow link.
+        with rig["client"].entered():
+            wait_until(lambda: allows_format_6(cluster, "v"), 60, "paged chunks")
         options = "--exclusive", "--survive", "--hard", f"--metrics={METRICS}"
         pid_file = f"--pid-file={tmp_path}/mount.pid"
         top = cluster.mount("v", tmp_path / "m", *options, pid_file, beside="client")

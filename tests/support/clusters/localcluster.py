@@ -260,8 +260,8 @@ class LocalCluster:
 
         return self.ask(newest)
 
-    def node_status(self, *names):
-        """The status of each metadata node that responds."""
+    def node_status(self, *names, role=METADATA):
+        """The status of each daemon with this role that responds."""
 
         async def work(c):
             found = {}
@@ -269,7 +269,7 @@ class LocalCluster:
                 if names and node.name not in names:
                     continue
                 with contextlib.suppress(DfsError):
-                    (status,), _ = await c.rpc.call(node.metadata_addr, "node.status", timeout=3)
+                    (status,), _ = await c.rpc.call(node.address(role), "node.status", timeout=3)
                     found[node.name] = status
             return found
 
