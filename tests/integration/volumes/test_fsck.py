@@ -6,6 +6,7 @@ import random
 
 import pytest
 
+from dfs.chunks.header import BLOCK
 from dfs.client.registry import open_volume_by_name
 from dfs.client.session.session import open_session
 from dfs.volume import items
@@ -161,18 +162,18 @@ def test_replicas_are_restored_and_lost_data_is_reported(cluster, tmp_path):
     status, report = fsck(cluster, "w", "--repair")
     assert status == 4
     (loss,) = report["lost"]
-    assert (loss["path"], loss["offset"], loss["length"]) == ("/kept", 4 * MIB, 2 * MIB)
+    assert (loss["path"], loss["offset"], loss["length"]) == ("/kept", 6 * MIB - BLOCK, BLOCK)
     assert "no chunkserver has a good replica" in loss["why"]
     assert "backup" in loss["advice"]
     shown = cluster.dfs("fsck", "w", check=False)
     assert shown.returncode == 4
     assert (
-        "lost: /kept, bytes 4194304 to 6291455: no chunkserver has a good replica" in shown.stdout
+        "lost: /kept, bytes 6225920 to 6291455: no chunkserver has a good replica" in shown.stdout
     )
     for names in ((), ("w",)):
         found = cluster.dfs("fsck", "--lost", *names, check=False)
         assert (found.returncode, found.stdout.splitlines()) == (4, [
-            "w:/kept: 2.0 MiB lost in 1 place; restore it from a backup, or write it again"
+            "w:/kept: 64.0 KiB lost in 1 place; restore it from a backup, or write it again"
         ])  # fmt: skip
     assert cluster.dfs("get", "w:/kept", tmp_path / "out", check=False).returncode == 1
     cluster.dfs("put", "--force", tmp_path / "in", "w:/kept")  # as the report advises

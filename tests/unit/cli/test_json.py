@@ -9,6 +9,7 @@ from dfs.cli.runner import run
 from dfs.version import VERSION
 
 WITHOUT_JSON = {
+    "backup fill-claims": "a server",
     "csi": "a server",
     "dashboard": "a server",
     "kubernetes-failover": "a server",
