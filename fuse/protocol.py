@@ -149,6 +149,7 @@ COPY_IN = Struct("=QQ8xQQQ8x")  # handle offset, (node) handle offset, length (f
 
 OF_HANDLE = 1  # of GETATTR: a read or seek on an open file needs the size
 SET_MODE, SET_UID, SET_GID, SET_SIZE, SET_ATIME, SET_MTIME, SET_HANDLE = (1 << n for n in range(7))
+SET_ATIME_NOW, SET_MTIME_NOW = 1 << 7, 1 << 8  # the program has named no time
 SET_CTIME = 1 << 10
 SET_KILL_PRIVILEGES = 1 << 11  # set-ID bits go with this change
 READ_LOCK_OWNER = 2  # only a read that bypasses the pages has an owner

@@ -156,6 +156,8 @@ class AttributeHandlers(HandlerBase):
             # Pages that were written through a mapping would arrive later and change the time.
             # During a truncation the kernel writes no pages, so this would wait in vain.
             await self.cache.write_back_mappings(ino)
+        if not self.enable_writeback_cache:
+            self._use_own_clock(attr, fields)
         changes = {
             "mode": stat.S_IMODE(attr.st_mode) if fields.update_mode else None,
             "uid": attr.st_uid if fields.update_uid else None,
@@ -199,6 +201,18 @@ class AttributeHandlers(HandlerBase):
             self._privileges.unprivileged.discard(ino)
         self._kept.applied(changed)
         return self._attributes(changed)
+
+    def _use_own_clock(self, attr: EntryAttributes, fields: SetattrSelection) -> None:
+        """Read "now" from the clock that dates all other changes.
+
+        The kernel's clock advances only with each tick, so its time can precede an earlier write.
+        pyfuse3 has no such fields, and has already read the exact time.
+        """
+        now = self._time_ns()
+        if getattr(fields, "atime_is_now", False):
+            attr.st_atime_ns = now
+        if getattr(fields, "mtime_is_now", False):
+            attr.st_mtime_ns = now
 
     async def _delivered_attributes(self, ino: int) -> EntryAttributes:
         """Answer the helper of `KeptPages` or `ShortReads`, without validity in case it is late."""

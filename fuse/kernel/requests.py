@@ -53,8 +53,8 @@ class _Fields:
     """The attributes that a SETATTR changes, with the field names of pyfuse3's `SetattrFields`."""
 
     __slots__ = (
-        "kill_privileges", "update_atime", "update_ctime", "update_gid", "update_mode",
-        "update_mtime", "update_size", "update_uid",
+        "atime_is_now", "kill_privileges", "mtime_is_now", "update_atime", "update_ctime",
+        "update_gid", "update_mode", "update_mtime", "update_size", "update_uid",
     )  # fmt: skip
 
     def __init__(self, valid: int) -> None:
@@ -65,6 +65,8 @@ class _Fields:
         self.update_atime = bool(valid & wire.SET_ATIME)
         self.update_mtime = bool(valid & wire.SET_MTIME)
         self.update_ctime = bool(valid & wire.SET_CTIME)
+        self.atime_is_now = bool(valid & wire.SET_ATIME_NOW)
+        self.mtime_is_now = bool(valid & wire.SET_MTIME_NOW)
         self.kill_privileges = bool(valid & wire.SET_KILL_PRIVILEGES)
 
 
@@ -263,7 +265,7 @@ class RequestDecoder:
         return replies.statx(*await self._operations.statx(head[NODE], _caller(head)))
 
     async def setattr(self, head: Head, body: memoryview) -> Buffer:
-        """Change attributes; the kernel has already replaced "now" with its own time."""
+        """Change attributes."""
         valid, handle, size, *times, mode, uid, gid = wire.SETATTR_IN.unpack_from(body)
         new: Any = replies.ReplyAttributes()
         new.st_mode = mode

@@ -6,6 +6,7 @@ of atime, mtime and ctime the call changed for each path or descriptor in `watch
 """
 
 import ctypes
+import itertools
 import mmap
 import os
 import time
@@ -332,3 +333,36 @@ def test_a_time_set_is_not_undone_by_a_mapping_written_before(mnt):
         os.utime(mnt / "f", (5, 7))
     assert os.stat(mnt / "f").st_mtime == 7
     assert (mnt / "f").read_bytes() == b"m" * 20_000
+
+
+@pytest.mark.parametrize("mount_as", [("posix",), ("ordered", "--exclusive")], ids=lambda m: m[0])
+def test_modification_times_follow_the_order_of_the_calls(sides, mount_as):
+    def write(_path, fd):
+        os.write(fd, b"x")
+
+    def create_another(path, _fd):
+        create(path.with_suffix(".new"))
+        return path.with_suffix(".new")
+
+    calls = {
+        "write": write,
+        "touch": lambda path, _fd: os.utime(path),
+        "futimens": lambda _path, fd: os.utime(fd),
+        "truncate": lambda path, _fd: os.truncate(path, 7),
+        "ftruncate": lambda _path, fd: os.ftruncate(fd, 7),
+        "O_TRUNC": lambda path, _fd: os.close(os.open(path, os.O_WRONLY | os.O_TRUNC)),
+        "create": create_another,
+    }
+    top = sides.mount(*mount_as) / "ordered"
+    top.mkdir()
+    reversed_pairs = []
+    for number, pair in enumerate(itertools.product(calls, repeat=2)):
+        paths = [top / f"{number}{which}" for which in "ab"]
+        with open(paths[0], "wb", 0) as first, open(paths[1], "wb", 0) as second:
+            changed = [
+                calls[name](path, file.fileno()) or path
+                for name, path, file in zip(pair, paths, (first, second), strict=True)
+            ]
+        if changed[0].stat().st_mtime_ns > changed[1].stat().st_mtime_ns:
+            reversed_pairs.append(pair)
+    assert reversed_pairs == []
