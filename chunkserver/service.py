@@ -35,6 +35,7 @@ from dfs.chunkserver.store.segments import ChunkStoreOptions, SegmentStore
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.daemon import credential_rollout
 from dfs.daemon.arrivals import ArrivalLog
+from dfs.daemon.disk_pressure import add_pressure
 from dfs.daemon.gc_cycle import GcCycleKeeper
 from dfs.daemon.gossip_driver import next_boot
 from dfs.daemon.health import Health, failing_workers, watch_disk, watch_map
@@ -44,7 +45,6 @@ from dfs.env import Answer, Env, Handler, Priority, RequestContext
 from dfs.errors import DfsError, StoreFailed
 from dfs.rpc import calls
 from dfs.rpc.mapkeeper import MapKeeper
-from dfs.system import kubelet
 from dfs.wire.methods import chunk_rpc, gc_rpc, map_rpc, node_rpc, reg_rpc
 from dfs.wire.reports.node_status import NodeStatus
 
@@ -336,8 +336,7 @@ class ChunkNode:
         space = self._status.space()
         without_handler = self.pages.served_bytes + self.foreground.local_bytes
         space["program_bytes"] = self.chunk_handlers.program_bytes + without_handler
-        space["disk_refusing"] = tuple(x.label for x in self.store.disk_watch.refusing_levels())
-        space["kubelet_watches"] = kubelet.watches_disk(space["disk_total"])
+        add_pressure(space, self.store.disk_watch)
         return node_rpc.NodeSpaceReply(space=status_for(ctx.grants, space)), b""
 
     def _compact(

@@ -17,6 +17,7 @@ from dfs.base.disk_limits import DiskLevel, DiskLimits, DiskWatch
 from dfs.base.ids import SYSTEM_VOLUME
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.daemon import credential_rollout
+from dfs.daemon.disk_pressure import add_pressure
 from dfs.daemon.gc_cycle import GcCycleKeeper
 from dfs.daemon.health import Health, failing_workers, watch_disk, watch_map
 from dfs.daemon.job_pool import WorkerProcesses, run_dedicated
@@ -72,7 +73,6 @@ from dfs.rpc.blobs import BlobClient
 from dfs.rpc.budget import WriteBudget
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.rpc.mapkeeper import MapKeeper
-from dfs.system import kubelet
 from dfs.system.git_commit import COMMIT
 from dfs.version import VERSION
 from dfs.wire.methods import auth_rpc, gc_rpc, lsm_rpc, map_rpc, node_rpc
@@ -575,8 +575,7 @@ class MetadataNode:
         self, ctx: RequestContext, _request: tuple[()], _data: memoryview
     ) -> Answer[node_rpc.NodeSpaceReply]:
         space = self._space_fields()
-        space["disk_refusing"] = tuple(x.label for x in self._disk_watch.refusing_levels())
-        space["kubelet_watches"] = kubelet.watches_disk(space["disk_total"])
+        add_pressure(space, self._disk_watch)
         return node_rpc.NodeSpaceReply(space=status_for(ctx.grants, space)), b""
 
     async def _compact(

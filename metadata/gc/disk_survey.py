@@ -115,9 +115,10 @@ class DiskOutlook(NamedTuple):
     @property
     def refusing_levels(self) -> list[DiskLevel]:
         """See `DiskWatch.refusing_levels`."""
-        # COMPAT(0.6): its daemons do not say, so the level that they have reached may refuse.
+        # A disk that is OK and refuses nothing omits the field. COMPAT(0.6): all its daemons do, so
+        # the level that they have reached may refuse.
         labels = self.space.get("disk_refusing", (self.space["disk_level"],))
-        return [DiskLevel[label.upper()] for label in labels]
+        return [DiskLevel[label.upper()] for label in labels if label != DiskLevel.OK.label]
 
     @property
     def alarm(self) -> int:

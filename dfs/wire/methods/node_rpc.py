@@ -97,7 +97,7 @@ SPACE = Method(
     " `dfs.client.capacity`.\n"
     "Only here, chunkservers also return program_bytes: the bytes that programs have read and"
     " written since the daemon started. Backups use it to yield, so restricted users get it too."
-    " All daemons add disk_refusing (the levels that have lately refused data) and"
+    " All daemons may add disk_refusing (the levels that have lately refused data) and"
     " kubelet_watches, which tell the garbage collector when the anchors of histories must expire.",
 )
 
