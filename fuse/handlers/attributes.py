@@ -206,7 +206,7 @@ class AttributeHandlers(HandlerBase):
         """Read "now" from the clock that dates all other changes.
 
         The kernel's clock advances only with each tick, so its time can precede an earlier write.
-        pyfuse3 has no such fields, and has already read the exact time.
+        pyfuse3 has no such fields, and passes the kernel's time on as if the program had named it.
         """
         now = self._time_ns()
         if getattr(fields, "atime_is_now", False):
