@@ -24,7 +24,7 @@ _SEARCH = 0o011  # the mode bits that let a directory's group and others reach i
 
 
 class SearchGuard(NamedTuple):
-    """The users who may pass one directory. Its owner always can, by changing the mode."""
+    """The search permissions of one directory. The owner can always grant itself access."""
 
     uid: int
     gid: int
