@@ -1044,7 +1044,7 @@ class FileSystem:
 
     async def opendir(self, ino: int) -> int:
         """Update the view, then open a directory. Raises ENOENT or ENOTDIR."""
-        h = DirHandle(ino, *await self._names.open_directory(ino))
+        h = DirHandle(ino, await self._names.open_directory(ino))
         self._errors.opened(h)
         return self.handles.add(h)
 
@@ -1101,7 +1101,7 @@ class FileSystem:
         self, ino: int, cookie: int = 0, limit: int = SCAN, taken: Collection[bytes] = ()
     ) -> builtins.list[Entry]:
         """Return the entries after `cookie`. With `taken`, also the other names at `cookie`."""
-        h = DirHandle(ino, *await self._names.open_directory(ino))
+        h = DirHandle(ino, await self._names.open_directory(ino))
         return await self._entries(h, cookie, limit, taken)
 
     async def _entries(

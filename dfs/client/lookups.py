@@ -19,7 +19,7 @@ from dfs.client.posix.namespace import Namespace
 from dfs.client.session.session import Session
 from dfs.errors import FsError
 from dfs.volume.grants.coverage import inodes_in
-from dfs.volume.items import Inode, entry_key
+from dfs.volume.items import entry_key
 from dfs.volume.localtxn import TrackedTxn
 from dfs.volume.view import Txn
 
@@ -138,8 +138,8 @@ class CurrentNames:
             raise removed
         return attr
 
-    async def open_directory(self, ino: int) -> tuple[set[int], Inode]:
-        """Start a listing; returns the confirmed inodes and the directory. Raises like `find`."""
+    async def open_directory(self, ino: int) -> set[int]:
+        """Start a listing; returns the confirmed inodes. Raises like `find`."""
         session = self._session
         walk = _walk.get()
         confirmed = set() if walk is None else set(walk.confirmed)
@@ -147,7 +147,8 @@ class CurrentNames:
             session.note_unleased_read(ino)
             # A mount refreshes again when the listing is read. It may only want to sync.
             await session.confirm((ino,), confirmed, oplocks=not (walk and walk.defers_directories))
-        return confirmed, await session.read(lambda txn: self._namespace.directory(txn, ino))
+        await session.read(lambda txn: self._namespace.directory(txn, ino))
+        return confirmed
 
     async def entries(
         self, ino: int, cookie: int, limit: int, taken: Collection[bytes], confirmed: set[int]

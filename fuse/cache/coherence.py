@@ -119,13 +119,13 @@ class KernelCache:
         self.failed_lookups = FailedLookups(fs, self.inodes, self._is_cached)
         self.outdated = OutdatedInodes(fs, self.inodes, invalidator, prober)
         self.removed = RemovedInodes(hooks.on_removed)
-        self.replaced = ReplacedDirectories(fs, self.inodes, self.removed)
         self.shown_acls = ShownAcls(hooks.on_shown_acl)
         self.trusted: TrustedPages | None = None
         if trusts_pages:
             self.trusted = TrustedPages(fs.session, invalidator, self.open_inodes)
         self.kept = KeptPages(fs, invalidator, self.outdated, self.trusted)
-        self.sizes = StaleSizes(hooks.on_retry, on_changed=self.kept.doubt)
+        self._log_retry = hooks.on_retry
+        self.sizes = StaleSizes(self._on_retry, on_changed=self.kept.doubt)
         self.appends = AppendTracker(fs, self.open_inodes, self.sizes, invalidator)
         self.append_ends = AppendEnds(fs, self.appends, self.outdated, self.is_held_up)
         self.short_reads = ShortReads(fs, self.sizes, self.appends, self.outdated, invalidator)
@@ -134,6 +134,9 @@ class KernelCache:
         self.direct_writes = DirectWrites(fs)
         self.dirty_pages = DirtyPages(fs, invalidator, self.possibly_dirty)
         self.rename_races = RenameRaces(fs, self.inodes, self.sizes, self.validity, invalidator)
+        self.replaced = ReplacedDirectories(
+            fs, self.inodes, self.removed, self.rename_races.expect_retry
+        )
         self.pins = OpenRetryPins(fs, hooks.on_pin)
         self.lingering = LingeringFiles(fs, self.inodes, invalidator, hooks.on_linger)
         # With the writeback cache, the kernel's pages may be newer than the file system's content.
@@ -145,6 +148,12 @@ class KernelCache:
         if not exclusive:
             fs.session.on_change(self._changed_elsewhere)
         fs.files.add_listener(self)
+
+    def _on_retry(self, thread: int, is_expected: bool) -> None:
+        if is_expected:
+            self.replaced.retries(thread)
+        if self._log_retry:
+            self._log_retry(thread, is_expected)
 
     def append_moved(self, ino: int) -> None:
         """See `DataListener`."""
@@ -165,6 +174,7 @@ class KernelCache:
         inodes = self.inodes
         invalidator = self.invalidator
         if keys is None:
+            self.replaced.all_changed()
             invalidator.queue_all_entries(inodes.all_names())
             if not invalidator.can_expire():  # Otherwise the root's names expire its attributes.
                 invalidator.expire_attributes(inodes.root)
@@ -180,7 +190,9 @@ class KernelCache:
         for key in keys:
             ino, kind, rest = items.split_key(key)
             if kind == items.ENTRY:
+                self.replaced.changed(ino)
                 for name in inodes.names(key):
+                    self.replaced.displaced(inodes.find(key, name))
                     invalidator.queue_entry(ino, name)
             elif kind == items.ORPHAN:
                 self.lingering.removed_elsewhere(items.suffix_u64(key))
@@ -228,6 +240,7 @@ class KernelCache:
         """Drop all state of an inode that the kernel has forgotten."""
         self._suspects.discard(ino)
         self.removed.forget(ino)
+        self.replaced.forget(ino)
         self.outdated.forget(ino)
         self.dirty_pages.forget(ino)
         self.kept.forget(ino)

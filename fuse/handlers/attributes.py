@@ -81,6 +81,8 @@ class AttributeHandlers(HandlerBase):
             if ino in self._direct_reads.files:
                 await self.cache.refresh_direct(ino, reader)
             if not opened:
+                if ctx is not None:
+                    self.cache.replaced.checks(ctx.pid, ino)
                 if ctx is not None and await self.cache.outdated.before_retry(ctx.pid, ino):
                     self._sizes.expect_retry(ctx.pid)
                 pid = None if ctx is None else ctx.pid
@@ -93,7 +95,7 @@ class AttributeHandlers(HandlerBase):
                 attr = await self.cache.deliver_size(attr, reader)
         except FsError as e:
             if not opened:
-                self._note_estale(e, ctx)
+                await self._note_vanished(e, ino, ctx)
             raise
         finally:
             if ctx is not None and not self._exclusive:
@@ -129,7 +131,11 @@ class AttributeHandlers(HandlerBase):
         if ino in self._direct_reads.files:
             await self.cache.refresh_direct(ino)
         await self.cache.walks.before_attributes(ino)
-        attr = await self._whole_attributes(ino)
+        try:
+            attr = await self._whole_attributes(ino)
+        except FsError as e:
+            await self._note_vanished(e, ino, ctx)
+            raise
         if ino in self._short_reads.files:
             attr = await self.cache.deliver_size(attr)
         return self._attributes(attr), attr.btime
@@ -260,7 +266,7 @@ class AttributeHandlers(HandlerBase):
                 wanted = READ if name.startswith(b"user.") else REACH
                 await self.history_access.require(ino, wanted, ctx)
         except FsError as e:
-            self._note_estale(e, ctx)
+            await self._note_vanished(e, ino, ctx)
             raise
         return value
 

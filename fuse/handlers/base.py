@@ -94,7 +94,7 @@ class HandlerBase(binding.Operations):
         self._new_attributes = forms.attributes
         self._atimes = atimes
         self._on_target = on_target
-        self._inside = cache.replaced.inside  # turns ENOENT in a replaced directory into ESTALE
+        self._inside = cache.replaced.inside
         self._sizes = cache.sizes  # true while a retry is expected; `in` tests for a stale size
         self._appends = cache.appends  # true while it tracks a handle
         self._kept = cache.kept
@@ -179,6 +179,8 @@ class HandlerBase(binding.Operations):
         if attr.holes and self._fs.files.is_dirty(attr.ino):
             valid = min(valid, SHORT)  # the block count is final only after the commit
         entry.entry_timeout = entry.attr_timeout = valid
+        if attr.kind == items.DIR and self.root_directory != attr.ino < TOP:
+            self.cache.removed.note_directory(attr)
         if attr.kind != items.DIR:
             # SQLite would remove the log of a database that only seems to be empty.
             may_lag = attr.size or not self._writer_guard
@@ -239,6 +241,12 @@ class HandlerBase(binding.Operations):
     def _note_estale(self, error: FsError, ctx: FuseCaller) -> None:
         if error.errno == errno.ESTALE:
             self._sizes.expect_retry(ctx.pid)
+
+    async def _note_vanished(self, error: FsError, ino: int, ctx: FuseCaller) -> None:
+        """`_note_estale` for a request on the inode that a walk has just found."""
+        if error.errno == errno.ESTALE and ctx is not None:
+            await self.cache.replaced.check_vanished(ino, ctx)
+            self._note_estale(error, ctx)
 
     async def forget(self, forgotten: Sequence[tuple[int, int]]) -> None:
         """FORGET and BATCH_FORGET; must not fail."""

@@ -9,6 +9,7 @@ import os
 from dfs.client.history.access import READ
 from dfs.client.history.browsing import TOP
 from dfs.errors import FsError
+from dfs.fuse.binding import FUSEError
 from dfs.fuse.cache.validity import ListingCache
 from dfs.fuse.callers import FuseCaller
 from dfs.fuse.handlers.base import HandlerBase
@@ -27,12 +28,12 @@ class DirectoryHandlers(HandlerBase):
             if ino > TOP:
                 await self.history_access.require(ino, READ, ctx)
             with self.cache.walks.through(ino):
-                handle = await self._inside(self._fs.opendir(ino), ino)
+                handle = await self._inside(self._fs.opendir(ino), ctx, ino)
         except FsError as e:
             self._note_estale(e, ctx)
-            if e.errno != errno.ENOENT or ino not in self.cache.removed:
+            if e.errno != errno.ENOENT or ino > TOP:
                 raise
-            return REMOVED  # such as a working directory; the kernel lists it as empty
+            return REMOVED  # such as a working directory
         return self.cache.open_inodes.opened(handle, ino, os.O_DIRECTORY)
 
     def listing_cache(self, handle: int) -> ListingCache:
@@ -44,6 +45,8 @@ class DirectoryHandlers(HandlerBase):
     @fuse_handler
     async def readdir(self, fh: int, start: int, token: object) -> None:
         """READDIRPLUS, from the cookie `start` until the kernel's buffer is full."""
+        if fh == REMOVED:
+            raise FUSEError(errno.ENOENT)  # as from ext4; the C library shows an empty listing
         await self._directories.read(fh, self.cache.open_inodes.inode(fh), start, token)
 
     @fuse_handler

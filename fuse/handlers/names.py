@@ -4,6 +4,7 @@
 """
 
 import errno
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from dfs.base.ids import HISTORY_INO
@@ -15,13 +16,14 @@ from dfs.errors import FsError
 from dfs.fuse.binding import EntryAttributes, FUSEError
 from dfs.fuse.cache.failed_lookups import LOOKUP_FAILURES
 from dfs.fuse.cache.inodes import Name
-from dfs.fuse.cache.permission_checks import is_making_name
 from dfs.fuse.cache.validity import SHORT
 from dfs.fuse.callers import FuseCaller
 from dfs.fuse.handlers.base import HandlerBase
 from dfs.fuse.handlers.file_handles import DOTS, find_by_handle
 from dfs.fuse.handlers.wrapper import fuse_handler
 from dfs.volume import items
+
+Find = Callable[[int, bytes], Awaitable[Attr | None]]
 
 
 class NameHandlers(HandlerBase):
@@ -68,14 +70,8 @@ class NameHandlers(HandlerBase):
             if parent > TOP:
                 await self.history_access.require(parent, SEARCH, ctx)
             if self._writer_guard and parent < TOP:
-                await self._inside(self._writer_guard.before_lookup(parent, name), parent)
-            with self.cache.walks.through(parent):
-                attr = await self._inside(find(parent, name), parent)
-            session = self._fs.session
-            if attr is None and parent < HISTORY_INO and not session.rights(parent).current:
-                await self.cache.replaced.check_absent(parent, name, ctx)
-                if session.rights(parent).current:  # A new lease would cache the old answer.
-                    attr = await self._inside(find(parent, name), parent)
+                await self._inside(self._writer_guard.before_lookup(parent, name), ctx, parent)
+            attr = await self._find(find, parent, name, ctx)
             # Another client may have renamed the inode between the two lookups of a rename here
             # (`dfs.fuse.cache.rename_races`). Settling that may wait, so the lookup is repeated,
             # and is checked again if it finds another inode.
@@ -84,15 +80,10 @@ class NameHandlers(HandlerBase):
                 if former := await self._settle_race(ctx.pid, (parent, name), attr, rival):
                     return self._uncached_entry(parent, name, former)
                 settled = attr.ino
-                with self.cache.walks.through(parent):
-                    attr = await self._inside(find(parent, name), parent)
+                attr = await self._find(find, parent, name, ctx)
                 may_race = attr is None or attr.ino != settled
         except LOOKUP_FAILURES as e:
             if isinstance(e, FsError):
-                if e.errno == errno.ESTALE and is_making_name(ctx.pid):
-                    # The directory was replaced, but the kernel would not retry. If it is also
-                    # gone, the request that makes the name gets an ESTALE that does cause a retry.
-                    raise FUSEError(errno.ENOENT) from None
                 self._note_estale(e, ctx)
             return self._failed_entry(parent, name, ctx, e)
         if attr is None:
@@ -105,6 +96,8 @@ class NameHandlers(HandlerBase):
             and self.cache.outdated.found_directory(ctx.pid, parent, attr.ino)
         ):
             self._races.stop_caching(parent)
+        if ctx is not None:
+            self.cache.replaced.found(ctx.pid, (parent, name), attr)
         if self._directories.listings:
             self._directories.listings.looked_up(parent, name)
         if self._sizes:
@@ -113,6 +106,27 @@ class NameHandlers(HandlerBase):
             # The kernel ignores this reply if another thread applies an older one first.
             self.cache.invalidator.expire_attributes(attr.ino)
         return self._entry(parent, name, attr)
+
+    async def _find(self, find: Find, parent: int, name: bytes, ctx: FuseCaller) -> Attr | None:
+        """Return None for an absent name, even in a removed directory, unless a retry finds it."""
+        session = self._fs.session
+        replaced = self.cache.replaced
+        while True:
+            try:
+                with self.cache.walks.through(parent):
+                    attr = await find(parent, name)
+            except FsError as e:
+                if e.errno != errno.ENOENT or parent >= HISTORY_INO:
+                    raise
+                await replaced.is_gone(parent)  # It raises ESTALE for the mount's root.
+                attr = None
+            if attr is not None or ctx is None:
+                return attr
+            was_leased = session.rights(parent).current
+            await replaced.check_absent(parent, name, ctx)
+            if was_leased or not session.rights(parent).current:
+                return None
+            # A new lease would let the kernel cache the old answer.
 
     async def _settle_race(self, thread: int, place: Name, attr: Attr, rival: Name) -> Attr | None:
         """`RenameRaces.settle`. Its ESTALE uses up the retry, which the kernel must not fail."""
@@ -138,7 +152,7 @@ class NameHandlers(HandlerBase):
         work = self._fs.mknod(
             parent, name, mode, rdev, Caller(ctx.uid, ctx.gid), umask=self._umask(ctx)
         )
-        attr = await self._inside(work, parent)
+        attr = await self._inside(work, ctx, parent)
         return self._entry(parent, name, attr)
 
     @fuse_handler
@@ -147,7 +161,7 @@ class NameHandlers(HandlerBase):
         work = self._fs.mkdir(
             parent, name, mode & 0o7777, Caller(ctx.uid, ctx.gid), umask=self._umask(ctx)
         )
-        attr = await self._inside(work, parent)
+        attr = await self._inside(work, ctx, parent)
         return self._entry(parent, name, attr)
 
     @fuse_handler
@@ -156,15 +170,15 @@ class NameHandlers(HandlerBase):
     ) -> EntryAttributes:
         """SYMLINK."""
         work = self._fs.symlink(parent, name, target, Caller(ctx.uid, ctx.gid))
-        attr = await self._inside(work, parent)
+        attr = await self._inside(work, ctx, parent)
         return self._entry(parent, name, attr)
 
     @fuse_handler
-    async def link(self, ino: int, parent: int, name: bytes, _ctx: FuseCaller) -> EntryAttributes:
+    async def link(self, ino: int, parent: int, name: bytes, ctx: FuseCaller) -> EntryAttributes:
         """LINK."""
         self.cache.append_ends.inode_locked(ino)
         await self.cache.dirty_pages.before_link(ino)
-        attr = await self._inside(self._fs.link(ino, parent, name), parent)
+        attr = await self._inside(self._fs.link(ino, parent, name), ctx, parent)
         self.cache.lingering.release_if_linked(ino)
         return self._entry(parent, name, attr)
 
@@ -179,6 +193,8 @@ class NameHandlers(HandlerBase):
     @fuse_handler
     async def readlink(self, ino: int, ctx: FuseCaller) -> bytes:
         """READLINK."""
+        if ctx is not None:
+            self.cache.replaced.follows(ctx.pid, ino)
         try:
             if ino > TOP:
                 await self.history_access.require(ino, REACH, ctx)
@@ -186,11 +202,11 @@ class NameHandlers(HandlerBase):
                 self._atimes.record_access(await self._fs.getattr(ino))
             return await self._fs.readlink(ino)
         except FsError as e:
-            self._note_estale(e, ctx)
+            await self._note_vanished(e, ino, ctx)
             raise
 
     @fuse_handler
-    async def unlink(self, parent: int, name: bytes, _ctx: FuseCaller) -> None:
+    async def unlink(self, parent: int, name: bytes, ctx: FuseCaller) -> None:
         """UNLINK."""
         ino = self._note_target(parent, name) or await self.cache.find_inherited(parent, name)
         self.cache.lingering.pin(ino)
@@ -199,15 +215,17 @@ class NameHandlers(HandlerBase):
                 work = self._writer_guard.unlink(parent, name)
             else:
                 work = self._fs.unlink(parent, name)
-            self._keep_removed(await self._inside(work, parent))
+            self._keep_removed(await self._inside(work, ctx, parent))
+            self.cache.replaced.changed(parent)
         finally:
             self.cache.lingering.release_if_linked(ino)
 
     @fuse_handler
-    async def rmdir(self, parent: int, name: bytes, _ctx: FuseCaller) -> None:
+    async def rmdir(self, parent: int, name: bytes, ctx: FuseCaller) -> None:
         """RMDIR."""
         self._note_target(parent, name)
-        self._keep_removed(await self._inside(self._fs.rmdir(parent, name), parent))
+        self._keep_removed(await self._inside(self._fs.rmdir(parent, name), ctx, parent))
+        self.cache.replaced.changed(parent)
 
     def _note_target(self, parent: int, name: bytes) -> int:
         """Report the inode whose name is about to be removed, and return it; 0 if unknown."""
@@ -282,7 +300,7 @@ class NameHandlers(HandlerBase):
         self.cache.lingering.pin(victim)
         work = fs.rename(parent, name, new_parent, new_name, flags, expected, whiteout)
         try:
-            actual = await self._inside(work, parent, new_parent)
+            actual = await self._inside(work, ctx, parent, new_parent)
         except FsError as e:
             if e.errno == errno.ESTALE:
                 self._races.expect_retry(ctx.pid, parent, new_parent)
@@ -290,6 +308,8 @@ class NameHandlers(HandlerBase):
         finally:
             self._races.end_walk(ctx.pid)
             self.cache.lingering.release_if_linked(victim)
+        for directory in {parent, new_parent}:
+            self.cache.replaced.changed(directory)
         if moved != actual[0]:
             self.cache.invalidator.queue_entry(new_parent, new_name)
         if flags & RENAME_EXCHANGE and other != actual[1]:

@@ -134,13 +134,13 @@ class OpenHandlers(HandlerBase):
         is_retry = bool(self._sizes) and self._sizes.take_retry(ctx.pid, 0)
         guard = self._writer_guard if flags & os.O_ACCMODE == os.O_RDWR and parent < TOP else None
         if guard:
-            await self._inside(guard.before_create(parent, name), parent)
+            await self._inside(guard.before_create(parent, name), ctx, parent)
         while True:
             work = self._fs.create(
                 parent, name, stat.S_IMODE(mode), Caller(ctx.uid, ctx.gid), umask=self._umask(ctx)
             )
             try:
-                attr, handle = await self._inside(work, parent)
+                attr, handle = await self._inside(work, ctx, parent)
             except FsError as e:
                 if e.errno != errno.EEXIST or flags & os.O_EXCL:
                     raise
@@ -175,7 +175,7 @@ class OpenHandlers(HandlerBase):
         work = self._fs.create_unnamed(
             parent, stat.S_IMODE(mode), Caller(ctx.uid, ctx.gid), umask=self._umask(ctx)
         )
-        attr, handle = await self._inside(work, parent)
+        attr, handle = await self._inside(work, ctx, parent)
         self.cache.lingering.pin(attr.ino)
         return self._created(parent, b"", attr, handle, flags)
 

@@ -41,6 +41,7 @@ class DirectoryReader:
         """`fill(blank, attr)` builds each entry; one object suffices, because replies copy it."""
         self._fs = fs
         self._inodes = cache.inodes
+        self._removed = cache.removed
         self._blank = blank
         blank.entry_timeout = blank.attr_timeout = SHORT
         self._fill = fill
@@ -129,6 +130,8 @@ class DirectoryReader:
                         taken = n
                         break
                     looked_up(attr.ino, entry_key(ino, cookie), name)
+                    if attr.kind == items.DIR and attr.ino < HISTORY_INO:
+                        self._removed.note_directory(attr)
                 start = cookie
             if self._done(fh, entries, taken, total):
                 return probe

@@ -7,7 +7,6 @@ from typing import Protocol
 from dfs.client.data.openfile import OpenFile
 from dfs.client.data.readahead import ReadPattern
 from dfs.client.posix.attributes import fs_error
-from dfs.volume.items import Inode
 
 
 class OpenHandle:
@@ -63,14 +62,11 @@ class DirHandle(OpenHandle):
     were already returned, so that a listing can resume inside a bucket.
     """
 
-    __slots__ = ("confirmed", "cookie", "ino", "inode", "names")
+    __slots__ = ("confirmed", "cookie", "ino", "names")
 
-    def __init__(
-        self, ino: int, confirmed: set[int] | None = None, inode: Inode | None = None
-    ) -> None:
+    def __init__(self, ino: int, confirmed: set[int] | None = None) -> None:
         super().__init__()
         self.ino = ino
-        self.inode = inode  # as of the open; None if an earlier mount process opened it
         self.confirmed = confirmed or set()  # see `dfs.client.lookups`
         self.cookie = 0
         self.names: set[bytes] = set()
@@ -165,11 +161,6 @@ class HandleTable:
         for number, handle in self._handles.items():
             if number <= upto:
                 handle.revoked = why
-
-    def opened_directory(self, ino: int) -> Inode | None:
-        """Return a directory's inode as its newest handle saw it, or None if it is not open."""
-        handles = reversed(self._handles.values())
-        return next((h.inode for h in handles if type(h) is DirHandle and h.ino == ino), None)
 
     def files(self) -> list[FileHandle]:
         """Return all file handles."""

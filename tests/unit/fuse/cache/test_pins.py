@@ -211,8 +211,12 @@ async def test_no_step_of_an_open_leads_to_a_second_estale(step, args):
     leader = new_leader()
     async with mount(leader) as ops, mount(leader, seed=1) as other:
         ops.xattrs = True
-        old = (await ops.mkdir(1, b"f", 0o755, Root)).st_ino
-        await other.rmdir(1, b"f", Root)
+        if step == "opendir":
+            old = (await ops.mkdir(1, b"f", 0o755, Root)).st_ino
+            await other.rmdir(1, b"f", Root)
+        else:  # A directory would live on.
+            old = (await ops.symlink(1, b"f", b"target", Root)).st_ino
+            await other.unlink(1, b"f", Root)
         await make(other, b"f", b"first")
         await ops._fs.session.refresh()
         with pytest.raises(pyfuse3.FUSEError) as first:
@@ -293,9 +297,9 @@ async def test_an_open_succeeds_after_estale_during_its_path_walk():
     leader = new_leader()
     async with mount(leader) as ops, filesystem(leader, seed=1) as other:
         await make(ops, b"f", b"first")
-        removed = (await other.mkdir(1, b"d", 0o755)).ino
+        removed = (await other.symlink(1, b"d", b"target")).ino
         assert await look_up(ops, b"d") == removed
-        await other.rmdir(1, b"d")
+        await other.unlink(1, b"d")
         await other.mkdir(1, b"d", 0o755)
         await ops._fs.session.refresh()
         with pytest.raises(pyfuse3.FUSEError) as e:

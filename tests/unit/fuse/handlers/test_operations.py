@@ -303,44 +303,6 @@ async def test_a_file_that_another_client_made_first_is_not_opened_without_a_loo
         assert (await fs.getattr(ino)).size == 6
 
 
-@pytest.mark.parametrize("replaced", [True, False])
-async def test_names_in_a_directory_that_another_client_replaced_are_looked_up_again(replaced):
-    """ESTALE: the kernel will find the other directory of that name; ENOENT if there is none."""
-    leader = new_leader()
-    async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
-        operations = handlers(fs, RecordingInvalidator())
-        above = (await other.mkdir(1, b"above", 0o755)).ino
-        gone = (await other.mkdir(above, b"d", 0o755)).ino
-        ino = await write_file(fs, 1, b"f", b"x")
-        ctx = SimpleNamespace(uid=0, gid=0, pid=1)
-        assert (await operations.lookup(1, b"above", ctx)).st_ino == above
-        assert (await operations.lookup(above, b"d", ctx)).st_ino == gone
-        await other.rmdir(above, b"d")
-        await other.rmdir(1, b"above")
-        if replaced:
-            await other.mkdir(1, b"above", 0o755)
-        for call, args in (
-            (operations.lookup, (gone, b"x", ctx)),
-            (operations.mknod, (gone, b"x", 0o100644, 0, ctx)),
-            (operations.mkdir, (gone, b"x", 0o755, ctx)),
-            (operations.symlink, (gone, b"x", b"target", ctx)),
-            (operations.link, (ino, gone, b"x", ctx)),
-            (operations.unlink, (gone, b"x", ctx)),
-            (operations.rmdir, (gone, b"x", ctx)),
-            (operations.rename, (gone, b"x", 1, b"y", 0, ctx)),
-            (operations.rename, (1, b"f", gone, b"y", 0, ctx)),
-            (operations.create, (gone, b"x", 0o100644, os.O_CREAT | os.O_WRONLY, ctx)),
-            (operations.opendir, (gone, ctx)),
-            (operations.getattr, (gone, ctx)),
-        ):
-            with pytest.raises(pyfuse3.FUSEError) as caught:
-                await call(*args)
-            assert caught.value.errno == (errno.ESTALE if replaced else errno.ENOENT), call
-        with pytest.raises(pyfuse3.FUSEError) as caught:
-            await operations.unlink(1, b"none", ctx)
-        assert caught.value.errno == errno.ENOENT
-
-
 @pytest.mark.parametrize(("change", "left"), [(wire.SET_MODE, 1), (wire.SET_UID, 0)])
 async def test_on_a_mount_of_one_group_chown_removes_capabilities_and_chmod_does_not(change, left):
     async with filesystem(new_leader(), clear_privileges=False) as fs:
@@ -411,18 +373,3 @@ async def test_a_removed_directory_that_is_in_use_lists_no_extended_attributes()
         await operations.lookup(1, b"d", None)
         await operations.rmdir(1, b"d", None)
         assert await operations.listxattr(ino, None) == []
-
-
-async def test_a_walk_is_repeated_once_if_its_directory_was_replaced_and_emptied():
-    leader, ctx = new_leader(), SimpleNamespace(uid=0, gid=0, pid=7)
-    async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
-        operations = handlers(fs, RecordingInvalidator())
-        old = (await other.mkdir(1, b"d", 0o755)).ino
-        await operations.lookup(1, b"d", ctx)
-        await other.rename(1, b"d", 1, b"old")
-        await write_file(other, (await other.mkdir(1, b"d", 0o755)).ino, b"f", b"x")
-        assert (await operations.lookup(old, b"in neither", ctx)).st_ino == 0
-        with pytest.raises(pyfuse3.FUSEError) as caught:
-            await operations.lookup(old, b"f", ctx)
-        assert caught.value.errno == errno.ESTALE
-        assert (await operations.lookup(old, b"f", ctx)).st_ino == 0  # as a working directory
