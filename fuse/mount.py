@@ -425,6 +425,8 @@ def _start_tasks(
     if not fs.read_only and (fs.session.exclusive or fs.chunk_store.encrypts):
         nursery.start_soon(fs.files.cleaner.look_later)
         nursery.start_soon(fs.files.defragmenter.look_later, lambda: is_clone(fs.session))
+    nursery.start_soon(operations.directory_locks.run, where)
+    nursery.start_soon(operations.programs.run)
     nursery.start_soon(cache.pins.run)
     nursery.start_soon(cache.lingering.run)
     nursery.start_soon(cache.validity.run)

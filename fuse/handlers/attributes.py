@@ -49,6 +49,8 @@ class AttributeHandlers(HandlerBase):
             return None
         if self._short_reads.awaits_helper:
             return None
+        if self.directory_locks.watched and not self.directory_locks.admits_nowait(thread, ino):
+            return None
         try:
             attr = self._fs.session.read_nowait(get_attr, ino)
         except DfsError:
@@ -74,6 +76,7 @@ class AttributeHandlers(HandlerBase):
         is_open = ino in self._short_reads.files
         if is_open and ctx is not None and self._short_reads.is_helper(ino, ctx.pid):
             return self._uncached_attributes(await self._fs.getattr(ino))
+        await self.directory_locks.admit_attributes(ctx, ino)
         reader = None if opened is False or ctx is None else ctx.pid
         if self._failed_lookups.deferred and ctx is not None and not opened:
             self._failed_lookups.raise_deferred(ctx.pid, ino)
@@ -126,6 +129,7 @@ class AttributeHandlers(HandlerBase):
     @fuse_handler
     async def statx(self, ino: int, ctx: FuseCaller) -> tuple[EntryAttributes, int]:
         """STATX: the attributes and the birth time."""
+        await self.directory_locks.admit_attributes(ctx, ino)
         if self._failed_lookups.deferred and ctx is not None:
             self._failed_lookups.raise_deferred(ctx.pid, ino)
         if ino in self._direct_reads.files:
@@ -287,6 +291,7 @@ class AttributeHandlers(HandlerBase):
         self, ino: int, name: bytes, value: bytes, ctx: FuseCaller, flags: int = 0
     ) -> None:
         """SETXATTR; pyfuse3 passes no `flags`, and checks them with a GETXATTR of its own."""
+        await self.directory_locks.admit(ctx)
         self._xattrs.require_served(name)
         if name.startswith(b"system.") and not self._xattrs.sets_acls:
             await self._admit_acl(ino, name, value)
@@ -301,8 +306,9 @@ class AttributeHandlers(HandlerBase):
         self._privileges.unprivileged.discard(ino)
 
     @fuse_handler
-    async def removexattr(self, ino: int, name: bytes, _ctx: FuseCaller) -> None:
+    async def removexattr(self, ino: int, name: bytes, ctx: FuseCaller) -> None:
         """REMOVEXATTR."""
+        await self.directory_locks.admit(ctx)
         self._xattrs.require_served(name)
         if self._on_target:
             self._on_target(ino)

@@ -29,8 +29,10 @@ from dfs.fuse.handlers.repeated_reads import RepeatedReads
 from dfs.fuse.handlers.xattrs import MountXattrs
 from dfs.fuse.killed_callers import KilledCallers
 from dfs.fuse.locking.claims import DatabaseClaims
+from dfs.fuse.locking.directory_locks import DirectoryLocks
 from dfs.fuse.locking.mount_locks import MountLocks
 from dfs.fuse.locking.reader_guard import DatabaseReaderGuard
+from dfs.fuse.locking.running_programs import RunningPrograms
 from dfs.fuse.locking.writer_guard import DatabaseWriterGuard
 from dfs.volume import items
 
@@ -76,6 +78,9 @@ class HandlerBase(binding.Operations):
         self.cache = cache
         self.locks = locks
         self.claims = claims
+        self.directory_locks = DirectoryLocks(fs, cache)
+        self.programs = RunningPrograms(fs)
+        self._writers: dict[int, int] = {}  # handle for writing -> the thread that opened it
         self._reader_guard: DatabaseReaderGuard | None = None
         self._writer_guard: DatabaseWriterGuard | None = None
         if claims is not None and fs.read_only:
@@ -130,6 +135,7 @@ class HandlerBase(binding.Operations):
         return (
             fs.session.awaits_holder
             or fs.outages.is_waiting()
+            or self.directory_locks.waiting > 0
             or self.cache.outdated.awaits_helper
             or self._short_reads.awaits_helper
             or self.cache.append_ends.awaits_helper
@@ -241,6 +247,14 @@ class HandlerBase(binding.Operations):
     def _note_estale(self, error: FsError, ctx: FuseCaller) -> None:
         if error.errno == errno.ESTALE:
             self._sizes.expect_retry(ctx.pid)
+
+    async def _admit_write(self, fh: int, ctx: FuseCaller | None) -> None:
+        """See `DirectoryLocks.admit_write`. pyfuse3 names no caller, so the opener stands in."""
+        await self.directory_locks.admit_write(
+            self._writers.get(fh, 0) if ctx is None else ctx.pid,
+            self.cache.open_inodes.inode(fh),
+            may_have_read=self.cache.is_mappable(fh) and not self._appends.is_appending(fh),
+        )
 
     async def _note_vanished(self, error: FsError, ino: int, ctx: FuseCaller) -> None:
         """`_note_estale` for a request on the inode that a walk has just found."""

@@ -153,6 +153,8 @@ class ContentHandlers(HandlerBase):
         if has_filled_pages:
             self._overtaken.begin_write(ino, waiting)
         try:
+            if self.directory_locks.watched and not cached:
+                await self._admit_write(fh, ctx)
             written = await self._write(
                 fh,
                 ino,
@@ -237,6 +239,7 @@ class ContentHandlers(HandlerBase):
     @fuse_handler
     async def fallocate(self, fh: int, mode: int, start: int, length: int, ctx: FuseCaller) -> None:
         """FALLOCATE, which reserves quota. The cluster allocates space when data is written."""
+        await self.directory_locks.admit(ctx)
         end = start + length
         if not mode & PUNCH_HOLE:
             await self._fs.require_room(fh, start, end)
@@ -279,6 +282,7 @@ class ContentHandlers(HandlerBase):
         self, source: int, start: int, fh: int, at: int, length: int, ctx: FuseCaller
     ) -> int:
         """COPY_FILE_RANGE; the two files share the chunks afterwards."""
+        await self.directory_locks.admit(ctx)
         ino = self.cache.open_inodes.inode(fh)
         self.cache.append_ends.inode_locked(ino)
         await self._privileges.drop(ino, ctx)

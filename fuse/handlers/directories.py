@@ -24,6 +24,7 @@ class DirectoryHandlers(HandlerBase):
     @fuse_handler
     async def opendir(self, ino: int, ctx: FuseCaller) -> int:
         """OPENDIR."""
+        await self.directory_locks.admit(ctx)
         try:
             if ino > TOP:
                 await self.history_access.require(ino, READ, ctx)
@@ -34,19 +35,25 @@ class DirectoryHandlers(HandlerBase):
             if e.errno != errno.ENOENT or ino > TOP:
                 raise
             return REMOVED  # such as a working directory
+        if ctx is not None:
+            self.directory_locks.opened(handle, ino, ctx.pid)
         return self.cache.open_inodes.opened(handle, ino, os.O_DIRECTORY)
 
     def listing_cache(self, handle: int) -> ListingCache:
         """Return whether the kernel may cache the listing of a directory that was just opened."""
         if self._atimes is not None or handle == REMOVED:
             return ListingCache.NOTHING
-        return self.cache.validity.listing_cache(self.cache.open_inodes.inode(handle))
+        allowed = self.cache.validity.listing_cache(self.cache.open_inodes.inode(handle))
+        if allowed is ListingCache.OLD:  # The kernel would send no READDIRPLUS.
+            self.directory_locks.listed(handle)
+        return allowed
 
     @fuse_handler
     async def readdir(self, fh: int, start: int, token: object) -> None:
         """READDIRPLUS, from the cookie `start` until the kernel's buffer is full."""
         if fh == REMOVED:
             raise FUSEError(errno.ENOENT)  # as from ext4; the C library shows an empty listing
+        self.directory_locks.listed(fh)
         await self._directories.read(fh, self.cache.open_inodes.inode(fh), start, token)
 
     @fuse_handler
@@ -68,6 +75,7 @@ class DirectoryHandlers(HandlerBase):
         """RELEASEDIR."""
         if fh == REMOVED:
             return
+        self.directory_locks.released(fh)
         self.cache.open_inodes.released(fh)
         self._directories.listings.end(fh)
         await self._fs.releasedir(fh)

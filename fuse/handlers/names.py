@@ -67,6 +67,8 @@ class NameHandlers(HandlerBase):
         change = self._sizes.last_change if pin else 0
         may_race = ctx is not None and self._races.are_possible(parent)
         try:
+            if self.directory_locks.watched:
+                await self.directory_locks.admit(ctx)
             if parent > TOP:
                 await self.history_access.require(parent, SEARCH, ctx)
             if self._writer_guard and parent < TOP:
@@ -149,6 +151,7 @@ class NameHandlers(HandlerBase):
         self, parent: int, name: bytes, mode: int, rdev: int, ctx: FuseCaller
     ) -> EntryAttributes:
         """MKNOD."""
+        await self.directory_locks.admit(ctx)
         work = self._fs.mknod(
             parent, name, mode, rdev, Caller(ctx.uid, ctx.gid), umask=self._umask(ctx)
         )
@@ -158,6 +161,7 @@ class NameHandlers(HandlerBase):
     @fuse_handler
     async def mkdir(self, parent: int, name: bytes, mode: int, ctx: FuseCaller) -> EntryAttributes:
         """MKDIR."""
+        await self.directory_locks.admit(ctx)
         work = self._fs.mkdir(
             parent, name, mode & 0o7777, Caller(ctx.uid, ctx.gid), umask=self._umask(ctx)
         )
@@ -169,6 +173,7 @@ class NameHandlers(HandlerBase):
         self, parent: int, name: bytes, target: bytes, ctx: FuseCaller
     ) -> EntryAttributes:
         """SYMLINK."""
+        await self.directory_locks.admit(ctx)
         work = self._fs.symlink(parent, name, target, Caller(ctx.uid, ctx.gid))
         attr = await self._inside(work, ctx, parent)
         return self._entry(parent, name, attr)
@@ -176,6 +181,7 @@ class NameHandlers(HandlerBase):
     @fuse_handler
     async def link(self, ino: int, parent: int, name: bytes, ctx: FuseCaller) -> EntryAttributes:
         """LINK."""
+        await self.directory_locks.admit(ctx)
         self.cache.append_ends.inode_locked(ino)
         await self.cache.dirty_pages.before_link(ino)
         attr = await self._inside(self._fs.link(ino, parent, name), ctx, parent)
@@ -208,6 +214,7 @@ class NameHandlers(HandlerBase):
     @fuse_handler
     async def unlink(self, parent: int, name: bytes, ctx: FuseCaller) -> None:
         """UNLINK."""
+        await self.directory_locks.admit(ctx)
         ino = self._note_target(parent, name) or await self.cache.find_inherited(parent, name)
         self.cache.lingering.pin(ino)
         try:
@@ -223,6 +230,7 @@ class NameHandlers(HandlerBase):
     @fuse_handler
     async def rmdir(self, parent: int, name: bytes, ctx: FuseCaller) -> None:
         """RMDIR."""
+        await self.directory_locks.admit(ctx)
         self._note_target(parent, name)
         self._keep_removed(await self._inside(self._fs.rmdir(parent, name), ctx, parent))
         self.cache.replaced.changed(parent)
@@ -269,6 +277,7 @@ class NameHandlers(HandlerBase):
         changed. The first attempt then gets ESTALE. A retry is always carried out, and the names
         are invalidated afterwards.
         """
+        await self.directory_locks.admit(ctx)
         fs = self._fs
         inodes = self.cache.inodes
         cookie = self._fs.namespace.cookie

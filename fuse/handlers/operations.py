@@ -16,11 +16,10 @@ from collections.abc import Callable
 from typing import TypedDict
 
 from dfs.client.data.atimes import AccessTimes
-from dfs.fuse.handlers.attributes import AttributeHandlers
 from dfs.fuse.handlers.contents import ContentHandlers
 from dfs.fuse.handlers.directories import DirectoryHandlers
+from dfs.fuse.handlers.guarded import GuardedHandlers
 from dfs.fuse.handlers.names import NameHandlers
-from dfs.fuse.handlers.opening import OpenHandlers
 from dfs.fuse.locking.claims import DatabaseClaims
 from dfs.fuse.locking.mount_locks import MountLocks
 
@@ -37,7 +36,7 @@ class HandlerOptions(TypedDict, total=False):
     on_target: Callable[[int], None] | None
 
 
-class Operations(NameHandlers, AttributeHandlers, OpenHandlers, ContentHandlers, DirectoryHandlers):
+class Operations(NameHandlers, GuardedHandlers, ContentHandlers, DirectoryHandlers):
     """The request handlers of one mount; `dfs.fuse.ids` has subclasses that translate IDs.
 
     Each base class serves one group of requests, and uses only `HandlerBase` and no other group.

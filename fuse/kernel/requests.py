@@ -368,6 +368,9 @@ class RequestDecoder:
         data = body[wire.WRITE_IN.size :]
         if how & wire.WRITE_CACHE or len(data) > MAX_SHORT_WRITE:
             return None
+        locks = self._operations.directory_locks
+        if locks.watched and not locks.admits_nowait(head[PID], head[NODE]):
+            return None
         cache = self._operations.cache
         cache.appends.set_flags(handle, flags, head[PID])
         if flags & os.O_DIRECT or cache.direct_reads.files:

@@ -2,7 +2,8 @@
 
 A *claim* is a set of ordinary locks, so leases, failovers, lost sessions and older releases need no
 special case. It ends at the latest with the kernel's last handle of one file, its *anchor*.
-`writer_guard`, `journal_guard` and `reader_guard` take the claims.
+`writer_guard`, `journal_guard` and `reader_guard` take the claims, and `directory_locks` takes one
+for each directory that a program has locked.
 """
 
 import errno
@@ -24,7 +25,7 @@ from dfs.fuse.locking.memory_files import SQLITE_LOCK_BYTES, DatabaseLibrary
 from dfs.fuse.locking.refusals import OPEN_ELSEWHERE, RefusalLog
 from dfs.fuse.locking.shared_memory import OPEN_ATTEMPTS, RETRY_DELAY
 from dfs.rpc.flow.slow_requests import slow_requests_of
-from dfs.volume.grants.locks import EXCLUSIVE, SHARED, LockTarget, RangeLock
+from dfs.volume.grants.locks import END, EXCLUSIVE, SHARED, LockTarget, RangeLock
 
 
 class ClaimedRange(NamedTuple):
@@ -53,16 +54,31 @@ class DatabaseClaim:
         self.ranges.append(ClaimedRange(ino, start, end, SHARED if shared else EXCLUSIVE))
         return handle
 
+    async def lock_directory(self, ino: int, *, shared: bool) -> None:
+        """Add a `flock` on a directory, and wait for it."""
+        handle = self._add_handle(ino)
+        await self._fs.lock(handle, LockSpec(handle, flock=True), shared=shared)
+
     def adopt(self, held: ClaimedRange) -> HeldLock:
         """Add a lock of the mount's previous process, which the caller gives to the session."""
-        fs = self._fs
-        opened = FileHandle(fs.files.open(held.ino), readable=True, writable=False)
-        handle = fs.handles.add(opened)
-        target = LockTarget(held.ino, flock=False)
-        opened.locks = frozenset({(target.flock, handle)})
-        self._handles.append(handle)
         self.ranges.append(held)
-        return target, RangeLock(held.start, held.end, held.kind, (NO_SESSION, handle))
+        return self._adopt(held, flock=False)
+
+    def adopt_directory(self, ino: int, *, shared: bool) -> HeldLock:
+        """`adopt` a lock from `lock_directory`."""
+        return self._adopt(ClaimedRange(ino, 0, END, SHARED if shared else EXCLUSIVE), flock=True)
+
+    def _adopt(self, held: ClaimedRange, *, flock: bool) -> HeldLock:
+        handle = self._add_handle(held.ino)
+        self._fs.handles.file(handle).locks = frozenset({(flock, handle)})
+        lock = RangeLock(held.start, held.end, held.kind, (NO_SESSION, handle))
+        return LockTarget(held.ino, flock), lock
+
+    def _add_handle(self, ino: int) -> int:
+        fs = self._fs
+        handle = fs.handles.add(FileHandle(fs.files.open(ino), readable=True, writable=False))
+        self._handles.append(handle)
+        return handle
 
     def is_valid(self) -> bool:
         """Whether the locks are still held; `--after-conflict reopen` continues without them."""

@@ -51,6 +51,7 @@ class RecordKind(IntEnum):
     LOCK_HOLDER = 48  # the ID of the last session that had the recorded locks
     # claim_log
     DATABASE_CLAIMS = 58  # the locks that the mount holds on behalf of LMDB
+    DIRECTORY_CLAIMS = 59  # the locked directories that the mount has claimed, with their holders
     # inode_log
     OLD_RETRY_PIN = 24  # COMPAT(0.2): a RETRY_PIN whose record number is the inode
     RETRY_PIN = 25  # a file that is pinned for an open that the kernel will retry

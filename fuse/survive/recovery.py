@@ -30,13 +30,14 @@ from dfs.client.filesystem import FileSystem
 from dfs.client.session.recovery import SessionRecovery
 from dfs.errors import FsError
 from dfs.fuse.cache.coherence import RecoveryHooks
+from dfs.fuse.handlers.opening import EXEC
 from dfs.fuse.handlers.operations import Operations
 from dfs.fuse.kernel.transport import KernelTransport
 from dfs.fuse.locking.barrier import LockBarrier
 from dfs.fuse.processes.guard import guarded
 from dfs.fuse.session_files import SessionFiles
 from dfs.fuse.survive.cache_log import LoggedCacheTimeout
-from dfs.fuse.survive.claim_log import restore_claims
+from dfs.fuse.survive.claim_log import restore_claims, restore_directory_claims
 from dfs.fuse.survive.handle_log import LoggedHandles
 from dfs.fuse.survive.handoff_log import HandoffLog
 from dfs.fuse.survive.inode_log import LoggedInodes
@@ -203,6 +204,7 @@ class MountRecovery:
             cache.inherit_handle(handle.number, handle.ino, handle.flags)
             if handle.number < HISTORY_INO and not handle.flags & os.O_DIRECTORY:
                 await fs.files.check_unlinked(handle.ino)
+                await operations.inherit_writer(handle.number, handle.ino, handle.flags)
         self.handles.inherited.clear()
         await self._inodes.repin(cache)
         self._crashes.restore()
@@ -225,12 +227,16 @@ class MountRecovery:
         last_commit = self._sessions.last_commit
         inherited = bool(last_commit) and is_unbroken(fs.session)
         if self._locks is not None:
-            inodes = {handle.number: handle.ino for handle in self.handles.inherited}
-            claimed = []
+            handles = self.handles.inherited
+            inodes = {handle.number: handle.ino for handle in handles}
+            claimed = restore_directory_claims(fs, operations.directory_locks, self.log, handles)
             if operations.claims is not None:
-                claimed = restore_claims(fs, operations.claims, self.log, set(inodes.values()))
+                claimed += restore_claims(fs, operations.claims, self.log, set(inodes.values()))
             if self._locks.restore(inodes, claimed, inherited=inherited):
                 self._crashes.note_loss()
+            for handle in handles:
+                if handle.flags & EXEC:
+                    operations.programs.adopt_runner(handle.number, handle.ino)
         self.requests.resolve(last_commit, complete=complete, redone=self._changes.redone)
         self._sessions.take_ownership()
         if fs.session.exclusive:  # Its next session continues the replay, and numbers commits anew.

@@ -41,6 +41,11 @@ class LockTarget(NamedTuple):
     flock: bool
 
 
+def program_target(ino: Ino) -> LockTarget:
+    """The target on which mounts claim a file that they run or write. No program can lock it."""
+    return LockTarget(ino | APPEND_LOCK_BIT, flock=True)
+
+
 class RangeLock(NamedTuple):
     """A lock on the bytes from `start` to `end` inclusive; a target's locks sort as tuples."""
 

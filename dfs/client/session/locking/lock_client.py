@@ -151,8 +151,11 @@ class LockClient:
     def watch_holding(self, callback: Callable[[bool], None]) -> None:
         """Pass True before a program learns that it has a lock, and False after the last unlock."""
         self._on_holding = callback
-        if self.any_held:
+        if self._is_holding():
             callback(True)
+
+    def _is_holding(self) -> bool:
+        return any(not target.ino & APPEND_LOCK_BIT for target, _ in self._local.table.held())
 
     def _note_grant(self, target: LockTarget) -> None:
         if not target.ino & APPEND_LOCK_BIT:  # No program knows of that lock.
@@ -166,7 +169,7 @@ class LockClient:
         else:
             self._local.table.drop(target, lock)  # A report that is sent first must not include it.
             self._start(FREE, target, lock)
-        if not self.any_held:
+        if not self._is_holding():
             self._on_holding(False)
 
     def _note_release(self, target: LockTarget, lock: RangeLock) -> None:
@@ -555,7 +558,7 @@ class LockClient:
         else:
             if target.flock:  # Converting an `flock` lock releases the old one first.
                 table.drop(target, lock)
-                if not self.any_held:
+                if not self._is_holding():
                     self._on_holding(False)
             if result != QUEUED:
                 pending.decide(result)
