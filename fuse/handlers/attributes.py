@@ -264,6 +264,8 @@ class AttributeHandlers(HandlerBase):
         """GETXATTR, with which an open also reads the ACLs on its path."""
         if name == CAPABILITY:
             self._overdraft.note_capability_check(ino)
+            if self.directory_locks.watched:  # Unlike its WRITE, this wait keeps no page locked.
+                await self.directory_locks.admit(ctx)
         try:
             value = await self._xattrs.show(ino, name)
             if ino > TOP and name not in (ACCESS, DEFAULT):  # The kernel caches ACLs for all users.

@@ -177,8 +177,8 @@ class DirectoryLocks:
                 return
         finally:
             self.waiting -= 1
-        if self._cache.is_held_up():  # The wait is for the cluster, which has its own limit.
-            claim.deadline += KILL_CHECK
+        if self._fs.session.in_outage:  # That wait has its own limit, or none on a hard mount.
+            claim.deadline = trio.current_time() + PATIENCE
         if is_killed(thread):  # The kernel keeps it until the reply.
             raise FsError("the caller was killed", errno.EINTR)
 

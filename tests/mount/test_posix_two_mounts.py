@@ -1,10 +1,12 @@
 """Two mounts of one volume: races, visibility of changes, and permission checks."""
 
 import collections
+import contextlib
 import errno
 import mmap
 import multiprocessing
 import os
+import shutil
 import stat
 import subprocess
 import threading
@@ -186,6 +188,81 @@ def test_an_open_directory_keeps_its_attributes_when_another_mount_removes_it(pa
         assert (two / "d").exists() == (two / "d/f").exists() == replaced
     finally:
         os.close(fd)
+
+
+@pytest.mark.parametrize("replaced", [False, True])
+def test_a_directory_that_another_mount_removes_behaves_like_a_local_one(pair, tmp_path, replaced):
+    def observe(remover, user):
+        os.mkdir(remover / "d", 0o750)
+        create(remover / "d/f")
+        opened = os.open(user / "d", os.O_RDONLY)
+        with contextlib.chdir(user / "d"):
+            os.stat("f")
+            shutil.rmtree(remover / "d")
+            if replaced:
+                os.mkdir(remover / "d")
+                create(remover / "d/f")
+            seen = [
+                errno_of(partial(call, "f", dir_fd=fd))
+                for call in (os.stat, os.unlink, os.rmdir, os.mkdir, os.readlink, os.mkfifo)
+                for fd in (None, opened)
+            ]
+            seen += [errno_of(create, "f"), errno_of(os.rename, "f", "g"), errno_of(os.fsync, opened)]
+            seen += [os.listdir("."), os.listdir(opened), errno_of(os.fchmod, opened, 0o700)]
+            seen += [(each.st_mode, each.st_nlink) for each in (os.stat("."), os.fstat(opened))]
+            seen += [os.listxattr("."), os.path.samefile("..", user), (user / "d/f").exists()]
+        os.close(opened)
+        return seen
+
+    assert observe(*pair) == observe(tmp_path, tmp_path)
+
+
+def test_a_working_directory_that_was_never_opened_outlives_its_removal(pair):
+    one, two = pair
+    os.mkdir(one / "d", 0o750)
+    with contextlib.chdir(two / "d"):
+        os.rmdir(one / "d")
+        assert (os.stat(".").st_mode & 0o777, os.stat(".").st_nlink) == (0o750, 0)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("switch", ["link", "exchange"])
+def test_a_reader_gets_no_error_from_atomic_deployments(pair, switch):
+    """Each deployment waits for a whole read, because the kernel repeats a walk only once."""
+    one, two = pair
+    outcomes = collections.Counter()
+    stop = threading.Event()
+
+    def release(name):
+        os.makedirs(one / name / "a/b")
+        create(one / name / "a/b/f", b"page")
+
+    def read():
+        while not stop.is_set():
+            outcomes[errno_of(os.stat, two / "current/a/b/f")] += 1
+            outcomes[errno_of(content, two / "current/a/b/f")] += 1
+
+    release("0" if switch == "link" else "current")
+    if switch == "link":
+        os.symlink("0", one / "current")
+    reader = threading.Thread(target=read)
+    reader.start()
+    try:
+        for n in range(1, ROUNDS):
+            release(str(n))
+            if switch == "link":
+                os.symlink(str(n), one / "next")
+                os.rename(one / "next", one / "current")
+                shutil.rmtree(one / str(n - 1))
+            else:
+                renameat2(str(one / str(n)), str(one / "current"), EXCHANGE)
+                shutil.rmtree(one / str(n))
+            calls = sum(outcomes.copy().values())
+            until(lambda calls=calls: sum(outcomes.copy().values()) > calls, timeout=30)
+    finally:
+        stop.set()
+        reader.join(60)
+    assert set(outcomes) == {0}, outcomes
 
 
 @pytest.mark.full
