@@ -231,9 +231,10 @@ class ReplacedDirectories:
         if not (trail.directories or self._displaced):
             return set()
         path, suspects = self._path_to(trail, directory)
-        if suspects and await peek(partial(self._leads_elsewhere, path, directory, name)):
-            return suspects
-        return set()
+        if not suspects:
+            return set()
+        is_outdated = await peek(partial(self._leads_elsewhere, path, directory, name))
+        return suspects if is_outdated else set()
 
     def _path_to(self, trail: _Trail, directory: int) -> tuple[list[Name], set[int]]:
         """Return the steps to a directory from the first doubtful one, and the doubtful inodes."""

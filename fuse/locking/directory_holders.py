@@ -8,7 +8,8 @@ Each request of a holder must find the lock, and other programs must not pay for
 
 - While no directory is open, nothing is examined.
 - The descriptor of a directory that has not been listed is read again for each request of its
-  process. That is one `pread`.
+  process. That is one `pread`. A thread that keeps sending requests, such as that of `tar -C`, has
+  only one in each `CHECK_INTERVAL` checked, unless its directory is new or has ever had a lock.
 - All else has a budget of CPU time for each process: searching for descriptors, and reading those
   of listed directories, which `find` and `rm -r` have by the thousand.
 
@@ -30,6 +31,9 @@ CPU_SHARE = 0.01  # of a process's lifetime that the mount spends on examining i
 # Seconds of CPU time by which a process can be ahead of that share.
 LISTED_CREDIT = 0.001
 UNLISTED_CREDIT = 0.05
+CHECK_INTERVAL = 0.002  # seconds
+BURST = 100  # checks by which a thread can be ahead of that interval
+FIRST_CHECKS = 16  # requests after an OPENDIR that are always checked, until the listing begins
 MAX_WATCHED = 4  # unlocked directories that are read for each request of a process
 INSTALLED = 1.0  # seconds after an OPENDIR by which its caller has the descriptor
 ID_LIFETIME = 5.0  # seconds within which Linux does not reuse a process ID
@@ -66,6 +70,8 @@ class _Process:
     directories: dict[int, OpenDirectory] = field(default_factory=dict)  # by inode, oldest first
     paid_at: float = 0.0  # when its share will cover the CPU time spent on it
     numbers: list[int] = field(default_factory=list)  # its last descriptors of directories
+    first_checks: int = 0  # that are left
+    may_lock: bool = False  # It has had a directory open that has had a lock.
 
 
 class DirectoryHolders:
@@ -89,6 +95,7 @@ class DirectoryHolders:
         self._once_locked: set[int] = set()  # inodes
         self._families: dict[int, tuple[int, ...]] = {}  # thread -> its process and the ancestors
         self._families_until = 0.0
+        self._checked_until: dict[int, float] = {}  # by thread; each check adds `CHECK_INTERVAL`
 
     # ------------------------------------------------------------------ handles
 
@@ -118,6 +125,8 @@ class DirectoryHolders:
             if opener:
                 process.directories[ino] = directory
                 directory.processes.add(opener)
+        process.first_checks = FIRST_CHECKS
+        process.may_lock |= ino in self._once_locked
         directory.handles.add(handle)
         directory.unlisted.add(handle)
         directory.has_new_handle = True
@@ -135,6 +144,8 @@ class DirectoryHolders:
         directory = self.by_handle.get(handle)
         if directory is not None and directory.ino not in self._once_locked:
             directory.unlisted.discard(handle)
+            if (process := self._processes.get(directory.opener)) is not None:
+                process.first_checks = 0
 
     def released(self, handle: int) -> None:
         """Note a RELEASEDIR."""
@@ -159,6 +170,7 @@ class DirectoryHolders:
         if now > self._families_until:
             self._families_until = now + ID_LIFETIME
             self._families = {}
+            self._checked_until = {}
             self._searched_threads.clear()
             for directory in self._lost:
                 directory.searched.clear()
@@ -185,6 +197,8 @@ class DirectoryHolders:
         now = trio.current_time()
         is_new = thread not in self._families
         family = self._family(thread, now)
+        if not self._is_due(thread, family, now):
+            return []
         if is_new and family:  # It may have inherited a descriptor from a process that has ended.
             others = [each for each in self.by_handle.values() if each.unlisted]
             for directory in others[-MAX_WATCHED:]:
@@ -199,6 +213,18 @@ class DirectoryHolders:
             if process is not None and process.directories:
                 locked += self._locks_in(pid, process, ino, now)
         return locked
+
+    def _is_due(self, thread: int, family: Sequence[int], now: float) -> bool:
+        for process in map(self._processes.get, family):
+            if process is not None and process.directories:
+                process.first_checks -= 1
+                if process.may_lock or process.first_checks >= 0:
+                    return True
+        checked_until = self._checked_until.get(thread, now)
+        if checked_until > now + BURST * CHECK_INTERVAL:
+            return False
+        self._checked_until[thread] = max(checked_until, now) + CHECK_INTERVAL
+        return True
 
     def _locks_in(self, pid: int, process: _Process, ino: int, now: float) -> list[OpenDirectory]:
         watched: list[OpenDirectory] = []
@@ -238,7 +264,7 @@ class DirectoryHolders:
     def _examine(
         self, pid: int, directories: Iterable[OpenDirectory], now: float, credit: float
     ) -> None:
-        """Bring the modes up to date, and search the process for the descriptors that are missing."""
+        """Bring the modes up to date, and search the process for missing descriptors."""
         missing = [each for each in directories if not self._read(each)]
         if missing and self._search(pid, missing, now, credit):
             for directory in missing:
@@ -280,7 +306,9 @@ class DirectoryHolders:
         self._set_mode(directory, strongest if is_complete else max(strongest, directory.mode))
         return is_complete
 
-    def _search(self, pid: int, directories: list[OpenDirectory], now: float, credit: float) -> bool:
+    def _search(
+        self, pid: int, directories: list[OpenDirectory], now: float, credit: float
+    ) -> bool:
         """Return False if the process was not searched."""
         wanted = {self._shown(each): each for each in directories if pid not in each.searched}
         process = self._process(pid)
@@ -294,6 +322,7 @@ class DirectoryHolders:
                 directory.descriptors.append(descriptor)
                 directory.processes.add(pid)
                 process.directories[directory.ino] = directory
+                process.may_lock |= directory.ino in self._once_locked
             if len(directory.handles) == 1:  # Otherwise some descriptors may be duplicates.
                 del wanted[ino]
                 if not wanted:
@@ -326,6 +355,8 @@ class DirectoryHolders:
         if len(self._once_locked) >= MAX_LOCKED:
             self._once_locked.clear()
         self._once_locked.add(directory.ino)
+        for pid in directory.processes:
+            self._processes[pid].may_lock = True
         self._on_mode(directory)
 
 

@@ -4,10 +4,10 @@ The kernel grants that lock by itself, so the mount can neither delay nor refuse
 
     A holder's requests are served only while its mount has a claim on the directory.
 
-`directory_holders` finds the locks. The claim is a `flock` of the same mode in the cluster. Like any
-lock, it begins with a current view, and ends after the mount's writes are committed. A request waits
-for it, because the program may have meant to wait. After `PATIENCE`, the holder's requests fail,
-because the program may have meant not to.
+`directory_holders` finds the locks. The claim is a `flock` of the same mode in the cluster. Like
+any lock, it begins with a current view, and ends after the mount's writes are committed. A request
+waits for it, because the program may have meant to wait. After `PATIENCE`, the holder's requests
+fail, because the program may have meant not to.
 """
 
 import errno
@@ -110,20 +110,26 @@ class DirectoryLocks:
 
     def admits_nowait(self, thread: int, ino: int) -> bool:
         """Return whether a request on an open file needs neither `admit` nor its variants."""
-        return all(
-            self._is_claimed(directory) and not self._is_behind(directory, ino)
-            for directory in self._holders.locks_of(thread)
+        locked = self._locks_of(thread)
+        return not locked or all(
+            self._is_claimed(each) and not self._is_behind(each, ino) for each in locked
         )
+
+    def _locks_of(self, thread: int, ino: int = 0) -> list[OpenDirectory]:
+        if not (self._claims or self._fs.session.has_peers):
+            return []  # A poll finds the lock before another mount can have started.
+        return self._holders.locks_of(thread, ino)
 
     async def admit(self, ctx: FuseCaller | None) -> None:
         """Return when the mount has the claims for all locks of the caller."""
-        if self.watched and ctx is not None:
-            await self._admit(ctx.pid)
+        if self.watched and ctx is not None and (locked := self._locks_of(ctx.pid)):
+            await self._await_claims(locked, ctx.pid)
 
     async def admit_attributes(self, ctx: FuseCaller | None, ino: int) -> None:
         """`admit` a GETATTR, after which the kernel may serve an open file from its cache."""
-        if self.watched and ctx is not None:
-            for directory in await self._admit(ctx.pid, ino):
+        if self.watched and ctx is not None and (locked := self._locks_of(ctx.pid, ino)):
+            await self._await_claims(locked, ctx.pid)
+            for directory in locked:
                 if self._is_behind(directory, ino) and self._fs.files.is_open(ino):
                     await self._refresh(ino)
                     directory.refreshed.add(ino)
@@ -139,7 +145,9 @@ class DirectoryLocks:
 
         The kernel serves reads from its cache without a request, and so before the claim.
         """
-        for directory in await self._admit(thread):
+        locked = self._locks_of(thread)
+        await self._await_claims(locked, thread)
+        for directory in locked:
             if self._is_behind(directory, ino):
                 directory.refreshed.add(ino)
                 claim = self._claims.get(directory.ino)
@@ -156,11 +164,9 @@ class DirectoryLocks:
         claim = self._claims[directory.ino]
         return claim.held >= directory.mode and claim.locks is not None and claim.locks.is_valid()
 
-    async def _admit(self, thread: int, ino: int = 0) -> list[OpenDirectory]:
-        locked = self._holders.locks_of(thread, ino)
+    async def _await_claims(self, locked: list[OpenDirectory], thread: int) -> None:
         while pending := [each for each in locked if not self._is_claimed(each)]:
             await self._wait(pending[0].ino, thread)
-        return locked
 
     async def _wait(self, ino: int, thread: int) -> None:
         claim = self._claims[ino]

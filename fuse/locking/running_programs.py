@@ -31,8 +31,7 @@ log = logging.getLogger(__name__)
 EXECUTABLE = 0o111
 DELAY = 0.01  # seconds
 SETTLED = 0.1  # seconds after a change, by which its mount has claimed the file
-# Seconds from its start for which a runner's claim stays, for a program that is run again and again.
-REUSE = 0.5
+REUSE = 0.5  # seconds from its start for which a runner's claim stays, to serve further runs
 PATIENCE = 2.0  # seconds before ETXTBSY. They outlast `REUSE`, and a RELEASE that is on its way.
 MAX_WRITTEN = 1024  # files that are remembered to have been made or written by this mount
 _OWNER = NO_SESSION, 0
@@ -140,7 +139,9 @@ class RunningPrograms:
     def _held(self, ino: int) -> int | None:
         """The kind of the claim."""
         target = program_target(ino)
-        return next((lock.kind for at, lock in self._locks.locks_on(target.ino) if at == target), None)
+        return next(
+            (lock.kind for at, lock in self._locks.locks_on(target.ino) if at == target), None
+        )
 
     async def _claim(self, ino: int, program: _Program, *, writes: bool) -> None:
         """Replace the claim. If a runner meets a writer on this mount, the kernel refuses one."""

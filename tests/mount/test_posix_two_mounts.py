@@ -207,7 +207,11 @@ def test_a_directory_that_another_mount_removes_behaves_like_a_local_one(pair, t
                 for call in (os.stat, os.unlink, os.rmdir, os.mkdir, os.readlink, os.mkfifo)
                 for fd in (None, opened)
             ]
-            seen += [errno_of(create, "f"), errno_of(os.rename, "f", "g"), errno_of(os.fsync, opened)]
+            seen += [
+                errno_of(create, "f"),
+                errno_of(os.rename, "f", "g"),
+                errno_of(os.fsync, opened),
+            ]
             seen += [os.listdir("."), os.listdir(opened), errno_of(os.fchmod, opened, 0o700)]
             seen += [(each.st_mode, each.st_nlink) for each in (os.stat("."), os.fstat(opened))]
             seen += [os.listxattr("."), os.path.samefile("..", user), (user / "d/f").exists()]
