@@ -12,7 +12,7 @@ from dfs.fuse.program import parse
 from tests.unit.client.support import filesystem, new_leader, write_file
 from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers
 
-CONTEXT = SimpleNamespace(uid=0, gid=0)
+CONTEXT = SimpleNamespace(pid=1, uid=0, gid=0)
 
 
 @pytest.mark.parametrize("mode", ["rw", "rwx"])

@@ -152,7 +152,7 @@ async def test_an_open_file_does_not_need_its_access_time(monkeypatch):
             raise FsError("No such file or directory", errno.ENOENT)
 
         monkeypatch.setattr(fs, "getattr", gone)
-        info = await operations.open(ino, os.O_RDONLY, SimpleNamespace(uid=0))
+        info = await operations.open(ino, os.O_RDONLY, SimpleNamespace(uid=0, pid=1))
         assert bytes(await operations.read(info.fh, 0, 10)) == b"x"
         await operations.release(info.fh)
         assert not fs.files.is_open(ino)
