@@ -326,6 +326,7 @@ def _make_cache(
         hooks=None if recovery is None else recovery.hooks(),
         prober=prober,
         trusts_pages=options.trust_page_cache,
+        features=transport.agreed if isinstance(transport, KernelTransport) else None,
     )
 
 

@@ -245,6 +245,7 @@ def _volume_opener(
         clear_privileges=False,
         kernel_times=InitFeature.WRITEBACK_CACHE in cache_features(arguments, recovery),
         copy_writes=False,  # the transport never reuses the buffer of a write
+        coherent_writes=True,
         durable_close=arguments.durable_close,
         after_conflict=AfterConflict(arguments.after_conflict),
         warm=True,

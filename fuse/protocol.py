@@ -154,7 +154,9 @@ SET_CTIME = 1 << 10
 SET_KILL_PRIVILEGES = 1 << 11  # set-ID bits go with this change
 READ_LOCK_OWNER = 2  # only a read that bypasses the pages has an owner
 WRITE_CACHE = 1  # the kernel writes dirty pages back, for no caller in particular
+WRITE_LOCK_OWNER = 2  # only a write that bypasses the pages has an owner
 WRITE_KILL_PRIVILEGES = 1 << 2
+UNCACHED = 1 << 32  # The mount adds it to the open flags of such a write.
 ACL_KILL_SET_GID = 1  # in the more-flags of SETXATTR
 STATX_KNOWN = 0xFFF  # STATX_BASIC_STATS and STATX_BTIME
 FSYNC_DATA = 1
@@ -234,3 +236,8 @@ def negotiate(offer: Buffer, wanted: InitFeature) -> tuple[InitAgreement, bytes]
         1, MAX_WRITE // PAGE, 0, features >> 32,  # times to 1 ns, pages per request, no alignment
     )  # fmt: skip
     return InitAgreement(agreed, features), answer
+
+
+def flags_of_write(how: int, open_flags: int) -> int:
+    """Return the flags that the handlers get with a WRITE."""
+    return open_flags | UNCACHED if how & WRITE_LOCK_OWNER else open_flags

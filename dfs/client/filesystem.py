@@ -94,6 +94,8 @@ class FileSystem:
       writes late and sets the times itself.
     - `copy_writes`: `write` and `append` copy mutable buffers. A caller that turns this off must
       pass flat byte buffers and never change them afterwards.
+    - `coherent_writes`: other clients see a write as soon as it has returned, unless the session
+      is exclusive; see `dfs.client.data.writing.write_rights`.
     - `durable_close`: `flush` of a writable handle also waits until the changes are durable.
     - `after_conflict`: what still works once changes or locks were lost to another client.
     - `capacity`: returns the cluster's (total, free) bytes for `statfs`.
@@ -115,6 +117,7 @@ class FileSystem:
         capacity: Callable[[], tuple[int, int]] = lambda: (0, 0),
         recorder: ChangeRecorder | None = None,
         purge_after: trio.Event | None = None,
+        coherent_writes: bool = False,
     ) -> None:
         self.session = session
         self.read_only = session.mode != "rw"
@@ -145,6 +148,8 @@ class FileSystem:
         self.ranges = RangeOperations(session, self.files)
         self.locks = FileLocks(session, self.files, self.handles)
         self._writeback = self.files.writeback
+        if coherent_writes and not (self.read_only or session.exclusive):
+            self._writeback.rights.require()
         self._commits = self.files.commits
         self._errors = self.files.errors
         self._removals = PendingRemovals(session, self.files.table)

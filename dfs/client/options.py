@@ -22,3 +22,4 @@ class FileSystemOptions(TypedDict, total=False):
     capacity: Callable[[], tuple[int, int]]
     recorder: ChangeRecorder | None
     purge_after: trio.Event | None
+    coherent_writes: bool

@@ -112,6 +112,13 @@ class Overlay:
         for key, (_, value) in other.items.items():
             self.put(key, value)
 
+    def copy_group(self, other: "Overlay", group: bytes) -> None:
+        """Take over the applied changes of one group, whose keys have a suffix."""
+        if group in other.ranges:
+            self.ranges[group] = other.ranges[group].copy()
+        for key in other._index.get(group, ()):
+            self.put(key, other.items[key][ITEM_VALUE])
+
     def drop(self, covered: int) -> None:
         """Drop the changes up to `covered`, which the base now contains."""
         kept = {key: item for key, item in self.items.items() if item[ITEM_SEQ] > covered}

@@ -102,6 +102,15 @@ class View:
         other._overlay.gaps = self.gaps.after(0)
         return other
 
+    def copy_content(self, ino: int) -> "View":
+        """Return a view in which only the extents of this file may be read."""
+        other = View(self.nodes, self.root, self.seq, self.salt)
+        group = items.group(ino, items.EXTENT)
+        other._overlay.copy_group(self._overlay, group)
+        if group in self.gaps:
+            other.gaps[group] = self.gaps[group].copy()
+        return other
+
     def copy_changes(self) -> Overlay:
         """Return a copy of the changes since the tree. Raises `Missing` if some are omitted."""
         self._overlay.close_gaps(self.gaps)

@@ -37,6 +37,7 @@ from dfs.fuse.cache.pages.direct_writes import DirectWrites
 from dfs.fuse.cache.pages.dirty_pages import DirtyPages
 from dfs.fuse.cache.pages.grown_files import GrownFiles
 from dfs.fuse.cache.pages.kept_pages import KeptPages
+from dfs.fuse.cache.pages.mapped_pages import MappedPages
 from dfs.fuse.cache.pages.prefill import PagePrefill, Store
 from dfs.fuse.cache.pages.short_reads import ShortReads
 from dfs.fuse.cache.pages.stale_sizes import StaleSizes
@@ -51,6 +52,7 @@ from dfs.fuse.cache.validity import SHORT, CacheValidity
 from dfs.fuse.cache.walks import KernelWalks
 from dfs.fuse.handles import OpenInodes
 from dfs.fuse.processes.prober import StatProber
+from dfs.fuse.protocol import InitFeature
 from dfs.volume import items
 from dfs.volume.grants.coverage import is_directory
 from dfs.volume.trees.tree import Missing
@@ -87,11 +89,13 @@ class KernelCache:
         hooks: RecoveryHooks | None = None,
         prober: StatProber | None = None,
         trusts_pages: bool = False,
+        features: Callable[[], InitFeature] | None = None,
     ) -> None:
         """Subscribe to the changes of other clients; `root` is the inode that is mounted.
 
         `PagePrefill` describes `store`, and `CacheValidity` describes `can_expire` and `brief`.
-        `prober` is for `OutdatedInodes`, and `trusts_pages` enables `TrustedPages`.
+        `prober` is for `OutdatedInodes`, and `trusts_pages` enables `TrustedPages`. `features`
+        returns those of the kernel, and is None with pyfuse3.
         """
         survives = hooks is not None
         hooks = hooks or RecoveryHooks()
@@ -126,8 +130,11 @@ class KernelCache:
             self.trusted = TrustedPages(fs.session, invalidator, self.open_inodes)
         self.kept = KeptPages(fs, invalidator, self.outdated, self.trusted)
         self.sizes = StaleSizes(hooks.on_retry, on_changed=self.kept.doubt)
-        self.appends = AppendTracker(fs, self.open_inodes, self.sizes, invalidator)
-        self.append_ends = AppendEnds(fs, self.appends, self.outdated, self.is_held_up)
+        self.appends = AppendTracker(fs, self.open_inodes, self.sizes, invalidator, features)
+        self.append_ends = AppendEnds(fs, self.appends, self.outdated)
+        self.mapped = MappedPages(fs, invalidator)
+        # pyfuse3 does not tell `fstat` from the GETATTR before a read, which must stay cheap.
+        self.has_exact_stat = features is not None and not exclusive
         self.short_reads = ShortReads(fs, self.sizes, self.appends, self.outdated, invalidator)
         self.grown = GrownFiles(fs, invalidator, self.sizes, self.appends, self.short_reads)
         self.direct_reads = DirectReads(fs.session, self.open_inodes, invalidator)
@@ -140,7 +147,6 @@ class KernelCache:
         self.prefill = PagePrefill(fs, None if fs.kernel_times else store)
         self._writing: dict[int, int] = {}  # writable handle -> inode
         self._suspects: set[int] = set()  # see `suspect_written_files`
-        self._mappable: dict[int, int] = {}  # handle that allows a writable mapping -> inode
         self._inherited_until = 0.0  # when the replies of the previous process have expired
         if not exclusive:
             fs.session.on_change(self._changed_elsewhere)
@@ -252,12 +258,8 @@ class KernelCache:
         if flags & os.O_ACCMODE != os.O_RDONLY:  # `fcntl` can clear O_DIRECT without a request.
             self._writing[handle] = ino
         if flags & os.O_ACCMODE == os.O_RDWR:
-            self._mappable[handle] = ino
-        if self._exclusive:
-            return
-        if flags & os.O_ACCMODE != os.O_WRONLY and not flags & os.O_DIRECTORY:
-            self.appends.pages.add_reader(handle)
-        if flags & os.O_APPEND:
+            self.mapped.opened(handle, ino)
+        if flags & os.O_APPEND and not self._exclusive:
             self.appends.opened(handle, ino)
 
     async def keep_pages_for(self, handle: int, ino: int) -> None:
@@ -288,18 +290,18 @@ class KernelCache:
 
     def is_mappable(self, handle: int) -> bool:
         """Return whether a handle allows a writable mapping."""
-        return handle in self._mappable
+        file = self.mapped.files.get(self.open_inodes.inode(handle))
+        return file is not None and handle in file.handles
 
     def released(self, handle: int) -> None:
         """Unregister a file handle."""
         self.appends.released(handle)
-        self.appends.pages.remove_reader(handle)
         if self.direct_reads.files:
             self.direct_reads.released(handle)
         self.direct_writes.released(handle)
-        self._mappable.pop(handle, None)
         self._writing.pop(handle, None)
         ino = self.open_inodes.inode(handle)
+        self.mapped.released(handle, ino)
         self.kept.released(handle, ino)
         self.short_reads.released(handle, ino)
         self.open_inodes.released(handle)
@@ -346,7 +348,8 @@ class KernelCache:
     def may_lack_size(self, attr: Attr) -> bool:
         """Return whether a reply with these attributes needs `deliver_size`."""
         ino = attr.ino
-        if ino not in self.appends.pages.readers:
+        file = self.short_reads.files.get(ino)
+        if self._exclusive or file is None or not file.readers:
             return False
         return self._is_size_contested(ino) or self.short_reads.exposes_padding(ino, attr.size)
 
@@ -383,6 +386,20 @@ class KernelCache:
             await self.invalidator.write_back(attr.ino, DROP_WAIT)
             self.short_reads.may_grow(attr.ino, attr.size)
 
+    def asks_for_attributes(self, ino: int) -> bool:
+        """Return whether the kernel may cache a file's attributes only under a lease."""
+        is_open = self.has_exact_stat and ino in self.short_reads.files
+        return is_open or ino in self.direct_reads.files
+
+    async def refresh_open(self, ino: int) -> None:
+        """Prepare the answer to a `stat` of an open file, which may have come without a LOOKUP.
+
+        The reads that follow must see what the `stat` has shown.
+        """
+        if self.has_exact_stat and not self._fs.session.rights(ino).current:
+            await self._fs.session.refresh(ino)
+            await self.grown.drop_old_pages(ino)
+
     async def refresh_direct(self, ino: int, reader: int | None = None) -> None:
         """Prepare the answer to a GETATTR of a file that is read with O_DIRECT.
 
@@ -408,14 +425,14 @@ class KernelCache:
     async def write_back_mappings(self, ino: int) -> None:
         """Make the kernel write the dirty pages of a file, if it may have a writable mapping."""
         # With the writeback cache, a write to a mapping does not set the time when it arrives.
-        if not self._fs.kernel_times and ino in self._mappable.values():
+        if not self._fs.kernel_times and ino in self.mapped.files:
             await self.invalidator.write_back(ino, MAPPED_WAIT)
 
     def possibly_dirty(self) -> set[int]:
         """Return the inodes for which the kernel may hold writes that it has acknowledged."""
         if self._fs.kernel_times:
             return {handle.ino for handle in self._fs.handles.files() if handle.writable}
-        return set(self._mappable.values())
+        return set(self.mapped.files)
 
     async def drop_open_pages(self) -> None:
         """Make the kernel write and drop the pages of all open files."""

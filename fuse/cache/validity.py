@@ -5,8 +5,8 @@ protects them. The validity never outlasts the lease, so it is safe even if this
 The mount remembers these names, and expires them when it returns a lease early
 (`dfs.fuse.cache.expiry`).
 
-The attributes of other files are valid for a second without a lease. They then serve only programs
-that have the file open, because each lookup of its name replaces them.
+The attributes of a file that is not open are valid for a second without a lease. They only save a
+GETATTR after the lookup, because each lookup of its name replaces them.
 
 Names are remembered by *period*, which lasts at least as long as a validity that is granted in it.
 Only the names of the current and the previous period can therefore still be cached. Names beyond

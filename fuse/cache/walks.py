@@ -24,6 +24,7 @@ from dfs.volume.grants.sharing import MAX_KEYS
 log = logging.getLogger(__name__)
 
 UNSHARED = 600.0  # seconds without shared leases after a caller could not be inspected
+READS_PER_DEMAND = 16  # GETATTRs for cached reads, which together cost as much as a round trip
 MAX_CHECKED = 4096  # directories that are remembered; forgetting one costs a round trip
 
 
@@ -34,6 +35,7 @@ class KernelWalks:
         self._session = session
         self._validity = validity
         self._warned = False
+        self._open_reads = 0
         # Directory -> `Session.lease_period` of its last refresh. While that period lasts, no lease
         # protects the directory, so every reply about it is uncached and every GETATTR refreshes.
         self._checked: dict[int, int | None] = {}
@@ -73,6 +75,12 @@ class KernelWalks:
             await session.oplocks.flush((ino,), set())
         await validity.expire_outdated(ino)
         return bool(checks)
+
+    def note_open_read(self, ino: int) -> None:
+        """Count a GETATTR through a handle towards the lease that would save it."""
+        self._open_reads += 1
+        if self._open_reads % READS_PER_DEMAND == 0 and not self._session.rights(ino).current:
+            self._session.note_unleased_read(ino)
 
     async def _flush_cached_names(self, directory: int) -> None:
         """Refresh the names that the kernel has from a lease that ended when the sharing began.

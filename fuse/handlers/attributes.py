@@ -26,6 +26,7 @@ from dfs.fuse.handlers.base import HandlerBase
 from dfs.fuse.handlers.blocks import fetch_extra_blocks
 from dfs.fuse.handlers.privileges import CAP_FSETID
 from dfs.fuse.handlers.wrapper import fuse_handler
+from dfs.fuse.processes.prober import is_prober
 from dfs.volume import items
 
 BLOCK_SIZE = 4096  # of statfs
@@ -43,9 +44,10 @@ class AttributeHandlers(HandlerBase):
     def getattr_nowait(self, ino: int, thread: int) -> EntryAttributes | None:
         """The short path of a GETATTR through a handle. None asks for `getattr`.
 
-        It serves the files of `KeptPages`, where each cached read and each seek to the end asks.
+        Each cached read and each seek to the end asks if the file has no lease, or is one of
+        `KeptPages`.
         """
-        if ino not in self._kept.files or ino in self._direct_reads.files:
+        if ino not in self._short_reads.files or ino in self._direct_reads.files:
             return None
         if self._short_reads.awaits_helper:
             return None
@@ -60,7 +62,9 @@ class AttributeHandlers(HandlerBase):
             return None
         if not self._exclusive:
             self._races.begin_walk(thread)
-        self._kept.asked(ino, thread)
+            self.cache.walks.note_open_read(ino)
+        if ino in self._kept.files:
+            self._kept.asked(ino, thread)
         return self._attributes(attr)
 
     @fuse_handler
@@ -80,6 +84,8 @@ class AttributeHandlers(HandlerBase):
         try:
             if ino in self._direct_reads.files:
                 await self.cache.refresh_direct(ino, reader)
+            elif is_open and opened is False and not is_prober(0 if ctx is None else ctx.pid):
+                await self.cache.refresh_open(ino)
             if not opened:
                 if ctx is not None and await self.cache.outdated.before_retry(ctx.pid, ino):
                     self._sizes.expect_retry(ctx.pid)
@@ -128,6 +134,8 @@ class AttributeHandlers(HandlerBase):
             self._failed_lookups.raise_deferred(ctx.pid, ino)
         if ino in self._direct_reads.files:
             await self.cache.refresh_direct(ino)
+        elif ino in self._short_reads.files:
+            await self.cache.refresh_open(ino)
         await self.cache.walks.before_attributes(ino)
         attr = await self._whole_attributes(ino)
         if ino in self._short_reads.files:

@@ -29,6 +29,7 @@ from dfs.fuse.handlers.repeated_reads import RepeatedReads
 from dfs.fuse.handlers.xattrs import MountXattrs
 from dfs.fuse.killed_callers import KilledCallers
 from dfs.fuse.locking.claims import DatabaseClaims
+from dfs.fuse.locking.mapped_writes import MappedWrites
 from dfs.fuse.locking.mount_locks import MountLocks
 from dfs.fuse.locking.reader_guard import DatabaseReaderGuard
 from dfs.fuse.locking.writer_guard import DatabaseWriterGuard
@@ -76,6 +77,7 @@ class HandlerBase(binding.Operations):
         self.cache = cache
         self.locks = locks
         self.claims = claims
+        self.mapped_writes = MappedWrites(fs, cache.invalidator, cache.mapped.files)
         self._reader_guard: DatabaseReaderGuard | None = None
         self._writer_guard: DatabaseWriterGuard | None = None
         if claims is not None and fs.read_only:
@@ -98,6 +100,7 @@ class HandlerBase(binding.Operations):
         self._sizes = cache.sizes  # true while a retry is expected; `in` tests for a stale size
         self._appends = cache.appends  # true while it tracks a handle
         self._kept = cache.kept
+        self._mapped = cache.mapped
         self._overtaken = cache.invalidator.overtaken
         self._short_reads = cache.short_reads
         self._races = cache.rename_races
@@ -182,7 +185,7 @@ class HandlerBase(binding.Operations):
         if attr.kind != items.DIR:
             # SQLite would remove the log of a database that only seems to be empty.
             may_lag = attr.size or not self._writer_guard
-            if not valid and may_lag and attr.ino not in self._direct_reads.files:
+            if not valid and may_lag and not self.cache.asks_for_attributes(attr.ino):
                 entry.attr_timeout = self.cache.validity.for_open_file(attr.ino)
         elif self._fs.session.oplocks.is_shared(attr.ino):
             entry.attr_timeout = 0.0  # The lease protects its name, but not its size and times.
@@ -208,8 +211,8 @@ class HandlerBase(binding.Operations):
         entry.st_size = size = attr.size
         if attr.ino in self._short_reads.files:
             self._short_reads.before_reply(attr.ino, size)
-        if self._appends:
-            self._appends.size_reported(attr.ino, size)
+        if self._appends.ends.files:
+            self._appends.ends.reported(attr.ino, size)
         entry.st_blocks = attr.blocks if attr.holes else (size + 511) >> 9
         if not size and self.enable_writeback_cache and self._fs.files.is_open(attr.ino):
             # The kernel may hold data of the file, and shows its own size beside this number.

@@ -15,12 +15,12 @@ from dfs.base.codec import Buffer
 from dfs.client.posix.attributes import fs_error
 from dfs.errors import DfsError, FsError
 from dfs.fuse.binding import FUSEError
-from dfs.fuse.cache.pages.direct_writes import DURABLE
 from dfs.fuse.cache.pages.overtaken_writes import WaitingWrite, WatchedRead
 from dfs.fuse.callers import FuseCaller
 from dfs.fuse.handlers.base import HandlerBase
 from dfs.fuse.handlers.wrapper import fuse_handler
 from dfs.fuse.processes.visitor import is_visitor
+from dfs.fuse.protocol import UNCACHED
 from dfs.fuse.upload_waits import move_on_unless_uploading
 
 KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 1, 2, 16  # of fallocate(2)
@@ -43,14 +43,16 @@ class ContentHandlers(HandlerBase):
             return False
         if self._overdraft.is_reached:
             return False
+        if self._mapped.bases and self.cache.open_inodes.inode(fh) in self._mapped.bases:
+            return False
         watched = self._begin_read(fh, offset, size) if self._overtaken.files else None
 
         def answer(data: Buffer | None) -> None:
-            self._appends.pages.was_read(fh)
             if watched:
                 data = data and watched.with_waiting_write(data)
                 watched.end()
-            then(data)
+            has_base = self._mapped.bases and self.cache.open_inodes.inode(fh) in self._mapped.bases
+            then(None if has_base else data)
 
         try:
             is_started = self._fs.read_with_callback(fh, offset, size, answer)
@@ -80,17 +82,16 @@ class ContentHandlers(HandlerBase):
         try:
             if direct:
                 data = await self._fs.read(fh, offset, size)
-            elif self._appends.known_sizes:  # This mount appends to some file.
-                ino = self.cache.open_inodes.inode(fh)
-                read = self._read_pages(fh, offset, size, thread)
-                data = await self.cache.append_ends.read_pages(ino, read)
             else:
                 data = await self._read_pages(fh, offset, size, thread)
         finally:
             if watched:
                 watched.end()
-        self._appends.pages.was_read(fh)
-        return watched.with_waiting_write(data) if watched else data
+        if watched:
+            data = watched.with_waiting_write(data)
+        if self._mapped.bases and not direct:
+            self._mapped.note_pages(self.cache.open_inodes.inode(fh), offset, data, size)
+        return data
 
     async def _read_pages(self, fh: int, offset: int, size: int, thread: int | None) -> Buffer:
         data = await self._repeated_reads.read(fh, offset, size)
@@ -102,22 +103,23 @@ class ContentHandlers(HandlerBase):
 
     def write_nowait(self, fh: int, ino: int, offset: int, data: bytes, flags: int) -> bool:
         """The short path of a WRITE that comes from a write(2). False asks for `write`."""
-        if self._writer_guard or flags & DURABLE == DURABLE:
+        is_uncached = flags & (os.O_DIRECT | UNCACHED)
+        if self._writer_guard or (is_uncached and flags & os.O_DSYNC) or ino in self._mapped.bases:
             return False
         if ino not in self._privileges.unprivileged and not self._privileges.has_none(ino):
             return False
         end = offset + len(data)
-        is_watched = ino in self._overtaken.files and not flags & os.O_DIRECT
+        is_watched = ino in self._overtaken.files and not is_uncached
         if is_watched and self._overtaken.is_overtaken(ino, range(offset, end)):
             return False
         short_reads = self._short_reads
         try:
-            if not self._appends:
-                is_written = self._fs.write_nowait(fh, offset, data)
-            elif self._appends.is_appending(fh) and short_reads.skips_padding(ino, offset):
+            if flags & (os.O_APPEND | UNCACHED) and self._leaves_pages(fh, ino, offset, end, flags):
                 return False
+            if flags & os.O_APPEND and self._appends:
+                is_written = self._appends.write_nowait(fh, ino, offset, data, flags)
             else:
-                is_written = self._appends.write_nowait(fh, ino, offset, data)
+                is_written = self._fs.write_nowait(fh, offset, data)
         except FsError:
             return False  # `write` reports the bad handle.
         if is_written:
@@ -127,6 +129,18 @@ class ContentHandlers(HandlerBase):
             short_reads.resize_applied(ino)
             short_reads.may_grow(ino, end)
         return is_written
+
+    def _leaves_pages(self, fh: int, ino: int, offset: int, end: int, flags: int) -> bool:
+        """Return whether a write leaves pages in the kernel that its reply would make wrong."""
+        if self._short_reads.has_padding(ino, end if flags & UNCACHED else offset):
+            return True
+        return self._overwrites_unseen(fh, offset, flags)
+
+    def _overwrites_unseen(self, fh: int, offset: int, flags: int) -> bool:
+        """Return whether an uncached handle may replace bytes, as with RWF_NOAPPEND."""
+        if flags & (os.O_DIRECT | UNCACHED) != UNCACHED:
+            return False
+        return offset != self._fs.handles.file(fh).file.known_end
 
     @fuse_handler
     async def write(
@@ -145,11 +159,12 @@ class ContentHandlers(HandlerBase):
         ino = self.cache.open_inodes.inode(fh)
         # pyfuse3 does not tell pages from a write(2).
         cached = ctx is None and (flags is not None or self.enable_writeback_cache)
-        earlier_sizes = self._appends.possible_sizes(ino)
         end = offset + len(data)
-        has_filled_pages = not cached and not (flags or 0) & os.O_DIRECT
-        may_move = self._appends.is_appending(fh)  # behind the append of another mount
-        waiting = WaitingWrite(offset, b"" if may_move else data)
+        has_filled_pages = not cached and not (flags or 0) & (os.O_DIRECT | UNCACHED)
+        appends = not cached and self._appends.is_append(fh, offset, flags)
+        waiting = WaitingWrite(offset, b"" if appends else data)  # An append may move.
+        if has_filled_pages and ino in self._mapped.bases:
+            self._mapped.note_pages(ino, offset, data)
         if has_filled_pages:
             self._overtaken.begin_write(ino, waiting)
         try:
@@ -162,9 +177,9 @@ class ContentHandlers(HandlerBase):
                 kill_privileges=kill_privileges,
                 flags=flags,
                 cached=cached,
+                appends=appends,
             )
         except (Exception, trio.Cancelled):
-            self._appends.write_failed(ino, offset, end, earlier_sizes)
             # The kernel has already copied a write(2) into its pages, and some versions keep them
             # valid after an error. Programs would then read bytes that the file never had.
             if has_filled_pages:
@@ -182,8 +197,6 @@ class ContentHandlers(HandlerBase):
 
     async def _drop_overtaken(self, fh: int, written: range, *, may_be_cached: bool) -> None:
         """Drop the pages of an applied write(2), which a READ may have filled with old bytes."""
-        if self._appends.is_appending(fh) and self._fs.session.has_peers:
-            return  # `AppendedPages` hides them.
         ino = self.cache.open_inodes.inode(fh)
         # The drop would take a READ's lock on the last page for the writer's, and return early.
         with trio.move_on_after(READ_WAIT):
@@ -203,16 +216,25 @@ class ContentHandlers(HandlerBase):
         kill_privileges: bool,
         flags: int | None,
         cached: bool,
+        appends: bool,
     ) -> int:
         self._short_reads.resize_applied(ino)
         if self._writer_guard:
             await self._writer_guard.journals.before_write(ino, offset, data)
         if not self._privileges.has_none(ino):
             await self._privileges.before_write(ino, ctx, forced=kill_privileges)
-        write = self._appends.write if self._appends else self._fs.write
-        self._kept.before_write(ino, offset + len(data), direct=bool((flags or 0) & os.O_DIRECT))
+        end = offset + len(data)
+        how = flags or 0
+        must_sync = self._direct_writes.must_sync(fh, flags, len(data))
+        overwrites = self._overwrites_unseen(fh, offset, how)
+        self._kept.before_write(ino, end, direct=how & os.O_DIRECT != 0)
         try:
-            written = await write(fh, offset, data, cached=cached)
+            if appends:
+                written = await self._appends.write(fh, offset, data, how, last=must_sync)
+            elif cached:
+                written = await self._mapped.write(fh, ino, offset, data)
+            else:
+                written = await self._fs.write(fh, offset, data)
         except FsError as e:
             self._kept.doubt(ino)
             if cached:
@@ -221,17 +243,21 @@ class ContentHandlers(HandlerBase):
             if flags is not None or not await self._overdraft.may_be_pages(fh, offset, data, e):
                 raise
             cached = True
-            written = await write(fh, offset, data, cached=True)
+            written = await self._fs.write(fh, offset, data, cached=True)
             if self._overdraft.must_stop_writer(ino):
                 raise
         if cached:
             self._overdraft.after_cached_write(ino)
-        if self._direct_writes.must_sync(fh, flags, written):
+        if must_sync:
             with self._kept.doubt_on_failure(ino):
                 await self._direct_writes.sync(fh)
-        if self._appends.is_appending(fh):
-            await self._short_reads.drop_skipped_padding(ino, offset, offset + written)
-        self._short_reads.may_grow(ino, offset + written)
+        if overwrites:
+            await self.cache.invalidator.drop_exactly(ino, offset, end)
+        if not appends:
+            self._appends.ends.written(ino, end)
+        if how & UNCACHED or appends:
+            await self._short_reads.drop_padding(ino, end if how & UNCACHED else offset, end)
+        self._short_reads.may_grow(ino, end)
         return written
 
     @fuse_handler
@@ -300,24 +326,18 @@ class ContentHandlers(HandlerBase):
             raise _ENOSYS
         await self.cache.drop_if_suspect(fh)
         await self._fs.flush(fh)
-        if self._appends:
-            await self._appends.drop_misplaced_pages(fh)
 
     def fsync_with_callback(
         self, fh: int, then: Callable[[bool], None], datasync: bool = False
     ) -> bool:
         """The fast path of `fsync`; see `FileSystem.fsync_with_callback`."""
-
-        def settled(done: bool) -> None:
-            then(done and not self._appends.has_misplaced_pages(fh))
-
         if self.cache.dirty_pages.refused:
             self.cache.dirty_pages.forget(self.cache.open_inodes.inode(fh))
         try:
             if datasync and self._direct_writes.has_synced_data(fh):
                 then(True)
                 return True
-            return self._fs.fsync_with_callback(fh, settled)
+            return self._fs.fsync_with_callback(fh, then)
         except DfsError:
             return False  # `fsync` will report the error
 
@@ -328,8 +348,6 @@ class ContentHandlers(HandlerBase):
         if datasync and self._direct_writes.has_synced_data(fh):
             return
         await self._fs.fsync(fh)
-        if self._appends:
-            await self._appends.drop_misplaced_pages(fh)
 
     @fuse_handler
     async def syncfs(self, ctx: FuseCaller) -> None:

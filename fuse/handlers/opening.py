@@ -103,17 +103,11 @@ class OpenHandlers(HandlerBase):
             with suppress(FsError):  # the handle is open, even if the file is gone by now
                 if not (await self._fs.getattr(ino)).size or self._overdraft.is_reached:
                     self.cache.invalidator.expire_attributes(ino)
-        contested = mode != os.O_WRONLY and self._appends.contested(ino)
-        if contested:
-            # Nothing has hidden the pages of appends while the file had no reader.
-            keep_pages = False
-        # With `direct_io`, the kernel would not ask for the size before a read with O_DIRECT.
-        direct = contested and mode == os.O_RDONLY and not flags & os.O_DIRECT
-        if direct:
-            self._appends.pages.remove_reader(handle)
-            self._short_reads.opened_direct(handle, ino)
+        if self.cache.has_exact_stat and not self._fs.session.rights(ino).current:
+            self.cache.invalidator.expire_attributes(ino)  # They are from the lookup.
         if mode == os.O_RDONLY and keep_pages and ino not in self._sizes:
             self.cache.prefill.opened(ino, handle, self.cache.pins.pin_count(ino))
+        direct = self._appends.bypasses_cache(flags)
         return FileInfo(fh=handle, keep_cache=keep_pages, direct_io=direct)
 
     async def _undo_open(self, handle: int) -> None:
@@ -187,7 +181,8 @@ class OpenHandlers(HandlerBase):
         self._short_reads.resized(attr.ino, attr.size)
         entry = self._entry(parent, name, attr)
         self._kept.opened(handle, attr.ino, attr.size)
-        return FileInfo(fh=handle, keep_cache=True), entry
+        direct = self._appends.bypasses_cache(flags)
+        return FileInfo(fh=handle, keep_cache=True, direct_io=direct), entry
 
     async def _may_open(self, attr: Attr, flags: int, ctx: FuseCaller) -> bool:
         """Return True only if the mode bits certainly allow the open, and no ACL could forbid it.

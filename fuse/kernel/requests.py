@@ -147,7 +147,7 @@ class RequestDecoder:
             | InitFeature.HAS_SYNCFS
             | InitFeature.SETXATTR_EXT
             | InitFeature.INIT_EXT
-            | InitFeature.DIRECT_IO_ALLOW_MMAP  # for the handles of `AppendTracker.contested`
+            | InitFeature.DIRECT_IO_ALLOW_MMAP  # see `AppendTracker.bypasses_cache`
         )
         if self._operations.trusted_pages is None:
             features |= InitFeature.AUTO_INVAL_DATA
@@ -372,6 +372,7 @@ class RequestDecoder:
         cache.appends.set_flags(handle, flags, head[PID])
         if flags & os.O_DIRECT or cache.direct_reads.files:
             cache.direct_reads.set_flags(handle, flags)
+        flags = wire.flags_of_write(how, flags)
         if not self._operations.write_nowait(handle, head[NODE], offset, bytes(data), flags):
             return None
         return wire.WRITE_OUT.pack(len(data))
@@ -382,8 +383,9 @@ class RequestDecoder:
         data = self._keep(body[wire.WRITE_IN.size :])
         caller = None if how & wire.WRITE_CACHE else _caller(head)
         kill = how & wire.WRITE_KILL_PRIVILEGES != 0
-        self._operations.cache.appends.set_flags(handle, flags, head[PID])
+        flags = wire.flags_of_write(how, flags)
         if caller is not None:  # The write-back of pages carries no flags.
+            self._operations.cache.appends.set_flags(handle, flags, head[PID])
             self._operations.cache.direct_reads.set_flags(handle, flags)
         written = await self._operations.write(handle, offset, data, caller, kill, flags)
         return wire.WRITE_OUT.pack(written)
@@ -397,6 +399,7 @@ class RequestDecoder:
         finally:
             locks = self._operations.locks
             if locks is not None and not locks.has_no_locks(handle):
+                await self._operations.mapped_writes.before_unlock(head[NODE], owner)
                 await self._call_locks(locks.closed(head[NODE], handle, owner))
         return _EMPTY
 
@@ -407,6 +410,8 @@ class RequestDecoder:
         if locks is not None and locks.has_no_locks(handle):
             locks = None
         try:
+            if locks is not None:
+                await self._operations.mapped_writes.before_unlock(head[NODE], owner)
             await self._operations.release(handle)
         finally:
             if locks is not None:
@@ -510,9 +515,14 @@ class RequestDecoder:
             raise FUSEError(errno.ENOSYS)
         flock = bool(flags & wire.LOCK_FLOCK)
         self._operations.cache.appends.note_caller(handle, head[PID])
+        wanted = KernelLock(*lock)
+        if wanted.kind == fcntl.F_WRLCK:
+            self._operations.mapped_writes.locked(owner, wanted.pid)
+        else:
+            await self._operations.mapped_writes.before_unlock(head[NODE], owner)
 
         def attempt() -> Awaitable[None]:
-            return locks.set(head[NODE], handle, owner, KernelLock(*lock), flock=flock, wait=wait)
+            return locks.set(head[NODE], handle, owner, wanted, flock=flock, wait=wait)
 
         await self._call_locks(wait_for_lock(attempt, head[PID]) if wait else attempt())
         return _EMPTY

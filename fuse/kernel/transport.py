@@ -56,7 +56,7 @@ class KernelTransport(FuseTransport):
     def adopt(self, operations: Operations, mountpoint: str, device: int) -> None:
         """Prepare to serve a device that is already mounted."""
         keep = bytes if self._buffer is None else self._buffer.keep
-        requests = RequestDecoder(operations, self._agreed, keep)
+        requests = RequestDecoder(operations, self.agreed, keep)
         self.device = device
         self._mountpoint = mountpoint
         table = requests.table()
@@ -82,7 +82,8 @@ class KernelTransport(FuseTransport):
             on_withdrawal=operations.request_withdrawn,
         )
 
-    def _agreed(self) -> wire.InitFeature:
+    def agreed(self) -> wire.InitFeature:
+        """Return the features that INIT has settled."""
         return wire.InitFeature(0) if self._loop is None else self._loop.agreement.features
 
     async def _serve_device(self, handler: Handler, head: Head, body: memoryview) -> Buffer | None:

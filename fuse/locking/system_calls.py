@@ -9,8 +9,12 @@ from dfs.fuse.callers import read_proc
 
 LOOKS = 200  # checks of a thread that has sent its request but is not asleep yet
 LOOK_DELAY = 0.005  # seconds between them
+FIRST_DELAY = 0.0001  # the same for a write, which waits meanwhile
+LONGEST_LINE = 256  # bytes
 # For each architecture, the numbers of `open` and `openat`, and which argument has the flags.
 _OPEN_CALLS = {"x86_64": {2: 1, 257: 2}, "aarch64": {56: 2}}.get(os.uname().machine, {})
+# The numbers of `writev`, `pwritev` and `pwritev2`, whose third argument counts the buffers.
+_VECTOR_WRITES = {"x86_64": (20, 296, 328), "aarch64": (66, 70, 287)}.get(os.uname().machine, ())
 
 
 class BlockedCall(NamedTuple):
@@ -39,3 +43,27 @@ async def open_flags_of(thread: int) -> int:
     if call is None or call.number not in _OPEN_CALLS:
         return 0
     return call.arguments[_OPEN_CALLS[call.number]]
+
+
+async def buffer_count(thread: int) -> int:
+    """The number of buffers that a thread is writing; 1 if its call is hidden."""
+    for _ in range(LOOKS):
+        if (count := buffer_count_nowait(thread)) is not None:
+            return count
+        await trio.sleep(FIRST_DELAY)
+    return 1
+
+
+def buffer_count_nowait(thread: int) -> int | None:
+    """Like `buffer_count`, but None if the thread is not asleep yet."""
+    try:
+        descriptor = os.open(f"/proc/{thread}/syscall", os.O_RDONLY)
+        try:
+            number, *arguments = os.read(descriptor, LONGEST_LINE).split()
+        finally:
+            os.close(descriptor)
+    except OSError:
+        return 1
+    if number == b"running":
+        return None
+    return int(arguments[2], 16) if int(number) in _VECTOR_WRITES else 1

@@ -151,6 +151,17 @@ while message := os.read(0, 1 << 16):
 """
 
 
+_running: set[int] = set()  # the IDs of this process's helpers, each of which leads a session
+
+
+def is_prober(thread: int) -> bool:
+    """Return whether a request comes from a helper, which only needs what the mount has."""
+    try:
+        return bool(_running and thread) and os.getsid(thread) in _running
+    except OSError:  # The thread has ended.
+        return False
+
+
 class StatProber:
     """The connection to a mount's helper process; only one task may use it at a time."""
 
@@ -244,12 +255,14 @@ class StatProber:
                 stderr=subprocess.DEVNULL,
                 start_new_session=True,
             )
+            _running.add(process.pid)
             return process, trio.socket.from_stdlib_socket(ours.dup())
 
     def close(self) -> None:
         """End the process, if there is one."""
         if self._running is not None:
             (process, channel), self._running, self._unanswered = self._running, None, 0
+            _running.discard(process.pid)
             channel.close()
             process.kill()
             with contextlib.suppress(subprocess.TimeoutExpired):  # it ends with the mount then

@@ -140,8 +140,8 @@ async def _look_up(operations: Operations, head: Head, parent: int, name: bytes)
 
 async def _answer_written(operations: Operations, body: memoryview) -> Buffer:
     """The earlier process has buffered the data, but may have died before it synced them."""
-    handle, _, length, _, _, flags, _ = wire.WRITE_IN.unpack_from(body)
-    if operations.cache.direct_writes.must_sync(handle, flags, length):
+    handle, _, length, how, _, flags, _ = wire.WRITE_IN.unpack_from(body)
+    if operations.cache.direct_writes.must_sync(handle, wire.flags_of_write(how, flags), length):
         await operations.fsync(handle, False)
     return wire.WRITE_OUT.pack(len(body) - wire.WRITE_IN.size)
 

@@ -75,15 +75,13 @@ class FileTable:
         """Invalidate the cached size and extents of files that other sessions have changed."""
         if keys is None:
             for each in self.files.values():
-                each.cached_extents = None
-                each.size = -1
+                each.changed_elsewhere()
                 each.last_inode = None  # A rollback may have lowered the version.
             self.request_orphan_check()
         elif self.files:
             for key in keys:
                 if file := self.files.get(int.from_bytes(key[:8], "big")):
-                    file.cached_extents = None
-                    file.size = -1
+                    file.changed_elsewhere()
                     if key[8] == items.INODE and self._session.mode == "rw":
                         # Writes during an outage need the inode, and so does their reintegration.
                         self._session.prefetch_inode(file.ino)

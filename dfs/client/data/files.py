@@ -19,7 +19,7 @@ from dfs.client.data.contents import FileContents
 from dfs.client.data.file_table import FileTable
 from dfs.client.data.handles import FileHandle, HandleTable
 from dfs.client.data.listener import DataListener
-from dfs.client.data.openfile import OpenFile
+from dfs.client.data.openfile import BufferCover, OpenFile
 from dfs.client.data.orphans import OrphanPurger
 from dfs.client.data.page_reader import PageReader
 from dfs.client.data.quotas.quota import Quota
@@ -249,7 +249,7 @@ class Files:
             attr.size += sums[0]
             attr.mtime = attr.ctime = time_after(attr.ctime, sums[1])
         file = self.dirty.files.get(attr.ino)
-        if file is not None:
+        if file is not None and file.cover is not BufferCover.UNACKNOWLEDGED:
             data = attr.size - attr.holes + file.buffer.size
             attr.size = self.commits.size_with_writes(file, attr.size)
             attr.holes = max(0, attr.size - data)
@@ -273,7 +273,8 @@ class Files:
         # its own a second time. The read therefore commits the earlier appends, and leaves out
         # those that arrive while it waits. That client may not even have a session yet.
         hides_appends = not self._session.exclusive
-        if file.append_start >= 0 and (hides_appends or file.size < 0):
+        is_placed = file.size >= 0 and (file.cover is BufferCover.RIGHT or not hides_appends)
+        if file.append_start >= 0 and not (is_placed or file.cover is BufferCover.UNACKNOWLEDGED):
             reaches_appends = file.append_start < offset + length
             if reaches_appends and (error := await self.writeback.try_commit(file)):
                 if hides_appends and error.errno == errno.EIO:

@@ -1,6 +1,8 @@
 """The client's state of one regular file that is open or has uncommitted writes."""
 
 from collections.abc import Sequence
+from enum import Enum, auto
+from math import inf
 from typing import TYPE_CHECKING
 
 import trio
@@ -12,15 +14,24 @@ if TYPE_CHECKING:
     from dfs.volume.extents import Extent
 
 
+class BufferCover(Enum):
+    """What keeps other clients from overtaking a file's buffered writes; see `write_rights`."""
+
+    NONE = auto()
+    RIGHT = auto()  # All were accepted under a right, so the offset of an append is final.
+    UNACKNOWLEDGED = auto()  # The one write waits for its commit, so no read needs to show it.
+
+
 class OpenFile(OldFailureNames):
     """The state that all handles of one file share. `FileTable` owns these objects."""
 
     __slots__ = (
         "_turn",
         "append_length", "append_rest", "append_start", "appender", "buffer", "cached_extents",
-        "dirty_since", "failures", "handles", "has_unsynced_writes", "ino", "last_inode", "mtime",
-        "orphan", "queued", "quotas", "removed_elsewhere", "replaced_path", "reserved",
-        "rewritten", "size", "sync_count", "truncating_to", "unnamed", "written",
+        "close_writes", "cover", "dirty_since", "failures", "handles", "has_unsynced_writes", "ino",
+        "last_inode", "mtime", "orphan", "queued", "quotas", "removed_elsewhere", "replaced_path",
+        "reserved", "rewritten", "size", "sync_count", "truncating_to", "unnamed", "written",
+        "written_at",
     )  # fmt: skip
 
     def __init__(self, ino: int) -> None:
@@ -42,6 +53,9 @@ class OpenFile(OldFailureNames):
         self.mtime = 0  # of the newest uncommitted write
         self.dirty_since = 0.0
         self.written = 0  # bytes since the last commit, including those that were overwritten
+        self.written_at = -inf  # the monotonic time at which the last write has returned
+        self.close_writes = 0  # writes without a right, each of which has followed the last at once
+        self.cover = BufferCover.NONE
         self.failures = WriteFailures()
         self.truncating_to = -1  # the size that a running truncation sets; -1: none is running
         self.reserved = 0  # bytes of quota for uncommitted growth
@@ -61,6 +75,13 @@ class OpenFile(OldFailureNames):
         if self._turn is None:
             self._turn = trio.Semaphore(1)
         return self._turn
+
+    def changed_elsewhere(self) -> None:
+        """Forget what was derived from the committed state."""
+        self.cached_extents = None
+        self.size = -1
+        if self.cover is BufferCover.RIGHT:  # The session has lost that right.
+            self.cover = BufferCover.NONE
 
     def count_sync(self) -> None:
         """Count an fsync if it follows a write."""

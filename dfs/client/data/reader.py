@@ -10,7 +10,7 @@ from dfs.base.codec import Buffer
 from dfs.client.data.cache import LARGE, CachedPart, ChunkCache, join
 from dfs.client.data.contents import find_extents, scan_extents
 from dfs.client.data.handles import FileHandle
-from dfs.client.data.openfile import OpenFile
+from dfs.client.data.openfile import BufferCover, OpenFile
 from dfs.client.data.readahead import SLACK, ReadAhead, ReadPattern
 from dfs.client.data.writing.change_queue import wait_for_changes
 from dfs.client.posix.attributes import get_fields, get_inode
@@ -249,7 +249,7 @@ def _without_chunk(piece: extents.Piece) -> memoryview:
 
 def _visible_end(file: OpenFile, hides_appends: bool) -> int:
     """Return the end of the buffered writes that a read shows."""
-    if hides_appends and file.append_start >= 0:
+    if hides_appends and file.append_start >= 0 and file.cover is not BufferCover.RIGHT:
         return file.place_appended(0)
     return file.buffer.end
 

@@ -183,6 +183,7 @@ class Reintegration:
         stranded = self._stranded
         replay = self._replay
         locks_are_safe = await self._retake_locks(session)
+        versions: dict[int, int] = {}
         if self._has_unfinished_changes():
             await session.refresh()
             scratch = await _copy_of_view(session)
@@ -193,7 +194,7 @@ class Reintegration:
             if locks_are_safe:
                 await replay.rehearse(session, scratch)
                 await replay.require_names_unused(session, recent, self._sessions.sids)
-                await self._require_buffers_current(session, scratch, recent)
+                versions = await self._require_buffers_current(session, scratch, recent)
         # Locks that are released by now matter only if work from under them is still to come.
         relies_on_locks = replay.waiting or self._errors.uncommitted() or self._lost.locks.any_held
         if relies_on_locks and not locks_are_safe:
@@ -208,6 +209,7 @@ class Reintegration:
         )
         await replay.apply(session)
         self._files.orphans.expect_own(self._deleted)
+        self._files.writeback.rights.guard_checked(versions)
         if self._errors.uncommitted():
             # Between two sessions, a site could overwrite the files that were just checked.
             self._sessions.keeps_locks = True
@@ -219,8 +221,12 @@ class Reintegration:
 
     async def _require_buffers_current(
         self, session: Session, scratch: View, recent: RecentCommits
-    ) -> None:
-        """Check that the buffered writes will overwrite nothing that another client wrote."""
+    ) -> dict[int, int]:
+        """Check that the buffered writes will overwrite nothing that another client wrote.
+
+        Returns the versions of the contents that they overwrite, by inode.
+        """
+        versions = {}
         known = self._stranded.view
         keys = recent.by_others(self._sessions.sids, known.seq)
         foreign = {int.from_bytes(key[:8]) for key in keys}
@@ -240,6 +246,7 @@ class Reintegration:
                 raise ReplayConflict("another client has removed", ino)
             if file.only_appends:
                 continue
+            versions[ino] = theirs.dataver
             # The version may also differ by a commit of the lost session that got no reply.
             if recent.since <= known.seq and ino not in foreign:
                 continue
@@ -249,6 +256,7 @@ class Reintegration:
                 ours = items.Inode.decode(file.last_inode) if file.last_inode else None
             if ours is None or ours.dataver != theirs.dataver:
                 raise ReplayConflict(CHANGED, ino)
+        return versions
 
     # ------------------------------------------------------------------ crashing
 

@@ -2,14 +2,21 @@
 
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
+from typing import TYPE_CHECKING, Protocol
 
 from dfs.client.session.commit.staged_batch import StagedBatch
 from dfs.client.session.commit.stranded import HeldLock, ReintegrationResult
+from dfs.volume.effects import Effect
+
+if TYPE_CHECKING:
+    from dfs.client.session.leases.own_leases import OwnLease
 
 OnChange = Callable[[Sequence[bytes] | None], None]
 OnFenced = Callable[[bool, set[int]], None]
 OnClosed = Callable[[Sequence[int]], None]
 OnRecall = Callable[[Callable[[], None]], None]
+BeforeChange = Callable[[Sequence[Effect] | None], None]
+DrainLease = Callable[["OwnLease", Callable[[], None]], None]
 Renew = Callable[[Mapping[bytes, int]], Awaitable[int]]
 BeforeCommit = Callable[[Collection[bytes]], Awaitable[None]]
 StoreStaged = Callable[[StagedBatch], Awaitable[None]]
@@ -18,6 +25,29 @@ Reintegrate = Callable[[], Awaitable[ReintegrationResult]]
 
 DIRECTORY_SUMS = b"sums"  # in `Missing.hashes`: the operation waits for `SessionHooks.read_sums`
 FREE_SPACE = b"space"  # the same for `SessionHooks.wait_for_space`
+
+
+class WriteBuffers(Protocol):
+    """The writes that a mount has acknowledged, but that are in no transaction yet."""
+
+    @property
+    def files(self) -> Mapping[int, object]:
+        """The inodes that have such writes."""
+
+    def written_at(self, ino: int) -> float:
+        """The monotonic time of the last write to an open file."""
+
+    async def before_return(self) -> None:
+        """Called before a write lease ends, while it still takes writes."""
+
+    def commit_nowait(self, ino: int) -> bool:
+        """Commit the writes to a file if that needs no wait."""
+
+    async def commit(self, ino: int) -> bool:
+        """Commit the writes to a file, and return whether that has succeeded."""
+
+    def lose_right(self, ino: int) -> None:
+        """Keep the writes to a file from landing on a later change of another client."""
 
 
 class SessionHooks:
@@ -32,6 +62,7 @@ class SessionHooks:
         self.locks_surveyed: list[Callable[[int], None]] = []  # Session.run
         self.fenced: list[OnFenced] = []  # the parts of a session, and Session.on_fenced
         self.changed: list[OnChange] = []  # Session.on_change
+        self.changing: list[BeforeChange] = []  # Session.before_change
         self.committed: list[OnChange] = []  # Session.on_own_commit
         self.closed: list[OnClosed] = []  # Session.on_closed
         self.flush_steps: list[Callable[[], Awaitable[None]]] = []  # Session.on_flush
@@ -39,6 +70,8 @@ class SessionHooks:
         self.is_uploading: Callable[[], bool] = bool  # Session.set_upload_probe
         self.written_files: Callable[[], Collection[int]] = tuple  # set_written_files_source
         self.lease_recall: OnRecall | None = None  # Session.on_lease_recall
+        self.drain_lease: DrainLease | None = None  # BufferRecalls
+        self.write_buffers: WriteBuffers | None = None  # Session.set_write_buffers
         self.before_commit: BeforeCommit | None = None  # Session.before_commit
         self.store_staged: StoreStaged | None = None  # Session.set_staged_writer
         self.reintegrate: Reintegrate | None = None  # Session.set_reintegrator
@@ -48,6 +81,11 @@ class SessionHooks:
         self.wait_for_space: Callable[[], Awaitable[None]] | None = None  # Session.set_space_waiter
         self.renew_chunks: Renew | None = None  # Session.set_chunk_renewer
         self.open_orphans: Callable[[], tuple[int, ...]] | None = None  # set_open_orphans_source
+
+    def notify_changing(self, effects: Sequence[Effect] | None) -> None:
+        """Call the callbacks of `Session.before_change`."""
+        for fn in self.changing:
+            fn(effects)
 
     def notify_changed(self, keys: Sequence[bytes] | None) -> None:
         """Call the callbacks of `Session.on_change`."""

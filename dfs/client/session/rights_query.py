@@ -50,7 +50,7 @@ class RightsQuery:
         for own in protectors:
             if not own.row.write:
                 writable = False
-            if not own.held:
+            if not own.allows_caching:
                 # The recall hook is expiring the kernel's caches, and would miss what is added
                 # to them now. The lease still serves operations, but it promises no time.
                 until = -inf

@@ -25,6 +25,7 @@ from dfs.client.session.commit.stranded import StrandedChanges
 from dfs.client.session.commit.transactions import Change, TransactionRunner
 from dfs.client.session.commit.write_lease import LEASE_SECONDS
 from dfs.client.session.hooks import (
+    BeforeChange,
     BeforeCommit,
     Freeze,
     OnChange,
@@ -34,8 +35,10 @@ from dfs.client.session.hooks import (
     Reintegrate,
     Renew,
     StoreStaged,
+    WriteBuffers,
 )
 from dfs.client.session.inode_allocator import InodeAllocator, InodeNumbersPending
+from dfs.client.session.leases.file_leases import FileLeases
 from dfs.client.session.leases.lag import JournalLag
 from dfs.client.session.leases.lease_guard import LeaseGuard
 from dfs.client.session.leases.lease_holder import LeaseHolder
@@ -130,6 +133,9 @@ class Session(OldSessionNames):
         self.oplocks = self._guard.oplocks
         self._rights = RightsQuery(state, self._guard)
         self._committer = Committer(state, self._follower, self._holder)
+        self._file_leases = FileLeases(
+            state, self._holder, self._guard, self._watcher, self._committer.stall.check
+        )
         self.locks = LockClient(state, self._follower, self._guard, self._committer)
         self.lock_survey = LockSurvey(state, self.locks)
         self._transactions = TransactionRunner(
@@ -181,6 +187,7 @@ class Session(OldSessionNames):
             nursery.start_soon(self._watcher.serve_refreshes)
             nursery.start_soon(self._follower.serve_prefetches)
             nursery.start_soon(self._flush_responder.run)
+            nursery.start_soon(self._holder.subtrees.buffers.run, self._reporter.report)
             nursery.start_soon(self.locks.send_requests)
             nursery.start_soon(self.locks.poll_grants)
 
@@ -314,6 +321,10 @@ class Session(OldSessionNames):
         """Call `fn(keys)` after changes of other sessions were applied; None means any key."""
         self._state.hooks.changed.append(fn)
 
+    def before_change(self, fn: BeforeChange) -> None:
+        """Call `fn(effects)` while the view still lacks the changes of `on_change`."""
+        self._state.hooks.changing.append(fn)
+
     def on_own_commit(self, fn: OnChange) -> None:
         """Call `fn(keys)` for the changes that `on_change` omits, except those under a lease."""
         self._state.hooks.committed.append(fn)
@@ -338,6 +349,10 @@ class Session(OldSessionNames):
     def on_lease_recall(self, fn: OnRecall | None) -> None:
         """Call `fn(release)` on a recall; other sessions wait until `release()` is called."""
         self._state.hooks.lease_recall = fn
+
+    def set_write_buffers(self, buffers: WriteBuffers) -> None:
+        """Let flushes and recalls include the writes that were accepted under `may_buffer`."""
+        self._state.hooks.write_buffers = buffers
 
     def on_flush(self, fn: Callable[[], Awaitable[None]], *, first: bool = False) -> None:
         """Await `fn()` on `flush_sessions`; an error is logged, and the flush is not confirmed."""
@@ -494,6 +509,11 @@ class Session(OldSessionNames):
         """Count a read that a lease would have served; see `LeasePlanner.is_demand`."""
         self._holder.subtrees.note_demand(inos, wrote=False, passing=passing)
 
+    async def wait_fresh(self) -> None:
+        """Wait until the view has the journal of the last 1.5 s. Raises `FsError` EIO."""
+        if not self._freshness.is_fresh:
+            await self._state.wait_fresh(self._clock.monotonic() + self.deadline)
+
     async def wait_news(self) -> None:
         """COMPAT(0.1): wait until the view has changed or was confirmed."""
         await self._freshness.wait_news()
@@ -515,6 +535,14 @@ class Session(OldSessionNames):
         The call counts as a use of the leases and oplocks on the inodes, which keeps them.
         """
         return self._rights.ask(inos)
+
+    def may_buffer(self, ino: int) -> bool:
+        """Whether another session's use of a file first makes this one commit its writes."""
+        return self._file_leases.may_buffer(ino)
+
+    async def acquire_buffer_right(self, ino: int) -> None:
+        """Try to make `may_buffer` true. Raises `FsError` if the leader does not answer."""
+        await self._file_leases.acquire(ino)
 
     @property
     def has_read_lease(self) -> bool:

@@ -20,7 +20,7 @@ from typing import NamedTuple, NoReturn
 
 import trio
 
-from dfs.base.ids import ROOT_INO, Ino, SessionId
+from dfs.base.ids import ROOT_INO, SessionId
 from dfs.client.hard.outages import DEADLINE
 from dfs.client.session.commit.stall import wait_until_disks_full
 from dfs.client.session.commit.stranded import ReintegrationResult
@@ -98,7 +98,7 @@ class Watcher:
         self._holder = holder
         self._subtrees = holder.subtrees
         self.quick_look = QuickLook(state)
-        self._looks: dict[frozenset[tuple[Ino, int]], _Look] = {}  # in flight, by roots and needs
+        self._looks: dict[frozenset[Need], _Look] = {}  # in flight
         self._name = name
         self._mode = "rwx" if state.exclusive else state.mode
         self._clock = state.clock
@@ -301,6 +301,8 @@ class Watcher:
             reply = await self._poll(WATCH_WAIT, timeout=WATCH_WAIT + 1.0)
         if reply is None:
             return
+        # The leader would return each watch at once, with the same ticket.
+        await self._subtrees.buffers.wait_answered(WATCH_WAIT)
         # A lease holder keeps watching, because it must renew the lease and hear recalls.
         holds_lease = state.pending.lease_kind is not WriteLeaseKind.NONE or self._subtrees.own
         idle = not holds_lease and state.view.seq >= reply.seq
@@ -368,7 +370,7 @@ class Watcher:
         `FsError` EIO.
         """
         state = self._state
-        key = frozenset((root, need) for root, _, need in needs)
+        key = frozenset(_without_hint(need) for need in needs)
         give_up = self._clock.monotonic() + state.deadline
         earlier = self._looks.get(key)  # It was sent before this call, so it proves nothing.
         while (running := self._looks.get(key)) is not None:
@@ -542,6 +544,12 @@ class Watcher:
             return (0,)  # Any file may be open.
         source = self._state.hooks.open_orphans
         return () if source is None else source()
+
+
+def _without_hint(need: Need) -> Need:
+    """The wanted inode of a recall only helps the holder to choose its next lease."""
+    root, _, kind = need
+    return (root, 0, kind) if kind in (LeaseNeed.SHARE, LeaseNeed.RECALL) else need
 
 
 class _OpenRetries:

@@ -23,7 +23,10 @@ from dfs.volume.records.entry_types import (
 )
 from dfs.volume.records.params import VolumeParams
 
-MAX_LEASES = 16  # of one session
+MAX_LEASES = 16  # that the planner of one session chooses
+MAX_FILE_LEASES = 112  # further ones, on single files for which the session buffers writes
+NO_ROOT = 0  # in a need that is about a file and not about a lease; older releases skip those
+ANY_FILE = 0  # in such a need: all files in shared directories
 PARAMETER: Final = "leases"  # holds the subtree leases in the control state of a checkpoint
 _SHARED = 2  # marks a shared lease there, in the place of `Lease.write`
 
@@ -44,6 +47,7 @@ class LeaseNeed(IntEnum):
     FLUSH = 0  # The holder commits what it has acknowledged, and keeps the lease.
     SHARE = 1  # Likewise, but it returns the lease if a smaller one would serve it as well.
     RECALL = 2  # The holder returns the lease.
+    TURN = 3  # With `NO_ROOT`: the sessions that have asked for the file earlier go first.
 
 
 class Lease(NamedTuple):

@@ -8,17 +8,13 @@ lock therefore proves the end. If none arrives, a helper process causes one: the
 `dfs.fuse.cache.pages.kept_pages`, which changes nothing.
 """
 
-import errno
 import logging
-from collections.abc import Awaitable, Callable
 
 import trio
 
-from dfs.base.codec import Buffer
 from dfs.client.data.openfile import OpenFile
 from dfs.client.filesystem import FileSystem
 from dfs.errors import DfsError
-from dfs.fuse.binding import FUSEError
 from dfs.fuse.cache.outdated import OutdatedInodes
 from dfs.fuse.cache.pages.appends import AppendTracker
 from dfs.fuse.cache.pages.kept_pages import DELIVERY_ATIME, HELPER_IDLE
@@ -26,28 +22,19 @@ from dfs.fuse.processes.prober import StatProber
 
 log = logging.getLogger(__name__)
 
-READ_TIMEOUT = 2.0  # seconds for which a READ may keep its pages locked behind a split append
 COMMIT_HEAD_START = 0.001  # seconds; any sleep lets a task that is already awake run first
 
 
 class AppendEnds:
     """The split appends for whose end a commit is waiting."""
 
-    def __init__(
-        self,
-        fs: FileSystem,
-        appends: AppendTracker,
-        outdated: OutdatedInodes,
-        is_held_up: Callable[[], bool],
-    ) -> None:
-        """`outdated` knows the paths of inodes. See `KernelCache` for `is_held_up`."""
+    def __init__(self, fs: FileSystem, appends: AppendTracker, outdated: OutdatedInodes) -> None:
+        """`outdated` knows the paths of inodes."""
         self._fs = fs
         self._appends = appends
         self._outdated = outdated
-        self._is_held_up = is_held_up
         self._wanted: dict[OpenFile, None] = {}  # oldest first
         self._became_wanted = trio.Event()
-        self._reads: dict[trio.CancelScope, int] = {}  # READs that have locked pages -> inode
         self.awaits_helper = False  # Its requests must then be served.
 
     def has_unfinished(self) -> bool:
@@ -64,21 +51,6 @@ class AppendEnds:
             return False
         file.end_append()
         return True
-
-    async def read_pages(self, ino: int, read: Awaitable[Buffer]) -> Buffer:
-        """Await a READ for the page cache, unless it may be part of a deadlock.
-
-        The READ waits for the commit, and the holder of the inode's lock may need one of its pages.
-        Only a failure unlocks those. The kernel repeats a failed read-ahead by itself.
-        """
-        with trio.CancelScope() as scope:
-            self._reads[scope] = ino
-            try:
-                return await read
-            finally:
-                del self._reads[scope]
-        log.warning("a read of inode %x waited for a stalled append: repeat the failed read", ino)
-        raise FUSEError(errno.EINTR)
 
     async def run(self, helper: StatProber, device: str) -> None:
         """Serve the commits until cancelled. `device` is the mount's, as MAJOR:MINOR."""
@@ -121,20 +93,8 @@ class AppendEnds:
         rest = file.append_rest
         # The writer's descriptor spares a lookup, for which a waiting rename may have the lock.
         pid = self._appends.writer_of(file.ino)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._fail_stuck_reads, file)
-            is_reached = await helper.pass_inode_lock(file.ino, path, pid, device, DELIVERY_ATIME)
-            nursery.cancel_scope.cancel()
+        is_reached = await helper.pass_inode_lock(file.ino, path, pid, device, DELIVERY_ATIME)
         # The kernel may have refused the SETATTR by itself, but only after taking the lock. That
         # proves nothing about a part that has arrived since, which may begin the next write.
         if file.append_rest is rest or not is_reached:
             file.end_append()
-
-    async def _fail_stuck_reads(self, file: OpenFile) -> None:
-        while True:
-            rest = file.append_rest
-            reads = [scope for scope, ino in self._reads.items() if ino == file.ino]
-            await trio.sleep(READ_TIMEOUT)
-            if rest is not None and file.append_rest is rest and not self._is_held_up():
-                for scope in reads:
-                    scope.cancel()

@@ -2,7 +2,7 @@
 
 The kernel follows a synchronous write of this kind with FSYNC. It completes an asynchronous one
 (Linux AIO, io_uring) as soon as the WRITE is answered, and the request does not say which it is.
-Writes without O_DIRECT always get their FSYNC.
+An uncached append gets no FSYNC at all, and a cached write always gets one.
 
 That FSYNC normally finds nothing left to do. With the writeback cache, however, the kernel sends
 the file's times in between. O_DSYNC does not cover those, so its FSYNC does not wait for them.
@@ -14,6 +14,7 @@ from typing import TypeVar
 
 from dfs.client.filesystem import FileSystem
 from dfs.fuse.cache.pages.appends import LONG_WRITE
+from dfs.fuse.protocol import UNCACHED
 
 T = TypeVar("T")
 DURABLE = os.O_DIRECT | os.O_DSYNC  # O_SYNC includes the bit of O_DSYNC
@@ -48,11 +49,12 @@ class DirectWrites:
         """Return whether a WRITE must be durable. pyfuse3 passes no `flags` with it."""
         if flags is None:
             return handle in self._opened_durable
-        if flags & DURABLE != DURABLE:
+        if not (flags & os.O_DSYNC and flags & (os.O_DIRECT | UNCACHED)):
             return False
-        # A long append may continue in the next request, and must be committed in one piece. The
-        # kernel makes every write that extends a file synchronous, so an FSYNC follows.
-        return not (flags & os.O_APPEND and length >= LONG_WRITE)
+        # A long append may continue in the next request, and must be committed in one piece. With
+        # O_DIRECT, the kernel makes every write that extends a file synchronous: an FSYNC follows.
+        is_long_append = flags & os.O_APPEND and length >= LONG_WRITE
+        return not (is_long_append and handle in self._opened_durable)
 
     async def sync(self, handle: int) -> None:
         """Make a handle's writes durable."""

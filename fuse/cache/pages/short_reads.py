@@ -15,11 +15,11 @@ the mount keeps an upper bound of that size, and a lower bound of where padding 
 - **Growth.** The kernel gets a size beyond the padding only after it has dropped the old pages. A
   reply that cannot wait for that is voided.
 
-A READ fails if the size cannot be lowered. That happens if a write that extends the file waits for
-a page of this very READ, because the kernel accepts no size until that write has ended. It also
-happens if the helper cannot reach the file, unless the truncation is this mount's own. The kernel
-repeats a failed read-ahead page by page, and only a failure of such a single page reaches the
-program, as EINTR.
+A READ fails if the size cannot be lowered. That happens if a cached write that extends the file
+waits for a page of this very READ, because the kernel accepts no size until that write has ended.
+It also happens if the helper cannot reach the file, unless the truncation is this mount's own. The
+kernel repeats a failed read-ahead page by page, and only a failure of such a single page reaches
+the program, as EINTR.
 
 The invariant does not cover a thread that is preempted inside the kernel for the whole of a resize.
 A reader takes its pages before it checks the size, and a writer sets the size after its reply.
@@ -78,7 +78,8 @@ class _KernelSize:
     refused: _RefusedRead | None = None
     handles: set[int] = field(default_factory=set)
     direct_handles: set[int] = field(default_factory=set)
-    writers: set[int] = field(default_factory=set)  # handles
+    readers: set[int] = field(default_factory=set)  # handles that use the pages
+    writers: set[int] = field(default_factory=set)  # the same
 
     def may_receive(self, size: int) -> None:
         self.bound = max(self.bound, size)
@@ -136,7 +137,9 @@ class ShortReads:
         if not self._fs.kernel_times and ino < HISTORY_INO:
             file = self.files.setdefault(ino, _KernelSize())
             file.handles.add(handle)
-            if flags & os.O_ACCMODE != os.O_RDONLY:
+            if flags & os.O_ACCMODE != os.O_WRONLY:
+                file.readers.add(handle)
+            if flags & os.O_ACCMODE != os.O_RDONLY and not self._appends.bypasses_cache(flags):
                 file.writers.add(handle)
 
     def opened_direct(self, handle: int, ino: int) -> None:
@@ -149,6 +152,7 @@ class ShortReads:
         if (file := self.files.get(ino)) is not None:
             file.handles.discard(handle)
             file.direct_handles.discard(handle)
+            file.readers.discard(handle)
             file.writers.discard(handle)
             if not file.handles:
                 del self.files[ino]
@@ -197,21 +201,23 @@ class ShortReads:
         else:
             self.may_grow(ino, size)
 
-    def skips_padding(self, ino: int, start: int) -> bool:
-        """Return whether an append at `start` needs `drop_skipped_padding`."""
+    def has_padding(self, ino: int, below: int) -> bool:
+        """Return whether a write needs `drop_padding`."""
         file = self.files.get(ino)
-        return file is not None and file.padding < start
+        return file is not None and file.padding < below
 
-    async def drop_skipped_padding(self, ino: int, start: int, end: int) -> None:
-        """Precede the reply to an append, which makes `end` the kernel's size.
+    async def drop_padding(self, ino: int, below: int, end: int) -> None:
+        """Precede the reply to a write that raises the kernel's size to `end`.
 
-        The kernel can lower its size after it has chosen the offset `start`. The gap is no hole,
-        because the data lands at the true end of the file.
+        The write has replaced no padding `below` that offset, because it bypasses the pages. Or it
+        is an append, and the kernel has lowered its size after it chose the offset. The gap is then
+        no hole, because the data lands at the true end of the file.
         """
         file = self.files.get(ino)
-        while file is not None and file.padding < start:
+        while file is not None and file.padding < below:
             first = file.padding
-            file.padding = start  # A READ during the wait lowers it again.
+            file.padding = MAX_SIZE  # A READ during the wait lowers it again.
+            file.may_receive(end)
             await self._invalidator.drop_written(ino, first, end)
 
     # ------------------------------------------------------------------ truncation
@@ -228,7 +234,7 @@ class ShortReads:
         if truncator is None and not file.waiters:  # Waiters need a probe for the same reason.
             file.bound = size
         file.applied_bound = max([size, *file.raising])
-        file.padding = size
+        file.padding = size or MAX_SIZE  # An empty file has no page.
         file.refused = None  # A short reply that a truncation overtakes does not lower the size.
         file.may_receive(size)
 

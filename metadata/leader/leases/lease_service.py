@@ -117,6 +117,8 @@ class LeaseService:
         ):
             return BACKOFF_MIN
         await term.execute(request, request.sid)
+        if request.sid in term.core.leases.at(request.root):
+            term.recall.end_turn(request.sid)
         return 0.0
 
     async def _may_share(self, term: LeaderTerm) -> bool:

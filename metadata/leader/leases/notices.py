@@ -2,16 +2,17 @@
 
 Each new request to a holder gets a *ticket*, and the holder's watch returns at once until it
 echoes the newest ticket. With the echo it names its last acknowledged operation. When the journal
-has that operation, it has everything that was acknowledged before the ticket was issued.
+has that operation, it has everything that was acknowledged before the ticket was issued. That
+includes the buffered writes of the files that the ticket names.
 
 This module does no I/O and reads no clock.
 """
 
-from collections.abc import Container, Mapping
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass, field
 
 from dfs.base.ids import Ino, SessionId
-from dfs.volume.grants.leases import LeaseNeed
+from dfs.volume.grants.leases import NO_ROOT, LeaseNeed
 from dfs.wire.methods.watch_rpc import LeaseNotice
 
 
@@ -21,6 +22,7 @@ class _Exchange:
     answered: int = 0  # the newest ticket that the holder has echoed
     op: int = 0  # the holder's last operation at that time; 0 if the journal had them all
     shares: dict[Ino, Ino] = field(default_factory=dict)  # root -> an inode that a reader needs
+    files: dict[Ino, int] = field(default_factory=dict)  # each with the last ticket that names it
 
 
 class HolderNotices:
@@ -33,12 +35,15 @@ class HolderNotices:
         self._first = self._last = first
         self._exchanges: dict[SessionId, _Exchange] = {}
 
-    def post(self, holder: SessionId, share: tuple[Ino, Ino] | None = None) -> int:
+    def post(
+        self, holder: SessionId, share: tuple[Ino, Ino] | None = None, files: Iterable[Ino] = ()
+    ) -> int:
         """Issue a ticket. `share` is the (root, wanted inode) of a `LeaseNeed.SHARE`."""
         exchange = self._exchanges.setdefault(holder, _Exchange())
         exchange.posted = self._last = self._last + 1
         if share is not None:
             exchange.shares[share[0]] = share[1]
+        exchange.files.update(dict.fromkeys(files, self._last))
         return self._last
 
     def for_holder(self, holder: SessionId, recalled: Mapping[Ino, Ino]) -> LeaseNotice:
@@ -46,6 +51,7 @@ class HolderNotices:
         exchange = self._exchanges.get(holder) or _Exchange()
         asked = [(root, want, int(LeaseNeed.SHARE)) for root, want in exchange.shares.items()]
         asked += [(root, want, int(LeaseNeed.RECALL)) for root, want in recalled.items()]
+        asked += [(NO_ROOT, file, int(LeaseNeed.FLUSH)) for file in exchange.files]
         return LeaseNotice(ticket=exchange.posted, needs=tuple(asked))
 
     def is_unanswered(self, holder: SessionId) -> bool:
@@ -60,6 +66,7 @@ class HolderNotices:
             return False
         exchange.answered = ticket
         exchange.op = op
+        exchange.files = {file: last for file, last in exchange.files.items() if last > ticket}
         if ticket == exchange.posted:
             exchange.shares.clear()
         return True

@@ -12,11 +12,12 @@ other session gets an oplock until they have released those.
 from collections.abc import Collection, Sequence
 
 from dfs.base.clock import Clock
-from dfs.base.ids import NO_SESSION, SessionId
+from dfs.base.ids import NO_SESSION, Ino, SessionId
 from dfs.errors import InvalidArgument
 from dfs.metadata.leader.core import LeaderCore
 from dfs.metadata.leader.leases.oplock_table import OplockTable
 from dfs.metadata.leader.leases.recall import RECALL_WAIT, LeaseRecall
+from dfs.volume.grants.leases import ANY_FILE
 from dfs.volume.grants.sharing import EVERYTHING, MAX_KEYS
 from dfs.volume.items import GROUP_SIZE
 
@@ -27,7 +28,9 @@ _KEY_SIZES = frozenset((len(EVERYTHING), GROUP_SIZE, GROUP_SIZE + 8))
 class _Flushes:
     """The flushes that one request has asked for."""
 
-    def __init__(self, core: LeaderCore, recall: LeaseRecall) -> None:
+    def __init__(self, core: LeaderCore, recall: LeaseRecall, files: Collection[Ino]) -> None:
+        """The holders also commit the buffered writes of `files`."""
+        self._files = files
         self._core = core
         self._recall = recall
         self._tickets: dict[SessionId, int] = {}
@@ -43,7 +46,7 @@ class _Flushes:
 
     def ask(self, holder: SessionId) -> None:
         """Ask the holder for a new flush."""
-        self._tickets[holder] = self._recall.post_ticket(holder)
+        self._tickets[holder] = self._recall.post_ticket(holder, files=self._files)
         self._due.pop(holder, None)
 
 
@@ -92,7 +95,8 @@ class OplockService:
         deadline = self._now() + RECALL_WAIT
         if serial and await self._acquire_oplocks(sid, serial, keys, deadline):
             return True
-        await self._flush(sid, keys, deadline)
+        # The sessions in `table.unknown` release no oplock of a file with buffered writes.
+        await self._flush(sid, keys, (ANY_FILE,) if serial else _inodes_of(keys), deadline)
         return False
 
     def _may_grant(self, sid: SessionId) -> bool:
@@ -104,7 +108,8 @@ class OplockService:
         """Wait in line for the keys. Return False if `sid` may not get oplocks now."""
         # Only the sessions that own one of the keys during the whole wait are recalled.
         stuck = self.table.owners(keys) - {sid}
-        flushes = _Flushes(self._core, self._recall)
+        # A name may have been granted together with any file.
+        flushes = _Flushes(self._core, self._recall, (ANY_FILE,))
         self._queue[flushes] = frozenset(keys)
         try:
             while self._may_grant(sid):
@@ -142,9 +147,11 @@ class OplockService:
                 found.update(filter(self.table.has_oplocks, holders))
         return found
 
-    async def _flush(self, sid: SessionId, keys: Sequence[bytes], deadline: float) -> None:
+    async def _flush(
+        self, sid: SessionId, keys: Sequence[bytes], files: Collection[Ino], deadline: float
+    ) -> None:
         """Wait until the journal has what the owners had acknowledged when the request arrived."""
-        flushes = _Flushes(self._core, self._recall)
+        flushes = _Flushes(self._core, self._recall, files)
         writers = self._writers_of(keys)
         while writers or self.table.unknown:
             writers &= self._writers_of(keys)  # A release also proves that the journal has it.
@@ -159,3 +166,7 @@ class OplockService:
             self._recall.recall_shared(stuck, sid)
             raise self._recall.busy_error(next(iter(stuck), NO_SESSION))
         await self._recall.wait_for_change(deadline)
+
+
+def _inodes_of(keys: Sequence[bytes]) -> list[Ino]:
+    return [int.from_bytes(key[:8]) for key in keys if len(key) == GROUP_SIZE]

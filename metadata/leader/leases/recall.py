@@ -16,7 +16,7 @@ its `holder` has the write lease on `/`. Session ID 0 stands for no session.
 import logging
 import math
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from enum import Enum, auto
 
 import trio
@@ -28,6 +28,7 @@ from dfs.metadata.leader.clients.open_orphans import REPORT_TIMEOUT
 from dfs.metadata.leader.commit.requests import Close, Request, RevokeLease
 from dfs.metadata.leader.core import LeaderCore
 from dfs.metadata.leader.leases.notices import HolderNotices
+from dfs.metadata.leader.leases.turns import FileTurns
 from dfs.metadata.leader.leases.write_lease import (
     BACKOFF_MIN,
     SESSION_TIMEOUT,
@@ -74,6 +75,7 @@ class LeaseRecall:
         """`submit` is `LeaderTerm.execute`; `alert` makes a session's watches return at once."""
         self.timers = LeaseTimers(clock.monotonic())
         self.notices = HolderNotices(clock.time_ns())
+        self._turns = FileTurns()
         self._core = core
         self._table = core.leases
         self._clock = clock
@@ -97,6 +99,13 @@ class LeaseRecall:
     def touch(self, sid: SessionId) -> None:
         """Record that a request of the session arrived or is being answered."""
         self.timers.touch(sid, self._note_contact(sid))
+        self.end_turn(sid)
+
+    def end_turn(self, sid: SessionId) -> None:
+        """Let the next session have the files for which it was the turn of `sid`."""
+        if self._turns:
+            self._turns.served(sid, self._clock.monotonic())
+            self.wake()
 
     def heartbeat(self, sid: SessionId) -> None:
         """Like `touch`, for a passive watch."""
@@ -214,6 +223,8 @@ class LeaseRecall:
         sessions = self._core.sessions
         if any(session.mode == EXCLUSIVE for session in sessions.values()):
             return False
+        if self._turns.wait_time(root, sid, self._clock.monotonic()):
+            return False
         others = [other for other in sessions if other != sid] if write else ()
         return self.timers.may_grant_subtree(root, others, self._clock.monotonic(), shared=shared)
 
@@ -268,6 +279,36 @@ class LeaseRecall:
         when the term ends, and raises `Busy` at the monotonic time `deadline`. The holders of
         shared leases flush only with `shared`, because readers name their oplocks instead.
         """
+        file = next((want for _, want, need in needs if need == LeaseNeed.TURN), None)
+        if file is None:
+            await self._satisfy(sid, needs, deadline, shared=shared)
+            return
+        turns = self._turns
+        is_called = False
+        turns.begin_wait(file, sid)
+        try:
+            while not (is_called or self._ended):
+                await self._satisfy(sid, needs, deadline, turn_for=file)
+                now = self._clock.monotonic()
+                if not (ahead := turns.wait_time(file, sid, now)):
+                    is_called = True
+                elif now < deadline:
+                    await self._wait_until(min(deadline, now + ahead))
+                else:
+                    raise Busy("other sessions have asked for the file earlier: try again")
+        finally:
+            turns.end_wait(file, sid, self._clock.monotonic(), is_called=is_called)
+            self.wake()
+
+    async def _satisfy(
+        self,
+        sid: SessionId,
+        needs: Sequence[Need],
+        deadline: float,
+        *,
+        shared: bool = False,
+        turn_for: Ino | None = None,
+    ) -> None:
         table = self._table
         notices = self.notices
         core = self._core
@@ -290,10 +331,10 @@ class LeaseRecall:
                     blocker = holder
                     if need == LeaseNeed.RECALL or late or not self._flushes(holder):
                         if sid not in self._succeeded:
-                            self._recall([row], sid, want)
+                            self._recall([row], sid, want, in_turn=root == turn_for)
                     elif holder not in tickets:
                         share = (root, want) if need == LeaseNeed.SHARE else None
-                        tickets[holder] = self.post_ticket(holder, share)
+                        tickets[holder] = self.post_ticket(holder, share, _files_in(needs))
             if not blocker:
                 return
             if late:
@@ -307,9 +348,11 @@ class LeaseRecall:
             needs = [(root, 0, LeaseNeed.FLUSH) for root in dict.fromkeys(row.root for row in rows)]
             await self.satisfy(sid, needs, deadline, shared=True)
 
-    def post_ticket(self, holder: SessionId, share: tuple[Ino, Ino] | None = None) -> int:
+    def post_ticket(
+        self, holder: SessionId, share: tuple[Ino, Ino] | None = None, files: Collection[Ino] = ()
+    ) -> int:
         """Ask a holder to flush; see `HolderNotices.post`."""
-        ticket = self.notices.post(holder, share)
+        ticket = self.notices.post(holder, share, files)
         self._alert(holder)
         return ticket
 
@@ -371,12 +414,20 @@ class LeaseRecall:
         session = self._core.sessions.get(holder)
         return 0 if session is None else session.no
 
-    def _recall(self, rows: Iterable[Lease], by: SessionId = NO_SESSION, want: Ino = 0) -> None:
+    def _recall(
+        self,
+        rows: Iterable[Lease],
+        by: SessionId = NO_SESSION,
+        want: Ino = 0,
+        *,
+        in_turn: bool = False,
+    ) -> None:
         """Recall leases for session `by`, which needs the inode `want`. Each is 0 if unknown."""
         now = self._wanted_at = self._clock.monotonic()
         for row in rows:
             holder = row.sid
-            if self.timers.begin_recall(row, self._progress(holder), now, by, want):
+            progress = self._progress(holder)
+            if self.timers.begin_recall(row, progress, now, by, want, in_turn=in_turn):
                 if holder != self._table.holder:
                     self.notices.post(holder)
                 self._alert(holder)
@@ -430,3 +481,8 @@ class LeaseRecall:
                     await trio.sleep(RETRY_DELAY)
         finally:
             self._revoking.discard(holder)
+
+
+def _files_in(needs: Sequence[Need]) -> list[Ino]:
+    """The files whose buffered writes a reader needs."""
+    return [want for _, want, need in needs if want and need == LeaseNeed.FLUSH]

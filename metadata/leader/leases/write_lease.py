@@ -32,7 +32,7 @@ from dfs.metadata.leader.commit.requests import (
 )
 from dfs.metadata.leader.core_view import CoreView
 from dfs.volume.entries import knows_oplocks
-from dfs.volume.grants.leases import MAX_LEASES, Lease, LeaseStep, LeaseTable
+from dfs.volume.grants.leases import MAX_FILE_LEASES, MAX_LEASES, Lease, LeaseStep, LeaseTable
 from dfs.volume.records.entry_types import LeaseEntry, SubtreeLeaseEntry, VolumeLeaseEntry
 from dfs.wire.methods.session_rpc import HOLDER_IS_SENDING
 
@@ -97,7 +97,7 @@ def is_still_free(request: GrantSubtree, core: CoreView) -> bool:
     return (
         sid in core.sessions
         and not table.holder
-        and len(table.of(sid)) < MAX_LEASES
+        and len(table.of(sid)) < MAX_LEASES + MAX_FILE_LEASES
         and not (rivals if request.write else sid in rivals or table.writer_at(request.root))
         and (knew_all or core.grants.allow(request, table.granted_at))
         and not core.changed_since(request.base, request.keys, ())
@@ -146,6 +146,7 @@ class Recall:
     roots: dict[Ino, Ino] = field(default_factory=dict)  # root -> the inode that is wanted, or 0
     sent: bool = False  # whether a reply has notified the holder of `/`
     shared: set[Ino] = field(default_factory=set)  # the roots whose leases are shared
+    in_turn: set[Ino] = field(default_factory=set)  # those for which all requests have queued
     is_slow: bool = False  # whether the holder has reported that its writes cross a slow link
 
 
@@ -278,16 +279,28 @@ class LeaseTimers:
         self._subtrees_from = now + BACKOFF_MIN
 
     def begin_recall(
-        self, lease: Lease, progress: int, now: float, by: SessionId = NO_SESSION, want: Ino = 0
+        self,
+        lease: Lease,
+        progress: int,
+        now: float,
+        by: SessionId = NO_SESSION,
+        want: Ino = 0,
+        *,
+        in_turn: bool = False,
     ) -> bool:
         """Recall a lease for session `by`; return False if it is being recalled already.
 
-        `progress` is the number of the holder's last request in the journal.
+        `progress` is the number of the holder's last request in the journal. A session that waits
+        `in_turn` needs no backoff after the return, because its queue keeps the others away.
         """
         whole = lease.write and lease.root == ROOT_INO and not lease.shared
         recall = self.recalls.setdefault(lease.sid, Recall(now, now, progress, whole))
+        if not in_turn:
+            recall.in_turn.discard(lease.root)
         if lease.root in recall.roots:
             return False
+        if in_turn:
+            recall.in_turn.add(lease.root)
         recall.roots[lease.root] = want
         if lease.shared:
             recall.shared.add(lease.root)
@@ -307,7 +320,9 @@ class LeaseTimers:
             self._was_shared |= recall.shared
             for root in [root for root in recall.roots if root not in held.get(holder, ())]:
                 del recall.roots[root]
-                self._recalled_at[root] = recall.began_at = recall.moved_at = now
+                recall.began_at = recall.moved_at = now
+                if root not in recall.in_turn:
+                    self._recalled_at[root] = now
             if recall.roots:
                 continue
             del self.recalls[holder]

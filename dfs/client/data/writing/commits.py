@@ -325,6 +325,11 @@ class FileCommitter:
             log.warning("an append to inode %x has stalled, and is committed in parts", file.ino)
         file.end_append()
 
+    def guard(self, file: OpenFile) -> None:
+        """Let the file's writes be committed only on top of the content that the view has."""
+        file.failures.commit_began(self._cached_version(file.ino))
+        self._dirty.guard(file)
+
     def _cached_inode(self, ino: int) -> items.Inode | None:
         try:
             value = self._session.view.get(items.inode_key(ino))

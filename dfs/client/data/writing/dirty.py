@@ -1,6 +1,7 @@
 """The set of files with uncommitted writes, and the limit on their total size."""
 
 import sys
+from math import inf
 
 import trio
 
@@ -103,6 +104,11 @@ class DirtyFiles:
         file.written = 0
         self.files[file.ino] = file
         self._wake.set()
+
+    def last_write_to(self, ino: int) -> float:
+        """`OpenFile.written_at`, also for a file that is clean."""
+        file = self._table.files.get(ino)
+        return -inf if file is None else file.written_at
 
     async def wait(self) -> None:
         """Wait until a file is dirty, unless one has been since the previous call."""

@@ -2,6 +2,7 @@
 
 A write has two paths with the same result. The short path, `write_nowait`, accepts a small write
 that needs no wait and meets no error. All others take the general path, `write` or `append`.
+`write_rights` says when a mount commits a write before it returns.
 
 A complete 4 MiB window of a file is uploaded at once, in the background. The rest is uploaded when
 the file is committed: on flush or fsync, when it is `MAX_AGE` old or has `MAX_SEGMENTS`, or when
@@ -24,7 +25,7 @@ import trio
 
 from dfs.base.buffers import PAGE
 from dfs.base.codec import Buffer
-from dfs.client.data.openfile import OpenFile
+from dfs.client.data.openfile import BufferCover, OpenFile
 from dfs.client.data.orphans import OrphanPurger
 from dfs.client.data.quotas.quota import NO_ROOM, Quota
 from dfs.client.data.tasks import BackgroundTasks
@@ -33,6 +34,7 @@ from dfs.client.data.writing.dirty import MAX_DIRTY, SMALL_WRITER, DirtyFiles
 from dfs.client.data.writing.site_updates import SiteUpdates
 from dfs.client.data.writing.uploads import ChunkUploader
 from dfs.client.data.writing.write_failures import WriteFate
+from dfs.client.data.writing.write_rights import LONG_WRITE, WriteRights
 from dfs.client.data.writing.writebuffer import WINDOW
 from dfs.client.posix.attributes import MAX_SIZE, fs_error, get_inode
 from dfs.client.scheduler.demand import Urgency, as_one_call, transferring
@@ -69,6 +71,7 @@ class WriteBack:
         kernel_times: bool,
     ) -> None:
         self.short_writes = 0  # that `write_nowait` has accepted
+        self.rights = WriteRights(session, dirty, commits, self.flush_for_sync)
         self._session = session
         self._quota = quota
         self._orphans = orphans
@@ -98,7 +101,7 @@ class WriteBack:
             return False
         if (gaps := session.view.gaps) and gaps.absent([inode_key(file.ino)]):
             return False
-        if self._must_wait(file, length, paced=True):
+        if self._must_wait(file, length, paced=True) or not self.rights.allow(file):
             return False
         updates = self._site_updates
         may_be_announced = not file.buffer.size and session.newest_flush != updates.settled_flush
@@ -111,7 +114,7 @@ class WriteBack:
             return False
         if appends and file.append_start < 0:
             file.append_start = offset
-        self._buffer(file, offset, data, growth)
+        self._buffer(file, offset, data, growth, has_right=True)
         self.short_writes += 1
         return True
 
@@ -144,8 +147,11 @@ class WriteBack:
             file.end_append()
         if not cached and self._must_wait(file, length, paced=True):
             await self._throttle(file, length, paced=True)
+        rights = self.rights
         growth = 0
         while True:
+            if not (cached or rights.allow(file)):
+                await rights.prepare(file, length)
             while 0 <= file.append_start < offset + length:  # appended data needs its final offset
                 if not self._commits.commit_nowait(file):
                     await self._commits.commit(file)
@@ -154,10 +160,15 @@ class WriteBack:
                 growth = await admit(file, offset, offset + length)
             if not file.buffer.size and self._site_updates.needs_veto(file.ino):
                 await self._site_updates.veto(file.ino, cached=cached)
-            elif not 0 <= file.append_start < offset + length:  # An append may have come meanwhile.
+            elif 0 <= file.append_start < offset + length:  # An append has come meanwhile.
+                continue
+            elif cached or rights.is_ready(file):
                 break
         check()
-        self._buffer(file, offset, data, growth)
+        has_right = rights.allow(file)
+        self._buffer(file, offset, data, growth, has_right=has_right)
+        if not (has_right or cached):
+            await rights.write_through(file, is_alone=True)
         # A page cache would discard data that is refused, and a delay does not slow its program.
         if cached and self._must_wait(file, 0, paced=False):
             await self._throttle_cached(file)
@@ -185,9 +196,17 @@ class WriteBack:
             file.end_append()
             await self._throttle(file, len(data), paced=paced)
         length = len(data)
+        rights = self.rights
+        # The return of a lease waits for the rest of a split append, which so must not wait for it.
+        needs_right = not cached and file.append_rest is None and length > 0
+        if needs_right and not rights.allow(file):
+            await rights.prepare(file, LONG_WRITE if more else length)
         admitted_at = -1
         growth = 0
         while True:  # the end of the file may move during each wait
+            if needs_right and not rights.is_ready(file):
+                await rights.prepare(file, length)
+                continue
             if not file.buffer.size and self._site_updates.needs_veto(file.ino):
                 await self._site_updates.veto(file.ino, cached=cached)
                 continue
@@ -208,11 +227,15 @@ class WriteBack:
             check()
             if file.append_start < 0:
                 file.append_start = end
-            self._buffer(file, end, data, growth)
+            is_alone = not file.buffer
+            has_right = rights.allow(file)
+            self._buffer(file, end, data, growth, has_right=has_right)
             file.end_append()
             if more:
                 file.append_length = length
                 file.append_rest = trio.Event()
+            elif not (has_right or cached):
+                await rights.write_through(file, is_alone=is_alone)
         return end
 
     async def admit(self, file: OpenFile, start: int, end: int, *, appends: bool = False) -> int:
@@ -258,7 +281,9 @@ class WriteBack:
             file.failures.overdraft_settled()
             raise error
 
-    def _buffer(self, file: OpenFile, offset: int, data: Buffer, growth: int) -> None:
+    def _buffer(
+        self, file: OpenFile, offset: int, data: Buffer, growth: int, *, has_right: bool
+    ) -> None:
         """Add a write to the file's buffer, and upload the windows that it completes."""
         if growth:
             self._quota.take(file, growth)
@@ -269,6 +294,14 @@ class WriteBack:
             dirty.add(file)
         elif file.failures.fate is WriteFate.FAILED:
             file.failures.written_again()
+        if self.rights.are_required:
+            file.written_at = self._clock.monotonic()
+            if file.orphan:
+                has_right = self._session.may_buffer(file.ino)
+            if not has_right or file.cover is BufferCover.UNACKNOWLEDGED:
+                file.cover = BufferCover.NONE
+            elif not before:
+                file.cover = BufferCover.RIGHT
         buffer.write(offset, data)
         file.written += len(data)
         # A client that appends first may arrive only after this process has died.

@@ -341,6 +341,8 @@ class Committer:
                 await self._after_batches(partial(subtrees.give_back, returns))
             elif pending.lease_kind is not WriteLeaseKind.VOLUME and subtrees.wish_is_due():
                 await subtrees.request()
+            elif holder.should_request_file():
+                await subtrees.request_file()
             elif pending.lease_kind is WriteLeaseKind.SUBTREES and self._queue:
                 await self._after_batches(self._send_transactions)
             elif pending.batches:
@@ -422,6 +424,8 @@ class Committer:
         if not (pending.batches and self._state.active):
             return False
         if isinstance(self._subtrees.wish, SharedWish):  # A program may be waiting to join.
+            return False
+        if self._subtrees.file_wishes:
             return False
         blocks_transactions = pending.lease_kind is WriteLeaseKind.SUBTREES and self._queue
         return not (blocks_transactions or self._own_leases.is_stopping or self._direct_request)

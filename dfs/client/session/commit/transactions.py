@@ -96,6 +96,15 @@ class TransactionRunner:
                 # The lease has stopped, and no validated commit may precede its return.
                 await self._committer.wait_unblocked(give_up)
                 continue
+            if kept and self._state.hooks.write_buffers is not None and self._is_unrenewed():
+                # The return of the lease waits for this commit of buffered writes. They are
+                # acknowledged already, and the leader fences them if it has revoked the lease.
+                try:
+                    if done := self._try_locally(op, oldest, expired=True):
+                        return done[0]
+                except Missing as e:
+                    await self._follower.fetch(e.hashes)
+                    continue
             # Without a lease, the leader validates the transaction.
             txn = self._state.view.begin()
             error: DfsError | None = None
@@ -132,6 +141,11 @@ class TransactionRunner:
             elif conflicts > 4:  # Other clients commit faster than one round trip: add jitter.
                 await trio.sleep(self._state.cluster.random.uniform(0, 0.002 * min(conflicts, 50)))
 
+    def _is_unrenewed(self) -> bool:
+        """Whether subtree leases have expired although the leader answers, as in a long recall."""
+        own_leases = self._own_leases
+        return bool(own_leases.subtrees) and self._clock.monotonic() > own_leases.valid_until
+
     def _not_committed(self, attempts: int) -> FsError:
         state = self._state
         return FsError(
@@ -166,11 +180,11 @@ class TransactionRunner:
             raise Outdated("a GC cycle has started since the chunks were stored")
 
     def _try_locally(
-        self, op: Callable[[Txn], T], oldest: int, *, wake: bool = True
+        self, op: Callable[[Txn], T], oldest: int, *, wake: bool = True, expired: bool = False
     ) -> tuple[T] | None:
         """`LeaseGuard.try_locally`, and `wake` the commit task if that has changed anything."""
         last_op = self._pending.last_op
-        done = self._guard.try_locally(op, oldest)
+        done = self._guard.try_locally(op, oldest, expired=expired)
         if wake and self._pending.last_op != last_op:
             self._committer.wake()
         return done

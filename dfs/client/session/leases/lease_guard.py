@@ -38,7 +38,7 @@ from dfs.errors import DfsError, FsError
 from dfs.volume import items
 from dfs.volume.effects import PATCH
 from dfs.volume.grants.coverage import LeaseCoverage, ancestry, displaced_directories, inodes_in
-from dfs.volume.grants.leases import LeaseNeed
+from dfs.volume.grants.leases import NO_ROOT, LeaseNeed
 from dfs.volume.grants.sharing import entries_added
 from dfs.volume.localtxn import LocalTxn, TrackedTxn
 from dfs.volume.trees.tree import Missing
@@ -75,14 +75,17 @@ class LeaseGuard:
         """See `LeaseCoverage.roots`."""
         return self._coverage.roots(self._state.view, ino)
 
-    def subtree_protectors(self, inos: Iterable[Ino]) -> list[OwnLease]:
-        """A usable subtree lease for each inode that exists; empty if one of them has none."""
+    def subtree_protectors(self, inos: Iterable[Ino], *, expired: bool = False) -> list[OwnLease]:
+        """A usable subtree lease for each inode that exists; empty if one of them has none.
+
+        With `expired`, a lease serves until it has stopped.
+        """
         own_leases = self._own_leases
         if not (
             own_leases.subtrees and self._lease_table.by_root
         ):  # Shared leases protect nothing.
             return []
-        now = self._now()
+        now = min(self._now(), own_leases.valid_until) if expired else self._now()
         found = []
         for ino in inos:
             roots = self._coverage.roots(self._state.view, ino)
@@ -109,7 +112,7 @@ class LeaseGuard:
     def path_protected_until(self, directory: Ino) -> float:
         """Until when an own lease below a directory protects its place. Raises nothing."""
         for own in self.leases_below(directory):
-            if own.held:
+            if own.allows_caching:
                 return self._own_leases.valid_until
         return -inf
 
@@ -168,7 +171,9 @@ class LeaseGuard:
         else:
             await refresh()  # It also makes a holder of `/` flush.
         later = await self._find_writers(inos)
-        if later := {r: ino for r, ino in later.items() if r not in first and r != ROOT_INO}:
+        if ROOT_INO in later and not self._is_named_file(inos):
+            del later[ROOT_INO]
+        if later := {root: ino for root, ino in later.items() if root not in first}:
             await self._flush(later, self._wanted_path() if inos else ())
 
     async def confirm(
@@ -180,6 +185,8 @@ class LeaseGuard:
             needed = await self._find_writers(inos)
             known = [ino for ino in confirmed if ino > 0] if needed else ()
             flushed = await self._find_writers(known) if known else {}
+            if self._is_named_file(inos) and confirmed.isdisjoint(inos):
+                flushed = {}  # Only a flush that names a file has its buffered writes.
             inos = [ino for root, ino in needed.items() if root not in flushed]
             if not inos:
                 return False
@@ -203,6 +210,17 @@ class LeaseGuard:
             await self.oplocks.flush(inos, confirmed)
         return asked
 
+    def _is_named_file(self, inos: Collection[Ino]) -> bool:
+        """Whether a call is about one regular file. Raises nothing."""
+        return len(inos) == 1 and self._may_be_file(next(iter(inos)))
+
+    def _may_be_file(self, ino: Ino) -> bool:
+        try:
+            value = self._state.view.get(items.inode_key(ino)) if ino else None
+        except Missing:
+            return True
+        return value is not None and items.inode_fields(value)[items.F_KIND] == items.REG
+
     def _wanted_path(self) -> tuple[Ino, ...]:
         """Where this session reads so much that it asks the holder to share; () if nowhere."""
         planner = self._state.planner
@@ -224,11 +242,12 @@ class LeaseGuard:
 
     async def _flush(self, roots: dict[Ino, Ino], wanted: tuple[Ino, ...] = ()) -> None:
         asked_at = self._now()
-        share = int(LeaseNeed.SHARE)
-        flush = int(LeaseNeed.FLUSH)
-        await self._watcher.look(
-            [(r, wanted[0], share) if r in wanted else (r, ino, flush) for r, ino in roots.items()]
-        )
+        needs: list[Need] = []
+        for root, ino in roots.items():
+            if root in wanted:
+                needs.append((root, wanted[0], int(LeaseNeed.SHARE)))
+            needs.append((root, ino if self._may_be_file(ino) else 0, int(LeaseNeed.FLUSH)))
+        await self._watcher.look(needs)
         known = {
             root: at for root, at in self._flushed.items() if root in self._lease_table.by_root
         }
@@ -236,8 +255,13 @@ class LeaseGuard:
 
     # ------------------------------------------------------------------ changes
 
-    def try_locally(self, op: Callable[[Txn], T], oldest: int) -> tuple[T] | None:
-        """Run an operation under the own leases, and apply it; None if they do not suffice."""
+    def try_locally(
+        self, op: Callable[[Txn], T], oldest: int, *, expired: bool = False
+    ) -> tuple[T] | None:
+        """Run an operation under the own leases, and apply it; None if they do not suffice.
+
+        See `subtree_protectors` for `expired`.
+        """
         state = self._state
         own_leases = self._own_leases
         if own_leases.volume is not None:
@@ -260,7 +284,7 @@ class LeaseGuard:
         for start, _ in txn.ranges:
             written.append(start)
         inos = inodes_in(dict.fromkeys(txn.read + written))
-        found = self.subtree_protectors(inos)
+        found = self.subtree_protectors(inos, expired=expired)
         for key in written:
             if key[:8] == _ADMIN and key[8] not in _SHARED:
                 return None
@@ -343,10 +367,11 @@ class LeaseGuard:
         subtrees = self._subtrees
         now = self._now()
         own = [root for root in obstacles if root in subtrees.own]
-        needs: list[Need] = [
-            (root, want, int(LeaseNeed.RECALL))
+        needs = [
+            need
             for root, want in obstacles.items()
             if len(self._lease_table.at(root)) > (root in subtrees.own)
+            for need in self.recall_of(root, want)
         ]
         leased = [root for root in obstacles if self._lease_table.writer_at(root)]
         state.planner.note_contended(leased, now, True)
@@ -372,6 +397,13 @@ class LeaseGuard:
             return
         raise state.router.no_quorum(state.deadline)
 
+    def recall_of(self, root: Ino, want: Ino) -> list[Need]:
+        """What a session asks for to end the leases on a root. For a file, it waits its turn."""
+        needs = [(root, want, int(LeaseNeed.RECALL))]
+        if self._may_be_file(root):
+            needs.append((NO_ROOT, root, int(LeaseNeed.TURN)))
+        return needs
+
     async def recall_writers(self, inos: Collection[Ino]) -> None:
         """Recall others' subtree write leases on these inodes; no await follows the last check."""
         if not self._state.leases_known:
@@ -381,7 +413,7 @@ class LeaseGuard:
         while self._lease_table.partitioned and (found := await self._find_writers(inos)):
             self._state.planner.note_contended(found, self._now(), True)
             await self._watcher.look(
-                [(r, want, int(LeaseNeed.RECALL)) for r, want in found.items()]
+                [need for root, want in found.items() for need in self.recall_of(root, want)]
             )
 
     async def end_lock_wait(self, inos: Collection[Ino]) -> None:

@@ -144,8 +144,7 @@ class LeaseHolder:
     def should_request(self) -> bool:
         """Whether to request the lease now. Own subtree leases must first be returned for it."""
         subtrees = self.subtrees
-        due = subtrees.wish == WHOLE_VOLUME if subtrees.plans else self.round_trips >= ASK_AFTER
-        if not (due and self._delegate and self._state.mode == "rw"):
+        if not self._is_due():
             return False
         if self._state.clock.monotonic() < self._request_at:
             self._postpone(self._request_at)
@@ -153,6 +152,21 @@ class LeaseHolder:
         for own in subtrees.own.values():
             self._own_leases.release(own)
         return not subtrees.own
+
+    def _is_due(self) -> bool:
+        subtrees = self.subtrees
+        due = subtrees.wish == WHOLE_VOLUME if subtrees.plans else self.round_trips >= ASK_AFTER
+        return due and self._delegate and self._state.mode == "rw"
+
+    def should_request_file(self) -> bool:
+        """Whether to serve a writer's wish now. A larger lease that is on its way serves it too."""
+        subtrees = self.subtrees
+        if not subtrees.file_wishes or self._own_leases.volume is not None:
+            return bool(subtrees.file_wishes)
+        if not subtrees.own:
+            return not self.should_request()
+        is_making_room = not all(own.held for own in subtrees.own.values())
+        return not (is_making_room and (subtrees.wish is not None or self._is_due()))
 
     def _postpone(self, until: float) -> None:
         self._request_at = until

@@ -67,6 +67,7 @@ class LeasePlanner:
 
     def __init__(self, table: LeaseTable) -> None:
         self.name_changes = NameChanges()
+        self.file_leases = 0  # the session's leases that have a limit of their own
         self._lease_table = table
         self._demands: deque[_Demand] = deque(maxlen=32)
         self._foreign: deque[tuple[float, Sequence[Effect]]] = deque(maxlen=8)
@@ -145,7 +146,8 @@ class LeasePlanner:
 
         `window` is `BUSY`, or more if the leader is far away. Raises `Missing`.
         """
-        if len(self._demands) < WRITE_AFTER or len(self._lease_table.of(sid)) >= MAX_LEASES:
+        held = len(self._lease_table.of(sid)) - self.file_leases
+        if len(self._demands) < WRITE_AFTER or held >= MAX_LEASES:
             return None
         path = self._demands[-1].ancestry
         recent = [

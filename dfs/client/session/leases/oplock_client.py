@@ -138,9 +138,11 @@ class OplockClient:
                 break
             except Missing as e:
                 await self._watcher.follower.fetch(e.hashes)
-        due = {ino: at for ino, at in places.items() if at and -at not in confirmed}
+        # The flush of a directory leaves out the buffered writes of its files.
+        is_named = len(inos) == 1
+        due = {ino: at for ino, at in places.items() if at and (is_named or -at not in confirmed)}
         if due:
-            await self._read((), set(due if len(inos) == 1 else due.values()), confirmed)
+            await self._read((), set(due if is_named else due.values()), confirmed)
         return bool(due)
 
     async def flush_all(self) -> None:

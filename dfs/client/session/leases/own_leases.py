@@ -25,23 +25,39 @@ class LeasePhase(Enum):
     |-----------|-------------------|----------------------------------------------------------|
     | HELD      | yes               | the view has reached the grant                           |
     | WANTED    | yes               | `OwnLeases.release` is called, for example on a recall   |
-    | STOPPED   | no                | the recall hook has expired the kernel's caches          |
+    | DRAINING  | yes, unbuffered   | the recall hook has expired the kernel's caches          |
+    | STOPPED   | no                | the writes that it covers have left their buffers        |
     | RETURNING | no                | its changes are in the journal, and the return is sent   |
     """
 
     HELD = auto()
     WANTED = auto()
+    DRAINING = auto()
     STOPPED = auto()
     RETURNING = auto()
+
+
+class FileLeaseUse(Enum):
+    """Why a writer has taken the lease on a file, without the planner."""
+
+    WRITES = auto()
+    # Other sessions write the file too. The kernel caches nothing under such a lease, or each of
+    # its returns would expire the names of all the others.
+    TURN = auto()
 
 
 class OwnLease:
     """A lease of this session."""
 
-    __slots__ = ("held", "path", "phase", "row", "stopped", "used_at")
+    __slots__ = (
+        "allows_caching", "granted_at", "held", "path", "phase", "row", "stopped", "takes_bytes",
+        "use", "used_at",
+    )  # fmt: skip
 
-    def __init__(self, row: Lease, now: float) -> None:
+    def __init__(self, row: Lease, now: float, use: FileLeaseUse | None = None) -> None:
         self.row = row
+        self.use = use
+        self.granted_at = now
         self.path: tuple[Ino, ...] = ()  # the root and its ancestors, once they were needed
         self.used_at = now
         self.enter(LeasePhase.HELD)
@@ -51,6 +67,8 @@ class OwnLease:
         self.phase = phase
         # These are attributes because every operation reads them.
         self.held = phase is LeasePhase.HELD
+        self.allows_caching = self.held and self.use is not FileLeaseUse.TURN
+        self.takes_bytes = self.row.write and phase in (LeasePhase.HELD, LeasePhase.WANTED)
         self.stopped = phase in (LeasePhase.STOPPED, LeasePhase.RETURNING)
 
 
@@ -128,17 +146,25 @@ class OwnLeases:
         """
         if not own.held:
             return
+        may_be_cached = own.allows_caching
         own.enter(LeasePhase.WANTED)
         expire_caches = self._hooks.lease_recall
-        if expire_caches is None:
-            self._stop(own)
+        if expire_caches is not None and may_be_cached:
+            expire_caches(partial(self._drain, own))
         else:
-            expire_caches(partial(self._stop, own))
+            self._drain(own)
+
+    def _drain(self, own: OwnLease) -> None:
+        drain = self._hooks.drain_lease
+        if drain is not None and own.row.write and own.phase is LeasePhase.WANTED:
+            drain(own, partial(self._stop, own))
+        else:
+            self._stop(own)
 
     def _stop(self, own: OwnLease) -> None:
-        # The hook may finish after the session has lost this lease and got another on the same
+        # A hook may finish after the session has lost this lease and got another on the same
         # root. The new lease is another object, so it is not affected.
-        if own.phase is not LeasePhase.WANTED:
+        if own.stopped:
             return
         own.enter(LeasePhase.STOPPED)
         if own.row.write:

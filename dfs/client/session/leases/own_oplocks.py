@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from math import inf
 
 from dfs.client.session.commit.write_lease import LeaseBatch, WriteLease
+from dfs.volume.items import GROUP_SIZE
 
 UNUSED = 0.1  # seconds after which the next watch releases an oplock
 MAX_GRANTS = 128  # above this number, the older half is dropped, which keeps releases short
@@ -33,6 +34,8 @@ class OwnOplocks:
     def __init__(self, pending: WriteLease) -> None:
         # The oplocks of the validated transactions that have no result yet. `Committer` sets it.
         self.committing: Callable[[], Collection[HeldOplocks]] = tuple
+        # Whether a file has buffered writes, which need its oplock. `BufferRecalls` sets it.
+        self.is_buffered: Callable[[int], bool] = lambda _ino: False
         self.trusted_ballot: object = None  # of the leader whose grants need no confirmation
         self._pending = pending
         self._serial = 0
@@ -120,12 +123,17 @@ class OwnOplocks:
     def _drop(self, now: float, used_by: float) -> None:
         needed = {grant for oplocks in self.committing() for grant in oplocks.values()}
         for grant in [*self._grants.values()]:
-            if grant.used_at <= used_by and grant.keep_until <= now:
+            if grant.used_at <= used_by and grant.keep_until <= now and not self._has_bytes(grant):
                 for key in grant.keys:
                     if self._usable.get(key) is grant:
                         del self._usable[key]
                 if grant not in needed:
                     del self._grants[grant.serial]
+
+    def _has_bytes(self, grant: OplockGrant) -> bool:
+        files = (key for key in grant.keys if len(key) == GROUP_SIZE)
+        current = (key for key in files if self._usable.get(key) is grant)
+        return any(self.is_buffered(int.from_bytes(key[:8])) for key in current)
 
     def report(self, now: float) -> tuple[int, ...]:
         """The last serial number and the newest release, for `vol.tail`."""

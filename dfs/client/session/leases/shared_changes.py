@@ -144,9 +144,9 @@ class SharedChanges:
             return found.directories
         altered = inodes_in(effect[fx.KEY] for effect in txn.effects if not _commutes(effect))
         altered = (altered & self._lease_table.shared.keys()) - with_changed_names(txn.effects)
-        return found.scanned | altered | {i for i in found.directories if not self._may_use(i)}
+        return found.scanned | altered | {i for i in found.directories if not self.may_use(i)}
 
-    def _may_use(self, directory: Ino) -> bool:
+    def may_use(self, directory: Ino) -> bool:
         """Whether the session has the lease, or may request it."""
         if (own := self._subtrees.own.get(directory)) is not None:
             return not own.stopped

@@ -8,11 +8,13 @@ task sends `request` and `give_back`, between two commits.
 import logging
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
+from typing import NamedTuple
 
 import trio
 
 from dfs.base.ids import ROOT_INO, Ino
 from dfs.client.session.commit.write_lease import MAX_SLACK, WriteLeaseKind
+from dfs.client.session.leases.buffer_recalls import BufferRecalls
 from dfs.client.session.leases.lease_planner import (
     BUSY,
     PAUSE_MIN,
@@ -23,13 +25,13 @@ from dfs.client.session.leases.lease_planner import (
     is_shared_file,
     rival_roots,
 )
-from dfs.client.session.leases.own_leases import LeasePhase, OwnLease
+from dfs.client.session.leases.own_leases import FileLeaseUse, LeasePhase, OwnLease
 from dfs.client.session.router import ATTEMPT_TIMEOUT
 from dfs.client.session.state import SessionState
 from dfs.client.session.view.follower import JournalFollower
 from dfs.errors import DfsError, Fenced, InvalidArgument, UnknownMethod
 from dfs.volume.grants.coverage import ancestry
-from dfs.volume.grants.leases import MAX_LEASES, Lease, LeaseNeed, LeaseStep
+from dfs.volume.grants.leases import MAX_LEASES, NO_ROOT, Lease, LeaseNeed, LeaseStep
 from dfs.volume.items import inode_key
 from dfs.volume.trees.tree import Missing
 from dfs.wire.methods import lease_rpc, watch_rpc
@@ -40,7 +42,13 @@ IDLE_TIMEOUT = 12.0  # seconds without use after which a lease is returned
 SHARED_IDLE_TIMEOUT = 3.0  # the same for a shared lease, which keeps others from better ones
 UNSUPPORTED = 10.0  # seconds until a leader of an older release is asked again
 SLOW_READS = 40  # round trips in which a busy reader gets through `READ_AFTER` reads
+UNCONTESTED_AFTER = 2.0  # seconds without a recall after which a `FileLeaseUse.TURN` is over
 WHOLE_VOLUME = Wish(ROOT_INO, True)
+
+
+class _FileWish(NamedTuple):
+    use: FileLeaseUse
+    answered: trio.Event
 
 
 class SubtreeLeases:
@@ -57,6 +65,8 @@ class SubtreeLeases:
         """`wake` wakes the commit task. Leases are requested only if `ask` is true."""
         self.wish: AnyWish | None = None
         self.echo: tuple[int, ...] = ()  # the answer to the leader's last notice
+        self.file_wishes: dict[Ino, _FileWish] = {}  # for which writers wait, oldest first
+        self.buffers = BufferRecalls(state, self._answer_ticket)
         self._state = state
         self._own_leases = state.own_leases
         self._follower = follower
@@ -87,7 +97,8 @@ class SubtreeLeases:
         rows = table.of(state.sid) if table.partitioned else []
         known = {each.row: each for each in self.own.values()}
         now = self._now()
-        self._own_leases.subtrees = {row.root: known.get(row) or OwnLease(row, now) for row in rows}
+        self._own_leases.subtrees = {row.root: known.get(row) or self._new(row) for row in rows}
+        state.planner.file_leases = sum(own.use is not None for own in self.own.values())
         self._resume_sharing(now)
         if any(row.shared and row not in rows for row in known):
             state.oplocks.clear()
@@ -103,6 +114,10 @@ class SubtreeLeases:
         if epoch and pending.lease_kind is WriteLeaseKind.NONE:
             pending.grant(epoch, partial=True)
         pending.notify_change()
+
+    def _new(self, row: Lease) -> OwnLease:
+        wish = self.file_wishes.get(row.root) if row.write else None
+        return OwnLease(row, self._now(), None if wish is None else wish.use)
 
     def _resume_sharing(self, now: float) -> None:
         """End the pauses for the directories that other sessions have just begun to share.
@@ -121,6 +136,7 @@ class SubtreeLeases:
             self._own_leases.subtrees = {}
             self.wish = None
             self.echo = ()
+            self._state.planner.file_leases = 0
             self._state.oplocks.clear()
 
     def shares(self, directory: Ino) -> bool:
@@ -161,9 +177,8 @@ class SubtreeLeases:
         if not state.recovery.redone:
             return  # The predecessor's acknowledged changes are not in the view yet.
         if ticket and self.echo[:1] != (ticket,):
-            state.oplocks.note_ticket(now)
-            self.echo = ticket, state.pending.hurry()
-            self._wake()
+            files = [want for root, want, _ in notice.needs if root == NO_ROOT]
+            self.buffers.note_ticket(ticket, files)
         for root, want, need in notice.needs:
             own = self.own.get(root)
             whole = root == ROOT_INO and state.pending.lease_kind is WriteLeaseKind.VOLUME
@@ -186,6 +201,15 @@ class SubtreeLeases:
             timeout = SHARED_IDLE_TIMEOUT if own.row.shared else IDLE_TIMEOUT
             if now - own.used_at > timeout and not self._reads_alone:
                 self._own_leases.release(own)
+            elif own.use is FileLeaseUse.TURN and now - own.granted_at > UNCONTESTED_AFTER:
+                own.use = FileLeaseUse.WRITES
+                own.enter(own.phase)
+
+    def _answer_ticket(self, ticket: int) -> None:
+        state = self._state
+        state.oplocks.note_ticket(self._now())
+        self.echo = ticket, state.pending.hurry()
+        self._wake()
 
     def answer(self) -> tuple[int, ...]:
         """The `echo` of the next `vol.tail`, with the release of oplocks."""
@@ -300,7 +324,8 @@ class SubtreeLeases:
         """Whether the session may request a shared lease on this directory."""
         state = self._state
         now = self._now()
-        able = self.plans and state.mode == "rw" and len(self.own) < MAX_LEASES
+        has_room = len(self.own) - state.planner.file_leases < MAX_LEASES
+        able = self.plans and state.mode == "rw" and has_room
         paused = state.planner.is_paused(SharedWish(directory), now)
         return able and now >= self._share_at and not paused
 
@@ -329,19 +354,60 @@ class SubtreeLeases:
         with trio.move_on_after(ATTEMPT_TIMEOUT):
             await self._state.pending.wait_change()
 
+    def may_request_file(self) -> bool:
+        """Whether the leader may grant a lease on a file, as far as this session knows."""
+        now = self._now()
+        is_expected = now >= max(self._unsupported_until, self._request_at)
+        return self._ask and self._state.leases_known and is_expected
+
+    async def wish_for_file(self, file: Ino, use: FileLeaseUse) -> None:
+        """Wait for one request of a write lease on a file."""
+        wish = self.file_wishes.setdefault(file, _FileWish(use, trio.Event()))
+        self._wake()
+        await wish.answered.wait()
+
+    async def request_file(self) -> None:
+        """Serve the oldest call of `wish_for_file`."""
+        state = self._state
+        file, wish = next(iter(self.file_wishes.items()))
+        try:
+            is_free = self._own_leases.volume is None and not self._overlapping(file)
+            if is_free and (keys := self._proof(Wish(file, True))):
+                wait = await self._send(LeaseStep.WRITE, (file,), keys)
+                if wait > PAUSE_MIN:
+                    self._request_at = self._now() + wait
+        except UnknownMethod:
+            self.note_unsupported()
+        except Missing as e:
+            await self._fetch_quietly({e.hashes[0], *self._unread_roots()})
+        except DfsError as e:  # If the leader did grant it, the journal will say so.
+            log.debug("lease on inode %x of volume %s: %s", file, state.volume.hex(), e)
+        finally:
+            del self.file_wishes[file]
+            wish.answered.set()
+
+    async def _fetch_quietly(self, hashes: Collection[bytes]) -> None:
+        try:
+            await self._follower.fetch(sorted(hashes))
+        except DfsError as e:
+            log.debug("paths of the leases of volume %s: %s", self._state.volume.hex(), e)
+
     def make_room(self, root: Ino) -> bool:
         """Start to return the own leases that overlap `root`; False if there are none.
 
         Raises `Missing`.
         """
-        if not self.own:
-            return False
-        view = self._state.view
-        above = [ino for ino in ancestry(view, root) if ino not in self._state.lease_table.shared]
-        found = [own for at, own in self.own.items() if at in above or root in ancestry(view, at)]
+        found = self._overlapping(root)
         for own in found:
             self._own_leases.release(own)
         return bool(found)
+
+    def _overlapping(self, root: Ino) -> list[OwnLease]:
+        if not self.own:
+            return []
+        view = self._state.view
+        above = [ino for ino in ancestry(view, root) if ino not in self._state.lease_table.shared]
+        return [own for at, own in self.own.items() if at in above or root in ancestry(view, at)]
 
     def wish_is_due(self) -> bool:
         """Whether the commit task should call `request`; the wish may first end other leases."""

@@ -66,6 +66,7 @@ class JournalFollower:
 
     def begin(self, sid: SessionId, root: bytes, seq: int, params: VolumeParams) -> None:
         """Start the view of a new session at the checkpoint `root`, which covers entry `seq`."""
+        self._state.hooks.notify_changing(None)
         self.feed.start(root, seq, params["salt"])
         self._state.begin(sid, params, self.feed.view)
 
@@ -160,6 +161,7 @@ class JournalFollower:
         """Skip to the checkpoint `root`, because the leader has dropped the entries up to `seq`."""
         if self._state.due_loss:
             self._state.lose(self._state.due_loss)
+        self._state.hooks.notify_changing(None)
         self.feed.jump(root, seq)
         self._state.open_sessions.forget()
         self._state.leases_known = False  # The checkpoint's entry follows, with the table.
@@ -172,6 +174,8 @@ class JournalFollower:
         state = self._state
         if state.due_loss and isinstance(entry, DataEntry):
             state.lose(state.due_loss)
+        if state.hooks.changing:
+            self._announce(entry)
         if not isinstance(entry, DataEntry) or not state.pending.batches:
             return effects_in(entry)
         found: list[fx.Effect] = []
@@ -183,6 +187,14 @@ class JournalFollower:
                 state.lose("another client changed what this session had a write lease on")
             found += effects
         return found
+
+    def _announce(self, entry: TypedEntry) -> None:
+        state = self._state
+        if isinstance(entry, DataEntry):
+            if any(sid != state.sid for sid, _, _, _ in entry.parts):
+                state.hooks.notify_changing(effects_in(entry))
+        elif isinstance(entry, CheckpointEntry) and entry.rolls_back(state.view.seq + 1):
+            state.hooks.notify_changing(None)
 
     def _breaks_lease(self, effects: Sequence[fx.Effect]) -> bool:
         """Whether these effects of the journal contradict the pending operations.

@@ -1,0 +1,140 @@
+"""A mount buffers a write only under a right that other clients can recall.
+
+Without the right, the mount *writes through*: it commits the bytes before the write returns. A
+single write costs no more that way, because its `close` would need the same commit. The mount takes
+a lease on the file instead if the write is long, or if writes follow each other closely.
+
+Other clients leave the rule off. Their writes are private until `flush`, like those to a stream of
+C. No file needs the right once it has no name, because no other client can open it.
+"""
+
+import errno
+import logging
+from collections.abc import Awaitable, Callable, Mapping
+
+from dfs.client.data.openfile import BufferCover, OpenFile
+from dfs.client.data.writing.commits import FileCommitter
+from dfs.client.data.writing.dirty import DirtyFiles
+from dfs.client.session.leases.buffer_recalls import BUSY_GAP
+from dfs.client.session.session import Session
+from dfs.errors import FsError
+
+log = logging.getLogger(__name__)
+
+LONG_WRITE = 64 << 10  # bytes from which a write is likely to be part of a stream
+BUSY_AFTER = 2  # close writes that are committed singly; the grant and return of a lease cost two
+
+
+class WriteRights:
+    """Applies the rule to the writes of one client. It is the session's `WriteBuffers`."""
+
+    def __init__(
+        self,
+        session: Session,
+        dirty: DirtyFiles,
+        commits: FileCommitter,
+        flush: Callable[[OpenFile], Awaitable[None]],
+    ) -> None:
+        """`flush` commits a file for a program that waits."""
+        self.are_required = False
+        self.written_through = 0  # writes so far
+        self.files: Mapping[int, OpenFile] = dirty.files
+        # A mount sets this, to add the bytes that its kernel has.
+        self.collect_pages: Callable[[], Awaitable[None]] | None = None
+        self._session = session
+        self._dirty = dirty
+        self._commits = commits
+        self._flush = flush
+        self._now = session.cluster.clock.monotonic
+
+    def require(self) -> None:
+        """Turn the rule on."""
+        self.are_required = True
+        self._session.set_write_buffers(self)
+
+    def allow(self, file: OpenFile) -> bool:
+        """Whether a write to the file may return before its commit."""
+        return not self.are_required or file.orphan or self._session.may_buffer(file.ino)
+
+    def is_ready(self, file: OpenFile) -> bool:
+        """Whether a write may enter the buffer. One that is written through must be alone there."""
+        return not file.buffer or self.allow(file)
+
+    async def prepare(self, file: OpenFile, length: int) -> None:
+        """Get the right if that pays, before a write that lacks it. Raises `FsError`."""
+        is_close = self._now() < file.written_at + BUSY_GAP
+        file.close_writes = file.close_writes + 1 if is_close else 0
+        await self._session.wait_fresh()  # It renews a lease that has merely expired.
+        if length >= LONG_WRITE or file.close_writes >= BUSY_AFTER:
+            await self._session.acquire_buffer_right(file.ino)
+        if not self.is_ready(file):
+            await self._flush(file)
+
+    async def write_through(self, file: OpenFile, *, is_alone: bool) -> None:
+        """Commit the write that has just been buffered. Raises `FsError`.
+
+        A write that fails is taken back if it `is_alone` in the buffer, unless its commit may still
+        arrive. It then takes effect once or not at all, and never on top of a later change.
+        """
+        self.written_through += 1
+        buffer = file.buffer
+        written = file.written
+        if is_alone:
+            file.cover = BufferCover.UNACKNOWLEDGED
+        try:
+            if not self._commits.commit_nowait(file):
+                await self._flush(file)
+        except FsError as e:
+            is_unchanged = file.buffer is buffer and file.written == written
+            if is_alone and is_unchanged and file.failures.in_doubt is None:
+                self._dirty.drop(file)
+            elif file.buffer:
+                file.failures.sync_failed(may_give_up=e.errno == errno.EIO)
+                self._dirty.guard(file)
+            raise
+        finally:
+            file.cover = BufferCover.NONE
+            file.written_at = self._now()
+
+    def guard_checked(self, versions: Mapping[int, int]) -> None:
+        """Keep writes that have outlived their session from landing on any later version."""
+        for ino, version in versions.items() if self.are_required else ():
+            file = self.files.get(ino)
+            if file is not None and file.failures.in_doubt is None:
+                file.failures.inherit_guard(version)
+                self._dirty.guard(file)
+
+    # ------------------------------------------------------------------ for `BufferRecalls`
+
+    def written_at(self, ino: int) -> float:
+        """See `WriteBuffers`."""
+        return self._dirty.last_write_to(ino)
+
+    async def before_return(self) -> None:
+        """See `WriteBuffers`."""
+        if self.collect_pages is not None:
+            await self.collect_pages()
+
+    def commit_nowait(self, ino: int) -> bool:
+        """See `WriteBuffers`."""
+        file = self.files.get(ino)
+        return file is None or self._commits.commit_nowait(file)
+
+    async def commit(self, ino: int) -> bool:
+        """See `WriteBuffers`."""
+        file = self.files.get(ino)
+        if file is None or file.cover is BufferCover.UNACKNOWLEDGED:
+            return True
+        try:
+            await self._flush(file)
+        except FsError as e:
+            log.warning("another client waits for the writes to inode %x: %s", ino, e)
+            return False
+        return True
+
+    def lose_right(self, ino: int) -> None:
+        """See `WriteBuffers`. An append overwrites nothing, and so stays valid."""
+        if (file := self.files.get(ino)) is not None:
+            file.cover = BufferCover.NONE
+            if not file.only_appends:
+                self._commits.guard(file)

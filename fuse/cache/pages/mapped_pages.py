@@ -1,0 +1,196 @@
+"""Writes back only the bytes that a mapping has changed, so that it undoes no other client's work.
+
+The kernel writes whole pages. When another client changes a file that may be mapped, the mount
+therefore keeps the *base* of the kernel's pages: the content from before the change, and what READs
+and writes put into the pages afterwards. It keeps that until the kernel has dropped the old pages.
+
+A page is merged with the file under the right to buffer, so no change comes in between. A byte that
+both sides have changed keeps the other client's value, and the mapping's `msync` or `close` fails.
+"""
+
+import errno
+import logging
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+import trio
+
+from dfs.base.codec import Buffer
+from dfs.client.data.earlier_content import EarlierContent
+from dfs.client.data.openfile import OpenFile
+from dfs.client.filesystem import FileSystem
+from dfs.client.session.leases.lease_planner import PAUSE_MIN
+from dfs.errors import FsError
+from dfs.fuse.cache.invalidator import Invalidator
+from dfs.fuse.protocol import PAGE
+from dfs.volume import effects, items, thin
+
+log = logging.getLogger(__name__)
+
+LINGER = 0.5  # seconds; before Linux 6.16, a page can be gone before its WRITE has arrived
+MAX_REPLACED = 64 << 20  # bytes of a base above which it does not linger
+_MASK = b"\0" + b"\xff" * 255  # turns each byte other than 0 into all ones
+
+
+class _Overtaken(Exception):
+    """Another client has changed the file during a merge."""
+
+
+@dataclass(slots=True, eq=False)
+class _PageWrite:
+    base: EarlierContent | None
+    is_overtaken: bool = False
+
+
+@dataclass(slots=True)
+class _MappableFile:
+    handles: set[int] = field(default_factory=set)
+    writes: list[_PageWrite] = field(default_factory=list)  # that are not buffered yet
+    active_at: float = 0.0  # the last change by another client, or the last WRITE of pages
+
+
+def merge(base: Buffer, ours: Buffer, theirs: Buffer) -> tuple[bytes, bool]:
+    """Apply our changes of `base` to `theirs`. Also returns whether both have changed a byte."""
+    length = len(theirs)
+    old, mine, other = (int.from_bytes(each[:length]) for each in (base, ours, theirs))
+
+    def changed(new: int) -> int:
+        return int.from_bytes((old ^ new).to_bytes(length).translate(_MASK))
+
+    by_us = changed(mine)
+    by_both = by_us & changed(other)
+    return (other ^ ((other ^ mine) & (by_us ^ by_both))).to_bytes(length), by_both != 0
+
+
+class MappedPages:
+    """The files that have a handle which allows a writable mapping."""
+
+    def __init__(self, fs: FileSystem, invalidator: Invalidator) -> None:
+        self._fs = fs
+        self._invalidator = invalidator
+        self._now = fs.session.cluster.clock.monotonic
+        self.files: dict[int, _MappableFile] = {}  # by inode
+        self.bases: dict[int, EarlierContent] = {}  # by inode
+        if not fs.session.exclusive:
+            fs.session.before_change(self._before_change)
+
+    def opened(self, handle: int, ino: int) -> None:
+        """Register a handle with O_RDWR."""
+        self.files.setdefault(ino, _MappableFile()).handles.add(handle)
+
+    def released(self, handle: int, ino: int) -> None:
+        """Unregister a handle of any kind."""
+        if (file := self.files.get(ino)) is not None:
+            file.handles.discard(handle)
+            if not file.handles:
+                del self.files[ino]
+                self.bases.pop(ino, None)
+
+    def _before_change(self, changes: Sequence[effects.Effect] | None) -> None:
+        if not self.files:
+            return
+        for ino in [*self.bases]:
+            self._base(ino)
+        inos = self.files.keys() if changes is None else self.files.keys() & _contents_in(changes)
+        files = self._fs.files
+        for ino in inos & files.table.files.keys():
+            if ino not in self.bases:
+                opened = files.table.files[ino]
+                self.bases[ino] = EarlierContent(self._fs.session, files.reader, opened)
+            self.files[ino].active_at = self._now()
+            for write in self.files[ino].writes:
+                write.base = write.base or self.bases[ino]
+                write.is_overtaken = True
+
+    def _base(self, ino: int) -> EarlierContent | None:
+        """Return the base of a file's pages, or None if that is the file itself."""
+        base = self.bases.get(ino)
+        if base is None or not self._invalidator.is_current(ino):
+            return base
+        file = self.files[ino]
+        lingers = file.writes or self._now() < file.active_at + LINGER
+        if lingers and base.replaced.size <= MAX_REPLACED:
+            return base
+        del self.bases[ino]
+        return None
+
+    def note_pages(self, ino: int, offset: int, data: Buffer, padded_to: int = 0) -> None:
+        """Note the bytes that a READ or a write(2) puts into the pages of one of the `bases`."""
+        if (base := self._base(ino)) is not None:
+            base.replaced.write(offset, data)
+            if padded_to > len(data):
+                base.replaced.write(offset + len(data), bytes(-len(data) % PAGE))
+
+    async def write(self, handle: int, ino: int, offset: int, pages: Buffer) -> int:
+        """Serve a WRITE of dirty pages. Raises `FsError`."""
+        mappable = self.files.get(ino)
+        if mappable is None or self._fs.session.exclusive:
+            return await self._fs.write(handle, offset, pages, cached=True)
+        write = _PageWrite(self._base(ino))
+        mappable.writes.append(write)
+        try:
+            has_conflict = await self._merge(handle, write, offset, pages)
+        finally:
+            mappable.writes.remove(write)
+            mappable.active_at = self._now()
+        if ino in self.bases:
+            self.note_pages(ino, offset, pages)
+        if has_conflict:
+            why = (
+                f"a mapping of inode {ino:x} has changed the same bytes as another client, whose"
+                " values stay: let the programs take turns with a lock"
+            )
+            log.warning("%s", why)
+            raise FsError(why, errno.EIO)
+        return len(pages)
+
+    async def _merge(self, handle: int, write: _PageWrite, offset: int, pages: Buffer) -> bool:
+        files = self._fs.files
+        file = self._fs.handles.file(handle).file
+
+        def check() -> None:
+            if write.is_overtaken:
+                raise _Overtaken
+            if not files.writeback.rights.allow(file):
+                files.commits.guard(file)
+
+        while True:
+            await self._acquire_right(file, is_contested=write.base is not None)
+            write.is_overtaken = False
+            merged, has_conflict = pages, False
+            if write.base is not None:
+                base = await write.base.read(offset, len(pages))
+                theirs = await self._fs.read(handle, offset, len(pages))
+                merged, has_conflict = merge(base, pages, theirs)
+                if merged == theirs and not write.is_overtaken:
+                    return has_conflict
+            try:
+                await files.writeback.write(file, offset, merged, True, check)
+            except _Overtaken:
+                continue
+            return has_conflict
+
+    async def _acquire_right(self, file: OpenFile, *, is_contested: bool) -> None:
+        """The kernel discards a page that is refused, so a failure only leads to a guard."""
+        session = self._fs.session
+        rights = self._fs.files.writeback.rights
+        for pause in (0.0, PAUSE_MIN) if is_contested else (0.0,):
+            if rights.allow(file) or not session.in_touch:
+                return
+            await trio.sleep(pause)
+            try:
+                await session.acquire_buffer_right(file.ino)
+            except FsError as e:
+                log.info("pages of inode %x are written without a lease: %s", file.ino, e)
+                return
+
+
+def _contents_in(changes: Sequence[effects.Effect]) -> set[int]:
+    """Return the inodes whose extents these effects may change."""
+    keys: list[bytes] = []
+    for effect in changes:
+        if effect[effects.OP] == effects.OMITTED:
+            keys += thin.changed_keys(effect)
+        else:
+            keys.append(effect[effects.KEY])
+    return {int.from_bytes(key[:8]) for key in keys if key[effects.TYPE_BYTE] == items.EXTENT}
