@@ -20,6 +20,8 @@ KERNEL_DEPENDENT = [
     "tests/mount/test_kernel_caches.py",
     "tests/mount/test_lock_barrier.py",
     "tests/mount/test_sizes.py",
+    "tests/mount/test_returned_writes.py",
+    "tests/mount/test_shared_mappings.py",
     "tests/mount/test_requests.py",
     "tests/mount/test_file_handles.py",
     "tests/mount/test_containers.py",

@@ -143,7 +143,9 @@ class AppendTracker:
         self.known_sizes[ino] = end
         return True
 
-    async def write(self, handle: int, offset: int, data: Buffer, flags: int, *, last: bool) -> int:
+    async def write(
+        self, handle: int, offset: int, data: Buffer, flags: int = 0, *, last: bool = False
+    ) -> int:
         """Append `data`, for which the kernel has chosen `offset`. `last`: a sync follows."""
         fs = self._fs
         ino = self._inodes.inode(handle)

@@ -9,155 +9,164 @@ import pytest
 from dfs.fuse.cache.pages.appends import AppendTracker
 from dfs.fuse.cache.pages.stale_sizes import StaleSizes
 from dfs.fuse.handles import OpenInodes
+from dfs.fuse.protocol import UNCACHED, InitFeature
 
 INO, THREAD, HANDLE = 7, 5, 3
+APPEND = os.O_WRONLY | os.O_APPEND
 
 
 class File:
-    """One file, which also records the invalidations for the kernel."""
+    """One file of a mount with peers, which also records the invalidations for the kernel."""
 
-    def __init__(self, data):
-        self.data, self.invalidated, self.more = bytearray(data), 0, []
+    def __init__(self, data, features=lambda: InitFeature(0)):
+        self.data, self.invalidated, self.dropped, self.more = bytearray(data), 0, [], []
         self.session = SimpleNamespace(has_peers=True, exclusive=False)
+        self.kernel_times = False
+        self.files = self.handles = Mock(file=lambda _handle: SimpleNamespace(file=self))
+        self.sizes = StaleSizes()
+        inodes = OpenInodes()
+        inodes.opened(HANDLE, INO)
+        self.appends = AppendTracker(self, inodes, self.sizes, self, features)
 
-    async def append(self, handle, data, *, at, more):
+    @property
+    def known_end(self):
+        return len(self.data)
+
+    async def append(self, _handle, data, *, at, more):
         assert at == -1
         self.more.append(more)
-        await self.write(handle, len(self.data), data)
+        self.data += data
         return len(self.data) - len(data)
 
-    async def write(self, _handle, offset, data, cached=False):
-        self.data[offset : offset + len(data)] = data
-        return len(data)
+    async def request(self, offset, data, flags=APPEND):
+        """Serve a WRITE as the handler does. pyfuse3 passes no `flags`."""
+        if flags is not None:
+            self.appends.set_flags(HANDLE, flags)
+        if self.appends.is_append(HANDLE, offset, flags):
+            await self.appends.write(HANDLE, offset, data, flags or 0)
+        else:
+            self.data[offset : offset + len(data)] = data
+            self.appends.ends.written(INO, offset + len(data))
 
     def queue_inode(self, _ino):
         self.invalidated += 1
 
+    async def drop_exactly(self, _ino, start, end):
+        self.dropped.append((start, end))
+
+
+def on_pyfuse3(data):
+    file = File(data, features=None)
+    file.appends.opened(HANDLE, INO)
+    return file
+
 
 async def test_a_stale_size_that_reaches_the_kernel_late_overwrites_nothing():
-    file, sizes, inodes = File(b"by others"), StaleSizes(), OpenInodes()
-    appends = AppendTracker(file, inodes, sizes, file)
+    file = on_pyfuse3(b"by others")
+    sizes = file.sizes
     sizes.changed(INO)
     sizes.expect_reopen(THREAD, INO)
     sizes.looked_up(THREAD, INO)
     assert sizes.take_retry(THREAD, INO)
     assert INO not in sizes  # the kernel got the new size, but another thread undid that
-    inodes.opened(HANDLE, INO)
-    appends.opened(HANDLE, INO)
-    await appends.write(HANDLE, 0, b"+1")
-    await appends.write(HANDLE, 2, b"+2")
+    await file.request(0, b"+1", None)
+    await file.request(2, b"+2", None)
     assert file.data == b"by others+1+2"
-    appends.size_reported(INO, 13)
-    await appends.write(HANDLE, 4, b"+3")  # and again
+    file.appends.ends.reported(INO, 13)
+    await file.request(4, b"+3", None)  # and again
     assert file.data == b"by others+1+2+3"
     assert file.invalidated == 3
     assert INO in sizes  # so that the next open fetches the size again
 
 
 async def test_a_size_that_the_kernel_got_during_an_append_is_the_end_for_the_next_one():
-    file, inodes = File(b"by others"), OpenInodes()
-    appends = AppendTracker(file, inodes, StaleSizes(), file)
-    inodes.opened(HANDLE, INO)
-    appends.opened(HANDLE, INO)
-    appends.size_reported(INO, 9)  # the kernel has already chosen offset 0 for the first append
-    await appends.write(HANDLE, 0, b"+1")
-    await appends.write(HANDLE, 9, b"+2")
+    file = on_pyfuse3(b"by others")
+    file.appends.ends.reported(
+        INO, 9
+    )  # the kernel has already chosen offset 0 for the first append
+    await file.request(0, b"+1", None)
+    await file.request(9, b"+2", None)
     assert file.data == b"by others+1+2"
 
 
 async def test_after_o_append_is_cleared_writes_use_their_offset():
-    file, inodes = File(b"12345"), OpenInodes()
-    appends = AppendTracker(file, inodes, StaleSizes(), file)
-    inodes.opened(HANDLE, INO)
-    appends.opened(HANDLE, INO)
-    await appends.write(HANDLE, 5, b"6")
-    await appends.write(HANDLE, 0, b"0")
-    await appends.write(HANDLE, 6, b"7")
+    file = on_pyfuse3(b"12345")
+    await file.request(5, b"6", None)
+    await file.request(0, b"0", None)
+    await file.request(6, b"7", None)
     assert file.data == b"0234567"
     assert not file.invalidated
 
 
-async def test_pages_in_the_wrong_place_are_gone_before_a_close_is_answered():
-    file, inodes = File(b"12345"), OpenInodes()
-    waited = []
-
-    async def wait_inode(ino):
-        waited.append(ino)
-
-    file.wait_inode = wait_inode
-    appends = AppendTracker(file, inodes, StaleSizes(), file)
-    inodes.opened(HANDLE, INO)
-    appends.opened(HANDLE, INO)
-    await appends.write(HANDLE, 5, b"6")
-    await appends.drop_misplaced_pages(HANDLE)
-    assert not waited
-    appends.moved(INO)
-    await appends.drop_misplaced_pages(HANDLE)
-    await appends.drop_misplaced_pages(HANDLE)
-    assert waited == [INO]
+@pytest.mark.parametrize(
+    ("offset", "flags", "dropped"), [(5, 0, []), (3, 0, [(3, 4)]), (3, UNCACHED, [])]
+)
+async def test_a_cached_append_at_the_wrong_place_leaves_the_pages(offset, flags, dropped):
+    file = File(b"12345")
+    await file.request(offset, b"6", APPEND | flags)
+    assert file.dropped == dropped
 
 
 async def test_where_the_kernel_marks_appends_nothing_has_to_be_guessed():
-    file, inodes = File(b"12345"), OpenInodes()
-    appends = AppendTracker(file, inodes, StaleSizes(), file)
-    inodes.opened(HANDLE, INO)
-    appends.set_flags(HANDLE, os.O_APPEND)  # it was given by fcntl
-    await appends.write(HANDLE, 1, b"6")
-    appends.set_flags(HANDLE, os.O_APPEND)
-    await appends.write(HANDLE, 0, b"7")
-    appends.set_flags(HANDLE, 0)
-    await appends.write(HANDLE, 7, b"8")
-    await appends.write(HANDLE, 0, b"0")
+    file = File(b"12345")
+    await file.request(1, b"6")  # The flag was given by fcntl.
+    await file.request(0, b"7")
+    await file.request(7, b"8", os.O_WRONLY)
+    await file.request(0, b"0", os.O_WRONLY)
     assert file.data == b"02345678"
     file.session.exclusive = True
-    appends.set_flags(HANDLE, os.O_APPEND)
-    assert not appends
+    file.appends.set_flags(HANDLE, os.O_APPEND)
+    assert not file.appends
 
 
-async def test_a_request_that_ends_with_a_page_may_be_the_first_of_several():
-    file, inodes = File(b"12345"), OpenInodes()
-    appends = AppendTracker(file, inodes, StaleSizes(), file)
-    inodes.opened(HANDLE, INO)
-    appends.opened(HANDLE, INO)
-    await appends.write(HANDLE, 5, bytes(4091))
-    await appends.write(HANDLE, 4096, b"6")
-    assert file.more == [True, False]
-
-
-@pytest.mark.parametrize(("length", "more"), [(4096, False), (8192, False), (128 << 10, True)])
-async def test_whole_pages_are_a_complete_write_unless_they_fill_a_request(length, more):
-    file, inodes = File(bytes(4096)), OpenInodes()
-    appends = AppendTracker(file, inodes, StaleSizes(), file)
-    inodes.opened(HANDLE, INO)
-    appends.opened(HANDLE, INO)
-    await appends.write(HANDLE, 4096, bytes(length))
+@pytest.mark.parametrize(
+    ("start", "length", "flags", "more"),
+    [
+        (5, 4091, 0, True),
+        (4096, 1, 0, False),
+        (4096, 4096, 0, False),
+        (4096, 8192, 0, False),
+        (4096, 128 << 10, 0, True),
+        (1, 128 << 10, 0, False),
+        (5, 4091, UNCACHED, False),
+        (1, 128 << 10, UNCACHED, True),
+    ],
+)
+async def test_a_request_may_continue_only_where_the_kernel_splits(start, length, flags, more):
+    file = File(bytes(start))
+    await file.request(start, bytes(length), APPEND | flags)
     assert file.more == [more]
 
 
-@pytest.mark.parametrize(("flags", "more"), [(0, False), (os.O_DIRECT, True)])
-async def test_a_long_direct_append_may_continue_within_a_page(flags, more):
-    file, inodes = File(b">"), OpenInodes()
-    appends = AppendTracker(file, inodes, StaleSizes(), file)
-    inodes.opened(HANDLE, INO)
-    appends.set_flags(HANDLE, os.O_APPEND | flags)
-    await appends.write(HANDLE, 1, bytes(128 << 10))
-    assert file.more == [more]
+@pytest.mark.parametrize(
+    ("flags", "features", "is_uncached"),
+    [
+        (APPEND, InitFeature(0), True),
+        (APPEND | os.O_DIRECT, InitFeature(0), False),
+        (os.O_WRONLY, InitFeature.DIRECT_IO_ALLOW_MMAP, False),
+        (os.O_RDONLY | os.O_APPEND, InitFeature.DIRECT_IO_ALLOW_MMAP, False),
+        (os.O_RDWR | os.O_APPEND, InitFeature(0), False),
+        (os.O_RDWR | os.O_APPEND, InitFeature.DIRECT_IO_ALLOW_MMAP, True),
+    ],
+)
+def test_an_appending_handle_is_uncached_unless_it_would_refuse_mappings(
+    flags, features, is_uncached
+):
+    assert File(b"", lambda: features).appends.bypasses_cache(flags) == is_uncached
 
 
 def test_the_writer_of_a_file_is_known_until_its_handle_is_closed():
-    file, inodes = File(b""), OpenInodes()
-    appends = AppendTracker(file, inodes, StaleSizes(), file)
-    inodes.opened(HANDLE, INO)
+    appends = File(b"").appends
     appends.set_flags(HANDLE, os.O_APPEND, 5)
     assert (appends.writer_of(INO), appends.writer_of(INO + 1)) == (5, 0)
     appends.released(HANDLE)
     assert appends.writer_of(INO) == 0
 
 
-def test_a_file_with_local_and_remote_appends_is_opened_without_kernel_caching():
+def test_a_file_with_local_and_remote_appends_is_contested():
     """The kernel does not accept a new size during an append."""
     file = File(b"")
-    appends = AppendTracker(file, OpenInodes(), StaleSizes(), file)
+    appends = file.appends
     assert not appends.contested(INO)
     appends.opened(HANDLE, INO)
     assert appends.contested(INO)

@@ -1,0 +1,103 @@
+"""Writable mappings of one file on two mounts give the right result or an error."""
+
+import errno
+import fcntl
+import mmap
+import multiprocessing
+import os
+import random
+from contextlib import contextmanager
+
+import pytest
+
+pytestmark = [
+    pytest.mark.mount,
+    pytest.mark.kernel_transport("pyfuse3 does not say which WRITE has the pages of a mapping"),
+]
+FORK = multiprocessing.get_context("fork")
+SIZE = 16 * mmap.PAGESIZE
+
+
+@pytest.fixture
+def paths(sides, request):
+    """A new file of dots, as each of two mounts shows it."""
+    one, two = (sides.mount("mapped", which=n) / request.node.name for n in range(2))
+    one.write_bytes(b"." * SIZE)
+    return one, two
+
+
+@contextmanager
+def mapped(path):
+    with open(path, "r+b") as file, mmap.mmap(file.fileno(), 0) as mapping:
+        yield mapping
+
+
+def run_on_each(paths, work):
+    workers = [FORK.Process(target=work, args=each) for each in enumerate(paths)]
+    for worker in workers:
+        worker.start()
+    for worker in workers:
+        worker.join()
+    assert [worker.exitcode for worker in workers] == [0, 0]
+
+
+def test_changes_of_different_bytes_in_one_page_both_stay(paths):
+    with mapped(paths[0]) as one, mapped(paths[1]) as two:
+        one[0:2] = b"a\0"
+        two[2:4] = b"bb"
+        two.flush()
+        one.flush()
+    assert [path.read_bytes()[:5] for path in paths] == [b"a\0bb."] * 2
+
+
+def test_a_dirty_page_undoes_neither_a_write_nor_a_truncation_of_another_mount(paths):
+    with mapped(paths[0]) as one:
+        one[0] = one[SIZE - 1] = ord("a")
+        with open(paths[1], "r+b", buffering=0) as two:
+            os.pwrite(two.fileno(), b"b", 1)
+            two.truncate(3)
+        one.flush(0, mmap.PAGESIZE)
+    assert [path.read_bytes() for path in paths] == [b"ab."] * 2
+
+
+def test_msync_fails_if_both_mounts_have_changed_the_same_byte(paths):
+    """Two increments of one counter give the same value, and one of them would be lost."""
+    with mapped(paths[0]) as one, mapped(paths[1]) as two:
+        one[0] += 1
+        two[0] += 1
+        two.flush()
+        with pytest.raises(OSError, match=os.strerror(errno.EIO)):
+            one.flush()
+
+
+@pytest.mark.parametrize("lock", ["fcntl", "flock on another file"])
+def test_a_lock_hands_a_mapping_over_without_msync(paths, lock):
+    def count(_number, path):
+        with open(path, "r+b") as file, mmap.mmap(file.fileno(), 0) as mapping:
+            for _ in range(30):
+                with open(path.with_suffix(".lock"), "ab") as other:
+                    if lock == "fcntl":
+                        fcntl.lockf(file, fcntl.LOCK_EX)
+                    else:
+                        fcntl.flock(other, fcntl.LOCK_EX)
+                    mapping[0] += 1
+                    fcntl.lockf(file, fcntl.LOCK_UN)
+
+    run_on_each(paths, count)
+    assert paths[0].read_bytes()[0] == ord(".") + 60
+
+
+@pytest.mark.full
+def test_workers_fill_alternate_bytes_of_the_same_pages(paths):
+    def fill(number, path):
+        offsets = [*range(number, SIZE, 2)]
+        random.Random(number).shuffle(offsets)
+        with mapped(path) as mapping:
+            for done, offset in enumerate(offsets):
+                mapping[offset] = number
+                if done % 500 == 0:
+                    mapping.flush()
+            mapping.flush()
+
+    run_on_each(paths, fill)
+    assert paths[0].read_bytes() == b"\0\1" * (SIZE // 2)

@@ -1,0 +1,277 @@
+"""A write that has returned is a fact on every mount, also beside paused and dead lease holders."""
+
+import contextlib
+import errno
+from functools import partial
+from random import Random
+from unittest import mock
+
+import pytest
+import trio
+
+from dfs.base.ids import ROOT_INO
+from dfs.client.data.writing.write_rights import WriteRights
+from dfs.client.paths import make_directories, resolve
+from dfs.client.session.leases.buffer_recalls import TURN, BufferRecalls
+from dfs.errors import FsError
+from dfs.metadata.leader.leases.write_lease import SESSION_TIMEOUT
+from dfs.testing.clusters.whole_cluster import make_whole_cluster
+from dfs.testing.simulator.seeded import run_seeded
+from tests.sim.shared_mounts import together
+from tests.support.shared_writes import MOUNTS, PATHS, SharedFiles, require_content
+from tests.unit.client.support import read_file
+
+
+class Mount:
+    """A file system with the rule of mounts, which has all files open."""
+
+    def __init__(self, name, fs, scope):
+        self.name = name
+        self.fs = fs
+        self.kill = scope.cancel
+        self.handles = {}
+        self.inos = {}
+
+    async def open(self, path):
+        self.inos[path] = (await resolve(self.fs, b"/" + path.encode())).ino
+        self.handles[path] = await self.fs.open(self.inos[path], writable=True)
+
+    async def perform(self, call):
+        fs = self.fs
+        handle = self.handles[call.path]
+        ino = self.inos[call.path]
+        if call.kind == "write":
+            await fs.write(handle, call.offset, call.data)
+        elif call.kind == "append":
+            await fs.append(handle, call.data)
+        elif call.kind == "truncate":
+            await fs.setattr(ino, size=call.offset)
+        elif call.kind == "stat":
+            require_content(call, (await resolve(fs, b"/" + call.path.encode())).size)
+        elif call.kind == "fstat":
+            await fs.session.refresh(ino)
+            require_content(call, bytes(await fs.read(handle, 0, len(call.content) + 1)))
+        elif call.kind == "open":
+            require_content(call, await read_file(fs, ino))
+        elif call.kind == "reopen":
+            await fs.release(handle)
+            await self.open(call.path)
+        else:
+            parent = (await resolve(fs, b"/" + call.path.rpartition("/")[0].encode())).ino
+            for _ in range(2):
+                await fs.mknod(parent, b"temporary", 0o644)
+                await fs.unlink(parent, b"temporary")
+
+
+class Claim:
+    """Three mounts of one volume. They end as in a crash."""
+
+    def __init__(self, world, nursery):
+        self.world = world
+        self.mounts = []
+        self._nursery = nursery
+        self._started = 0
+
+    async def mount(self):
+        self._started += 1
+        mount = await self._nursery.start(self._run, f"client{self._started}")
+        for path in PATHS:
+            await mount.open(path)
+        return mount
+
+    async def _run(self, name, task_status):
+        cluster = self.world.connect(name)
+        with trio.CancelScope() as scope, contextlib.suppress(FsError):
+            async with self.world.filesystem(cluster, "v", coherent_writes=True) as fs:
+                task_status.started(Mount(name, fs, scope))
+                await trio.sleep_forever()
+
+
+@contextlib.asynccontextmanager
+async def claim(seed=1):
+    failure = None
+    async with (
+        make_whole_cluster(Random(seed), delay=(0.0002, 0.001)) as world,
+        trio.open_nursery() as nursery,
+    ):
+        await world.create_volume("v")
+        async with world.filesystem(world.connect("builder"), "v") as fs:
+            for path in PATHS:
+                directory, _, name = path.encode().rpartition(b"/")
+                await make_directories(fs, b"/" + directory)
+                await fs.mknod((await resolve(fs, b"/" + directory)).ino, name, 0o644)
+        made = Claim(world, nursery)
+        made.mounts = [await made.mount() for _ in range(MOUNTS)]
+        try:
+            yield made
+        except AssertionError as e:
+            failure = e
+        world.network.heal()
+        nursery.cancel_scope.cancel()
+    if failure is not None:
+        raise failure
+
+
+async def play(made, files, bursts, mounts=range(MOUNTS)):
+    for call in files.calls(bursts, mounts):
+        await made.mounts[call.mount].perform(call)
+        await trio.sleep(files.random.choice((0, 0, 0, 0.001, 0.02, 0.3)))
+
+
+async def pause_briefly(made, files):
+    """The others wait for the paused holder, and then see all of its writes."""
+    victim = files.random.randrange(MOUNTS)
+    await play(made, files, 2, [victim])
+    made.world.network.isolate(made.mounts[victim].name)
+
+    async def resume():
+        await trio.sleep(SESSION_TIMEOUT / 3)
+        made.world.network.heal()
+
+    await together(resume(), play(made, files, 4, [n for n in range(MOUNTS) if n != victim]))
+
+
+async def lose_holder(made, files, *, returns):
+    """The holder's unsynced writes may be lost, but never land on those that follow."""
+    victim = files.random.randrange(MOUNTS)
+    path = files.random.choice(PATHS)
+    lost = made.mounts[victim]
+    others = [n for n in range(MOUNTS) if n != victim]
+    await lost.fs.sync()
+    for _ in range(5):
+        await lost.perform(files.call(victim, path, "write"))
+    made.world.network.isolate(lost.name)
+    if not returns:
+        lost.kill()
+    heir = made.mounts[others[0]]
+    await heir.fs.setattr(heir.inos[path], size=0)
+    files.contents[path] = b""
+    await play(made, files, 4, others)
+    if returns:
+        made.world.network.heal()
+        await trio.sleep(5)
+    await heir.perform(files.call(others[0], path, "open"))
+    lost.kill()
+    made.world.network.heal()
+    made.mounts[victim] = await made.mount()
+
+
+async def story(seed, *, faults=True):
+    files = SharedFiles(seed)
+    async with claim(seed) as made:
+        await play(made, files, 30)
+        for fault in files.random.sample(range(4), 4) if faults else ():
+            if fault < 2:
+                await pause_briefly(made, files)
+            else:
+                await lose_holder(made, files, returns=fault == 2)
+            await play(made, files, 10)
+        for number, mount in enumerate(made.mounts):
+            for path in PATHS:
+                await mount.perform(files.call(number, path, "open"))
+
+
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(n, marks=pytest.mark.full) for n in range(1, 5))]
+)
+def test_each_call_comes_after_the_unsynced_writes_of_all_mounts(seed):
+    run_seeded(story, seed, seed=seed)
+
+
+async def stop_at_once(_self, _buffers, _own, stop):
+    stop()
+
+
+MUTANTS = {
+    "no right is needed": mock.patch.object(WriteRights, "allow", lambda *_: True),
+    "a ticket commits nothing": mock.patch.object(BufferRecalls, "_dirty", lambda *_: []),
+    "a return commits nothing": mock.patch.object(BufferRecalls, "_drain", stop_at_once),
+}
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("mutant", MUTANTS)
+def test_the_story_notices_a_broken_rule(mutant):
+    with MUTANTS[mutant], pytest.raises(AssertionError, match="stale"):
+        for seed in range(10):
+            run_seeded(partial(story, faults=False), seed, seed=seed)
+
+
+async def test_busy_appenders_take_turns_and_commit_once_for_each():
+    async with claim() as made:
+
+        async def append(mount):
+            longest = lines = 0
+            end = trio.current_time() + 3
+            while (began := trio.current_time()) < end:
+                await mount.fs.append(mount.handles["top"], b"line\n")
+                longest = max(longest, trio.current_time() - began)
+                lines += 1
+                await trio.sleep(0.001)
+            return lines, longest, mount.fs.files.commits.count
+
+        for lines, longest, commits in await together(*map(append, made.mounts)):
+            assert lines > 600
+            assert longest < MOUNTS * TURN
+            assert commits < 20
+
+
+async def test_a_stat_does_not_make_the_holder_commit_other_files():
+    async with claim() as made:
+        holder, reader, _ = made.mounts
+        for path in ("a/one", "a/two"):
+            await holder.fs.write(holder.handles[path], 0, bytes(200_000))
+        assert (await resolve(reader.fs, b"/a/one")).size == 200_000
+        assert [*holder.fs.files.dirty.files] == [holder.inos["a/two"]]
+
+
+async def test_a_write_that_cannot_be_committed_fails_and_has_no_effect():
+    async with claim() as made:
+        writer, reader, _ = made.mounts
+        full = FsError("the chunkservers are full", errno.ENOSPC)
+        with (
+            mock.patch.object(writer.fs.files.uploads, "wait_durable", side_effect=full),
+            pytest.raises(FsError, match="full"),
+        ):
+            await writer.fs.append(writer.handles["top"], bytes(10_000))
+        await writer.fs.append(writer.handles["top"], b"next")
+        await trio.sleep(3)
+        assert await read_file(reader.fs, reader.inos["top"]) == b"next"
+
+
+async def test_a_holder_that_cannot_commit_blocks_nobody_and_overwrites_nothing():
+    async with claim() as made:
+        holder, other, _ = made.mounts
+        handle = holder.handles["top"]
+        await holder.fs.write(handle, 0, b"o" * 200_000)
+        full = FsError("the chunkservers are full", errno.ENOSPC)
+        with mock.patch.object(holder.fs.files.uploads, "wait_durable", side_effect=full):
+            await other.fs.write(other.handles["top"], 0, b"new")
+        with pytest.raises(FsError, match="another client has changed the file"):
+            await holder.fs.fsync(handle)
+        assert await read_file(other.fs, other.inos["top"]) == b"new"
+
+
+@pytest.mark.full
+async def test_a_holder_on_a_slow_link_keeps_its_session_while_it_commits():
+    async with claim() as made:
+        holder, other, _ = made.mounts
+        data = Random(1).randbytes(3 << 20)
+        await holder.fs.write(holder.handles["top"], 0, data)
+        made.world.network.add_link(400_000, [holder.name])
+        began = trio.current_time()
+        await other.fs.write(other.handles["top"], 0, b"new")
+        assert trio.current_time() - began > 12, "the lease has not expired during the recall"
+        assert await read_file(other.fs, other.inos["top"]) == b"new" + data[3:]
+        assert holder.fs.session.generation == 1
+
+
+@pytest.mark.full
+async def test_a_mount_buffers_the_writes_to_more_files_than_the_planner_leases():
+    async with claim() as made:
+        writer, other, _ = made.mounts
+        await other.fs.write(other.handles["top"], 0, bytes(200_000))  # This keeps `/` unleased.
+        inos = [(await writer.fs.mknod(ROOT_INO, b"%d" % n, 0o644)).ino for n in range(40)]
+        for ino in inos:
+            await writer.fs.write(await writer.fs.open(ino, writable=True), 0, bytes(200_000))
+        assert all(map(writer.fs.session.may_buffer, inos))
