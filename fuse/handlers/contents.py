@@ -114,10 +114,8 @@ class ContentHandlers(HandlerBase):
             return False
         short_reads = self._short_reads
         try:
-            if flags & (os.O_APPEND | UNCACHED) and self._leaves_pages(fh, ino, offset, end, flags):
-                return False
-            if flags & os.O_APPEND and self._appends:
-                is_written = self._appends.write_nowait(fh, ino, offset, data, flags)
+            if flags & (os.O_APPEND | UNCACHED):
+                is_written = self._append_nowait(fh, ino, offset, data, flags)
             else:
                 is_written = self._fs.write_nowait(fh, offset, data)
         except FsError:
@@ -130,17 +128,29 @@ class ContentHandlers(HandlerBase):
             short_reads.may_grow(ino, end)
         return is_written
 
-    def _leaves_pages(self, fh: int, ino: int, offset: int, end: int, flags: int) -> bool:
-        """Return whether a write leaves pages in the kernel that its reply would make wrong."""
-        if self._short_reads.has_padding(ino, end if flags & UNCACHED else offset):
-            return True
-        return self._overwrites_unseen(fh, offset, flags)
-
-    def _overwrites_unseen(self, fh: int, offset: int, flags: int) -> bool:
-        """Return whether an uncached handle may replace bytes, as with RWF_NOAPPEND."""
-        if flags & (os.O_DIRECT | UNCACHED) != UNCACHED:
+    def _append_nowait(self, fh: int, ino: int, offset: int, data: bytes, flags: int) -> bool:
+        """Accept an append or an uncached write, unless its reply would make cached pages wrong."""
+        appends = self._appends.is_append(fh, offset, flags)
+        at = self._fs.handles.file(fh).file.known_end
+        if at != offset and self._may_overwrite(flags, appends=appends):
             return False
-        return offset != self._fs.handles.file(fh).file.known_end
+        if not flags & UNCACHED:
+            if at != offset or self._short_reads.has_padding(ino, offset):
+                return False
+        elif self._short_reads.has_padding(ino, max(at if appends else 0, offset) + len(data)):
+            return False
+        if appends:
+            return self._appends.write_nowait(fh, offset, data, flags, at)
+        return self._fs.write_nowait(fh, offset, data)
+
+    def _may_overwrite(self, flags: int, *, appends: bool) -> bool:
+        """Return whether a WRITE beside the end of the file passes its cached pages by.
+
+        The handle of an append does that after fcntl(2), or with RWF_NOAPPEND on a lone mount.
+        """
+        if appends:
+            return not self._fs.session.has_peers
+        return flags & (os.O_DIRECT | UNCACHED) == UNCACHED
 
     @fuse_handler
     async def write(
@@ -226,7 +236,8 @@ class ContentHandlers(HandlerBase):
         end = offset + len(data)
         how = flags or 0
         must_sync = self._direct_writes.must_sync(fh, flags, len(data))
-        overwrites = self._overwrites_unseen(fh, offset, how)
+        overwrites = how & UNCACHED and self._may_overwrite(how, appends=appends)
+        overwrites = overwrites and offset != self._fs.handles.file(fh).file.known_end
         self._kept.before_write(ino, end, direct=how & os.O_DIRECT != 0)
         try:
             if appends:

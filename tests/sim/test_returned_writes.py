@@ -213,7 +213,7 @@ async def test_busy_appenders_take_turns_and_commit_once_for_each():
         for lines, longest, commits in await together(*map(append, made.mounts)):
             assert lines > 600
             assert longest < MOUNTS * TURN
-            assert commits < 20
+            assert commits < lines / 30
 
 
 async def test_a_stat_does_not_make_the_holder_commit_other_files():

@@ -133,14 +133,17 @@ class AppendTracker:
         self._invalidator.queue_inode(ino)
         self._sizes.changed(ino)
 
-    def write_nowait(self, handle: int, ino: int, offset: int, data: Buffer, flags: int) -> bool:
-        """The short path of `write`. False means that nothing has changed."""
+    def write_nowait(self, handle: int, offset: int, data: Buffer, flags: int, at: int) -> bool:
+        """The short path of `write`, for a file that ends `at`. False: nothing has changed."""
         end = offset + len(data)
         if self._may_continue(handle, offset, end, flags) is not False:
             return False
-        if not self._fs.write_nowait(handle, offset, data, appends=True):
+        if not self._fs.write_nowait(handle, at, data, appends=True):
             return False
+        ino = self._handles[handle]
         self.known_sizes[ino] = end
+        if at != offset:
+            self._sizes.changed(ino)
         return True
 
     async def write(

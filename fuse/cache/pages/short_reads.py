@@ -57,6 +57,7 @@ BLOCKING_PROBES = 8  # for a READ that a write may be waiting for; about 0.12 s
 READ_AHEAD_PROBES = 4  # A read-ahead locks many pages, and no program sees its failure.
 PAUSE = 0.0005  # seconds; it doubles with each probe
 LONGEST_PAUSE = 0.25  # seconds
+MAX_UNPADDED = 1000  # closed files that are remembered to have no padding
 APPLY_TIME = 0.1  # seconds for a truncating thread to apply its reply, if no probe can observe that
 
 
@@ -113,6 +114,7 @@ class ShortReads:
         self._outdated = outdated
         self._invalidator = invalidator
         self.files: dict[int, _KernelSize] = {}  # by inode
+        self._unpadded: set[int] = set()  # closed files, such as a log that is opened for each line
         self._helper: tuple[StatProber, str] | None = None  # with the mount's device, during `run`
         self._turn = trio.Lock()  # held by the request that uses the helper
         self._waiters = 0  # of all files
@@ -150,12 +152,18 @@ class ShortReads:
     def released(self, handle: int, ino: int) -> None:
         """Unregister a handle."""
         if (file := self.files.get(ino)) is not None:
+            was_appending = handle not in file.readers and handle not in file.writers
             file.handles.discard(handle)
             file.direct_handles.discard(handle)
             file.readers.discard(handle)
             file.writers.discard(handle)
             if not file.handles:
                 del self.files[ino]
+                if len(self._unpadded) >= MAX_UNPADDED:
+                    self._unpadded.clear()
+                self._unpadded.discard(ino)
+                if file.padding == MAX_SIZE and was_appending:
+                    self._unpadded.add(ino)
 
     async def learn_size(self, ino: int) -> None:
         """Take the bound of a file that was not open from the view, unless the kernel is behind."""
@@ -166,7 +174,8 @@ class ShortReads:
             size = (await self._fs.getattr(ino)).size
             if ino not in self._sizes:
                 file.bound = max(size, file.recent)
-                file.padding = min(size, file.padding)
+                if file.readers or ino not in self._unpadded:
+                    file.padding = min(size, file.padding)
 
     # ------------------------------------------------------------------ growth
 

@@ -24,7 +24,7 @@ from dfs.volume.grants.leases import ANY_FILE
 from dfs.volume.grants.sharing import covering_directory
 from dfs.volume.trees.tree import Missing
 
-TURN = 0.25  # seconds from its grant for which a busy writer keeps a recalled lease on a file
+TURN = 0.1  # seconds from its grant for which a busy writer keeps a recalled lease on a file
 BUSY_GAP = 0.005  # seconds between two writes of such a writer, which is about the time of a commit
 STALL_LIMIT = 20.0  # seconds without progress; the leader revokes a lease after 30
 RECOVERY_LIMIT = 5.0  # seconds; the writes of a predecessor may lie in another successor's lease
