@@ -42,6 +42,7 @@ from dfs.errors import ConfigError, DfsError, VolumeDeleted, leaves, to_wire
 from dfs.fuse.arguments import MountArguments, parse
 from dfs.fuse.ending import describe_losses, eviction_of
 from dfs.fuse.memory.governor import memory_governor, prepare_for_budget
+from dfs.fuse.kernel_clock import KernelClock
 from dfs.fuse.mount import MountOptions, serve
 from dfs.fuse.mountpoint import check_mountpoint
 from dfs.fuse.protocol import InitFeature
@@ -227,6 +228,7 @@ def _volume_opener(
 ) -> Callable[[], contextlib.AbstractAsyncContextManager[Volume]]:
     """Return a function that makes one attempt to open the volume."""
     fs_class = FileSystem if arguments.at or arguments.hide_snapshots else BrowsingFileSystem
+    kernel_times = InitFeature.WRITEBACK_CACHE in cache_features(arguments, recovery)
     return partial(
         open_volume,
         cluster,
@@ -243,7 +245,8 @@ def _volume_opener(
         key_cache=None if recovery is None else LoggedKey(recovery.log),
         cache_bytes=arguments.cache << 20,
         clear_privileges=False,
-        kernel_times=InitFeature.WRITEBACK_CACHE in cache_features(arguments, recovery),
+        kernel_times=kernel_times,
+        time_ns=KernelClock().time_ns if kernel_times else None,
         copy_writes=False,  # the transport never reuses the buffer of a write
         coherent_writes=True,
         durable_close=arguments.durable_close,

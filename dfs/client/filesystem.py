@@ -7,7 +7,8 @@ bytes, times are nanoseconds, and errors are `FsError`.
 An operation on names or attributes is committed before it returns. Under the write lease that
 commit is local, and `fsync` makes it durable (`dfs.client.session.commit.write_lease`). File data
 is buffered, and committed by `flush`, `fsync` or `release`, before a `rename` or `link` of the
-file, before any unlock, or after one second (`dfs.client.data`).
+file, before any unlock, or after one second (`dfs.client.data`). A mount also commits it when
+another client needs it.
 `lookup`, `open` and `opendir` see everything that any client had completed before the call
 (`dfs.client.lookups`). Other reads use the session's view, which is at most 1.5 s old.
 """
@@ -91,7 +92,7 @@ class FileSystem:
     - `clear_privileges`: changes clear set-ID bits and file capabilities. A mount turns this off
       and decides for each caller.
     - `kernel_times`: writes leave the file's times alone. A kernel with a writeback cache sends
-      writes late and sets the times itself.
+      writes late and sets the times itself. `time_ns` is then its clock, for all other times.
     - `copy_writes`: `write` and `append` copy mutable buffers. A caller that turns this off must
       pass flat byte buffers and never change them afterwards.
     - `coherent_writes`: other clients see a write as soon as it has returned, unless the session
@@ -118,6 +119,7 @@ class FileSystem:
         recorder: ChangeRecorder | None = None,
         purge_after: trio.Event | None = None,
         coherent_writes: bool = False,
+        time_ns: Callable[[], int] | None = None,
     ) -> None:
         self.session = session
         self.read_only = session.mode != "rw"
@@ -165,7 +167,7 @@ class FileSystem:
             session, self._errors, self.handles, self.quota, kernel_writes=kernel_times
         )
         session.set_open_orphans_source(self._open_orphans)
-        self._time_ns = session.cluster.clock.time_ns
+        self._time_ns = time_ns or session.cluster.clock.time_ns
         if recorder is not None:
             session.set_change_recorder(recorder)
 

@@ -23,3 +23,4 @@ class FileSystemOptions(TypedDict, total=False):
     recorder: ChangeRecorder | None
     purge_after: trio.Event | None
     coherent_writes: bool
+    time_ns: Callable[[], int] | None

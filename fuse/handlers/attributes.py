@@ -26,6 +26,7 @@ from dfs.fuse.handlers.base import HandlerBase
 from dfs.fuse.handlers.blocks import fetch_extra_blocks
 from dfs.fuse.handlers.privileges import CAP_FSETID
 from dfs.fuse.handlers.wrapper import fuse_handler
+from dfs.fuse.locking.system_calls import sets_times_to_now
 from dfs.fuse.processes.prober import is_prober
 from dfs.volume import items
 
@@ -165,7 +166,7 @@ class AttributeHandlers(HandlerBase):
             # During a truncation the kernel writes no pages, so this would wait in vain.
             await self.cache.write_back_mappings(ino)
         if not self.enable_writeback_cache:
-            self._use_own_clock(attr, fields)
+            await self._use_own_clock(attr, fields, ctx)
         changes = {
             "mode": stat.S_IMODE(attr.st_mode) if fields.update_mode else None,
             "uid": attr.st_uid if fields.update_uid else None,
@@ -210,16 +211,21 @@ class AttributeHandlers(HandlerBase):
         self._kept.applied(changed)
         return self._attributes(changed)
 
-    def _use_own_clock(self, attr: EntryAttributes, fields: SetattrSelection) -> None:
+    async def _use_own_clock(
+        self, attr: EntryAttributes, fields: SetattrSelection, ctx: FuseCaller
+    ) -> None:
         """Read "now" from the clock that dates all other changes.
 
         The kernel's clock advances only with each tick, so its time can precede an earlier write.
-        pyfuse3 has no such fields, and passes the kernel's time on as if the program had named it.
+        pyfuse3 passes that time on as if the program had named it, so there the mount asks /proc.
         """
+        is_now = False
+        if not hasattr(fields, "mtime_is_now") and fields.update_atime and fields.update_mtime:
+            is_now = attr.st_atime_ns == attr.st_mtime_ns and await sets_times_to_now(ctx.pid)
         now = self._time_ns()
-        if getattr(fields, "atime_is_now", False):
+        if getattr(fields, "atime_is_now", is_now):
             attr.st_atime_ns = now
-        if getattr(fields, "mtime_is_now", False):
+        if getattr(fields, "mtime_is_now", is_now):
             attr.st_mtime_ns = now
 
     async def _delivered_attributes(self, ino: int) -> EntryAttributes:

@@ -9,6 +9,11 @@ names, pages and sizes, of the locked file and of any other file that the lock p
   notification. No notification lowers a size, so `StatProber` also calls `stat` on the file. That
   works only if a path, or a descriptor in /proc, leads to the file.
 
+The path fails after another mount has renamed or removed the file, and after `--survive` has
+replaced the process. /proc fails for a program outside the mount's PID namespace. If both fail, the
+kernel keeps the larger size until the next `fstat` or `read`. Until then, the offset after an
+append is too large and `RWF_APPEND` leaves a hole.
+
 Without other writers, nothing is queued and no size is stale, so the barrier costs nothing.
 """
 

@@ -13,6 +13,7 @@ FIRST_DELAY = 0.0001  # the same for a write, which waits meanwhile
 LONGEST_LINE = 256  # bytes
 # For each architecture, the numbers of `open` and `openat`, and which argument has the flags.
 _OPEN_CALLS = {"x86_64": {2: 1, 257: 2}, "aarch64": {56: 2}}.get(os.uname().machine, {})
+_UTIMENSAT = {"x86_64": 280, "aarch64": 88}.get(os.uname().machine)
 # The numbers of `writev`, `pwritev` and `pwritev2`, whose third argument counts the buffers.
 _VECTOR_WRITES = {"x86_64": (20, 296, 328), "aarch64": (66, 70, 287)}.get(os.uname().machine, ())
 
@@ -43,6 +44,12 @@ async def open_flags_of(thread: int) -> int:
     if call is None or call.number not in _OPEN_CALLS:
         return 0
     return call.arguments[_OPEN_CALLS[call.number]]
+
+
+async def sets_times_to_now(thread: int) -> bool:
+    """Whether a thread is in a `utimensat` that names no times, as that of `touch` does."""
+    call = await blocked_call_of(thread)
+    return call is not None and call.number == _UTIMENSAT and not call.arguments[2]
 
 
 async def buffer_count(thread: int) -> int:

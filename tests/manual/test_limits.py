@@ -29,6 +29,9 @@ CONSTANTS = {
     ("Mounts", "Uncommitted data"): "dfs.client.data.writing.dirty:MAX_DIRTY",
     ("Mounts", "Age of an open file's data and attributes"): "dfs.client.session.view.freshness:FRESH_SECONDS",
     ("Mounts", "Lease"): "dfs.client.session.commit.write_lease:LEASE_SECONDS",
+    ("Mounts", "Further leases on single files that a mount writes"): (
+        "dfs.volume.grants.leases:MAX_FILE_LEASES"
+    ),
     ("Mounts", "Leases of one mount"): "dfs.volume.grants.leases:MAX_LEASES",
     ("Mounts", "Oplocks of one mount"): "dfs.metadata.leader.leases.oplock_table:MAX_OPLOCKS",
     ("Mounts", "Wait for a dead lease holder"): "dfs.metadata.leader.leases.write_lease:SESSION_TIMEOUT",

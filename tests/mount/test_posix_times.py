@@ -335,8 +335,18 @@ def test_a_time_set_is_not_undone_by_a_mapping_written_before(mnt):
     assert (mnt / "f").read_bytes() == b"m" * 20_000
 
 
-@pytest.mark.kernel_transport("pyfuse3 does not say that a time means now")
-@pytest.mark.parametrize("mount_as", [("posix",), ("ordered", "--exclusive")], ids=lambda m: m[0])
+@pytest.mark.parametrize(
+    "mount_as",
+    [
+        ("posix",),
+        ("ordered", "--exclusive"),
+        pytest.param(
+            ("kernel-dated", "--exclusive", "--writeback-cache"),
+            marks=pytest.mark.kernel_transport("pyfuse3 has no writeback cache"),
+        ),
+    ],
+    ids=lambda mount_as: mount_as[0],
+)
 def test_modification_times_follow_the_order_of_the_calls(sides, mount_as):
     def write(_path, fd):
         os.write(fd, b"x")

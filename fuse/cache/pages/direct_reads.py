@@ -6,6 +6,7 @@ first. So while a file has a direct handle and no lease, the kernel may not cach
 and each GETATTR refreshes the view. That one round trip also serves the READs that follow.
 
 The kernel reports O_DIRECT from fcntl(2) only with the next READ or WRITE, and pyfuse3 not at all.
+Such a read costs two round trips, and the first one can still end at the old size.
 """
 
 import os

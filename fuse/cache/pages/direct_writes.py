@@ -6,6 +6,7 @@ An uncached append gets no FSYNC at all, and a cached write always gets one.
 
 That FSYNC normally finds nothing left to do. With the writeback cache, however, the kernel sends
 the file's times in between. O_DSYNC does not cover those, so its FSYNC does not wait for them.
+With O_SYNC, they need a second sync, which an asynchronous write does not get.
 """
 
 import os

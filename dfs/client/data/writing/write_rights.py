@@ -37,7 +37,6 @@ class WriteRights:
     ) -> None:
         """`flush` commits a file for a program that waits."""
         self.are_required = False
-        self.written_through = 0  # writes so far
         self.files: Mapping[int, OpenFile] = dirty.files
         # A mount sets this, to add the bytes that its kernel has.
         self.collect_pages: Callable[[], Awaitable[None]] | None = None
@@ -76,7 +75,6 @@ class WriteRights:
         A write that fails is taken back if it `is_alone` in the buffer, unless its commit may still
         arrive. It then takes effect once or not at all, and never on top of a later change.
         """
-        self.written_through += 1
         buffer = file.buffer
         written = file.written
         if is_alone:
