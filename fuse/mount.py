@@ -269,6 +269,8 @@ async def mounted(
         with guarded(where) if recovery is None else recovery.guarded(where):
             async with _last_sweep(cache, transport, where), trio.open_nursery() as nursery:
                 _start_tasks(nursery, fs, operations, atimes, options.mountpoint, where)
+                if recovery is not None and not fs.session.exclusive:
+                    nursery.start_soon(recovery.page_versions.run, fs, cache.mapped)
                 try:
                     yield RunningMount(
                         transport, cache, conflicts, attachment.has_predecessor, where

@@ -65,5 +65,7 @@ class RecordKind(IntEnum):
     CRASH = 53  # the last crash: its message, the last revoked handle, and whether it fenced
     # cache_log
     CACHED_UNTIL = 55  # when the kernel's names under read leases time out
+    # page_log
+    PAGE_VERSIONS = 56  # the versions of the contents from which mapped pages may be
     # key_log
     DATA_KEY = 60  # the volume's ID, then its key

@@ -42,6 +42,7 @@ from dfs.fuse.survive.handoff_log import HandoffLog
 from dfs.fuse.survive.inode_log import LoggedInodes
 from dfs.fuse.survive.lock_log import LoggedLocks, note_heir
 from dfs.fuse.survive.loss_log import LoggedCrashes, LoggedLosses
+from dfs.fuse.survive.page_log import LoggedPageVersions
 from dfs.fuse.survive.record_kinds import RecordKind
 from dfs.fuse.survive.request_log import LoggedRequestBuffer, TracedChanges
 from dfs.fuse.survive.session_log import LoggedSessions, is_unbroken
@@ -93,6 +94,7 @@ class MountRecovery:
         self._changes = TracedChanges(self.log, self.requests)
         self._locks: LoggedLocks | None = None  # an exclusive mount leaves locks to the kernel
         self.cache_timeout = LoggedCacheTimeout(self.log)
+        self.page_versions = LoggedPageVersions(self.log)
         self._restored = trio.Event()
 
     def succession(self, other_mounts: SessionRecovery) -> SessionRecovery:
@@ -182,6 +184,7 @@ class MountRecovery:
             self._end_exclusive_mount()
         await self.handles.reopen_history()
         self._inodes.restore(cache)
+        changed = await self.page_versions.find_changed(fs)
         on_resolved = partial(self._changes_resolved, fs, operations)
         await self._changes.restore(
             fs, sessions.last_commit, on_resolved, self._crashes.note_loss, was_closed=was_closed
@@ -201,6 +204,8 @@ class MountRecovery:
             cache.inherit()
         for handle in self.handles.inherited:
             cache.inherit_handle(handle.number, handle.ino, handle.flags)
+            if handle.ino in changed:
+                cache.mapped.lose_base(handle.ino)
             if handle.number < HISTORY_INO and not handle.flags & os.O_DIRECTORY:
                 await fs.files.check_unlinked(handle.ino)
         self.handles.inherited.clear()

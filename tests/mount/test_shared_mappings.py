@@ -6,9 +6,14 @@ import mmap
 import multiprocessing
 import os
 import random
-from contextlib import contextmanager
+import signal
+import time
+from contextlib import contextmanager, nullcontext
 
 import pytest
+
+from dfs.fuse.survive.page_log import INTERVAL
+from tests.mount.survivingmount import Mount
 
 pytestmark = [
     pytest.mark.mount,
@@ -101,3 +106,27 @@ def test_workers_fill_alternate_bytes_of_the_same_pages(paths):
 
     run_on_each(paths, fill)
     assert paths[0].read_bytes() == b"\0\1" * (SIZE // 2)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("is_changed", [False, True])
+def test_a_new_mount_process_refuses_dirty_pages_only_after_an_unseen_change(sides, is_changed):
+    volume = f"remapped{is_changed:d}"
+    mount = Mount(sides, volume)
+    other = sides.mount(volume) / "file"
+    other.write_bytes(b"." * SIZE)
+    with open(mount.where / "file", "r+b") as file, mmap.mmap(file.fileno(), 0) as one:
+        one[0] = ord("a")
+        time.sleep(4 * INTERVAL)
+        server = mount.server()
+        os.kill(mount.supervisor, signal.SIGSTOP)
+        try:
+            os.kill(server, signal.SIGKILL)
+            if is_changed:
+                with open(other, "r+b", buffering=0) as two:
+                    two.write(b".b")
+        finally:
+            os.kill(mount.supervisor, signal.SIGCONT)
+        with pytest.raises(OSError, match=os.strerror(errno.EIO)) if is_changed else nullcontext():
+            one.flush()
+    assert other.read_bytes()[:3] == (b".b." if is_changed else b"a..")

@@ -12,6 +12,7 @@ from dfs.errors import FsError
 from dfs.volume import extents
 from dfs.volume.localtxn import LocalTxn
 from dfs.volume.trees.tree import Missing
+from dfs.volume.view import View
 
 
 class EarlierContent:
@@ -24,13 +25,18 @@ class EarlierContent:
         self._session = session
         self._reader = reader
         self._ino = file.ino
-        self._view = session.view.copy_content(file.ino)
+        self._view: View | None = session.view.copy_content(file.ino)
         self.replaced = WriteBuffer()
         for segment in file.buffer:
             offset = segment.start
             for piece in segment.read(offset, segment.length):
                 self.replaced.write(offset, piece)
                 offset += len(piece)
+
+    def lose(self) -> None:
+        """Make reads fail, except of the ranges that are replaced from now on."""
+        self._view = None
+        self.replaced = WriteBuffer()
 
     async def read(self, offset: int, length: int) -> Buffer:
         """Return a range, with zeros beyond the end of the file. Raises `FsError`."""
@@ -49,12 +55,16 @@ class EarlierContent:
 
     async def _extents(self, start: int, end: int) -> list[extents.Extent]:
         fetched: tuple[bytes, ...] = ()
-        while True:
+        while self._view is not None:
             try:
                 return find_extents(LocalTxn(self._view), self._ino, start, end)
             except Missing as e:
                 if e.hashes == fetched:
-                    why = f"the cluster no longer has the earlier content of inode {self._ino:x}"
-                    raise FsError(why, errno.EIO) from None
+                    break
                 fetched = e.hashes
                 await self._session.fetch(e.hashes)
+        raise FsError(
+            f"another client has changed inode {self._ino:x}, and its earlier content is unknown:"
+            " the unsynced changes of its mappings are lost",
+            errno.EIO,
+        )

@@ -545,6 +545,11 @@ class Session(OldSessionNames):
         await self._file_leases.acquire(ino)
 
     @property
+    def has_volume_lease(self) -> bool:
+        """Whether the journal names this session as the holder of the write lease on `/`."""
+        return self._lease_table.holder == self.sid
+
+    @property
     def has_read_lease(self) -> bool:
         """Whether the session holds any read lease."""
         own = self._own_leases.subtrees

@@ -71,12 +71,14 @@ class MappedPages:
         self._now = fs.session.cluster.clock.monotonic
         self.files: dict[int, _MappableFile] = {}  # by inode
         self.bases: dict[int, EarlierContent] = {}  # by inode
+        self.first_opened = trio.lowlevel.ParkingLot()  # wakes when `files` is no longer empty
         if not fs.session.exclusive:
             fs.session.before_change(self._before_change)
 
     def opened(self, handle: int, ino: int) -> None:
         """Register a handle with O_RDWR."""
         self.files.setdefault(ino, _MappableFile()).handles.add(handle)
+        self.first_opened.unpark_all()
 
     def released(self, handle: int, ino: int) -> None:
         """Unregister a handle of any kind."""
@@ -92,15 +94,18 @@ class MappedPages:
         for ino in [*self.bases]:
             self._base(ino)
         inos = self.files.keys() if changes is None else self.files.keys() & _contents_in(changes)
-        files = self._fs.files
-        for ino in inos & files.table.files.keys():
-            if ino not in self.bases:
-                opened = files.table.files[ino]
-                self.bases[ino] = EarlierContent(self._fs.session, files.reader, opened)
-            self.files[ino].active_at = self._now()
+        for ino in inos & self._fs.files.table.files.keys():
+            base = self._keep_base(ino)
             for write in self.files[ino].writes:
-                write.base = write.base or self.bases[ino]
+                write.base = write.base or base
                 write.is_overtaken = True
+
+    def _keep_base(self, ino: int) -> EarlierContent:
+        files = self._fs.files
+        if ino not in self.bases:
+            self.bases[ino] = EarlierContent(self._fs.session, files.reader, files.table.files[ino])
+        self.files[ino].active_at = self._now()
+        return self.bases[ino]
 
     def _base(self, ino: int) -> EarlierContent | None:
         """Return the base of a file's pages, or None if that is the file itself."""
@@ -113,6 +118,15 @@ class MappedPages:
             return base
         del self.bases[ino]
         return None
+
+    def settled_files(self) -> list[int]:
+        """Return the files whose pages are from their current content."""
+        return [ino for ino in self.files if self._base(ino) is None]
+
+    def lose_base(self, ino: int) -> None:
+        """Refuse the dirty pages that the kernel has now, if the file may be mapped."""
+        if ino in self.files:
+            self._keep_base(ino).lose()
 
     def note_pages(self, ino: int, offset: int, data: Buffer, padded_to: int = 0) -> None:
         """Note the bytes that a READ or a write(2) puts into the pages of one of the `bases`."""
@@ -136,12 +150,11 @@ class MappedPages:
         if ino in self.bases:
             self.note_pages(ino, offset, pages)
         if has_conflict:
-            why = (
+            raise FsError(
                 f"a mapping of inode {ino:x} has changed the same bytes as another client, whose"
-                " values stay: let the programs take turns with a lock"
+                " values stay: let the programs take turns with a lock",
+                errno.EIO,
             )
-            log.warning("%s", why)
-            raise FsError(why, errno.EIO)
         return len(pages)
 
     async def _merge(self, handle: int, write: _PageWrite, offset: int, pages: Buffer) -> bool:
