@@ -26,6 +26,8 @@ from dfs.fuse.handlers.base import HandlerBase
 from dfs.fuse.handlers.blocks import fetch_extra_blocks
 from dfs.fuse.handlers.privileges import CAP_FSETID
 from dfs.fuse.handlers.wrapper import fuse_handler
+from dfs.fuse.locking.system_calls import sets_times_to_now
+from dfs.fuse.processes.prober import is_prober
 from dfs.volume import items
 
 BLOCK_SIZE = 4096  # of statfs
@@ -43,9 +45,10 @@ class AttributeHandlers(HandlerBase):
     def getattr_nowait(self, ino: int, thread: int) -> EntryAttributes | None:
         """The short path of a GETATTR through a handle. None asks for `getattr`.
 
-        It serves the files of `KeptPages`, where each cached read and each seek to the end asks.
+        Each cached read and each seek to the end asks if the file has no lease, or is one of
+        `KeptPages`.
         """
-        if ino not in self._kept.files or ino in self._direct_reads.files:
+        if ino not in self._short_reads.files or ino in self._direct_reads.files:
             return None
         if self._short_reads.awaits_helper:
             return None
@@ -62,7 +65,9 @@ class AttributeHandlers(HandlerBase):
             return None
         if not self._exclusive:
             self._races.begin_walk(thread)
-        self._kept.asked(ino, thread)
+            self.cache.walks.note_open_read(ino)
+        if ino in self._kept.files:
+            self._kept.asked(ino, thread)
         return self._attributes(attr)
 
     @fuse_handler
@@ -83,6 +88,8 @@ class AttributeHandlers(HandlerBase):
         try:
             if ino in self._direct_reads.files:
                 await self.cache.refresh_direct(ino, reader)
+            elif is_open and opened is False and not is_prober(0 if ctx is None else ctx.pid):
+                await self.cache.refresh_open(ino)
             if not opened:
                 if ctx is not None:
                     self.cache.replaced.checks(ctx.pid, ino)
@@ -134,6 +141,8 @@ class AttributeHandlers(HandlerBase):
             self._failed_lookups.raise_deferred(ctx.pid, ino)
         if ino in self._direct_reads.files:
             await self.cache.refresh_direct(ino)
+        elif ino in self._short_reads.files:
+            await self.cache.refresh_open(ino)
         await self.cache.walks.before_attributes(ino)
         try:
             attr = await self._whole_attributes(ino)
@@ -167,7 +176,7 @@ class AttributeHandlers(HandlerBase):
             # During a truncation the kernel writes no pages, so this would wait in vain.
             await self.cache.write_back_mappings(ino)
         if not self.enable_writeback_cache:
-            self._use_own_clock(attr, fields)
+            await self._use_own_clock(attr, fields, ctx)
         changes = {
             "mode": stat.S_IMODE(attr.st_mode) if fields.update_mode else None,
             "uid": attr.st_uid if fields.update_uid else None,
@@ -212,16 +221,21 @@ class AttributeHandlers(HandlerBase):
         self._kept.applied(changed)
         return self._attributes(changed)
 
-    def _use_own_clock(self, attr: EntryAttributes, fields: SetattrSelection) -> None:
+    async def _use_own_clock(
+        self, attr: EntryAttributes, fields: SetattrSelection, ctx: FuseCaller
+    ) -> None:
         """Read "now" from the clock that dates all other changes.
 
         The kernel's clock advances only with each tick, so its time can precede an earlier write.
-        pyfuse3 has no such fields, and passes the kernel's time on as if the program had named it.
+        pyfuse3 passes that time on as if the program had named it, so there the mount asks /proc.
         """
+        is_now = False
+        if not hasattr(fields, "mtime_is_now") and fields.update_atime and fields.update_mtime:
+            is_now = attr.st_atime_ns == attr.st_mtime_ns and await sets_times_to_now(ctx.pid)
         now = self._time_ns()
-        if getattr(fields, "atime_is_now", False):
+        if getattr(fields, "atime_is_now", is_now):
             attr.st_atime_ns = now
-        if getattr(fields, "mtime_is_now", False):
+        if getattr(fields, "mtime_is_now", is_now):
             attr.st_mtime_ns = now
 
     async def _delivered_attributes(self, ino: int) -> EntryAttributes:

@@ -15,11 +15,11 @@ the mount keeps an upper bound of that size, and a lower bound of where padding 
 - **Growth.** The kernel gets a size beyond the padding only after it has dropped the old pages. A
   reply that cannot wait for that is voided.
 
-A READ fails if the size cannot be lowered. That happens if a write that extends the file waits for
-a page of this very READ, because the kernel accepts no size until that write has ended. It also
-happens if the helper cannot reach the file, unless the truncation is this mount's own. The kernel
-repeats a failed read-ahead page by page, and only a failure of such a single page reaches the
-program, as EINTR.
+A READ fails if the size cannot be lowered. That happens if a cached write that extends the file
+waits for a page of this very READ, because the kernel accepts no size until that write has ended.
+It also happens if the helper cannot reach the file, unless the truncation is this mount's own. The
+kernel repeats a failed read-ahead page by page, and only a failure of such a single page reaches
+the program, as EINTR.
 
 The invariant does not cover a thread that is preempted inside the kernel for the whole of a resize.
 A reader takes its pages before it checks the size, and a writer sets the size after its reply.
@@ -57,6 +57,7 @@ BLOCKING_PROBES = 8  # for a READ that a write may be waiting for; about 0.12 s
 READ_AHEAD_PROBES = 4  # A read-ahead locks many pages, and no program sees its failure.
 PAUSE = 0.0005  # seconds; it doubles with each probe
 LONGEST_PAUSE = 0.25  # seconds
+MAX_UNPADDED = 1000  # closed files that are remembered to have no padding
 APPLY_TIME = 0.1  # seconds for a truncating thread to apply its reply, if no probe can observe that
 
 
@@ -78,7 +79,8 @@ class _KernelSize:
     refused: _RefusedRead | None = None
     handles: set[int] = field(default_factory=set)
     direct_handles: set[int] = field(default_factory=set)
-    writers: set[int] = field(default_factory=set)  # handles
+    readers: set[int] = field(default_factory=set)  # handles that use the pages
+    writers: set[int] = field(default_factory=set)  # the same
 
     def may_receive(self, size: int) -> None:
         self.bound = max(self.bound, size)
@@ -112,6 +114,7 @@ class ShortReads:
         self._outdated = outdated
         self._invalidator = invalidator
         self.files: dict[int, _KernelSize] = {}  # by inode
+        self._unpadded: set[int] = set()  # closed files, such as a log that is opened for each line
         self._helper: tuple[StatProber, str] | None = None  # with the mount's device, during `run`
         self._turn = trio.Lock()  # held by the request that uses the helper
         self._waiters = 0  # of all files
@@ -136,7 +139,9 @@ class ShortReads:
         if not self._fs.kernel_times and ino < HISTORY_INO:
             file = self.files.setdefault(ino, _KernelSize())
             file.handles.add(handle)
-            if flags & os.O_ACCMODE != os.O_RDONLY:
+            if flags & os.O_ACCMODE != os.O_WRONLY:
+                file.readers.add(handle)
+            if flags & os.O_ACCMODE != os.O_RDONLY and not self._appends.bypasses_cache(flags):
                 file.writers.add(handle)
 
     def opened_direct(self, handle: int, ino: int) -> None:
@@ -147,11 +152,18 @@ class ShortReads:
     def released(self, handle: int, ino: int) -> None:
         """Unregister a handle."""
         if (file := self.files.get(ino)) is not None:
+            was_appending = handle not in file.readers and handle not in file.writers
             file.handles.discard(handle)
             file.direct_handles.discard(handle)
+            file.readers.discard(handle)
             file.writers.discard(handle)
             if not file.handles:
                 del self.files[ino]
+                if len(self._unpadded) >= MAX_UNPADDED:
+                    self._unpadded.clear()
+                self._unpadded.discard(ino)
+                if file.padding == MAX_SIZE and was_appending:
+                    self._unpadded.add(ino)
 
     async def learn_size(self, ino: int) -> None:
         """Take the bound of a file that was not open from the view, unless the kernel is behind."""
@@ -162,7 +174,8 @@ class ShortReads:
             size = (await self._fs.getattr(ino)).size
             if ino not in self._sizes:
                 file.bound = max(size, file.recent)
-                file.padding = min(size, file.padding)
+                if file.readers or ino not in self._unpadded:
+                    file.padding = min(size, file.padding)
 
     # ------------------------------------------------------------------ growth
 
@@ -197,21 +210,23 @@ class ShortReads:
         else:
             self.may_grow(ino, size)
 
-    def skips_padding(self, ino: int, start: int) -> bool:
-        """Return whether an append at `start` needs `drop_skipped_padding`."""
+    def has_padding(self, ino: int, below: int) -> bool:
+        """Return whether a write needs `drop_padding`."""
         file = self.files.get(ino)
-        return file is not None and file.padding < start
+        return file is not None and file.padding < below
 
-    async def drop_skipped_padding(self, ino: int, start: int, end: int) -> None:
-        """Precede the reply to an append, which makes `end` the kernel's size.
+    async def drop_padding(self, ino: int, below: int, end: int) -> None:
+        """Precede the reply to a write that raises the kernel's size to `end`.
 
-        The kernel can lower its size after it has chosen the offset `start`. The gap is no hole,
-        because the data lands at the true end of the file.
+        The write has replaced no padding `below` that offset, because it bypasses the pages. Or it
+        is an append, and the kernel has lowered its size after it chose the offset. The gap is then
+        no hole, because the data lands at the true end of the file.
         """
         file = self.files.get(ino)
-        while file is not None and file.padding < start:
+        while file is not None and file.padding < below:
             first = file.padding
-            file.padding = start  # A READ during the wait lowers it again.
+            file.padding = MAX_SIZE  # A READ during the wait lowers it again.
+            file.may_receive(end)
             await self._invalidator.drop_written(ino, first, end)
 
     # ------------------------------------------------------------------ truncation
@@ -228,7 +243,7 @@ class ShortReads:
         if truncator is None and not file.waiters:  # Waiters need a probe for the same reason.
             file.bound = size
         file.applied_bound = max([size, *file.raising])
-        file.padding = size
+        file.padding = size or MAX_SIZE  # An empty file has no page.
         file.refused = None  # A short reply that a truncation overtakes does not lower the size.
         file.may_receive(size)
 
