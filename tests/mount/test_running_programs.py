@@ -62,8 +62,7 @@ def test_a_running_program_can_be_run_read_and_replaced(sides, pair):
     one, two = pair
     with running(two), running(one):
         locks = json.loads(sides.cluster.dfs("locks", VOLUME, "--json").stdout)["locks"]
-        path = f"/{one.parent.name}/cat"
-        assert [lock["call"] for lock in locks if lock["path"] == path] == ["exec", "exec"]
+        assert not locks  # No program has taken one.
         shutil.copy(one, one.with_name("new"))
         one.with_name("new").rename(one)
         reopen(one)

@@ -3,7 +3,7 @@
 These requests open no session, so they recall no lease and do not wait for a hung client.
 """
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import trio
 
@@ -15,7 +15,7 @@ from dfs.client.session.router import VolumeRouter
 from dfs.volume.grants.evictions import client_id, client_of
 from dfs.volume.grants.host_fences import session_host
 from dfs.volume.grants.lock_requests import SURVEY_WAIT
-from dfs.volume.grants.locks import APPEND_LOCK_BIT, END, EXCLUSIVE
+from dfs.volume.grants.locks import END, EXCLUSIVE, program_target
 from dfs.wire.methods import lock_rpc, volume_rpc
 from dfs.wire.volume_fields import VolumeRequest
 
@@ -54,7 +54,7 @@ class ListedLock:
 
     inode: int
     state: str  # "held" or "waiting"
-    call: str  # "flock" or "fcntl"; "exec" or "write" for a mount's claim on an executable file
+    call: str  # "flock" or "fcntl"
     mode: str  # "shared" or "exclusive"
     start: int
     end: int | None  # the last byte; None for the end of the file
@@ -123,8 +123,8 @@ async def list_locks(
         host = parse_session_name(session.name).host
         if session.gap:
             unreported.append(UnreportedClient(client, session.name, session.gap))
-        for ino, flock, kind, start, end, waiting, pid in session.locks:
-            lock = ListedLock(
+        locks += [
+            ListedLock(
                 inode=ino,
                 state="waiting" if waiting else "held",
                 call="flock" if flock else "fcntl",
@@ -135,11 +135,9 @@ async def list_locks(
                 host=host,
                 pid=pid or None,
             )
-            if flock and ino & APPEND_LOCK_BIT:  # a `program_target`
-                call = "write" if kind == EXCLUSIVE else "exec"
-                file = ino & ~APPEND_LOCK_BIT
-                lock = replace(lock, inode=file, call=call, mode="shared", start=0, end=None)
-            locks.append(lock)
+            for ino, flock, kind, start, end, waiting, pid in session.locks
+            if (ino, flock) != program_target(ino)
+        ]
     return locks, unreported
 
 
