@@ -396,7 +396,7 @@ class KernelCache:
 
         The reads that follow must see what the `stat` has shown.
         """
-        if self.has_exact_stat and not self._fs.session.rights(ino).current:
+        if self.has_exact_stat:
             await self._fs.session.refresh(ino)
             await self.grown.drop_old_pages(ino)
 

@@ -105,6 +105,7 @@ class CacheValidity:
         self._previous = _CachedNames()
         self._valid_until = -inf  # when all of these time out
         self._untracked_until = -inf  # the same for names that are not remembered
+        self._unprotected_until = -inf  # and for attributes that no lease protects
         self._expiries: list[NameExpiry] = []  # names of ended leases that are being expired
         self._expired_at = -inf  # when the names of an ended lease were last gone
         self._nursery: trio.Nursery | None = None
@@ -151,7 +152,15 @@ class CacheValidity:
         if self.expiring or (volume.pending_elsewhere and session.rights(ino).pending_elsewhere):
             return 0.0
         # A slow reply is valid for its own request, but too old for later ones.
-        return SHORT if volume.fresh else 0.0
+        if not volume.fresh:
+            return 0.0
+        self._unprotected_until = self._now() + SHORT + MAX_REPLY_DELAY
+        return SHORT
+
+    @property
+    def has_unprotected_attributes(self) -> bool:
+        """Whether the kernel may still use attributes from `for_open_file`."""
+        return self._now() < self._unprotected_until
 
     def caches_entries(self, directory: int) -> bool:
         """Return whether the kernel could keep the attributes that a listing gives it."""

@@ -103,8 +103,8 @@ class OpenHandlers(HandlerBase):
             with suppress(FsError):  # the handle is open, even if the file is gone by now
                 if not (await self._fs.getattr(ino)).size or self._overdraft.is_reached:
                     self.cache.invalidator.expire_attributes(ino)
-        if self.cache.has_exact_stat and not self._fs.session.rights(ino).current:
-            self.cache.invalidator.expire_attributes(ino)  # They are from the lookup.
+        if self.cache.has_exact_stat and self.cache.validity.has_unprotected_attributes:
+            self.cache.invalidator.expire_attributes(ino)  # The lookup has given them a second.
         if mode == os.O_RDONLY and keep_pages and ino not in self._sizes:
             self.cache.prefill.opened(ino, handle, self.cache.pins.pin_count(ino))
         direct = self._appends.bypasses_cache(flags)

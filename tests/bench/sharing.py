@@ -33,6 +33,7 @@ MANY = 16  # mounts; they run twice as long, because each gets only a small shar
 GRACE = 120  # seconds after its deadline at which a workload counts as hung
 FLUSH_PAUSE = 0.01  # seconds; see `flushing_journal`
 BLOCK = 4096
+LINE = b"x" * 149 + b"\n"
 ARCHIVE_FILES = 200
 
 
@@ -118,6 +119,17 @@ def fsync_shared(root, number, end):
     return append_to(root / f"log{number}", end)
 
 
+def log_shared(root, _number, end):
+    """All mounts append lines to one file without a pause, and sync it at the end."""
+    done = 0
+    with (root / "log").open("ab", buffering=0) as log:
+        while time.monotonic() < end:
+            log.write(LINE)
+            done += 1
+        os.fdatasync(log.fileno())
+    return done
+
+
 def make_maildir(root, _scale):
     for name in ("tmp", "new"):
         (root / name).mkdir()
@@ -190,6 +202,10 @@ def count_blocks(root):
     return sum(path.stat().st_size for path in root.rglob("log*")) // BLOCK
 
 
+def count_lines(root):
+    return (root / "log").stat().st_size // len(LINE)
+
+
 class SharedWorkload(NamedTuple):
     """`work(root, number of the mount, deadline)` returns its operations, and `count` finds them."""
 
@@ -218,6 +234,7 @@ WORKLOADS = [
         )
         for mounts in (2, 4)
     ),
+    SharedWorkload(log_shared, 4, "ops/s", count_lines),
     SharedWorkload(maildir, 4, "files/s", count_delivered, make_maildir),
     SharedWorkload(maildir, 4, "files/s", count_delivered, make_maildir, busy_loops=16),
     SharedWorkload(read_once, 4, "files/s", prepare=plant_tree),

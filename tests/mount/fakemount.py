@@ -113,10 +113,10 @@ def overtaken(read):
 def stalled(write):
     """WRITE, as with a full buffer during an outage."""
 
-    async def late(self, handle, offset, data, *args, **more):
-        data = bytes(data)
+    async def late(self, *args, **more):
+        args = [bytes(each) if isinstance(each, memoryview) else each for each in args]
         await trio.sleep(1)
-        return await write(self, handle, offset, data, *args, **more)
+        return await write(self, *args, **more)
 
     return late
 
@@ -310,6 +310,7 @@ async def main(mountpoint, *flags):
     if "stalled" in flags:
         writeback.IDLE_TIMEOUT = ending.HAND_OVER = 0.1
         FileSystem.write = stalled(FileSystem.write)
+        FileSystem.append = stalled(FileSystem.append)
         FileSystem.write_nowait = lambda *_, **__: False
     if "faulty" in flags:
         for kind in (operations.Operations, SquashedOperations):

@@ -4,10 +4,13 @@ import mmap
 import os
 import subprocess
 import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import pytest
 
+from dfs.fuse.cache.pages.grown_files import DELAY
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.mount
@@ -117,3 +120,24 @@ def test_direct_reads_follow_the_size_that_another_client_sets(mount):
             assert os.preadv(fd, [block], 512 * n) == 512
     finally:
         os.close(fd)
+
+
+@pytest.mark.full
+def test_a_follower_reads_no_append_that_still_waits_for_the_mount(mount):
+    """A cached append would lie at the old end, where the new size makes it look like the log."""
+    m = mount("stalled")
+    path = m.path / "log"
+    assert m.other("write", "log", "start;") == "ok"
+    pipe_out, pipe_in = os.pipe()
+    with path.open("rb", 0) as follower, path.open("ab", 0) as log, ThreadPoolExecutor() as pool:
+        assert m.other("append", "log", "bbbb") == "ok"
+        m.other("hear")
+        time.sleep(0.1)  # The old page is dropped, and `splice` loads it without the new size.
+        os.splice(follower.fileno(), pipe_in, 6)
+        writing = pool.submit(log.write, b"aaaa")
+        time.sleep(DELAY + 0.2)  # The mount raises the size meanwhile.
+        os.fstat(follower.fileno())
+        assert follower.read(4) == b"bbbb"
+        writing.result()
+    os.close(pipe_in)
+    os.close(pipe_out)
