@@ -177,6 +177,7 @@ class _Client:
                     cluster,
                     "v",
                     mode=mode,
+                    coherent_writes=True,
                     succession=recovery,
                     after_conflict=AfterConflict.REOPEN,
                 ) as fs:

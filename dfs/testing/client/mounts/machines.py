@@ -125,6 +125,7 @@ class ClientMachine:
                 cluster,
                 VOLUME,
                 deadline=self.deadline,
+                coherent_writes=True,
                 after_conflict=AfterConflict.FENCE,
                 **process.options(),
             ) as fs:

@@ -94,7 +94,9 @@ class _Client:
         while True:
             cluster = world.connect(self.name)
             with trio.CancelScope() as self.process, suppress(DfsError):  # It could not mount.
-                async with world.filesystem(cluster, "v", mode=mode, succession=recovery) as fs:
+                async with world.filesystem(
+                    cluster, "v", mode=mode, succession=recovery, coherent_writes=True
+                ) as fs:
                     self.mount = RecordingMount(fs, self.name, self.run.found.history)
                     self.started.set()
                     async with trio.open_nursery() as nursery:
