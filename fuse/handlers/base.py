@@ -79,10 +79,10 @@ class HandlerBase(binding.Operations):
         self.cache = cache
         self.locks = locks
         self.claims = claims
-        self.directory_locks = DirectoryLocks(fs, cache)
         self.programs = RunningPrograms(fs)
         self._writers: dict[int, int] = {}  # handle for writing -> the thread that opened it
         self.mapped_writes = MappedWrites(fs, cache.invalidator, cache.mapped.files)
+        self.directory_locks = DirectoryLocks(fs, cache, self.mapped_writes)
         self._reader_guard: DatabaseReaderGuard | None = None
         self._writer_guard: DatabaseWriterGuard | None = None
         if claims is not None and fs.read_only:
@@ -251,12 +251,12 @@ class HandlerBase(binding.Operations):
         if error.errno == errno.ESTALE:
             self._sizes.expect_retry(ctx.pid)
 
-    async def _admit_write(self, fh: int, ctx: FuseCaller | None) -> None:
+    async def _admit_write(self, fh: int, ctx: FuseCaller | None, *, appends: bool = False) -> None:
         """See `DirectoryLocks.admit_write`. pyfuse3 names no caller, so the opener stands in."""
         await self.directory_locks.admit_write(
             self._writers.get(fh, 0) if ctx is None else ctx.pid,
             self.cache.open_inodes.inode(fh),
-            may_have_read=self.cache.is_mappable(fh) and not self._appends.is_appending(fh),
+            may_have_read=self.cache.is_mappable(fh) and not appends,
         )
 
     async def _note_vanished(self, error: FsError, ino: int, ctx: FuseCaller) -> None:

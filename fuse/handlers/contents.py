@@ -179,7 +179,7 @@ class ContentHandlers(HandlerBase):
             self._overtaken.begin_write(ino, waiting)
         try:
             if self.directory_locks.watched and not cached:
-                await self._admit_write(fh, ctx)
+                await self._admit_write(fh, ctx, appends=appends)
             written = await self._write(
                 fh,
                 ino,

@@ -29,6 +29,7 @@ from dfs.fuse.locking.barrier import kernel_path
 from dfs.fuse.locking.claims import DatabaseClaim, DatabaseClaims
 from dfs.fuse.locking.descriptors import DescriptorReader, FlockMode
 from dfs.fuse.locking.directory_holders import DirectoryHolders, OpenDirectory
+from dfs.fuse.locking.mapped_writes import MappedWrites
 from dfs.fuse.locking.refusals import RefusalLog
 
 log = logging.getLogger(__name__)
@@ -64,9 +65,10 @@ class _DirectoryClaim:
 class DirectoryLocks:
     """The claims for the directory locks of one mount. A refusal raises `FsError`."""
 
-    def __init__(self, fs: FileSystem, cache: KernelCache) -> None:
+    def __init__(self, fs: FileSystem, cache: KernelCache, mapped: MappedWrites) -> None:
         self._fs = fs
         self._cache = cache
+        self._mapped = mapped
         self._sizes = cache.sizes
         self._refresh = DatabaseClaims(fs, cache).refresh
         self._refusals = RefusalLog(fs.session.cluster.clock)
@@ -218,6 +220,8 @@ class DirectoryLocks:
         """Keep the claim that the holders need, until there are none."""
         while claim.wanted or claim.locks is not None:
             if claim.locks is not None and not claim.held:
+                for _, lock in self._fs.session.locks.locks_on(ino):
+                    await self._mapped.before_unlock(ino, lock.owner[1])
                 await claim.locks.release()
                 claim.locks = None
                 continue

@@ -210,6 +210,15 @@ def test_the_next_holder_reads_the_unsynced_writes_through_an_open_file(pair, st
     assert second.answer() == "b'1234567'"
 
 
+def test_the_next_holder_reads_what_was_written_through_a_mapping(pair, start):
+    first = holder(start, pair[0])
+    first.do("import mmap; m = mmap.mmap(os.open(top / 'file', os.O_RDWR), 1); m[0:1] = b'7'")
+    second = start(pair[1])
+    second.waits_for(f"flock(d, LOCK_EX); answer = {READ}")
+    first.do("flock(d, LOCK_UN)")
+    assert second.answer() == "7"
+
+
 def test_a_write_after_a_cached_read_does_not_undo_the_previous_holder(pair, start):
     first, second = map(start, pair)
     first.do(f"f = os.open(top / 'file', os.O_RDWR); flock(d, LOCK_EX); {READ}")
