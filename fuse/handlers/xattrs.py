@@ -8,6 +8,7 @@ import errno
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from dfs.base.ids import HISTORY_INO
 from dfs.client.filesystem import FileSystem
 from dfs.client.mount_location import LOCATION_XATTR, encoded_location
 from dfs.client.posix.acl import ACCESS, DEFAULT, decode, is_minimal
@@ -17,6 +18,7 @@ from dfs.errors import FsError
 from dfs.fuse.binding import FUSEError
 from dfs.fuse.cache.coherence import KernelCache
 from dfs.volume import items
+from dfs.volume.grants.coverage import is_directory
 
 _ACLS = ACCESS, DEFAULT
 
@@ -46,6 +48,8 @@ class MountXattrs:
         self.require_served(name)
         if await self._is_absent_for_kernel(ino, name):
             raise FUSEError(errno.ENODATA)
+        if name != ACCESS:  # The kernel asks for that one after the GETATTR of a permission check.
+            await self._refresh_directory(ino)
         value = await self._value(ino, name)
         if not self.sets_acls and name in _ACLS:
             self.cache.shown_acls.add(value)
@@ -54,12 +58,21 @@ class MountXattrs:
     async def names(self, ino: int) -> Sequence[bytes]:
         """List the attributes. A copy without the ACLs could grant too much, so they count too."""
         self.require_served(ACCESS)
+        await self._refresh_directory(ino)
         try:
             names = await self.fs.listxattr(ino)
         except FsError as e:
             self.cache.removed.attributes_or_raise(e, ino)
             return []  # as in `_value`
         return names if self.serves_all else [name for name in names if name in _ACLS]
+
+    async def _refresh_directory(self, ino: int) -> None:
+        """The lookup of a directory does not wait for the session that has a lease on it."""
+        session = self.fs.session
+        if ino >= HISTORY_INO or not session.rights(ino).pending_elsewhere:
+            return
+        if await session.peek(lambda txn: is_directory(txn.view, ino)):
+            await session.confirm((ino,), set(), oplocks=False)
 
     async def access_list(self, ino: int) -> bytes | None:
         """Return the stored ACL of an inode, or None."""

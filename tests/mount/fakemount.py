@@ -35,6 +35,7 @@ import pyfuse3
 import trio
 
 from dfs.base.idmap import IdMap
+from dfs.client.data.writing.writeback import WriteBack
 from dfs.client.filesystem import Caller, FileSystem
 from dfs.client.paths import make_directories, read_path, resolve, write_path
 from dfs.client.posix import acl
@@ -309,8 +310,8 @@ async def main(mountpoint, *flags):
         operations.Operations.lookup = counting(operations.Operations.lookup)
     if "stalled" in flags:
         writeback.IDLE_TIMEOUT = ending.HAND_OVER = 0.1
-        FileSystem.write = stalled(FileSystem.write)
-        FileSystem.append = stalled(FileSystem.append)
+        WriteBack.write = stalled(WriteBack.write)
+        WriteBack.append = stalled(WriteBack.append)
         FileSystem.write_nowait = lambda *_, **__: False
     if "faulty" in flags:
         for kind in (operations.Operations, SquashedOperations):
