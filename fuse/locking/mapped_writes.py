@@ -34,7 +34,7 @@ class MappedWrites:
         self._pids: dict[int, int] = {}  # by owner
         self._deferred: set[int] = set()  # processes that have released a lent lock
         self._collecting = trio.Lock()
-        fs.files.writeback.rights.collect_pages = self._before_return
+        fs.files.writeback.rights.last_steps.append(self._before_return)
 
     def locked(self, owner: int, pid: int) -> None:
         """Note a request for an exclusive lock."""

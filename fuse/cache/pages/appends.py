@@ -50,7 +50,8 @@ class AppendTracker:
         self._features = features
         self._handles: dict[int, int] = {}  # handle -> inode
         self._writers: dict[int, int] = {}  # handle -> the thread of its latest write, or 0
-        # inode -> the size that the kernel had after its last append, or was raised to since
+        # inode -> the size that the kernel had before its last append, or was raised to since. The
+        # writer raises it further when it wakes up, which can be after the next reader.
         self.known_sizes: dict[int, int] = {}
         self.ends = FileEnds()  # empty unless the transport is pyfuse3
 
@@ -141,7 +142,7 @@ class AppendTracker:
         if not self._fs.write_nowait(handle, at, data, appends=True):
             return False
         ino = self._handles[handle]
-        self.known_sizes[ino] = end
+        self.known_sizes[ino] = offset
         if at != offset:
             self._sizes.changed(ino)
         return True
@@ -168,7 +169,7 @@ class AppendTracker:
             self.moved(ino)
         self.ends.appended(ino, end)
         if ino in self.known_sizes:
-            self.known_sizes[ino] = end
+            self.known_sizes[ino] = offset
         return len(data)
 
     def _may_continue(self, handle: int, start: int, end: int, flags: int) -> bool | None:

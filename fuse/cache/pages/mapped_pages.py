@@ -29,17 +29,21 @@ log = logging.getLogger(__name__)
 
 LINGER = 0.5  # seconds; before Linux 6.16, a page can be gone before its WRITE has arrived
 MAX_REPLACED = 64 << 20  # bytes of a base above which it does not linger
+CONTESTED_ATTEMPTS = 10  # to get the right, a second apart, while another client changes the file
+MERGE_WAIT = 5.0  # seconds that the return of a lease waits for the merges under it
 _MASK = b"\0" + b"\xff" * 255  # turns each byte other than 0 into all ones
 
 
 class _Overtaken(Exception):
-    """Another client has changed the file during a merge."""
+    """Another client has changed the file or taken the right during a merge."""
 
 
 @dataclass(slots=True, eq=False)
 class _PageWrite:
     base: EarlierContent | None
     is_overtaken: bool = False
+    has_right: bool = False  # It had the right to buffer when its merge began.
+    done: trio.Event = field(default_factory=trio.Event)
 
 
 @dataclass(slots=True)
@@ -74,6 +78,7 @@ class MappedPages:
         self.first_opened = trio.lowlevel.ParkingLot()  # wakes when `files` is no longer empty
         if not fs.session.exclusive:
             fs.session.before_change(self._before_change)
+            fs.files.writeback.rights.last_steps.append(self._finish_merges)
 
     def opened(self, handle: int, ino: int) -> None:
         """Register a handle with O_RDWR."""
@@ -147,6 +152,7 @@ class MappedPages:
         finally:
             mappable.writes.remove(write)
             mappable.active_at = self._now()
+            write.done.set()
         if ino in self.bases:
             self.note_pages(ino, offset, pages)
         if has_conflict:
@@ -162,13 +168,15 @@ class MappedPages:
         file = self._fs.handles.file(handle).file
 
         def check() -> None:
-            if write.is_overtaken:
+            has_right = files.writeback.rights.allow(file)
+            if write.is_overtaken or (write.has_right and not has_right):
                 raise _Overtaken
-            if not files.writeback.rights.allow(file):
+            if not has_right:
                 files.commits.guard(file)
 
         while True:
-            await self._acquire_right(file, is_contested=write.base is not None)
+            write.has_right = False
+            write.has_right = await self._acquire_right(file, write)
             write.is_overtaken = False
             merged, has_conflict = pages, False
             if write.base is not None:
@@ -183,19 +191,27 @@ class MappedPages:
                 continue
             return has_conflict
 
-    async def _acquire_right(self, file: OpenFile, *, is_contested: bool) -> None:
+    async def _acquire_right(self, file: OpenFile, write: _PageWrite) -> bool:
         """The kernel discards a page that is refused, so a failure only leads to a guard."""
         session = self._fs.session
         rights = self._fs.files.writeback.rights
-        for pause in (0.0, PAUSE_MIN) if is_contested else (0.0,):
-            if rights.allow(file) or not session.in_touch:
-                return
-            await trio.sleep(pause)
+        for attempt in range(CONTESTED_ATTEMPTS):
+            if rights.allow(file) or not session.in_touch or (attempt and write.base is None):
+                break
+            await trio.sleep(PAUSE_MIN if attempt else 0)
             try:
                 await session.acquire_buffer_right(file.ino)
             except FsError as e:
                 log.info("pages of inode %x are written without a lease: %s", file.ino, e)
-                return
+                break
+        return rights.allow(file)
+
+    async def _finish_merges(self) -> None:
+        """Two mounts would otherwise take the lease from each other before either has merged."""
+        writes = [write for file in self.files.values() for write in file.writes if write.has_right]
+        with trio.move_on_after(MERGE_WAIT):
+            for write in writes:
+                await write.done.wait()
 
 
 def _contents_in(changes: Sequence[effects.Effect]) -> set[int]:

@@ -38,8 +38,8 @@ class WriteRights:
         """`flush` commits a file for a program that waits."""
         self.are_required = False
         self.files: Mapping[int, OpenFile] = dirty.files
-        # A mount sets this, to add the bytes that its kernel has.
-        self.collect_pages: Callable[[], Awaitable[None]] | None = None
+        # The steps with which a mount adds the bytes of its kernel before it returns a lease.
+        self.last_steps: list[Callable[[], Awaitable[None]]] = []
         self._session = session
         self._dirty = dirty
         self._commits = commits
@@ -110,8 +110,8 @@ class WriteRights:
 
     async def before_return(self) -> None:
         """See `WriteBuffers`."""
-        if self.collect_pages is not None:
-            await self.collect_pages()
+        for step in self.last_steps:
+            await step()
 
     def commit_nowait(self, ino: int) -> bool:
         """See `WriteBuffers`."""
