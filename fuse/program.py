@@ -41,8 +41,8 @@ from dfs.daemon.metrics_socket import SOCKET_VARIABLE
 from dfs.errors import ConfigError, DfsError, VolumeDeleted, leaves, to_wire
 from dfs.fuse.arguments import MountArguments, parse
 from dfs.fuse.ending import describe_losses, eviction_of
-from dfs.fuse.memory.governor import memory_governor, prepare_for_budget
 from dfs.fuse.kernel_clock import KernelClock
+from dfs.fuse.memory.governor import memory_governor, prepare_for_budget
 from dfs.fuse.mount import MountOptions, serve
 from dfs.fuse.mountpoint import check_mountpoint
 from dfs.fuse.protocol import InitFeature

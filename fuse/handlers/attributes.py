@@ -26,8 +26,8 @@ from dfs.fuse.handlers.base import HandlerBase
 from dfs.fuse.handlers.blocks import fetch_extra_blocks
 from dfs.fuse.handlers.privileges import CAP_FSETID
 from dfs.fuse.handlers.wrapper import fuse_handler
-from dfs.fuse.locking.system_calls import sets_times_to_now
 from dfs.fuse.processes.prober import is_prober
+from dfs.fuse.system_calls import sets_times_to_now
 from dfs.volume import items
 
 BLOCK_SIZE = 4096  # of statfs

@@ -29,7 +29,7 @@ from dfs.fuse.locking.journal_check import (
     parse_journal_header,
 )
 from dfs.fuse.locking.memory_files import SQLITE, read_header
-from dfs.fuse.locking.system_calls import open_flags_of
+from dfs.fuse.system_calls import open_flags_of
 
 IDLE_LIMIT = 5.0  # seconds for which a claim outlasts the last use of an unfinished journal
 SQLITE_MAGIC = b"SQLite format 3\0"

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from dfs.errors import FsError
-from dfs.fuse.locking.system_calls import blocked_call_of
+from dfs.fuse.system_calls import blocked_call_of
 
 RETRY_DELAY = 0.05  # seconds between attempts
 

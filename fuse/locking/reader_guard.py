@@ -32,7 +32,7 @@ from dfs.fuse.locking.memory_files import (
     read_header,
 )
 from dfs.fuse.locking.refusals import BESIDE_EXCLUSIVE, OPEN_ELSEWHERE
-from dfs.fuse.locking.system_calls import open_flags_of
+from dfs.fuse.system_calls import open_flags_of
 
 LIBRARY_FLAGS = os.O_RDWR | os.O_CREAT
 

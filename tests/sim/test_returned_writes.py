@@ -183,8 +183,8 @@ async def stop_at_once(_self, _buffers, _own, stop):
 
 
 MUTANTS = {
-    "no right is needed": mock.patch.object(WriteRights, "allow", lambda *_: True),
-    "a ticket commits nothing": mock.patch.object(BufferRecalls, "_dirty", lambda *_: []),
+    "no right is needed": mock.patch.object(WriteRights, "allow", return_value=True),
+    "a ticket commits nothing": mock.patch.object(BufferRecalls, "_dirty", return_value=[]),
     "a return commits nothing": mock.patch.object(BufferRecalls, "_drain", stop_at_once),
 }
 
@@ -192,9 +192,12 @@ MUTANTS = {
 @pytest.mark.full
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_the_story_notices_a_broken_rule(mutant):
-    with MUTANTS[mutant], pytest.raises(AssertionError, match="stale"):
+    def try_seeds():
         for seed in range(10):
             run_seeded(partial(story, faults=False), seed, seed=seed)
+
+    with MUTANTS[mutant], pytest.raises(AssertionError, match="stale"):
+        try_seeds()
 
 
 async def test_busy_appenders_take_turns_and_commit_once_for_each():

@@ -1,6 +1,7 @@
 """The content that a file had before another client changed it."""
 
 import errno
+from typing import TYPE_CHECKING
 
 from dfs.base.codec import Buffer
 from dfs.client.data.contents import find_extents
@@ -12,7 +13,9 @@ from dfs.errors import FsError
 from dfs.volume import extents
 from dfs.volume.localtxn import LocalTxn
 from dfs.volume.trees.tree import Missing
-from dfs.volume.view import View
+
+if TYPE_CHECKING:
+    from dfs.volume.view import View
 
 
 class EarlierContent:

@@ -16,13 +16,13 @@ from dfs.base.codec import Buffer
 from dfs.client.filesystem import FileSystem
 from dfs.errors import FsError
 from dfs.fuse.cache.invalidator import Invalidator
+from dfs.fuse.cache.pages.file_ends import ANY, MAX_SIZES, FileEnds
 from dfs.fuse.cache.pages.stale_sizes import StaleSizes
 from dfs.fuse.handles import OpenInodes
-from dfs.fuse.locking.system_calls import buffer_count, buffer_count_nowait
 from dfs.fuse.protocol import PAGE, UNCACHED, InitFeature
-from dfs.fuse.pyfuse.file_ends import MAX_SIZES, FileEnds
+from dfs.fuse.system_calls import buffer_count, buffer_count_nowait
 
-__all__ = ["LONG_WRITE", "MAX_SIZES", "PAGE", "AppendTracker"]
+__all__ = ["ANY", "LONG_WRITE", "MAX_SIZES", "PAGE", "AppendTracker"]  # COMPAT(0.6)
 
 # An uncached request holds 256 pages of the program's memory, and each buffer of a writev(2) takes
 # at least one. The rest of the write follows in further requests.

@@ -24,6 +24,7 @@ from dfs.errors import FsError
 from dfs.fuse.cache.invalidator import Invalidator
 from dfs.fuse.protocol import PAGE
 from dfs.volume import effects, items, thin
+from dfs.volume.effects import OMITTED, OP
 
 log = logging.getLogger(__name__)
 
@@ -218,7 +219,7 @@ def _contents_in(changes: Sequence[effects.Effect]) -> set[int]:
     """Return the inodes whose extents these effects may change."""
     keys: list[bytes] = []
     for effect in changes:
-        if effect[effects.OP] == effects.OMITTED:
+        if effect[OP] == OMITTED:
             keys += thin.changed_keys(effect)
         else:
             keys.append(effect[effects.KEY])
