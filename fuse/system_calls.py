@@ -14,6 +14,7 @@ LONGEST_LINE = 256  # bytes
 # For each architecture, the numbers of `open` and `openat`, and which argument has the flags.
 _OPEN_CALLS = {"x86_64": {2: 1, 257: 2}, "aarch64": {56: 2}}.get(os.uname().machine, {})
 _UTIMENSAT = {"x86_64": 280, "aarch64": 88}.get(os.uname().machine)
+_WRITES = {"x86_64": (1, 18), "aarch64": (64, 68)}.get(os.uname().machine, ())  # and `pwrite`
 # The numbers of `writev`, `pwritev` and `pwritev2`, whose third argument counts the buffers.
 _VECTOR_WRITES = {"x86_64": (20, 296, 328), "aarch64": (66, 70, 287)}.get(os.uname().machine, ())
 
@@ -52,17 +53,24 @@ async def sets_times_to_now(thread: int) -> bool:
     return call is not None and call.number == _UTIMENSAT and not call.arguments[2]
 
 
-async def buffer_count(thread: int) -> int:
-    """The number of buffers that a thread is writing; 1 if its call is hidden."""
+class WriteCall(NamedTuple):
+    """What /proc shows of a write. The default stands for a hidden one."""
+
+    buffers: int = 1
+    length: int = -1  # known only for a single buffer
+
+
+async def write_call_of(thread: int) -> WriteCall:
+    """The write in which a thread sleeps."""
     for _ in range(LOOKS):
-        if (count := buffer_count_nowait(thread)) is not None:
-            return count
+        if (call := write_call_nowait(thread)) is not None:
+            return call
         await trio.sleep(FIRST_DELAY)
-    return 1
+    return WriteCall()
 
 
-def buffer_count_nowait(thread: int) -> int | None:
-    """Like `buffer_count`, but None if the thread is not asleep yet."""
+def write_call_nowait(thread: int) -> WriteCall | None:
+    """Like `write_call_of`, but None if the thread is not asleep yet."""
     try:
         descriptor = os.open(f"/proc/{thread}/syscall", os.O_RDONLY)
         try:
@@ -70,7 +78,9 @@ def buffer_count_nowait(thread: int) -> int | None:
         finally:
             os.close(descriptor)
     except OSError:
-        return 1
+        return WriteCall()
     if number == b"running":
         return None
-    return int(arguments[2], 16) if int(number) in _VECTOR_WRITES else 1
+    if int(number) in _VECTOR_WRITES:
+        return WriteCall(buffers=int(arguments[2], 16))
+    return WriteCall(length=int(arguments[2], 16)) if int(number) in _WRITES else WriteCall()

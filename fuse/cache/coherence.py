@@ -273,7 +273,7 @@ class KernelCache:
         if flags & os.O_ACCMODE == os.O_RDWR:
             self.mapped.opened(handle, ino)
         if flags & os.O_APPEND and not self._exclusive:
-            self.appends.opened(handle, ino)
+            self.appends.opened(handle, ino, is_cached=not self.appends.bypasses_cache(flags))
 
     async def keep_pages_for(self, handle: int, ino: int) -> None:
         """Let the writes through a new handle leave the file's other pages in the cache."""
@@ -397,6 +397,7 @@ class KernelCache:
         """Drop the padding that the reply to a SETATTR, which cannot be voided, would expose."""
         if self.short_reads.exposes_padding(attr.ino, attr.size):
             await self.invalidator.write_back(attr.ino, DROP_WAIT)
+            await self.short_reads.drop_padding(attr.ino, attr.size)
             self.short_reads.may_grow(attr.ino, attr.size)
 
     def asks_for_attributes(self, ino: int) -> bool:
@@ -407,11 +408,11 @@ class KernelCache:
     async def refresh_open(self, ino: int) -> None:
         """Prepare the answer to a `stat` of an open file, which may have come without a LOOKUP.
 
-        The reads that follow must see what the `stat` has shown.
+        The reads that follow must see what the `stat` has shown, also through splice(2).
         """
         if self.has_exact_stat:
             await self._fs.session.refresh(ino)
-            await self.grown.drop_old_pages(ino)
+            await self.grown.catch_up(ino)
 
     async def refresh_direct(self, ino: int, reader: int | None = None) -> None:
         """Prepare the answer to a GETATTR of a file that is read with O_DIRECT.

@@ -23,11 +23,13 @@ import trio
 from dfs.fuse.cache.pages.overtaken_writes import OvertakenWrites
 from dfs.fuse.cache.pages.written_pages import PageDrop
 from dfs.fuse.notifications import extend as notify_extend
+from dfs.fuse.notifications import invalidate_pages
 from dfs.fuse.notifications import prune as notify_prune
 
 log = logging.getLogger(__name__)
 
 LIMIT = 10_000  # queued invalidations before the queue overflows
+DROP_WAIT = 2.0  # seconds
 END = 0.1  # seconds that the end of the thread may take
 # (inode, b"") or (parent, name). A negative inode is a *marker*, for which nothing is sent. `drain`
 # queues one to learn when the thread has passed everything before it.
@@ -215,6 +217,22 @@ class Invalidator:
                 log.debug("pages of inode %x: %s", ino, e)
             return True
         return False
+
+    async def drop_from(self, ino: int, start: int) -> None:
+        """Make the kernel write and drop the pages from an offset on; this bypasses the queue.
+
+        A page that stays locked for `DROP_WAIT` is being read, and so gets current bytes.
+        """
+
+        def drop() -> None:
+            with self.overtaken.dropping(ino):
+                invalidate_pages(self.device, ino, start)
+
+        with trio.move_on_after(DROP_WAIT):
+            try:
+                await trio.to_thread.run_sync(drop, abandon_on_cancel=True)
+            except OSError as e:  # ENOENT: the kernel does not know it; ENODEV: unmounted
+                log.debug("pages of inode %x: %s", ino, e)
 
     async def drop_written(self, ino: int, start: int, end: int) -> bool:
         """Drop the pages of a WRITE that is not yet answered; return False after a timeout."""

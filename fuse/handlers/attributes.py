@@ -27,6 +27,7 @@ from dfs.fuse.handlers.blocks import fetch_extra_blocks
 from dfs.fuse.handlers.privileges import CAP_FSETID
 from dfs.fuse.handlers.wrapper import fuse_handler
 from dfs.fuse.processes.prober import is_prober
+from dfs.fuse.protocol import PAGE
 from dfs.fuse.system_calls import sets_times_to_now
 from dfs.volume import items
 
@@ -209,6 +210,7 @@ class AttributeHandlers(HandlerBase):
                 if self._writer_guard:
                     self._writer_guard.journals.emptied(ino)
             if fields.update_size:
+                self._mapped.cleared(ino, changed.size, changed.size + PAGE)
                 await self.cache.grown.truncated(ino)
                 self._short_reads.resized(ino, changed.size, 0 if ctx is None else ctx.pid)
             else:

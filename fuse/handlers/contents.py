@@ -20,7 +20,7 @@ from dfs.fuse.callers import FuseCaller
 from dfs.fuse.handlers.base import HandlerBase
 from dfs.fuse.handlers.wrapper import fuse_handler
 from dfs.fuse.processes.visitor import is_visitor
-from dfs.fuse.protocol import UNCACHED
+from dfs.fuse.protocol import PAGE, UNCACHED
 from dfs.fuse.upload_waits import move_on_unless_uploading
 
 KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 1, 2, 16  # of fallocate(2)
@@ -104,7 +104,7 @@ class ContentHandlers(HandlerBase):
     def write_nowait(self, fh: int, ino: int, offset: int, data: bytes, flags: int) -> bool:
         """The short path of a WRITE that comes from a write(2). False asks for `write`."""
         is_uncached = flags & (os.O_DIRECT | UNCACHED)
-        if self._writer_guard or (is_uncached and flags & os.O_DSYNC) or ino in self._mapped.bases:
+        if self._writer_guard or (flags & os.O_DSYNC if is_uncached else ino in self._mapped.bases):
             return False
         if ino not in self._privileges.unprivileged and not self._privileges.has_none(ino):
             return False
@@ -137,8 +137,10 @@ class ContentHandlers(HandlerBase):
         if not flags & UNCACHED:
             if at != offset or self._short_reads.has_padding(ino, offset):
                 return False
-        elif self._short_reads.has_padding(ino, max(at if appends else 0, offset) + len(data)):
-            return False
+        elif appends or not flags & os.O_DIRECT:  # The kernel drops the pages of O_DIRECT.
+            self._short_reads.bypassed(ino)
+            if self._short_reads.has_padding(ino, max(at, offset) + len(data)):
+                return False
         if appends:
             return self._appends.write_nowait(fh, offset, data, flags, at)
         return self._fs.write_nowait(fh, offset, data)
@@ -207,6 +209,15 @@ class ContentHandlers(HandlerBase):
             if has_filled_pages:
                 self._overtaken.end_write(ino, waiting)
 
+    async def _hide_cached_append(self, fh: int, ino: int, at: range, *, is_at_end: bool) -> None:
+        """Keep readers from the bytes that the kernel may have copied to a wrong place."""
+        fs = self._fs
+        file = self._short_reads.files.get(ino)
+        if file is None or not file.readers or not fs.session.has_peers:
+            return
+        if not (is_at_end and fs.files.writeback.rights.allow(fs.handles.file(fh).file)):
+            await self.cache.invalidator.drop_exactly(ino, at.start, at.stop)
+
     async def _drop_overtaken(self, fh: int, written: range, *, may_be_cached: bool) -> None:
         """Drop the pages of an applied write(2), which a READ may have filled with old bytes."""
         ino = self.cache.open_inodes.inode(fh)
@@ -238,13 +249,20 @@ class ContentHandlers(HandlerBase):
         end = offset + len(data)
         how = flags or 0
         must_sync = self._direct_writes.must_sync(fh, flags, len(data))
-        overwrites = how & UNCACHED and self._may_overwrite(how, appends=appends)
-        overwrites = overwrites and offset != self._fs.handles.file(fh).file.known_end
+        is_at_end = offset == self._fs.handles.file(fh).file.known_end
+        overwrites = how & UNCACHED and not is_at_end and self._may_overwrite(how, appends=appends)
+        if how & UNCACHED and (appends or not how & os.O_DIRECT):
+            self._short_reads.bypassed(ino)
+            self._mapped.bypassed(ino)
+        elif appends:
+            await self._hide_cached_append(fh, ino, range(offset, end), is_at_end=is_at_end)
         self._kept.before_write(ino, end, direct=how & os.O_DIRECT != 0)
         try:
             if appends:
                 written = await self._appends.write(fh, offset, data, how, last=must_sync)
             elif cached:
+                if end % PAGE:  # The kernel's size ends here, so it may clear the page's rest.
+                    self._short_reads.padded_from(ino, end)
                 written = await self._mapped.write(fh, ino, offset, data)
             else:
                 written = await self._fs.write(fh, offset, data)
@@ -268,8 +286,10 @@ class ContentHandlers(HandlerBase):
             await self.cache.invalidator.drop_exactly(ino, offset, end)
         if not appends:
             self._appends.ends.written(ino, end)
-        if how & UNCACHED or appends:
-            await self._short_reads.drop_padding(ino, end if how & UNCACHED else offset, end)
+        if how & UNCACHED:
+            await self._short_reads.drop_padding(ino, end)
+        elif appends:
+            await self._short_reads.drop_skipped_padding(ino, offset, end)
         self._short_reads.may_grow(ino, end)
         return written
 
@@ -291,6 +311,8 @@ class ContentHandlers(HandlerBase):
             else:
                 zero = bool(mode & ZERO_RANGE)
                 await self._fs.allocate(fh, end, start=start, keep_size=keep_size, zero=zero)
+        if mode & (PUNCH_HOLE | ZERO_RANGE):
+            self._mapped.cleared(ino, start, end)
         if not keep_size:
             self._short_reads.may_grow(ino, end)
 

@@ -105,9 +105,15 @@ class OpenHandlers(HandlerBase):
                     self.cache.invalidator.expire_attributes(ino)
         if self.cache.has_exact_stat and self.cache.validity.has_unprotected_attributes:
             self.cache.invalidator.expire_attributes(ino)  # The lookup has given them a second.
+        direct = self._appends.bypasses_cache(flags)
+        if mode != os.O_WRONLY and self._appends.has_cached_appends(ino):
+            keep_pages = False
+            # With `direct_io`, the kernel would not ask for the size before a read with O_DIRECT.
+            if mode == os.O_RDONLY and not flags & os.O_DIRECT:
+                direct = True
+                self._short_reads.opened_direct(handle, ino)
         if mode == os.O_RDONLY and keep_pages and ino not in self._sizes:
             self.cache.prefill.opened(ino, handle, self.cache.pins.pin_count(ino))
-        direct = self._appends.bypasses_cache(flags)
         return FileInfo(fh=handle, keep_cache=keep_pages, direct_io=direct)
 
     async def _undo_open(self, handle: int) -> None:

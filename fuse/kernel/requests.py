@@ -371,11 +371,11 @@ class RequestDecoder:
         locks = self._operations.directory_locks
         if locks.watched and not locks.admits_nowait(head[PID], head[NODE]):
             return None
+        flags = wire.flags_of_write(how, flags)
         cache = self._operations.cache
         cache.appends.set_flags(handle, flags, head[PID])
         if flags & os.O_DIRECT or cache.direct_reads.files:
             cache.direct_reads.set_flags(handle, flags)
-        flags = wire.flags_of_write(how, flags)
         if not self._operations.write_nowait(handle, head[NODE], offset, bytes(data), flags):
             return None
         return wire.WRITE_OUT.pack(len(data))

@@ -2,13 +2,15 @@
 
 The kernel writes a mapping's pages at `msync` and `munmap`, but not at an unlock. An invalidation
 makes it write them, and also drops them. The mount therefore sends one only for the files that
-/proc shows as mapped for writing in the owner of the lock, or for all if /proc hides that process.
+/proc shows with dirty shared pages in the lock's owner, or for all if /proc hides that process.
+If the owner has ended, as flock(1) does, the programs that have opened the files stand in for it.
 
 No other mount can take a lock that is lent to this one. Its unlock then costs nothing, and the
 mount collects the pages before it returns the lease.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
+from pathlib import Path
 
 import trio
 
@@ -26,8 +28,18 @@ HIDDEN = 0
 class MappedWrites:
     """The processes of one mount that have held exclusive locks."""
 
-    def __init__(self, fs: FileSystem, invalidator: Invalidator, mappable: Collection[int]) -> None:
-        """`mappable` has the inodes that can have a writable mapping at any time."""
+    def __init__(
+        self,
+        fs: FileSystem,
+        invalidator: Invalidator,
+        mappable: Collection[int],
+        openers: Mapping[int, int],
+    ) -> None:
+        """`mappable` has the inodes that can have a writable mapping at any time.
+
+        `openers` has the thread that has opened each handle for writing.
+        """
+        self._openers = openers
         self._fs = fs
         self._invalidator = invalidator
         self._mappable = mappable
@@ -71,21 +83,48 @@ class MappedWrites:
         if not (pids and self._mappable):
             return
         with trio.move_on_after(timeout, shield=True):
-            mapped: Collection[int] = self._mappable
-            if HIDDEN not in pids:
-                # The read can wait for a page fault of that process, and so for this mount.
-                mapped = await trio.to_thread.run_sync(_mapped_by, pids, abandon_on_cancel=True)
-            for ino in [ino for ino in mapped if ino in self._mappable]:
+            mappable = set(self._mappable)
+            # The read can wait for a page fault of that process, and so for this mount.
+            dirty = await trio.to_thread.run_sync(
+                _dirty_in, pids, set(self._openers.values()), mappable, abandon_on_cancel=True
+            )
+            for ino in dirty:
                 await self._invalidator.write_back(ino, timeout)
 
 
-def _mapped_by(pids: Collection[int]) -> set[int]:
-    """Return the inode numbers of the processes' shared mappings that may be written."""
-    found = set()
+def _dirty_in(pids: set[int], openers: set[int], mappable: set[int]) -> set[int]:
+    """Return the files of which these processes may have dirty pages in shared mappings."""
+    if HIDDEN in pids:
+        return mappable
+    if not all(map(_is_running, pids)):
+        pids = pids | openers
+    found: set[int] = set()
     for pid in pids:
-        maps = read_proc(pid, "maps") or b""
-        for line in maps.splitlines() if b"s " in maps else ():
-            _, permissions, _, _, ino, *_ = line.split(maxsplit=5)
-            if permissions[1:2] == b"w" and permissions.endswith(b"s"):
-                found.add(int(ino))
+        maps = read_proc(pid, "maps")
+        if maps is None and _is_running(pid):
+            return mappable
+        if maps and b"s " in maps and not mappable.isdisjoint(map(_shared_file, maps.splitlines())):
+            found |= _dirty_files(read_proc(pid, "smaps") or b"")
+    return found & mappable
+
+
+def _is_running(pid: int) -> bool:
+    return Path(f"/proc/{pid}").exists()
+
+
+def _shared_file(line: bytes) -> int:
+    """Return the inode number in a line that describes a shared mapping, or else 0."""
+    _, permissions, _, _, ino, *_ = line.split(maxsplit=5)
+    return int(ino) if permissions.endswith(b"s") else 0
+
+
+def _dirty_files(smaps: bytes) -> set[int]:
+    found = set()
+    ino = 0
+    for line in smaps.splitlines():
+        name, _, rest = line.partition(b" ")
+        if not name.endswith(b":"):
+            ino = _shared_file(line)
+        elif name in (b"Shared_Dirty:", b"Private_Dirty:") and int(rest.split()[0]):
+            found.add(ino)
     return found

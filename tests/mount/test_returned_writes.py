@@ -7,9 +7,11 @@ import signal
 import time
 from contextlib import ExitStack
 from itertools import pairwise
+from random import Random
 
 import pytest
 
+from dfs.client.session.leases.buffer_recalls import STALL_LIMIT
 from tests.support.shared_writes import MOUNTS, PATHS, SharedFiles, require_content
 
 pytestmark = pytest.mark.mount
@@ -168,3 +170,39 @@ def test_a_mapping_and_a_reader_see_the_appends_of_their_own_mount(tops, flags):
             with mmap.mmap(reader.fileno(), 0, prot=mmap.PROT_READ) as mapped:
                 assert mapped[:] == b"start" + b"x" * 300 * (n - 1)
             log.write(b"x" * 300)
+
+
+@pytest.mark.kernel_transport("pyfuse3 does not tell `fstat` from a read")
+def test_sendfile_reaches_the_size_that_fstat_has_shown(tops, tmp_path):
+    with open(tops[0] / "log", "ab", 0) as log, open(tops[1] / "log", "rb") as source:
+        for size in range(0, 1000, 100):
+            log.write(b"x" * 100)
+            assert os.fstat(source.fileno()).st_size == size + 100
+            with open(tmp_path / "copy", "wb") as copy:
+                assert os.sendfile(copy.fileno(), source.fileno(), size, 100) == 100
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("longest", [5000, 70_000, 1_200_000])
+def test_a_follower_reads_what_two_mounts_append_and_delays_neither(tops, longest):
+    (tops[0] / "log").touch()
+
+    def append(number):
+        random = Random(number)
+        with open(tops[number] / "log", "ab", buffering=0) as log:
+            for count in range(300):
+                began = time.monotonic()
+                log.write(
+                    b"%d" % number * (random.randrange(5000) if count % 30 else longest) + b"\n"
+                )
+                assert time.monotonic() - began < STALL_LIMIT, "only a timeout has ended the wait"
+
+    writers = [FORK.Process(target=append, args=(number,)) for number in range(2)]
+    with open(tops[0] / "log", "ab"), open(tops[0] / "log", "rb", buffering=0) as follower:
+        for writer in writers:
+            writer.start()
+        seen = bytearray()
+        while any(writer.is_alive() for writer in writers):
+            seen += follower.read(1 << 16)
+    assert [writer.exitcode for writer in writers] == [0, 0]
+    assert (tops[1] / "log").read_bytes().startswith(seen)

@@ -14,7 +14,7 @@ from tests.mount.survivingmount import Mount
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]
 
-VOLUME = "busy"
+VOLUME = "programs"
 CAT = shutil.which("cat")
 
 

@@ -1,5 +1,6 @@
 """Writable mappings of one file on two mounts give the right result or an error."""
 
+import ctypes
 import errno
 import fcntl
 import mmap
@@ -7,7 +8,9 @@ import multiprocessing
 import os
 import random
 import signal
+import subprocess
 import time
+from collections import Counter
 from contextlib import contextmanager, nullcontext
 
 import pytest
@@ -49,27 +52,28 @@ def run_on_each(paths, work):
 def test_changes_of_different_bytes_in_one_page_both_stay(paths):
     with mapped(paths[0]) as one, mapped(paths[1]) as two:
         one[0:2] = b"a\0"
-        two[2:4] = b"bb"
+        two[4:6] = b"bb"
         two.flush()
         one.flush()
-    assert [path.read_bytes()[:5] for path in paths] == [b"a\0bb."] * 2
+    assert [path.read_bytes()[:7] for path in paths] == [b"a\0..bb."] * 2
 
 
 def test_a_dirty_page_undoes_neither_a_write_nor_a_truncation_of_another_mount(paths):
     with mapped(paths[0]) as one:
         one[0] = one[SIZE - 1] = ord("a")
         with open(paths[1], "r+b", buffering=0) as two:
-            os.pwrite(two.fileno(), b"b", 1)
-            two.truncate(3)
+            os.pwrite(two.fileno(), b"b", 4)
+            two.truncate(6)
         one.flush(0, mmap.PAGESIZE)
-    assert [path.read_bytes() for path in paths] == [b"ab."] * 2
+    assert [path.read_bytes() for path in paths] == [b"a...b."] * 2
 
 
-def test_msync_fails_if_both_mounts_have_changed_the_same_byte(paths):
-    """Two increments of one counter give the same value, and one of them would be lost."""
+@pytest.mark.parametrize("byte", [0, 3])
+def test_msync_fails_if_both_mounts_have_changed_the_same_word(paths, byte):
+    """Two increments give the same value, and two numbers would be mixed to a third."""
     with mapped(paths[0]) as one, mapped(paths[1]) as two:
         one[0] += 1
-        two[0] += 1
+        two[byte] += 1
         two.flush()
         with pytest.raises(OSError, match=os.strerror(errno.EIO)):
             one.flush()
@@ -92,20 +96,64 @@ def test_a_lock_hands_a_mapping_over_without_msync(paths, lock):
     assert paths[0].read_bytes()[0] == ord(".") + 60
 
 
+def test_a_hole_in_a_mapped_page_is_no_change_of_the_mapping(paths):
+    with mapped(paths[0]) as one, open(paths[1], "r+b", buffering=0) as two:
+        os.pwrite(two.fileno(), b"b", SIZE - 1)
+        paths[0].stat()
+        assert one[:8] == b"." * 8
+        subprocess.run(["fallocate", "--punch-hole", "-o0", "-l8", paths[0]], check=True)
+        one[:4] = b"...."
+        one.flush()
+    assert paths[1].read_bytes()[:9] == b"....\0\0\0\0."
+
+
+def test_an_unlock_passes_on_a_mapping_that_is_no_longer_writable(paths):
+    libc = ctypes.CDLL(None)
+    with open(paths[0], "r+b") as one, mmap.mmap(one.fileno(), 0) as mapping:
+        address = ctypes.c_void_p(ctypes.addressof(ctypes.c_char.from_buffer(mapping)))
+        fcntl.flock(one, fcntl.LOCK_EX)
+        mapping[0] = ord("a")
+        assert libc.mprotect(address, SIZE, mmap.PROT_READ) == 0
+        fcntl.flock(one, fcntl.LOCK_UN)
+        with open(paths[1], "rb") as two:
+            fcntl.flock(two, fcntl.LOCK_SH)
+            assert two.read(1) == b"a"
+
+
 @pytest.mark.full
-def test_workers_fill_alternate_bytes_of_the_same_pages(paths):
+def test_a_mapped_header_clears_none_of_the_records_that_follow_it(paths):
+    paths[0].write_bytes(b"." * 16)
+
+    def append(number, path):
+        with (
+            open(path, "r+b") as file,
+            mmap.mmap(file.fileno(), 16) as header,
+            open(path, "ab", buffering=0) as log,
+        ):
+            for count in range(300):
+                log.write(b"%d" % number * 15 + b"\n")
+                if number:
+                    header[0] = 1 + count % 200
+                    header.flush()
+
+    run_on_each(paths, append)
+    assert Counter(paths[1].read_bytes()[16:].split()) == {b"0" * 15: 300, b"1" * 15: 300}
+
+
+@pytest.mark.full
+def test_workers_fill_alternate_words_of_the_same_pages(paths):
     def fill(number, path):
-        offsets = [*range(number, SIZE, 2)]
+        offsets = [*range(4 * number, SIZE, 8)]
         random.Random(number).shuffle(offsets)
         with mapped(path) as mapping:
             for done, offset in enumerate(offsets):
                 mapping[offset] = number
-                if done % 500 == 0:
+                if done % 125 == 0:
                     mapping.flush()
             mapping.flush()
 
     run_on_each(paths, fill)
-    assert paths[0].read_bytes() == b"\0\1" * (SIZE // 2)
+    assert paths[0].read_bytes() == b"\0...\1..." * (SIZE // 8)
 
 
 @pytest.mark.full
@@ -124,9 +172,9 @@ def test_a_new_mount_process_refuses_dirty_pages_only_after_an_unseen_change(sid
             os.kill(server, signal.SIGKILL)
             if is_changed:
                 with open(other, "r+b", buffering=0) as two:
-                    two.write(b".b")
+                    two.write(b"....b")
         finally:
             os.kill(mount.supervisor, signal.SIGCONT)
         with pytest.raises(OSError, match=os.strerror(errno.EIO)) if is_changed else nullcontext():
             one.flush()
-    assert other.read_bytes()[:3] == (b".b." if is_changed else b"a..")
+    assert other.read_bytes()[:5] == (b"....b" if is_changed else b"a....")

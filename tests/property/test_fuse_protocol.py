@@ -4,6 +4,7 @@ import errno
 from ctypes import Structure, c_int32, c_int64, c_uint16, c_uint32, c_uint64, sizeof
 from types import SimpleNamespace
 from typing import NamedTuple
+from unittest.mock import AsyncMock
 
 import pytest
 from hypothesis import given, settings
@@ -17,7 +18,7 @@ from dfs.fuse.cache.validity import ListingCache
 from dfs.fuse.kernel import replies
 from dfs.fuse.kernel.requests import RequestDecoder
 from dfs.fuse.locking.mount_locks import KernelLock
-from dfs.fuse.protocol import InitFeature, Opcode
+from dfs.fuse.protocol import UNCACHED, InitFeature, Opcode
 
 u16, u32, u64, s32, s64 = c_uint16, c_uint32, c_uint64, c_int32, c_int64
 
@@ -80,6 +81,7 @@ FATTR_FH = 64
 FOPEN_KEEP_CACHE = 2
 FOPEN_CACHE_DIR = 8
 FUSE_WRITE_CACHE = 1
+FUSE_WRITE_LOCKOWNER = 2
 FUSE_WRITE_KILL_SUIDGID = 4
 DT_REG = 8
 DIRENT_AT = 128  # in fuse_direntplus
@@ -103,7 +105,8 @@ def read_call(body):
 def write_call(body):
     caller = None if body.x_flags & FUSE_WRITE_CACHE else CALLER  # A write-back has no caller.
     drops_privileges = bool(body.x_flags & FUSE_WRITE_KILL_SUIDGID)
-    return "write", body.fh, body.offset, b"data", caller, drops_privileges, body.flags
+    flags = body.flags | (UNCACHED if body.x_flags & FUSE_WRITE_LOCKOWNER else 0)
+    return "write", body.fh, body.offset, b"data", caller, drops_privileges, flags
 
 
 # opcode: (first structure of the body, the rest of the body, the expected handler and arguments)
@@ -232,6 +235,7 @@ class Operations:
     locks = trusted_pages = None
     ignoring_flags = SimpleNamespace(set_flags=lambda *_: None, note_caller=lambda *_: None)
     cache = SimpleNamespace(appends=ignoring_flags, direct_reads=ignoring_flags)
+    mapped_writes = SimpleNamespace(locked=lambda *_: None, before_unlock=AsyncMock())
     listings = ListingCache.NOTHING
 
     def listing_cache(self, handle):

@@ -12,6 +12,7 @@ import trio
 from dfs.base.ids import ROOT_INO
 from dfs.client.data.quotas.credit import QuotaCredits
 from dfs.client.data.quotas.quota import Quota, set_limits
+from dfs.client.data.writing.write_rights import LEASE_COST
 from dfs.client.data.writing.writeback import MAX_SHORT_WRITE, WriteBack
 from dfs.errors import FsError
 from dfs.fuse.handlers.contents import ContentHandlers
@@ -137,9 +138,10 @@ async def test_a_mount_answers_small_writes_without_their_handler(mode):
         model_mount(cluster.world, "mount", "v", mode=mode) as kernel,
     ):
         file = await kernel.create("log", os.O_WRONLY | os.O_APPEND)
-        await file.write(0, LINE)
+        for number in range(LEASE_COST):  # These earn the right to buffer.
+            await file.write(number * len(LINE), LINE)
         with mock.patch.object(ContentHandlers, "write", side_effect=AssertionError):
-            for number in range(1, 20):
+            for number in range(LEASE_COST, 20):
                 await file.write(number * len(LINE), LINE)
         await file.sync()
         assert await (await kernel.open("log")).read(0, 20 * len(LINE)) == 20 * LINE

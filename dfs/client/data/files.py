@@ -276,6 +276,8 @@ class Files:
         is_placed = file.size >= 0 and (file.cover is BufferCover.RIGHT or not hides_appends)
         if file.append_start >= 0 and not (is_placed or file.cover is BufferCover.UNACKNOWLEDGED):
             reaches_appends = file.append_start < offset + length
+            if reaches_appends and self.writeback.rights.are_required:
+                await file.cut_stalled_append()
             if reaches_appends and (error := await self.writeback.try_commit(file)):
                 if hides_appends and error.errno == errno.EIO:
                     raise error

@@ -13,6 +13,8 @@ from dfs.client.data.writing.writebuffer import DirtySegment, WriteBuffer
 if TYPE_CHECKING:
     from dfs.volume.extents import Extent
 
+READ_PATIENCE = 2.0  # seconds
+
 
 class BufferCover(Enum):
     """What keeps other clients from overtaking a file's buffered writes; see `write_rights`."""
@@ -27,10 +29,34 @@ class OpenFile(OldFailureNames):
 
     __slots__ = (
         "_turn",
-        "append_length", "append_rest", "append_start", "appender", "buffer", "cached_extents",
-        "close_writes", "cover", "dirty_since", "failures", "handles", "has_unsynced_writes", "ino",
-        "last_inode", "mtime", "orphan", "queued", "quotas", "removed_elsewhere", "replaced_path",
-        "reserved", "rewritten", "size", "sync_count", "truncating_to", "unnamed", "written",
+        "append_length",
+        "append_rest",
+        "append_start",
+        "appender",
+        "buffer",
+        "cached_extents",
+        "cover",
+        "dirty_since",
+        "failures",
+        "handles",
+        "has_unsynced_writes",
+        "ino",
+        "is_contested",
+        "last_inode",
+        "lease_benefit",
+        "mtime",
+        "orphan",
+        "queued",
+        "quotas",
+        "removed_elsewhere",
+        "replaced_path",
+        "reserved",
+        "rewritten",
+        "size",
+        "sync_count",
+        "truncating_to",
+        "unnamed",
+        "written",
         "written_at",
     )  # fmt: skip
 
@@ -54,7 +80,8 @@ class OpenFile(OldFailureNames):
         self.dirty_since = 0.0
         self.written = 0  # bytes since the last commit, including those that were overwritten
         self.written_at = -inf  # the monotonic time at which the last write has returned
-        self.close_writes = 0  # writes without a right, each of which has followed the last at once
+        self.lease_benefit = 0  # see `WriteRights.prepare`
+        self.is_contested = False  # another client has changed it since the last write
         self.cover = BufferCover.NONE
         self.failures = WriteFailures()
         self.truncating_to = -1  # the size that a running truncation sets; -1: none is running
@@ -80,6 +107,7 @@ class OpenFile(OldFailureNames):
         """Forget what was derived from the committed state."""
         self.cached_extents = None
         self.size = -1
+        self.is_contested = True
         if self.cover is BufferCover.RIGHT:  # The session has lost that right.
             self.cover = BufferCover.NONE
 
@@ -94,6 +122,14 @@ class OpenFile(OldFailureNames):
         if self.append_rest is not None:
             self.append_rest.set()
             self.append_rest = None
+
+    async def cut_stalled_append(self) -> None:
+        """Precede a read that waits for a commit, since an append may need the read's page."""
+        if (rest := self.append_rest) is not None:
+            with trio.move_on_after(READ_PATIENCE):
+                await rest.wait()
+            if self.append_rest is rest:
+                self.end_append()
 
     @property
     def only_appends(self) -> bool:

@@ -19,16 +19,13 @@ from dfs.fuse.cache.invalidator import Invalidator
 from dfs.fuse.cache.pages.file_ends import ANY, MAX_SIZES, FileEnds
 from dfs.fuse.cache.pages.stale_sizes import StaleSizes
 from dfs.fuse.handles import OpenInodes
-from dfs.fuse.protocol import PAGE, UNCACHED, InitFeature
-from dfs.fuse.system_calls import buffer_count, buffer_count_nowait
+from dfs.fuse.protocol import MAX_WRITE, PAGE, UNCACHED, InitFeature
+from dfs.fuse.system_calls import WriteCall, write_call_nowait, write_call_of
 
 __all__ = ["ANY", "LONG_WRITE", "MAX_SIZES", "PAGE", "AppendTracker"]  # COMPAT(0.6)
 
-# An uncached request holds 256 pages of the program's memory, and each buffer of a writev(2) takes
-# at least one. The rest of the write follows in further requests.
-REQUEST_PAGES = 256
-MANY_BUFFERS = REQUEST_PAGES // 2  # Each may cross a page boundary.
-LONG_WRITE = 64 << 10  # bytes; a request may be full from this length on
+REQUEST_PAGES = MAX_WRITE // PAGE  # of the program's memory, that an uncached request can hold
+LONG_WRITE = 64 << 10  # bytes; a cached request may be full from this length on
 
 
 class AppendTracker:
@@ -49,6 +46,7 @@ class AppendTracker:
         self._invalidator = invalidator
         self._features = features
         self._handles: dict[int, int] = {}  # handle -> inode
+        self._cached: set[int] = set()  # those of them that use the page cache
         self._writers: dict[int, int] = {}  # handle -> the thread of its latest write, or 0
         # inode -> the size that the kernel had before its last append, or was raised to since. The
         # writer raises it further when it wakes up, which can be after the next reader.
@@ -63,26 +61,32 @@ class AppendTracker:
         """Return whether a handle with these open flags is to be uncached.
 
         No FSYNC follows a synchronous write to such a handle, and pyfuse3 hides that it is one.
-        Before Linux 6.6, the handle would refuse a shared mapping.
+        Before Linux 6.6, the handle would refuse a shared mapping. The databases of an exclusive
+        mount read through theirs, and need the cache more.
         """
         mode = flags & os.O_ACCMODE
         if flags & (os.O_APPEND | os.O_DIRECT) != os.O_APPEND or mode == os.O_RDONLY:
             return False
         if self._features is None or self._fs.kernel_times:
             return False
-        return mode == os.O_WRONLY or InitFeature.DIRECT_IO_ALLOW_MMAP in self._features()
+        if mode == os.O_WRONLY:
+            return True
+        can_be_mapped = InitFeature.DIRECT_IO_ALLOW_MMAP in self._features()
+        return can_be_mapped and not self._fs.session.exclusive
 
     def set_flags(self, handle: int, flags: int, thread: int = 0) -> None:
         """Record the open flags and the thread that come with a write(2). 0 is an unknown one."""
         if flags & os.O_APPEND and not self._fs.session.exclusive:
             if handle not in self._handles:
-                self.opened(handle, self._inodes.inode(handle))
+                self.opened(handle, self._inodes.inode(handle), is_cached=not flags & UNCACHED)
             self._writers[handle] = thread
         elif handle in self._handles:
             self.released(handle)
 
-    def opened(self, handle: int, ino: int) -> None:
+    def opened(self, handle: int, ino: int, *, is_cached: bool = True) -> None:
         """A file was opened for appending."""
+        if is_cached:
+            self._cached.add(handle)
         self._handles[handle] = ino
         self.known_sizes.setdefault(ino, 0)
         if self._features is None:
@@ -91,6 +95,7 @@ class AppendTracker:
     def released(self, handle: int) -> None:
         """A handle was closed."""
         self._writers.pop(handle, None)
+        self._cached.discard(handle)
         ino = self._handles.pop(handle, None)
         if ino is not None and ino not in self._handles.values():
             del self.known_sizes[ino]
@@ -122,6 +127,10 @@ class AppendTracker:
         of other clients.
         """
         return ino in self.known_sizes and self._fs.session.has_peers
+
+    def has_cached_appends(self, ino: int) -> bool:
+        """Return whether the pages of a file can have an append of this mount at a wrong place."""
+        return self.contested(ino) and any(self._handles[each] == ino for each in self._cached)
 
     def size_raised(self, ino: int, size: int) -> None:
         """Note a size that a notification is about to set, unless the kernel's is larger."""
@@ -157,12 +166,8 @@ class AppendTracker:
         file = fs.handles.file(handle).file
         more = not last and self._may_continue(handle, offset, end, flags)
         if more is None:
-            more = await buffer_count(self._writers[handle]) > MANY_BUFFERS
+            more = _may_be_full(len(data), await write_call_of(self._writers[handle]))
         has_right = fs.files.writeback.rights.allow(file)
-        may_move = fs.session.has_peers and not (has_right and offset == file.known_end)
-        if may_move and not flags & UNCACHED:
-            # The kernel has copied the bytes to the wrong place, where a reader must not find them.
-            await self._invalidator.drop_exactly(ino, offset, end)
         # Only then can RWF_NOAPPEND be told from an append at a stale size.
         is_exact = has_right and not (fs.session.has_peers or self._sizes.may_be_stale(ino))
         if await fs.append(handle, data, at=offset if is_exact else -1, more=more) != offset:
@@ -178,9 +183,12 @@ class AppendTracker:
         if not flags & UNCACHED:
             is_whole_page = start % PAGE == 0 and length < LONG_WRITE
             return end % PAGE == 0 and not is_whole_page
-        if length >= LONG_WRITE:
-            return True
-        if length < REQUEST_PAGES or not self._fs.session.has_peers:
+        if length < REQUEST_PAGES or not (self._fs.session.has_peers or length > LONG_WRITE):
             return False
-        count = buffer_count_nowait(self._writers[handle])
-        return None if count is None else count > MANY_BUFFERS
+        call = write_call_nowait(self._writers[handle])
+        return None if call is None else _may_be_full(length, call)
+
+
+def _may_be_full(length: int, call: WriteCall) -> bool:
+    """Whether a request may have run out of pages. Each end of a buffer can take one of its own."""
+    return length != call.length and length // PAGE + 2 * call.buffers >= REQUEST_PAGES

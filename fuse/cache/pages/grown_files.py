@@ -5,6 +5,7 @@ copy_file_range(2), splice(2) and mappings do not, and would end at the old size
 """
 
 import logging
+from collections import Counter
 
 import trio
 
@@ -38,14 +39,14 @@ class GrownFiles:
         self._sizes = sizes
         self._appends = appends
         self._short_reads = short_reads
-        self._changed: set[int] = set()
+        self._changed: Counter[int] = Counter()  # inode -> its changes that the kernel lacks
         self._has_work = trio.Event()
         self._extending: dict[trio.Event, int] = {}  # the end of a notification -> its inode
 
     def changed(self, ino: int) -> None:
         """Note that another client has changed a cached inode."""
         if self._fs.files.is_open(ino):
-            self._changed.add(ino)
+            self._changed[ino] += 1
             self._has_work.set()
 
     async def run(self) -> None:
@@ -53,14 +54,21 @@ class GrownFiles:
         while True:
             await self._has_work.wait()
             await trio.sleep(DELAY)
-            changed = self._changed
-            self._changed = set()
             self._has_work = trio.Event()
-            for ino in filter(self._fs.files.is_open, changed):
-                try:
-                    await self.deliver(ino, await self._size(ino))
-                except FsError as e:  # The file's next use reports it.
-                    log.debug("size of inode %x: %s", ino, e)
+            for ino in [*self._changed]:
+                await self.catch_up(ino)
+
+    async def catch_up(self, ino: int) -> None:
+        """Give the kernel the changes of a file that the view has now."""
+        if not (changes := self._changed[ino]):
+            return
+        try:
+            if self._fs.files.is_open(ino):
+                await self.deliver(ino, await self._size(ino))
+        except FsError as e:  # The file's next use reports it.
+            log.debug("size of inode %x: %s", ino, e)
+        if self._changed[ino] == changes:
+            del self._changed[ino]
 
     async def _size(self, ino: int) -> int:
         """The size in the view. An idle descriptor must not make a lease holder commit."""
@@ -87,6 +95,7 @@ class GrownFiles:
         """Raise the kernel's size of a file whose pages are current."""
         if not size:
             return
+        await self._short_reads.drop_padding(ino, size)
         self._appends.size_raised(ino, size)
         done = trio.Event()
         self._extending[done] = ino

@@ -4,8 +4,9 @@ The kernel writes whole pages. When another client changes a file that may be ma
 therefore keeps the *base* of the kernel's pages: the content from before the change, and what READs
 and writes put into the pages afterwards. It keeps that until the kernel has dropped the old pages.
 
-A page is merged with the file under the right to buffer, so no change comes in between. A byte that
-both sides have changed keeps the other client's value, and the mapping's `msync` or `close` fails.
+A page is merged with the file under the right to buffer, so no change comes in between. If both
+sides have changed the same word, the result may be a number that neither wrote, so the mapping's
+`msync` or `close` fails. A byte that both have changed keeps the other client's value.
 """
 
 import errno
@@ -42,6 +43,7 @@ class _Overtaken(Exception):
 @dataclass(slots=True, eq=False)
 class _PageWrite:
     base: EarlierContent | None
+    cleared_from: list[int]
     is_overtaken: bool = False
     has_right: bool = False  # It had the right to buffer when its merge began.
     done: trio.Event = field(default_factory=trio.Event)
@@ -51,20 +53,41 @@ class _PageWrite:
 class _MappableFile:
     handles: set[int] = field(default_factory=set)
     writes: list[_PageWrite] = field(default_factory=list)  # that are not buffered yet
+    # Where the kernel may have cleared the rest of a page that it has written, by page.
+    cleared_from: dict[int, int] = field(default_factory=dict)
     active_at: float = 0.0  # the last change by another client, or the last WRITE of pages
 
 
 def merge(base: Buffer, ours: Buffer, theirs: Buffer) -> tuple[bytes, bool]:
-    """Apply our changes of `base` to `theirs`. Also returns whether both have changed a byte."""
+    """Apply our changes of `base` to `theirs`. Also returns whether both have changed a word."""
     length = len(theirs)
-    old, mine, other = (int.from_bytes(each[:length]) for each in (base, ours, theirs))
+    old, mine, other = (int.from_bytes(each[:length], "little") for each in (base, ours, theirs))
+    by_us = _nonzero_bytes(old ^ mine, length)
+    by_them = _nonzero_bytes(old ^ other, length)
+    merged = other ^ ((other ^ mine) & by_us & ~by_them)
+    has_conflict = _nonzero_words(by_us, length) & _nonzero_words(by_them, length) != 0
+    return merged.to_bytes(length, "little"), has_conflict
 
-    def changed(new: int) -> int:
-        return int.from_bytes((old ^ new).to_bytes(length).translate(_MASK))
 
-    by_us = changed(mine)
-    by_both = by_us & changed(other)
-    return (other ^ ((other ^ mine) & (by_us ^ by_both))).to_bytes(length), by_both != 0
+def _without_cleared(ours: Buffer, base: Buffer, offsets: list[int]) -> Buffer:
+    """Put the base back where the kernel's zeros reach from one of the offsets to a page's end."""
+    restored = bytearray(ours)
+    for start in (each for each in offsets if 0 <= each < len(ours)):
+        end = min(len(ours), start + -start % PAGE)
+        pairs = zip(ours[start:end], base[start:end], strict=True)
+        restored[start:end] = bytes(mine or old for mine, old in pairs)
+    return restored
+
+
+def _nonzero_bytes(number: int, length: int) -> int:
+    return int.from_bytes(number.to_bytes(length, "little").translate(_MASK), "little")
+
+
+def _nonzero_words(mask: int, length: int) -> int:
+    """Return a number that has the lowest bit of each word of 4 bytes in which `mask` has one."""
+    mask |= mask >> 16
+    mask |= mask >> 8
+    return mask & int.from_bytes(b"\1\0\0\0" * (length // 4 + 1), "little")
 
 
 class MappedPages:
@@ -123,6 +146,7 @@ class MappedPages:
         if lingers and base.replaced.size <= MAX_REPLACED:
             return base
         del self.bases[ino]
+        file.cleared_from.clear()
         return None
 
     def settled_files(self) -> list[int]:
@@ -134,10 +158,26 @@ class MappedPages:
         if ino in self.files:
             self._keep_base(ino).lose()
 
+    def bypassed(self, ino: int) -> None:
+        """Precede an uncached write, which the pages miss like the change of another client."""
+        if ino in self.files and not self._fs.session.exclusive:
+            self._keep_base(ino)
+
+    def cleared(self, ino: int, start: int, end: int) -> None:
+        """Note a range that the kernel clears. It drops the pages that lie wholly within it."""
+        if ino in self.bases:
+            head = min(end, start + -start % PAGE)
+            tail = max(head, end - end % PAGE)
+            self.note_pages(ino, start, bytes(head - start))
+            self.note_pages(ino, tail, bytes(end - tail))
+
     def note_pages(self, ino: int, offset: int, data: Buffer, padded_to: int = 0) -> None:
         """Note the bytes that a READ or a write(2) puts into the pages of one of the `bases`."""
         if (base := self._base(ino)) is not None:
             base.replaced.write(offset, data)
+            cleared_from = self.files[ino].cleared_from
+            for page in [each for each in cleared_from if offset <= each < offset + padded_to]:
+                del cleared_from[page]
             if padded_to > len(data):
                 base.replaced.write(offset + len(data), bytes(-len(data) % PAGE))
 
@@ -146,7 +186,13 @@ class MappedPages:
         mappable = self.files.get(ino)
         if mappable is None or self._fs.session.exclusive:
             return await self._fs.write(handle, offset, pages, cached=True)
-        write = _PageWrite(self._base(ino))
+        end = offset + len(pages)
+        if end % PAGE and end != self._fs.handles.file(handle).file.known_end:
+            # From Linux 6.17 on, the kernel clears the page beyond its size, which may be stale.
+            self._keep_base(ino)
+            mappable.cleared_from.setdefault(end - end % PAGE, end)
+            self._invalidator.queue_inode(ino)
+        write = _PageWrite(self._base(ino), [*mappable.cleared_from.values()])
         mappable.writes.append(write)
         try:
             has_conflict = await self._merge(handle, write, offset, pages)
@@ -158,8 +204,8 @@ class MappedPages:
             self.note_pages(ino, offset, pages)
         if has_conflict:
             raise FsError(
-                f"a mapping of inode {ino:x} has changed the same bytes as another client, whose"
-                " values stay: let the programs take turns with a lock",
+                f"a mapping of inode {ino:x} has changed the same word as another client, so its"
+                " value may be wrong: let the programs take turns with a lock",
                 errno.EIO,
             )
         return len(pages)
@@ -183,7 +229,8 @@ class MappedPages:
             if write.base is not None:
                 base = await write.base.read(offset, len(pages))
                 theirs = await self._fs.read(handle, offset, len(pages))
-                merged, has_conflict = merge(base, pages, theirs)
+                ours = _without_cleared(pages, base, [at - offset for at in write.cleared_from])
+                merged, has_conflict = merge(base, ours, theirs)
                 if merged == theirs and not write.is_overtaken:
                     return has_conflict
             try:

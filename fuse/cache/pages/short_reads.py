@@ -13,7 +13,8 @@ the mount keeps an upper bound of that size, and a lower bound of where padding 
   size. The kernel ignores fetched attributes during an append, so the helper also sends the SETATTR
   of `dfs.fuse.cache.pages.kept_pages`, which takes turns with the appends.
 - **Growth.** The kernel gets a size beyond the padding only after it has dropped the old pages. A
-  reply that cannot wait for that is voided.
+  reply that cannot wait for that is voided. An uncached write leaves the pages as they are, and
+  the mount then drops the padded one itself.
 
 A READ fails if the size cannot be lowered. That happens if a cached write that extends the file
 waits for a page of this very READ, because the kernel accepts no size until that write has ended.
@@ -71,6 +72,9 @@ class _KernelSize:
     bound: int = MAX_SIZE
     applied_bound: int = MAX_SIZE  # holds once the kernel has applied this mount's last truncation
     padding: int = MAX_SIZE  # No cached page has padding below this offset.
+    new_padding: int = MAX_SIZE  # the same for the READs since the last drop began
+    is_bypassed: bool = False  # It has had an uncached write, so that only a drop ends the padding.
+    dropping: trio.Lock | None = None
     recent: int = 0  # the largest size that the kernel may have received since the last probe began
     raising: list[int] = field(default_factory=list)  # the sizes of unfinished notifications
     truncator: int | None = None  # a thread that may have yet to apply its truncation
@@ -148,11 +152,12 @@ class ShortReads:
         """Note that a handle bypasses the pages, which the READs of pyfuse3 do not say."""
         if (file := self.files.get(ino)) is not None:
             file.direct_handles.add(handle)
+            file.readers.discard(handle)
 
     def released(self, handle: int, ino: int) -> None:
         """Unregister a handle."""
         if (file := self.files.get(ino)) is not None:
-            was_appending = handle not in file.readers and handle not in file.writers
+            was_appending = file.is_bypassed and handle not in file.readers
             file.handles.discard(handle)
             file.direct_handles.discard(handle)
             file.readers.discard(handle)
@@ -182,13 +187,16 @@ class ShortReads:
     def exposes_padding(self, ino: int, size: int) -> bool:
         """Return whether the kernel must drop a file's pages before it gets the view's `size`."""
         file = self.files.get(ino)
-        return file is not None and size > file.padding and not self._invalidator.is_current(ino)
+        if file is None or size <= file.padding:
+            return False
+        return file.is_bypassed or not self._invalidator.is_current(ino)
 
     def may_grow(self, ino: int, size: int) -> None:
         """Note a size that the kernel may take, and below which no page has padding."""
         if (file := self.files.get(ino)) is not None:
             file.may_receive(size)
-            file.padding = max(file.padding, size)
+            if not file.is_bypassed:
+                file.padding = max(file.padding, size)
             file.refused = None
 
     @contextmanager
@@ -210,24 +218,46 @@ class ShortReads:
         else:
             self.may_grow(ino, size)
 
+    def bypassed(self, ino: int) -> None:
+        """Note an uncached write, before the file system has it."""
+        if (file := self.files.get(ino)) is not None:
+            file.is_bypassed = True
+
     def has_padding(self, ino: int, below: int) -> bool:
-        """Return whether a write needs `drop_padding`."""
+        """Return whether a cached page may have padding below an offset."""
         file = self.files.get(ino)
         return file is not None and file.padding < below
 
-    async def drop_padding(self, ino: int, below: int, end: int) -> None:
-        """Precede the reply to a write that raises the kernel's size to `end`.
+    async def drop_padding(self, ino: int, size: int) -> None:
+        """Precede a new size of a file that uncached writes may have extended."""
+        file = self.files.get(ino)
+        if file is None or not file.is_bypassed or file.padding >= size:
+            return
+        file.may_receive(size)
+        file.dropping = file.dropping or trio.Lock()
+        async with file.dropping:
+            while file.padding < size:
+                file.new_padding = MAX_SIZE
+                await self._invalidator.drop_from(ino, file.padding)
+                file.padding = file.new_padding
 
-        The write has replaced no padding `below` that offset, because it bypasses the pages. Or it
-        is an append, and the kernel has lowered its size after it chose the offset. The gap is then
-        no hole, because the data lands at the true end of the file.
+    async def drop_skipped_padding(self, ino: int, start: int, end: int) -> None:
+        """Precede the reply to a cached append, which makes `end` the kernel's size.
+
+        The kernel can lower its size after it has chosen the offset `start`. The gap is no hole,
+        because the data lands at the true end of the file.
         """
         file = self.files.get(ino)
-        while file is not None and file.padding < below:
+        while file is not None and file.padding < start:
             first = file.padding
-            file.padding = MAX_SIZE  # A READ during the wait lowers it again.
-            file.may_receive(end)
+            file.padding = start  # A READ during the wait lowers it again.
             await self._invalidator.drop_written(ino, first, end)
+
+    def padded_from(self, ino: int, offset: int) -> None:
+        """Note that the kernel fills a page with zeros from this offset on."""
+        if (file := self.files.get(ino)) is not None:
+            file.padding = min(file.padding, offset)
+            file.new_padding = min(file.new_padding, offset)
 
     # ------------------------------------------------------------------ truncation
 
@@ -243,7 +273,7 @@ class ShortReads:
         if truncator is None and not file.waiters:  # Waiters need a probe for the same reason.
             file.bound = size
         file.applied_bound = max([size, *file.raising])
-        file.padding = size or MAX_SIZE  # An empty file has no page.
+        file.padding = file.new_padding = size or MAX_SIZE  # An empty file has no page.
         file.refused = None  # A short reply that a truncation overtakes does not lower the size.
         file.may_receive(size)
 
@@ -280,7 +310,7 @@ class ShortReads:
             with self._waiting(file):
                 data = await self._read_at_bound(handle, ino, file, wanted, thread)
         if len(data) < len(wanted):
-            file.padding = min(file.padding, wanted.start + len(data))
+            self.padded_from(ino, wanted.start + len(data))
         return data
 
     async def lower(self, ino: int, thread: int) -> None:

@@ -20,6 +20,7 @@ from dfs.admin.local import ClusterDir, ManagedProcess
 from dfs.admin.mounting import mounts, unmount
 from dfs.admin.nodes import wait_until_serving
 from dfs.cli import runner
+from dfs.client.data.writing.write_rights import LONG_WRITE
 from dfs.errors import DfsError, leaves
 from dfs.mounts.local_daemons import daemons_of
 from dfs.system.progress import SoftTimeout
@@ -256,6 +257,8 @@ def write_unsynced(where, disturb):
     """Call `disturb`, and then write and close the files 0 to 2."""
     files = [(where / str(number)).open("wb", buffering=0) for number in range(3)]
     for file in files:
+        file.write(bytes(LONG_WRITE))  # The mount gets the right to buffer the file's writes.
+        file.truncate(file.seek(0))
         os.fsync(file.fileno())
     disturb()
     for file in files:

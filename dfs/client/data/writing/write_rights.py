@@ -2,7 +2,8 @@
 
 Without the right, the mount *writes through*: it commits the bytes before the write returns. A
 single write costs no more that way, because its `close` would need the same commit. The mount takes
-a lease on the file instead if the write is long, or if writes follow each other closely.
+a lease on the file instead if the write is long, if writes follow each other closely, or if
+they continue while no other client changes the file.
 
 Other clients leave the rule off. Their writes are private until `flush`, like those to a stream of
 C. No file needs the right once it has no name, because no other client can open it.
@@ -22,7 +23,7 @@ from dfs.errors import FsError
 log = logging.getLogger(__name__)
 
 LONG_WRITE = 64 << 10  # bytes from which a write is likely to be part of a stream
-BUSY_AFTER = 2  # close writes that are committed singly; the grant and return of a lease cost two
+LEASE_COST = 4  # in writes that are committed singly, of which a close one counts twice
 
 
 class WriteRights:
@@ -61,10 +62,13 @@ class WriteRights:
 
     async def prepare(self, file: OpenFile, length: int) -> None:
         """Get the right if that pays, before a write that lacks it. Raises `FsError`."""
-        is_close = self._now() < file.written_at + BUSY_GAP
-        file.close_writes = file.close_writes + 1 if is_close else 0
+        if self._now() < file.written_at + BUSY_GAP:
+            file.lease_benefit += 2
+        else:
+            file.lease_benefit = 1 if file.is_contested else file.lease_benefit + 1
+        file.is_contested = False
         await self._session.wait_fresh()  # It renews a lease that has merely expired.
-        if length >= LONG_WRITE or file.close_writes >= BUSY_AFTER:
+        if length >= LONG_WRITE or file.lease_benefit >= LEASE_COST:
             await self._session.acquire_buffer_right(file.ino)
         if not self.is_ready(file):
             await self._flush(file)

@@ -228,7 +228,9 @@ class WriteBack:
             if file.append_start < 0:
                 file.append_start = end
             is_alone = not file.buffer
-            has_right = rights.allow(file)
+            # A lease that is being returned waits for the rest of a split append.
+            is_covered = file.append_rest is not None and file.cover is BufferCover.RIGHT
+            has_right = is_covered or rights.allow(file)
             self._buffer(file, end, data, growth, has_right=has_right)
             file.end_append()
             if more:

@@ -68,7 +68,7 @@ class FileLeases:
         give_up = self._now() + state.deadline
         attempts = 0
         while not self.may_buffer(ino):
-            if attempts == ATTEMPTS or not self._subtrees.may_request_file():
+            if attempts == ATTEMPTS or not self._may_request(ino):
                 now = self._now()
                 self._refused = {file: at for file, at in self._refused.items() if at > now}
                 self._refused[ino] = now + PAUSE_MIN
@@ -99,10 +99,9 @@ class FileLeases:
             await self._guard.clear(obstacles, give_up, self._check_disks)
         if (is_contested or is_repeated) and not queues:  # Others may be waiting for the file.
             await self._watcher.look(self._guard.recall_of(ino, ino))
-        if self._has_room():
-            use = FileLeaseUse.TURN if is_contested else FileLeaseUse.WRITES
-            with trio.move_on_after(REQUEST_WAIT):
-                await self._subtrees.wish_for_file(ino, use)
+        use = FileLeaseUse.TURN if is_contested else FileLeaseUse.WRITES
+        with trio.move_on_after(REQUEST_WAIT):
+            await self._subtrees.wish_for_file(ino, use)
 
     async def _attempt_oplock(self, ino: Ino, directory: Ino, give_up: float) -> None:
         """Do what a validated commit would: get the oplock, join the others, or recall them."""
@@ -115,6 +114,10 @@ class FileLeases:
             await self._subtrees.join(directory)
         else:
             await guard.clear({directory: 0}, give_up, self._check_disks)
+
+    def _may_request(self, ino: Ino) -> bool:
+        may_share = self._guard.oplocks.may_acquire(ino)
+        return may_share or (self._subtrees.may_request_file() and self._has_room())
 
     def _has_room(self) -> bool:
         """Whether the session may have another file's lease. If not, it returns the idle ones."""

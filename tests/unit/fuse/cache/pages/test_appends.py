@@ -19,7 +19,7 @@ class File:
     """One file of a mount with peers, which also records the invalidations for the kernel."""
 
     def __init__(self, data, features=lambda: InitFeature(0)):
-        self.data, self.invalidated, self.dropped, self.more = bytearray(data), 0, [], []
+        self.data, self.invalidated, self.more = bytearray(data), 0, []
         self.session = SimpleNamespace(has_peers=True, exclusive=False)
         self.kernel_times = False
         self.files = self.handles = Mock(file=lambda _handle: SimpleNamespace(file=self))
@@ -50,9 +50,6 @@ class File:
 
     def queue_inode(self, _ino):
         self.invalidated += 1
-
-    async def drop_exactly(self, _ino, start, end):
-        self.dropped.append((start, end))
 
 
 def on_pyfuse3(data):
@@ -98,15 +95,6 @@ async def test_after_o_append_is_cleared_writes_use_their_offset():
     assert not file.invalidated
 
 
-@pytest.mark.parametrize(
-    ("offset", "flags", "dropped"), [(5, 0, []), (3, 0, [(3, 4)]), (3, UNCACHED, [])]
-)
-async def test_a_cached_append_at_the_wrong_place_leaves_the_pages(offset, flags, dropped):
-    file = File(b"12345")
-    await file.request(offset, b"6", APPEND | flags)
-    assert file.dropped == dropped
-
-
 async def test_where_the_kernel_marks_appends_nothing_has_to_be_guessed():
     file = File(b"12345")
     await file.request(1, b"6")  # The flag was given by fcntl.
@@ -129,7 +117,8 @@ async def test_where_the_kernel_marks_appends_nothing_has_to_be_guessed():
         (4096, 128 << 10, 0, True),
         (1, 128 << 10, 0, False),
         (5, 4091, UNCACHED, False),
-        (1, 128 << 10, UNCACHED, True),
+        (1, 128 << 10, UNCACHED, False),
+        (1, (1 << 20) - 32, UNCACHED, True),
     ],
 )
 async def test_a_request_may_continue_only_where_the_kernel_splits(start, length, flags, more):
