@@ -236,8 +236,3 @@ def negotiate(offer: Buffer, wanted: InitFeature) -> tuple[InitAgreement, bytes]
         1, MAX_WRITE // PAGE, 0, features >> 32,  # times to 1 ns, pages per request, no alignment
     )  # fmt: skip
     return InitAgreement(agreed, features), answer
-
-
-def flags_of_write(how: int, open_flags: int) -> int:
-    """Return the flags that the handlers get with a WRITE."""
-    return open_flags | UNCACHED if how & WRITE_LOCK_OWNER else open_flags

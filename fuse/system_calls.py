@@ -53,23 +53,23 @@ async def sets_times_to_now(thread: int) -> bool:
     return call is not None and call.number == _UTIMENSAT and not call.arguments[2]
 
 
-class WriteCall(NamedTuple):
+class SleepingWrite(NamedTuple):
     """What /proc shows of a write. The default stands for a hidden one."""
 
     buffers: int = 1
     length: int = -1  # known only for a single buffer
 
 
-async def write_call_of(thread: int) -> WriteCall:
+async def write_call_of(thread: int) -> SleepingWrite:
     """The write in which a thread sleeps."""
     for _ in range(LOOKS):
         if (call := write_call_nowait(thread)) is not None:
             return call
         await trio.sleep(FIRST_DELAY)
-    return WriteCall()
+    return SleepingWrite()
 
 
-def write_call_nowait(thread: int) -> WriteCall | None:
+def write_call_nowait(thread: int) -> SleepingWrite | None:
     """Like `write_call_of`, but None if the thread is not asleep yet."""
     try:
         descriptor = os.open(f"/proc/{thread}/syscall", os.O_RDONLY)
@@ -78,9 +78,11 @@ def write_call_nowait(thread: int) -> WriteCall | None:
         finally:
             os.close(descriptor)
     except OSError:
-        return WriteCall()
+        return SleepingWrite()
     if number == b"running":
         return None
     if int(number) in _VECTOR_WRITES:
-        return WriteCall(buffers=int(arguments[2], 16))
-    return WriteCall(length=int(arguments[2], 16)) if int(number) in _WRITES else WriteCall()
+        return SleepingWrite(buffers=int(arguments[2], 16))
+    return (
+        SleepingWrite(length=int(arguments[2], 16)) if int(number) in _WRITES else SleepingWrite()
+    )

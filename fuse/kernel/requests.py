@@ -75,6 +75,11 @@ _fields = lru_cache(maxsize=64)(_Fields)
 _requester = lru_cache(maxsize=256)(Requester)
 
 
+def flags_of_write(how: int, open_flags: int) -> int:
+    """Return the flags that the handlers get with a WRITE."""
+    return open_flags | wire.UNCACHED if how & wire.WRITE_LOCK_OWNER else open_flags
+
+
 def _caller(head: Head, umask: int = 0) -> Requester:
     return _requester(head[UID], head[GID], head[PID], umask)
 
@@ -371,7 +376,7 @@ class RequestDecoder:
         locks = self._operations.directory_locks
         if locks.watched and not locks.admits_nowait(head[PID], head[NODE]):
             return None
-        flags = wire.flags_of_write(how, flags)
+        flags = flags_of_write(how, flags)
         cache = self._operations.cache
         cache.appends.set_flags(handle, flags, head[PID])
         if flags & os.O_DIRECT or cache.direct_reads.files:
@@ -386,7 +391,7 @@ class RequestDecoder:
         data = self._keep(body[wire.WRITE_IN.size :])
         caller = None if how & wire.WRITE_CACHE else _caller(head)
         kill = how & wire.WRITE_KILL_PRIVILEGES != 0
-        flags = wire.flags_of_write(how, flags)
+        flags = flags_of_write(how, flags)
         if caller is not None:  # The write-back of pages carries no flags.
             self._operations.cache.appends.set_flags(handle, flags, head[PID])
             self._operations.cache.direct_reads.set_flags(handle, flags)

@@ -26,7 +26,7 @@ class FlockMode(IntEnum):
     EXCLUSIVE = 2
 
 
-class Descriptor(NamedTuple):
+class ProcessDescriptor(NamedTuple):
     """A file descriptor of any process."""
 
     process: int
@@ -50,9 +50,9 @@ class DescriptorReader:
         self._device = b" %02x:%02x:" % (major, minor)  # in the line of a lock
         self._mounted = device.encode()
         self._is_own: dict[bytes, bool] = {}  # by the ID of a mount, such as a bind mount
-        self._files: dict[Descriptor, int] = {}  # the oldest first
+        self._files: dict[ProcessDescriptor, int] = {}  # the oldest first
 
-    def mode(self, descriptor: Descriptor, ino: int) -> FlockMode | None:
+    def mode(self, descriptor: ProcessDescriptor, ino: int) -> FlockMode | None:
         """Return the lock of a descriptor, or None if it no longer refers to the inode."""
         try:
             if (file := self._files.get(descriptor)) is None:
@@ -71,7 +71,7 @@ class DescriptorReader:
             return None
         return FlockMode.EXCLUSIVE if b"WRITE" in line else FlockMode.SHARED
 
-    def forget(self, descriptor: Descriptor) -> None:
+    def forget(self, descriptor: ProcessDescriptor) -> None:
         """Close the file that `mode` has opened."""
         if (file := self._files.pop(descriptor, None)) is not None:
             os.close(file)
@@ -82,7 +82,7 @@ class DescriptorReader:
 
     def search(
         self, process: int, inos: Container[int], likely: list[int]
-    ) -> Iterator[tuple[Descriptor, int]]:
+    ) -> Iterator[tuple[ProcessDescriptor, int]]:
         """Yield a process's descriptors of these inodes, beginning with the `likely` numbers."""
         yield from self._inspect(process, inos, likely)
         try:
@@ -94,9 +94,9 @@ class DescriptorReader:
 
     def _inspect(
         self, process: int, inos: Container[int], numbers: list[int]
-    ) -> Iterator[tuple[Descriptor, int]]:
+    ) -> Iterator[tuple[ProcessDescriptor, int]]:
         for number in numbers:
-            descriptor = Descriptor(process, number)
+            descriptor = ProcessDescriptor(process, number)
             try:
                 # The information of an epoll instance needs a lock, whose holder can be waiting
                 # for this mount. Such descriptors have no path.
@@ -122,5 +122,5 @@ class DescriptorReader:
         return self._is_own[mount]
 
 
-def _info_path(descriptor: Descriptor) -> str:
+def _info_path(descriptor: ProcessDescriptor) -> str:
     return f"/proc/{descriptor.process}/fdinfo/{descriptor.number}"

@@ -25,7 +25,12 @@ from dataclasses import dataclass, field
 import trio
 
 from dfs.base.ids import ROOT_INO
-from dfs.fuse.locking.descriptors import Descriptor, DescriptorReader, FlockMode, process_and_parent
+from dfs.fuse.locking.descriptors import (
+    DescriptorReader,
+    FlockMode,
+    ProcessDescriptor,
+    process_and_parent,
+)
 
 CPU_SHARE = 0.01  # of a process's lifetime that the mount spends on examining it
 # Seconds of CPU time by which a process can be ahead of that share.
@@ -51,7 +56,7 @@ class OpenDirectory:
     unlisted: set[int] = field(default_factory=set)  # of the handles
     has_new_handle: bool = True  # since the last search
     mode: FlockMode = FlockMode.NONE
-    descriptors: list[Descriptor] = field(default_factory=list)
+    descriptors: list[ProcessDescriptor] = field(default_factory=list)
     processes: set[int] = field(default_factory=set)  # in which descriptors were or will be found
     searched: set[int] = field(default_factory=set)  # processes that lack further descriptors
     # For `DirectoryLocks`: the last change by another client that certainly preceded the lock, and
@@ -340,7 +345,7 @@ class DirectoryHolders:
     def _shown(self, directory: OpenDirectory) -> int:
         return ROOT_INO if directory.ino == self._root else directory.ino
 
-    def _keep_descriptors(self, directory: OpenDirectory, kept: list[Descriptor]) -> None:
+    def _keep_descriptors(self, directory: OpenDirectory, kept: list[ProcessDescriptor]) -> None:
         for descriptor in directory.descriptors:
             if self.reader is not None and descriptor not in kept:
                 self.reader.forget(descriptor)

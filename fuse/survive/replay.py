@@ -18,7 +18,7 @@ from dfs.fuse.binding import EntryAttributes, FUSEError
 from dfs.fuse.callers import Requester
 from dfs.fuse.handlers.operations import Operations
 from dfs.fuse.kernel import replies
-from dfs.fuse.kernel.requests import GID, NODE, OPCODE, PID, UID, Handler, Head
+from dfs.fuse.kernel.requests import GID, NODE, OPCODE, PID, UID, Handler, Head, flags_of_write
 from dfs.fuse.protocol import Opcode
 
 log = logging.getLogger(__name__)
@@ -141,7 +141,7 @@ async def _look_up(operations: Operations, head: Head, parent: int, name: bytes)
 async def _answer_written(operations: Operations, body: memoryview) -> Buffer:
     """The earlier process has buffered the data, but may have died before it synced them."""
     handle, _, length, how, _, flags, _ = wire.WRITE_IN.unpack_from(body)
-    if operations.cache.direct_writes.must_sync(handle, wire.flags_of_write(how, flags), length):
+    if operations.cache.direct_writes.must_sync(handle, flags_of_write(how, flags), length):
         await operations.fsync(handle, False)
     return wire.WRITE_OUT.pack(len(body) - wire.WRITE_IN.size)
 

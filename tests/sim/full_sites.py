@@ -31,6 +31,12 @@ def limit_space(monkeypatch, site, chunks, *, reported=False):
         if size > room():
             raise DiskFull("the test's limit")
 
+    async def put_alone(*args, put=store.put, **options):
+        async with turn:  # Parallel writes would all find the same room.
+            return await put(*args, **options)
+
+    turn = trio.Lock()
+    monkeypatch.setattr(store, "put", put_alone)
     monkeypatch.setattr(store.disk_watch, "check_write", check_write)
     if reported:
         monkeypatch.setattr(store.disk_watch, "room", room)

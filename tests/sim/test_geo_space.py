@@ -72,7 +72,7 @@ async def test_early_deletions_spare_replaced_and_changed_files(monkeypatch, has
         with monkeypatch.context() as full:
             limit_space(full, b, chunks=4)
             b.cut_off(cut=False)
-            await trio.sleep(10)
+            await trio.sleep(15)  # A request that the outage has swallowed takes 10 s to fail.
             assert await b.files() == {**kept, **files("replaced")}
             if has_other_changes:
                 await write(b, deleted=b"again")

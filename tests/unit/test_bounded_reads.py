@@ -29,6 +29,7 @@ FROM_THE_SYSTEM = {  # the kernel, the installation and Kubernetes
     "dfs/system/vfs/loop.py": 3,
     "dfs/wire/catalogue.py": 1,
     "fuse/cache/pages/written_pages.py": 1,
+    "fuse/locking/descriptors.py": 1,
     "fuse/session_files.py": 1,
 }
 WRITTEN_BY_DFS = {  # its own state, logs, replies and backups

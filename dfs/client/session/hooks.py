@@ -2,21 +2,17 @@
 
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from dfs.client.session.commit.staged_batch import StagedBatch
 from dfs.client.session.commit.stranded import HeldLock, ReintegrationResult
 from dfs.volume.effects import Effect
-
-if TYPE_CHECKING:
-    from dfs.client.session.leases.own_leases import OwnLease
 
 OnChange = Callable[[Sequence[bytes] | None], None]
 OnFenced = Callable[[bool, set[int]], None]
 OnClosed = Callable[[Sequence[int]], None]
 OnRecall = Callable[[Callable[[], None]], None]
 BeforeChange = Callable[[Sequence[Effect] | None], None]
-DrainLease = Callable[["OwnLease", Callable[[], None]], None]
 Renew = Callable[[Mapping[bytes, int]], Awaitable[int]]
 BeforeCommit = Callable[[Collection[bytes]], Awaitable[None]]
 StoreStaged = Callable[[StagedBatch], Awaitable[None]]
@@ -70,7 +66,6 @@ class SessionHooks:
         self.is_uploading: Callable[[], bool] = bool  # Session.set_upload_probe
         self.written_files: Callable[[], Collection[int]] = tuple  # set_written_files_source
         self.lease_recall: OnRecall | None = None  # Session.on_lease_recall
-        self.drain_lease: DrainLease | None = None  # BufferRecalls
         self.write_buffers: WriteBuffers | None = None  # Session.set_write_buffers
         self.before_commit: BeforeCommit | None = None  # Session.before_commit
         self.store_staged: StoreStaged | None = None  # Session.set_staged_writer

@@ -20,7 +20,7 @@ from dfs.fuse.cache.pages.file_ends import ANY, MAX_SIZES, FileEnds
 from dfs.fuse.cache.pages.stale_sizes import StaleSizes
 from dfs.fuse.handles import OpenInodes
 from dfs.fuse.protocol import MAX_WRITE, PAGE, UNCACHED, InitFeature
-from dfs.fuse.system_calls import WriteCall, write_call_nowait, write_call_of
+from dfs.fuse.system_calls import SleepingWrite, write_call_nowait, write_call_of
 
 __all__ = ["ANY", "LONG_WRITE", "MAX_SIZES", "PAGE", "AppendTracker"]  # COMPAT(0.6)
 
@@ -189,6 +189,6 @@ class AppendTracker:
         return None if call is None else _may_be_full(length, call)
 
 
-def _may_be_full(length: int, call: WriteCall) -> bool:
+def _may_be_full(length: int, call: SleepingWrite) -> bool:
     """Whether a request may have run out of pages. Each end of a buffer can take one of its own."""
     return length != call.length and length // PAGE + 2 * call.buffers >= REQUEST_PAGES

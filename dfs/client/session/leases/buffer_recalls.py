@@ -56,13 +56,13 @@ class BufferRecalls:
     async def run(self, report_sending: Callable[[], None]) -> None:
         """Serve recalls until cancelled. `report_sending` tells the leader of a slow upload."""
         self._report_sending = report_sending
-        self._state.hooks.drain_lease = self._start_drain
+        self._state.own_leases.drain = self._start_drain
         try:
             async with trio.open_nursery() as self._nursery:
                 await trio.sleep_forever()
         finally:
             self._nursery = None
-            self._state.hooks.drain_lease = None
+            self._state.own_leases.drain = None
 
     # ------------------------------------------------------------------ tickets
 

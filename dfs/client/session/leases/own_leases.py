@@ -82,13 +82,15 @@ class OwnLeases:
     after the next renewal.
     """
 
-    __slots__ = ("_hooks", "_wake", "subtrees", "valid_until", "volume")
+    __slots__ = ("_hooks", "_wake", "drain", "subtrees", "valid_until", "volume")
 
     def __init__(self, hooks: SessionHooks, wake: Callable[[], object]) -> None:
         """`wake` wakes the commit task, which returns the leases that have stopped."""
         self.volume: OwnLease | None = None  # the write lease on `/`; `LeaseHolder` writes it
         self.subtrees: dict[Ino, OwnLease] = {}  # by root; `SubtreeLeases` writes it
         self.valid_until = -inf  # a monotonic time
+        # It commits the writes that a lease covers, and then calls back. `BufferRecalls` sets it.
+        self.drain: Callable[[OwnLease, Callable[[], None]], None] | None = None
         self._hooks = hooks
         self._wake = wake
 
@@ -155,9 +157,8 @@ class OwnLeases:
             self._drain(own)
 
     def _drain(self, own: OwnLease) -> None:
-        drain = self._hooks.drain_lease
-        if drain is not None and own.row.write and own.phase is LeasePhase.WANTED:
-            drain(own, partial(self._stop, own))
+        if self.drain is not None and own.row.write and own.phase is LeasePhase.WANTED:
+            self.drain(own, partial(self._stop, own))
         else:
             self._stop(own)
 

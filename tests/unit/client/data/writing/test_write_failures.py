@@ -252,6 +252,7 @@ def test_no_other_module_assigns_the_failure_state():
             if mentions_field.search(source):
                 found.update(assignments(source))
     of_other_classes = {
+        "claim.error",
         "fetched.error",
         "part.error",
         "request.error",
