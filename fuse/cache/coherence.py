@@ -136,7 +136,9 @@ class KernelCache:
         # pyfuse3 does not tell `fstat` from the GETATTR before a read, which must stay cheap.
         self.has_exact_stat = features is not None and not exclusive
         self.short_reads = ShortReads(fs, self.sizes, self.appends, self.outdated, invalidator)
-        self.grown = GrownFiles(fs, invalidator, self.sizes, self.appends, self.short_reads)
+        self.grown = GrownFiles(
+            fs, invalidator, self.sizes, self.appends, self.short_reads, self.append_ends
+        )
         self.direct_reads = DirectReads(fs.session, self.open_inodes, invalidator)
         self.direct_writes = DirectWrites(fs)
         self.dirty_pages = DirtyPages(fs, invalidator, self.possibly_dirty)

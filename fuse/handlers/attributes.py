@@ -169,6 +169,7 @@ class AttributeHandlers(HandlerBase):
         if self.cache.append_ends.inode_locked(ino):
             await trio.sleep(COMMIT_HEAD_START)  # The reply lets the writer begin its next append.
         if is_delivery(attr, fields):
+            await self.cache.append_ends.serve_pauses(ino)
             return await self._delivered_attributes(ino)
         if self._atimes is not None and fields.update_atime:
             self._atimes.discard(ino)

@@ -131,8 +131,10 @@ class DirectoryLocks:
         """`admit` a GETATTR, after which the kernel may serve an open file from its cache."""
         if self.watched and ctx is not None and (locked := self._locks_of(ctx.pid, ino)):
             await self._await_claims(locked, ctx.pid)
+            # A claim keeps its directory open like a file.
+            is_open_file = self._fs.files.is_open(ino) and ino not in self._claims
             for directory in locked:
-                if self._is_behind(directory, ino) and self._fs.files.is_open(ino):
+                if is_open_file and self._is_behind(directory, ino):
                     await self._refresh(ino)
                     directory.refreshed.add(ino)
 

@@ -286,3 +286,11 @@ def test_the_lock_of_a_dead_mount_passes_on(sides, start):
         assert second.answer() == "ok"
     finally:
         os.kill(server, signal.SIGCONT)
+
+
+def test_a_locked_directory_lives_on_after_another_mount_has_removed_it(pair, start):
+    program = start(pair[0] / "sub")
+    program.do("flock(d, LOCK_EX); (top.parent / 'file').read_text()")
+    (pair[1] / "sub").rmdir()
+    assert not (pair[0] / "sub").exists()
+    program.do("assert (os.fstat(d).st_nlink, os.listdir(d)) == (0, [])")

@@ -5,10 +5,14 @@ time. A commit in that pause would let another client's append land inside the w
 
 The writer holds the inode's lock throughout. Any other request that the kernel sends under that
 lock therefore proves the end. If none arrives, a helper process causes one: the SETATTR of
-`dfs.fuse.cache.pages.kept_pages`, which changes nothing.
+`dfs.fuse.cache.pages.kept_pages`, which changes nothing. While the mount delays its reply to that
+request, no append can begin.
 """
 
 import logging
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import NamedTuple
 
 import trio
 
@@ -25,6 +29,11 @@ log = logging.getLogger(__name__)
 COMMIT_HEAD_START = 0.001  # seconds; any sleep lets a task that is already awake run first
 
 
+class _Pause(NamedTuple):
+    began: trio.Event
+    ended: trio.Event
+
+
 class AppendEnds:
     """The split appends for whose end a commit is waiting."""
 
@@ -35,6 +44,7 @@ class AppendEnds:
         self._outdated = outdated
         self._wanted: dict[OpenFile, None] = {}  # oldest first
         self._became_wanted = trio.Event()
+        self._pauses: dict[int, list[_Pause]] = {}  # that have yet to begin, by inode
         self.awaits_helper = False  # Its requests must then be served.
 
     def has_unfinished(self) -> bool:
@@ -52,6 +62,28 @@ class AppendEnds:
         file.end_append()
         return True
 
+    @asynccontextmanager
+    async def paused(self, ino: int) -> AsyncIterator[None]:
+        """Keep this mount's programs from writing an open file, if the helper can lock it."""
+        pause = _Pause(began=trio.Event(), ended=trio.Event())
+        file = self._fs.files.table.files.get(ino)
+        try:
+            if file is not None and self._fs.files.commits.find_append_end is not None:
+                self._pauses.setdefault(ino, []).append(pause)
+                self._want(file)
+                await pause.began.wait()
+            yield
+        finally:
+            pause.ended.set()
+
+    async def serve_pauses(self, ino: int) -> None:
+        """Delay a request of the helper, which has the inode's lock, for the pauses that wait."""
+        pauses = self._pauses.pop(ino, [])
+        for pause in pauses:
+            pause.began.set()
+        for pause in pauses:
+            await pause.ended.wait()
+
     async def run(self, helper: StatProber, device: str) -> None:
         """Serve the commits until cancelled. `device` is the mount's, as MAJOR:MINOR."""
         commits = self._fs.files.commits
@@ -67,7 +99,10 @@ class AppendEnds:
                 while self._wanted:
                     file = next(iter(self._wanted))
                     del self._wanted[file]
+                    pauses = [*self._pauses.get(file.ino, ())]
                     await self._probe(file, helper, device)
+                    if pauses and not pauses[0].began.is_set():  # The file is out of reach.
+                        await self.serve_pauses(file.ino)
                 self.awaits_helper = False
                 self._became_wanted = trio.Event()
         finally:
@@ -79,7 +114,7 @@ class AppendEnds:
         self._became_wanted.set()
 
     async def _probe(self, file: OpenFile, helper: StatProber, device: str) -> None:
-        if file.append_rest is None:
+        if file.append_rest is None and file.ino not in self._pauses:
             return
         try:
             path = await self._outdated.path_of(file.ino)

@@ -13,6 +13,7 @@ from dfs.client.filesystem import FileSystem
 from dfs.client.posix.attributes import get_attr
 from dfs.errors import FsError
 from dfs.fuse.cache.invalidator import Invalidator
+from dfs.fuse.cache.pages.append_ends import AppendEnds
 from dfs.fuse.cache.pages.appends import AppendTracker
 from dfs.fuse.cache.pages.short_reads import ShortReads
 from dfs.fuse.cache.pages.stale_sizes import StaleSizes
@@ -33,12 +34,14 @@ class GrownFiles:
         sizes: StaleSizes,
         appends: AppendTracker,
         short_reads: ShortReads,
+        append_ends: AppendEnds | None = None,
     ) -> None:
         self._fs = fs
         self._invalidator = invalidator
         self._sizes = sizes
         self._appends = appends
         self._short_reads = short_reads
+        self._append_ends = append_ends
         self._changed: Counter[int] = Counter()  # inode -> its changes that the kernel lacks
         self._has_work = trio.Event()
         self._extending: dict[trio.Event, int] = {}  # the end of a notification -> its inode
@@ -93,6 +96,18 @@ class GrownFiles:
 
     async def extend(self, ino: int, size: int) -> None:
         """Raise the kernel's size of a file whose pages are current."""
+        if self._append_ends is None or not self._appends.has_cached_appends(ino):
+            await self._notify(ino, size)
+            return
+        # The kernel copies a cached append to its old end before it tells the mount. A larger size
+        # in between would show readers those bytes in the place of another client's.
+        with trio.move_on_after(EXTEND_WAIT) as wait:
+            async with self._append_ends.paused(ino):
+                await self._notify(ino, min(size, await self._size(ino)))
+        if wait.cancelled_caught:
+            self.changed(ino)
+
+    async def _notify(self, ino: int, size: int) -> None:
         if not size:
             return
         await self._short_reads.drop_padding(ino, size)

@@ -2,6 +2,7 @@
 
 import os
 from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import trio
@@ -83,3 +84,34 @@ async def test_a_truncation_is_answered_after_an_earlier_size_has_reached_the_ke
             fields = SimpleNamespace(update_size=True, **{f"update_{n}": False for n in others})
             await operations.setattr(ino, SimpleNamespace(st_size=0), fields, None, caller)
         assert events == ["extended"]
+
+
+@pytest.mark.parametrize("is_reachable", [True, False])
+async def test_a_size_is_raised_only_between_cached_appends(is_reachable):
+    async def pass_inode_lock(ino, *_where):
+        await trio.sleep(0.2)  # An append has the lock.
+        events.append("locked")
+        if is_reachable:
+            await cache.append_ends.serve_pauses(ino)
+        events.append("unlocked")
+        return is_reachable
+
+    async def extend(_ino, _size):
+        await trio.sleep(0.1)
+        events.append("extended")
+
+    events, kernel = [], RecordingInvalidator()
+    kernel.extend = extend
+    helper = Mock(wait_started=AsyncMock(), pass_inode_lock=pass_inode_lock)
+    async with filesystem(new_leader()) as fs, trio.open_nursery() as nursery:
+        ino = await write_file(fs, ROOT_INO, b"log", b"data")
+        await fs.open(ino)
+        cache = handlers(fs, kernel).cache
+        cache.appends.has_cached_appends = lambda _ino: True
+        nursery.start_soon(cache.append_ends.run, helper, "0:1")
+        await trio.sleep(0.1)
+        await cache.grown.deliver(ino, 4)
+        await trio.sleep(0.1)
+        nursery.cancel_scope.cancel()
+    order = ["extended", "unlocked"] if is_reachable else ["unlocked", "extended"]
+    assert events == ["locked", *order]
