@@ -209,13 +209,13 @@ class ContentHandlers(HandlerBase):
             if has_filled_pages:
                 self._overtaken.end_write(ino, waiting)
 
-    async def _hide_cached_append(self, fh: int, ino: int, at: range, *, is_at_end: bool) -> None:
+    async def _hide_cached_append(self, ino: int, at: range, *, is_at_end: bool) -> None:
         """Keep readers from the bytes that the kernel may have copied to a wrong place."""
         fs = self._fs
         file = self._short_reads.files.get(ino)
         if file is None or not file.readers or not fs.session.has_peers:
             return
-        if not (is_at_end and fs.files.writeback.rights.allow(fs.handles.file(fh).file)):
+        if not (is_at_end and fs.session.may_buffer(ino)):
             await self.cache.invalidator.drop_exactly(ino, at.start, at.stop)
 
     async def _drop_overtaken(self, fh: int, written: range, *, may_be_cached: bool) -> None:
@@ -255,7 +255,7 @@ class ContentHandlers(HandlerBase):
             self._short_reads.bypassed(ino)
             self._mapped.bypassed(ino)
         elif appends:
-            await self._hide_cached_append(fh, ino, range(offset, end), is_at_end=is_at_end)
+            await self._hide_cached_append(ino, range(offset, end), is_at_end=is_at_end)
         self._kept.before_write(ino, end, direct=how & os.O_DIRECT != 0)
         try:
             if appends:

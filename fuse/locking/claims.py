@@ -59,6 +59,11 @@ class DatabaseClaim:
         handle = self._add_handle(ino)
         await self._fs.lock(handle, LockSpec(handle, flock=True), shared=shared)
 
+    async def share_directory(self) -> None:
+        """Make the lock of `lock_directory` a shared one, without a gap."""
+        (handle,) = self._handles
+        await self._fs.lock(handle, LockSpec(handle, flock=True), shared=True)
+
     def adopt(self, held: ClaimedRange) -> HeldLock:
         """Add a lock of the mount's previous process, which the caller gives to the session."""
         self.ranges.append(held)

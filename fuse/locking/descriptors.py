@@ -5,6 +5,7 @@ Nothing here makes the kernel send a request to a mount.
 
 import logging
 import os
+import time
 from collections.abc import Container, Iterator
 from enum import IntEnum
 from pathlib import Path
@@ -15,6 +16,7 @@ from dfs.fuse.callers import read_proc, status_field
 log = logging.getLogger(__name__)
 
 MAX_OPEN = 32  # files in /proc that stay open, because an open costs more than a read
+_START_TIME = 19  # among the fields of /proc/PID/stat that follow the name
 _INFO_SIZE = 1024  # bytes; the line of a `flock` comes first among the locks
 
 
@@ -39,6 +41,17 @@ def process_and_parent(thread: int) -> tuple[int, int]:
     if not status:
         return 0, 0
     return int(status_field(status, b"Tgid")[0]), int(status_field(status, b"PPid")[0])
+
+
+def processes_started_within(seconds: float) -> list[int]:
+    """Return the IDs of the processes that /proc shows, and that are at most this old."""
+    earliest = (time.clock_gettime(time.CLOCK_BOOTTIME) - seconds) * os.sysconf("SC_CLK_TCK")
+    found = []
+    for entry in Path("/proc").glob("[0-9]*"):
+        status = read_proc(int(entry.name), "stat")
+        if status and int(status.rpartition(b")")[2].split()[_START_TIME]) >= earliest:
+            found.append(int(entry.name))
+    return found
 
 
 class DescriptorReader:

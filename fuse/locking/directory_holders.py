@@ -14,7 +14,7 @@ Each request of a holder must find the lock, and other programs must not pay for
   of listed directories, which `find` and `rm -r` have by the thousand.
 
 A descriptor can outlive its opener, as in a daemon. It is then *lost*, and keeps its last known
-lock until it turns up in a process that sends a request, or until its handle is released.
+lock until it turns up in a process that sends a request or is newer, or its handle is released.
 """
 
 import os
@@ -30,6 +30,7 @@ from dfs.fuse.locking.descriptors import (
     FlockMode,
     ProcessDescriptor,
     process_and_parent,
+    processes_started_within,
 )
 
 CPU_SHARE = 0.01  # of a process's lifetime that the mount spends on examining it
@@ -100,6 +101,7 @@ class DirectoryHolders:
         self._once_locked: set[int] = set()  # inodes
         self._families: dict[int, tuple[int, ...]] = {}  # thread -> its process and the ancestors
         self._families_until = 0.0
+        self._next_search = 0.0  # for lost descriptors in all processes
         self._checked_until: dict[int, float] = {}  # by thread; each check adds `CHECK_INTERVAL`
 
     # ------------------------------------------------------------------ handles
@@ -233,18 +235,22 @@ class DirectoryHolders:
 
     def _locks_in(self, pid: int, process: _Process, ino: int, now: float) -> list[OpenDirectory]:
         watched: list[OpenDirectory] = []
-        others = []
+        unlisted = []
+        listed = []
         for directory in reversed(process.directories.values()):
             if directory.mode or (directory.unlisted and len(watched) < MAX_WATCHED):
                 if directory.ino != ino or directory.descriptors or ino in self._once_locked:
                     watched.append(directory)
+            elif directory.unlisted:
+                unlisted.append(directory)
             else:
-                others.append(directory)
+                listed.append(directory)
         if watched:
             self._examine(pid, watched, now, UNLISTED_CREDIT)
-        if others and _has_credit(process, now, LISTED_CREDIT):
-            self._examine_charged(pid, others, now)
-            watched += others
+        for others, credit in (listed, LISTED_CREDIT), (unlisted, UNLISTED_CREDIT / 2):
+            if others and _has_credit(process, now, credit):
+                self._examine_charged(pid, others, now, credit)
+                watched += others
         return [directory for directory in watched if directory.mode]
 
     def poll(self) -> None:
@@ -255,15 +261,26 @@ class DirectoryHolders:
             if locked := [each for each in own if each.mode]:
                 self._examine(pid, locked, now, UNLISTED_CREDIT)
             if len(own) > len(locked) and _has_credit(process, now, LISTED_CREDIT / 2):
-                self._examine_charged(pid, own, now)
+                self._examine_charged(pid, own, now, LISTED_CREDIT)
+        if now > self._next_search and (lost := [each for each in self._lost if each.mode]):
+            self._search_heirs(lost, now)
+
+    def _search_heirs(self, lost: list[OpenDirectory], now: float) -> None:
+        """Look for locked descriptors in the quiet processes that may have inherited them."""
+        began = time.thread_time()
+        age = now - min(each.opened_at for each in lost)
+        self._recover(processes_started_within(age + INSTALLED), now)
+        self._next_search = now + max(INSTALLED, (time.thread_time() - began) / CPU_SHARE)
 
     # ------------------------------------------------------------------ descriptors
 
-    def _examine_charged(self, pid: int, directories: list[OpenDirectory], now: float) -> None:
+    def _examine_charged(
+        self, pid: int, directories: list[OpenDirectory], now: float, credit: float
+    ) -> None:
         process = self._processes[pid]
         paid_at = process.paid_at
         began = time.thread_time()
-        self._examine(pid, directories, now, LISTED_CREDIT)
+        self._examine(pid, directories, now, credit)
         process.paid_at = max(paid_at, now) + (time.thread_time() - began) / CPU_SHARE
 
     def _examine(

@@ -52,8 +52,11 @@ class _DirectoryClaim:
     held: FlockMode = FlockMode.NONE
     locks: DatabaseClaim | None = None
     last_change: int = 0  # by another client, when the claim was granted
+    asked_at: float = inf  # while an attempt is running
     deadline: float = inf  # of the requests that wait
     error: FsError | None = None  # of the last attempt
+    is_used: bool = True  # It has admitted a request since its grant.
+    follows: "_DirectoryClaim | None" = None  # for which a holder waits; that one is taken first
     attempt: trio.CancelScope = field(default_factory=trio.CancelScope)
     decided: trio.Event = field(default_factory=trio.Event)
 
@@ -113,9 +116,11 @@ class DirectoryLocks:
     def admits_nowait(self, thread: int, ino: int) -> bool:
         """Return whether a request on an open file needs neither `admit` nor its variants."""
         locked = self._locks_of(thread)
-        return not locked or all(
-            self._is_claimed(each) and not self._is_behind(each, ino) for each in locked
-        )
+        for each in locked:
+            if not self._is_claimed(each) or self._is_behind(each, ino):
+                return False
+        self._use(locked)
+        return True
 
     def _locks_of(self, thread: int, ino: int = 0) -> list[OpenDirectory]:
         if not (self._claims or self._fs.session.has_peers):
@@ -170,7 +175,31 @@ class DirectoryLocks:
 
     async def _await_claims(self, locked: list[OpenDirectory], thread: int) -> None:
         while pending := [each for each in locked if not self._is_claimed(each)]:
-            await self._wait(pending[0].ino, thread)
+            first = min(pending, key=lambda each: self._claims[each.ino].asked_at)
+            self._give_way(locked, self._claims[first.ino])
+            await self._wait(first.ino, thread)
+        self._use(locked)
+
+    def _claims_of(self, locked: list[OpenDirectory]) -> list[_DirectoryClaim]:
+        return [self._claims[each.ino] for each in locked if each.mode]
+
+    def _use(self, locked: list[OpenDirectory]) -> None:
+        for claim in self._claims_of(locked):
+            claim.is_used = True
+
+    def _give_way(self, locked: list[OpenDirectory], awaited: _DirectoryClaim) -> None:
+        """Return the unused claims of a holder who has been waiting for another one.
+
+        The order of its `flock` calls is unknown, so keeping them could cause a deadlock.
+        """
+        if trio.current_time() < awaited.asked_at + KILL_CHECK:
+            return
+        for claim in self._claims_of(locked):
+            if claim.held and not claim.is_used:
+                claim.held = FlockMode.NONE
+                claim.follows = awaited
+                claim.deadline = awaited.deadline
+                claim.attempt.cancel()
 
     async def _wait(self, ino: int, thread: int) -> None:
         claim = self._claims[ino]
@@ -211,7 +240,8 @@ class DirectoryLocks:
         wanted = max((each.mode for each in claim.holders), default=FlockMode.NONE)
         if wanted != claim.wanted:
             claim.wanted = wanted
-            claim.held = FlockMode.NONE  # Like `flock`, a conversion first releases the lock.
+            # A reader may be at work under the claim of the writer before it, which so must stay.
+            claim.held = wanted if wanted < claim.held else FlockMode.NONE
             claim.deadline = trio.current_time() + PATIENCE
             claim.error = None
             claim.attempt.cancel()
@@ -222,8 +252,7 @@ class DirectoryLocks:
         """Keep the claim that the holders need, until there are none."""
         while claim.wanted or claim.locks is not None:
             if claim.locks is not None and not claim.held:
-                for _, lock in self._fs.session.locks.locks_on(ino):
-                    await self._mapped.before_unlock(ino, lock.owner[1])
+                await self._collect_pages(ino)
                 await claim.locks.release()
                 claim.locks = None
                 continue
@@ -231,6 +260,9 @@ class DirectoryLocks:
                 try:
                     if not claim.held:
                         await self._take(ino, claim)
+                    elif claim.held == FlockMode.SHARED and claim.locks is not None:
+                        await self._collect_pages(ino)
+                        await claim.locks.share_directory()
                     await trio.sleep_forever()
                 except FsError as e:
                     log.warning("cannot claim the locked directory %x: %s", ino, e)
@@ -240,11 +272,24 @@ class DirectoryLocks:
                     claim.error = None
         del self._claims[ino]
 
+    async def _collect_pages(self, ino: int) -> None:
+        for _, lock in self._fs.session.locks.locks_on(ino):
+            await self._mapped.before_unlock(ino, lock.owner[1])
+
     async def _take(self, ino: int, claim: _DirectoryClaim) -> None:
+        first = claim.follows
+        claim.follows = None
+        while first is not None and first.wanted and not first.held:
+            await first.decided.wait()
         claim.locks = DatabaseClaim(self._fs)
-        await claim.locks.lock_directory(ino, shared=claim.wanted == FlockMode.SHARED)
+        claim.asked_at = trio.current_time()
+        try:
+            await claim.locks.lock_directory(ino, shared=claim.wanted == FlockMode.SHARED)
+        finally:
+            claim.asked_at = inf
         if claim.attempt.cancel_called:
             return
+        claim.is_used = False
         for changed in filter(self._sizes.__contains__, self._cache.open_inodes.all()):
             self._cache.invalidator.expire_attributes(changed)  # Its next read sends GETATTR.
         claim.last_change = self._sizes.last_change

@@ -294,3 +294,39 @@ def test_a_locked_directory_lives_on_after_another_mount_has_removed_it(pair, st
     (pair[1] / "sub").rmdir()
     assert not (pair[0] / "sub").exists()
     program.do("assert (os.fstat(d).st_nlink, os.listdir(d)) == (0, [])")
+
+
+def test_a_downgrade_admits_readers_but_no_writer(pair, start):
+    first, rival = holder(start, pair[0]), start(pair[1])
+    rival.waits_for(f"flock(d, LOCK_EX); {TOUCH}")
+    first.do(f"flock(d, LOCK_SH); {READ}")
+    assert rival.answer(QUIET) is None
+    rival.end()
+    holder(start, pair[1], "LOCK_SH")
+
+
+def test_a_lock_is_found_among_newer_open_directories(pair, start):
+    holder(start, pair[0])
+    for number in range(6):
+        (pair[1] / str(number)).mkdir()
+    second = start(pair[1])
+    opening = "for n in range(6): os.open(top / str(n), os.O_RDONLY)"
+    second.waits_for(f"exec({opening!r}); flock(d, LOCK_EX); {READ}")
+
+
+def test_holders_that_lock_two_directories_in_one_order_do_not_deadlock(pair, start):
+    inner = "flock(os.open(top / 'sub', os.O_RDONLY), LOCK_EX)"
+    first, second = holder(start, pair[0]), start(pair[1])
+    second.waits_for(f"s = os.open(top / 'sub', 0); flock(d, LOCK_EX); flock(s, LOCK_EX); {READ}")
+    first.do(f"{inner}; {TOUCH}")
+    first.end()
+    assert second.answer() == "ok"
+
+
+def test_an_unlock_counts_although_a_quiet_daemon_has_inherited_the_descriptor(pair, start):
+    script = 'exec 9<"$0"; flock 9; cat "$0/file"; sleep 60 >&- & echo " $!"; sleep 0.3; flock -u 9'
+    daemon = int(subprocess.check_output(["bash", "-c", script, pair[0]]).split()[1])
+    try:
+        holder(start, pair[1])
+    finally:
+        os.kill(daemon, signal.SIGKILL)

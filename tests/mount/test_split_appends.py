@@ -7,7 +7,7 @@ import multiprocessing
 import os
 import struct
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager
 
 import pytest
@@ -114,10 +114,11 @@ def test_a_writer_that_stalls_inside_its_write_is_not_interleaved(logs, start, f
             writing = pool.submit(one.write, record)
             wait_for_fault()
             time.sleep(3)  # The first part is due for write-back after a second.
-            two.write(b"other")
-            os.fsync(two)
+            other = pool.submit(two.write, b"other")
+            wait([other], timeout=3)  # It has to wait if the first part lies under a lease.
         assert writing.result() == len(record)
-    assert content(logs[1]) == b">other" + record
+        other.result()
+    assert content(logs[1]) in (b">other" + record, b">" + record + b"other")
 
 
 @pytest.mark.parametrize("call", ["none", "chmod", "link", "rename", "rename directory", "read"])
