@@ -2,10 +2,11 @@
 
 The base for merging such pages ends with the process (`dfs.fuse.cache.pages.mapped_pages`). The log
 therefore has the version of the content from which the kernel's pages are. If the successor finds
-another one, it refuses those pages, and the program's `msync` or `close` fails.
+another one or none, it refuses those pages, and the program's `msync` or `close` fails.
 """
 
 import logging
+from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
 
@@ -24,6 +25,7 @@ from dfs.volume.view import Txn
 log = logging.getLogger(__name__)
 
 INTERVAL = 0.25  # seconds between the updates of the record
+OVERTAKEN = -1  # in the place of a version, as long as the pages need a base
 
 
 class LoggedPageVersions:
@@ -34,20 +36,30 @@ class LoggedPageVersions:
         record = handoff.first(RecordKind.PAGE_VERSIONS)
         self._versions: dict[int, int] = dict(unpack(record)) if record else {}
 
-    async def find_changed(self, fs: FileSystem) -> set[int]:
-        """Return the files that have changed since the record. Call it before replaying writes.
+    async def find_changed(self, fs: FileSystem, mappable: Iterable[int]) -> set[int]:
+        """Return the files whose pages may be outdated. Call it before replaying writes."""
+        return {ino for ino in mappable if await self._may_have_changed(fs, ino)}
 
-        An inherited write lease proves that only the dead process has changed a file.
-        """
-        changed = set()
-        for ino, version in () if fs.session.has_volume_lease else self._versions.items():
-            found = await fs.session.peek(partial(_version, ino))
-            if found not in (None, version) and not fs.session.rights(ino).writable:
-                changed.add(ino)
-        return changed
+    async def _may_have_changed(self, fs: FileSystem, ino: int) -> bool:
+        version = self._versions.get(ino)
+        if version == OVERTAKEN:
+            return True
+        # An inherited write lease proves that only the dead process has changed the file since.
+        if fs.session.has_volume_lease:
+            return False
+        found = await fs.session.peek(partial(_version, ino))
+        if found in (None, version) or fs.session.rights(ino).writable:
+            return False
+        return version is not None or fs.session.has_peers
+
+    def _note_overtaken(self, ino: int) -> None:
+        if self._versions.get(ino) != OVERTAKEN:
+            self._versions[ino] = OVERTAKEN
+            self._record()
 
     async def run(self, fs: FileSystem, mapped: MappedPages) -> None:
         """Keep the record up to date until cancelled."""
+        mapped.on_overtaken = self._note_overtaken
         while True:
             if not (mapped.files or self._versions):
                 await mapped.first_opened.park()

@@ -185,7 +185,8 @@ class MountRecovery:
             self._end_exclusive_mount()
         await self.handles.reopen_history()
         self._inodes.restore(cache)
-        changed = await self.page_versions.find_changed(fs)
+        mappable = {h.ino for h in self.handles.inherited if h.flags & os.O_ACCMODE == os.O_RDWR}
+        changed = await self.page_versions.find_changed(fs, mappable)
         on_resolved = partial(self._changes_resolved, fs, operations)
         await self._changes.restore(
             fs, sessions.last_commit, on_resolved, self._crashes.note_loss, was_closed=was_closed

@@ -178,3 +178,46 @@ def test_a_new_mount_process_refuses_dirty_pages_only_after_an_unseen_change(sid
         with pytest.raises(OSError, match=os.strerror(errno.EIO)) if is_changed else nullcontext():
             one.flush()
     assert other.read_bytes()[:5] == (b"....b" if is_changed else b"a....")
+
+
+def store_slots(path, number, seconds):
+    """Fill every other word. Return how many, or None after an error."""
+    count = 0
+    end = time.monotonic() + seconds
+    try:
+        with mapped(path) as mapping:
+            while time.monotonic() < end and count < SIZE // 8:
+                mapping[8 * count + 4 * number] = number
+                count += 1
+                time.sleep(0.003)
+                if count % 10 == 0:
+                    mapping.flush()
+            mapping.flush()
+    except OSError as e:
+        if e.errno != errno.EIO:
+            raise
+        return None
+    return count
+
+
+@pytest.mark.full
+@pytest.mark.kernel_transport("--survive needs it, and so does the merge of pages")
+@pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "paused"])
+def test_a_fault_of_one_mount_undoes_no_store_of_another(sides, fault):
+    volume = f"slots{fault:d}"
+    mount = Mount(sides, volume)
+    for name in "abc":
+        paths = mount.where / name, sides.mount(volume) / name
+        paths[0].write_bytes(b"." * SIZE)
+        with FORK.Pool(2) as pool:
+            work = pool.starmap_async(store_slots, [(paths[n], n, 3) for n in range(2)])
+            time.sleep(0.7)
+            os.kill(server := mount.server(), fault)
+            if fault == signal.SIGSTOP:
+                time.sleep(2)
+                os.kill(server, signal.SIGCONT)
+            counts = work.get()
+        content = paths[1].read_bytes()
+        assert content[4::8].count(1) == counts[1]
+        if fault == signal.SIGSTOP or counts[0] is not None:
+            assert content[0::8].count(0) == counts[0]

@@ -11,7 +11,8 @@ sides have changed the same word, the result may be a number that neither wrote,
 
 import errno
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 import trio
@@ -32,6 +33,7 @@ log = logging.getLogger(__name__)
 LINGER = 0.5  # seconds; before Linux 6.16, a page can be gone before its WRITE has arrived
 MAX_REPLACED = 64 << 20  # bytes of a base above which it does not linger
 CONTESTED_ATTEMPTS = 10  # to get the right, a second apart, while another client changes the file
+CONTACT_WAIT = 5.0  # seconds, which outlast the election of a leader
 MERGE_WAIT = 5.0  # seconds that the return of a lease waits for the merges under it
 _MASK = b"\0" + b"\xff" * 255  # turns each byte other than 0 into all ones
 
@@ -100,6 +102,7 @@ class MappedPages:
         self.files: dict[int, _MappableFile] = {}  # by inode
         self.bases: dict[int, EarlierContent] = {}  # by inode
         self.first_opened = trio.lowlevel.ParkingLot()  # wakes when `files` is no longer empty
+        self.on_overtaken: Callable[[int], None] = lambda _ino: None  # precedes the change
         if not fs.session.exclusive:
             fs.session.before_change(self._before_change)
             fs.files.writeback.rights.last_steps.append(self._finish_merges)
@@ -124,6 +127,7 @@ class MappedPages:
             self._base(ino)
         inos = self.files.keys() if changes is None else self.files.keys() & _contents_in(changes)
         for ino in inos & self._fs.files.table.files.keys():
+            self.on_overtaken(ino)
             base = self._keep_base(ino)
             for write in self.files[ino].writes:
                 write.base = write.base or base
@@ -243,6 +247,9 @@ class MappedPages:
         """The kernel discards a page that is refused, so a failure only leads to a guard."""
         session = self._fs.session
         rights = self._fs.files.writeback.rights
+        if not session.in_touch and session.has_peers:  # This process may merely have been paused.
+            with trio.move_on_after(CONTACT_WAIT), suppress(FsError):
+                await session.wait_fresh()
         for attempt in range(CONTESTED_ATTEMPTS):
             if rights.allow(file) or not session.in_touch or (attempt and write.base is None):
                 break
