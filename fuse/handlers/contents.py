@@ -135,7 +135,7 @@ class ContentHandlers(HandlerBase):
         if at != offset and self._may_overwrite(flags, appends=appends):
             return False
         if not flags & UNCACHED:
-            if at != offset or self._short_reads.has_padding(ino, offset):
+            if appends and (at != offset or self._short_reads.has_padding(ino, offset)):
                 return False
         elif appends or not flags & os.O_DIRECT:  # The kernel drops the pages of O_DIRECT.
             self._short_reads.bypassed(ino)
@@ -249,8 +249,11 @@ class ContentHandlers(HandlerBase):
         end = offset + len(data)
         how = flags or 0
         must_sync = self._direct_writes.must_sync(fh, flags, len(data))
-        is_at_end = offset == self._fs.handles.file(fh).file.known_end
-        overwrites = how & UNCACHED and not is_at_end and self._may_overwrite(how, appends=appends)
+        file = self._fs.handles.file(fh).file
+        may_overwrite = how & UNCACHED and self._may_overwrite(how, appends=appends)
+        if may_overwrite and file.known_end < 0:
+            await self._fs.files.writeback.look_up_size(file)
+        is_at_end = offset == file.known_end
         if how & UNCACHED and (appends or not how & os.O_DIRECT):
             self._short_reads.bypassed(ino)
             self._mapped.bypassed(ino)
@@ -282,7 +285,7 @@ class ContentHandlers(HandlerBase):
         if must_sync:
             with self._kept.doubt_on_failure(ino):
                 await self._direct_writes.sync(fh)
-        if overwrites:
+        if may_overwrite and not is_at_end:
             await self.cache.invalidator.drop_exactly(ino, offset, end)
         if not appends:
             self._appends.ends.written(ino, end)

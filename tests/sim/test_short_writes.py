@@ -131,13 +131,14 @@ async def test_the_commit_of_another_mount_ends_a_credit():
         assert await lines_that_fit(fs, handle) == 97
 
 
+@pytest.mark.parametrize("access", [os.O_WRONLY, os.O_RDWR])
 @pytest.mark.parametrize("mode", ["rw", "rwx"])
-async def test_a_mount_answers_small_writes_without_their_handler(mode):
+async def test_a_mount_answers_small_writes_without_their_handler(mode, access):
     async with (
         quota_cluster() as cluster,
         model_mount(cluster.world, "mount", "v", mode=mode) as kernel,
     ):
-        file = await kernel.create("log", os.O_WRONLY | os.O_APPEND)
+        file = await kernel.create("log", access | os.O_APPEND)
         for number in range(LEASE_COST):  # These earn the right to buffer.
             await file.write(number * len(LINE), LINE)
         with mock.patch.object(ContentHandlers, "write", side_effect=AssertionError):

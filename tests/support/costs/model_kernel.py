@@ -130,15 +130,15 @@ class ModelKernel:
         reply = await self.request(Opcode.CREATE, parent, body + name + b"\0")
         ino = self._cache_entry(parent, name, reply)
         self._caches.expire_attributes(parent)
-        handle, _ = wire.OPEN_OUT.unpack_from(reply, wire.ENTRY_OUT.size)
-        return ModelFile(self, self._caches, ino, handle, flags)
+        handle, how = wire.OPEN_OUT.unpack_from(reply, wire.ENTRY_OUT.size)
+        return ModelFile(self, self._caches, ino, handle, flags, how)
 
     async def open(self, path, flags=os.O_RDONLY):
         _, _, ino = await self._walk(path)
         await self._check_permission(ino)
         reply = await self.request(Opcode.OPEN, ino, wire.OPEN_IN.pack(flags, 0))
-        handle, _ = wire.OPEN_OUT.unpack(reply)
-        return ModelFile(self, self._caches, ino, handle, flags)
+        handle, how = wire.OPEN_OUT.unpack(reply)
+        return ModelFile(self, self._caches, ino, handle, flags, how)
 
     async def rename(self, path, new_path):
         parent, name, _ = await self._walk(path)
@@ -153,12 +153,13 @@ class ModelKernel:
 class ModelFile:
     """An open file."""
 
-    def __init__(self, kernel, caches, ino, handle, flags):
+    def __init__(self, kernel, caches, ino, handle, flags, how):
         self._request = kernel.request
         self._caches = caches
         self._ino = ino
         self._handle = handle
         self._flags = flags
+        self._write_flags = wire.WRITE_LOCK_OWNER if how & wire.OPEN_DIRECT else 0
 
     async def _check_capabilities(self):
         body = wire.GETXATTR_IN.pack(0) + b"security.capability\0"
@@ -172,7 +173,9 @@ class ModelFile:
     async def write(self, offset, data):
         if self._ino not in self._caches.unprivileged:
             await self._check_capabilities()
-        body = wire.WRITE_IN.pack(self._handle, offset, len(data), 0, 0, self._flags, 0)
+        body = wire.WRITE_IN.pack(
+            self._handle, offset, len(data), self._write_flags, 0, self._flags, 0
+        )
         await self._request(Opcode.WRITE, self._ino, body + data)
 
     async def read(self, offset, length):

@@ -211,7 +211,7 @@ class WriteBack:
                 await self._site_updates.veto(file.ino, cached=cached)
                 continue
             if (end := file.known_end) < 0:
-                file.size = (await self._session.read(lambda txn: get_inode(txn, file.ino))).size
+                await self.look_up_size(file)
                 continue
             if at not in (-1, end):
                 await self.write(file, at, data, check=check)
@@ -239,6 +239,10 @@ class WriteBack:
             elif not (has_right or cached):
                 await rights.write_through(file, is_alone=is_alone)
         return end
+
+    async def look_up_size(self, file: OpenFile) -> None:
+        """Find the committed size of a file whose `known_end` is unknown. Raises `FsError`."""
+        file.size = (await self._session.read(lambda txn: get_inode(txn, file.ino))).size
 
     async def admit(self, file: OpenFile, start: int, end: int, *, appends: bool = False) -> int:
         """Return the bytes of quota that a write needs. Raises ENOSPC or EDQUOT."""
