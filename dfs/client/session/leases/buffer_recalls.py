@@ -4,8 +4,8 @@ A ticket names the files that other sessions wait for, and the holder commits th
 answers. The return of a lease waits for all files that the lease covers. Both commits are local, so
 they wait for no other session.
 
-A holder whose commit fails must not block the others, who may be the ones to free space. It answers
-all the same. If it also gives up its right, the bytes can no longer land on a later change.
+A session answers even if its commit fails, because other clients may have to free space first. If
+it also gives up its right, the mount guards the bytes, so that they cannot land on a later change.
 """
 
 from collections.abc import Callable, Collection, Iterable
