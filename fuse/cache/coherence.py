@@ -321,6 +321,11 @@ class KernelCache:
         self.short_reads.released(handle, ino)
         self.open_inodes.released(handle)
 
+    def inode_locked(self, ino: int) -> bool:
+        """Note a request whose caller has the inode's lock; see `AppendEnds.inode_locked`."""
+        self.short_reads.inode_locked(ino)
+        return self.append_ends.inode_locked(ino)
+
     def is_held_up(self) -> bool:
         """Return whether requests wait for the cluster or for another mount; see `RetryClock`."""
         session = self._fs.session

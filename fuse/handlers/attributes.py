@@ -166,7 +166,7 @@ class AttributeHandlers(HandlerBase):
         """SETATTR: chmod, chown, truncate, utimens."""
         if self._failed_lookups.deferred and ctx is not None and fh is None:
             self._failed_lookups.raise_deferred(ctx.pid, ino)
-        if self.cache.append_ends.inode_locked(ino):
+        if self.cache.inode_locked(ino):
             await trio.sleep(COMMIT_HEAD_START)  # The reply lets the writer begin its next append.
         if is_delivery(attr, fields):
             await self.cache.append_ends.serve_pauses(ino)
@@ -222,6 +222,7 @@ class AttributeHandlers(HandlerBase):
         if fields.update_mode:
             self._privileges.unprivileged.discard(ino)
         self._kept.applied(changed)
+        self._short_reads.will_take(ino, changed.size)
         return self._attributes(changed)
 
     async def _use_own_clock(
@@ -252,6 +253,7 @@ class AttributeHandlers(HandlerBase):
             self.cache.invalidator.queue_inode(ino)
         else:
             self._kept.admit_delivery(attr)
+        self._short_reads.will_take(ino, attr.size)
         return self._uncached_attributes(attr)
 
     @fuse_handler
@@ -320,7 +322,7 @@ class AttributeHandlers(HandlerBase):
         groups = self._groups_of(ctx) if may_lose_set_gid else None
         if self._on_target:
             self._on_target(ino)
-        self.cache.append_ends.inode_locked(ino)
+        self.cache.inode_locked(ino)
         await self._fs.setxattr(ino, name, value, flags & ~KEEP_SET_GID, groups=groups)
         self._privileges.unprivileged.discard(ino)
 

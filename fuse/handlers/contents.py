@@ -125,7 +125,7 @@ class ContentHandlers(HandlerBase):
                 self._overtaken.end_write(ino)
             self._kept.before_write(ino, end, direct=flags & os.O_DIRECT != 0)
             short_reads.resize_applied(ino)
-            short_reads.may_grow(ino, end)
+            short_reads.will_take(ino, end)
         return is_written
 
     def _append_nowait(self, fh: int, ino: int, offset: int, data: bytes, flags: int) -> bool:
@@ -175,6 +175,8 @@ class ContentHandlers(HandlerBase):
         has_filled_pages = not cached and not (flags or 0) & (os.O_DIRECT | UNCACHED)
         appends = not cached and self._appends.is_append(fh, offset, flags)
         waiting = WaitingWrite(offset, b"" if appends else data)  # An append may move.
+        if not cached:
+            self._short_reads.inode_locked(ino)
         if has_filled_pages and ino in self._mapped.bases:
             self._mapped.note_pages(ino, offset, data)
         if has_filled_pages:
@@ -293,7 +295,10 @@ class ContentHandlers(HandlerBase):
             await self._short_reads.drop_padding(ino, end)
         elif appends:
             await self._short_reads.drop_skipped_padding(ino, offset, end)
-        self._short_reads.may_grow(ino, end)
+        if cached:
+            self._short_reads.may_grow(ino, end)
+        else:
+            self._short_reads.will_take(ino, end)
         return written
 
     @fuse_handler
@@ -304,7 +309,7 @@ class ContentHandlers(HandlerBase):
         if not mode & PUNCH_HOLE:
             await self._fs.require_room(fh, start, end)
         ino = self.cache.open_inodes.inode(fh)
-        self.cache.append_ends.inode_locked(ino)
+        self.cache.inode_locked(ino)
         await self._privileges.drop(ino, ctx)
         keep_size = bool(mode & KEEP_SIZE)
         self._kept.before_write(ino, 0 if keep_size else end)
@@ -317,7 +322,7 @@ class ContentHandlers(HandlerBase):
         if mode & (PUNCH_HOLE | ZERO_RANGE):
             self._mapped.cleared(ino, start, end)
         if not keep_size:
-            self._short_reads.may_grow(ino, end)
+            self._short_reads.will_take(ino, end)
 
     @fuse_handler
     async def lseek(self, fh: int, start: int, whence: int) -> int:
@@ -329,7 +334,7 @@ class ContentHandlers(HandlerBase):
         """
         fs = self._fs
         ino = self.cache.open_inodes.inode(fh)
-        self.cache.append_ends.inode_locked(ino)
+        self.cache.inode_locked(ino)
         timeout = inf if self.enable_writeback_cache else SEEK_WAIT
         if await self.cache.invalidator.write_back(ino, timeout):
             find = fs.find_data if whence == os.SEEK_DATA else fs.find_hole
@@ -346,13 +351,13 @@ class ContentHandlers(HandlerBase):
         """COPY_FILE_RANGE; the two files share the chunks afterwards."""
         await self.directory_locks.admit(ctx)
         ino = self.cache.open_inodes.inode(fh)
-        self.cache.append_ends.inode_locked(ino)
+        self.cache.inode_locked(ino)
         await self._privileges.drop(ino, ctx)
         with self._kept.doubt_on_failure(ino):
             copied = await self._fs.copy(source, start, fh, at, length)
         if copied:  # The kernel drops the pages of the range when it gets the reply.
             self._kept.before_write(ino, at + copied)
-            self._short_reads.may_grow(ino, at + copied)
+            self._short_reads.will_take(ino, at + copied)
         return copied
 
     @fuse_handler

@@ -182,7 +182,7 @@ class NameHandlers(HandlerBase):
     async def link(self, ino: int, parent: int, name: bytes, ctx: FuseCaller) -> EntryAttributes:
         """LINK."""
         await self.directory_locks.admit(ctx)
-        self.cache.append_ends.inode_locked(ino)
+        self.cache.inode_locked(ino)
         await self.cache.dirty_pages.before_link(ino)
         attr = await self._inside(self._fs.link(ino, parent, name), ctx, parent)
         self.cache.lingering.release_if_linked(ino)
@@ -250,7 +250,7 @@ class NameHandlers(HandlerBase):
         if not ino and parent < TOP:
             entry = await self._fs.session.peek(lambda txn: namespace.find(txn, parent, name))
             ino = 0 if entry is None else entry[1]
-        self.cache.append_ends.inode_locked(ino)
+        self.cache.inode_locked(ino)
 
     def _creator(self, ctx: FuseCaller) -> Caller:
         """Return the owner of a whiteout, with the volume's IDs."""

@@ -7,6 +7,7 @@ and exits when its socket is closed.
 
 import contextlib
 import logging
+import math
 import os
 import socket
 import subprocess
@@ -126,7 +127,7 @@ def lower_size(*arguments):
             return sizes.get(timeout=0.05 * 2**attempt)
     return UNREACHABLE
 
-def pass_inode_lock(path, pid, ino, device, atime):
+def lock_and_unlock(path, pid, ino, device, atime):
     for fd in open_candidates(path, pid, ino):
         identity, _ = identity_and_size(fd, AT_STATX_DONT_SYNC)
         is_wanted = identity == (device, ino)
@@ -135,6 +136,17 @@ def pass_inode_lock(path, pid, ino, device, atime):
         os.close(fd)
         if is_wanted:
             return True
+    return False
+
+def pass_inode_lock(path, milliseconds, *file):
+    import queue, threading
+
+    if not milliseconds:
+        return lock_and_unlock(path, *file)
+    results = queue.SimpleQueue()
+    threading.Thread(target=lambda: results.put(lock_and_unlock(path, *file)), daemon=True).start()
+    with suppress(queue.Empty):
+        return results.get(timeout=milliseconds / 1000)
     return False
 
 def prepare(path):
@@ -213,14 +225,16 @@ class StatProber:
         return int(answer) if answer.isdigit() else None
 
     async def pass_inode_lock(
-        self, ino: int, path: bytes, pid: int, device: str, atime: int
+        self, ino: int, path: bytes, pid: int, device: str, atime: int, timeout: float = 0
     ) -> bool:
         """Wait for a file's lock in the kernel, by trying to set its `atime`.
 
-        Return False if the file is out of reach. It is found as for `lower_size`.
+        Return False if the file is out of reach, or after a `timeout` other than 0. The file is
+        found as for `lower_size`.
         """
         number = os.makedev(*map(int, device.split(":")))
-        command = b"pass_inode_lock %d %d %d %d" % (pid, ino, number, atime)
+        milliseconds = math.ceil(timeout * 1000)
+        command = b"pass_inode_lock %d %d %d %d %d" % (milliseconds, pid, ino, number, atime)
         return await self._call(command, path) == b"True"
 
     async def wait_started(self) -> None:

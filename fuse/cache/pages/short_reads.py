@@ -15,6 +15,8 @@ the mount keeps an upper bound of that size, and a lower bound of where padding 
 - **Growth.** The kernel gets a size beyond the padding only after it has dropped the old pages. A
   reply that cannot wait for that is voided. An uncached write leaves the pages as they are, and
   the mount then drops the padded one itself.
+- **Late writers.** A writer sets the size when it wakes up after its reply, and so can undo a
+  lowering that the helper has already seen. Its size counts until it has released the inode's lock.
 
 A READ fails if the size cannot be lowered. That happens if a cached write that extends the file
 waits for a page of this very READ, because the kernel accepts no size until that write has ended.
@@ -22,8 +24,8 @@ It also happens if the helper cannot reach the file, unless the truncation is th
 kernel repeats a failed read-ahead page by page, and only a failure of such a single page reaches
 the program, as EINTR.
 
-The invariant does not cover a thread that is preempted inside the kernel for the whole of a resize.
-A reader takes its pages before it checks the size, and a writer sets the size after its reply.
+A reader takes its pages before it checks the size. The invariant does not cover one that a
+preemptible kernel suspends between the two for the whole of a resize.
 """
 
 import errno
@@ -58,6 +60,7 @@ BLOCKING_PROBES = 8  # for a READ that a write may be waiting for; about 0.12 s
 READ_AHEAD_PROBES = 4  # A read-ahead locks many pages, and no program sees its failure.
 PAUSE = 0.0005  # seconds; it doubles with each probe
 LONGEST_PAUSE = 0.25  # seconds
+LOCK_WAIT = 0.005  # seconds that the first probe waits for the inode's lock
 MAX_UNPADDED = 1000  # closed files that are remembered to have no padding
 APPLY_TIME = 0.1  # seconds for a truncating thread to apply its reply, if no probe can observe that
 
@@ -76,6 +79,7 @@ class _KernelSize:
     is_bypassed: bool = False  # It has had an uncached write, so that only a drop ends the padding.
     dropping: trio.Lock | None = None
     recent: int = 0  # the largest size that the kernel may have received since the last probe began
+    unapplied: int = 0  # the size that the latest holder of the inode's lock may have yet to set
     raising: list[int] = field(default_factory=list)  # the sizes of unfinished notifications
     truncator: int | None = None  # a thread that may have yet to apply its truncation
     waiters: int = 0  # requests that wait for a lower bound
@@ -198,6 +202,17 @@ class ShortReads:
             if not file.is_bypassed:
                 file.padding = max(file.padding, size)
             file.refused = None
+
+    def will_take(self, ino: int, size: int) -> None:
+        """Like `may_grow`, for a reply that the kernel applies however late its caller wakes up."""
+        if (file := self.files.get(ino)) is not None:
+            file.unapplied = size
+            self.may_grow(ino, size)
+
+    def inode_locked(self, ino: int) -> None:
+        """Note a request whose caller has the inode's lock, so the previous holder has finished."""
+        if (file := self.files.get(ino)) is not None:
+            file.unapplied = 0
 
     @contextmanager
     def raising(self, ino: int, size: int) -> Iterator[None]:
@@ -375,7 +390,8 @@ class ShortReads:
 
         The caller needs a bound of at most `end`, and has made `earlier` probes.
         """
-        await trio.sleep(min(PAUSE * (2**earlier - 1), LONGEST_PAUSE))
+        pause = min(PAUSE * (2**earlier - 1), LONGEST_PAUSE)
+        await trio.sleep(pause)
         async with self._turn:
             if file.bound <= end:
                 return True
@@ -386,6 +402,15 @@ class ShortReads:
             path = await self._outdated.path_of(ino)
             size = (await self._fs.getattr(ino)).size
             file.recent = max([size, *file.raising])
+            # A cached write can hold the lock, without a request, while it waits for this READ.
+            is_held_by_next = bool(file.writers) and earlier >= BLOCKING_PROBES - 1
+            is_applied = file.unapplied <= size or is_held_by_next
+            if not is_applied:
+                wait = LOCK_WAIT + pause
+                is_applied = await helper.pass_inode_lock(
+                    ino, path, thread, device, DELIVERY_ATIME, wait
+                )
+            unapplied = 0 if is_applied else file.unapplied
             file.expects_setattr = True
             found = await helper.lower_size(ino, path, thread, device, size, DELIVERY_ATIME)
             file.expects_setattr = found is not None and found > size
@@ -395,7 +420,7 @@ class ShortReads:
                 # The truncating thread sets the size before it waits for the pages of any READ.
                 found = file.applied_bound
                 await trio.sleep(APPLY_TIME)
-            file.bound = max(found, file.recent)
+            file.bound = max(found, file.recent, unapplied)
             return True
 
     async def run(self, helper: StatProber, device: str) -> None:

@@ -22,11 +22,15 @@ class OpenLog:
     def __init__(self, fs, sizes):
         self.fs = fs
         self.sizes = list(sizes)
+        self.passes = []  # the results of the helper's next waits for the inode's lock
         self.kernel = RecordingInvalidator()
         self.operations = handlers(fs, self.kernel)
 
     async def lower_size(self, *_):
         return self.sizes.pop(0)
+
+    async def pass_inode_lock(self, *_):
+        return self.passes.pop(0) if self.passes else True
 
     def close(self):
         pass
@@ -79,6 +83,27 @@ async def test_a_short_reply_waits_until_the_kernel_has_the_smaller_size(grown_b
         assert await log.read() == 150
         assert log.sizes == []
         assert await log.read() == 150
+
+
+@pytest.mark.parametrize("grown_by", ["write", "fallocate"])
+async def test_a_small_size_proves_nothing_while_a_writer_has_yet_to_wake_up(grown_by):
+    async with open_log(10, 10, 200, 10) as log:
+        if grown_by == "write":
+            await log.operations.write(log.handle, 100, b"x" * 100)
+        else:
+            await log.operations.fallocate(log.handle, 0, 100, 100, CALLER)
+        await log.resize_unnoticed(10)
+        log.passes = [False, False]
+        assert await log.read() == 10
+        assert log.sizes == []
+
+
+async def test_a_read_does_not_fail_because_the_next_cached_write_waits_for_its_page():
+    async with open_log(*[10] * 20) as log:
+        await log.operations.write(log.handle, 100, b"x" * 100)
+        await log.resize_unnoticed(10)
+        log.passes = [False] * 20
+        assert await log.read() == 10
 
 
 async def test_a_short_reply_does_not_overtake_a_truncation_by_another_thread():
