@@ -32,7 +32,7 @@ UNCHECKED_WRITES = 64
 REFUSAL_MEMORY = 600.0  # seconds for which a level counts as refusing data
 # Per cent of the reserve. Cleaning frees nothing under a snapshot, so it must not get all of it.
 CLEANING_SHARE, LAST_WRITES_SHARE = 25, 50
-RETAINED_SHARE = 40  # the same for accepted writes whose chunks were collected before their commit
+RETAINED_SHARE = 40  # the same for accepted writes that were collected, or that others wait for
 IMAGE_SHARE = 15  # the same for block volumes, whose file systems must write in order to delete
 KEYS_SHARE = 10  # the same for the allowance of keys, if file data has taken the disk to `full`
 

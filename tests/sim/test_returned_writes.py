@@ -12,8 +12,13 @@ import trio
 from dfs.base.ids import ROOT_INO
 from dfs.client.data.writing.write_rights import WriteRights
 from dfs.client.paths import make_directories, resolve
+from dfs.client.registry import open_registry
+from dfs.client.rollback import roll_back
 from dfs.client.session.leases.buffer_recalls import TURN, BufferRecalls
+from dfs.client.snapshots import create_snapshot
 from dfs.errors import FsError
+from dfs.fuse.cache.pages.mapped_pages import MappedPages
+from dfs.fuse.protocol import PAGE
 from dfs.metadata.leader.leases.write_lease import SESSION_TIMEOUT
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.testing.simulator.seeded import run_seeded
@@ -247,12 +252,124 @@ async def test_a_holder_that_cannot_commit_blocks_nobody_and_overwrites_nothing(
         holder, other, _ = made.mounts
         handle = holder.handles["top"]
         await holder.fs.write(handle, 0, b"o" * 200_000)
-        full = FsError("the chunkservers are full", errno.ENOSPC)
-        with mock.patch.object(holder.fs.files.uploads, "wait_durable", side_effect=full):
+        with full_disks(holder):
             await other.fs.write(other.handles["top"], 0, b"new")
         with pytest.raises(FsError, match="another client has changed the file"):
             await holder.fs.fsync(handle)
         assert await read_file(other.fs, other.inos["top"]) == b"new"
+
+
+@contextlib.contextmanager
+def full_disks(mount, *, has_reserve=False):
+    uploads = mount.fs.files.uploads
+    wait_durable = uploads.wait_durable
+
+    async def refuse(chunks):
+        if has_reserve and uploads.chunks.reserve_shares:
+            return await wait_durable(chunks)
+        raise FsError("the chunkservers are full", errno.ENOSPC)
+
+    with mock.patch.object(uploads, "wait_durable", refuse):
+        yield
+
+
+async def test_accepted_writes_that_another_mount_needs_may_use_the_reserve_of_full_disks():
+    async with claim() as made:
+        holder, other, _ = made.mounts
+        with full_disks(holder, has_reserve=True):
+            await holder.fs.write(holder.handles["top"], 0, b"o" * 200_000)
+            await other.fs.write(other.handles["top"], 0, b"new")
+            assert await read_file(other.fs, other.inos["top"]) == b"new".ljust(200_000, b"o")
+
+
+@pytest.mark.parametrize("change", ["writes elsewhere", "truncation", "failed fsync"])
+async def test_writes_that_found_no_room_at_a_recall_survive_changes_of_other_ranges(change):
+    async with claim() as made:
+        holder, other, _ = made.mounts
+        handle = holder.handles["top"]
+        await other.fs.setattr(other.inos["top"], size=400_000)
+        with full_disks(holder):
+            await holder.fs.write(handle, 0, b"o" * 200_000)
+            await other.fs.write(other.handles["top"], 300_000, b"new")
+            if change == "truncation":
+                await other.fs.setattr(other.inos["top"], size=100_000)
+            elif change == "failed fsync":
+                with pytest.raises(FsError, match="full"):
+                    await holder.fs.fsync(handle)
+            await other.fs.append(other.handles["top"], b"end")
+            await other.fs.fsync(other.handles["top"])
+        if change != "truncation":
+            await holder.fs.fsync(handle)
+            content = await read_file(other.fs, other.inos["top"])
+            assert content.replace(b"\0", b"") == b"o" * 200_000 + b"newend"
+        else:
+            with pytest.raises(FsError, match="another client has changed the file"):
+                await holder.fs.fsync(handle)
+
+
+def map_top(mount):
+    """Return the function with which the kernel writes a dirty first page of the file `top`."""
+    pages = MappedPages(mount.fs, mock.Mock(is_current=lambda _ino: False))
+    pages.opened(mount.handles["top"], mount.inos["top"])
+    return lambda data: pages.write(mount.handles["top"], mount.inos["top"], 0, data.ljust(PAGE))
+
+
+@pytest.mark.parametrize("delay", [0, 3, 12])
+async def test_pages_wait_for_an_outage_and_are_then_merged(delay):
+    async with claim() as made:
+        one, two, third = made.mounts
+        await third.fs.write(third.handles["top"], 0, b" " * PAGE)
+        await together(one.fs.session.refresh(), two.fs.session.refresh())
+        write_one, write_two = map_top(one), map_top(two)
+        for mount in (one, two):
+            made.world.network.isolate(mount.name)
+        await trio.sleep(delay)
+
+        async def heal():
+            await trio.sleep(20 - delay)
+            made.world.network.heal()
+
+        await together(write_one(b"1111"), write_two(b"    2222"), heal())
+        for mount in (one, two):
+            await mount.fs.fsync(mount.handles["top"])
+        assert (await read_file(third.fs, third.inos["top"])).strip() == b"11112222"
+
+
+async def test_a_page_without_a_lease_is_merged_again_until_no_change_overtakes_it():
+    async with claim() as made:
+        mapper, writer, _ = made.mounts
+        await writer.fs.write(writer.handles["top"], 0, b" " * PAGE)
+        await mapper.fs.session.refresh()
+        write_page = map_top(mapper)
+
+        async def store():
+            for count in range(1, 11):
+                await write_page(b"    " + b"map." * count)
+                await mapper.fs.fsync(mapper.handles["top"])
+
+        async def overwrite():
+            for count in range(100):
+                await writer.fs.write(writer.handles["top"], 0, b"%4d" % count)
+                await trio.sleep(0.01)
+
+        with mock.patch.object(mapper.fs.session, "acquire_buffer_right"):
+            await together(store(), overwrite())
+        assert (await read_file(writer.fs, writer.inos["top"])).strip() == b"99" + b"map." * 10
+
+
+async def test_stores_from_before_a_rollback_do_not_reach_the_restored_file():
+    async with claim() as made:
+        mount = made.mounts[0]
+        await mount.fs.write(mount.handles["top"], 0, b" " * PAGE)
+        await mount.fs.sync()
+        async with open_registry(made.world.connect("operator")) as volumes:
+            await create_snapshot(volumes, "v", "good")
+            write_page = map_top(mount)
+            await roll_back(volumes, "v", "good", force=True)
+        await trio.sleep(5)
+        with pytest.raises(FsError, match="changes of its mappings are lost"):
+            await write_page(b"late")
+        assert await read_file(mount.fs, mount.inos["top"]) == b" " * PAGE
 
 
 @pytest.mark.full

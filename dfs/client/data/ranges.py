@@ -1,6 +1,6 @@
 """Operations on ranges of files: punching holes, allocating, cloning, and seeking data or holes.
 
-They change committed extents and move no data. Earlier writes are committed first. A range with
+They change committed extents, past the write buffer. Earlier writes are committed first. A range with
 many extents takes several transactions, from its start to its end, so a crash may leave only the
 first part changed.
 """
@@ -16,6 +16,8 @@ from dfs.client.data.contents import STEP, find_hole
 from dfs.client.data.files import Files
 from dfs.client.data.openfile import OpenFile
 from dfs.client.data.truncation import LockCheck
+from dfs.client.data.writing.overwritten import OverwrittenRanges
+from dfs.client.data.writing.writebuffer import WriteBuffer
 from dfs.client.posix.attributes import MAX_SIZE, fs_error, get_attr, get_inode
 from dfs.client.posix.held_bytes import reserved_end
 from dfs.client.session.commit.retained_chunks import retain
@@ -31,6 +33,10 @@ if TYPE_CHECKING:
 MAX_COPY = 1 << 30  # bytes that one call copies
 MAX_REWRITE = 1 << 20  # bytes that a copy moves rather than end a lease
 FIRST_PAGE = 4  # extents with which the search for a hole begins; the pages grow to `STEP`
+
+
+class _Touched(FsError):
+    """Ends the transaction of `overwrite_if_untouched`."""
 
 
 class RangeOperations:
@@ -129,6 +135,27 @@ class RangeOperations:
         while (start := cleared) < end:
             await trio.lowlevel.checkpoint()
             await self._files.truncator.edit(file, change, check)
+
+    async def overwrite_if_untouched(
+        self, file: OpenFile, offset: int, data: "Buffer", earlier: OverwrittenRanges
+    ) -> bool:
+        """Commit `data`, unless a client has changed the `earlier` content of its range."""
+        buffer = WriteBuffer()
+        buffer.write(offset, data)
+        stored, oldest = await self._files.commits.store(buffer)
+
+        def change(txn: Txn, now: int) -> int:
+            inode = get_inode(txn, file.ino)
+            if not earlier.are_untouched(txn):
+                raise _Touched("another client has changed the range", errno.EAGAIN)
+            size, _ = self._files.contents.write(txn, file.ino, inode, stored, now, scan=True)
+            return size
+
+        try:
+            await self._files.truncator.edit(file, change, lambda: None, oldest)
+        except (_Touched, Outdated):  # A GC cycle may have deleted the chunk.
+            return False
+        return True
 
     async def copy(
         self, source: OpenFile, start: int, file: OpenFile, at: int, length: int, check: LockCheck

@@ -42,8 +42,8 @@ class WriteBuffers(Protocol):
     async def commit(self, ino: int) -> bool:
         """Commit the writes to a file, and return whether that has succeeded."""
 
-    def lose_right(self, ino: int) -> None:
-        """Keep the writes to a file from landing on a later change of another client."""
+    async def lose_right(self, ino: int) -> None:
+        """Keep the writes to a file from landing on bytes that another client changes later."""
 
 
 class SessionHooks:

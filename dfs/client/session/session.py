@@ -275,6 +275,11 @@ class Session(OldSessionNames):
         return self._state.recovery.since
 
     @property
+    def contact_age(self) -> float:
+        """The seconds since the leader has last answered."""
+        return self._state.grace.contact_age
+
+    @property
     def in_outage(self) -> bool:
         """Whether the session is hard, and its operations may be waiting for the cluster."""
         patience = LEASE_SECONDS if self._watcher.sparse else STALLED_REQUEST

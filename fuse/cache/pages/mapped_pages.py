@@ -4,9 +4,10 @@ The kernel writes whole pages. When another client changes a file that may be ma
 therefore keeps the *base* of the kernel's pages: the content from before the change, and what READs
 and writes put into the pages afterwards. It keeps that until the kernel has dropped the old pages.
 
-A page is merged with the file under the right to buffer, so no change comes in between. If both
-sides have changed the same word, the result may be a number that neither wrote, so the mapping's
-`msync` or `close` fails. A byte that both have changed keeps the other client's value.
+A page is merged with the file under the right to buffer, so no change comes in between. Without
+that right, the mount commits the page only if its range is unchanged, and otherwise merges again.
+If both sides have changed the same word, the result may be a number that neither wrote, so the
+mapping's `msync` or `close` fails. A byte that both have changed keeps the other client's value.
 """
 
 import errno
@@ -14,14 +15,16 @@ import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from math import inf
 
 import trio
 
 from dfs.base.codec import Buffer
 from dfs.client.data.earlier_content import EarlierContent
 from dfs.client.data.openfile import OpenFile
+from dfs.client.data.writing.overwritten import OverwrittenRanges
 from dfs.client.filesystem import FileSystem
-from dfs.client.session.leases.lease_planner import PAUSE_MIN
+from dfs.client.session.state import timeline_of
 from dfs.errors import FsError
 from dfs.fuse.cache.invalidator import Invalidator
 from dfs.fuse.protocol import PAGE
@@ -32,8 +35,7 @@ log = logging.getLogger(__name__)
 
 LINGER = 0.5  # seconds; before Linux 6.16, a page can be gone before its WRITE has arrived
 MAX_REPLACED = 64 << 20  # bytes of a base above which it does not linger
-CONTESTED_ATTEMPTS = 10  # to get the right, a second apart, while another client changes the file
-CONTACT_WAIT = 5.0  # seconds, which outlast the election of a leader
+CONTACT_WAIT = 5.0  # seconds that a page waits for the leader even after the session's deadline
 MERGE_WAIT = 5.0  # seconds that the return of a lease waits for the merges under it
 _MASK = b"\0" + b"\xff" * 255  # turns each byte other than 0 into all ones
 
@@ -99,12 +101,14 @@ class MappedPages:
         self._fs = fs
         self._invalidator = invalidator
         self._now = fs.session.cluster.clock.monotonic
+        self._timeline = timeline_of(fs.session.params)
         self.files: dict[int, _MappableFile] = {}  # by inode
         self.bases: dict[int, EarlierContent] = {}  # by inode
         self.first_opened = trio.lowlevel.ParkingLot()  # wakes when `files` is no longer empty
         self.on_overtaken: Callable[[int], None] = lambda _ino: None  # precedes the change
         if not fs.session.exclusive:
             fs.session.before_change(self._before_change)
+            fs.session.on_fenced(self._check_timeline)
             fs.files.writeback.rights.last_steps.append(self._finish_merges)
 
     def opened(self, handle: int, ino: int) -> None:
@@ -132,6 +136,14 @@ class MappedPages:
             for write in self.files[ino].writes:
                 write.base = write.base or base
                 write.is_overtaken = True
+
+    def _check_timeline(self, _discard: bool, _inos: set[int]) -> None:
+        """Keep the stores from before a rollback out of the restored files."""
+        timeline = timeline_of(self._fs.session.params)
+        if timeline != self._timeline:
+            self._timeline = timeline
+            for ino in self.files.keys() & self._fs.files.table.files.keys():
+                self.lose_base(ino)
 
     def _keep_base(self, ino: int) -> EarlierContent:
         files = self._fs.files
@@ -227,7 +239,8 @@ class MappedPages:
 
         while True:
             write.has_right = False
-            write.has_right = await self._acquire_right(file, write)
+            is_in_touch = await self._acquire_right(file)
+            write.has_right = files.writeback.rights.allow(file)
             write.is_overtaken = False
             merged, has_conflict = pages, False
             if write.base is not None:
@@ -237,29 +250,51 @@ class MappedPages:
                 merged, has_conflict = merge(base, ours, theirs)
                 if merged == theirs and not write.is_overtaken:
                     return has_conflict
-            try:
-                await files.writeback.write(file, offset, merged, True, check)
-            except _Overtaken:
-                continue
-            return has_conflict
+            with suppress(_Overtaken):
+                should_commit = is_in_touch and not write.has_right and self._fs.session.has_peers
+                if not (should_commit and await self._commit(file, write, offset, merged)):
+                    await files.writeback.write(file, offset, merged, True, check)
+                return has_conflict
 
-    async def _acquire_right(self, file: OpenFile, write: _PageWrite) -> bool:
-        """The kernel discards a page that is refused, so a failure only leads to a guard."""
+    async def _commit(self, file: OpenFile, write: _PageWrite, offset: int, merged: Buffer) -> bool:
+        """Commit pages without the right. False: the cluster has failed. Raises `_Overtaken`."""
+        earlier = OverwrittenRanges(file.ino, [range(offset, offset + len(merged))])
+        try:
+            await self._fs.session.read(earlier.remember)
+            overwrite = self._fs.ranges.overwrite_if_untouched
+            if write.is_overtaken or not await overwrite(file, offset, merged, earlier):
+                raise _Overtaken
+        except FsError as e:  # The kernel would discard a page that is refused.
+            log.warning("pages of inode %x wait for their commit: %s", file.ino, e)
+            return False
+        return True
+
+    async def _acquire_right(self, file: OpenFile) -> bool:
+        """Try to get the right to buffer. Returns False during an outage."""
         session = self._fs.session
-        rights = self._fs.files.writeback.rights
-        if not session.in_touch and session.has_peers:  # This process may merely have been paused.
-            with trio.move_on_after(CONTACT_WAIT), suppress(FsError):
-                await session.wait_fresh()
-        for attempt in range(CONTESTED_ATTEMPTS):
-            if rights.allow(file) or not session.in_touch or (attempt and write.base is None):
-                break
-            await trio.sleep(PAUSE_MIN if attempt else 0)
-            try:
-                await session.acquire_buffer_right(file.ino)
-            except FsError as e:
-                log.info("pages of inode %x are written without a lease: %s", file.ino, e)
-                break
-        return rights.allow(file)
+        if self._fs.files.writeback.rights.allow(file):
+            return True
+        if not session.in_touch and not (session.has_peers and await self._reach_leader()):
+            return False
+        try:
+            await session.acquire_buffer_right(file.ino)
+        except FsError as e:
+            log.info("pages of inode %x are written without a lease: %s", file.ino, e)
+            return session.in_touch
+        return True
+
+    async def _reach_leader(self) -> bool:
+        """Wait for an answer as long as a write(2) would, but from the start of the outage.
+
+        A mapping has many pages, which the kernel writes in turns. A long silence may also mean
+        that this process was paused.
+        """
+        session = self._fs.session
+        left = inf if session.hard else session.deadline - session.contact_age
+        with trio.move_on_after(max(left, CONTACT_WAIT)), suppress(FsError):
+            await session.refresh()
+            return True
+        return False
 
     async def _finish_merges(self) -> None:
         """Two mounts would otherwise take the lease from each other before either has merged."""

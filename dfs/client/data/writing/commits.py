@@ -45,7 +45,7 @@ from dfs.client.data.writing.dirty import DirtyFiles
 from dfs.client.data.writing.spill import InlineSpiller
 from dfs.client.data.writing.uploads import ChunkUploader
 from dfs.client.data.writing.write_errors import WriteErrors
-from dfs.client.data.writing.write_failures import CommitInDoubt, WriteFate
+from dfs.client.data.writing.write_failures import CommitInDoubt
 from dfs.client.data.writing.writebuffer import ChunkUpload, DirtySegment, WriteBuffer
 from dfs.client.posix.attributes import FLAG_XATTRS, REPLACED_XATTR, get_inode
 from dfs.client.session.commit.commit_trace import CommitTrace
@@ -467,8 +467,7 @@ class FileCommitter:
                 raise _Dropped("the written data was discarded", errno.EIO)
             inode = get_inode(txn, ino)
             placed = new
-            failures = file.failures
-            if failures.fate is not WriteFate.COMMIT and inode.dataver != failures.base_version:
+            if not file.failures.admit(txn, inode.dataver):
                 why = "their commit had failed, and another client has changed the file since"
                 raise _Superseded(why, errno.EIO)
             if not inode.nlink and inode.flags & FLAG_XATTRS:

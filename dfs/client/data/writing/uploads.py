@@ -51,7 +51,7 @@ class ChunkUploader:
         self.bytes = 0  # in running uploads, including data that has been overwritten since
         self.backlog_limit = lane.bytes_in(BACKLOG_TIME, MIN_BACKLOG, MAX_BACKLOG)  # for `bytes`
         self._session = session
-        self._chunks = chunks
+        self.chunks = chunks
         self._quota = quota
         self._tasks = tasks
         self._clock = session.cluster.clock
@@ -106,7 +106,7 @@ class ChunkUploader:
             began = self._clock.elapsed_ns()
             upload.generation = self._session.generation
             prepared = await prepare_chunk(
-                self._chunks, upload.pieces, paged=self._is_paged(upload)
+                self.chunks, upload.pieces, paged=self._is_paged(upload)
             )
             upload.share_memory(prepared)
             upload.gc_epoch = await self.put(prepared, durable=durable) or began
@@ -134,7 +134,7 @@ class ChunkUploader:
     async def put(self, prepared: PreparedChunk, *, durable: bool) -> int:
         """Put a chunk and return its GC epoch. Retries while space is being freed."""
         least = self._session.min_gc_epoch
-        put = partial(self._chunks.put_prepared, prepared, durable=durable, least=least)
+        put = partial(self.chunks.put_prepared, prepared, durable=durable, least=least)
         return await self._retry_for_space(put)
 
     async def _retry_for_space(self, request: Callable[[], Awaitable[T]]) -> T:
@@ -143,7 +143,7 @@ class ChunkUploader:
             try:
                 return await request()
             except DiskFull as e:
-                is_ending = LAST_WRITES_SHARE in self._chunks.reserve_shares
+                is_ending = LAST_WRITES_SHARE in self.chunks.reserve_shares
                 # A server that is down counts as having space, so the retries need a deadline.
                 if is_ending or not self._quota.may_wait(deadline):
                     raise
@@ -156,7 +156,7 @@ class ChunkUploader:
         least = self._session.min_gc_epoch
         # The commit task must go on while only the chunkservers are away, or it misses recalls.
         return await renew_chunks(
-            without_waiting(self._chunks),
+            without_waiting(self.chunks),
             self._clock,
             chunks,
             least=least,
@@ -213,7 +213,7 @@ class ChunkUploader:
         for upload in uploads:
             if upload.error is not None:
                 raise upload.error
-        sync = partial(sync_chunks, self._chunks, [upload.chunk_id for upload in uploads])
+        sync = partial(sync_chunks, self.chunks, [upload.chunk_id for upload in uploads])
         await self._retry_for_space(sync)  # It may put chunks again.
         return min(upload.gc_epoch for upload in uploads)
 

@@ -1,11 +1,15 @@
 """The failure state of one file's buffered writes, which decides whether they are kept."""
 
 from enum import Enum, auto
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from dfs.client.data.writing.writebuffer import DirtySegment
 from dfs.client.session.commit.commit_trace import CommitTrace
 from dfs.errors import FsError
+from dfs.volume.view import Txn
+
+if TYPE_CHECKING:
+    from dfs.client.data.writing.overwritten import OverwrittenRanges
 
 
 class WriteFate(Enum):
@@ -37,11 +41,14 @@ class WriteFailures:
     | `changed_here`      |                        | advances `base_version`, if it is set         |
     | `write_back_failed` |                        | sets `error`, unless it is set                |
     | `refuse_write`      |                        | clears `error`                                |
-    | `guard`             | COMMIT to GUARDED (1)  |                                               |
+    | `guard`             | COMMIT to GUARDED (1)  | clears `overwritten`                          |
+    | `narrow_guard`      |                        | sets `overwritten`                            |
+    | `admit`             |                        | advances `base_version` past harmless changes |
     | `inherit_guard`     | COMMIT to GUARDED      | sets `base_version`                           |
     | `unlock_failed`     |                        | sets `failure_known`                          |
     | `sync_failed`       | COMMIT to GUARDED (1), | sets `failure_known`, clears `error`          |
     |                     | GUARDED to FAILED (2)  |                                               |
+    | `no_space_reported` |                        | sets `failure_known`, clears `error`          |
     | `written_again`     | FAILED to GUARDED      |                                               |
     | `reply_lost`        |                        | sets `in_doubt`                               |
     | `doubt_resolved`    |                        | clears `in_doubt`                             |
@@ -56,7 +63,9 @@ class WriteFailures:
     The fields are plain attributes because every write reads them.
     """
 
-    __slots__ = ("base_version", "error", "failure_known", "fate", "in_doubt", "overdraft")
+    __slots__ = (
+        "base_version", "error", "failure_known", "fate", "in_doubt", "overdraft", "overwritten",
+    )  # fmt: skip
 
     def __init__(self) -> None:
         self.fate = WriteFate.COMMIT
@@ -65,6 +74,7 @@ class WriteFailures:
         self.failure_known = False  # A call has failed because these writes were not committed.
         self.in_doubt: CommitInDoubt | None = None
         self.overdraft: FsError | None = None  # of cached pages that were stored without room
+        self.overwritten: OverwrittenRanges | None = None  # If set, only these are guarded.
 
     def commit_began(self, version: int) -> None:
         """Record an attempt to commit the writes on top of this version of the content."""
@@ -89,8 +99,22 @@ class WriteFailures:
 
     def guard(self) -> None:
         """Keep the writes of a failed commit from landing on another client's newer data."""
+        self.overwritten = None
         if self.base_version is not None and self.fate is WriteFate.COMMIT:
             self.fate = WriteFate.GUARDED
+
+    def narrow_guard(self, overwritten: "OverwrittenRanges") -> None:
+        """Let writes that have only lost their right land beside newer data."""
+        self.overwritten = overwritten
+
+    def admit(self, txn: Txn, version: int) -> bool:
+        """Return whether the writes may land on the content of `txn`, which has this version."""
+        if self.fate is WriteFate.COMMIT or version == self.base_version:
+            return True
+        if self.overwritten is None or not self.overwritten.are_untouched(txn):
+            return False
+        self.base_version = version
+        return True
 
     def inherit_guard(self, base_version: int) -> None:
         """Restore the guard that an earlier mount process had put on the writes."""
@@ -108,6 +132,11 @@ class WriteFailures:
         self.guard()
         if may_give_up and self.fate is WriteFate.GUARDED:
             self.fate = WriteFate.FAILED
+
+    def no_space_reported(self) -> None:
+        """Like `sync_failed`, for writes that `WriteRights` guards when that becomes necessary."""
+        self.error = None
+        self.failure_known = True
 
     def written_again(self) -> None:
         """Record a new write, which must not be given up with those whose failure was reported."""
@@ -128,6 +157,7 @@ class WriteFailures:
         self.failure_known = False
         self.fate = WriteFate.COMMIT
         self.base_version = None
+        self.overwritten = None
 
     def writes_dropped(self) -> None:
         """Record that the whole buffer was discarded."""

@@ -13,17 +13,26 @@ import errno
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 
+import trio
+
+from dfs.base.disk_limits import RETAINED_SHARE
+from dfs.client.chunks.store import ChunkStore, using_reserve
 from dfs.client.data.openfile import BufferCover, OpenFile
 from dfs.client.data.writing.commits import FileCommitter
 from dfs.client.data.writing.dirty import DirtyFiles
+from dfs.client.data.writing.overwritten import OverwrittenRanges
+from dfs.client.data.writing.write_failures import WriteFate
+from dfs.client.posix.attributes import get_inode
 from dfs.client.session.leases.buffer_recalls import BUSY_GAP
 from dfs.client.session.session import Session
 from dfs.errors import FsError
+from dfs.volume.view import Txn
 
 log = logging.getLogger(__name__)
 
 LONG_WRITE = 64 << 10  # bytes from which a write is likely to be part of a stream
 LEASE_COST = 4  # in writes that are committed singly, of which a close one counts twice
+LOOKUP_WAIT = 2.0  # seconds that a failed recall waits for the extents below its writes
 
 
 class WriteRights:
@@ -34,6 +43,7 @@ class WriteRights:
         session: Session,
         dirty: DirtyFiles,
         commits: FileCommitter,
+        chunks: ChunkStore,
         flush: Callable[[OpenFile], Awaitable[None]],
     ) -> None:
         """`flush` commits a file for a program that waits."""
@@ -44,6 +54,7 @@ class WriteRights:
         self._session = session
         self._dirty = dirty
         self._commits = commits
+        self._chunks = chunks
         self._flush = flush
         self._now = session.cluster.clock.monotonic
 
@@ -128,15 +139,45 @@ class WriteRights:
         if file is None or file.cover is BufferCover.UNACKNOWLEDGED:
             return True
         try:
-            await self._flush(file)
+            await self._flush_accepted(file)
         except FsError as e:
             log.warning("another client waits for the writes to inode %x: %s", ino, e)
             return False
         return True
 
-    def lose_right(self, ino: int) -> None:
+    async def _flush_accepted(self, file: OpenFile) -> None:
+        try:
+            await self._flush(file)
+        except FsError as e:
+            if e.errno != errno.ENOSPC or self._session.disk_full_reason:
+                raise
+            with using_reserve(self._chunks, RETAINED_SHARE):
+                await self._flush(file)
+
+    async def lose_right(self, ino: int) -> None:
         """See `WriteBuffers`. An append overwrites nothing, and so stays valid."""
-        if (file := self.files.get(ino)) is not None:
-            file.cover = BufferCover.NONE
-            if not file.only_appends:
-                self._commits.guard(file)
+        if (file := self.files.get(ino)) is None:
+            return
+        file.cover = BufferCover.NONE
+        if file.only_appends:
+            return
+        failures = file.failures
+        is_guarded = failures.fate is not WriteFate.COMMIT
+        if is_guarded and failures.overwritten is None:
+            return
+        earlier = failures.overwritten
+        self._commits.guard(file)
+        in_place = [each for each in file.buffer if not 0 <= file.append_start <= each.start]
+        overwritten = OverwrittenRanges(ino, [range(each.start, each.end) for each in in_place])
+        failures.narrow_guard(overwritten)
+
+        def remember(txn: Txn) -> None:
+            is_base = get_inode(txn, ino).dataver == failures.base_version
+            if is_base or (earlier is not None and earlier.are_untouched(txn)):
+                overwritten.remember(txn)
+
+        with trio.move_on_after(LOOKUP_WAIT):
+            try:
+                await self._session.read(remember)
+            except FsError as e:
+                log.info("any change of inode %x will discard its buffered writes: %s", ino, e)

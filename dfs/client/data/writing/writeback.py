@@ -71,7 +71,7 @@ class WriteBack:
         kernel_times: bool,
     ) -> None:
         self.short_writes = 0  # that `write_nowait` has accepted
-        self.rights = WriteRights(session, dirty, commits, self.flush_for_sync)
+        self.rights = WriteRights(session, dirty, commits, uploads.chunks, self.flush_for_sync)
         self._session = session
         self._quota = quota
         self._orphans = orphans
@@ -440,6 +440,10 @@ class WriteBack:
 
     def note_reported_failure(self, file: OpenFile, error: FsError) -> None:
         """Record that a writer's `fsync` or `close` has failed with this error."""
+        if self.rights.are_required and error.errno == errno.ENOSPC:
+            # Any `close` can fail that way, also a child's. The loss of the right guards the bytes.
+            file.failures.no_space_reported()
+            return
         # Writes are not given up for lack of space. An exclusive session has no other writer to
         # harm, and its kernel would go on showing the data.
         may_give_up = error.errno == errno.EIO and not self._session.exclusive

@@ -4,8 +4,9 @@ A ticket names the files that other sessions wait for, and the holder commits th
 answers. The return of a lease waits for all files that the lease covers. Both commits are local, so
 they wait for no other session.
 
-A session answers even if its commit fails, because other clients may have to free space first. If
-it also gives up its right, the mount guards the bytes, so that they cannot land on a later change.
+Such a commit may use the reserve of full disks. A session answers even if it still fails, because
+other clients may have to free space first. If it also gives up its right, the mount guards the
+bytes, so that they cannot land on a later change of the same ranges.
 """
 
 from collections.abc import Callable, Collection, Iterable
@@ -113,9 +114,8 @@ class BufferRecalls:
             dirty = self._dirty(buffers, ticket.files)
             released = self._select(dirty, self._is_shared) if ANY_FILE in ticket.files else []
             self._handed_over = set(released)
-            for ino in await self._commit(buffers, dirty):
-                if ino in released:
-                    buffers.lose_right(ino)
+            failed = await self._commit(buffers, dirty)
+            await _lose_rights(buffers, failed.intersection(released))
             if self._state.is_current(ticket.generation):
                 self._answer(ticket.number)
             self._handed_over = ()
@@ -143,9 +143,9 @@ class BufferRecalls:
             return
         own.enter(LeasePhase.DRAINING)
         covers = self._is_shared if own.row.shared else partial(self._is_below, own.row.root)
-        for ino in await self._commit(buffers, self._select(buffers.files, covers)):
-            if self._state.is_current(generation):
-                buffers.lose_right(ino)
+        failed = await self._commit(buffers, self._select(buffers.files, covers))
+        if self._state.is_current(generation):
+            await _lose_rights(buffers, failed)
         stop()
 
     async def _finish_turn(self, buffers: WriteBuffers, own: OwnLease) -> None:
@@ -212,3 +212,10 @@ class BufferRecalls:
                 count = len(left)
                 self._report_sending()
         scope.cancel()
+
+
+async def _lose_rights(buffers: WriteBuffers, inos: Collection[Ino]) -> None:
+    if inos:
+        async with trio.open_nursery() as nursery:
+            for ino in sorted(inos):
+                nursery.start_soon(buffers.lose_right, ino)
