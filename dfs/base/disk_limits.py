@@ -6,7 +6,7 @@
   hand-offs.
 - At `full`, client writes fail with `DiskFull`. The remaining space is reserved for work that frees
   or protects space: deletion, compaction and the journals' own entries. Clients may use a quarter
-  of it to free dead space, and up to half for accepted writes when they end.
+  of it to free dead space, and up to half for writes that they have already accepted.
 
 Each threshold is a percentage or a number of free bytes, whichever is reached first, so that a
 small disk keeps enough space. A hysteresis of one per cent prevents flapping.

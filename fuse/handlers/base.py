@@ -81,7 +81,7 @@ class HandlerBase(binding.Operations):
         self.claims = claims
         self.programs = RunningPrograms(fs)
         self._writers: dict[int, int] = {}  # handle for writing -> the thread that opened it
-        self.mapped_writes = MappedWrites(fs, cache.invalidator, cache.mapped.files, self._writers)
+        self.mapped_writes = MappedWrites(fs, cache.invalidator, cache.mapped, self._writers)
         self.directory_locks = DirectoryLocks(fs, cache, self.mapped_writes)
         self._reader_guard: DatabaseReaderGuard | None = None
         self._writer_guard: DatabaseWriterGuard | None = None

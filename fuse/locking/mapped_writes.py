@@ -5,23 +5,32 @@ makes it write them, and also drops them. The mount therefore sends one only for
 /proc shows with dirty shared pages in the lock's owner, or for all if /proc hides that process.
 If the owner has ended, as flock(1) does, the programs that have opened the files stand in for it.
 
-No other mount can take a lock that is lent to this one. Its unlock then costs nothing, and the
-mount collects the pages before it returns the lease.
+No other mount can take a lock that is lent to this one. If leases also cover all files that may be
+mapped, the unlock therefore costs nothing, and the mount collects the pages before it returns any
+lease. Those pages need no other mount, so two returns cannot wait for each other.
+
+The lock stays with this mount for as long as pages arrive or wait for the cluster.
 """
 
-from collections.abc import Collection, Mapping
+import logging
+from collections.abc import Mapping
+from math import inf
 from pathlib import Path
 
 import trio
 
 from dfs.client.filesystem import FileSystem
 from dfs.fuse.cache.invalidator import Invalidator
+from dfs.fuse.cache.pages.mapped_pages import MappedPages
 from dfs.fuse.callers import read_proc
 from dfs.volume.grants.locks import EXCLUSIVE
 
-RETURN_WAIT = 5.0  # seconds; a page may wait for the lease of a mount that waits for this one
-UNLOCK_WAIT = 60.0  # seconds
+log = logging.getLogger(__name__)
+
+PROC_WAIT = 2.0  # seconds after which a process counts as hidden
+STALL_LIMIT = 60.0  # seconds without any page, as when the mount no longer serves requests
 MAX_PROCESSES = 1024  # that are remembered; beyond that, all count as hidden
+MAX_CHECKED = 64  # files whose leases an unlock checks; reading /proc is cheaper for more
 HIDDEN = 0
 
 
@@ -32,21 +41,20 @@ class MappedWrites:
         self,
         fs: FileSystem,
         invalidator: Invalidator,
-        mappable: Collection[int],
+        pages: MappedPages,
         openers: Mapping[int, int],
     ) -> None:
-        """`mappable` has the inodes that can have a writable mapping at any time.
-
-        `openers` has the thread that has opened each handle for writing.
-        """
+        """`openers` has the thread that has opened each handle for writing."""
         self._openers = openers
         self._fs = fs
         self._invalidator = invalidator
-        self._mappable = mappable
+        self._pages = pages
+        self._mappable = pages.files
         self._pids: dict[int, int] = {}  # by owner
         self._deferred: set[int] = set()  # processes that have released a lent lock
+        self._deferred_files: set[int] = set()  # that were mappable then, under smaller leases
         self._collecting = trio.Lock()
-        fs.files.writeback.rights.last_steps.append(self._before_return)
+        fs.files.writeback.rights.last_steps.append(self._collect_deferred)
 
     def locked(self, owner: int, pid: int) -> None:
         """Note a request for an exclusive lock."""
@@ -64,32 +72,62 @@ class MappedWrites:
         if all(lock.kind != EXCLUSIVE for lock in held):
             return
         pid = self._pids.get(owner, HIDDEN)
-        # A lease that takes no more writes has passed `_before_return`.
-        if locks.answers_locally(ino) and self._fs.session.may_buffer(ino):
+        if locks.answers_locally(ino) and self._are_leased(ino):
             self._deferred.add(pid if len(self._deferred) < MAX_PROCESSES else HIDDEN)
+            if not self._fs.session.has_volume_lease:
+                self._deferred_files.update(self._mappable)
         else:
-            await self._collect({pid, *self._take_deferred()}, UNLOCK_WAIT)
+            with trio.CancelScope(shield=True):  # A signal does not keep the unlock from going on.
+                await self._collect_deferred()
+                await self._collect(await self._find_dirty({pid}))
 
-    def _take_deferred(self) -> set[int]:
-        deferred = self._deferred
-        self._deferred = set()
-        return deferred
+    def _are_leased(self, locked: int) -> bool:
+        """No lease counts whose return has reached `_collect_deferred`, or has passed it."""
+        session = self._fs.session
+        if self._fs.files.writeback.rights.returns:
+            return False
+        if session.has_volume_lease:
+            return session.may_buffer(locked)
+        if len(self._mappable) > MAX_CHECKED:
+            return False
+        inos = locked, *self._mappable
+        return session.rights(*inos).writable and all(map(session.may_buffer, inos))
 
-    async def _before_return(self) -> None:
+    async def _collect_deferred(self) -> None:
         async with self._collecting:  # Another lease's return may have taken the processes.
-            await self._collect(self._take_deferred(), RETURN_WAIT)
+            pids, self._deferred = self._deferred, set()
+            leased, self._deferred_files = self._deferred_files, set()
+            if pids and self._mappable:
+                dirty = await self._find_dirty(pids)
+                if not self._fs.session.has_volume_lease:
+                    dirty &= leased
+                with self._pages.returning_leases_of(dirty):
+                    await self._collect(dirty)
 
-    async def _collect(self, pids: set[int], timeout: float) -> None:
-        if not (pids and self._mappable):
-            return
-        with trio.move_on_after(timeout, shield=True):
-            mappable = set(self._mappable)
-            # The read can wait for a page fault of that process, and so for this mount.
-            dirty = await trio.to_thread.run_sync(
+    async def _find_dirty(self, pids: set[int]) -> set[int]:
+        mappable = set(self._mappable)
+        # The read can wait for a page fault of that process, and so for this mount.
+        with trio.move_on_after(PROC_WAIT):
+            return await trio.to_thread.run_sync(
                 _dirty_in, pids, set(self._openers.values()), mappable, abandon_on_cancel=True
             )
-            for ino in dirty:
-                await self._invalidator.write_back(ino, timeout)
+        return mappable
+
+    async def _collect(self, inos: set[int]) -> None:
+        if not inos:
+            return
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._cancel_when_stalled, nursery.cancel_scope)
+            for ino in inos:
+                await self._invalidator.write_back(ino, inf)
+            nursery.cancel_scope.cancel()
+
+    async def _cancel_when_stalled(self, scope: trio.CancelScope) -> None:
+        await trio.sleep(STALL_LIMIT)
+        while self._pages.was_writing(STALL_LIMIT):  # noqa: ASYNC110 - it is a watchdog
+            await trio.sleep(STALL_LIMIT)
+        log.warning("a lock ends although the kernel may not have written all mapped pages")
+        scope.cancel()
 
 
 def _dirty_in(pids: set[int], openers: set[int], mappable: set[int]) -> set[int]:

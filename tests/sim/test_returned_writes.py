@@ -10,6 +10,7 @@ import pytest
 import trio
 
 from dfs.base.ids import ROOT_INO
+from dfs.client.data.filelocks import LockSpec
 from dfs.client.data.writing.write_rights import WriteRights
 from dfs.client.paths import make_directories, resolve
 from dfs.client.registry import open_registry
@@ -18,6 +19,7 @@ from dfs.client.session.leases.buffer_recalls import TURN, BufferRecalls
 from dfs.client.snapshots import create_snapshot
 from dfs.errors import FsError
 from dfs.fuse.cache.pages.mapped_pages import MappedPages
+from dfs.fuse.locking.mapped_writes import MappedWrites
 from dfs.fuse.protocol import PAGE
 from dfs.metadata.leader.leases.write_lease import SESSION_TIMEOUT
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
@@ -355,6 +357,36 @@ async def test_a_page_without_a_lease_is_merged_again_until_no_change_overtakes_
         with mock.patch.object(mapper.fs.session, "acquire_buffer_right"):
             await together(store(), overwrite())
         assert (await read_file(writer.fs, writer.inos["top"])).strip() == b"99" + b"map." * 10
+
+
+@pytest.mark.parametrize("is_lent", [False, True])
+async def test_a_lock_passes_on_only_after_the_last_page_however_long_that_takes(is_lent):
+    async with claim() as made:
+        holder, heir, third = made.mounts
+        ino = holder.inos["top"]
+        handle = holder.handles["top"]
+        await third.fs.write(third.handles["top"], 0, b" " * PAGE)
+        if is_lent:
+            await holder.fs.write(handle, 0, b" " * 200_000)
+        pages = MappedPages(holder.fs, mock.Mock(is_current=lambda _ino: True))
+        pages.opened(handle, ino)
+
+        async def write_back(_ino, _timeout):
+            for count in range(1, 21 if is_lent else 81):
+                await trio.sleep(1)
+                await pages.write(handle, ino, 0, (b"%d" % count).ljust(PAGE))
+            await pages.write(handle, ino, 0, b"last".ljust(PAGE))
+
+        unlocks = MappedWrites(holder.fs, mock.Mock(write_back=write_back), pages, {})
+        unlocks._find_dirty = mock.AsyncMock(return_value={ino})
+        lock = LockSpec(1, flock=True)
+        await holder.fs.lock(handle, lock)
+        began = trio.current_time()
+        await unlocks.before_unlock(ino, lock.owner)
+        await holder.fs.unlock(handle, lock)
+        assert (trio.current_time() < began + 1) == is_lent
+        await heir.fs.lock(heir.handles["top"], lock)
+        assert (await read_file(heir.fs, ino)).strip() == b"last"
 
 
 async def test_stores_from_before_a_rollback_do_not_reach_the_restored_file():

@@ -1,8 +1,8 @@
 """Operations on ranges of files: punching holes, allocating, cloning, and seeking data or holes.
 
-They change committed extents, past the write buffer. Earlier writes are committed first. A range with
-many extents takes several transactions, from its start to its end, so a crash may leave only the
-first part changed.
+They change committed extents, past the write buffer. Earlier writes are committed first. A range
+with many extents takes several transactions, from its start to its end, so a crash may leave only
+the first part changed.
 """
 
 import errno

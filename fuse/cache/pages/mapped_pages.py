@@ -12,8 +12,8 @@ mapping's `msync` or `close` fails. A byte that both have changed keeps the othe
 
 import errno
 import logging
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from math import inf
 
@@ -102,6 +102,8 @@ class MappedPages:
         self._invalidator = invalidator
         self._now = fs.session.cluster.clock.monotonic
         self._timeline = timeline_of(fs.session.params)
+        self._returning: Collection[int] = ()
+        self._gave_up_at = -inf  # the last time that a page has waited for the leader in vain
         self.files: dict[int, _MappableFile] = {}  # by inode
         self.bases: dict[int, EarlierContent] = {}  # by inode
         self.first_opened = trio.lowlevel.ParkingLot()  # wakes when `files` is no longer empty
@@ -168,6 +170,23 @@ class MappedPages:
     def settled_files(self) -> list[int]:
         """Return the files whose pages are from their current content."""
         return [ino for ino in self.files if self._base(ino) is None]
+
+    def was_writing(self, seconds: float) -> bool:
+        """Return whether a WRITE of pages is being served, or was within this time."""
+        since = self._now() - seconds
+        return any(file.writes or file.active_at > since for file in self.files.values())
+
+    @contextmanager
+    def returning_leases_of(self, inos: Collection[int]) -> Iterator[None]:
+        """Surround the wait of a lease's return for the pages of these files.
+
+        If the lease expires meanwhile, a request for a new one would wait for that very return.
+        """
+        self._returning = inos
+        try:
+            yield
+        finally:
+            self._returning = ()
 
     def lose_base(self, ino: int) -> None:
         """Refuse the dirty pages that the kernel has now, if the file may be mapped."""
@@ -239,7 +258,7 @@ class MappedPages:
 
         while True:
             write.has_right = False
-            is_in_touch = await self._acquire_right(file)
+            may_commit = await self._acquire_right(file)
             write.has_right = files.writeback.rights.allow(file)
             write.is_overtaken = False
             merged, has_conflict = pages, False
@@ -251,7 +270,7 @@ class MappedPages:
                 if merged == theirs and not write.is_overtaken:
                     return has_conflict
             with suppress(_Overtaken):
-                should_commit = is_in_touch and not write.has_right and self._fs.session.has_peers
+                should_commit = may_commit and not write.has_right and self._fs.session.has_peers
                 if not (should_commit and await self._commit(file, write, offset, merged)):
                     await files.writeback.write(file, offset, merged, True, check)
                 return has_conflict
@@ -270,10 +289,12 @@ class MappedPages:
         return True
 
     async def _acquire_right(self, file: OpenFile) -> bool:
-        """Try to get the right to buffer. Returns False during an outage."""
+        """Try to get the right to buffer. False: a commit would have to wait for too long."""
         session = self._fs.session
         if self._fs.files.writeback.rights.allow(file):
             return True
+        if file.ino in self._returning:
+            return False
         if not session.in_touch and not (session.has_peers and await self._reach_leader()):
             return False
         try:
@@ -290,10 +311,13 @@ class MappedPages:
         that this process was paused.
         """
         session = self._fs.session
+        if self._gave_up_at > self._now() - session.contact_age:
+            return False
         left = inf if session.hard else session.deadline - session.contact_age
         with trio.move_on_after(max(left, CONTACT_WAIT)), suppress(FsError):
             await session.refresh()
             return True
+        self._gave_up_at = self._now()
         return False
 
     async def _finish_merges(self) -> None:

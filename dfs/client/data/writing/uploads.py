@@ -105,9 +105,7 @@ class ChunkUploader:
         try:
             began = self._clock.elapsed_ns()
             upload.generation = self._session.generation
-            prepared = await prepare_chunk(
-                self.chunks, upload.pieces, paged=self._is_paged(upload)
-            )
+            prepared = await prepare_chunk(self.chunks, upload.pieces, paged=self._is_paged(upload))
             upload.share_memory(prepared)
             upload.gc_epoch = await self.put(prepared, durable=durable) or began
             upload.chunk_id = prepared.chunk_id

@@ -1,15 +1,13 @@
 """The failure state of one file's buffered writes, which decides whether they are kept."""
 
+from collections.abc import Callable
 from enum import Enum, auto
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from dfs.client.data.writing.writebuffer import DirtySegment
 from dfs.client.session.commit.commit_trace import CommitTrace
 from dfs.errors import FsError
 from dfs.volume.view import Txn
-
-if TYPE_CHECKING:
-    from dfs.client.data.writing.overwritten import OverwrittenRanges
 
 
 class WriteFate(Enum):
@@ -41,8 +39,8 @@ class WriteFailures:
     | `changed_here`      |                        | advances `base_version`, if it is set         |
     | `write_back_failed` |                        | sets `error`, unless it is set                |
     | `refuse_write`      |                        | clears `error`                                |
-    | `guard`             | COMMIT to GUARDED (1)  | clears `overwritten`                          |
-    | `narrow_guard`      |                        | sets `overwritten`                            |
+    | `guard`             | COMMIT to GUARDED (1)  | clears `range_check`                          |
+    | `narrow_guard`      |                        | sets `range_check`                            |
     | `admit`             |                        | advances `base_version` past harmless changes |
     | `inherit_guard`     | COMMIT to GUARDED      | sets `base_version`                           |
     | `unlock_failed`     |                        | sets `failure_known`                          |
@@ -64,7 +62,7 @@ class WriteFailures:
     """
 
     __slots__ = (
-        "base_version", "error", "failure_known", "fate", "in_doubt", "overdraft", "overwritten",
+        "base_version", "error", "failure_known", "fate", "in_doubt", "overdraft", "range_check",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -74,7 +72,7 @@ class WriteFailures:
         self.failure_known = False  # A call has failed because these writes were not committed.
         self.in_doubt: CommitInDoubt | None = None
         self.overdraft: FsError | None = None  # of cached pages that were stored without room
-        self.overwritten: OverwrittenRanges | None = None  # If set, only these are guarded.
+        self.range_check: Callable[[Txn], bool] | None = None  # See `narrow_guard`.
 
     def commit_began(self, version: int) -> None:
         """Record an attempt to commit the writes on top of this version of the content."""
@@ -99,19 +97,19 @@ class WriteFailures:
 
     def guard(self) -> None:
         """Keep the writes of a failed commit from landing on another client's newer data."""
-        self.overwritten = None
+        self.range_check = None
         if self.base_version is not None and self.fate is WriteFate.COMMIT:
             self.fate = WriteFate.GUARDED
 
-    def narrow_guard(self, overwritten: "OverwrittenRanges") -> None:
-        """Let writes that have only lost their right land beside newer data."""
-        self.overwritten = overwritten
+    def narrow_guard(self, are_untouched: Callable[[Txn], bool]) -> None:
+        """Let writes that have only lost their right land on any content that passes a test."""
+        self.range_check = are_untouched
 
     def admit(self, txn: Txn, version: int) -> bool:
         """Return whether the writes may land on the content of `txn`, which has this version."""
         if self.fate is WriteFate.COMMIT or version == self.base_version:
             return True
-        if self.overwritten is None or not self.overwritten.are_untouched(txn):
+        if self.range_check is None or not self.range_check(txn):
             return False
         self.base_version = version
         return True
@@ -157,7 +155,7 @@ class WriteFailures:
         self.failure_known = False
         self.fate = WriteFate.COMMIT
         self.base_version = None
-        self.overwritten = None
+        self.range_check = None
 
     def writes_dropped(self) -> None:
         """Record that the whole buffer was discarded."""

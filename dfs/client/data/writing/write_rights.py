@@ -51,6 +51,7 @@ class WriteRights:
         self.files: Mapping[int, OpenFile] = dirty.files
         # The steps with which a mount adds the bytes of its kernel before it returns a lease.
         self.last_steps: list[Callable[[], Awaitable[None]]] = []
+        self.returns = 0  # of leases, that are taking those steps
         self._session = session
         self._dirty = dirty
         self._commits = commits
@@ -125,8 +126,12 @@ class WriteRights:
 
     async def before_return(self) -> None:
         """See `WriteBuffers`."""
-        for step in self.last_steps:
-            await step()
+        self.returns += 1
+        try:
+            for step in self.last_steps:
+                await step()
+        finally:
+            self.returns -= 1
 
     def commit_nowait(self, ino: int) -> bool:
         """See `WriteBuffers`."""
@@ -163,17 +168,17 @@ class WriteRights:
             return
         failures = file.failures
         is_guarded = failures.fate is not WriteFate.COMMIT
-        if is_guarded and failures.overwritten is None:
+        if is_guarded and failures.range_check is None:
             return
-        earlier = failures.overwritten
+        earlier_check = failures.range_check
         self._commits.guard(file)
         in_place = [each for each in file.buffer if not 0 <= file.append_start <= each.start]
         overwritten = OverwrittenRanges(ino, [range(each.start, each.end) for each in in_place])
-        failures.narrow_guard(overwritten)
+        failures.narrow_guard(overwritten.are_untouched)
 
         def remember(txn: Txn) -> None:
             is_base = get_inode(txn, ino).dataver == failures.base_version
-            if is_base or (earlier is not None and earlier.are_untouched(txn)):
+            if is_base or (earlier_check is not None and earlier_check(txn)):
                 overwritten.remember(txn)
 
         with trio.move_on_after(LOOKUP_WAIT):
