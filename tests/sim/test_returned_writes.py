@@ -226,6 +226,24 @@ async def test_busy_appenders_take_turns_and_commit_once_for_each():
             assert commits < lines / 30
 
 
+async def test_a_commit_that_queued_before_the_grant_does_not_hold_up_the_return_of_the_lease():
+    async with claim() as made:
+        holder, other, _ = made.mounts
+        ino = holder.inos["top"]
+        session = holder.fs.session
+        await other.fs.write(other.handles["top"], 0, bytes(200_000))
+        await holder.fs.write(holder.handles["top"], 0, bytes(200_000))
+        assert ino in session._own_leases.subtrees
+
+        async def wait_for_turn():
+            await session._watcher.look(session._guard.recall_of(ino, ino))
+
+        holder.fs.files.writeback.rights.last_steps.append(wait_for_turn)
+        began = trio.current_time()
+        await other.fs.write(other.handles["top"], 0, b"new")
+        assert trio.current_time() < began + 1
+
+
 async def test_a_stat_does_not_make_the_holder_commit_other_files():
     async with claim() as made:
         holder, reader, _ = made.mounts

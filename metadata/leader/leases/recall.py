@@ -290,7 +290,10 @@ class LeaseRecall:
             while not (is_called or self._ended):
                 await self._satisfy(sid, needs, deadline, turn_for=file)
                 now = self._clock.monotonic()
-                if not (ahead := turns.wait_time(file, sid, now)):
+                # Another task of the session may have got the lease. Those ahead then wait for its
+                # return, and that waits for the commit which has sent this request.
+                is_holder = self._table.writer_at(file) == sid
+                if is_holder or not (ahead := turns.wait_time(file, sid, now)):
                     is_called = True
                 elif now < deadline:
                     await self._wait_until(min(deadline, now + ahead))
