@@ -377,6 +377,22 @@ async def test_a_page_without_a_lease_is_merged_again_until_no_change_overtakes_
         assert (await read_file(writer.fs, writer.inos["top"])).strip() == b"99" + b"map." * 10
 
 
+async def test_a_page_beyond_the_quota_is_left_to_the_buffer_which_limits_the_overdraft():
+    async with claim() as made:
+        mapper, writer, _ = made.mounts
+        await writer.fs.setattr(writer.inos["top"], size=PAGE)
+        await mapper.fs.session.refresh()
+        write_page = map_top(mapper)
+        full = FsError("the quota is reached", errno.EDQUOT)
+        with (
+            mock.patch.object(mapper.fs.session, "acquire_buffer_right"),
+            mock.patch.object(mapper.fs.quota, "limited", True),
+            mock.patch.object(mapper.fs.files.writeback, "admit", side_effect=full),
+        ):
+            await write_page(b"over")
+        assert mapper.fs.files.is_dirty(mapper.inos["top"])
+
+
 @pytest.mark.parametrize("is_lent", [False, True])
 async def test_a_lock_passes_on_only_after_the_last_page_however_long_that_takes(is_lent):
     async with claim() as made:

@@ -16,7 +16,6 @@ from dfs.client.data.contents import STEP, find_hole
 from dfs.client.data.files import Files
 from dfs.client.data.openfile import OpenFile
 from dfs.client.data.truncation import LockCheck
-from dfs.client.data.writing.overwritten import OverwrittenRanges
 from dfs.client.data.writing.writebuffer import WriteBuffer
 from dfs.client.posix.attributes import MAX_SIZE, fs_error, get_attr, get_inode
 from dfs.client.posix.held_bytes import reserved_end
@@ -137,16 +136,19 @@ class RangeOperations:
             await self._files.truncator.edit(file, change, check)
 
     async def overwrite_if_untouched(
-        self, file: OpenFile, offset: int, data: "Buffer", earlier: OverwrittenRanges
+        self, file: OpenFile, offset: int, data: "Buffer", is_untouched: Callable[[Txn], bool]
     ) -> bool:
-        """Commit `data`, unless a client has changed the `earlier` content of its range."""
+        """Commit `data` if its range `is_untouched`, and return whether that has happened.
+
+        The caller has checked the quota.
+        """
         buffer = WriteBuffer()
         buffer.write(offset, data)
         stored, oldest = await self._files.commits.store(buffer)
 
         def change(txn: Txn, now: int) -> int:
             inode = get_inode(txn, file.ino)
-            if not earlier.are_untouched(txn):
+            if not is_untouched(txn):
                 raise _Touched("another client has changed the range", errno.EAGAIN)
             size, _ = self._files.contents.write(txn, file.ino, inode, stored, now, scan=True)
             return size

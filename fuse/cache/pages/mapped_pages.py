@@ -30,6 +30,7 @@ from dfs.fuse.cache.invalidator import Invalidator
 from dfs.fuse.protocol import PAGE
 from dfs.volume import effects, items, thin
 from dfs.volume.effects import OMITTED, OP
+from dfs.volume.view import Txn
 
 log = logging.getLogger(__name__)
 
@@ -271,17 +272,26 @@ class MappedPages:
                     return has_conflict
             with suppress(_Overtaken):
                 should_commit = may_commit and not write.has_right and self._fs.session.has_peers
-                if not (should_commit and await self._commit(file, write, offset, merged)):
+                if not (should_commit and await self._commit(handle, write, offset, merged)):
                     await files.writeback.write(file, offset, merged, True, check)
                 return has_conflict
 
-    async def _commit(self, file: OpenFile, write: _PageWrite, offset: int, merged: Buffer) -> bool:
+    async def _commit(self, handle: int, write: _PageWrite, offset: int, merged: Buffer) -> bool:
         """Commit pages without the right. False: the cluster has failed. Raises `_Overtaken`."""
+        file = self._fs.handles.file(handle).file
         earlier = OverwrittenRanges(file.ino, [range(offset, offset + len(merged))])
+        timeline = self._timeline
+
+        def is_untouched(txn: Txn) -> bool:
+            self._fs.handles.file(handle)  # The wait for a new session may have revoked it.
+            return timeline == self._timeline and earlier.are_untouched(txn)
+
         try:
+            if self._fs.quota.limited:
+                await self._fs.files.writeback.admit(file, offset, offset + len(merged))
             await self._fs.session.read(earlier.remember)
             overwrite = self._fs.ranges.overwrite_if_untouched
-            if write.is_overtaken or not await overwrite(file, offset, merged, earlier):
+            if write.is_overtaken or not await overwrite(file, offset, merged, is_untouched):
                 raise _Overtaken
         except FsError as e:  # The kernel would discard a page that is refused.
             log.warning("pages of inode %x wait for their commit: %s", file.ino, e)
