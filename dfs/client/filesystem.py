@@ -969,8 +969,8 @@ class FileSystem:
             await self._sync_session()
         except FsError as e:
             if h.writable and not h.revoked:
-                self._errors.acknowledge_sync(h)
                 self._writeback.note_reported_failure(h.file, e)
+                self._errors.sync_failed(h, e)
             raise
         self._errors.check_sync(h)
         self._writeback.report_overdraft(h.file)
@@ -1069,8 +1069,8 @@ class FileSystem:
         self._errors.check_sync(h)
         try:
             await self._sync_session()
-        except FsError:
-            self._errors.acknowledge_sync(h)
+        except FsError as e:
+            self._errors.sync_failed(h, e)
             raise
         self._errors.check_sync(h)
 

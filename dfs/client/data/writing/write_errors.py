@@ -22,6 +22,7 @@ from dfs.client.data.file_table import FileTable
 from dfs.client.data.handles import DirHandle, FileHandle, HandleTable
 from dfs.client.data.inode_paths import InodePaths
 from dfs.client.data.openfile import OpenFile
+from dfs.client.data.quotas.quota import NO_ROOM
 from dfs.client.data.writing.dirty import DirtyFiles
 from dfs.client.data.writing.loss_report import LossReport, summarize_losses
 from dfs.client.posix.attributes import fs_error
@@ -205,6 +206,15 @@ class WriteErrors:
         if (loss := self.losses.get(handle.ino)) is not None:
             handle.last_loss = handle.last_synced_loss = loss.number
             self.settle(handle.ino)
+
+    def sync_failed(self, handle: FileHandle | DirHandle, error: FsError) -> None:
+        """Precede the error of an `fsync`, or raise a pending loss in its place.
+
+        A lack of room cannot stand for a loss, because the program will retry and then succeed.
+        """
+        if error.errno in NO_ROOM:
+            self.check_sync(handle)
+        self.acknowledge_sync(handle)
 
     def settle(self, ino: int) -> None:
         """Spare later handles the inode's loss, if it has one."""

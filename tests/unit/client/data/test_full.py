@@ -321,3 +321,15 @@ async def test_a_failed_shutdown_is_not_retried():
     with pytest.raises(FsError, match="did not reach a quorum"):
         await session()
     assert trio.current_time() - began[0] < 1.5 * DEADLINE
+
+
+async def test_enospc_does_not_take_the_place_of_an_unreported_loss():
+    leader = new_leader()
+    async with filesystem(leader) as fs:
+        _, fh = await dirty(fs, b"f", b"lost")
+        fs.files.errors.discard_writes(fs.handles.file(fh).file, "the session was lost")
+        await fs.files.writeback.write(fs.handles.file(fh).file, 0, b"x" * 100_000)
+        leader.chunks.full = True
+        assert [(await outcome(fs.fsync, fh)).code for _ in range(2)] == [errno.EIO, errno.ENOSPC]
+        leader.chunks.full = False
+        await fs.fsync(fh)
