@@ -245,7 +245,6 @@ PINS = {
         "own_truncation": (6, "after the truncate of"),
         "own_commit": (23, "M4: a record is repeated"),
         "hasty_snapshot": (43, "M2: a snapshot lacks a change"),
-        "silent_unlock": (165, "M2: a lock holder misses a change"),
     },
     "operator": {
         "no_probe": (25, "O2: health is OK, but the disk"),
@@ -388,7 +387,7 @@ DIRECTED = {
     "home": set(leader_stories.HOME),  # test_rare_mutants.py
     "keyspaces": set(keyspace_stories.STORIES),  # test_rare_mutants.py
     "kv": set(SCHEDULES),  # test_kv_directed.py
-    "mounts": {"early_record"},  # test_mounts.py
+    "mounts": {"early_record", "silent_unlock"},  # test_mounts.py
     "spool": set(oplock_stories.STORIES),  # test_oplock_hazards.py
     "subtrees": set(STORIES),  # test_lease_hazards.py
     "sweep": {"unaware", "given_up"},  # unit/metadata/gc: test_missed_rounds.py, test_midround.py
