@@ -270,7 +270,7 @@ async def mounted(
             async with _last_sweep(cache, transport, where), trio.open_nursery() as nursery:
                 _start_tasks(nursery, fs, operations, atimes, options.mountpoint, where)
                 if recovery is not None and not fs.session.exclusive:
-                    nursery.start_soon(recovery.page_versions.run, fs, cache.mapped)
+                    nursery.start_soon(recovery.page_versions.run)
                 try:
                     yield RunningMount(
                         transport, cache, conflicts, attachment.has_predecessor, where

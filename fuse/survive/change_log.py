@@ -35,8 +35,10 @@ from dfs.client.session.commit.write_lease import inodes_of
 from dfs.client.session.recovery import LastCommit
 from dfs.errors import DfsError
 from dfs.fuse.survive.handoff_log import HandoffLog, HandoffLogFull
+from dfs.fuse.survive.page_log import LoggedPageVersions
 from dfs.fuse.survive.record_kinds import RecordKind
 from dfs.fuse.survive.session_log import is_unbroken
+from dfs.volume.effects import Effect
 from dfs.volume.items import ENTRY, inode_key
 
 log = logging.getLogger(__name__)
@@ -75,6 +77,7 @@ class LoggedChanges(ChangeRecorder):
         self._recording = False  # set by `restore`, and cleared when the log overflows
         self._to_replay: dict[int, deque[int]] = {}  # inode -> WRITE records still to replay
         self.redone = False  # whether `restore` had to redo operations
+        self.page_versions = LoggedPageVersions(handoff)
 
     @property
     def backlogged(self) -> bool:
@@ -92,12 +95,21 @@ class LoggedChanges(ChangeRecorder):
             self._recording = False
         return self._last
 
+    def transactions_sending(self, no: int, txns: Sequence[Sequence[Effect]]) -> None:
+        """Record which versions of mapped files the commit may add."""
+        self.page_versions.transactions_sending(no, txns)
+
+    def transactions_applied(self, no: int, verdicts: Sequence[bool]) -> None:
+        """Record the versions that it has added."""
+        self.page_versions.transactions_applied(no, verdicts)
+
     # ------------------------------------------------------------------ under the write lease
 
     def operation_applied(
         self, batch: int, changes: Mapping[bytes, bytes | None], ranges: Ranges, oldest: int
     ) -> None:
         """Record the operation."""
+        self.page_versions.operation_applied(changes)
         if self._recording:
             record = pack((oldest, tuple(ranges), tuple(changes.items())))
             self._batches.setdefault(batch, []).append(self._put(_OPERATION, record))
@@ -151,6 +163,7 @@ class LoggedChanges(ChangeRecorder):
 
     def session_replaced(self, outcome: OutcomeLookup) -> None:
         """Drop the writes that the previous session has committed, and its commit numbers."""
+        self.page_versions.end_commit()  # The new session has overtaken all pages.
         if not self._recording:
             return
         for kind in (_APPEND_COMMIT, _DATA_COMMIT):

@@ -67,6 +67,6 @@ class RecordKind(IntEnum):
     # cache_log
     CACHED_UNTIL = 55  # when the kernel's names under read leases time out
     # page_log
-    PAGE_VERSIONS = 56  # the versions of the contents from which mapped pages may be
+    PAGE_VERSION = 56  # the version of a file's content from which its mapped pages are
     # key_log
     DATA_KEY = 60  # the volume's ID, then its key

@@ -43,7 +43,6 @@ from dfs.fuse.survive.handoff_log import HandoffLog
 from dfs.fuse.survive.inode_log import LoggedInodes
 from dfs.fuse.survive.lock_log import LoggedLocks, note_heir
 from dfs.fuse.survive.loss_log import LoggedCrashes, LoggedLosses
-from dfs.fuse.survive.page_log import LoggedPageVersions
 from dfs.fuse.survive.record_kinds import RecordKind
 from dfs.fuse.survive.request_log import LoggedRequestBuffer, TracedChanges
 from dfs.fuse.survive.session_log import LoggedSessions, is_unbroken
@@ -95,7 +94,7 @@ class MountRecovery:
         self._changes = TracedChanges(self.log, self.requests)
         self._locks: LoggedLocks | None = None  # an exclusive mount leaves locks to the kernel
         self.cache_timeout = LoggedCacheTimeout(self.log)
-        self.page_versions = LoggedPageVersions(self.log)
+        self.page_versions = self._changes.page_versions
         self._restored = trio.Event()
 
     def succession(self, other_mounts: SessionRecovery) -> SessionRecovery:
@@ -185,8 +184,10 @@ class MountRecovery:
             self._end_exclusive_mount()
         await self.handles.reopen_history()
         self._inodes.restore(cache)
-        mappable = {h.ino for h in self.handles.inherited if h.flags & os.O_ACCMODE == os.O_RDWR}
-        changed = await self.page_versions.find_changed(fs, mappable)
+        if not fs.session.exclusive:
+            handles = self.handles.inherited
+            mappable = {h.ino for h in handles if h.flags & os.O_ACCMODE == os.O_RDWR}
+            await self.page_versions.restore(fs, cache.mapped, mappable, sessions.last_commit)
         on_resolved = partial(self._changes_resolved, fs, operations)
         await self._changes.restore(
             fs, sessions.last_commit, on_resolved, self._crashes.note_loss, was_closed=was_closed
@@ -206,7 +207,7 @@ class MountRecovery:
             cache.inherit()
         for handle in self.handles.inherited:
             cache.inherit_handle(handle.number, handle.ino, handle.flags)
-            if handle.ino in changed:
+            if self.page_versions.is_overtaken(handle.ino):
                 cache.mapped.lose_base(handle.ino)
             if handle.number < HISTORY_INO and not handle.flags & os.O_DIRECTORY:
                 await fs.files.check_unlinked(handle.ino)

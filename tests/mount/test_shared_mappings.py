@@ -15,7 +15,6 @@ from contextlib import contextmanager, nullcontext
 
 import pytest
 
-from dfs.fuse.survive.page_log import INTERVAL
 from tests.mount.survivingmount import Mount
 
 pytestmark = [
@@ -165,7 +164,6 @@ def test_a_new_mount_process_refuses_dirty_pages_only_after_an_unseen_change(sid
     other.write_bytes(b"." * SIZE)
     with open(mount.where / "file", "r+b") as file, mmap.mmap(file.fileno(), 0) as one:
         one[0] = ord("a")
-        time.sleep(4 * INTERVAL)
         server = mount.server()
         os.kill(mount.supervisor, signal.SIGSTOP)
         try:
@@ -178,6 +176,31 @@ def test_a_new_mount_process_refuses_dirty_pages_only_after_an_unseen_change(sid
         with pytest.raises(OSError, match=os.strerror(errno.EIO)) if is_changed else nullcontext():
             one.flush()
     assert other.read_bytes()[:5] == (b"....b" if is_changed else b"a....")
+
+
+@pytest.mark.kernel_transport("--survive needs it, and so does the merge of pages")
+@pytest.mark.parametrize("own_change", ["none", "synced page", "synced write", "truncation"])
+def test_a_crash_just_after_the_open_keeps_the_dirty_pages(sides, own_change):
+    """LMDB never syncs its lock file, so it would not even learn of the loss."""
+    mount = Mount(sides, "fresh")
+    other = sides.mount("fresh") / own_change
+    other.write_bytes(b"." * SIZE)
+    server = mount.server()
+    path = mount.where / own_change
+    with open(path, "r+b", buffering=0) as file, mmap.mmap(file.fileno(), 0) as mapping:
+        if own_change == "synced page":
+            mapping[1] = ord("b")
+            mapping.flush()
+        elif own_change == "synced write":
+            file.write(b".b")
+            os.fsync(file.fileno())
+        elif own_change == "truncation":
+            file.truncate(2 * SIZE)
+        other.stat()  # It recalls a write lease.
+        mapping[0] = ord("a")
+        os.kill(server, signal.SIGKILL)
+        mapping.flush()
+    assert other.read_bytes()[:1] == b"a"
 
 
 def store_slots(path, number, seconds):

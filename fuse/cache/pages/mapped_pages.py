@@ -107,7 +107,8 @@ class MappedPages:
         self._gave_up_at = -inf  # the last time that a page has waited for the leader in vain
         self.files: dict[int, _MappableFile] = {}  # by inode
         self.bases: dict[int, EarlierContent] = {}  # by inode
-        self.first_opened = trio.lowlevel.ParkingLot()  # wakes when `files` is no longer empty
+        self.on_opened: Callable[[int], None] = lambda _ino: None
+        self.on_released: Callable[[int], None] = lambda _ino: None  # after its last such handle
         self.on_overtaken: Callable[[int], None] = lambda _ino: None  # precedes the change
         if not fs.session.exclusive:
             fs.session.before_change(self._before_change)
@@ -117,7 +118,7 @@ class MappedPages:
     def opened(self, handle: int, ino: int) -> None:
         """Register a handle with O_RDWR."""
         self.files.setdefault(ino, _MappableFile()).handles.add(handle)
-        self.first_opened.unpark_all()
+        self.on_opened(ino)
 
     def released(self, handle: int, ino: int) -> None:
         """Unregister a handle of any kind."""
@@ -126,6 +127,7 @@ class MappedPages:
             if not file.handles:
                 del self.files[ino]
                 self.bases.pop(ino, None)
+                self.on_released(ino)
 
     def _before_change(self, changes: Sequence[effects.Effect] | None) -> None:
         if not self.files:
@@ -134,7 +136,6 @@ class MappedPages:
             self._base(ino)
         inos = self.files.keys() if changes is None else self.files.keys() & _contents_in(changes)
         for ino in inos & self._fs.files.table.files.keys():
-            self.on_overtaken(ino)
             base = self._keep_base(ino)
             for write in self.files[ino].writes:
                 write.base = write.base or base
@@ -150,6 +151,7 @@ class MappedPages:
 
     def _keep_base(self, ino: int) -> EarlierContent:
         files = self._fs.files
+        self.on_overtaken(ino)
         if ino not in self.bases:
             self.bases[ino] = EarlierContent(self._fs.session, files.reader, files.table.files[ino])
         self.files[ino].active_at = self._now()
@@ -168,9 +170,9 @@ class MappedPages:
         file.cleared_from.clear()
         return None
 
-    def settled_files(self) -> list[int]:
-        """Return the files whose pages are from their current content."""
-        return [ino for ino in self.files if self._base(ino) is None]
+    def is_settled(self, ino: int) -> bool:
+        """Return whether the pages of a file are from its current content."""
+        return self._base(ino) is None
 
     def was_writing(self, seconds: float) -> bool:
         """Return whether a WRITE of pages is being served, or was within this time."""

@@ -1,8 +1,9 @@
 """The interface for recording acknowledged changes that would be lost if the process died."""
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from dfs.client.session.commit.commit_trace import CommitTrace
+from dfs.volume.effects import Effect
 
 Ranges = Iterable[tuple[bytes, bytes]]
 # Whether the transaction with this commit number and index took effect, or None if that is unknown.
@@ -29,6 +30,12 @@ class ChangeRecorder:
 
     def session_replaced(self, outcome: OutcomeLookup) -> None:
         """A new session will reuse the commit numbers, so no record may keep an earlier one."""
+
+    def transactions_sending(self, no: int, txns: Sequence[Sequence[Effect]]) -> None:
+        """The session sends commit `no`, with these effects. A batch of a lease reports none."""
+
+    def transactions_applied(self, no: int, verdicts: Sequence[bool]) -> None:
+        """The view has the transactions of commit `no` whose verdict is true."""
 
     # ------------------------------------------------------------------ under the write lease
 

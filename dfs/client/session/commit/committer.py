@@ -445,6 +445,7 @@ class Committer:
         txns = tuple((tuple(s.txn.keys), tuple(s.txn.groups), tuple(s.txn.effects)) for s in group)
         self._submitted = group
         request = self._request(number, txns, oldest, 0)
+        self._pending.recorder.transactions_sending(number, [effects for _, _, effects in txns])
         traces = [(index, s.trace) for index, s in enumerate(group) if s.trace is not None]
         for index, trace in traces:
             trace.note_sending(state.nonce, number, index)
@@ -506,6 +507,7 @@ class Committer:
         batch.request = self._request(batch.last_op, txns, batch.oldest, pending.epoch)
         pending.in_flight, pending.last_sent = batch, max(pending.last_sent, batch.last_op)
         pending.pace.sent_at = self._clock.monotonic()
+        pending.recorder.transactions_sending(batch.last_op, ())
         pending.recorder.batch_sending(batch.number, batch.last_op)
         return batch.request
 

@@ -230,6 +230,7 @@ class JournalFollower:
             else:
                 commit = session_rpc.LastCommit(no=number, seq=state.view.seq, verdicts=results)
                 state.commit_in_view = state.nonce, commit
+                pending.recorder.transactions_applied(number, results)
         if changed and foreign:
             state.hooks.notify_changed(changed)
         elif changed:

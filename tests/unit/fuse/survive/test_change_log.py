@@ -5,20 +5,10 @@ import os
 import pytest
 import trio
 
-from dfs.client.session.recovery import SessionRecovery
 from dfs.fuse.survive.change_log import LoggedChanges
 from dfs.fuse.survive.handoff_log import HandoffLog
 from tests.unit.client.support import VOLUME, filesystem, new_leader, read_file, write_file
-
-
-class Successor(SessionRecovery):
-    """The successor of the client that opened its session with the last of these nonces."""
-
-    def __init__(self, nonces):
-        self.predecessors, self.nonces = tuple(nonces[-1:]), nonces
-
-    def before_open(self, nonce):
-        self.nonces.append(nonce)
+from tests.unit.fuse.survive.successor import Successor
 
 
 @pytest.fixture
