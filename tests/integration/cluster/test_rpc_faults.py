@@ -713,6 +713,14 @@ async def test_requests_may_follow_the_greeting_at_once():
         await stream.aclose()
 
 
+async def call_and_break(address, size):
+    with trio.CancelScope() as scope:
+        caller = endpoint("caller")
+        async with running(caller):
+            await caller.call(address, "echo", (), bytes(size), timeout=10)
+            scope.cancel()
+
+
 async def test_a_connection_that_broke_keeps_no_memory():
     """The memory is freed without Python's garbage collector, which in a node may not run for an
     hour.
@@ -725,14 +733,11 @@ async def test_a_connection_that_broke_keeps_no_memory():
     try:
         async with running(server) as nursery:
             address = await serve(nursery, server, {"echo": echo})
+            await call_and_break(address, 0)  # The first connection of a process imports codecs.
             before = tracemalloc.get_traced_memory()[0]
             for _ in range(count):
-                with trio.CancelScope() as scope:
-                    caller = endpoint("caller")
-                    async with running(caller):
-                        await caller.call(address, "echo", (), bytes(size), timeout=10)
-                        scope.cancel()
-            await until(lambda: server.statistics()["closed"] == count)
+                await call_and_break(address, size)
+            await until(lambda: server.statistics()["closed"] == count + 1)
             kept = tracemalloc.get_traced_memory()[0] - before
     finally:
         tracemalloc.stop()
