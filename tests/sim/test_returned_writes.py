@@ -285,7 +285,7 @@ def full_disks(mount, *, has_reserve=False):
     wait_durable = uploads.wait_durable
 
     async def refuse(chunks):
-        if has_reserve and uploads.chunks.reserve_shares:
+        if has_reserve and any(uploads.chunks.reserve_shares):
             return await wait_durable(chunks)
         raise FsError("the chunkservers are full", errno.ENOSPC)
 
@@ -375,6 +375,26 @@ async def test_a_page_without_a_lease_is_merged_again_until_no_change_overtakes_
         with mock.patch.object(mapper.fs.session, "acquire_buffer_right"):
             await together(store(), overwrite())
         assert (await read_file(writer.fs, writer.inos["top"])).strip() == b"99" + b"map." * 10
+
+
+async def test_a_change_during_the_upload_of_a_page_without_a_lease_is_kept():
+    async with claim() as made:
+        mapper, writer, _ = made.mounts
+        await writer.fs.write(writer.handles["top"], 0, b" " * PAGE)
+        await mapper.fs.session.refresh()
+        commits = mapper.fs.files.commits
+        store = commits.store
+
+        async def store_after_a_change(buffer):
+            await writer.fs.write(writer.handles["top"], 0, b"late")
+            await writer.fs.fsync(writer.handles["top"])
+            commits.store = store
+            return await store(buffer)
+
+        commits.store = store_after_a_change
+        with mock.patch.object(mapper.fs.session, "acquire_buffer_right"):
+            await map_top(mapper)(b"    page")
+        assert (await read_file(writer.fs, writer.inos["top"])).strip() == b"latepage"
 
 
 async def test_a_page_beyond_the_quota_is_left_to_the_buffer_which_limits_the_overdraft():

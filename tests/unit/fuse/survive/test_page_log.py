@@ -23,10 +23,10 @@ class Mount:
         self.nonces = []
 
     @asynccontextmanager
-    async def process(self, inherited=()):
+    async def process(self, inherited=(), **options):
         """Run a process, which dies at the end of the block."""
         successor = Successor(self.nonces)
-        options = {"flush": False, "deadline": 3.0, "seed": len(self.nonces)}
+        options |= {"flush": False, "deadline": 3.0, "seed": len(self.nonces)}
         async with filesystem(self.leader, succession=successor, **options) as fs:
             changes = LoggedChanges(HandoffLog(self.file, 1 << 22))
             fs.session.set_change_recorder(changes)
@@ -93,6 +93,20 @@ async def test_a_change_counts_until_the_kernel_has_dropped_the_old_pages(mount,
             await fs.session.refresh()
             await trio.sleep(pause)
         assert await mount.successor_refuses(ino) == is_refused
+
+
+@pytest.mark.parametrize("is_journaled", [False, True])
+async def test_operations_under_a_lease_count_as_no_change(mount, is_journaled):
+    async with mount.process(delegate=True) as fs:
+        ino = await write_file(fs, 1, b"f", b"first")
+        with trio.fail_after(5):
+            while not fs.session.rights().writable:
+                await change(fs, ino)
+        await mount.map(fs, ino)
+        await fs.setattr(ino, size=2)
+        if is_journaled:
+            await trio.sleep(1)
+    assert not await mount.successor_refuses(ino)
 
 
 async def test_a_change_during_the_recovery_counts(mount):
