@@ -407,7 +407,10 @@ class RequestDecoder:
         finally:
             locks = self._operations.locks
             if locks is not None and not locks.has_no_locks(handle):
-                await self._operations.mapped_writes.before_unlock(head[NODE], owner)
+                # The locks of a description end with RELEASE. By then the program may be inside
+                # `munmap`, where /proc no longer shows the pages that it has yet to write.
+                for each in locks.owners_of(handle) | {owner}:
+                    await self._operations.mapped_writes.before_unlock(head[NODE], each)
                 await self._call_locks(locks.closed(head[NODE], handle, owner))
         return _EMPTY
 
@@ -418,8 +421,6 @@ class RequestDecoder:
         if locks is not None and locks.has_no_locks(handle):
             locks = None
         try:
-            if locks is not None:
-                await self._operations.mapped_writes.before_unlock(head[NODE], owner)
             await self._operations.release(handle)
         finally:
             if locks is not None:

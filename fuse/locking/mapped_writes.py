@@ -19,6 +19,7 @@ from pathlib import Path
 
 import trio
 
+from dfs.client.data.filelocks import BeforeUnlock
 from dfs.client.filesystem import FileSystem
 from dfs.fuse.cache.invalidator import Invalidator
 from dfs.fuse.cache.pages.mapped_pages import MappedPages
@@ -34,7 +35,7 @@ MAX_CHECKED = 64  # files whose leases an unlock checks; reading /proc is cheape
 HIDDEN = 0
 
 
-class MappedWrites:
+class MappedWrites(BeforeUnlock):
     """The processes of one mount that have held exclusive locks."""
 
     def __init__(
@@ -55,6 +56,7 @@ class MappedWrites:
         self._deferred_files: set[int] = set()  # that were mappable then, under smaller leases
         self._collecting = trio.Lock()
         fs.files.writeback.rights.last_steps.append(self._collect_deferred)
+        fs.locks.on_close = self
 
     def locked(self, owner: int, pid: int) -> None:
         """Note a request for an exclusive lock."""
@@ -63,23 +65,30 @@ class MappedWrites:
         if len(self._pids) > MAX_PROCESSES:
             del self._pids[next(iter(self._pids))]
 
-    async def before_unlock(self, ino: int, owner: int) -> None:
-        """Precedes each request that may end an exclusive lock of `owner` on a file."""
+    def before_unlock_nowait(self, ino: int, owner: int) -> bool:
+        """Return whether the unlock needs no pages, or a lease's return will collect them."""
         locks = self._fs.session.locks
         if not self._mappable:
-            return
+            return True
         held = (lock for _, lock in locks.locks_on(ino) if lock.owner[1] == owner)
         if all(lock.kind != EXCLUSIVE for lock in held):
+            return True
+        if not (locks.answers_locally(ino) and self._are_leased(ino)):
+            return False
+        pid = self._pids.get(owner, HIDDEN)
+        self._deferred.add(pid if len(self._deferred) < MAX_PROCESSES else HIDDEN)
+        if not self._fs.session.has_volume_lease:
+            self._deferred_files.update(self._mappable)
+        return True
+
+    async def before_unlock(self, ino: int, owner: int) -> None:
+        """Precedes each step that may end an exclusive lock of `owner` on a file."""
+        if self.before_unlock_nowait(ino, owner):
             return
         pid = self._pids.get(owner, HIDDEN)
-        if locks.answers_locally(ino) and self._are_leased(ino):
-            self._deferred.add(pid if len(self._deferred) < MAX_PROCESSES else HIDDEN)
-            if not self._fs.session.has_volume_lease:
-                self._deferred_files.update(self._mappable)
-        else:
-            with trio.CancelScope(shield=True):  # A signal does not keep the unlock from going on.
-                await self._collect_deferred()
-                await self._collect(await self._find_dirty({pid}))
+        with trio.CancelScope(shield=True):  # A signal does not keep the unlock from going on.
+            await self._collect_deferred()
+            await self._collect(await self._find_dirty({pid}))
 
     def _are_leased(self, locked: int) -> bool:
         """No lease counts whose return has reached `_collect_deferred`, or has passed it."""
@@ -108,9 +117,11 @@ class MappedWrites:
         mappable = set(self._mappable)
         # The read can wait for a page fault of that process, and so for this mount.
         with trio.move_on_after(PROC_WAIT):
-            return await trio.to_thread.run_sync(
-                _dirty_in, pids, set(self._openers.values()), mappable, abandon_on_cancel=True
+            mapped, dirty = await trio.to_thread.run_sync(
+                _mapped_in, pids, set(self._openers.values()), mappable, abandon_on_cancel=True
             )
+            # /proc shows a page as clean as soon as the kernel begins to write it.
+            return dirty | set(filter(self._pages.may_be_writing, mapped))
         return mappable
 
     async def _collect(self, inos: set[int]) -> None:
@@ -120,6 +131,7 @@ class MappedWrites:
             nursery.start_soon(self._cancel_when_stalled, nursery.cancel_scope)
             for ino in inos:
                 await self._invalidator.write_back(ino, inf)
+                await self._pages.wait_for_writes(ino)
             nursery.cancel_scope.cancel()
 
     async def _cancel_when_stalled(self, scope: trio.CancelScope) -> None:
@@ -130,20 +142,22 @@ class MappedWrites:
         scope.cancel()
 
 
-def _dirty_in(pids: set[int], openers: set[int], mappable: set[int]) -> set[int]:
-    """Return the files of which these processes may have dirty pages in shared mappings."""
+def _mapped_in(pids: set[int], openers: set[int], mappable: set[int]) -> tuple[set[int], set[int]]:
+    """Return the files that these processes may map as shared, and those with dirty pages."""
     if HIDDEN in pids:
-        return mappable
+        return mappable, mappable
     if not all(map(_is_running, pids)):
         pids = pids | openers
-    found: set[int] = set()
+    mapped: set[int] = set()
+    dirty: set[int] = set()
     for pid in pids:
         maps = read_proc(pid, "maps")
         if maps is None and _is_running(pid):
-            return mappable
-        if maps and b"s " in maps and not mappable.isdisjoint(map(_shared_file, maps.splitlines())):
-            found |= _dirty_files(read_proc(pid, "smaps") or b"")
-    return found & mappable
+            return mappable, mappable
+        if maps and b"s " in maps and (own := mappable & {*map(_shared_file, maps.splitlines())}):
+            mapped |= own
+            dirty |= _dirty_files(read_proc(pid, "smaps") or b"")
+    return mapped, dirty & mappable
 
 
 def _is_running(pid: int) -> bool:

@@ -103,6 +103,14 @@ class MountLocks:
             return False
         return not locks or not locks.locks_on(opened.file.ino)
 
+    def owners_of(self, handle: int) -> frozenset[int]:
+        """Return the owners that have asked for a lock through a handle."""
+        try:
+            _, opened = self._fs.open_file(handle)
+        except FsError:  # `closed` reports the error
+            return frozenset()
+        return frozenset(owner for _, owner in opened.locks or ())
+
     async def closed(self, _ino: int, handle: int, owner: int) -> None:
         """Handle the close of a descriptor: end the range locks of `owner` on the file."""
         with trio.CancelScope(shield=True):

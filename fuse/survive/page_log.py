@@ -1,11 +1,11 @@
 """Keeps the dirty pages of a mapping from undoing a change that the dead process never saw.
 
-The base for merging such pages ends with the process (`dfs.fuse.cache.pages.mapped_pages`). For each
-file that may be mapped, the log therefore has the version of the content from which the kernel's
-pages are. If the successor finds a later one, it refuses those pages, and `msync` or `close` fails.
+The base for merging such pages ends with the process (`dfs.fuse.cache.pages.mapped_pages`). For
+each file that may be mapped, the log therefore has the version of the content from which the
+kernel's pages are. If the successor finds another one, it refuses them, and `msync` fails.
 
-A program that never syncs its mapping, like LMDB with its lock file, does not see that error. So the
-record is exact: it follows each change by this mount, including those whose result has not arrived.
+A program that never syncs its mapping, like LMDB with its lock file, does not see that error. The
+record therefore follows each change by this mount, including those whose result has not arrived.
 """
 
 from collections.abc import Iterable, Mapping, Sequence

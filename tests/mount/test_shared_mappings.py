@@ -7,11 +7,14 @@ import mmap
 import multiprocessing
 import os
 import random
+import re
 import signal
+import struct
 import subprocess
 import time
 from collections import Counter
 from contextlib import contextmanager, nullcontext
+from pathlib import Path
 
 import pytest
 
@@ -23,6 +26,7 @@ pytestmark = [
 ]
 FORK = multiprocessing.get_context("fork")
 SIZE = 16 * mmap.PAGESIZE
+WHOLE_FILE = struct.pack("hhqqi", fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
 
 
 @pytest.fixture
@@ -78,7 +82,7 @@ def test_msync_fails_if_both_mounts_have_changed_the_same_word(paths, byte):
             one.flush()
 
 
-@pytest.mark.parametrize("lock", ["fcntl", "flock on another file"])
+@pytest.mark.parametrize("lock", ["fcntl", "flock on another file", "OFD lock on another file"])
 def test_a_lock_hands_a_mapping_over_without_msync(paths, lock):
     def count(_number, path):
         with open(path, "r+b") as file, mmap.mmap(file.fileno(), 0) as mapping:
@@ -86,13 +90,44 @@ def test_a_lock_hands_a_mapping_over_without_msync(paths, lock):
                 with open(path.with_suffix(".lock"), "ab") as other:
                     if lock == "fcntl":
                         fcntl.lockf(file, fcntl.LOCK_EX)
-                    else:
+                    elif lock == "flock on another file":
                         fcntl.flock(other, fcntl.LOCK_EX)
+                    else:
+                        fcntl.fcntl(other, fcntl.F_OFD_SETLKW, WHOLE_FILE)
                     mapping[0] += 1
                     fcntl.lockf(file, fcntl.LOCK_UN)
 
     run_on_each(paths, count)
     assert paths[0].read_bytes()[0] == ord(".") + 60
+
+
+def test_a_lock_is_free_after_its_close_although_its_pages_are_still_collected(paths):
+    """The kernel sends the release in the background, and gives its owner to a later open."""
+    lock = paths[0].with_suffix(".lock")
+    with mapped(paths[0]) as mapping:
+        for count in range(40):
+            paths[1].stat()  # It ends the lease, under which an unlock collects nothing.
+            with open(lock, "ab") as first:
+                fcntl.flock(first, fcntl.LOCK_EX)
+                mapping[0] = count
+            with open(paths[0]), open(lock, "ab") as second:  # It has another owner.
+                fcntl.flock(second, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+def test_the_close_that_ends_a_lock_returns_after_the_pages_are_written(paths):
+    """Otherwise a `munmap` would hide them from the mount before the kernel writes them."""
+    with mapped(paths[0]) as mapping:
+        for count in range(20):
+            with open(paths[0].with_suffix(".lock"), "ab") as lock:
+                fcntl.flock(lock, fcntl.LOCK_EX)
+                mapping[0] = count
+                paths[1].stat()  # It ends the lease, under which an unlock collects nothing.
+            assert is_clean(paths[0])
+
+
+def is_clean(path):
+    smaps = Path("/proc/self/smaps").read_text().partition(str(path))[2]
+    return re.findall(r"_Dirty: +(\d+)", smaps.partition("VmFlags")[0])[-2:] == ["0", "0"]
 
 
 def test_a_hole_in_a_mapped_page_is_no_change_of_the_mapping(paths):

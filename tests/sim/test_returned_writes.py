@@ -443,6 +443,35 @@ async def test_a_lock_passes_on_only_after_the_last_page_however_long_that_takes
         assert (await read_file(heir.fs, ino)).strip() == b"last"
 
 
+async def test_an_unlock_waits_for_a_page_that_the_kernel_had_sent_before():
+    async with claim() as made:
+        holder, heir, third = made.mounts
+        ino = holder.inos["top"]
+        handle = holder.handles["top"]
+        await third.fs.write(third.handles["top"], 0, b" " * PAGE)
+        await holder.fs.session.refresh()
+        pages = MappedPages(holder.fs, mock.Mock(is_current=lambda _ino: True))
+        pages.opened(handle, ino)
+        unlocks = MappedWrites(holder.fs, mock.AsyncMock(), pages, {})
+        lock = LockSpec(1, flock=True)
+        await holder.fs.lock(handle, lock)
+
+        async def wait_for_right(_ino):
+            await trio.sleep(5)
+
+        with (
+            mock.patch.object(holder.fs.session, "acquire_buffer_right", wait_for_right),
+            mock.patch("trio.to_thread.run_sync", mock.AsyncMock(return_value=({ino}, set()))),
+        ):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(pages.write, handle, ino, 0, b"sent".ljust(PAGE))
+                await trio.sleep(1)
+                await unlocks.before_unlock(ino, lock.owner)
+                await holder.fs.unlock(handle, lock)
+                await heir.fs.lock(heir.handles["top"], lock)
+                assert (await read_file(heir.fs, ino)).strip() == b"sent"
+
+
 async def test_stores_from_before_a_rollback_do_not_reach_the_restored_file():
     async with claim() as made:
         mount = made.mounts[0]

@@ -47,10 +47,22 @@ class LockSpec(NamedTuple):
     end: int = END  # inclusive
 
 
+class BeforeUnlock:
+    """What precedes the end of a closed handle's lock. A mount collects mapped pages in it."""
+
+    def before_unlock_nowait(self, ino: int, owner: int) -> bool:
+        """Fast path of `before_unlock`. False: use that method."""
+        return True
+
+    async def before_unlock(self, ino: int, owner: int) -> None:
+        """Buffer the writes that this client has not received yet."""
+
+
 class FileLocks:
     """Ties the session's locks to handles and buffered writes. All methods raise `FsError`."""
 
     def __init__(self, session: Session, files: Files, handles: HandleTable) -> None:
+        self.on_close = BeforeUnlock()
         self._locks = session.locks
         self._time_ns = session.cluster.clock.time_ns
         self._files = files
@@ -67,11 +79,13 @@ class FileLocks:
             raise fs_error(errno.EBADF, "the file is not open in the mode that this lock requires")
         target, lock = _to_request(handle, spec, shared=shared)
         await self._wait_for_closing(handle)
-        if shared or spec.flock:  # These requests may release an exclusive lock of the owner.
-            await self._commit(handle, target, spec.owner)
         if not self._has_locks(handle):
             handle.locked_since = self._time_ns()
+        # The kernel reuses the owner of a closed description, and may deliver that release late.
+        # No wait may precede this line, or such a release could end the new lock.
         handle.locks = (handle.locks or frozenset()) | {(spec.flock, spec.owner)}
+        if shared or spec.flock:  # These requests may release an exclusive lock of the owner.
+            await self._commit(handle, target, spec.owner)
         outcome = await self._locks.request(WAIT if wait else TAKE, target, lock)
         handle.require_valid()
         if outcome != DONE:
@@ -124,7 +138,7 @@ class FileLocks:
         The locks end after the earlier writes, even if the caller is cancelled. Errors are logged.
         """
         specs = self._held_only_by(handle)
-        specs = [spec for spec in specs if not self.unlock_nowait(handle, spec)]
+        specs = [spec for spec in specs if not self._end_nowait(handle, spec)]
         if not specs:
             await self._files.close(handle.file)
             return
@@ -134,6 +148,10 @@ class FileLocks:
             await self._files.tasks.run_for_caller(work, lambda: self._closing.pop(handle).set())
         except FsError as e:
             log.warning("closing inode %x: %s", handle.ino, e)
+
+    def _end_nowait(self, handle: FileHandle, spec: LockSpec) -> bool:
+        is_ready = self.on_close.before_unlock_nowait(handle.ino, spec.owner)
+        return is_ready and self.unlock_nowait(handle, spec)
 
     async def _unlock_and_close(
         self, handle: FileHandle, specs: list[LockSpec], caller: WaitingCaller
@@ -145,6 +163,7 @@ class FileLocks:
         """
         for spec in specs:
             target, lock = _to_request(handle, spec, shared=True)
+            await self.on_close.before_unlock(handle.ino, spec.owner)
             try:
                 await self._commit(handle, target, spec.owner)
             except FsError as e:
@@ -186,9 +205,8 @@ class FileLocks:
         The kernel does not wait for the release of a handle. The program that has closed it may
         thus ask for the same lock while that release still commits, and must not get EAGAIN.
         """
-        for closed, done in [*self._closing.items()]:
-            if closed.file is handle.file:
-                await done.wait()
+        while closing := [done for h, done in self._closing.items() if h.file is handle.file]:
+            await closing[0].wait()
         handle.require_valid()
 
     def _held_only_by(self, handle: FileHandle) -> list[LockSpec]:

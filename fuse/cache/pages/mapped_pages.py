@@ -174,6 +174,17 @@ class MappedPages:
         """Return whether the pages of a file are from its current content."""
         return self._base(ino) is None
 
+    def may_be_writing(self, ino: int) -> bool:
+        """Return whether a file's pages are on their way, or an invalidation may send them."""
+        file = self.files.get(ino)
+        return file is not None and (bool(file.writes) or not self._invalidator.is_current(ino))
+
+    async def wait_for_writes(self, ino: int) -> None:
+        """Wait until the pages of a file that have arrived so far are buffered."""
+        if (file := self.files.get(ino)) is not None:
+            for write in [*file.writes]:
+                await write.done.wait()
+
     def was_writing(self, seconds: float) -> bool:
         """Return whether a WRITE of pages is being served, or was within this time."""
         since = self._now() - seconds

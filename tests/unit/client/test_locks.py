@@ -203,3 +203,17 @@ async def test_a_local_downgrade_admits_waiters_and_too_many_locks_are_refused(m
                 await fs.lock(one, LockSpec(owner=1), shared=True)
         monkeypatch.setattr("dfs.volume.grants.locks.MAX_LOCKS", 2)
         await refused(errno.ENOLCK, fs.lock(two, LockSpec(owner=3), shared=True))
+
+
+async def test_the_late_release_of_a_handle_leaves_the_lock_of_its_reused_owner():
+    async with filesystem(new_leader()) as fs:
+        old, new, rival = [await opened(fs) for _ in range(3)]
+        spec = LockSpec(owner=1, flock=True)
+        await fs.lock(old, spec)
+        await fs.write(old, 0, bytes(1 << 20))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(fs.lock, new, spec)
+            await trio.lowlevel.checkpoint()
+            await trio.lowlevel.checkpoint()
+            await fs.release(old)
+        await refused(errno.EAGAIN, fs.lock(rival, LockSpec(owner=2, flock=True), wait=False))

@@ -1,4 +1,4 @@
-"""The successor of a killed mount process refuses dirty pages exactly after another client's change."""
+"""A killed mount process's successor refuses dirty pages only after another client's change."""
 
 import os
 from contextlib import asynccontextmanager
@@ -97,6 +97,7 @@ async def test_a_change_counts_until_the_kernel_has_dropped_the_old_pages(mount,
 
 @pytest.mark.parametrize("is_journaled", [False, True])
 async def test_operations_under_a_lease_count_as_no_change(mount, is_journaled):
+    mount.leader.delegates = True
     async with mount.process(delegate=True) as fs:
         ino = await write_file(fs, 1, b"f", b"first")
         with trio.fail_after(5):
