@@ -479,6 +479,9 @@ class Table:
     async def closed(self, *args):
         self.asked.append(("closed", *args))
 
+    def owners_of(self, _handle):
+        return frozenset()
+
     def has_no_locks(self, _handle):
         return False
 

@@ -8,7 +8,7 @@ import socket
 from typing import Any
 from unittest import mock
 
-from dfs.client.data.filelocks import LockSpec
+from dfs.client.data.filelocks import BeforeUnlock, LockSpec
 from dfs.client.filesystem import FileSystem
 from dfs.client.session.recovery import SessionRecovery
 from dfs.fuse.cache.coherence import KernelCache
@@ -52,6 +52,7 @@ class SurvivingProcess(SimulatedMountProcess):
         self.cache = KernelCache(fs, kernel)
         self.claims = DatabaseClaims(fs, self.cache) if fs.read_only else None
         operations = Operations(fs, self.cache, replies.FORMS, claims=self.claims)
+        fs.locks.on_close = BeforeUnlock()  # There are no pages to collect, and no /proc.
         self._locks = self._steps.locks(fs, kernel)
         await self._steps.restore(fs, operations)
 
