@@ -13,7 +13,7 @@ from dfs.client.transfer.pattern_mistakes import find_mistake
 from dfs.errors import ConfigError, InvalidArgument
 from dfs.system import usertext
 
-MAX_LINES = 100_000  # of a file; each is compiled, and then tried on every path
+MAX_LINES = 100_000  # of a file; each is compiled
 MAX_LINE = 16 << 10  # bytes; the longest path with every character escaped has half of that
 
 # A pattern of pathspec also matches everything below a match, which gives `!` the wrong meaning in
@@ -23,6 +23,7 @@ _END = "\0"
 # which no file name can contain.
 _PLACEHOLDER = "\ud800"
 _BRACKETS = re.compile(r"\\.|\[([!^]?+)(\]?+(?:\[:\w*:\]|\\.|[^]])*+)\]", re.DOTALL)
+_SPECIAL = re.compile(r"[*?\[\]\\!\s]|//")
 _HASH_NAME = r"#[a-z]+/?"  # a comment, or a directory such as Synology's #recycle
 _MEMBER = re.compile(r"\[:(\w*):\]|\\?(.)(?:-\\?(.))?", re.DOTALL)
 _CLASSES = {
@@ -35,6 +36,7 @@ _CLASSES = {
 class _Matcher(NamedTuple):
     regex: re.Pattern[str]
     only_directories: bool
+    ending: str  # of every path that it matches
 
     def matches(self, text: str, is_dir: bool) -> bool:
         return (is_dir or not self.only_directories) and bool(self.regex.search(text))
@@ -57,6 +59,9 @@ class ExcludePatterns:
         """See `add` for `lines`, and `find_mistake` for `operands`."""
         self._operands = operands
         self._rules: list[_Rule] = []
+        # The positions in `_rules` by the endings of their patterns, so that a path meets few.
+        self._by_ending: dict[str, list[int]] = {}
+        self._ending_lengths: set[int] = set()
         self.add(lines)
 
     def add(self, lines: Iterable[str], file: str | None = None) -> None:
@@ -65,17 +70,25 @@ class ExcludePatterns:
             if not _trimmed(_as_seen(line)):
                 continue
             try:
-                self._rules += [_rule(each, self._operands) for each in _readings(line)]
+                rules = [_rule(each, self._operands) for each in _readings(line)]
             except InvalidArgument as e:
                 if file is None:
                     raise
                 raise InvalidArgument(f"{file}, line {number}: {e}") from e
+            for rule in rules:
+                for ending in {rule.exact.ending, rule.as_seen.ending}:
+                    self._by_ending.setdefault(ending, []).append(len(self._rules))
+                    self._ending_lengths.add(len(ending))
+                self._rules.append(rule)
 
     def match(self, path: bytes, *, is_dir: bool) -> bool:
         """Whether a relative path is excluded, given that the directories above it are not."""
         text = os.fsdecode(path) + _END
         seen = _as_seen(text)
-        for rule in reversed(self._rules):
+        endings = {each[-length:] for each in {text, seen} for length in self._ending_lengths}
+        positions = [at for ending in endings for at in self._by_ending.get(ending, ())]
+        for at in sorted(positions, reverse=True):
+            rule = self._rules[at]
             if rule.exact.matches(text, is_dir):
                 return rule.excludes
             is_different = seen != text or rule.as_seen is not rule.exact
@@ -152,7 +165,8 @@ def _matcher(pattern: str, line: str) -> _Matcher:
     body = trimmed.removesuffix("/")
     if body.endswith("/**"):
         body += "/*"
-    return _Matcher(_compile(body + _END, line), trimmed.endswith("/"))
+    ending = _SPECIAL.split(body)[-1].lstrip("/") + _END
+    return _Matcher(_compile(body + _END, line), trimmed.endswith("/"), ending)
 
 
 def _compile(pattern: str, line: str) -> re.Pattern[str]:
