@@ -13,6 +13,7 @@ import subprocess
 import time
 from pathlib import Path
 from struct import Struct
+from typing import NamedTuple
 
 from dfs.block.formatting import find_program
 from dfs.block.stack import BlockStack, is_raw, stack_over
@@ -20,7 +21,7 @@ from dfs.block.upper import opened_upper
 from dfs.errors import Busy, DfsError, NotFound
 from dfs.system import linux
 from dfs.system.vfs import loop
-from dfs.volume.block import BLOCK_SIZE, EXT4, MAX_SIZE, XFS, image_size
+from dfs.volume.block import EXT4, MAX_SIZE, XFS, image_size
 
 log = logging.getLogger(__name__)
 
@@ -30,8 +31,7 @@ _CAP_SYS_RESOURCE = 24
 _FSCK_UNCORRECTED = 4  # the lowest exit status of a failure
 _EXT4_RESIZE, _XFS_GEOMETRY, _XFS_GROW = 0x40086610, 0x80705864, 0x4010586E
 _EXT4_BLOCKS = Struct("=Q")
-_EXT4_SUPERBLOCK = Struct("<1028xI328xI")  # the low and high half of the number of blocks
-_EXT4_GROUP = 8 * BLOCK_SIZE * BLOCK_SIZE
+_EXT4_SUPERBLOCK = Struct("<1028xI12xII4xI300xI")  # the fields that `_ext4_shape` names
 _EXT4_GROUP_TABLES = 16 << 20  # at most; ext4 omits a last group that cannot hold its own tables
 _XFS_SHAPE = Struct("=I24xIQ72x")  # the block size, the share of inodes, the number of blocks
 _XFS_NEW_SHAPE = Struct("=QI4x")  # the number of blocks, the share of inodes
@@ -39,6 +39,14 @@ _XFS_NEW_SHAPE = Struct("=QI4x")  # the number of blocks, the share of inodes
 
 class GrowthRefused(DfsError):
     """The kernel does not grow the mounted file system, so the next mount does."""
+
+
+class _Ext4Shape(NamedTuple):
+    """An imported image may have other sizes than dfs would choose."""
+
+    block_size: int
+    size: int  # bytes
+    has_partial_group: bool
 
 
 def grow(image: Path, at_least: int = 0) -> int:
@@ -87,7 +95,7 @@ def _grow_stack(stack: BlockStack, file: int) -> None:
         if upper.fs_type == XFS:
             _grow_xfs(upper.directory, size)
         elif upper.fs_type == EXT4 and _can_ext4_grow(device, size):
-            _grow_ext4(upper.directory, size)
+            _grow_ext4(upper.directory, size // _ext4_shape(device).block_size)
 
 
 def _grow_xfs(directory: int, size: int) -> None:
@@ -97,9 +105,9 @@ def _grow_xfs(directory: int, size: int) -> None:
         fcntl.ioctl(directory, _XFS_GROW, _XFS_NEW_SHAPE.pack(size // block_size, inode_share))
 
 
-def _grow_ext4(directory: int, size: int) -> None:
+def _grow_ext4(directory: int, blocks: int) -> None:
     try:
-        fcntl.ioctl(directory, _EXT4_RESIZE, _EXT4_BLOCKS.pack(size // BLOCK_SIZE))
+        fcntl.ioctl(directory, _EXT4_RESIZE, _EXT4_BLOCKS.pack(blocks))
     except PermissionError as e:
         raise GrowthRefused(
             "the kernel refuses to grow the mounted ext4, because this process lacks"
@@ -107,12 +115,19 @@ def _grow_ext4(directory: int, size: int) -> None:
         ) from e
 
 
-def _can_ext4_grow(file: int, size: int) -> bool:
+def _ext4_shape(file: int) -> _Ext4Shape:
     head = os.pread(file, _EXT4_SUPERBLOCK.size, 0).ljust(_EXT4_SUPERBLOCK.size, b"\0")
-    low, high = _EXT4_SUPERBLOCK.unpack(head)
-    present: int = (high << 32 | low) * BLOCK_SIZE
-    unusable = 0 if present % _EXT4_GROUP else _EXT4_GROUP_TABLES
-    return 0 < present < size - unusable
+    low, first_block, shift, group_blocks, high = _EXT4_SUPERBLOCK.unpack(head)
+    block_size = 1024 << min(shift, 6)  # The superblock may be damaged.
+    blocks = high << 32 | low
+    has_partial_group = (blocks - first_block) % max(group_blocks, 1) != 0
+    return _Ext4Shape(block_size, blocks * block_size, has_partial_group)
+
+
+def _can_ext4_grow(file: int, size: int) -> bool:
+    shape = _ext4_shape(file)
+    unusable = 0 if shape.has_partial_group else _EXT4_GROUP_TABLES
+    return 0 < shape.size < size - unusable
 
 
 def grow_before_mounting(image: Path, fs_type: str) -> None:
