@@ -19,8 +19,10 @@ from functools import partial
 from itertools import chain, count
 from typing import TypeVar
 
+from dfs.base.ids import ROOT_INO
 from dfs.client import states
 from dfs.client.cluster.agreed_time import date_now
+from dfs.client.posix.namespace import Namespace
 from dfs.client.registry import PENDING, RECEIVED, ROOT, SEALED_KEY, Registry, VolumeInfo, begin
 from dfs.client.session.requests.checkpoints import ForcedCheckpoint, force_checkpoint
 from dfs.client.session.requests.flushing import flush_sessions, request_flush
@@ -30,7 +32,7 @@ from dfs.client.volumes import links
 from dfs.client.volumes.settings import current_settings_for, read_settings
 from dfs.errors import AlreadyExists, InvalidArgument, NotFound, UnknownMethod
 from dfs.volume import items
-from dfs.volume.block import check_clone, check_limits, fs_type_of
+from dfs.volume.block import IMAGE, check_clone, check_limits, fs_type_of
 from dfs.volume.lineage import RESTORED
 from dfs.volume.parameters import KEYSPACE, parse_params
 from dfs.volume.retention import COLLECTOR_RECORDS
@@ -271,13 +273,21 @@ async def clone_volume(
     # A clone shares the data of its source, so parameters cannot give it another key.
     settings = settings.changed(params)._replace(secret=settings.secret)
     if fs_type_of(info.params):
-        cloned = await read_settings(source)
-        check_limits(info.params, settings.quota_bytes, settings.quota_inodes, cloned.quota_bytes)
+        if state is None:
+            least = (await read_settings(source)).quota_bytes
+        else:  # Without a QUOTA item, the settings of its tree would show today's size.
+            least = await source.read(_size_of_image)
+        check_limits(info.params, settings.quota_bytes, settings.quota_inodes, least)
     if state is None:
         begun = await list_found(volumes, StateCapture(volumes, info).find, start_now)
     else:
         begun = await volumes.session.transact(partial(start_then, then=state))
     return await volumes.finish(begun, settings)
+
+
+def _size_of_image(txn: Txn) -> int:
+    image = Namespace(txn.view.salt).lookup(txn, ROOT_INO, IMAGE.encode())
+    return 0 if image is None else image.size
 
 
 async def mark_now(volumes: Registry, info: VolumeInfo) -> ForcedCheckpoint:

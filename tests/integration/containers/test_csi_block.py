@@ -91,6 +91,19 @@ def test_a_file_system_gets_its_group_grows_and_is_copied_with_unsynced_files(dr
             assert statistics(copy).usage[0].total > 2 * GIB
 
 
+def test_a_snapshot_keeps_its_size_when_its_volume_grows(driver):
+    volume = driver.create("growing", GIB, XFS).volume_id
+    with published(driver, volume, XFS) as pod:
+        (pod.where / "file").write_text("small")
+        taken = driver("CreateSnapshot", name="small", source_volume_id=volume).snapshot
+        expand(pod, 2 * GIB)
+    source = {"volume_content_source": {"snapshot": {"snapshot_id": taken.snapshot_id}}}
+    restored = driver.create("as-it-was", taken.size_bytes, XFS, **source)
+    assert restored.capacity_bytes == GIB
+    with published(driver, restored.volume_id, XFS) as copy:
+        assert (copy.where / "file").read_text() == "small"
+
+
 def test_an_encrypted_device_grows_and_keeps_its_data(driver):
     key = {"secrets": {"key": "a dummy key of this test"}}
     volume = driver.create("device", GIB, DEVICE, parameters={"encrypt": "true"}, **key).volume_id
