@@ -236,6 +236,7 @@ def _volume_opener(
         mode=_session_mode(options),
         timeout=DEADLINE,
         hard=arguments.hard,
+        retries_chunks=True,
         at=arguments.at,
         image=arguments.image,
         user=MOUNT_PREFIX + _shown_path(arguments, options),

@@ -19,6 +19,7 @@ class StartOptions(FileSystemOptions, total=False):
     """The options of a `FileSystem`, and the function that creates it from them."""
 
     make: Callable[..., FileSystem]
+    retries_chunks: bool
 
 
 @contextlib.asynccontextmanager
@@ -56,13 +57,15 @@ async def filesystem_of(
     *,
     warm: bool = False,
     make: Callable[..., FileSystem] = FileSystem,
+    retries_chunks: bool = False,
     **options: Unpack[FileSystemOptions],
 ) -> AsyncIterator[FileSystem]:
     """Run a session and its `FileSystem` in a `with` block. Leaving the block commits dirty data.
 
     `chunks(session)` creates the chunk client. `warm` prefetches tree nodes for a long-lived client
-    (`dfs.client.session.view.warmup`). `options` are passed to `make`. Errors, including that of
-    the final commit, are raised without an exception group.
+    (`dfs.client.session.view.warmup`). With `retries_chunks`, an outage of the chunkservers is an
+    error only after the session's deadline. `options` are passed to `make`. Errors, including that
+    of the final commit, are raised without an exception group.
     """
     error: BaseException | None = None
     fs: FileSystem | None = None
@@ -74,6 +77,8 @@ async def filesystem_of(
             client = chunks(session)
             if session.hard:
                 client = WaitingChunkStore(client, session.retrier)
+            elif retries_chunks:
+                client = WaitingChunkStore(client, session.retrier.until(session.deadline))
             await nursery.start(client.run)
             fs = make(session, client, **options)
             table = fs.files.table

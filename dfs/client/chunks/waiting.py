@@ -1,4 +1,4 @@
-"""The chunk store of a hard session, which waits while chunkservers are unreachable."""
+"""The chunk store of a mount or a hard session, which waits while chunkservers are unreachable."""
 
 from collections.abc import Iterable, Sequence
 from functools import partial
@@ -13,7 +13,7 @@ from dfs.client.chunks.store import (
     prepare_chunk,
     sync_chunks,
 )
-from dfs.client.hard.outages import OutageRetrier
+from dfs.client.hard.outages import DeadlineRetrier, OutageRetrier
 from dfs.client.scheduler.ranges import ChunkRange, Deliver, batched_reads_of, read_each
 from dfs.env import Buffers
 from dfs.errors import DfsError, FsError
@@ -22,7 +22,7 @@ from dfs.errors import DfsError, FsError
 class WaitingChunkStore:
     """A `ChunkStore` that repeats the requests of `inner` during an outage."""
 
-    def __init__(self, inner: ChunkStore, retrier: OutageRetrier) -> None:
+    def __init__(self, inner: ChunkStore, retrier: OutageRetrier | DeadlineRetrier) -> None:
         self.inner = inner
         self.threads = inner.threads
         self.reserve_shares = inner.reserve_shares

@@ -2,12 +2,16 @@
 
 Requests to the leader are resent until the deadline anyway. This module repeats the other requests,
 for tree nodes and chunks, which are idempotent because their content names them.
+
+Any other mount repeats its requests for chunks too, but only until an outage has lasted for its
+deadline (`DeadlineRetrier`).
 """
 
 import errno
 import logging
 from collections.abc import Awaitable, Callable
 from itertools import count
+from math import inf
 from typing import TypeVar
 
 import trio
@@ -91,7 +95,51 @@ class OutageRetrier:
                     log.warning("waiting for the cluster: %s", e)
             await trio.sleep(backoff(next(attempts), *PAUSE))
 
+    def until(self, deadline: float) -> "DeadlineRetrier":
+        """Return a retrier for the same session that gives up after this many seconds."""
+        return DeadlineRetrier(deadline, self._check)
+
     def abort(self) -> None:
         """Fail the unfinished requests with EIO."""
         for scope in self._running:
             scope.cancel()
+
+
+class DeadlineRetrier:
+    """Repeats idempotent requests during the first seconds of an outage, such as a restart.
+
+    All requests share the deadline. One call of a program can make several in turns, and must still
+    fail in time.
+    """
+
+    def __init__(self, deadline: float, check: Callable[[], None]) -> None:
+        """`check` raises `FsError` if further attempts are pointless."""
+        self._deadline = deadline
+        self._check = check
+        self._outage_began = 0.0
+        self._failed_at = -inf  # the latest failure, unless a success has followed
+
+    async def call(self, request: Callable[[], Awaitable[T]]) -> T:
+        """Return the result of `request`, or raise the error of its last attempt."""
+        attempts = count()
+        give_up = inf
+        while True:
+            began = trio.current_time()
+            try:
+                result = await request()
+            except OUTAGE_ERRORS:
+                now = trio.current_time()
+                if began > self._failed_at + 2 * PAUSE[1]:
+                    self._outage_began = began
+                self._failed_at = now
+                give_up = min(give_up, self._outage_began + self._deadline)
+                pause = backoff(next(attempts), *PAUSE)
+                # No attempt is cut short, because it may be crossing a slow link. None begins
+                # that would pass the deadline if it failed as slowly as this one.
+                if now + pause + (now - began) > give_up:
+                    raise
+                self._check()
+            else:
+                self._failed_at = -inf
+                return result
+            await trio.sleep(pause)
