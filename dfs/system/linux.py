@@ -12,6 +12,7 @@ import os
 TCP_NOTSENT_LOWAT = 25  # <linux/tcp.h>
 RWF_DONTCACHE = 128  # <linux/fs.h>
 _PR_SET_CHILD_SUBREAPER, _PR_SET_IO_FLUSHER = 36, 57  # <linux/prctl.h>
+_SYNC_FILE_RANGE_WAIT_BEFORE = 1  # <linux/fs.h>
 _MFD_CLOEXEC = 1  # <linux/memfd.h>
 # System calls added since Linux 5.1 have the same number on x86, Arm, POWER, RISC-V and s390.
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
@@ -70,7 +71,8 @@ def pin_mount_namespace() -> None:
     """Keep this process's mount namespace until the kernel has closed all files of the process.
 
     The last process of a namespace otherwise unmounts before its files are closed. The unmount of
-    a `fuseblk` mount waits for a reply while its FUSE device is open, so it would never end.
+    a `fuseblk` mount waits for a reply while its FUSE device is open, so it would never end. The
+    same holds for a file system on an image that this process serves.
     """
     os.open("/proc/self/ns/mnt", os.O_RDONLY)
 
@@ -97,6 +99,12 @@ def mount(source: str, target: os.PathLike[str], kind: str, flags: int, data: st
 def syncfs(fd: int) -> None:
     """Make all writes to the file system of a descriptor durable; raises `OSError`."""
     _checked(_libc.syncfs(fd))
+
+
+def check_writeback(fd: int) -> None:
+    """Raise the `OSError` of a failed write-back of this file, without flushing the disk."""
+    whole = ctypes.c_int64(0)
+    _checked(_libc.sync_file_range(fd, whole, whole, _SYNC_FILE_RANGE_WAIT_BEFORE))
 
 
 def unmount(target: os.PathLike[str]) -> None:

@@ -3,10 +3,12 @@
 # ruff: noqa: ASYNC230, ASYNC240 - blocking calls keep the virtual clock still
 
 import errno
+import fcntl
 import os
 from contextlib import asynccontextmanager
 from pathlib import Path
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -24,7 +26,7 @@ from dfs.cli.display.problems import ErrorReporter
 from dfs.cli.files.put_get import GetTransfer, PutTransfer
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.paths import make_directories, read_path, resolve, write_path
-from dfs.client.transfer.download import reuse
+from dfs.client.transfer.download import reuse, sync_batches
 from dfs.client.transfer.download.partial_files import partial_paths
 from dfs.client.transfer.job import SyncJob, SyncOptions
 from dfs.client.transfer.local import LocalTree
@@ -36,6 +38,7 @@ from dfs.daemon.workers import Worker
 from dfs.errors import InvalidArgument
 from dfs.fsspec.copies import RaisingObserver
 from dfs.fsspec.downloads import download_file
+from dfs.system import linux
 from dfs.testing.chunks.stripe_cluster import stripe_cluster
 from tests.unit.client.support import filesystem, names, new_leader
 
@@ -173,10 +176,10 @@ async def test_leftovers_of_another_version_do_not_show_through_holes():
         await source.expect(at_most=0)
 
 
-async def test_tree_continues_without_force_after_a_full_disk(monkeypatch):
-    def fill_up(descriptor, data, offset, write=os.pwrite):
+async def test_tree_continues_without_force_after_a_failure(monkeypatch):
+    def fail_midway(descriptor, data, offset, write=os.pwrite):
         if offset:
-            raise OSError(errno.ENOSPC, "full")
+            raise OSError(errno.ETIMEDOUT, "the file server does not answer")
         return write(descriptor, data[: MIB // 2], offset)
 
     async with stored(b"") as source:
@@ -184,7 +187,7 @@ async def test_tree_continues_without_force_after_a_full_disk(monkeypatch):
         await write_path(source.fs, b"/d/e/done", TEXT[:200_000])
         await write_path(source.fs, b"/d/large", NOISE)
         with monkeypatch.context() as patch:
-            patch.setattr(os, "pwrite", fill_up)
+            patch.setattr(os, "pwrite", fail_midway)
             await source.get(b"/d", force=False, errors=1)
         assert not Path("d/large").exists()
         assert [path.stat().st_mode & 0o777 for path in Path("d").glob(".dfs-*")] == [0o600]
@@ -195,6 +198,80 @@ async def test_tree_continues_without_force_after_a_full_disk(monkeypatch):
         assert (await source.get(b"/d", force=False)).unchanged == 2
         assert source.received == 0
         assert sorted(os.listdir("d")) == ["e", "large"]
+
+
+async def test_a_file_that_is_too_large_leaves_nothing_and_starves_no_other(monkeypatch):
+    def free_bytes(*_):
+        return 5 * MIB - sum(path.stat().st_size for path in Path("d").iterdir())
+
+    def write(descriptor, data, offset, write=os.pwrite):
+        if not free_bytes():
+            raise OSError(errno.ENOSPC, "full")
+        return write(descriptor, data[: free_bytes()], offset)
+
+    async with stored(b"") as source:
+        await make_directories(source.fs, b"/d")
+        await write_path(source.fs, b"/d/0", Random(2).randbytes(9 * MIB))
+        for name in b"1234":
+            await write_path(source.fs, b"/d/%c" % name, NOISE)
+        monkeypatch.setattr(os, "pwrite", write)
+        monkeypatch.setattr(LocalTree, "free_bytes", free_bytes)
+        await source.get(b"/d", errors=1)
+    assert sorted(os.listdir("d")) == [*"1234"]
+
+
+async def test_sync_first_removes_the_partial_files_that_nobody_needs():
+    abandoned, busy = (Path(f".dfs-get-{digit * 16}") for digit in "01")
+    abandoned.touch()
+    changes = []
+    observer = RaisingObserver()
+    observer.changed = lambda action, path: changes.append((action, Path(path).name))
+    async with stored(b"data") as source:
+        with busy.open("wb") as writer:
+            fcntl.flock(writer, fcntl.LOCK_EX)
+            volume = VolumeTree("v", source.fs, None)
+            job = SyncJob(volume, LocalTree(b"."), SyncOptions(delete=True), observer)
+            await TreeSync(job, SystemClock()).run([b"/"], b".")
+    assert changes.index(("delete", abandoned.name)) < changes.index(("copy", "f"))
+    assert sorted(os.listdir()) == [busy.name, "f"]
+
+
+@pytest.mark.parametrize("fault", ["", "syncfs", "check_writeback"])
+async def test_small_files_are_synced_together_before_they_get_their_names(monkeypatch, fault):
+    durable = set()
+    flushes = []
+
+    def fail(_descriptor):
+        raise OSError(errno.EIO, "lost")
+
+    def sync_one(descriptor):
+        flushes.append(descriptor)
+        durable.add(os.fstat(descriptor).st_ino)
+
+    def sync_all(descriptor):
+        flushes.append(descriptor)
+        durable.update(path.stat().st_ino for path in Path("d").iterdir() if path.stat().st_size)
+
+    def rename(old, new, rename=os.rename):
+        assert os.path.isdir(old) or os.stat(old).st_ino in durable
+        rename(old, new)
+
+    device = os.stat(".").st_dev
+    disk = SimpleNamespace(device=f"{os.major(device)}:{os.minor(device)}", kind="ext4")
+    monkeypatch.setattr(sync_batches, "mounts", lambda: [disk])
+    monkeypatch.setattr(os, "fdatasync", sync_one)
+    monkeypatch.setattr(os, "rename", rename)
+    monkeypatch.setattr(linux, "syncfs", sync_all)
+    if fault:
+        monkeypatch.setattr(linux, fault, fail)
+    count = 2 * sync_batches.MAX_FILES
+    async with stored(b"") as source:
+        await make_directories(source.fs, b"/d")
+        for number in range(count):
+            await write_path(source.fs, b"/d/%d" % number, b"small")
+        await source.get(b"/d", errors=count if fault == "check_writeback" else 0)
+    assert len(os.listdir("d")) == (0 if fault == "check_writeback" else count)
+    assert len(flushes) == (count if fault == "syncfs" else 2)
 
 
 @pytest.mark.needs("root")

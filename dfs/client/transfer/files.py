@@ -17,7 +17,9 @@ from dfs.client.posix.attributes import fs_error
 from dfs.client.posix.namespace import Caller
 from dfs.client.posix.permission_rule import adds_readers
 from dfs.client.transfer.attributes import AttributeSync, EntryState, Surroundings
+from dfs.client.transfer.download.partial_files import NO_SPACE, make_durable
 from dfs.client.transfer.download.reuse import ReusingContent, reusing
+from dfs.client.transfer.download.turns import DownloadTurns
 from dfs.client.transfer.job import SourceError, SyncJob
 from dfs.client.transfer.local import LocalTree
 from dfs.client.transfer.preserve import SET_ID, caller, preserved
@@ -71,10 +73,14 @@ class FileSync:
     """Compares and copies the files of one job. Several tasks may use it at once."""
 
     def __init__(self, job: SyncJob, *, continues: bool = False) -> None:
-        """With `continues`, a download does not refuse the files that an earlier run finished."""
+        """`continues` says that there are several files.
+
+        A download then does not refuse those that an earlier run has finished.
+        """
         self._job = job
         self._downloads_to = download_target(job)
         self._continues = continues and self._downloads_to is not None
+        self._downloads = DownloadTurns() if self._continues else None
         self._attributes = AttributeSync(job)
         self._scratch = scratch = Scratch()
         # The first name of a source file is copied, and the others are linked to the copy.
@@ -113,8 +119,25 @@ class FileSync:
                 job.totals.unchanged += 1
             else:
                 around = surroundings or await self._attributes.surroundings(slot.directory)
-                await self._sync_newest(original, _Place(slot, present, around), reached)
+                await self._sync_in_turn(original, _Place(slot, present, around), reached)
         reached(original.size)
+
+    async def _sync_in_turn(self, original: TreeEntry, place: _Place, reached: Reached) -> None:
+        """A download tries a file again alone, if the others may have taken its space."""
+        local = self._downloads_to
+        if self._downloads is None or local is None:
+            await self._sync_newest(original, place, reached)
+            return
+        try:
+            async with self._downloads.shared():
+                await self._sync_newest(original, place, reached)
+        except OSError as e:
+            if e.errno not in NO_SPACE:
+                raise
+            async with self._downloads.alone():
+                if original.size > local.free_bytes(place.slot.directory):
+                    raise
+                await self._sync_newest(original, place, reached)
 
     async def _sync_newest(self, original: TreeEntry, place: _Place, reached: Reached) -> None:
         """A lenient copy starts again if another file has replaced the original."""
@@ -230,7 +253,8 @@ class FileSync:
                     yield offset, data
 
         replace = self._job.options.existing != "refuse"
-        async with self._downloads_to.resume(slot, replace=replace) as (draft, bases):
+        sync = make_durable if self._downloads is None else self._downloads.make_durable
+        async with self._downloads_to.resume(slot, replace=replace, sync=sync) as (draft, bases):
             async with contextlib.AsyncExitStack() as stack:
                 content = await self._open(stack, original, bases)
                 pieces = counted(self._pieces(original, content, reached))

@@ -6,7 +6,7 @@ import logging
 import os
 import stat
 from collections import Counter
-from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from itertools import groupby
 
 import trio
@@ -35,6 +35,7 @@ from dfs.system.vfs.mountinfo import KIND, mounts
 log = logging.getLogger(__name__)
 
 SMALL = 256 << 10  # bytes up to which a read or write is cheaper than a thread
+_Sync = Callable[[int], Awaitable[None]]  # see `make_durable`
 
 
 class LocalTree:
@@ -90,6 +91,11 @@ class LocalTree:
                 return True
             above = reachable(os.path.realpath(step))
         return False
+
+    def free_bytes(self, directory: TreeEntry) -> int:
+        """Return the free space of a directory's file system, including root's reserve."""
+        usage = os.statvfs(reachable(directory.path))
+        return usage.f_bfree * usage.f_frsize
 
     async def find(self, slot: TreeSlot) -> TreeEntry | None:
         try:
@@ -147,7 +153,7 @@ class LocalTree:
 
     @contextlib.asynccontextmanager
     async def resume(
-        self, slot: TreeSlot, *, replace: bool
+        self, slot: TreeSlot, *, replace: bool, sync: _Sync = make_durable
     ) -> AsyncIterator[tuple[FileDraft, Sequence[int]]]:
         """Like `draft`, for a regular file whose incomplete content is kept for the next run.
 
@@ -165,7 +171,7 @@ class LocalTree:
                     yield draft, old
                 return
             staged = slot._replace(name=os.path.basename(partial.path))
-            yield _ResumedDraft(partial, staged.path), [partial.descriptor, *old]
+            yield _ResumedDraft(partial, staged.path, sync), [partial.descriptor, *old]
             if not replace and os.path.lexists(path):
                 raise target_exists()
 
@@ -319,8 +325,9 @@ class _Draft:
 class _ResumedDraft(_Draft):
     """Writes over whatever an earlier run has left, so that a download needs its room only once."""
 
-    def __init__(self, partial: PartialFile, path: bytes) -> None:
+    def __init__(self, partial: PartialFile, path: bytes, sync: _Sync) -> None:
         super().__init__(partial.path, path)
+        self._sync = sync
         self._descriptor = partial.descriptor
         self._left = _Content(partial.descriptor)
 
@@ -334,7 +341,7 @@ class _ResumedDraft(_Draft):
         size = max(size, end)
         if os.fstat(self._descriptor).st_size != size:
             os.ftruncate(self._descriptor, size)
-        await make_durable(self._descriptor)
+        await self._sync(self._descriptor)
         return self._created()
 
     async def _update(self, offset: int, data: Buffer) -> None:

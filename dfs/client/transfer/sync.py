@@ -23,9 +23,11 @@ from dfs.base.formatting import count
 from dfs.client.transfer.attributes import AttributeSync, Surroundings
 from dfs.client.transfer.deletion import ExtraEntry, ExtraRemover
 from dfs.client.transfer.directories import DirectorySync
+from dfs.client.transfer.download.partial_files import partial_paths, unused
+from dfs.client.transfer.download.turns import DOWNLOAD_WORKERS
 from dfs.client.transfer.files import FileSync, download_target
 from dfs.client.transfer.job import SourceError, SyncJob
-from dfs.client.transfer.local import LocalTree
+from dfs.client.transfer.local import LocalTree, reachable
 from dfs.client.transfer.matching import (
     RESERVED,
     DirectoryPair,
@@ -127,7 +129,7 @@ class TreeSync:
         elif has_deleted or await self._delete_extras(self._extras):
             await self._copy_blocked()
         if not self._job.totals.errors:
-            await self._remove_partial_files()
+            await self._remove_partial_files(self._partial_files)
         if not options.dry_run:
             await self._directories.finish()
             if not self._job.totals.errors:
@@ -201,9 +203,14 @@ class TreeSync:
                 turn.done.set()
 
         async with trio.open_nursery() as nursery, send:
-            for _ in range(LOCAL_WORKERS if isinstance(self._job.target, LocalTree) else WORKERS):
+            for _ in range(self._worker_count()):
                 nursery.start_soon(work)
             await self._walk(tops, submit)
+
+    def _worker_count(self) -> int:
+        if download_target(self._job) is not None:
+            return DOWNLOAD_WORKERS
+        return LOCAL_WORKERS if isinstance(self._job.target, LocalTree) else WORKERS
 
     async def _walk(
         self, tops: Iterable[_Pair], submit: Callable[[_Pair], Awaitable[None]]
@@ -264,12 +271,27 @@ class TreeSync:
                 return await self._enter(pair._replace(present=copy))
         both = DirectoryPair(original, copy, pair.relative)
         pairs = ScratchList[_Pair]()
+        partial_files: dict[bytes, ExtraEntry] = {}  # by path
         async for name in Paced(await self._matcher.match(both, originals, is_new=is_new)):
             if name.role is NameRole.COPIED and name.original:
                 pairs.append(_Pair(name.original, name.slot, name.present, name.relative, inside))
+            elif name.role is NameRole.PARTIAL and name.present:
+                partial_files[name.slot.path] = ExtraEntry(name.slot, name.present, name.relative)
             else:
                 await self._pass_over(name)
+        if partial_files:
+            await self._sort_out(partial_files, pairs)
         return pairs
+
+    async def _sort_out(
+        self, partial_files: dict[bytes, ExtraEntry], pairs: Iterable[_Pair]
+    ) -> None:
+        """Remove the partial files that no copy will continue, before their space is needed."""
+        async for pair in Paced(pairs):
+            for path in partial_paths(pair.slot.path):
+                if extra := partial_files.pop(path, None):
+                    self._partial_files.append(extra)
+        await self._remove_partial_files(partial_files.values())
 
     async def _pass_over(self, name: NameMatch) -> None:
         """Deal with a name that is not copied."""
@@ -283,19 +305,22 @@ class TreeSync:
                 self._extras.append(extra)
             elif name.role is NameRole.TEMPORARY and self._is_abandoned(name.present):
                 await self._remover.remove(extra)
-            elif name.role is NameRole.PARTIAL:
-                self._partial_files.append(extra)
 
-    async def _remove_partial_files(self) -> None:
-        """Remove the abandoned files of downloads that this run has not continued."""
+    async def _remove_partial_files(self, partial_files: Iterable[ExtraEntry]) -> None:
+        """Remove those that downloads have abandoned."""
         is_download = download_target(self._job) is not None
-        for extra in self._partial_files:
+        is_local = isinstance(self._job.target, LocalTree)
+        for extra in partial_files:
             with self._job.attempt(extra.slot.path):
                 left = await self._job.target.find(extra.slot)
                 if left is None or not self._is_abandoned(left):
                     continue
-                if self._options.delete or (is_download and left.owner.uid == os.geteuid()):
-                    await self._remover.remove(extra)
+                if not (self._options.delete or (is_download and left.owner.uid == os.geteuid())):
+                    continue
+                lock = unused(reachable(left.path)) if is_local else contextlib.nullcontext(True)
+                with lock as is_unused:
+                    if is_unused:
+                        await self._remover.remove(extra)
 
     def _is_abandoned(self, temporary: TreeEntry) -> bool:
         """Without `delete`, another copy may be writing into the same directory."""

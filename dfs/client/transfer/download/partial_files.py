@@ -5,6 +5,8 @@ writer holds an flock(2) on it. Concurrent downloads to one name each take the n
 
 Nothing records how far the file has got or what its source was, because the next run verifies every
 byte that it reuses. The file therefore needs no fsync until it is complete.
+
+A file is kept only if it can help. After a lack of space, it would fill the disk for all programs.
 """
 
 import contextlib
@@ -20,6 +22,7 @@ from typing import NamedTuple
 import trio
 
 from dfs.base.hashing import digest
+from dfs.system import linux
 
 log = logging.getLogger(__name__)
 
@@ -27,6 +30,8 @@ PREFIX = b".dfs-get-"
 PARTIAL_NAME = re.compile(re.escape(PREFIX) + b"[0-9a-f]{16}")
 NAMES = 4  # for one target
 WORTH_KEEPING = 64 << 10  # bytes; less than a block can rarely be verified
+NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
+_FUTILE = (*NO_SPACE, errno.EFBIG, errno.EBUSY)  # The last one means that the source is changing.
 
 
 class PartialFile(NamedTuple):
@@ -58,9 +63,8 @@ def partial_file(target: bytes) -> Iterator[PartialFile | None]:
     try:
         yield file
         os.rename(file.path, target)
-    except BaseException:
-        status = os.fstat(file.descriptor)
-        if _has_its_name(file) and (status.st_size < WORTH_KEEPING or not _is_private(status)):
+    except BaseException as e:
+        if _has_its_name(file) and not _may_help(file, e):
             os.unlink(file.path)
         raise
     finally:
@@ -72,14 +76,38 @@ def partial_file(target: bytes) -> Iterator[PartialFile | None]:
             os.close(leftover.descriptor)
 
 
-async def make_durable(descriptor: int) -> None:
+def _may_help(file: PartialFile, error: BaseException) -> bool:
+    if any(getattr(each, "errno", None) in _FUTILE for each in (error, error.__cause__)):
+        return False
+    status = os.fstat(file.descriptor)
+    return status.st_size >= WORTH_KEEPING and _is_private(status)
+
+
+@contextlib.contextmanager
+def unused(path: bytes) -> Iterator[bool]:
+    """Yield whether no download writes a partial file. None begins to during the block."""
+    with contextlib.ExitStack() as held:
+        is_unused = True
+        try:
+            file = PartialFile(path, os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK))
+            held.callback(os.close, file.descriptor)
+            is_unused = _lock(file)
+        except OSError as e:
+            log.debug("%r cannot be locked: %s", path, e)
+        yield is_unused
+
+
+async def make_durable(descriptor: int, *, is_synced: bool = False) -> None:
     """Sync a complete file, so that no power failure leaves a part of it under its final name.
 
     This can be slow. It must precede the final mode, with which a killed run's file is not reused.
+    `is_synced` means that the whole file system was synced, so that only the result is missing.
     """
     try:
         os.close(os.dup(descriptor))  # A network file system reports failed writes here.
-        if os.fstat(descriptor).st_size:
+        if is_synced:
+            linux.check_writeback(descriptor)
+        elif os.fstat(descriptor).st_size:
             await trio.to_thread.run_sync(os.fdatasync, descriptor)
     except OSError as e:
         if e.errno not in (errno.EINVAL, errno.ENOTSUP):
