@@ -239,7 +239,7 @@ async def mounted(
 
     With `recovery`, the mount outlives this process, and may be taken over from a previous one.
     """
-    if options.syncfs:
+    if options.syncfs or options.image:
         linux.pin_mount_namespace()
     find = partial(_find_root, fs, options)
     root = await (find() if recovery is None else recovery.root(fs, find))

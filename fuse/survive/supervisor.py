@@ -156,7 +156,7 @@ class MountSupervisor:
         self._group_kill = GroupKillSwitch(report) if os.environ.get(OWN_CGROUP) == "1" else None
         self._reclaim = ReclaimProtection(report) if "--image" in self._command else None
         linux.become_subreaper()
-        if "--syncfs" in self._command:
+        if "--syncfs" in self._command or "--image" in self._command:
             linux.pin_mount_namespace()
         self._woken, wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         signal.set_wakeup_fd(wake, warn_on_full_buffer=False)

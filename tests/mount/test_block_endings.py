@@ -7,6 +7,8 @@ import fcntl
 import os
 import signal
 import struct
+import subprocess
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -14,8 +16,11 @@ from pathlib import Path
 import pytest
 
 from dfs.block.stack import stack_at
+from dfs.system import linux
+from dfs.system.vfs.mountinfo import fuse_connection
 from tests.support.clusters.block_volumes import blocks, supervisor_of  # noqa: F401
 from tests.support.clusters.localcluster import wait_gone
+from tests.support.hosts.namespaces import forgets
 
 pytestmark = [pytest.mark.mount, pytest.mark.full, pytest.mark.needs("loop", "mkfs.ext4")]
 FILE_SYSTEMS = ["ext4", pytest.param("xfs", marks=pytest.mark.needs("mkfs.xfs"))]
@@ -157,3 +162,25 @@ def test_a_file_system_that_the_kernel_has_stopped_is_reported_and_replaced(bloc
     stop()
     assert "are lost" in blocks.cluster.dfs("umount", target, check=False).stderr
     assert stack_at(target) is None
+
+
+def test_a_container_ends_although_it_has_not_unmounted(blocks):
+    """The order in which the kernel kills its processes varies."""
+    script = forgets() + '"$0" -m dfs.cli.main mount "$1" "$2" >&2 && date >"$2/file" && '
+    script += "grep ' fuse.dfs ' /proc/self/mountinfo | tail -n 1 && read -r line"
+    container = ["unshare", "--pid", "--fork", "unshare", "--mount", "--mount-proc"]
+    command = [*container, "sh", "-c", script, sys.executable]
+    options = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "env": blocks.cluster.env}
+    for _ in range(4):
+        with subprocess.Popen(
+            [*command, blocks.create(), blocks.directory()], **options
+        ) as runtime:
+            device = runtime.stdout.readline().split()[2].decode()
+            control = linux.mount_detached("fusectl")
+            abort = os.open(f"{fuse_connection(device)}/abort", os.O_WRONLY, dir_fd=control)
+            try:
+                runtime.communicate(b"\n", timeout=30)
+            finally:
+                os.write(abort, b"1")
+                os.close(abort)
+                os.close(control)
