@@ -68,6 +68,8 @@ class GatewayConnections(abc.ABC, Generic[C]):
         connection = self._connection(
             stream, f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         )
+        if isinstance(plain, trio.SocketStream):
+            connection.tcp = plain
         try:
             with connection.scope:
                 await self._serve_requests(handler, connection)

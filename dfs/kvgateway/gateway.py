@@ -3,7 +3,6 @@
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
 
 import h11
 import trio
@@ -91,7 +90,15 @@ class KvGateway:
             self._connections.admit(connection)
             route.check(request := KvRequest.parse(http.target, headers))
             length = int(headers.get("content-length", 0))  # h11 has validated it
-            call = KvHttpCall(request, caller, partial(connection.whole_body, length, reserve))
+
+            async def read_body() -> bytes:
+                """Each operation calls this just before its request to the cluster."""
+                body = await connection.whole_body(length, reserve)
+                if route.writes:
+                    await connection.require_waiting()
+                return body
+
+            call = KvHttpCall(request, caller, read_body)
             response = await self._operations.run(route, call)
             if len(response.body) > SMALL_RESPONSE:
                 reserve(len(response.body))

@@ -1,11 +1,40 @@
-"""The bound on a request's wait for the metadata nodes."""
+"""The bounds on a request's wait for the metadata nodes, and on the age of its changes."""
 
 import contextlib
 from collections.abc import Iterator
+from contextvars import ContextVar
+from math import inf
+from typing import NamedTuple
 
 import trio
 
 from dfs.s3.errors import S3Error
+from dfs.system.network.http_connection import CHANGE_DEADLINE, HttpConnection
+
+LONG_BODY = 1 << 20  # bytes that may need the whole deadline to cross a slow link to the cluster
+
+
+class WaitingClient(NamedTuple):
+    """The sender of a request. See `HttpConnection` for the methods."""
+
+    connection: HttpConnection
+    copies_data: bool
+
+    @property
+    def _deadline(self) -> float:
+        is_long = self.copies_data or self.connection.received > LONG_BODY
+        return inf if is_long else CHANGE_DEADLINE
+
+    def is_waiting(self) -> bool:
+        """Return whether `require_waiting` would succeed at once."""
+        return self.connection.is_waiting(self._deadline)
+
+    async def require_waiting(self) -> None:
+        """Raise `ClientGone` or `S3Error` unless a change may still begin."""
+        await self.connection.require_waiting(self._deadline)
+
+
+current_client: ContextVar[WaitingClient | None] = ContextVar("current_client", default=None)
 
 
 @contextlib.contextmanager

@@ -14,6 +14,7 @@ from dfs.s3 import cors
 from dfs.s3.access_log import AccessLog, RequestRecord
 from dfs.s3.auth.gate import Gatekeeper
 from dfs.s3.auth.request import RequestHead
+from dfs.s3.deadline import WaitingClient, current_client
 from dfs.s3.documents import XML_TYPE, error_document
 from dfs.s3.failures import as_s3_error
 from dfs.s3.form import is_form, read_form
@@ -111,6 +112,10 @@ class S3Gateway:
         call = S3Call(operation.name, request, caller, body, self.volumes, self.settings, stack)
         await call.authorize(operation.grant)
         encryption = call.encryption_headers()
+        if request.method not in ("GET", "HEAD"):
+            await connection.require_waiting()
+        token = current_client.set(WaitingClient(connection, operation.copies_data))
+        stack.callback(current_client.reset, token)
         response = await operation.run(call)
         response.headers.update(encryption)
         return response

@@ -27,6 +27,11 @@ class S3Operation(NamedTuple):
     parameters: tuple[str, ...] = ()
     headers: tuple[str, ...] = ()
 
+    @property
+    def copies_data(self) -> bool:
+        """Whether the time that it needs grows with the size of an object."""
+        return self.route.endswith(" copy") or self.run is uploads.complete_upload
+
 
 NONE, READ, WRITE = RequiredGrant.NONE, RequiredGrant.READ, RequiredGrant.WRITE
 CREATE, ADMIN = RequiredGrant.CREATE, RequiredGrant.ADMIN

@@ -53,6 +53,7 @@ class _ListedDirectory(NamedTuple):
     key: bytes
     ino: int
     info: ListedObject | None
+    may_have_keys: bool = True
 
 
 _Listed = ListedObject | _ListedDirectory
@@ -121,9 +122,9 @@ class PageWalk:
 
     def _directory(self, txn: Txn, key: bytes, attr: Attr) -> _ListedDirectory:
         info = self._tree.info(txn, key, attr)
-        return _ListedDirectory(
-            key, attr.ino, ListedObject(key, info.size, info.mtime, info.etag) if info else None
-        )
+        if info is None:
+            return _ListedDirectory(key, attr.ino, None, self._tree.may_have_keys(txn, attr.ino))
+        return _ListedDirectory(key, attr.ino, ListedObject(key, info.size, info.mtime, info.etag))
 
     def _is_wanted(self, key: bytes) -> bool:
         """Whether a directory can contain keys of the page."""
@@ -155,7 +156,7 @@ class PageWalk:
 
     async def _visit(self, entry: _ListedDirectory) -> None:
         key = entry.key
-        if self._is_wanted(key) and self._add(key, entry.info):
+        if entry.may_have_keys and self._is_wanted(key) and self._add(key, entry.info):
             self._stack.append(_OpenDirectory(key, entry.ino, await self._indexes.get(entry.ino)))
 
     def _look_up(

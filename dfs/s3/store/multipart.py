@@ -356,7 +356,7 @@ class MultipartUploads:
             return len(names) >= BATCH
 
         try:
-            while await tree.change(remove_some):
+            while await tree.commit(remove_some):
                 pass
         except FsError as e:
             log.warning("the parts of upload %s cannot be deleted yet: %s", upload_id, e)

@@ -111,8 +111,13 @@ def mark_parent(txn: Txn, ino: int, now: int) -> None:
     set_xattr(txn, ino, PARENT_XATTR, PARENT_MAGIC + pack(_ownership(txn, ino)), now)
 
 
+def is_parent(txn: Txn, ino: int) -> bool:
+    """Whether a gateway has created or hidden a directory, and it was not put as an object."""
+    return txn.get(items.xattr_key(ino, PARENT_XATTR)) is not None and not has_record(txn, ino)
+
+
 def is_implicit(txn: Txn, ino: int) -> bool:
-    """Whether a directory exists only for its keys. New permissions make it permanent."""
+    """COMPAT(0.6): whether a directory exists only for its keys, with its first permissions."""
     return is_as_created(txn, ino) and not has_record(txn, ino)
 
 

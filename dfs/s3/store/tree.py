@@ -8,7 +8,8 @@ object, and it still has the owner, mode and ACLs in its attribute `user.dfs.s3.
 - Deleting an object removes the implicit parent directories that become empty.
 - Any other directory stays until a client deletes its own key while it is empty.
 - A directory stays even then if the next key would not recreate it as it is, with its quota,
-  permissions and attributes. It only stops being an object.
+  permissions and attributes. It is only *hidden*, as is a former implicit directory that loses its
+  last key. It and the directories above it are then listed only while they contain a key.
 
 A *record* is the extended attribute with an object's ETag and headers (see `records`). A *checked
 path* has passed `check_writable`. A *cookie* is a name's position in its directory, which is
@@ -16,21 +17,21 @@ derived from the name's hash.
 """
 
 import stat
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import TypeVar
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.filesystem import FileSystem
 from dfs.client.lookups import read_current
-from dfs.client.posix import acl
+from dfs.client.posix import acl, listing
 from dfs.client.posix.attributes import Attr, get_attr, get_inode, list_xattrs
 from dfs.client.posix.namespace import Caller
 from dfs.client.posix.object_marks import OBJECT_XATTR
 from dfs.client.posix.permission_rule import Inheritance, created
 from dfs.client.posix.permissions import FilePermissions, get_default_acl, get_permissions
 from dfs.errors import DfsError
-from dfs.s3.deadline import answer_within
+from dfs.s3.deadline import answer_within, current_client
 from dfs.s3.errors import S3Error
 from dfs.s3.store import records
 from dfs.s3.store.keys import KeyPath, shown
@@ -44,6 +45,8 @@ from dfs.volume.view import Txn
 T = TypeVar("T")
 IsOpen = Callable[[int], bool]  # see `Namespace.unlink`
 
+MAX_HIDDEN = 4096  # directories that a listing searches for a key below one prefix
+ENTRY_PAGE = 16  # entries that this search reads together
 UMASK = 0o022  # applies unless the directory has a default ACL
 # The name prefixes of the extended attributes that a gateway can set.
 GATEWAY_XATTRS = OBJECT_XATTR, acl.ACCESS, acl.DEFAULT
@@ -55,6 +58,10 @@ class _Refusal(DfsError):
     def __init__(self, error: S3Error) -> None:
         super().__init__(error.message)
         self.error = error
+
+
+class _ClientInDoubt(Exception):
+    """Ends a transaction whose client may have left."""
 
 
 class ObjectTree:
@@ -84,6 +91,27 @@ class ObjectTree:
             return await read_current(self.fs.session, op)
 
     async def change(self, op: Callable[[Txn, IsOpen], T], unnamed: int | None = None) -> T:
+        """Like `commit`, but only while the client of the current request waits.
+
+        The check is a part of each attempt. The client may leave after it, and write the key
+        through another gateway. This transaction then conflicts, and its next attempt fails.
+        """
+        client = current_client.get()
+        if client is None:
+            return await self.commit(op, unnamed)
+
+        def while_waiting(txn: Txn, is_open: IsOpen) -> T:
+            if not client.is_waiting():
+                raise _ClientInDoubt
+            return op(txn, is_open)
+
+        while True:
+            try:
+                return await self.commit(while_waiting, unnamed)
+            except _ClientInDoubt:
+                await client.require_waiting()
+
+    async def commit(self, op: Callable[[Txn, IsOpen], T], unnamed: int | None = None) -> T:
         """Commit an operation that may raise `S3Error`; see `FileSystem.publish`."""
 
         def wrapped(txn: Txn, is_open: IsOpen) -> T:
@@ -140,6 +168,18 @@ class ObjectTree:
         ):
             return None
         return records.describe(txn, key, attr)
+
+    def may_have_keys(self, txn: Txn, top: int) -> bool:
+        """Return False if a directory is hidden, and contains nothing but hidden directories."""
+        if not _is_hidden(txn, top):
+            return True
+        hidden = [top]
+        for ino in hidden:
+            for _, _, child, kind in _entries(txn, ino):
+                if kind != DIR or not _is_hidden(txn, child) or len(hidden) == MAX_HIDDEN:
+                    return True
+                hidden.append(child)
+        return False
 
     def is_at(self, source: FileSystem, source_key: bytes, key: bytes) -> bool:
         """Whether a key of any bucket is this key of this bucket."""
@@ -229,13 +269,19 @@ class ObjectTree:
             if _has_entries(txn, ino, cookie):
                 break
             is_the_object = depth == len(names)
-            if not is_the_object and not records.is_implicit(txn, ino):
+            if not is_the_object and not records.is_parent(txn, ino):
                 break
-            if not self._can_be_recreated(txn, parent, ino):
-                hide = partial(records.mark_deleted_key, txn, ino, now)
-                self._namespace.change_xattrs(txn, ino, [records.PARENT_XATTR], hide)
+            may_go = is_the_object or records.is_as_created(txn, ino)
+            if not (may_go and self._can_be_recreated(txn, parent, ino)):
+                self._hide(txn, directories[1 : depth + 1], now)
                 break
             self._namespace.rmdir(txn, parent, names[depth - 1], now)
+
+    def _hide(self, txn: Txn, directories: Sequence[int], now: int) -> None:
+        for ino in directories:
+            if not records.is_deleted_key(txn, ino):
+                hide = partial(records.mark_deleted_key, txn, ino, now)
+                self._namespace.change_xattrs(txn, ino, [records.PARENT_XATTR], hide)
 
     def _can_be_recreated(self, txn: Txn, parent: int, ino: int) -> bool:
         """Whether the next key would create a directory with the same permissions and quota."""
@@ -255,6 +301,19 @@ class ObjectTree:
             and get_default_acl(txn, ino) == passed_on.default_acl
             and get_inode(txn, ino).mode & ~0o777 == special_bits
         )
+
+
+def _is_hidden(txn: Txn, ino: int) -> bool:
+    return records.is_deleted_key(txn, ino) and not records.has_record(txn, ino)
+
+
+def _entries(txn: Txn, ino: int) -> Iterator[listing.Name]:
+    cookie = 0
+    while page := [*listing.names(txn, ino, cookie, ENTRY_PAGE, ())]:
+        yield from page
+        _, cookie, _, _ = page[-1]
+        if len(page) < ENTRY_PAGE:
+            return
 
 
 def _has_entries(txn: Txn, ino: int, cookie: int = 0) -> bool:

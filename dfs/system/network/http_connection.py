@@ -9,12 +9,18 @@ from typing import cast
 import h11
 import trio
 
+from dfs.system.network.tcp_state import peer_state
+
 _Buffer = bytes | bytearray | memoryview
 
 MAX_HEAD = 32 << 10  # bytes of the request line and the headers
 HEAD_TIMEOUT = 60.0  # seconds until the next request's headers are complete
 STALL_TIMEOUT = 60.0  # seconds without progress in a body
 LINGER = 10.0  # seconds for which the rest of a refused request is read and discarded
+CHANGE_DEADLINE = 60.0  # seconds after a request's last byte in which its change must begin
+HALF_CLOSE_TIME = 5.0  # seconds after that byte in which a client may close only its own direction
+_PROBE = b"H"  # the first byte of any response
+_PROBE_POLL = 0.005  # seconds
 _KEPT = 1024  # the length of `first_bytes`
 _SLICE = 256 << 10  # bytes for each call to the socket
 _WHOLE_URL = re.compile(rb"https?://(?P<host>[^/?]*)/?(?P<rest>.*)", re.IGNORECASE)
@@ -36,6 +42,9 @@ class HttpConnection:
         self._http = h11.Connection(h11.SERVER, max_incomplete_event_size=max_head)
         self._max_head = max_head
         self._head_only = False
+        self._is_half_closed = False  # The client has finished sending, but has taken a probe.
+        self._sent_early = 0  # bytes of the next response
+        self.tcp: trio.SocketStream | None = None  # below the stream
         self.peer = peer
         self.first_bytes = b""  # of the connection, even if they are not valid HTTP
         self.scope = trio.CancelScope()  # cancel it to close the connection
@@ -51,6 +60,7 @@ class HttpConnection:
             return None
         self.status = self.received = self.sent = 0
         self._head_only = False
+        self._is_half_closed = False
         event = None
         try:
             with trio.move_on_after(HEAD_TIMEOUT):
@@ -105,6 +115,39 @@ class HttpConnection:
                 return
             self.received += len(event.data)
             yield bytes(event.data)
+
+    def is_waiting(self, deadline: float = CHANGE_DEADLINE) -> bool:
+        """Return whether `require_waiting` would succeed at once."""
+        if self.tcp is None:
+            return True
+        peer = peer_state(self.tcp)
+        is_there = peer.is_open or (peer.has_finished and self._is_half_closed)
+        return is_there and peer.silence <= deadline
+
+    async def require_waiting(self, deadline: float = CHANGE_DEADLINE) -> None:
+        """Precede a change. Raises `ClientGone`, or the refusal of a request that is too old.
+
+        A client that has given up repeats its request elsewhere and goes on, so the change would
+        undo later ones. The deadline is for the departures that a proxy or a partition hides.
+        """
+        while self.tcp is not None and not self.is_waiting(deadline):
+            peer = peer_state(self.tcp)
+            if peer.has_finished and not self._is_half_closed and peer.silence < HALF_CLOSE_TIME:
+                await self._probe(self.tcp)
+            elif peer.is_open or (peer.has_finished and self._is_half_closed):
+                reason = f"The gateway could not begin the change within {deadline:g} s: try again."
+                raise self._refusal(408, reason, in_body=True)
+            else:
+                raise ClientGone("the client has left before its change was made")
+
+    async def _probe(self, tcp: trio.SocketStream) -> None:
+        """Some clients close their direction after the request. Any other resets the connection."""
+        await self._send(_PROBE)
+        self._sent_early = len(_PROBE)
+        with trio.move_on_after(HALF_CLOSE_TIME):
+            while (peer := peer_state(tcp)).has_finished and peer.unacknowledged:  # noqa: ASYNC110 - no event reports an acknowledgement
+                await trio.sleep(_PROBE_POLL)
+            self._is_half_closed = peer.has_finished
 
     async def respond(
         self, status: int, headers: Mapping[str, str], body: bytes | AsyncIterator[_Buffer] = b""
@@ -172,7 +215,8 @@ class HttpConnection:
             raise ClientGone(str(e.__cause__ or e)) from e
 
     async def _send(self, data: bytes) -> None:
-        view = memoryview(data)
+        view = memoryview(data)[self._sent_early :]
+        self._sent_early = 0
         try:
             for start in range(0, len(view), _SLICE):
                 with trio.fail_after(STALL_TIMEOUT):

@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import signal
 import socket
 import ssl
 import subprocess
@@ -86,6 +87,27 @@ def test_curl_over_tls_and_a_graceful_stop(cluster, tmp_path):
         assert gateway.process.wait(TIMEOUT) == 0
     assert cluster.dfs("kv", "get", "app/last").stdout == "late"
     assert "unencrypted" in cluster.refused("kv", "serve", "--listen", "0.0.0.0:0")
+
+
+def test_a_stalled_gateway_writes_only_for_the_clients_that_still_wait(cluster):
+    user = b64encode(":".join(add_user(cluster, "late", "--keys", "late/")).encode())
+    request = b"PUT /v1/keys/late/%s HTTP/1.1\r\nHost: kv\r\nAuthorization: Basic %s\r\n"
+    request += b"Content-Length: 4\r\n\r\ndata"
+    with KvGatewayProcess(cluster) as gateway:
+        address = "127.0.0.1", urlsplit(gateway.url).port
+        gateway.process.send_signal(signal.SIGSTOP)
+        try:
+            os.waitid(os.P_PID, gateway.process.pid, os.WSTOPPED)
+            with socket.create_connection(address, TIMEOUT) as gone:
+                gone.sendall(request % (b"gone", user))
+        finally:
+            gateway.process.send_signal(signal.SIGCONT)
+        with socket.create_connection(address, TIMEOUT) as waiting:
+            waiting.sendall(request % (b"waiting", user))
+            waiting.shutdown(socket.SHUT_WR)  # as BusyBox's wget does
+            assert waiting.makefile("rb").readline().startswith(b"HTTP/1.1 204")
+    assert cluster.dfs("kv", "get", "late/waiting").stdout == "data"
+    assert cluster.dfs("kv", "get", "late/gone", check=False).returncode
 
 
 @pytest.mark.full

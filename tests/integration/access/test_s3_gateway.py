@@ -593,6 +593,20 @@ def paused(pid):
         os.kill(pid, signal.SIGCONT)
 
 
+def test_a_stalled_gateway_drops_the_requests_of_clients_that_have_left(s3, seoul, admin, at):
+    with GatewayProcess(seoul, "--access-log", log := seoul.dir / "stalled.access") as stalled:
+        client = stalled.client(admin)
+        with paused(stalled.process.pid):
+            for method, body in (("PUT", b"old"), ("DELETE", b"")):
+                url = urlsplit(client.generate_presigned_url(f"{method.lower()}_object", at))
+                with contextlib.closing(http.client.HTTPConnection(url.netloc)) as connection:
+                    connection.request(method, f"{url.path}?{url.query}", body)
+            s3.put_object(**at, Body=b"new")
+        wait_until(lambda: len(log.read_text().splitlines()) == 2, GEO_TIMEOUT)
+    assert read(s3, **at) == b"new"
+    assert log.read_text().count("ClientGone") == 2
+
+
 @full
 def test_workers_act_as_one_gateway(s3, seoul, admin, at):
     options = "--workers", 2, "--metrics", 0, "--owner", "1000:50", "--umask", "007"

@@ -188,8 +188,10 @@ async def test_a_directory_that_a_mount_created_or_took_over_outlives_its_keys(c
         before = await mount.setattr((await resolve(mount, b"inbox")).ino, **change or {})
         for key in (b"inbox/", b"inbox/implicit/k", b"inbox/missing"):
             await bucket.delete(key)
-        assert await listed(bucket) == await listed(bucket, b"", b"/") == [b"inbox/"]
-        assert (await bucket.head(b"inbox/")).size == 0
+        expected = [] if change else [b"inbox/"]  # No client has created the key of a parent.
+        assert await listed(bucket) == await listed(bucket, b"", b"/") == expected
+        for key in expected:
+            assert (await bucket.head(key)).size == 0
         assert (await resolve(bucket.fs, b"inbox")).ino == before.ino
         await bucket.delete(b"inbox/")
         assert await listed(bucket) == []
@@ -206,7 +208,8 @@ async def test_a_new_acl_keeps_a_directory_but_an_inherited_one_does_not(name):
         await put(bucket, b"inbox/implicit/second")
         for key in (b"inbox/first", b"inbox/implicit/second"):
             await bucket.delete(key)
-        assert await listed(bucket) == [b"inbox/"]
+        assert await listed(bucket) == []
+        assert await bucket.fs.find(ino, b"implicit") is None
         assert await bucket.fs.getxattr(ino, name) == bars_one_user
 
 

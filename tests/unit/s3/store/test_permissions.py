@@ -43,6 +43,24 @@ async def test_directory_with_settings_of_its_own_outlives_its_key(setting):
             assert (await resolve(fs, b"/red")).ino == red
 
 
+@pytest.mark.parametrize("setting", SETTINGS)
+async def test_a_prefix_with_new_settings_is_listed_only_while_it_has_keys(setting):
+    async with open_bucket(new_leader()) as bucket:
+        fs = bucket.fs
+        days = [b"base/%d/" % number for number in range(20)]
+        for day in days:
+            await put(bucket, day + b"info")
+            await SETTINGS[setting](fs, (await resolve(fs, b"/" + day[:-1])).ino)
+        while days:
+            assert await listed(bucket, delimiter=b"/") == [b"base/"]
+            assert await listed(bucket, b"base/", b"/") == sorted(days)
+            await bucket.delete(days.pop() + b"info")
+        assert await listed(bucket, delimiter=b"/") == await listed(bucket) == []
+        await write_path(fs, b"/base/7/by a mount", b"")
+        assert await listed(bucket, delimiter=b"/") == [b"base/"]
+        assert await listed(bucket, b"base/", b"/") == [b"base/7/"]
+
+
 async def copy_in_parts(bucket, original, ranges):
     upload = (await bucket.uploads.create(b"file", {"color": "red"})).id
     chosen = []
