@@ -1,35 +1,44 @@
-"""Discards the free blocks of a file system, for the deletions whose discards a crash has lost."""
+"""Discards the free blocks of a file system, for the deletions whose discards a crash has lost.
 
-import contextlib
+An unmount must either store all files or fail. A trim therefore uses a descriptor of the target. A
+private copy of the mount would let `umount` succeed while the file system is still dirty.
+"""
+
 import fcntl
 import os
+import time
 from struct import Struct
 
 from dfs.block.stack import BlockStack
-from dfs.block.upper import opened_upper
-from dfs.system import linux
+from dfs.block.upper import LOCK_POLL, opened_upper
 
-STEP = 1 << 30  # bytes of the device; an unmount takes effect between two steps
+STEP = 1 << 30  # bytes of the device
+TURN = 0.2  # seconds after which the target is closed, so that an unmount can take place
+PAUSE = 5 * LOCK_POLL
 _FITRIM = 0xC0185879  # <linux/fs.h>
 _RANGE = Struct("=QQQ")  # the start, the length, and the smallest extent to discard
 
 
 def trim(stack: BlockStack) -> None:
     """Trim the file system, if it is mounted for writing. Raises `OSError`."""
-    with contextlib.ExitStack() as held:
+    start: int | None = 0
+    while start is not None:
         with opened_upper(stack) as upper:
             if upper is None or not stack.targets():
                 return
-            # A descriptor of the target itself would make `umount` fail.
-            mount = linux.clone_mount(upper.directory)
-        held.callback(os.close, mount)
-        directory = os.open(".", os.O_RDONLY, dir_fd=mount)
-        held.callback(os.close, directory)
-        usage = os.statvfs(directory)
-        starts = range(0, usage.f_blocks * usage.f_frsize, STEP)
-        for start in starts:
-            if not stack.targets():
-                return
-            # That size omits the file system's own blocks, so the last step has no limit.
-            length = 1 << 62 if start == starts[-1] else STEP
-            fcntl.ioctl(directory, _FITRIM, _RANGE.pack(start, length, 0))
+            start = _trim_for_a_turn(upper.directory, start)
+        time.sleep(PAUSE)
+
+
+def _trim_for_a_turn(directory: int, start: int) -> int | None:
+    """Return the offset at which to continue, or None at the end."""
+    end_of_turn = time.monotonic() + TURN
+    usage = os.statvfs(directory)
+    while start + STEP < usage.f_blocks * usage.f_frsize:
+        fcntl.ioctl(directory, _FITRIM, _RANGE.pack(start, STEP, 0))
+        start += STEP
+        if time.monotonic() > end_of_turn:
+            return start
+    # That size omits the file system's own blocks, so the last step has no limit.
+    fcntl.ioctl(directory, _FITRIM, _RANGE.pack(start, 1 << 62, 0))
+    return None

@@ -131,7 +131,7 @@ def mount_detached(kind: str, source: str = "") -> int:
 
 
 def clone_mount(directory: int) -> int:
-    """The descriptor of a bind mount of an open directory, which appears in no mount table."""
+    """COMPAT(0.6): the descriptor of a bind mount of a directory, which is in no mount table."""
     flags = _OPEN_TREE_CLONE | os.O_CLOEXEC | _AT_EMPTY_PATH
     return _checked(_libc.syscall(_OPEN_TREE, directory, b"", flags))
 
