@@ -31,7 +31,7 @@ from dfs.client.session.session import Session, open_session
 from dfs.client.session.view.fixed import FixedSession
 from dfs.client.states import READING, State
 from dfs.client.volume import Volume
-from dfs.client.volumes.block_access import refuse_block_volume
+from dfs.client.volumes.block_access import refuse_block_volume, refuse_mounted_image
 from dfs.client.volumes.links import check_mode
 from dfs.client.volumes.user_access import TIMEOUT as TIMEOUT
 from dfs.client.volumes.user_access import granted_history
@@ -40,6 +40,7 @@ from dfs.errors import DfsError, Forbidden, VolumeNotFound
 from dfs.system.contexts import ClusterChoice, find_cluster
 from dfs.system.usertext import switched_on
 from dfs.volume import items
+from dfs.volume.block import fs_type_of
 from dfs.volume.records.params import VolumeParams
 
 if TYPE_CHECKING:
@@ -70,6 +71,7 @@ class OpenOptions(ExtraOptions, total=False):
     hard: bool
     session_name: str
     image: bool
+    exports: bool
 
 
 @contextlib.asynccontextmanager
@@ -185,6 +187,7 @@ async def open_volume(
     hard: bool = False,
     session_name: str = "",
     image: bool = False,
+    exports: bool = False,
     **options: Unpack[ExtraOptions],
 ) -> AsyncIterator[Volume]:
     """Open a volume for the duration of a `with` block. Leaving the block commits all writes.
@@ -205,6 +208,8 @@ async def open_volume(
       `DFS_REQUIRE_ENCRYPTION=1` has the same effect.
     - `image`: the caller works on the image of a block volume, which otherwise opens only for
       reading. In mode "ro", the current state is pinned and never changes.
+    - `exports`: in mode "ro", a block volume opens as with `image`, so that a copy of its image is
+      consistent. A restricted user cannot pin it, and gets `InUse` while it is mounted.
     - `chunks`: the class of the chunk client.
     - `succession`, `key_cache`: let a restarted mount process recover the sessions and the data key
       of its predecessor.
@@ -248,7 +253,8 @@ async def open_volume(
 
         naming = succession or SessionRecovery()
         name = session_name or naming.session_name(user or "a program", cluster.clock.time_ns())
-        pinned = image and mode == "ro" and state is None
+        is_fixed = image or (exports and bool(fs_type_of(info.params)))
+        pinned = is_fixed and mode == "ro" and state is None
         if pinned:
             state = await _pin_current_state(cluster, info, name, timeout)
         if state is not None:
@@ -276,6 +282,8 @@ async def open_volume(
         )
         if changes_files:  # A restricted user has not seen the parameters before.
             refuse_block_volume(volume, fs.session.params)
+        elif exports and mode == "ro":
+            refuse_mounted_image(volume, fs.session)
         await _load_key(fs, clients[0], info, key_cache, required=required)
         for factor in factors:
             await factor.read()

@@ -3,6 +3,7 @@
 # ruff: noqa: F811 - the imported fixture
 
 import contextlib
+import fcntl
 import os
 import re
 import signal
@@ -10,6 +11,7 @@ import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -207,6 +209,43 @@ def test_a_deleted_file_gives_its_space_back(blocks, fs_type, discards):
 
     wait_until(is_freed)
     trimming.trim(stack_at(target))
+
+
+def test_an_unmount_during_a_trim_never_leaves_the_file_system_in_use(blocks, monkeypatch):
+    def unmount_meanwhile(*arguments, ioctl=fcntl.ioctl):
+        statuses.append(subprocess.run(["umount", target], check=False).returncode)
+        return ioctl(*arguments)
+
+    target = blocks.mount(blocks.create(size="3G"))
+    statuses = []
+    monkeypatch.setattr(trimming, "fcntl", SimpleNamespace(ioctl=unmount_meanwhile))
+    monkeypatch.setattr(trimming, "TURN", 0)
+    trimming.trim(stack_at(target))
+    assert list(map(bool, statuses)) == [True] * 3
+
+
+def test_an_exported_image_has_the_unsynced_files(blocks, tmp_path):
+    dfs = blocks.cluster.dfs
+    volume = blocks.create(size="32M")
+    target = blocks.mount(volume)
+    for command in "get", "sync":
+        (target / command).write_text("unsynced")
+        dfs(command, f"{volume}:/image", image := tmp_path / command)
+        shown = subprocess.check_output(["debugfs", "-R", f"cat {command}", image], text=True)
+        assert shown == "unsynced"
+    assert "reading" not in dfs("snapshot", "list", volume).stdout
+
+
+def test_a_user_exports_an_image_only_while_it_is_not_mounted(blocks, tmp_path):
+    dfs = blocks.cluster.dfs
+    volume = blocks.create(size="32M")
+    target = blocks.mount(volume)
+    dfs("user", "add", "exporter", "--grant", f"{volume}:ro", "-o", user := tmp_path / "user.dfs")
+    export = "--cluster", user, "get", f"{volume}:/image", tmp_path / "image"
+    assert "has a writer" in blocks.cluster.refused(*export)
+    dfs("umount", target)
+    dfs(*export)
+    assert (tmp_path / "image").stat().st_size == 32 * MIB
 
 
 def test_a_rolled_back_mount_writes_nothing_more(blocks):

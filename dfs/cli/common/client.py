@@ -52,12 +52,13 @@ async def volume(
     adds: bool = False,
     at: str | None = None,
     image: bool = False,
+    exports: bool = False,
 ) -> AsyncIterator[tuple[FileSystem, DedupChunkClient]]:
     """Open a volume in mode "rw" or "ro"; yields its file system and its chunk client.
 
     Dirty data is committed at the end of the block.  `adds` means that the block adds data, which a
     full cluster refuses.  `at` opens a restore point, read-only.  `image` admits the maintenance of
-    a block volume.
+    a block volume.  `exports` means that the block reads whole files, such as its image.
     """
     async with opening.open_volume(
         file,
@@ -66,6 +67,7 @@ async def volume(
         timeout=quorum_timeout(),
         at=at,
         image=image,
+        exports=exports,
         user=_command(),
         watch=adds,
         chunks=DedupChunkClient,

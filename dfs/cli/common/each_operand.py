@@ -26,6 +26,7 @@ def on_each(
     adds: bool = False,
     at: str | None = None,
     globs: bool = True,
+    exports: bool = False,
 ) -> "ErrorReporter":
     """Run `fn` on each location in turn.  An error is reported and does not stop the others."""
     from dfs.cli.common.client import volume
@@ -36,7 +37,7 @@ def on_each(
     problems = ErrorReporter()
 
     async def work(name: str, places: list[VolumeLocation]) -> None:
-        async with volume(file, name, mode=mode, adds=adds, at=at) as (fs, _):
+        async with volume(file, name, mode=mode, adds=adds, at=at, exports=exports) as (fs, _):
             for operand in places:
                 with problems.reporting():
                     for place in await expand_locations(fs, operand) if globs else [operand]:

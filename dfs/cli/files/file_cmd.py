@@ -203,7 +203,7 @@ def cat(cluster_path: str | None, at: str | None, places: tuple[VolumeLocation, 
     async def work(fs: "FileSystem", place: VolumeLocation, _: "ErrorReporter") -> None:
         await out.write_file(fs, (await stat_location(fs, place)).ino)
 
-    on_each(cluster_path, places, work, at=at).finish()
+    on_each(cluster_path, places, work, at=at, exports=True).finish()
 
 
 @click.command()

@@ -281,7 +281,8 @@ async def _trees(
         if isinstance(operand, bytes):
             return LocalTree(operand)
         mode = "rw" if writes else "ro"
-        opening = volume(cluster_file(cluster_path), operand.volume, mode=mode, adds=writes, at=at)
+        file = cluster_file(cluster_path)
+        opening = volume(file, operand.volume, mode=mode, adds=writes, at=at, exports=True)
         try:
             return VolumeTree(
                 operand.volume, *await stack.enter_async_context(opening), resumable=True

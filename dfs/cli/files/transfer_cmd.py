@@ -191,7 +191,7 @@ def get(
     problems = ErrorReporter()
 
     async def work() -> GetTransfer:
-        async with volume(file, sources[0].volume, mode="ro", at=at) as (fs, _):
+        async with volume(file, sources[0].volume, mode="ro", at=at, exports=True) as (fs, _):
             download = GetTransfer(
                 fs, problems, recursive=recursive, force=force, preserve=preserve, quiet=quiet
             )

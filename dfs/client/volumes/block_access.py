@@ -7,8 +7,8 @@ from dfs.client.connect import Cluster
 from dfs.client.data.quotas.quota import read_limits
 from dfs.client.diagnosis import answered
 from dfs.client.registry import VolumeInfo
-from dfs.client.session.session import open_session
-from dfs.errors import FsError
+from dfs.client.session.session import Session, open_session
+from dfs.errors import FsError, InUse
 from dfs.volume.block import fs_type_of
 from dfs.volume.parameters import stored_limit
 
@@ -37,4 +37,13 @@ def refuse_block_volume(name: str, params: Mapping[str, object]) -> None:
             f"volume {name} is a block volume, whose files are inside its image: mount it with"
             " `dfs mount`, and make the change there",
             errno.EROFS,
+        )
+
+
+def refuse_mounted_image(name: str, session: Session) -> None:
+    """Raise `InUse` for a mounted block volume, whose image lacks what its kernel has cached."""
+    if fs_type_of(session.params) and session.other_writers:
+        raise InUse(
+            f"block volume {name} has a writer, and only an operator can freeze it for a copy of"
+            " its image: unmount it, or choose a restore point with --at"
         )
