@@ -33,6 +33,6 @@ class ChunkFormatLock:
     async def on_survey(
         self, _ctx: RequestContext, request: reg_rpc.RegFormatRequest, _data: memoryview
     ) -> Answer[reg_rpc.RegFormatReply]:
-        """Handle `reg.format`. Only the metadata nodes decide whether a cluster counts as new."""
+        """Handle `reg.format`."""
         await self.adopt(request.in_use)
         return reg_rpc.RegFormatReply(self._in_use, created_with=NEWEST, newest=NEWEST), b""

@@ -86,7 +86,7 @@ from dfs.wire.methods.chunk_rpc import (
     ChunkTouchReply,
     ChunkTouchRequest,
 )
-from dfs.wire.older_callers import refusal_of_older_caller
+from dfs.wire.older_callers import knows_format_6, refusal_of_older_caller
 
 INLINE = 72 << 10  # bytes (a block and its header) that are verified without a thread
 LIST_LIMIT = 10_000
@@ -247,7 +247,7 @@ class ChunkHandlers:
         if len(ids := request.chunk_ids) > REUSE_LIMIT:
             raise InvalidArgument(f"{len(ids)} chunks exceed the limit of {REUSE_LIMIT}")
         self._check_disk()
-        if not ctx.knows_format_6:
+        if not knows_format_6(ctx.release):
             older_clients.check_renewal(ids)
         if not any(map(self.store.has, ids)):  # New data need not wait for the disk's sync.
             return ChunkTouchReply((False,) * len(ids), self.cycles.now), b""
@@ -264,7 +264,7 @@ class ChunkHandlers:
         self._check_disk()
         for chunk_id in ids:
             self._check_write(ctx, chunk_id)
-        if not ctx.knows_format_6:
+        if not knows_format_6(ctx.release):
             older_clients.check_renewal(ids)
         if request.stamps is not None:
             if len(request.stamps) != len(ids):
@@ -310,7 +310,7 @@ class ChunkHandlers:
     ) -> Answer[ChunkGetReply]:
         """Return the header and a range of blocks of a chunk, or an excerpt."""
         chunk_id = request.chunk_id
-        if not ctx.knows_format_6 and is_paged(chunk_id):
+        if not knows_format_6(ctx.release) and is_paged(chunk_id):
             raise refusal_of_older_caller(f"chunk {chunk_id.hex()[:16]}")
         partition = _partition(chunk_id)
         entry = self.store.index.get(chunk_id)
@@ -434,7 +434,7 @@ class ChunkHandlers:
         self, ctx: RequestContext, request: ChunkLocateRequest, _data: memoryview
     ) -> Answer[ChunkLocateReply]:
         """Return the positions of chunks, for short-circuit reads."""
-        if not ctx.knows_format_6:
+        if not knows_format_6(ctx.release):
             older_clients.check_search(request.chunk_ids[:LOCATE_LIMIT], self.store.has)
         found = map(self.store.index.get, request.chunk_ids[:LOCATE_LIMIT])
         places = tuple((e.segment, e.offset, e.stored, e.plain) if e else None for e in found)
@@ -445,7 +445,7 @@ class ChunkHandlers:
     ) -> Answer[ChunkReportReply]:
         """Verify a chunk that a reader has reported. Concurrent reports share one verification."""
         chunk_id = request.chunk_id
-        if not ctx.knows_format_6:
+        if not knows_format_6(ctx.release):
             older_clients.check_search((chunk_id,), self.store.has)
         self._check_storable(chunk_id)
         while (check := self._checks.get(chunk_id)) is not None:
@@ -467,7 +467,7 @@ class ChunkHandlers:
     ) -> Answer[ChunkListReply]:
         last_partition = request.last_partition or 0  # 0 lists all partitions
         page = self.store.index.after(request.after_id, _page_size(request.limit), last_partition)
-        if not ctx.knows_format_6:
+        if not knows_format_6(ctx.release):
             older_clients.check_listing((chunk_id for chunk_id, _ in page), self.health)
         return ChunkListReply(chunks=tuple((i, e.plain, e.stored, e.stamp) for i, e in page)), b""
 

@@ -147,6 +147,7 @@ class ChunkNode:
         """
         env = self._env
         await self.recover()
+        await self._format.adopt(self._keeper().founding_format)
         await self._queue_repairs()
         boot = await self._join_gossip() if self._gossip else None
         self._watch_health()

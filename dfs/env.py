@@ -26,6 +26,7 @@ from typing import (
 from dfs.auth.grants import Grants
 from dfs.base.clock import Clock
 from dfs.errors import DfsError
+from dfs.version import VERSION
 from dfs.wire.message_format import WireTuple
 from dfs.wire.method import ReplyT, RequestT
 
@@ -237,7 +238,7 @@ class RequestContext:
     priority: int
     grants: Grants | None = None  # set if the caller is a user with restricted access
     identity: str = ""  # of the caller, if known: `str` of a `PeerIdentity`, or "uid N"
-    knows_format_6: bool = True  # COMPAT(0.5): see `dfs.wire.older_callers`
+    release: str = VERSION  # from the caller's greeting; empty up to release 0.2
     lane: LaneResponder | None = None  # A plain handler sets it to make its connection a lane.
 
 

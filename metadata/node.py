@@ -71,10 +71,11 @@ from dfs.metadata.user_history import UserHistoryService
 from dfs.rpc import calls
 from dfs.rpc.blobs import BlobClient
 from dfs.rpc.budget import WriteBudget
+from dfs.rpc.client_releases import refuse_if_clients_break
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.system.git_commit import COMMIT
-from dfs.version import VERSION
+from dfs.version import VERSION, is_earlier
 from dfs.wire.methods import auth_rpc, gc_rpc, lsm_rpc, map_rpc, node_rpc
 from dfs.wire.reports.node_status import LimitUse, NodeSpace, NodeStatus, RedundancyStatus
 
@@ -202,6 +203,7 @@ class MetadataNode:
             is_nearly_full=self._disk_watch.refuses_keys, on_stored=self._disk_watch.charge_keys,
             on_refusal=self._disk_watch.note_refused_keys,
             on_lone_write=self._discard.expect_entries,
+            check_clients=partial(refuse_if_clients_break, env.rpc, self._get_map),
             check_zone=self._zones.check if self._zones else lambda zone, partition: None,
         )  # fmt: skip
         await kv.keyspaces.load(is_new=store.get(ACTORS_ROW) is None)
@@ -262,6 +264,7 @@ class MetadataNode:
         async with summing, trio.open_nursery() as nursery:
             sums.start(nursery)
             nursery.start_soon(store.run)
+            await kv.format.record_creation()  # The replies to `node.boot` need the level.
             nursery.start_soon(scrub.run)
             if isinstance(keeper, MapKeeper):
                 await self._serve_as_member(keeper, nursery, address, handlers, task_status)
@@ -283,6 +286,7 @@ class MetadataNode:
                 calls.serve(node_rpc.STATUS, self._status),
                 calls.serve(node_rpc.SPACE, self._space),
                 calls.serve(node_rpc.FORMAT, self._format),
+                calls.serve(node_rpc.RELEASES, self._releases),
                 calls.serve(node_rpc.SURVEY, survey.on_space),
                 calls.serve(lsm_rpc.REPORT, self._lsm),
                 calls.serve(gc_rpc.COMPACT, self._compact),
@@ -362,6 +366,7 @@ class MetadataNode:
         nursery.start_soon(partial(env.rpc.serve, address, serving, started=task_status.started))
         self.health.starting = f"starting. {boot.waits_for()}"
         await boot.check()
+        await self.kv.format.adopt(boot.heard_format)
         await nursery.start(self.journals.run)
         await recovery.take_journals(self.journals)
         await nursery.start(self.homes.run)
@@ -523,15 +528,21 @@ class MetadataNode:
         )
         return reply, b""
 
-    async def _format(
+    def _format(
         self, _ctx: RequestContext, _request: tuple[()], _data: memoryview
     ) -> Answer[node_rpc.NodeFormatReply]:
-        # A restore into a new cluster must not fail only because the next survey is not due yet.
-        if not self.kv.format.allows_format_6:
-            await self.kv.format.negotiate()
         # The system volume has no mirrors or sites, so only this cluster can refuse its permit.
         is_refused = self._format_permit(SYSTEM_VOLUME) is False
         return node_rpc.NodeFormatReply(accepts_format_6=not is_refused), b""
+
+    def _clients(self) -> tuple[node_rpc.ClientRelease, ...]:
+        rpc = self._env.rpc
+        return rpc.client_releases() if isinstance(rpc, RpcEndpoint) else ()
+
+    def _releases(
+        self, _ctx: RequestContext, _request: tuple[()], _data: memoryview
+    ) -> Answer[node_rpc.NodeReleasesReply]:
+        return node_rpc.NodeReleasesReply(self._clients()), b""
 
     def _may_patch(self) -> bool:
         return self.kv.format.allows_format_6
@@ -598,7 +609,7 @@ class MetadataNode:
         self, ctx: RequestContext, _request: tuple[()], _data: memoryview
     ) -> Answer[node_rpc.NodeStatusReply]:
         node_map = self._get_map()
-        rpc = self._env.rpc
+        older = [client for client in self._clients() if is_earlier(client.release, VERSION)]
         errors = [(self.health.exit_reason, 1)] if self.health.exit_reason else []
         errors += [(f"table {name} is quarantined", 1) for name in self.store.quarantined]
         errors += [(text, 1) for text in (*self.store.errors, *self.blobs.errors)]
@@ -623,7 +634,9 @@ class MetadataNode:
             "peer_disk_faults": () if self.presence is None else self.presence.disk_faults(),
             "unreachable": () if self.presence is None else self.presence.gossip.unreachable(),
             "cut_links": () if self.presence is None else self.presence.gossip.cut_links(),
-            "old_clients": rpc.older_clients() if isinstance(rpc, RpcEndpoint) else (),
+            "format": self.kv.format.in_use,
+            "older_clients": tuple(older),
+            "old_clients": tuple((x.name, x.host, x.volumes) for x in older if not x.release),
             "starved_for": self.homes.fitness.starved_for(),
             "gc_held_up": self.collector.held_up(),
             "history_counted": self.collector.history_counted,

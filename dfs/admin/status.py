@@ -311,6 +311,12 @@ def version_of(role: StatusDaemon) -> str:
     return describe(role["version"], role["commit"])
 
 
+def release_of(answer: NodeStatus) -> str:
+    """The number of a daemon's release, such as 0.7.0."""
+    version = answer.get("version", "0.1.0")
+    return f"{_release(answer) or '0.1'}.0" if version == "0.1.0" else version  # COMPAT(0.2)
+
+
 def _release(answer: NodeStatus) -> str | None:
     version = answer.get("version")
     if version == "0.1.0":  # COMPAT(0.2): it reports the version of 0.1, but more status fields

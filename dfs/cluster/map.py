@@ -31,6 +31,7 @@ from dfs.cluster.erasure.stripes import (
     refusal,
     refusal_of_change,
 )
+from dfs.cluster.formats import NEWEST, founding_entry, founding_level
 from dfs.cluster.mapformat import MAX_SCHEMES, MapContent, decode, encode, validate
 from dfs.cluster.node import (
     CHUNK,
@@ -138,7 +139,7 @@ class ClusterMap(MapContent):
             params=params,
             nodes=members,
             voters=first_voters(members, voters),
-            banned=(),
+            banned=(founding_entry(NEWEST),),
             tables=tables,
             changes=((1,) * PARTITIONS, (1,) * PARTITIONS),
             calibrated=calibrated,
@@ -395,6 +396,11 @@ class ClusterMap(MapContent):
         if self.ends_with(role) and self.leaving_voters:
             return self.shift_voters()
         return self.advance() if role == METADATA else self.finish_chunks()
+
+    @property
+    def founding_format(self) -> int:
+        """The format level with which the cluster was created. An operator may have raised it."""
+        return founding_level(self.banned)
 
     @property
     def leaving(self) -> Row:

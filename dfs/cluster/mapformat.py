@@ -66,7 +66,7 @@ class MapContent:
     nodes: tuple[ClusterNode, ...]  # in the order of their numbers
     voters: tuple[int, ...]  # the nodes that agree on the next map
     banned: tuple[tuple[int, bytes], ...]  # (number, node id) of nodes that were removed
-    # and (OPERATOR, id), see `ClusterMap.with_operators`, and the `AmendmentMarks`
+    # and (OPERATOR, id), see `ClusterMap.with_operators`, the `AmendmentMarks` and `founding_entry`
     tables: tuple[Table, Table] = field(repr=False)  # metadata, chunk; B during a transition
     # per role and partition, the epoch of `ClusterMap.last_change`
     changes: tuple[tuple[int, ...], tuple[int, ...]] = field(repr=False)

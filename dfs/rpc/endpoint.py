@@ -28,8 +28,7 @@ from dfs.version import VERSION
 from dfs.wire.connection import Connection, ConnectionRole, encode_value
 from dfs.wire.frame import gather
 from dfs.wire.message_format import WireTuple
-from dfs.wire.methods.node_rpc import ClientTotals
-from dfs.wire.reports.node_status import OldClient
+from dfs.wire.methods.node_rpc import ClientRelease, ClientTotals
 
 if TYPE_CHECKING:
     from dfs.auth.audit import AuditLog
@@ -331,9 +330,9 @@ class RpcEndpoint:
         """Whether a mount process of this machine is connected."""
         return any(server.traffic.has_mounts_of(machine) for server in self._servers)
 
-    def older_clients(self) -> tuple[OldClient, ...]:
-        """The connected peers of an older release; see `TrafficTable.older`."""
-        return tuple(row for server in self._servers for row in server.traffic.older())
+    def client_releases(self) -> tuple[ClientRelease, ...]:
+        """The connected peers, with their releases."""
+        return tuple(row for server in self._servers for row in server.traffic.releases())
 
     def plain(self) -> set[str]:
         """The remote peers that are connected without a credential."""

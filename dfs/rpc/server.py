@@ -69,7 +69,6 @@ from dfs.wire.arguments import CallerRole
 from dfs.wire.connection import CANCEL, RECONNECT, Connection, ConnectionState, Event, encode_value
 from dfs.wire.frame import ERROR, REPLY, REQUEST
 from dfs.wire.message_format import WireTuple
-from dfs.wire.older_callers import knows_format_6
 
 if TYPE_CHECKING:
     from dfs.auth.audit import AuditLog
@@ -88,6 +87,7 @@ _HOW_TO_GET_CREDENTIAL = (
     " the cluster file on a machine where it works, or join as a node with an invitation (`dfs"
     " cluster invite`)"
 )
+MAX_RELEASE = 32  # characters of a peer's release that are kept
 TASK_LIMIT = 4096  # coroutine handlers running for one connection
 MAX_UNWANTED = 256  # cancelled requests that a connection remembers
 _ENDED = (errno.ECONNRESET, errno.EPIPE)
@@ -216,8 +216,8 @@ class _ServerConnection:
 
     __slots__ = (
         "_channel", "_charge", "_closed", "_drained", "_grants", "_identity", "_is_node",
-        "_knows_format_6", "_lane", "_peer", "_permitted", "_revoked", "_senders", "_server",
-        "_share", "_tasks", "_traffic", "_unwanted", "_workers",
+        "_lane", "_peer", "_permitted", "_release", "_revoked", "_senders", "_server", "_share",
+        "_tasks", "_traffic", "_unwanted", "_workers",
     )  # fmt: skip
 
     def __init__(
@@ -231,7 +231,7 @@ class _ServerConnection:
         self._permitted: set[str] = set()  # the methods that these roles have allowed so far
         self._grants: Grants | None = None  # further restricts a user
         self._identity = ""  # the authenticated identity, if any
-        self._knows_format_6 = False  # until the greeting
+        self._release = ""  # from the greeting
         self._is_node = False  # whether the peer has the certificate of a node
         self._revoked = ""  # why the peer's access was revoked
         self._share = ConnectionShare(CONNECTION_LIMIT)
@@ -262,9 +262,9 @@ class _ServerConnection:
                         events = await channel.receive()
                 peer = channel.connection.peer
                 name = peer.name if peer else "?"
-                self._traffic = stack.enter_context(server.traffic.connected(name, self._peer))
-                self._traffic.release = peer.release if peer else ""
-                self._knows_format_6 = knows_format_6(self._traffic.release)
+                self._release = peer.release[:MAX_RELEASE] if peer else ""
+                counting = server.traffic.connected(name, self._peer, self._release)
+                self._traffic = stack.enter_context(counting)
                 self._peer = f"{name}@{self._peer}"
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(channel.send_loop)
@@ -535,7 +535,7 @@ class _ServerConnection:
             grants = self._grants  # The previous handler may have changed roles and grants.
             deadline = now + milliseconds / 1000 if milliseconds else float("inf")
             context = RequestContext(
-                self._peer, epoch, deadline, priority, grants, self._identity, self._knows_format_6
+                self._peer, epoch, deadline, priority, grants, self._identity, self._release
             )
             if method not in self._permitted and not self._roles_permit(method):
                 self._refuse(wants_reply, stream, priority, method, self._forbidden(method))

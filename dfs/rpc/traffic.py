@@ -1,12 +1,12 @@
-"""Counts the requests and bytes of each client of a server, for `dfs top`."""
+"""The releases, requests and bytes of the clients of a server."""
 
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from dfs.volume.grants.host_fences import session_host
-from dfs.wire.methods.node_rpc import ClientTotals
-from dfs.wire.reports.node_status import OldClient
+from dfs.wire.methods.node_rpc import ClientRelease, ClientTotals
 
 MAX_DEPARTED = 256  # disconnected clients that are remembered, so that short commands show up
 MAX_VOLUMES = 64  # for each client
@@ -30,8 +30,8 @@ class ClientTraffic:
     received: int = 0
     sent: int = 0
     volumes: dict[bytes, int] = field(default_factory=dict)  # volume ID -> requests
-    connections: int = 0
-    release: str = ""  # empty up to release 0.2
+    # The open connections by release. Programs of two releases can have the same name and host.
+    connections: Counter[str] = field(default_factory=Counter)
 
     def note_volume(self, volume: object) -> None:
         """Count a request whose first argument is `volume`."""
@@ -48,16 +48,16 @@ class TrafficTable:
         self._departed: dict[tuple[str, str], None] = {}  # oldest first
 
     @contextmanager
-    def connected(self, name: str, address: str) -> Iterator[ClientTraffic]:
+    def connected(self, name: str, address: str, release: str = "") -> Iterator[ClientTraffic]:
         """Yield the counters for a connection from `address`, which is HOST:PORT."""
         key = _client_key(name, address)
         self._departed.pop(key, None)
         traffic = self._clients.setdefault(key, ClientTraffic())
-        traffic.connections += 1
+        traffic.connections += Counter([release])
         try:
             yield traffic
         finally:
-            traffic.connections -= 1
+            traffic.connections -= Counter([release])
             if not traffic.connections:
                 self._departed[key] = None
             if len(self._departed) > MAX_DEPARTED:
@@ -76,12 +76,12 @@ class TrafficTable:
         names = (name for (name, _), traffic in self._clients.items() if traffic.connections)
         return any(name.startswith(prefix) for name in names)
 
-    def older(self) -> list[OldClient]:
-        """Return (name, host, volumes) of the connected clients of release 0.2 or older."""
+    def releases(self) -> list[ClientRelease]:
+        """The connected clients."""
         return [
-            (*key, tuple(traffic.volumes))
-            for key, traffic in self._clients.items()
-            if traffic.connections and not traffic.release
+            ClientRelease(name, host=host, release=release, volumes=tuple(traffic.volumes))
+            for (name, host), traffic in self._clients.items()
+            for release in traffic.connections
         ]
 
     def rows(self) -> list[ClientTotals]:

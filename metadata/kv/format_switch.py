@@ -1,19 +1,21 @@
-"""Decides which formats a cluster writes. A release cannot read a newer format than its own.
+"""Stores the cluster's format level. A release cannot read a newer format than its own.
 
-The format in use only rises, and only when every metadata node has said that it knows the new one.
-A new cluster switches by itself. An upgraded cluster waits for `dfs kv upgrade`, because the switch
-rules out a downgrade. A node that missed the switch learns it from any other node.
+Only two events set the level: the cluster's creation, which writes it into the first map, and an
+operator's `dfs cluster upgrade`. That command raises it once every metadata node has said that it
+knows the new level, and rules out a downgrade. A node that missed the switch, or joins after it,
+learns the level from any other node.
 
 The step `PAGED` also needs every chunkserver. All of them lock older releases out of their
 directories before the first metadata node adopts it, so an interrupted switch has allowed nothing.
 Afterwards, `node.boot` refuses an older daemon with a new directory, and passes the format to a new
-chunkserver. The earlier steps do not wait for chunkservers, because keys need none.
+daemon. The earlier steps do not wait for chunkservers, because keys need none.
 
-The row `nformat` holds (the format in use, the newest format when the node's store was created).
+The row `nformat` holds the level twice. COMPAT(0.6): earlier releases raise the level by themselves
+to the lowest second value of all nodes, in the row and in `reg.format`.
 """
 
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 import trio
 
@@ -26,6 +28,7 @@ from dfs.metadata.kv.actors import ACTORS_ROW
 from dfs.metadata.store.engine import Store
 from dfs.rpc import calls
 from dfs.wire.methods import kv_rpc, reg_rpc
+from dfs.wire.older_callers import knows_format_6
 
 __all__ = ["NEWEST", "ORDERED", "PLAIN", "RECEIPTS", "RegisterFormatSwitch", "stored_format"]
 
@@ -33,90 +36,92 @@ log = logging.getLogger(__name__)
 
 ROW = b"nformat"
 TIMEOUT = 2.0  # seconds for one node's reply
-SURVEY_INTERVAL = (0.1, 60.0)  # seconds between the first surveys, and between later ones
-SURVEY_BACKOFF = 1.25  # small, so that a new cluster switches soon after its last daemon starts
+SURVEY_INTERVAL = 60.0  # seconds
+
+# Raises `ConfigError` if the newest format would break a connected program.
+ClientCheck = Callable[[], Awaitable[None]]
 
 
 def stored_format(store: Store) -> int:
     """The format in use, as far as a node's store has recorded it."""
     stored = store.get(ROW)
-    in_use, _created_with = (PLAIN, PLAIN) if stored is None else unpack(stored)
+    in_use, _ = (PLAIN, PLAIN) if stored is None else unpack(stored)
     return int(in_use)
 
 
 class RegisterFormatSwitch:
     """One node's part in the switch. Create it before the node's first KV write."""
 
-    founding_format = NEWEST  # what a new cluster switches to; a simulation may lower it
-
-    def __init__(self, rpc: Rpc, get_map: Callable[[], ClusterMap], store: Store) -> None:
+    def __init__(
+        self,
+        rpc: Rpc,
+        get_map: Callable[[], ClusterMap],
+        store: Store,
+        check_clients: ClientCheck | None = None,
+    ) -> None:
         """Raises `ConfigError` if the store has a format that this release does not know."""
         self._rpc = rpc
         self._get_map = get_map
         self._store = store
-        self.in_use = PLAIN
-        self._created_with = self.founding_format if store.get(ACTORS_ROW) is None else PLAIN
-        if (stored := store.get(ROW)) is not None:
-            self.in_use, self._created_with = unpack(stored)
+        self._check_clients = check_clients
+        self.in_use = stored_format(store)
         require_known(self.in_use)
         # True only once the row is durable, from which an older release learns that it must stop.
         self.allows_format_6 = self.in_use >= PAGED
 
     async def record_creation(self) -> None:
-        """Mark a new store as new, before the node's first KV write.
+        """Give a new store the level of the cluster's creation, before the node's first KV write.
 
-        After a crash, a store with only that write would count as one of an early release, and the
-        whole cluster would keep the oldest format until `dfs kv upgrade`.
+        A store that has been written keeps its own level. The daemons that first ran the cluster
+        may have been older than the command that created its map.
         """
         if self._store.get(ACTORS_ROW) is None:
-            await self._adopt(self.in_use)
+            await self.adopt(self._get_map().founding_format)
 
     async def run(self) -> None:
-        """Ask the other nodes until the newest format is in use."""
-        pause, longest = SURVEY_INTERVAL
-        if self.in_use < RECEIPTS and self._created_with < RECEIPTS:
+        """Ask the other nodes for a switch that this one has missed, until none is left to miss."""
+        if self.in_use < RECEIPTS:
             log.warning(
-                "a resent write can bring back a deleted key until you upgrade all metadata nodes"
-                " and run `dfs kv upgrade`"
+                "a resent write can bring back a deleted key until you run `dfs cluster upgrade`"
             )
-        elif self.in_use < ORDERED and self._created_with < ORDERED:
+        elif self.in_use < ORDERED:
             log.warning(
-                "a deleted counter can return with its old total until you upgrade all metadata"
-                " nodes and run `dfs kv upgrade`"
+                "a deleted counter can return with its old total until you run `dfs cluster"
+                " upgrade`"
             )
-        elif self.in_use < PAGED and self._created_with < PAGED:
-            log.info("volumes keep their format until you run `dfs kv upgrade`")
+        elif self.in_use < PAGED:
+            log.info("volumes keep their format until you run `dfs cluster upgrade`")
         while not self.allows_format_6:
-            await self.negotiate()
-            await trio.sleep(pause)
-            pause = min(SURVEY_BACKOFF * pause, longest)
+            found, _ = await self._survey(METADATA, self.in_use)
+            try:
+                await self.adopt(max((formats.in_use for formats in found), default=PLAIN))
+            except DfsError as e:
+                log.warning("cannot record the format of KV entries, and will try again: %s", e)
+            await trio.sleep(SURVEY_INTERVAL)
 
-    async def negotiate(self) -> None:
-        """Learn the format from the other nodes, and switch a new cluster if it is complete."""
-        try:
-            await self._adopt(self.in_use)
-            found, failed = await self._survey(METADATA, self.in_use)
-            await self._adopt(max((formats.in_use for formats in found), default=PLAIN))
-            created_with = min((formats.created_with for formats in found), default=PLAIN)
-            if not failed and created_with > self.in_use:
-                await self._switch(created_with)
-        except DfsError as e:
-            log.warning("cannot record the format of KV entries, and will try again: %s", e)
+    async def adopt(self, number: int) -> None:
+        """Durably rise to a level that the cluster has. Raises `ConfigError` or a disk's error."""
+        require_known(number)
+        self.in_use = number = max(self.in_use, number)
+        # A cancelled request may have written the row without waiting for its sync.
+        is_unconfirmed = number >= PAGED and not self.allows_format_6
+        if is_unconfirmed or stored_format(self._store) < number:
+            await self._store.batch([(ROW, pack((number, number)))], essential=True)
+            self.allows_format_6 |= number >= PAGED
 
     async def on_survey(
         self, _ctx: RequestContext, request: reg_rpc.RegFormatRequest, _data: memoryview
     ) -> Answer[reg_rpc.RegFormatReply]:
         """Handle `reg.format`."""
-        await self._adopt(request.in_use)
-        return reg_rpc.RegFormatReply(
-            self.in_use, created_with=self._created_with, newest=NEWEST
-        ), b""
+        await self.adopt(request.in_use)
+        return reg_rpc.RegFormatReply(self.in_use, created_with=self.in_use, newest=NEWEST), b""
 
     async def on_upgrade(
-        self, ctx: RequestContext, _request: tuple[()], _data: memoryview
+        self, ctx: RequestContext, request: kv_rpc.KvUpgradeRequest, _data: memoryview
     ) -> Answer[kv_rpc.KvUpgradeReply]:
         """Handle `kv.upgrade`."""
-        _, failed = await self._survey(METADATA, self.in_use)
+        found, failed = await self._survey(METADATA, self.in_use)
+        await self.adopt(max((formats.in_use for formats in found), default=PLAIN))
         obstacles: list[str] = []
         if self.in_use < NEWEST:
             if failed:
@@ -124,38 +129,28 @@ class RegisterFormatSwitch:
                     f"the key-value store keeps its format, because {'; '.join(sorted(failed))}:"
                     " upgrade and start all metadata nodes, then try again"
                 )
-            obstacles = await self._switch(NEWEST)
-        if obstacles and ctx.knows_format_6:  # COMPAT(0.5): its command expects one field.
+            if self._check_clients is not None and not request.force:
+                await self._check_clients()
+            obstacles = await self._switch()
+        if obstacles and knows_format_6(ctx.release):  # COMPAT(0.5): its command expects one field.
             return kv_rpc.KvUpgradeReply(self.in_use, tuple(sorted(obstacles))), b""
         return kv_rpc.KvUpgradeReply(format=self.in_use), b""
 
-    async def _switch(self, number: int) -> list[str]:
-        """Rise to a format that all metadata nodes know. Return why chunkservers prevent that."""
-        await self._announce(min(number, ORDERED))
-        if number < PAGED:
-            return []
+    async def _switch(self) -> list[str]:
+        """Rise to the newest format. Return why chunkservers prevent its last step."""
+        await self._announce(ORDERED)
         # The first round changes nothing, so a refused switch leaves the way back to 0.5 open.
-        for announced in (ORDERED, number):
+        for announced in (ORDERED, NEWEST):
             _, failed = await self._survey(CHUNK, announced)
             if failed:
                 return failed
-        await self._announce(number)
+        await self._announce(NEWEST)
         return []
 
     async def _announce(self, number: int) -> None:
         if number > self.in_use:
-            await self._adopt(number)
+            await self.adopt(number)
             await self._survey(METADATA, number)
-
-    async def _adopt(self, number: int) -> None:
-        require_known(number)
-        self.in_use = number = max(self.in_use, number)
-        state = pack((number, self._created_with))
-        # A cancelled request may have written the row without waiting for its sync.
-        is_unconfirmed = number >= PAGED and not self.allows_format_6
-        if is_unconfirmed or self._store.get(ROW) != state:
-            await self._store.batch([(ROW, state)])
-            self.allows_format_6 |= number >= PAGED
 
     async def _survey(
         self, role: str, announced: int

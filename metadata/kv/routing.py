@@ -149,7 +149,7 @@ class KeyRouter:
         if in_use < ORDERED:  # COMPAT(0.4)
             raise InvalidArgument(
                 "a request ID needs the newest format of the key-value store: ask an operator to"
-                " upgrade all metadata nodes and to run `dfs kv upgrade`"
+                " upgrade all metadata nodes and to run `dfs cluster upgrade`"
             )
         return write._replace(request_tag=receipts.tag_of(request_id.encode()))
 

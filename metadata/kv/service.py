@@ -35,7 +35,7 @@ from dfs.errors import (
     to_wire,
 )
 from dfs.metadata.kv.coordinator import DONE, SEND, TICK, Effect, KvCoordinator
-from dfs.metadata.kv.format_switch import ORDERED, RECEIPTS, RegisterFormatSwitch
+from dfs.metadata.kv.format_switch import ORDERED, RECEIPTS, ClientCheck, RegisterFormatSwitch
 from dfs.metadata.kv.keyspaces import ledger
 from dfs.metadata.kv.keyspaces.keeper import KeyspaceKeeper
 from dfs.metadata.kv.keyspaces.ranges import RangeScanner, RowSpan, SpanSource
@@ -99,6 +99,7 @@ class KvService:
         check_zone: Callable[[str | None, int], None] = lambda zone, partition: None,
         on_stored: Callable[[Iterable[int]], None] = lambda sizes: None,
         on_refusal: Callable[[], None] = lambda: None,
+        check_clients: ClientCheck | None = None,
     ) -> None:
         """Serve the registers in `store`.
 
@@ -109,7 +110,7 @@ class KvService:
         for the keys of users, and raises `DiskFull` already if the disk `is_nearly_full`.
         `on_lone_write` is called when this node has stored a write that it must hand over.
         `check_zone` is `ZoneSettlement.check`, which raises `Busy` while a zone's quorum must wait.
-        `on_stored` is for `KvWriter`.
+        `on_stored` is for `KvWriter`, and `check_clients` for `RegisterFormatSwitch`.
         """
         self._env = env
         self._on_lone_write = on_lone_write
@@ -122,7 +123,7 @@ class KvService:
         self._on_refusal = on_refusal
         self._peer_space = PeerSpace(env, number, get_map)
         current = get_map()
-        self.format = RegisterFormatSwitch(env.rpc, get_map, store)
+        self.format = RegisterFormatSwitch(env.rpc, get_map, store, check_clients)
         self.registers = KvReplica(
             store, number, current, digests=digests, hints=hints, waiting=waiting,
             all_keep_horizons=lambda: self.format.in_use >= ORDERED,

@@ -29,7 +29,7 @@ import trio
 
 from dfs.base.codec import pack, unpack
 from dfs.cluster.forks import GUIDE
-from dfs.cluster.formats import PAGED
+from dfs.cluster.formats import PAGED, PLAIN
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap, ClusterNode
 from dfs.env import Answer, Env, Handler, Priority, Reply, RequestContext
 from dfs.errors import Busy, ConfigError, Corrupt, DfsError, Forbidden
@@ -42,6 +42,7 @@ from dfs.rpc.mapkeeper import MapKeeper, await_reply, stale_epoch_error
 from dfs.system.scheduling.beat import round_to_beat
 from dfs.wire.message_format import WireTuple
 from dfs.wire.methods import node_rpc
+from dfs.wire.older_callers import knows_format_6
 
 log = logging.getLogger(__name__)
 
@@ -86,6 +87,7 @@ class BootGuard:
         self._taken = False  # whether the current number is durable, and may be reported
         self.boot = 0
         self.nonce = b""
+        self.heard_format = PLAIN  # the highest format level that a peer has replied with
         self.noted: set[int] = set()  # other metadata nodes that have noted the present number
         self.admitted = trio.Event()  # `MetadataNode` sets it when all parts run
 
@@ -263,6 +265,7 @@ class BootGuard:
         )
         if self.rule_later((reply.boot, reply.nonce), life):
             raise ConfigError(self._refusal_text(current.node(number).name, reply.boot, boot))
+        self.heard_format = max(self.heard_format, reply.format or PLAIN)
         return reply.nonce == self.nonce
 
     def _refusal_text(self, witness: str, boot: int, here: int) -> str:
@@ -322,7 +325,7 @@ class BootGuard:
         if banned(current, node_id):
             raise _removed(request.number, node_id)
         in_use = stored_format(self._store)
-        if in_use >= PAGED and not ctx.knows_format_6:  # COMPAT(0.5)
+        if in_use >= PAGED and not knows_format_6(ctx.release):  # COMPAT(0.5)
             raise ConfigError(
                 f"the cluster stores data in the format of release 0.6, but"
                 f" {current.name_of(request.number)} runs an older release: upgrade dfs there"

@@ -55,7 +55,7 @@ def build_server(directory, commit=None):
         _check_out(root / "opt/dfs", commit)
         _chroot(root, manual.INSTALL.text(commit))
         if commit:
-            _chroot(root, manual.ADD_EXTRAS.text())  # the manual of 0.3 has no command that works
+            _chroot(root, manual.INSTALL.text())  # The manual of 0.3 installs no extras.
             _check_out(Path(f"{root}{NEW_CHECKOUT}"))
 
 

@@ -4,7 +4,6 @@ from tests.guest.quoting import Quote
 
 PACKAGES = Quote("install.md#installing-the-package", "apt-get install", line=True)
 INSTALL = Quote("install.md#installing-the-package", "apt-get install")
-ADD_EXTRAS = Quote("install.md#extras", "pipx install", {",csi": ""})
 CREATE_CLUSTER = Quote(
     "install.md#a-cluster-on-three-machines", "10.0.0.1,10.0.0.2", {",10.0.0.2,10.0.0.3": ""}
 )
@@ -44,7 +43,7 @@ UPGRADE_UNIT_MOUNT = Quote("upgrading.md#rolling-upgrade", "systemctl reload", {
 UPGRADE_FSTAB_MOUNT = Quote(
     "upgrading.md#rolling-upgrade", "--upgrade", {"VOLUME MOUNTPOINT": "photos /mnt/photos"}
 )
-UPGRADE_STORE = Quote("upgrading.md#rolling-upgrade", "kv upgrade")
+FINISH_UPGRADE = Quote("upgrading.md#rolling-upgrade", "cluster upgrade")
 RESTART_SERVICES = Quote("upgrading.md#rolling-upgrade", "restart dfs-s3")
 
 QUICKSTART = Quote("../README.md#install-run-and-test", "# start", line=True)

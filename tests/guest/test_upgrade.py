@@ -1,5 +1,7 @@
 """A server that was set up by the manual of an earlier release is upgraded by today's manual."""
 
+import re
+
 import pytest
 
 from dfs.version import VERSION
@@ -49,17 +51,24 @@ def writers(guest):
 def server(guest, writers):
     server = Server(guest)
     guest.run(f"mv /opt/dfs /opt/dfs.old; mv {image.NEW_CHECKOUT} /opt/dfs")
-    server.follow(manual.UPGRADE_PACKAGE)
-    server.follow(manual.RESTART_METADATA)
-    server.follow(manual.RESTART_CHUNKSERVER)
+
+    def step(name, *quotes):
+        """Take a step of the manual, and then make the daemons load the code of their jobs."""
+        for quote in quotes:
+            server.follow(quote)
+        guest.wait_for("dfs cluster status")
+        guest.run(f"dfs snapshot create --sync photos after-{name}; dfs gc run")
+
+    step("install", manual.UPGRADE_PACKAGE)
+    step("metadata", manual.RESTART_METADATA)
+    step("chunkserver", manual.RESTART_CHUNKSERVER)
     replaced = guest.run("pgrep -x dfs-serves").split()
-    server.follow(manual.UPGRADE_UNIT_MOUNT)
-    server.follow(manual.UPGRADE_FSTAB_MOUNT)
+    step("mounts", manual.UPGRADE_UNIT_MOUNT, manual.UPGRADE_FSTAB_MOUNT)
     for pid in replaced:
         guest.wait_for(f"test ! -e /proc/{pid}")
     guest.run("umount /mnt/summer /var/lib/postgresql; mount -a")  # these lack `survive`
-    server.follow(manual.UPGRADE_STORE)
-    server.follow(manual.RESTART_SERVICES)
+    step("services", manual.RESTART_SERVICES)
+    step("switch", manual.FINISH_UPGRADE)  # It fails while a client runs the old release.
     return server
 
 
@@ -67,6 +76,7 @@ def test_all_services_work_after_the_upgrade(release, guest, server):
     status = guest.run("dfs cluster status")
     assert f"version {VERSION}" in status
     assert f"version {release}" not in status
+    assert not re.findall(r".*(?:Traceback|ImportError).*", guest.run("journalctl -q -u 'dfs-*'"))
     server.check_services()
     server.check_backups()
 

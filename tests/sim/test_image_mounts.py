@@ -18,7 +18,8 @@ from dfs.client.fsck import fsck
 from dfs.client.history.purge import purge
 from dfs.client.registry import Registry, create_volume, open_registry, open_volume_by_name
 from dfs.client.session.naming import make_session_name
-from dfs.cluster.map import CHUNK, METADATA
+from dfs.cluster.formats import ORDERED
+from dfs.cluster.map import CHUNK, METADATA, ClusterMap
 from dfs.errors import Forbidden, FsError, InvalidArgument, NotFound
 from dfs.fuse.binding import FUSEError
 from dfs.fuse.cache.coherence import KernelCache
@@ -300,10 +301,11 @@ async def test_a_purge_does_not_claim_that_no_restore_point_has_the_file():
             await purge(volumes, await volumes.find("v"), b"/secret")
 
 
-async def test_an_older_client_can_only_read_whichever_node_it_asks():
+async def test_before_the_switch_an_older_client_can_only_read_whichever_node_it_asks(monkeypatch):
+    monkeypatch.setattr(ClusterMap, "founding_format", ORDERED)
     async with cluster_with_volume() as world:
         old = world.connect("old")
-        old.rpc.knows_format_6 = False
+        old.rpc.release = "0.5.0"
         volume = (await open_volume_by_name(old, "v")).volume_id
         for node in old.get_map().nodes:
             ask = partial(calls.call, old.rpc, node.address(METADATA), OPEN, timeout=5)

@@ -122,6 +122,7 @@ hints restore --json --all
 snapshot delete --json v first
 volume delete --json --yes --force from-cluster
 kv upgrade --json
+cluster upgrade --json
 kv create --json counters/ --type counter --level one --ttl 1d --quota 1M
 kv set --json counters/ --ttl 2d
 kv increment --json counters/a

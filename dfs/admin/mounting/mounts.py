@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Protocol
 
 from dfs.admin.local import STOP_TIMEOUT, ClusterDir, ManagedProcess, locked, spawn, stop
+from dfs.admin.mounting.installations import hand_over
 from dfs.block.lifetime import has_failed
 from dfs.block.stack import served_path, stack_at, stack_over
 from dfs.errors import ConfigError, DeadlineExceeded, DfsError, from_wire
@@ -167,7 +168,7 @@ def parse_failure(said: str) -> tuple[int, str] | None:
 
 
 def upgrade_mount(where: Path) -> None:
-    """Replace the process of a `--survive` mount with one of the installed release.
+    """Replace the process of a `--survive` mount with one of this installation.
 
     Programs that use the mount keep running. Returns when the new process serves. Raises
     `DfsError`.
@@ -182,6 +183,7 @@ def upgrade_mount(where: Path) -> None:
     servers = servers_of(supervisor)
     if not supervisor or b"--survive" not in command_line(supervisor) or not servers:
         raise ConfigError(f"no mount on {path} was made with --survive: unmount and mount it again")
+    hand_over(supervisor)
     os.kill(supervisor, signal.SIGUSR1)  # asks it to replace its child
     family = partial(with_descendants, [supervisor])
     deadline = ProgressDeadline(READY_TIMEOUT, family)

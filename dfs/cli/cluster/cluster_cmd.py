@@ -16,6 +16,7 @@ from dfs.cli.cluster.erasure_cmd import erasure
 from dfs.cli.cluster.membership_cmd import copies, node
 from dfs.cli.cluster.recover_cmd import recover
 from dfs.cli.cluster.settings_cmd import set_
+from dfs.cli.cluster.upgrade_cmd import upgrade
 from dfs.cli.common.completion import node_names
 from dfs.cli.common.invocation import (
     JsonObject,
@@ -706,6 +707,7 @@ cluster.add_command(erasure)
 cluster.add_command(node)
 cluster.add_command(recover)
 cluster.add_command(set_)
+cluster.add_command(upgrade)
 
 
 def _directory(directory: Path | None, cluster_path: str | None) -> Path:

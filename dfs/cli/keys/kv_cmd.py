@@ -9,6 +9,7 @@ import click
 
 from dfs.base.formatting import count
 from dfs.base.json_bytes import to_json
+from dfs.cli.cluster.upgrade_cmd import force_option
 from dfs.cli.common.completion import node_names
 from dfs.cli.common.invocation import (
     cluster_file,
@@ -374,23 +375,21 @@ def lsm(cluster_path: str | None, as_json: bool, node: str) -> None:
 
 
 @kv.command()
+@force_option
 @cluster_option
 @json_option
-def upgrade(cluster_path: str | None, as_json: bool) -> None:
+def upgrade(force: bool, cluster_path: str | None, as_json: bool) -> None:
     """Switch an upgraded cluster to the newest stored format.
 
-    Ordered keyspaces and request IDs need this format. In it, a deleted counter cannot return with
-    its old total, and the time to live of an increment can bring a counter's expiry forward.
-    Databases get cheaper reads and overwrites, but older clients cannot read what is written in
-    that way. All metadata nodes and chunkservers must be running this release, and cannot be
-    downgraded afterwards. A new cluster uses the format from the start.
+    This is the last step of `dfs cluster upgrade`, with the same checks. A new cluster uses the
+    format from the start.
     """
     from dfs.admin.kv_format import upgrade_format
     from dfs.client.diagnosis import reached
 
     async def work() -> int:
         async with reached(cluster_file(cluster_path)) as cluster:
-            return await upgrade_format(cluster)
+            return await upgrade_format(cluster, force=force)
 
     number = run_async(work)
     if as_json:

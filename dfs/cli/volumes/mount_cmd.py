@@ -124,7 +124,7 @@ def disk_cache_options(command: F) -> F:
 @click.option(
     "--upgrade",
     is_flag=True,
-    help="Replace the process of a running --survive mount with the installed version of dfs, "
+    help="Replace the process of a running --survive mount with this installation of dfs, "
     "without unmounting.",
 )
 @click.option(

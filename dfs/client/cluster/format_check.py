@@ -9,7 +9,7 @@ from dfs.wire.methods import node_rpc
 TIMEOUT = 10.0  # seconds for a node to reply
 _INCOMPLETE = (
     "the data has the format of release 0.6, which the receiving cluster does not use yet: upgrade"
-    " all its daemons and run `dfs kv upgrade` there"
+    " all its daemons and run `dfs cluster upgrade` there"
 )
 
 

@@ -308,7 +308,7 @@ class KeyspaceAdmin:
             except (UnknownMethod, WrongVersion):  # COMPAT(0.3), COMPAT(0.4)
                 raise ConfigError(
                     f"{node.name} runs an older release: upgrade all metadata nodes, and run `dfs"
-                    " kv upgrade`"
+                    " cluster upgrade`"
                 ) from None
             except Busy:  # It is starting.
                 if trio.current_time() >= deadline:

@@ -40,6 +40,9 @@ def advise(seen: ClusterObservation, code: str, subjects: list[str]) -> Iterator
         yield from _fit_history(seen, code, set(subjects))
     if code == "ROTATION_UNFINISHED":
         yield from map(finish_rotation_advice, subjects)
+    if code == "UPGRADE_UNFINISHED" and "cluster" in subjects:
+        when = "you will not downgrade"
+        yield Advice("finish-upgrade", "cluster", ("dfs", "cluster", "upgrade"), when=when)
     if code == "VOLUME_LEFT_BEHIND":
         for name in subjects:
             yield Advice("delete-volume", name, ("dfs", "volume", "delete", name))

@@ -14,6 +14,7 @@ from dfs.monitor.health.link_checks import check_links
 from dfs.monitor.health.node_checks import check_nodes
 from dfs.monitor.health.protection_checks import check_protection
 from dfs.monitor.health.rotation_checks import check_rotations
+from dfs.monitor.health.upgrade_checks import check_upgrade
 from dfs.monitor.health.volume_checks import check_volumes
 from dfs.monitor.mutes import ALL
 from dfs.monitor.observation import ClusterObservation, Finding
@@ -42,6 +43,7 @@ def evaluate(seen: ClusterObservation) -> list[Check]:
     findings += check_protection(seen)
     findings += check_claims(seen)
     findings += check_rotations(seen)
+    findings += check_upgrade(seen)
     findings += _failed_reads(seen, {code for code, _, _ in findings})
     texts: dict[str, dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
     for code, subject, text in dict.fromkeys(findings):

@@ -484,7 +484,17 @@ _TYPES = (
         "Daemons run different versions",
         "This is expected during a rolling upgrade. Daemons of release 0.2 and older report too"
         " little for several other checks.",
-        "Finish the upgrade.",
+        "Finish the upgrade: `dfs cluster upgrade --dry-run` shows the next step.",
+        "upgrading.md",
+    ),
+    CheckType(
+        "UPGRADE_UNFINISHED",
+        WARNING,
+        "An upgrade is not finished",
+        "The cluster does not use the newest format, or a connected client runs an earlier release"
+        " than a metadata node. Some features and guarantees need both.",
+        "Upgrade the clients. When you are sure that you will not downgrade, run `dfs cluster"
+        " upgrade`.",
         "upgrading.md",
     ),
     CheckType(

@@ -20,7 +20,6 @@ from dfs.metadata.leader.checkpoints.checkpoint import inline_builder
 from dfs.metadata.node import MetadataNode
 from dfs.rpc.blobs import BlobClient
 from dfs.rpc.mapkeeper import MapKeeper
-from dfs.testing.clusters.founding import wait_until_founded
 from dfs.testing.leader.journal_model import Violation
 from dfs.testing.simulator.host import SimHost
 from dfs.testing.simulator.network import SimEndpoint, SimNetwork
@@ -181,8 +180,6 @@ class MapCluster:
     async def start(self) -> None:
         for machine in self.machines.values():
             await machine.start()
-        nodes = [host.node for host in self.machines.values() if host.node is not None]
-        await wait_until_founded(self.network, self.newest, nodes)
 
     async def add_machine(self, number: int) -> MapClusterHost:
         """Format and start a machine, which must be a member of the newest map."""

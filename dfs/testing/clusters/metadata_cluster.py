@@ -14,7 +14,6 @@ from dfs.errors import DfsError
 from dfs.metadata.leader.checkpoints.checkpoint import TreeBuilder, inline_builder
 from dfs.metadata.node import MetadataNode
 from dfs.rpc.blobs import BlobClient
-from dfs.testing.clusters.founding import wait_until_founded
 from dfs.testing.simulator.host import SimHost, ended_by_disk
 from dfs.testing.simulator.network import SimNetwork
 from dfs.volume import entries
@@ -123,8 +122,6 @@ class MetadataCluster:
     async def start(self) -> None:
         for node in self.nodes.values():
             await node.start()
-        nodes = [host.node for host in self.nodes.values() if host.node is not None]
-        await wait_until_founded(self.network, self._map, nodes)
 
     def genesis(self, volume: bytes) -> bytes:
         params = {"salt": SALT, "name": "test"}

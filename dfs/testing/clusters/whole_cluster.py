@@ -29,7 +29,6 @@ from dfs.metadata.node import MetadataNode
 from dfs.rpc.blobs import BlobClient
 from dfs.testing.clusters.chunk_cluster import SimClock, cluster_map, inline
 from dfs.testing.clusters.fixed_map import FixedMapKeeper
-from dfs.testing.clusters.founding import wait_until_founded
 from dfs.testing.simulator.disk import SimDisk
 from dfs.testing.simulator.network import SimEndpoint, SimNetwork
 from dfs.testing.simulator.processes import SimProcesses
@@ -139,7 +138,6 @@ class WholeCluster:
         """Start all machines and give the cluster its system volume."""
         for machine in self.machines:
             await machine.start()
-        await wait_until_founded(self.network, self.map, self.nodes(METADATA))
         params = {"salt": b"system volume ..", "n": 3, "w": 2}
         replicas = tuple(sorted(self.map.volume_replicas(SYSTEM_VOLUME)))
         genesis = entries.encode(entries.GENESIS, 1, params, 1, replicas)

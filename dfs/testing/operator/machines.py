@@ -44,7 +44,6 @@ from dfs.metadata.node import MetadataNode
 from dfs.rpc.blobs import BlobClient
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.testing.clusters.chunk_cluster import SimClock
-from dfs.testing.clusters.founding import wait_until_founded
 from dfs.testing.simulator.disk import Kind, SimDisk
 from dfs.testing.simulator.network import SimNetwork
 from dfs.testing.simulator.processes import SimProcesses
@@ -296,8 +295,6 @@ class MachineRoom:
         """Start all daemons, and create the system volume."""
         for member in self.map.nodes:
             await self.install(self.map, member)
-        nodes = [daemon.service for daemon in self.daemons.values() if daemon.role == METADATA]
-        await wait_until_founded(self.network, self.map, nodes)
         replicas = tuple(sorted(self.map.volume_replicas(SYSTEM_VOLUME)))
         params = {"salt": b"system volume ..", "n": 3, "w": 2}
         genesis = entries.encode(entries.GENESIS, 1, params, 1, replicas)

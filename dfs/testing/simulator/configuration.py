@@ -1,8 +1,8 @@
 """The configuration of simulated clusters, and the seeds that depart from the shipped one.
 
-By default, a simulated cluster is like a new one on separate machines. Its nodes run the product's
-format switch, so a new format needs no change here. Its endpoints behave as they do over a link:
-the journal's outbox orders long messages, and a lease holder paces its commits.
+By default, a simulated cluster is like a new one on separate machines. Its nodes take their format
+from the first map, so a new format needs no change here. Its endpoints behave as they do over a
+link: the journal's outbox orders long messages, and a lease holder paces its commits.
 """
 
 import contextlib
@@ -11,8 +11,8 @@ from random import Random
 from typing import NamedTuple
 from unittest import mock
 
-from dfs.cluster.formats import PLAIN
-from dfs.metadata.kv.format_switch import RegisterFormatSwitch
+from dfs.cluster.formats import NEWEST, PLAIN
+from dfs.cluster.map import ClusterMap
 from dfs.testing.simulator.network import SimEndpoint
 
 FIRST_VARIED_SEED = 4  # A test with few seeds spends them all on the shipped configuration.
@@ -23,8 +23,8 @@ ONE_MACHINE_SHARE = 1 / 8
 class SimConfiguration(NamedTuple):
     """How a cluster is deployed."""
 
-    # An older one is that of a cluster which an earlier release founded, before `dfs kv upgrade`.
-    format: int = RegisterFormatSwitch.founding_format
+    # An older one is that of a cluster which an earlier release founded, before its upgrade.
+    format: int = NEWEST
     has_links: bool = SimEndpoint.has_remote_peers
 
     def __str__(self) -> str:
@@ -68,7 +68,7 @@ def reporting(listener: Callable[[str], None]) -> Iterator[None]:
 def configured(configuration: SimConfiguration) -> Iterator[None]:
     """Apply a configuration to the stores and endpoints that are created inside the block."""
     with (
-        mock.patch.object(RegisterFormatSwitch, "founding_format", configuration.format),
+        mock.patch.object(ClusterMap, "founding_format", configuration.format),
         mock.patch.object(SimEndpoint, "has_remote_peers", configuration.has_links),
     ):
         yield

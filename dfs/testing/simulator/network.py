@@ -64,6 +64,7 @@ from dfs.rpc.flow.traffic_class import DATA_CLASSES, TrafficClass, classify
 from dfs.rpc.timers import Timer, Timers
 from dfs.testing.simulator import lanes
 from dfs.testing.simulator.links import OVERHEAD, LinkTraffic, SimConnection, SimFrame, SimLink
+from dfs.version import VERSION
 from dfs.wire.catalogue import CHECKS
 
 if TYPE_CHECKING:
@@ -365,7 +366,7 @@ class SimEndpoint:
         self.clock = clock
         self.closed = False
         self.grants: Grants | None = None  # set if the endpoint stands for a user
-        self.knows_format_6 = True  # False if it stands for a release before 0.6
+        self.release = VERSION  # the one that it stands for
         self._pending: dict[int, _Pending] = {}
         self._connections: dict[tuple[str, SimEndpoint, TrafficClass], SimConnection] = {}
         self._unanswered: dict[int, _Pending] = {}  # delivered over a link, even if given up
@@ -670,7 +671,7 @@ class SimEndpoint:
         context = RequestContext(
             source.name, epoch, self.clock.monotonic() + left, priority, grants
         )
-        context.knows_format_6 = source.knows_format_6
+        context.release = source.release
         try:
             if method in CHECKS:
                 CHECKS[method](args)

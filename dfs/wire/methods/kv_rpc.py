@@ -5,7 +5,6 @@ from typing import Annotated, NamedTuple, TypedDict
 from dfs.base.ids import CLUSTER_SPACE, USER_SPACE
 from dfs.wire.arguments import BYTES, OPTIONS, or_none
 from dfs.wire.fields import Bytes, Count, Flag
-from dfs.wire.message_format import NO_FIELDS
 from dfs.wire.method import ANYBODY, OPERATOR, Method, Permission
 
 Values = tuple[bytes, ...]
@@ -210,6 +209,10 @@ DEFINE = Method(
 )
 
 
+class KvUpgradeRequest(NamedTuple):
+    force: Flag | None = None
+
+
 class KvUpgradeReply(NamedTuple):
     format: int
     obstacles: tuple[str, ...] | None = None
@@ -217,12 +220,12 @@ class KvUpgradeReply(NamedTuple):
 
 UPGRADE = Method(
     "kv.upgrade",
-    NO_FIELDS,
+    KvUpgradeRequest,
     KvUpgradeReply,
     senders=OPERATOR,
     repeatable=True,
-    audit=lambda _: {},
+    audit=lambda request: {"force": bool(request.force)},
     about="Switches all nodes to the newest format. `obstacles` name the chunkservers that"
-    " prevent the step to format 4. Errors: ConfigError (a metadata node"
-    " is down or runs an older release).",
+    " prevent the step to format 4. Errors: ConfigError (a metadata node is down or runs an older"
+    " release, or without `force`, a connected program could no longer open volumes).",
 )

@@ -58,8 +58,10 @@ STATUS = Method(
     " state, progress, last error), ...).\n"
     "Fields for health checks: time_ns, problems ((code, text), ...), exit_reason, unreachable"
     " ((number, role, gossip status, seconds), ...), links (`dfs.wire.reports.links`), and those"
-    " of `dfs.daemon.trends`. Metadata nodes add gc_held_up (seconds, reason), old_clients ((name,"
-    " host, volumes), ...) and checks_since ({code: Unix time})."
+    " of `dfs.daemon.trends`. Metadata nodes add gc_held_up (seconds, reason), format (the"
+    " cluster's level), older_clients (the rows of `node.releases` with an earlier release than"
+    " the node's), old_clients ((name, host, volumes), ...) for those up to 0.2, and checks_since"
+    " ({code: Unix time})."
     " Chunkservers add run (the ID of the process), repair_rate,"
     " fragments_foreign, fragments_waiting, fragments_unobtainable, lost_ids, corrupt (replicas"
     " that await repair) and unavailable (chunks, the unresponsive servers that may have them).\n"
@@ -224,6 +226,28 @@ CLIENTS = Method(
     repeatable=True,
     about="Returns the totals of each connected or recently disconnected client. `received` and"
     " `sent` are bytes, and `volumes` has the requests for each volume.",
+)
+
+
+class ClientRelease(NamedTuple):
+    name: str
+    host: str
+    release: str
+    volumes: tuple[bytes, ...]
+
+
+class NodeReleasesReply(NamedTuple):
+    clients: tuple[ClientRelease, ...]
+
+
+RELEASES = Method(
+    "node.releases",
+    NO_FIELDS,
+    NodeReleasesReply,
+    senders=OPERATOR | NODE,
+    repeatable=True,
+    about="A metadata node returns the release of each connected program, and the volumes that the"
+    " program has used. Releases up to 0.2 are empty. Older nodes reply with UnknownMethod.",
 )
 
 

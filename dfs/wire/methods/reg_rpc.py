@@ -49,8 +49,9 @@ FORMAT = Method(
     senders=NODE,
     repeatable=True,
     about="The receiver adopts the sender's register format if that is newer. It returns the format"
-    " that it writes, the newest that it knew when its store was created, and the newest that it"
-    " knows. Chunkservers serve it too. Older nodes reply with UnknownMethod.",
+    " that it writes, and the newest that it knows. Releases up to 0.6 switch by themselves to the"
+    " lowest `created_with` of the metadata nodes, so later ones repeat `in_use` there."
+    " Chunkservers serve it too. Older nodes reply with UnknownMethod.",
 )
 
 PeerRequest = (

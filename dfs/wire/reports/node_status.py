@@ -138,7 +138,9 @@ class NodeStatus(NodeSpace, total=False):
     map_age: float
 
     # Metadata nodes
-    old_clients: tuple[OldClient, ...]
+    format: int  # the cluster's level
+    older_clients: tuple[tuple[str, str, str, tuple[bytes, ...]], ...]  # `ClientRelease` rows
+    old_clients: tuple[OldClient, ...]  # of release 0.2 or earlier
     starved_for: float  # how long the daemon has had too little CPU time, or 0
     gc_held_up: tuple[float, str]  # duration, reason
     history_counted: float | None

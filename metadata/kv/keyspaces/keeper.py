@@ -369,7 +369,7 @@ class KeyspaceKeeper:
                         raise AlreadyExists(f"keyspace {other.name} is in the way of {new.name}")
                 if self._format_in_use() < (ORDERED if new.separator else RECEIPTS):
                     raise ConfigError(
-                        f"keyspace {new.name} needs a newer format: run `dfs kv upgrade`"
+                        f"keyspace {new.name} needs a newer format: run `dfs cluster upgrade`"
                     )
                 if len(merged.by_id) > MAX_KEYSPACES:
                     raise InvalidArgument(

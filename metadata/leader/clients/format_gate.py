@@ -11,9 +11,8 @@ request says nothing about it, and a new leader knows no release at first.
 | The permit is given, all sessions are known to be new, and one is a program's writer. | is set |
 | Anything else | stays |
 
-A failover therefore changes nothing, and a volume that only older clients write stays readable for
-them. No data depends on the timing: paged chunks may exist whenever an older client arrives, and
-the chunkservers refuse them to it.
+A failover therefore changes nothing. After the cluster's switch, an older client gets no new
+session. The sessions that it opened before keep their volumes readable for it until they end.
 """
 
 import logging
@@ -28,9 +27,7 @@ from dfs.metadata.leader.leases.write_lease import SESSION_TIMEOUT
 from dfs.metadata.leader.sessions import SessionRecord
 from dfs.metadata.leader.term import LeaderTerm
 from dfs.system.scheduling.future import ResultCallback
-from dfs.volume.records.session_kinds import SessionKind, session_kind
-from dfs.wire.methods.session_rpc import OpenRequest
-from dfs.wire.older_callers import refusal_of_older_caller
+from dfs.wire.older_callers import knows_format_6, refusal_to_open
 
 log = logging.getLogger(__name__)
 
@@ -44,18 +41,16 @@ def unknown_permit(_volume: bytes) -> None:
 
 def client_knows_format_6(ctx: RequestContext, hops: int | None) -> bool | None:
     """What a request shows about its client; None if another node has forwarded it."""
-    return None if hops else ctx.knows_format_6
+    return None if hops else knows_format_6(ctx.release)
 
 
-def check_older_open(request: OpenRequest, permit: FormatPermit) -> None:
-    """Refuse an older release the conversion of a volume, once the cluster has switched.
+def refuse_older_client(ctx: RequestContext, permit: FormatPermit) -> None:
+    """Refuse a new session to a client that cannot read the cluster's format.
 
-    That release takes every paged chunk for one with the cluster's replication factor. It would
-    report a conversion to that factor as complete, without asking a chunkserver that could refuse.
+    This includes the system volume, through which a client without a session finds past states.
     """
-    converts = session_kind(request.name) is SessionKind.RECONFIGURATION
-    if converts and request.volume != SYSTEM_VOLUME and permit(SYSTEM_VOLUME) is not False:
-        raise refusal_of_older_caller("the cluster")
+    if not knows_format_6(ctx.release) and permit(SYSTEM_VOLUME) is not False:
+        raise refusal_to_open("its data", ctx.release)
 
 
 def _is_new_writer(session: SessionRecord) -> bool:
@@ -119,7 +114,7 @@ class VolumeFormatGate:
 
     def _obstacle(self, core: LeaderCore) -> str:
         if self._permit(self._volume) is False:
-            return "this cluster, a mirror or a site is not known to have run `dfs kv upgrade`"
+            return "this cluster, a mirror or a site is not known to have run `dfs cluster upgrade`"
         for session in core.sessions.values():
             if session.knows_format_6 is False:
                 return f"the client {session.name!r} runs an older release"

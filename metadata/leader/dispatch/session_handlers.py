@@ -8,8 +8,8 @@ from dfs.metadata.leader.clients import session_owners
 from dfs.metadata.leader.clients.foreign import UnusedSessionIds
 from dfs.metadata.leader.clients.format_gate import (
     FormatPermit,
-    check_older_open,
     client_knows_format_6,
+    refuse_older_client,
 )
 from dfs.metadata.leader.clients.session_owners import label_for, user_of
 from dfs.metadata.leader.commit.requests import Open
@@ -34,7 +34,7 @@ from dfs.wire.methods.session_rpc import (
     SucceedRequest,
     TakeRequest,
 )
-from dfs.wire.older_callers import refusal_of_older_caller
+from dfs.wire.older_callers import refusal_to_open
 
 
 class SessionHandlers:
@@ -76,6 +76,15 @@ class SessionHandlers:
             ]
         )
 
+    def _admit(
+        self,
+        ctx: RequestContext,
+        request: OpenRequest | SucceedRequest | ResumeRequest | TakeRequest,
+    ) -> str:
+        """Check the client of a new session, and return the session's label."""
+        refuse_older_client(ctx, self._format_permit)  # COMPAT(0.5)
+        return label_for(ctx, request.volume, request.name, request.hops or 0)
+
     async def _open(
         self, ctx: RequestContext, request: OpenRequest, _data: memoryview
     ) -> Answer[OpenReply]:
@@ -85,9 +94,7 @@ class SessionHandlers:
             opening = Open(sid, request.mode, request.nonce, request.name, knows_format_6=knows)
             return await service.open(opening)
 
-        if not ctx.knows_format_6:  # COMPAT(0.5)
-            check_older_open(request, self._format_permit)
-        labeled = request._replace(name=_label(ctx, request))
+        labeled = request._replace(name=self._admit(ctx, request))
         answer = await self._router.serve(ctx, session_rpc.OPEN, labeled, local)
         if _is_older_writer(ctx, request):
             await self._refuse_block_volume(ctx, request, answer)
@@ -109,7 +116,7 @@ class SessionHandlers:
         await self._router.serve(
             ctx, session_rpc.WITHDRAW, withdrawal, lambda s, r: s.withdraw(r.nonce)
         )
-        raise refusal_of_older_caller("this block volume")
+        raise refusal_to_open("this block volume", ctx.release)
 
     async def _take(
         self, ctx: RequestContext, request: TakeRequest, _data: memoryview
@@ -120,20 +127,20 @@ class SessionHandlers:
             opening = Open(sid, EXCLUSIVE, request.nonce, request.name, knows_format_6=knows)
             return await service.open(opening, force=True)
 
-        request = request._replace(name=_label(ctx, request))
+        request = request._replace(name=self._admit(ctx, request))
         return await self._router.serve(ctx, session_rpc.TAKE, request, local)
 
     async def _succeed(
         self, ctx: RequestContext, request: SucceedRequest, _data: memoryview
     ) -> Answer[SucceedReply]:
-        request = request._replace(name=_label(ctx, request))
+        request = request._replace(name=self._admit(ctx, request))
         local = partial(self._open_successor, ctx, since=0)
         return await self._router.serve(ctx, session_rpc.SUCCEED, request, local)
 
     async def _resume(
         self, ctx: RequestContext, request: ResumeRequest, _data: memoryview
     ) -> Answer[SucceedReply]:
-        request = request._replace(name=_label(ctx, request))
+        request = request._replace(name=self._admit(ctx, request))
         local = partial(self._open_successor, ctx, since=request.since)
         return await self._router.serve(ctx, session_rpc.RESUME, request, local)
 
@@ -194,9 +201,3 @@ def _is_older_writer(ctx: RequestContext, request: OpenRequest) -> bool:
     # Older nodes still maintain and mirror the volume, and a begun clone must be completed.
     kind = session_kind(request.name)
     return not kind.is_housekeeping and kind not in (SessionKind.GEO_WORKER, SessionKind.CREATION)
-
-
-def _label(
-    ctx: RequestContext, request: OpenRequest | SucceedRequest | ResumeRequest | TakeRequest
-) -> str:
-    return label_for(ctx, request.volume, request.name, request.hops or 0)

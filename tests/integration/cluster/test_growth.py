@@ -111,6 +111,10 @@ def test_older_programs_and_stopped_daemons_prevent_a_raise(tmp_path, released_w
         mount = c.mount("v", tmp_path / "mnt")
         c.tree = ROOT
         assert "before 0.3 are connected" in c.refused("cluster", "apply", "--epoch", 2)
+        checks = json.loads(c.dfs("health", "--json", check=False).stdout)["checks"]
+        subjects = {check["code"]: [*check["subjects"]] for check in checks}
+        assert subjects["CLIENT_OLD"] == ["v"]
+        assert subjects["UPGRADE_UNFINISHED"] == ["cluster", "clients"]
         c.umount(mount)
         c.kill("node1", ["chunkserver"])
         wait_until(lambda: "does not answer" in c.refused("cluster", "apply", "--epoch", 2), WAIT)

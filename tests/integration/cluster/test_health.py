@@ -243,13 +243,6 @@ def test_a_failed_backup_raises_its_health_codes(net, tmp_path):
     net.dfs("backup", "run")
 
 
-def test_an_old_client_raises_its_health_codes(net, released_with_survive):
-    net.tree = released_with_survive
-    with net.mounted("v"):
-        net.tree = None
-        net.expect(1, CLIENT_OLD="v")
-
-
 def test_a_dead_node_is_logged_watched_and_muted(net, tmp_path):
     def wait_for_line(text):
         def both():

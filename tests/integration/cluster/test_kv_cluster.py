@@ -9,9 +9,6 @@ import time
 
 import pytest
 
-from dfs.cluster.formats import PLAIN, RECEIPTS
-from dfs.rpc import calls
-from dfs.wire.methods import reg_rpc
 from tests.support.clusters.netcluster import NetCluster
 from tests.support.waiting import wait_until
 from tests.support.workloads.kvload import Load
@@ -19,21 +16,9 @@ from tests.support.workloads.kvload import Load
 pytestmark = pytest.mark.mount
 
 
-async def keeps_receipts(cluster):
-    request = reg_rpc.RegFormatRequest(PLAIN)
-    for node in cluster.get_map().nodes:
-        address = node.metadata_addr
-        formats, _ = await calls.call(cluster.rpc, address, reg_rpc.FORMAT, request, timeout=10)
-        if formats.in_use < RECEIPTS:
-            return False
-    return True
-
-
 @pytest.fixture(scope="module")
 def net(tmp_path_factory):
     with NetCluster(tmp_path_factory.mktemp("net")) as cluster:
-        # New nodes first agree on their format. Until then, a resent put can return as a sibling.
-        wait_until(lambda: cluster.ask(keeps_receipts), 60, "all nodes keep receipts")
         yield cluster
 
 

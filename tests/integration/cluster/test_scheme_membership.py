@@ -20,8 +20,7 @@ def test_older_programs_are_locked_out_only_while_a_scheme_is_enabled(
 ):
     c, enable = Versions(tmp_path, nodes=3), ("cluster", "erasure", "--enable", "2+1")
     try:
-        c.tree = ROOT
-        c.init().up()
+        c.upgraded_from(released_with_survive)
         c.dfs("volume", "create", "v")
         c.tree = released_with_survive
         mount = c.mount("v", tmp_path / "mnt")

@@ -11,14 +11,12 @@ from dfs.cluster.map import CHUNK, METADATA
 from dfs.rpc import calls
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.testing.simulator.seeded import run_seeded
-from dfs.wire.methods import node_rpc, reg_rpc
+from dfs.wire.methods import reg_rpc
 
 
 async def formats_of(cluster):
-    """What the daemons say about formats, after a switch that is due has ended."""
+    """What the daemons say about formats."""
     nodes = cluster.get_map().nodes
-    for address in filter(None, (node.metadata_addr for node in nodes)):
-        await calls.call(cluster.rpc, address, node_rpc.FORMAT, (), timeout=30)
     found = set()
     request = reg_rpc.RegFormatRequest(PLAIN)
     for role in METADATA, CHUNK:

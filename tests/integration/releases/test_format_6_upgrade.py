@@ -1,4 +1,4 @@
-"""Nothing has format 6 before `dfs kv upgrade`, and release 0.5 does no harm afterwards."""
+"""Nothing has format 6 before the switch, and release 0.5 does no harm afterwards."""
 
 import contextlib
 import json
@@ -6,6 +6,7 @@ from random import Random
 
 import pytest
 
+from dfs.version import VERSION
 from tests.integration.releases.upgraded_site import (
     WAIT,
     UpgradedSite,
@@ -19,7 +20,7 @@ from tests.support.waiting import wait_until
 pytestmark = pytest.mark.full
 
 OLD, BEFORE, AFTER = (Random(seed).randbytes(2 << 20) for seed in range(3))
-UPGRADE = "has the format of release 0.6: upgrade dfs on this client"
+REFUSAL = f"this client runs dfs 0.5.0, but the cluster runs dfs {VERSION}"
 
 
 @contextlib.contextmanager
@@ -49,13 +50,18 @@ def check_older_clients(cluster, tree, base):
     (base / "backups").mkdir()
     cluster.dfs("backup", "add", "plain", "--to", base / "backups")
     cluster.dfs("backup", "run")
+    cluster.dfs("snapshot", "create", "plain", "kept")
     with cluster.using(tree):
-        for volume in ("plain", "coded"):
-            assert UPGRADE in cluster.dfs("cat", f"{volume}:/after", check=False).stderr
-        assert cluster.dfs("cat", "plain:/before", text=False).stdout == BEFORE
-        assert UPGRADE in cluster.refused("volume", "set", "--copies", "3", "coded")
-        cluster.dfs("fsck", "--repair", "plain")
-        assert UPGRADE in cluster.dfs("fsck", "--repair", "coded", check=False).stdout
+        (base / "refused").mkdir()
+        for command in (
+            ("cat", "plain:/before"),
+            ("cat", "--at", "kept", "plain:/after"),
+            ("mount", "plain", base / "refused"),
+            ("mount", "--survive", "--exclusive", "--hard", "plain", base / "refused"),
+            ("volume", "set", "--copies", "3", "coded"),
+            ("fsck", "--repair", "coded"),
+        ):
+            assert REFUSAL in cluster.refused(*command)
         assert "upgrade dfs" in cluster.refused("backup", "check", "plain")
     assert paged_chunks(cluster) >= stored
 
@@ -91,15 +97,17 @@ def test_a_cluster_of_release_05_gets_format_6_at_the_command(
             cluster.up("node3")
 
         write_as_database(cluster, "plain", "before", BEFORE)
-        assert "run `dfs kv upgrade`" in cluster.refused("receive", "sent", "-i", stream)
+        assert "run `dfs cluster upgrade`" in cluster.refused("receive", "sent", "-i", stream)
         assert not paged_chunks(cluster)
         for tree in (old, ROOT):  # The refused commands have left the way back open.
             cluster.exchange("node1", tree)
 
-        with cluster.using(old), cluster.mounted("plain"), cluster.using(ROOT):
-            cluster.dfs("kv", "upgrade")
+        with cluster.using(old), cluster.mounted("plain") as where, cluster.using(ROOT):
+            assert "runs dfs 0.5.0" in cluster.refused("kv", "upgrade")
+            cluster.dfs("kv", "upgrade", "--force")
             wait_until(lambda: allows_format_6(cluster, "coded"), WAIT, cluster.logs)
             assert not allows_format_6(cluster, "plain")
+            assert (where / "before").read_bytes() == BEFORE
         wait_until(lambda: allows_format_6(cluster, "plain"), WAIT, cluster.logs)
         for volume in ("plain", "coded"):
             write_as_database(cluster, volume, "after", AFTER)
@@ -123,8 +131,13 @@ def test_a_volume_waits_for_the_upgrade_of_its_mirror(seoul, released_with_fence
         seoul.add("mirror", "mirrored", mirror)
         wait_until(lambda: not allows_format_6(seoul, "mirrored"), WAIT, seoul.logs)
         assert allows_format_6(seoul, "alone")
+        shown = seoul.json("cluster", "upgrade")
+        assert shown["finished"]
+        assert [(x["volume"], x["release"], x["has_newest_format"]) for x in shown["peers"]] == [
+            ("mirrored", "0.5.0", False)
+        ]
         mirror.exchange("node1", ROOT)
         seoul.wait("mirror", "mirrored")
         assert not allows_format_6(seoul, "mirrored")
-        mirror.dfs("kv", "upgrade")
+        mirror.dfs("cluster", "upgrade")
         wait_until(lambda: allows_format_6(seoul, "mirrored"), WAIT, seoul.logs)

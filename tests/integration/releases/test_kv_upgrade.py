@@ -37,7 +37,7 @@ def test_the_format_of_keys_changes_only_after_the_last_node(released_with_sites
                 for key in (b"k1", b"k2", b"k3"):
                     keys.put(key, node.encode())
                     assert keys.get(key, level="all").values == (node.encode(),)
-        assert "run `dfs kv upgrade`" in cluster.dfs("kv", "create", "n/", check=False).stderr
+        assert "run `dfs cluster upgrade`" in cluster.dfs("kv", "create", "n/", check=False).stderr
         assert "uses format 4" in cluster.dfs("kv", "upgrade").stdout
         cluster.dfs("kv", "put", "k1", "new client")
         cluster.dfs("kv", "create", "n/", "--type", "counter")
@@ -125,7 +125,7 @@ def test_ordered_keyspaces_need_new_nodes_and_serve_old_clients(released_with_ke
         assert "older release" in new(*create, check=False).stderr
         for node in cluster.nodes:
             cluster.exchange(node, ROOT)
-        assert "run `dfs kv upgrade`" in new(*create, check=False).stderr
+        assert "run `dfs cluster upgrade`" in new(*create, check=False).stderr
         new("upgrade")
         new(*create)
         for key in ("q/a/2", "q/a/1", "q/a/3"):

@@ -239,11 +239,11 @@ def used(where):
 
 
 @pytest.fixture(scope="module")
-def one_node(tmp_path_factory):
-    """A cluster of this release, for the tests that change only the release of a mount."""
+def one_node(tmp_path_factory, released_with_survive):
+    """Daemons of this release that still admit older mounts, for the tests that upgrade those."""
     cluster = Versions(tmp_path_factory.mktemp("one-node"), nodes=1)
     try:
-        yield cluster.init().up()
+        yield cluster.upgraded_from(released_with_survive)
     finally:
         cluster.destroy()
 

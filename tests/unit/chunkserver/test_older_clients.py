@@ -30,7 +30,7 @@ async def test_only_ids_whose_class_the_client_misreads_are_refused():
     async with make_whole_cluster(Random(1)) as world:
         address = world.map.address(CHUNK, 1)
         old, new = world.network.endpoint("old"), world.network.endpoint("new")
-        old.knows_format_6 = False
+        old.release = "0.5.0"
         for method, args in (*requests_for(STRIPE), *requests_for(with_copies(PAGED, 2))):
             with pytest.raises(InvalidArgument, match="upgrade dfs on this client"):
                 await old.call(address, method, args, timeout=5)

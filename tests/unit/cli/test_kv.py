@@ -192,13 +192,20 @@ LSM = {
 }  # fmt: skip
 
 
-def test_upgrade_prints_the_format_or_names_an_older_node(cluster):
+def test_upgrade_prints_the_format(cluster):
+    cluster.answers["node.releases"] = ((),)
     cluster.answers["kv.upgrade"] = (NEWEST,)
     assert json.loads(run("kv", "upgrade", "--json").stdout) == {"format": 4}
-    for answer in ((NEWEST - 1,), UnknownMethod("kv.upgrade")):
-        cluster.answers["kv.upgrade"] = answer
-        refused = run("kv", "upgrade", fails=ConfigError)
-        assert "node1 runs an older release" in str(refused.exception)
+
+
+def test_upgrade_lets_no_node_switch_that_cannot_check_the_clients(cluster):
+    cluster.answers["node.releases"] = UnknownMethod("node.releases")
+    cluster.answers["kv.upgrade"] = (NEWEST,)
+    cluster.answers["node.format"] = (False,)
+    refused = run("kv", "upgrade", fails=ConfigError)
+    assert "node1 runs an older release" in str(refused.exception)
+    cluster.answers["node.format"] = (True,)
+    assert json.loads(run("kv", "upgrade", "--json").stdout) == {"format": 4}
 
 
 def test_lsm_shows_every_node_or_one(cluster):

@@ -15,6 +15,7 @@ from dfs.base import codec
 from dfs.base.hashing import PARTITIONS, digest, partition_of
 from dfs.cluster import placement
 from dfs.cluster.address import is_nowhere
+from dfs.cluster.formats import NEWEST, PLAIN
 from dfs.cluster.map import (
     CHUNK,
     FIRST_OPERATOR,
@@ -62,8 +63,16 @@ def test_golden_file_is_still_read_and_written():
     assert ClusterMap.decode(data).encode() == data
     golden = ClusterMap.decode(data)
     assert (golden.epoch, golden.n, golden.w, len(golden.nodes)) == (2, 3, 2, 5)
-    assert golden.prev_hash == MAP.digest
-    assert golden == MAP.successor([*NODES[:4], node(6)])
+    first = replace(MAP, banned=())  # Its release stored no format level.
+    assert golden.prev_hash == first.digest
+    assert golden == first.successor([*NODES[:4], node(6)])
+    assert golden.founding_format == PLAIN
+
+
+def test_the_level_of_the_creation_has_a_stable_form_and_outlasts_changes():
+    assert MAP.banned == ((-4, b"founded at: \0\0\0\4"),)
+    later = MAP.successor(NODES[:4]).with_operators({b"n" * 16})
+    assert ClusterMap.decode(later.encode()).founding_format == NEWEST
 
 
 def test_round_trip_and_equality():
@@ -149,7 +158,7 @@ def test_successor_moves_only_what_it_must_and_remembers_when():
 
 def test_a_removed_node_is_banned():
     m = MAP.successor(NODES[:4]).successor(NODES[:4])
-    assert m.banned == ((5, node(5).node_id),)
+    assert m.removed == ((5, node(5).node_id),)
     with pytest.raises(ConfigError, match="removed node"):
         m.successor([*NODES[:4], node(5)])
     with pytest.raises(ConfigError, match="removed node"):

@@ -14,3 +14,12 @@ def test_departed_clients_make_room_and_connected_ones_stay():
         (*mount, volumes), *departed = table.rows()
     assert mount == ["mount", "10.0.0.1", 0, 5, 0]
     assert (len(volumes), len(departed)) == (MAX_VOLUMES, MAX_DEPARTED)
+
+
+def test_programs_with_one_name_keep_their_own_releases():
+    table = TrafficTable()
+    with table.connected("dfs", "10.0.0.1:1", "0.5.0"):
+        with table.connected("dfs", "10.0.0.1:2", "0.7.0"):
+            assert [row.release for row in table.releases()] == ["0.5.0", "0.7.0"]
+        assert [row.release for row in table.releases()] == ["0.5.0"]
+    assert table.releases() == []

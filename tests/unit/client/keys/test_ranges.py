@@ -181,7 +181,7 @@ async def test_an_ordered_keyspace_needs_format_3():
     async with running() as (world, keys):
         for node in world.nodes(METADATA):
             node.kv.format.in_use = RECEIPTS
-        with pytest.raises(ConfigError, match="dfs kv upgrade"):
+        with pytest.raises(ConfigError, match="dfs cluster upgrade"):
             await keys.create_keyspace(b"q/", separator=b"/")
         assert (await keys.create_keyspace(b"q/")).state == ACTIVE
 

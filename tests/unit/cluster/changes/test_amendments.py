@@ -47,7 +47,7 @@ def test_a_cancellation_restores_every_table(coded):
         cancelled(back, coded)
     assert not any(holders(back, METADATA, p, {7}) for p in range(PARTITIONS))
     end = after_transition(back)
-    assert (end.tables, end.stripes, end.banned) == (coded.tables, coded.stripes, ())
+    assert (end.tables, end.stripes, end.banned) == (coded.tables, coded.stripes, coded.banned)
 
 
 def test_a_cancelled_disk_does_not_come_back_in_by_itself(stable):

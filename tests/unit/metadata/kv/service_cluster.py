@@ -1,10 +1,12 @@
 """The key-value service on simulated nodes."""
 
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from random import Random
 
 import trio
 
+from dfs.cluster.formats import NEWEST, founding_entry
 from dfs.cluster.map import METADATA
 from dfs.env import Env
 from dfs.metadata.digests import PartitionDigests
@@ -74,9 +76,10 @@ class World:
 
 
 @asynccontextmanager
-async def running(count=3, **given):
+async def running(count=3, *, level=NEWEST, **given):
+    """`level` is the format with which the cluster was created."""
     async with SimNetwork(Random(7), SimClock()) as network, trio.open_nursery() as nursery:
-        world = World(network, make_map(count))
+        world = World(network, replace(make_map(count), banned=(founding_entry(level),)))
         world.nursery = nursery
         for node in world.map.nodes:
             await world.start(nursery, node.number, world.map, **given)

@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from dfs.cluster.formats import ORDERED, PAGED
+from dfs.cluster.formats import ORDERED, PAGED, PLAIN
 from dfs.errors import ConfigError, DiskFull
 from dfs.metadata.kv.format_switch import ROW
 from dfs.metadata.kv.replica import row_of
@@ -46,37 +46,32 @@ async def start_chunkservers(world, last=None):
     return heard
 
 
-async def restart_as_upgraded(world, node):
-    """Restart a node on the store of an early release, which records no format."""
-    await world.stores[node].batch([(ROW, None)])
-    await restart(world, node)
-
-
 def allowing_format_6(world):
     return [kv.format.allows_format_6 for kv in world.kvs.values()]
 
 
-async def test_a_node_that_restarts_before_its_first_survey_still_counts_as_new():
+async def test_a_new_cluster_has_the_newest_format_from_its_first_write():
     async with running() as world:
+        assert all(allowing_format_6(world))
+        options = {"request": bytes(16), "w": 3}
+        context, *_ = await world.call(0, "kv.put", 0, b"k", b"v", b"", options)
+        await world.call(0, "kv.put", 0, b"k", None, context, {"w": 3})
+        await world.call(1, "kv.put", 0, b"k", b"v", b"", options | {"resent": True})
+        assert (await world.call(0, "kv.get", 0, b"k", {}))[0] == ()
         await restart(world, 0)
+        assert all(allowing_format_6(world))
+
+
+async def test_new_stores_do_not_raise_the_level_of_an_older_cluster():
+    async with running(level=PLAIN) as world:
         await start_chunkservers(world)
-        await written_formats(world)
-        assert all(allowing_format_6(world))
-
-
-async def test_a_new_cluster_takes_format_6_when_its_chunkservers_have_started():
-    async with running() as world:
-        await written_formats(world)
-        assert not any(allowing_format_6(world))
-        heard = await start_chunkservers(world)
-        await written_formats(world)
-        await restart(world, 0)
-        assert all(allowing_format_6(world))
-        assert all(PAGED in formats for formats in heard.values())
+        assert await written_formats(world) == [1, 1, 1]
+        # A node of release 0.6 would switch to the lowest second field of these replies.
+        assert await world.call(0, "reg.format", PLAIN) == (PLAIN, PLAIN, PAGED)
 
 
 async def test_an_older_chunkserver_prevents_format_6_and_no_other_is_locked():
-    async with running() as world:
+    async with running(level=PLAIN) as world:
         heard = await start_chunkservers(world, last={})
         reply = await world.call(0, "kv.upgrade")
         assert reply == (ORDERED, ("chunkserver n2 runs an older release",))
@@ -90,7 +85,7 @@ async def test_a_chunkserver_that_cannot_mark_its_directory_prevents_format_6():
             raise DiskFull("no space")
         return (ORDERED, PAGED, PAGED), b""
 
-    async with running() as world:
+    async with running(level=PLAIN) as world:
         await start_chunkservers(world, last={"reg.format": survey})
         number, (obstacle,) = await world.call(0, "kv.upgrade")
         assert number == ORDERED
@@ -98,16 +93,30 @@ async def test_a_chunkserver_that_cannot_mark_its_directory_prevents_format_6():
         assert not any(allowing_format_6(world))
 
 
-async def test_a_new_cluster_switches_by_itself_and_remembers_it():
+async def test_a_store_that_an_older_daemon_wrote_does_not_take_the_level_of_the_map():
     async with running() as world:
-        assert await written_formats(world) == [2, 2, 2]
+        await world.stores[0].batch([(ROW, None)])
         await restart(world, 0)
-        assert world.kvs[0].format.in_use == 3
+        assert world.kvs[0].format.in_use == PLAIN
+
+
+async def test_a_client_that_would_break_prevents_every_step_unless_the_switch_is_forced():
+    async def refuse():
+        raise ConfigError("an older client")
+
+    async with running(level=PLAIN, check_clients=refuse) as world:
+        heard = await start_chunkservers(world)
+        with pytest.raises(ConfigError, match="an older client"):
+            await world.call(0, "kv.upgrade")
+        assert await written_formats(world) == [1, 1, 1]
+        assert not any(heard.values())
+        assert await world.call(0, "kv.upgrade", True) == (PAGED,)
+        assert await world.call(0, "kv.upgrade") == (PAGED,)
+        assert all(PAGED in formats for formats in heard.values())
 
 
 async def test_an_upgraded_cluster_waits_for_the_operator_and_for_all_nodes():
-    async with running() as world:
-        await restart_as_upgraded(world, 0)
+    async with running(level=PLAIN) as world:
         assert await written_formats(world) == [1, 1, 1]
         world.crash(2)
         with pytest.raises(ConfigError, match="n2 does not answer"):
@@ -119,7 +128,7 @@ async def test_an_upgraded_cluster_waits_for_the_operator_and_for_all_nodes():
 
 
 async def test_a_node_of_an_older_release_prevents_the_switch(monkeypatch):
-    async with running() as world:
+    async with running(level=PLAIN) as world:
         handlers = KvService.handlers
         monkeypatch.setattr(
             KvService,
@@ -133,14 +142,13 @@ async def test_a_node_of_an_older_release_prevents_the_switch(monkeypatch):
 
 
 async def test_a_node_that_missed_the_switch_learns_it():
-    async with running() as world:
-        await restart_as_upgraded(world, 0)
+    async with running(level=PLAIN) as world:
         await world.call(1, "reg.format", 2)
         assert await written_formats(world) == [2, 2, 2]
 
 
 async def test_before_the_switch_the_context_of_a_put_replaces_only_its_own_value():
-    async with running() as world:
+    async with running(level=PLAIN) as world:
         await world.call(0, "kv.put", 0, b"k", b"unseen", b"", {"w": 3})
         context = b""
         for n in range(MAX_SIBLINGS + 1):
@@ -152,7 +160,7 @@ async def test_before_the_switch_the_context_of_a_put_replaces_only_its_own_valu
 
 
 async def test_before_the_switch_a_large_value_can_be_resent():
-    async with running() as world:
+    async with running(level=PLAIN) as world:
         for node in (0, 1):
             options = {"request": bytes(16), "resent": bool(node), "w": 3}
             await world.call(node, "kv.put", 0, b"k", bytes(MAX_VALUE), b"", options)

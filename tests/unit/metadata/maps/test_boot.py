@@ -2,17 +2,21 @@
 
 import copy
 import random
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
 
 from dfs.base.clock import SystemClock
+from dfs.cluster.formats import NEWEST, PLAIN
 from dfs.env import Priority, RequestContext
 from dfs.errors import Busy, ConfigError, DfsError
+from dfs.metadata.kv.format_switch import RegisterFormatSwitch
 from dfs.metadata.maps import boot as module
 from dfs.metadata.maps.boot import BootGuard
 from dfs.metadata.maps.lineage import DirectoryLineage
 from dfs.testing.clusters.changing_cluster import MapCluster, member
+from dfs.testing.simulator.configuration import SHIPPED, configured
 from dfs.testing.simulator.network import SimNetwork
 
 
@@ -264,3 +268,21 @@ async def test_a_copy_with_an_old_map_asks_the_members_of_the_newest_one(notifie
     if not notified:
         monkeypatch.setattr(BootGuard, "rule_outdated", lambda _self, _theirs, _here: False)
     await run_cluster(body)
+
+
+async def test_a_node_knows_a_switch_that_it_missed_before_it_serves(monkeypatch):
+    async def body(cluster):
+        await cluster.start()
+        for machine in cluster.machines.values():
+            await admitted(machine)
+        returning, *others = cluster.machines.values()
+        returning.crash()
+        for machine in others:
+            await machine.node.kv.format.adopt(NEWEST)
+        monkeypatch.setattr(RegisterFormatSwitch, "run", AsyncMock())  # no later survey
+        await returning.start()
+        await admitted(returning)
+        assert returning.node.kv.format.allows_format_6
+
+    with configured(SHIPPED._replace(format=PLAIN)):
+        await run_cluster(body)
