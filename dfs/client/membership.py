@@ -35,6 +35,7 @@ from dfs.cluster.changes.edits import (
     describe,
     edit_fields,
     edit_from_fields,
+    without_repetitions,
 )
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap, ClusterNode
 from dfs.cluster.settings import KEY, ClusterSettings
@@ -106,9 +107,9 @@ class Membership:
         return Staged(tuple(edits), entry.context)
 
     async def stage(self, edits: Sequence[Edit]) -> Staged:
-        """Stage more edits. Raises `ConfigError` if the combined edits are invalid."""
+        """Stage the edits that are not staged yet. Raises `ConfigError` for an invalid result."""
         before = await self.staged()
-        together = (*before.edits, *edits)
+        together = (*before.edits, *without_repetitions(before.edits, edits))
         present = await self.newest()
         await self._check_releases(present, apply_edits(present, together))
         return await self._store(together, before.context)

@@ -5,6 +5,7 @@ import errno
 import secrets
 import socket
 from collections.abc import AsyncIterator, Sequence
+from itertools import takewhile
 from pathlib import Path
 from typing import NamedTuple, TypedDict, Unpack
 
@@ -66,6 +67,8 @@ def new_node(
     """
     check_name(name)
     coming = [edit.node for edit in staged if isinstance(edit, Add | Replace)]
+    # A repeated command must choose the same ports and zone.
+    coming = list(takewhile(lambda node: node.name != name, coming))
     default_zone = name
     if metadata is None and chunk is None:
         local_nodes = ClusterDir.of_file(file).local_nodes(cluster)

@@ -468,7 +468,7 @@ def _stage_each(
     from dfs.cluster.changes.edits import declare_lost
     from dfs.cluster.disks import disks_of, machine_of
 
-    def make(cluster: "ClusterMap", staged: "Sequence[Edit]") -> "list[Edit]":
+    def make(cluster: "ClusterMap", _staged: "Sequence[Edit]") -> "list[Edit]":
         named = [member for member in cluster.nodes if member.name == name]
         members = machine_of(cluster.nodes, name) if machine else named
         edits: list[Edit] = [declare_lost(x) for x in members if lost]
@@ -477,8 +477,7 @@ def _stage_each(
                 click.echo(f"the disks of {name} are included only with --machine", err=True)
             return [*edits, edit(name)]
         # If the edit applies to no member, its refusal explains why.
-        edits += [edit(member.name) for member in list(filter(applies, members)) or members]
-        return [new for new in edits if new not in staged]
+        return edits + [edit(member.name) for member in list(filter(applies, members)) or members]
 
     return _stage(cluster_file(cluster_path), make)
 

@@ -223,6 +223,42 @@ def apply_edits(m: ClusterMap, edits: Sequence[Edit]) -> ClusterMap:
     return new
 
 
+def without_repetitions(staged: Sequence[Edit], edits: Sequence[Edit]) -> list[Edit]:
+    """Omit the edits that are staged already, unless a later one has changed their node again.
+
+    A command that has failed may have staged its edits, so its repetition must succeed.
+    """
+    wanted = [*map(_without_node_id, edits)]
+    in_force: list[Edit] = []
+    for edit in map(_without_node_id, staged):
+        if edit not in wanted:
+            in_force = [x for x in in_force if not _may_override(edit, x)]
+        in_force.append(edit)
+    return [edit for edit in edits if _without_node_id(edit) not in in_force]
+
+
+def _without_node_id(edit: Edit) -> Edit:
+    """Each run of a command draws another ID for a new node."""
+    if isinstance(edit, Add | Replace):
+        return replace(edit, node=replace(edit.node, node_id=b""))
+    return edit
+
+
+def _may_override(later: Edit, earlier: Edit) -> bool:
+    if isinstance(later, Add | Replace) or isinstance(earlier, Add | Replace):
+        return False
+    if isinstance(later, SetCopies) or isinstance(earlier, SetCopies):
+        return type(later) is type(earlier)
+    if later.name != earlier.name:
+        return False
+    if isinstance(earlier, Remove):
+        return isinstance(later, Undrain)
+    weighs = Drain | Undrain | SetWeight
+    if isinstance(later, weighs | Remove):
+        return isinstance(earlier, weighs)
+    return type(later) is type(earlier)
+
+
 def admit_node(m: ClusterMap, new: NewNode) -> ClusterMap:
     """The next map, with a new member that is out and so has no data before it runs.
 
@@ -307,7 +343,10 @@ class _Draft:
                 if node.number in self.leaving and not (
                     departing and node.number in self._map.leaving
                 ):
-                    raise ConfigError(f"node {name} is to be removed by another change")
+                    raise ConfigError(
+                        f"node {name} is to be removed by another change: discard a staged one with"
+                        " `dfs cluster node reset`, or turn one back with `dfs cluster cancel`"
+                    )
                 return at
         known = ", ".join(sorted(node.name for node in self.nodes))
         raise ConfigError(f"there is no node {name} in the cluster; its nodes are {known}")

@@ -126,6 +126,36 @@ def test_edits_are_staged_shown_and_dropped(cluster):
     assert f"--epoch {cluster.map.epoch + 1}\n" in node("staged")
 
 
+@pytest.mark.parametrize(
+    "command",
+    [
+        ("node", "remove", "node1"),
+        ("node", "remove", "--lost", "node1"),
+        ("node", "remove", "--machine", "node1"),
+        ("node", "drain", "node1"),
+        ("node", "add", "node5", "node6"),
+        ("node", "add", "node5", *FAR),
+        ("node", "replace", "node1", "node5"),
+        ("node", "place", "--rack", "r", "node1"),
+    ],
+    ids=" ".join,
+)
+def test_a_repeated_command_leaves_its_staged_change_as_it_is(cluster, local, command):
+    run("cluster", *command)
+    node("weight", "--role", "chunk", "node2", "2.5")
+    before = staged(cluster)
+    run("cluster", *command)
+    assert staged(cluster) == before
+
+
+def test_a_change_that_a_later_one_has_overridden_is_staged_again(cluster):
+    for weight in (2, 3, 2):
+        node("weight", "--role", "chunk", "node2", weight)
+    for verb in ("drain", "undrain", "drain"):
+        node(verb, "node1")
+    assert len(staged(cluster)) == 6
+
+
 @pytest.mark.full
 def test_edits_that_cannot_be_staged_are_refused_with_a_reason(cluster):
     nodes = "its nodes are node1, node2, node3, node4"

@@ -88,8 +88,8 @@ async def test_incompatible_edits_are_not_staged(cluster):
     members = members_of(cluster)
     await members.stage([Drain("node1")])
     before = dict(cluster.registers)
-    with pytest.raises(ConfigError, match="node node1 is drained already"):
-        await members.stage([Drain("node1")])
+    with pytest.raises(ConfigError, match="node node2 is not drained"):
+        await members.stage([Undrain("node2")])
     with pytest.raises(ConfigError, match="there is no node node9 in the cluster"):
         await members.stage([Drain("node2"), Remove("node9")])
     with pytest.raises(ConfigError, match="nothing to change"):
@@ -220,7 +220,7 @@ async def test_new_nodes_join_empty_and_take_their_share_in_a_second_step(cluste
         begun,
     )
     assert [n.name for n in cluster.map.nodes] == ["node2", "node3", "node4", "node5", "node6"]
-    assert [number for number, _ in cluster.map.banned] == [1]
+    assert [number for number, _ in cluster.map.removed] == [1]
 
 
 async def test_a_node_of_one_role_gets_a_weight_in_that_role_only(cluster):
