@@ -61,7 +61,9 @@ def check_older_clients(cluster, tree, base):
             ("volume", "set", "--copies", "3", "coded"),
             ("fsck", "--repair", "coded"),
         ):
-            assert REFUSAL in cluster.refused(*command)
+            done = cluster.dfs(*command, check=False)
+            assert done.returncode
+            assert REFUSAL in done.stderr
         assert "upgrade dfs" in cluster.refused("backup", "check", "plain")
     assert paged_chunks(cluster) >= stored
 

@@ -104,6 +104,16 @@ def s3_records(cluster):
         assert s3.get_object(**UPLOAD)["Body"].read() == LARGE
 
 
+@pytest.fixture(scope="module")
+def peer(tmp_path_factory, released_with_fences):
+    """A cluster of this release before its switch, which the commands of any release can link."""
+    site = UpgradedSite(tmp_path_factory.mktemp("peer"), "peer", nodes=1)
+    try:
+        yield site.upgraded_from(released_with_fences)
+    finally:
+        site.destroy()
+
+
 @contextlib.contextmanager
 def sites(cluster, peer):
     """The peer runs the current release throughout."""
@@ -439,7 +449,7 @@ def budgets_and_rotations(cluster, place):
     ids=["0.3", "0.4", "0.5", "0.6"],
 )
 def test_the_data_of_a_release_survives_a_rolling_upgrade(
-    release, programs, request, seoul, tmp_path
+    release, programs, request, peer, tmp_path
 ):
     def releases():
         return {n["roles"]["metadata"]["release"] for n in cluster.status()["nodes"]}
@@ -449,7 +459,7 @@ def test_the_data_of_a_release_survives_a_rolling_upgrade(
     features = [
         erasure_coding_and_backups(cluster, tmp_path),
         s3_records(cluster),
-        sites(cluster, seoul),
+        sites(cluster, peer),
         subtree_leases(cluster, tmp_path),
     ]
     if release != "0.3":  # These come first, because one node must be able to restore the backup.

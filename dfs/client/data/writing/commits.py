@@ -42,6 +42,7 @@ from dfs.client.data.stray_extents import StrayExtents
 from dfs.client.data.tasks import WaitingCaller
 from dfs.client.data.writing.change_queue import ChangeQueues
 from dfs.client.data.writing.dirty import DirtyFiles
+from dfs.client.data.writing.space_patience import SpacePatience
 from dfs.client.data.writing.spill import InlineSpiller
 from dfs.client.data.writing.uploads import ChunkUploader
 from dfs.client.data.writing.write_errors import WriteErrors
@@ -132,6 +133,7 @@ class FileCommitter:
         self._table = table
         self._dirty = dirty
         self._uploads = uploads
+        self._patience = SpacePatience(hard=session.hard)
         self._spiller = spiller
         self._errors = errors
         self._compactor = compactor
@@ -285,6 +287,7 @@ class FileCommitter:
                 if file.append_rest is not None:
                     await self._wait_for_whole_append(file)
                 position = self._dirty.recorder.position(file.ino)
+                refusals = self._uploads.refusals
                 segments, oldest = await self._store_chunks(file, buffer)
                 try:
                     last, done = await self._commit_extents(
@@ -293,6 +296,8 @@ class FileCommitter:
                     break
                 except Outdated as e:  # a GC cycle may have deleted the chunks
                     log.debug("storing the data of inode %x again: %s", file.ino, e)
+                    if self._uploads.refusals > refusals:
+                        self._patience.note_failure()
         except _Dropped:  # the code that dropped the writes has recorded any loss
             return False
         except _Superseded as e:

@@ -49,6 +49,7 @@ class ChunkUploader:
         self, session: Session, chunks: ChunkStore, quota: Quota, tasks: BackgroundTasks, lane: Lane
     ) -> None:
         self.bytes = 0  # in running uploads, including data that has been overwritten since
+        self.refusals = 0  # requests that have met full disks
         self.backlog_limit = lane.bytes_in(BACKLOG_TIME, MIN_BACKLOG, MAX_BACKLOG)  # for `bytes`
         self._session = session
         self.chunks = chunks
@@ -141,6 +142,7 @@ class ChunkUploader:
             try:
                 return await request()
             except DiskFull as e:
+                self.refusals += 1
                 is_ending = LAST_WRITES_SHARE in self.chunks.reserve_shares
                 # A server that is down counts as having space, so the retries need a deadline.
                 if is_ending or not self._quota.may_wait(deadline):

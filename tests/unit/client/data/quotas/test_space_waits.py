@@ -2,6 +2,7 @@
 
 import contextlib
 import errno
+import itertools
 from functools import partial
 from math import inf
 
@@ -9,8 +10,11 @@ import pytest
 import trio
 
 from dfs.client.capacity import watching
+from dfs.client.data.quotas.quota import SPACE_TIMEOUT
 from dfs.client.hard.outages import DEADLINE
-from dfs.errors import FsError
+from dfs.client.session.state import SessionState
+from dfs.errors import DiskFull, FsError
+from dfs.testing.client.fake_chunks import FakeChunks
 from tests.unit.client.fake_capacity import Map, Nodes, cluster_of
 from tests.unit.client.support import VOLUME, filesystem, new_leader, read_file
 
@@ -116,3 +120,32 @@ async def test_a_soft_mount_fails_despite_progress():
     async with calls_on_full_disks(deadline=DEADLINE) as (shortage, _):
         await shortage.collect(65, progress=True)
         assert shortage.results == each_call(errno.ENOSPC)
+
+
+@pytest.mark.parametrize("deadline", [DEADLINE, inf], ids=["soft", "hard"])
+async def test_a_commit_fails_if_its_chunks_only_get_each_others_space(deadline, monkeypatch):
+    put = FakeChunks.put_prepared
+    attempts = itertools.count()
+
+    async def put_after_a_cycle(self, prepared, **options):
+        """The disks are full until a GC cycle has deleted the chunks that were put before."""
+        await trio.sleep(1)
+        if next(attempts) % 2 == 0:
+            raise DiskFull("chunkservers are full", 1.0)
+        await put(self, prepared, **options)
+        return 1  # the GC epoch
+
+    leader = new_leader()
+    async with filesystem(leader, deadline=deadline, flush=False) as fs:
+        _, handle = await fs.create(1, b"file", 0o644)
+        with monkeypatch.context() as patch, trio.fail_after(2 * SPACE_TIMEOUT):
+            patch.setattr(FakeChunks, "put_prepared", put_after_a_cycle)
+            patch.setattr(SessionState, "min_gc_epoch", 2)
+            await fs.write(handle, 0, DATA)
+            began = trio.current_time()
+            with pytest.raises(FsError, match="less free space") as caught:
+                await fs.fsync(handle)
+        assert caught.value.errno == errno.ENOSPC
+        assert trio.current_time() - began >= SPACE_TIMEOUT
+        await fs.fsync(handle)  # The writes are kept until there is space.
+        assert await read_file(fs, (await fs.lookup(1, b"file")).ino) == DATA
