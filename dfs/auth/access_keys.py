@@ -18,6 +18,7 @@ from dfs.errors import Corrupt, RemoteProtocolError
 
 FORMAT = 1
 PREFIX = b"access-key/"
+USE_PREFIX = b"access-key-use/"  # see `dfs.admin.access.key_use`
 KEY_ID = re.compile(r"DFSK[A-Z2-7]{16}")
 KeyState = Literal["active", "expired", "revoked"]
 

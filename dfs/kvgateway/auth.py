@@ -10,7 +10,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import NoReturn
 
+import trio
+
 from dfs.admin.access.access_keys import AccessKeyStore
+from dfs.admin.access.key_use import KeyUseRecorder
 from dfs.auth.access_keys import AccessKey
 from dfs.auth.audit import AuditLog
 from dfs.auth.grants import Grants
@@ -66,7 +69,14 @@ class BasicAuthenticator:
         # Keyspaces stay writable on the smaller side of a partition, so one replica must suffice.
         store = AccessKeyStore(cluster, min(timeout, LOOKUP_TIMEOUT), without_quorum=True)
         self.keys = KnownAccessKeys(store, cluster.clock)
+        self._key_use = KeyUseRecorder(cluster)
         self._audit = audit
+
+    async def run(self) -> None:
+        """Keep the known access keys current and record their use, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._key_use.run)
+            await self.keys.run()
 
     async def authenticate(self, headers: Mapping[str, str], peer: str) -> KvCaller:
         """Return the sender of a request; raises `KvHttpError`.
@@ -96,6 +106,7 @@ class BasicAuthenticator:
                 f"The grants of user {key.user} have expired. Extend them with `dfs user grant`.",
             )
         else:
+            self._key_use.note(key, grants, peer)
             return KvCaller(key, grants, peer, self._audit)
         if self._audit is not None:
             what = {"refused": "kv-http.authenticate", "access_key": key.id, "error": error.code}

@@ -50,8 +50,8 @@ class KvGateway:
         self.metrics = KvGatewayMetrics(connections, self._memory)
 
     async def refresh_keys(self) -> None:
-        """Keep the known access keys current, until cancelled."""
-        await self._authenticator.keys.run()
+        """Keep the known access keys current and record their use, until cancelled."""
+        await self._authenticator.run()
 
     async def handle(self, connection: KvConnection, http: h11.Request) -> None:
         """Answer one request."""

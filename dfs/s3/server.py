@@ -56,6 +56,7 @@ async def serving(
             gateway.handle,
             metrics.fill,
             volumes.budget.run,
+            gate.key_use.run,
             workers=workers,
         ) as url:
             yield url

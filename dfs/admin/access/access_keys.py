@@ -2,7 +2,7 @@
 
 from dfs.admin.newest_records import NewestRecords
 from dfs.admin.restore_marks import prevent_revival
-from dfs.auth.access_keys import KEY_ID, PREFIX, AccessKey, KeyState
+from dfs.auth.access_keys import KEY_ID, PREFIX, USE_PREFIX, AccessKey, KeyState
 from dfs.auth.grants import PREFIX as USER_PREFIX
 from dfs.auth.grants import Grants, check_name, merge_siblings
 from dfs.base.ids import CLUSTER_SPACE
@@ -66,8 +66,9 @@ class AccessKeyStore:
         if key is None:
             raise NotFound(f"there is no access key {key_id!r}: `dfs user key list` lists the keys")
         await prevent_revival(self._kv, PREFIX + key.id.encode())
-        while (entry := await self._kv.get(PREFIX + key.id.encode())).values:
-            await self._kv.delete(entry.key, context=entry.context)
+        for prefix in (PREFIX, USE_PREFIX):
+            while (entry := await self._kv.get(prefix + key.id.encode())).values:
+                await self._kv.delete(entry.key, context=entry.context)
         return key
 
     async def _existing(self, user: str) -> Grants:

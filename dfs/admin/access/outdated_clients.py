@@ -6,7 +6,9 @@ from itertools import product
 
 import trio
 
-from dfs.auth.credentials import STRANGER, PeerIdentity
+from dfs.admin.access.access_keys import AccessKeyStore
+from dfs.admin.access.key_use import QUIET_TIME, keys_in_use
+from dfs.auth.credentials import STRANGER, USER, PeerIdentity
 from dfs.base.formatting import printable
 from dfs.client.connect import Cluster
 from dfs.cluster.address import is_nowhere
@@ -31,21 +33,49 @@ async def require_support(cluster: Cluster, timeout: float) -> None:
 async def wait_for_clients(
     cluster: Cluster, new: PeerIdentity, wait: float, timeout: float
 ) -> None:
-    """Raise `InUse` if clients still have a predecessor of `new` after `wait` seconds."""
+    """Raise `InUse` if clients still have a predecessor of `new` after `wait` seconds.
+
+    The access keys of a user's old credential count as that credential.
+    """
     end = trio.current_time() + wait
     # A client keeps its connections after its file is replaced. Only those that return with an old
     # credential still depend on it.
     await _disconnect_outdated(cluster, new, timeout)
     while True:
         await trio.sleep(RECONNECT_TIME)
-        if not (clients := await _disconnect_outdated(cluster, new, timeout)):
+        clients = await _disconnect_outdated(cluster, new, timeout)
+        keys = await _outdated_keys_in_use(cluster, new, timeout)
+        if not (clients or keys):
             return
         if trio.current_time() >= end:
-            raise InUse(
-                "the old credential stays valid, because it is in use by"
-                f" {printable(summarize(sorted(clients)))}: give these clients the new file, or"
-                " restart those that have it, and repeat the command"
-            )
+            raise _still_in_use(clients, keys)
+
+
+def _still_in_use(clients: set[str], keys: set[str]) -> InUse:
+    steps = ["give these clients the new file, or restart those that have it"] if clients else []
+    if keys:
+        steps.append(
+            "replace the access keys with new ones from `dfs user key add`, remove the old ones or"
+            f" leave them unused for {QUIET_TIME / 60:g} minutes"
+        )
+    return InUse(
+        "the old credential stays valid, because it is in use by"
+        f" {printable(summarize(sorted(clients | keys)))}: {', '.join(steps)}, and repeat the"
+        " command"
+    )
+
+
+async def _outdated_keys_in_use(cluster: Cluster, new: PeerIdentity, timeout: float) -> set[str]:
+    if new.kind != USER:
+        return set()
+    user, _, credential = new.name.rpartition("/")
+    keys = await AccessKeyStore(cluster, timeout).list(user)
+    outdated = [
+        key
+        for key, state in keys.items()
+        if state == "active" and key.credential.hex() != credential
+    ]
+    return await keys_in_use(cluster, outdated, timeout)
 
 
 async def _disconnect_outdated(cluster: Cluster, new: PeerIdentity, timeout: float) -> set[str]:

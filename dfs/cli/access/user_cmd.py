@@ -418,7 +418,8 @@ def finish(cluster_path: str | None, wait: float, name: str) -> JsonObject:
 
     First distribute the file from `dfs user rotate --keep-old`. If running clients still have the
     old credential at the end of the wait, the command names them and revokes nothing. Access keys
-    (`dfs user key`) from before the rotation are revoked too, so replace them first.
+    (`dfs user key`) from before the rotation are revoked too. Such a key is in use for 5 minutes
+    after its last request, unless you remove it.
     """
     _admin(cluster_path, lambda users: users.finish_rotation(name, wait))
     click.echo(f"the old credential of {name} and its access keys are revoked")

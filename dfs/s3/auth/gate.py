@@ -8,6 +8,7 @@ from functools import partial
 from typing import NoReturn
 
 from dfs.admin.access.access_keys import AccessKeyStore
+from dfs.admin.access.key_use import KeyUseRecorder
 from dfs.auth.access_keys import AccessKey
 from dfs.auth.audit import AuditLog
 from dfs.auth.grants import Grants
@@ -103,6 +104,7 @@ class Gatekeeper:
         """`cluster` must be connected with operator access."""
         self._clock = cluster.clock
         self._keys = AccessKeyCache(AccessKeyStore(cluster), cluster.clock)
+        self.key_use = KeyUseRecorder(cluster)
         self._audit = audit
 
     async def authenticate(self, head: RequestHead) -> S3Caller:
@@ -134,12 +136,14 @@ class Gatekeeper:
         key, grants = await self._keys.find(stated.key_id)
         try:
             chain = verify(stated, key.secret)
-            return S3Caller(head, chain, key, _current(key, grants, now), self._audit)
+            grants = _current(key, grants, now)
         except S3Error as e:
             if self._audit is not None:
                 what = {"refused": "s3.authenticate", "access_key": key.id, "error": e.code}
                 self._audit.write("unauthenticated", head.peer, what)
             raise
+        self.key_use.note(key, grants, head.peer)
+        return S3Caller(head, chain, key, grants, self._audit)
 
 
 def _checksums_in_url(head: RequestHead) -> dict[str, str]:
