@@ -15,6 +15,7 @@ from dfs.client.data.replication import ReplicationFactor
 from dfs.client.diagnosis import answered, explain_silence, reached, silent_volume
 from dfs.client.filesystem import FileSystem
 from dfs.client.history.pins import pin, reading
+from dfs.client.history.reader_reports import reported
 from dfs.client.history.restore_points import RestorePoints, When, read_restore_points
 from dfs.client.lifetime import StartOptions, filesystem_of, open_filesystem
 from dfs.client.registry import (
@@ -261,6 +262,7 @@ async def open_volume(
             await stack.enter_async_context(reading(cluster, info, state, by=name, pinned=pinned))
             version = info.volume_id, info.params, state.root, state.seq
             fixed = FixedSession(cluster, *version, time=state.time, deadline=deadline)
+            await stack.enter_async_context(reported(fixed, name))
             options.pop("delegate", None)  # A past state needs no lease.
             start: StartOptions = options
             fs = await stack.enter_async_context(filesystem_of(fixed, make_client, **start))

@@ -621,6 +621,7 @@ class VolumeService:
     async def evict(self, client: bytes, *, force: bool, forget_oldest: bool) -> EvictReply:
         """Serve `vol.evict`: take the steps of `clients/eviction.py` that are due."""
         term = self.replica.current_term()
+        force = force or self.clients.has_reader(client)  # It exists, but has no session.
         await term.execute(Evict(client, force, forget_oldest))
         if not term.ended:
             await self._close_for(term, _evicted(term, self._clock.monotonic()), "an eviction")

@@ -90,7 +90,7 @@ async def _find_clients(file: Path, name: str | None) -> tuple[list["VolumeClien
     async def ask(info: VolumeInfo) -> None:
         try:
             async with limit:
-                found.extend(await list_clients(cluster, info, timeout=timeout))
+                found.extend(await list_clients(cluster, info, timeout=timeout, readers=True))
         except DfsError as e:
             if not isinstance(e, VolumeDeleted):  # A deleted volume has no clients.
                 failures.append(f"the clients of volume {info.name} are unknown: {e}")

@@ -13,6 +13,7 @@ from dfs.client.backup.format import CODED, StreamHead
 from dfs.client.cluster.agreed_time import cluster_now
 from dfs.client.data.replication import read_copies
 from dfs.client.history.pins import Pin, pin
+from dfs.client.history.reader_reports import reported
 from dfs.client.history.restore_points import RestorePoints, read_restore_points
 from dfs.client.registry import Registry
 from dfs.client.session.view.fixed import FixedSession
@@ -124,7 +125,8 @@ async def source(
             size=0 if usage is None or base is not None else items.decode_usage(usage)[0],
             params=params,
         )
-        yield SendSource(session, head, tuple(pins), tuple(unflushed))
+        async with reported(session, by or "a backup"):
+            yield SendSource(session, head, tuple(pins), tuple(unflushed))
     except BaseException:
         if not lasting():
             with trio.move_on_after(CLEANUP_TIMEOUT, shield=True), contextlib.suppress(DfsError):

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 import trio
 
+from dfs.base.ids import NO_SESSION
 from dfs.client.connect import Cluster
 from dfs.client.registry import VolumeInfo
 from dfs.client.session.naming import parse_session_name
@@ -72,14 +73,26 @@ class UnreportedClient:
     reason: str
 
 
-async def list_clients(cluster: Cluster, info: VolumeInfo, *, timeout: float) -> list[VolumeClient]:
-    """The open sessions of a volume. Raises `FsError` EIO after `timeout` s without a quorum."""
+async def list_clients(
+    cluster: Cluster, info: VolumeInfo, *, timeout: float, readers: bool = False
+) -> list[VolumeClient]:
+    """The open sessions of a volume. Raises `FsError` EIO after `timeout` s without a quorum.
+
+    `readers` adds the clients that only read past states, with the mode "past" and the session 0.
+    """
     router = VolumeRouter(cluster, info.volume_id)
     request = VolumeRequest(volume=info.volume_id)
     reply = await ask_until_answered(
         router, volume_rpc.CLIENTS, request, deadline=timeout, waits=0.0
     )
-    return [_client(info.name, session) for session in reply.sessions]
+    sessions = [*reply.sessions]
+    known = {(session.name, session.user) for session in sessions}
+    for name, user, idle in (reply.readers or ()) if readers else ():
+        if (name, user) not in known:  # A mount also reads its `.snapshots`.
+            sessions.append(
+                volume_rpc.ListedSession(NO_SESSION, name, user, "past", idle, (), False)
+            )
+    return [_client(info.name, session) for session in sessions]
 
 
 def _client(volume: str, session: volume_rpc.ListedSession) -> VolumeClient:

@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.history.pins import pin, reading
+from dfs.client.history.reader_reports import reported
 from dfs.client.history.restore_points import current_state
 from dfs.client.history.tree_paths import FoundInode, Names, TreePaths
 from dfs.client.history.versions import (
@@ -31,6 +32,7 @@ from dfs.client.history.versions import (
 )
 from dfs.client.registry import CREATED as EXISTS
 from dfs.client.registry import VolumeInfo, open_registry
+from dfs.client.session.naming import make_session_name
 from dfs.client.session.view.fixed import FixedSession
 from dfs.client.states import READING, State
 from dfs.client.volumes.user_access import granted_volumes
@@ -70,7 +72,8 @@ async def pinned_changes(
     cluster = session.cluster
     by = "dfs diff"
     info = VolumeInfo(volume, session.volume, EXISTS, session.params)
-    async with reading(cluster, info, old, by=by):
+    name = make_session_name(by, cluster.clock.time_ns())
+    async with reading(cluster, info, old, by=by), reported(session, name):
         live = new is None
         if new is None:
             now = await current_state(cluster, session.volume, deadline=session.deadline)

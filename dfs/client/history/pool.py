@@ -20,6 +20,7 @@ from dfs.client import states
 from dfs.client.chunks.store import ChunkStore
 from dfs.client.filesystem import FileSystem
 from dfs.client.history.pins import reading
+from dfs.client.history.reader_reports import reported
 from dfs.client.history.timespec import utc_name
 from dfs.client.registry import CREATED, VolumeInfo
 from dfs.client.session.naming import make_session_name
@@ -210,16 +211,22 @@ class RestorePointPool:
         self._opened.pop(state).scope.cancel()
 
     async def _open(self, state: State) -> None:
-        opened = OpenRestorePoint(FileSystem(self.session(state), self._chunks, cache_bytes=CACHE))
-        await self._background.start(self._serve, opened, state)
+        fixed = self.session(state)
+        opened = OpenRestorePoint(FileSystem(fixed, self._chunks, cache_bytes=CACHE))
+        await self._background.start(self._serve, opened, fixed, state)
         self._opened[state] = opened
 
     async def _serve(
-        self, opened: OpenRestorePoint, state: State, *, task_status: trio.TaskStatus[None]
+        self,
+        opened: OpenRestorePoint,
+        fixed: FixedSession,
+        state: State,
+        *,
+        task_status: trio.TaskStatus[None],
     ) -> None:
         session = self._session
         info = VolumeInfo(session.params["name"], session.volume, CREATED, session.params)
         by = make_session_name(".snapshots", self._clock.time_ns())
         with opened.scope:
-            async with reading(session.cluster, info, state, by=by):
+            async with reading(session.cluster, info, state, by=by), reported(fixed, session.name):
                 await opened.fs.run(task_status=task_status)

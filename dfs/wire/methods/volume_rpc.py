@@ -11,6 +11,7 @@ from dfs.wire.method import ANYBODY, NODE, OPERATOR, PROGRAM, Method, Permission
 from dfs.wire.volume_fields import (
     Entries,
     Label,
+    LeaderReply,
     ReplicaRequest,
     SeqReply,
     VolumeRequest,
@@ -315,8 +316,15 @@ class ListedSession(NamedTuple):
     evicted: bool
 
 
+class ListedReader(NamedTuple):
+    name: str
+    user: str
+    idle: float  # seconds
+
+
 class VolumeClientsReply(NamedTuple):
     sessions: tuple[ListedSession, ...]
+    readers: tuple[ListedReader, ...] | None = None
 
 
 CLIENTS = Method(
@@ -326,7 +334,27 @@ CLIENTS = Method(
     senders=PROGRAM,
     needs=Permission.READ,
     repeatable=True,
-    about="Lists the open sessions with their leases. A majority confirms the reply.",
+    about="Lists the open sessions with their leases, and the callers of `vol.reader`. A majority"
+    " confirms the reply.",
+)
+
+
+class ReaderRequest(NamedTuple):
+    volume: Id
+    name: Label
+    leaves: Flag
+    hops: Count | None = None
+
+
+READER = Method(
+    "vol.reader",
+    ReaderRequest,
+    LeaderReply,
+    senders=PROGRAM,
+    needs=Permission.HISTORY,
+    repeatable=True,
+    about="Lists the caller as a reader of past states for 15 s, or with `leaves` removes it. It"
+    ' opens no session and writes nothing. Errors: Forbidden with the detail "evicted".',
 )
 
 

@@ -10,15 +10,18 @@ import trio
 from dfs.base.clock import Clock
 from dfs.base.ids import SessionId
 from dfs.metadata.leader.clients.eviction import sessions_on
+from dfs.metadata.leader.clients.past_readers import PastReaderTable
 from dfs.metadata.leader.commit.requests import Survey
 from dfs.metadata.leader.deletion import client_sessions
 from dfs.metadata.leader.leases.write_lease import SESSION_TIMEOUT
 from dfs.metadata.leader.replica import VolumeReplica
 from dfs.metadata.leader.sessions import SessionRecord
 from dfs.metadata.leader.term import LeaderTerm
+from dfs.volume.grants.evictions import client_of, host_of, refusal_of_open
 from dfs.volume.grants.lock_requests import SURVEY_WAIT, SurveyedLock, surveyed
 from dfs.wire.methods.lock_rpc import LocksReply, SurveyedSession
 from dfs.wire.methods.volume_rpc import ListedLease, ListedSession, SilenceReply, VolumeClientsReply
+from dfs.wire.volume_fields import LeaderReply
 
 Answer = tuple[tuple[SurveyedLock, ...], str]  # a session's locks, and why it may have more
 
@@ -29,6 +32,7 @@ class ClientService:
     def __init__(self, replica: VolumeReplica, clock: Clock) -> None:
         self._replica = replica
         self._clock = clock
+        self._readers = PastReaderTable(clock)
         self._surveys = 0  # in progress
         self._answers: dict[SessionId, tuple[int, Answer]] = {}  # with the number of their survey
         self._answered = trio.Event()
@@ -55,7 +59,25 @@ class ClientService:
             )
             for session in client_sessions(core.sessions.values())
         )
-        return VolumeClientsReply(rows)
+        return VolumeClientsReply(rows, self._readers.rows() or None)
+
+    async def note_reader(self, label: str, *, leaves: bool) -> LeaderReply:
+        """Serve `vol.reader`."""
+        refusal = refusal_of_open(self._replica.current_term().core.params, label)
+        if leaves or refusal is not None:
+            self._readers.forget(label)
+        else:
+            self._readers.note(label)
+        if refusal is not None:
+            raise refusal
+        return LeaderReply(self._replica.number)
+
+    def has_reader(self, client: bytes) -> bool:
+        """Whether this client reads a past state, under a name that no other process uses."""
+        return any(
+            client_of(reader.name, reader.user) == client and host_of(reader.name) is not None
+            for reader in self._readers.rows()
+        )
 
     async def silence(self, host: str) -> SilenceReply:
         """Serve `vol.silence`."""

@@ -7,6 +7,7 @@ import trio
 
 from dfs.env import Answer, Env, Handler, RequestContext
 from dfs.errors import Busy, DfsError, NoQuorum, to_wire
+from dfs.metadata.leader.clients.session_owners import label_for
 from dfs.metadata.leader.clients.sessionids import SessionIds
 from dfs.metadata.leader.commit.users import UserRestrictions
 from dfs.metadata.leader.dispatch.forwarding import LEAVE
@@ -21,13 +22,14 @@ from dfs.wire.methods import volume_rpc
 from dfs.wire.methods.volume_rpc import (
     ClosedRequest,
     EndedReply,
+    ReaderRequest,
     UsageOutcome,
     UsageReply,
     UsagesReply,
     VolumeDeleteRequest,
     VolumesRequest,
 )
-from dfs.wire.volume_fields import VolumeRequest
+from dfs.wire.volume_fields import LeaderReply, VolumeRequest
 
 log = logging.getLogger(__name__)
 
@@ -60,6 +62,7 @@ class VolumeHandlers:
                 calls.serve(volume_rpc.USAGES, self._usages),
                 calls.serve(volume_rpc.ENDED, self._ended),
                 calls.serve(volume_rpc.CLOSED, self._close_to_users),
+                calls.serve(volume_rpc.READER, self._reader),
                 route(volume_rpc.DELETE, self._delete),
                 route(volume_rpc.MARK, lambda s, r: s.mark(r.round), waits=MAX_WATCH),
                 route(volume_rpc.WROTE, lambda s, _: s.recent_writers()),
@@ -114,6 +117,17 @@ class VolumeHandlers:
                 for volume in found:
                     nursery.start_soon(ask, volume)
         return UsagesReply(tuple(found[volume] for volume in request.volumes)), b""
+
+    async def _reader(
+        self, ctx: RequestContext, request: ReaderRequest, _data: memoryview
+    ) -> Answer[LeaderReply]:
+        label = label_for(ctx, request.volume, request.name, request.hops or 0)
+        return await self._router.serve(
+            ctx,
+            volume_rpc.READER,
+            request._replace(name=label),
+            lambda s, r: s.clients.note_reader(r.name, leaves=r.leaves),
+        )
 
     async def _delete(self, service: VolumeService, request: VolumeDeleteRequest) -> tuple[()]:
         return await service.delete(await self._sids.mint(), request.name, force=request.force)

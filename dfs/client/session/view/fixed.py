@@ -1,6 +1,7 @@
 """A read-only session on a restore point, which never changes and so needs no leader."""
 
 import errno
+import logging
 from collections.abc import Callable, Sequence
 from math import inf
 from typing import NoReturn, TypeVar
@@ -18,17 +19,21 @@ from dfs.volume.records.params import VolumeParams
 from dfs.volume.trees.tree import Missing
 from dfs.volume.view import Txn, View
 
+log = logging.getLogger(__name__)
+
 T = TypeVar("T")
 MAX_PREFETCH_NODES = 1000  # tree nodes of 8 KiB that `prefetch` requests at most
 _UNCHANGING = InodeRights(
     fresh=True, current=True, protected_until=inf, keeps_place=True, place_until=inf
 )
+_REFUSED = InodeRights()
 
 
 class FixedSession(Session):
     """Reads one fixed tree of a volume, and other trees of it through the same cache.
 
     Writes fail with EROFS. If the restore point expires, reads of deleted data fail with ESTALE.
+    `dfs.client.history.reader_reports` checks that its user may still read.
     """
 
     def __init__(
@@ -58,12 +63,25 @@ class FixedSession(Session):
     async def close(self) -> None:
         """Do nothing, because the leader does not know this session."""
 
+    def deny(self, why: str) -> None:
+        """Let all reads fail with EACCES until `admit`."""
+        was_denied = bool(self._freshness.denied)
+        self._freshness.deny(why)
+        if not was_denied:
+            log.warning("volume %s can no longer be read: %s", self.volume.hex(), why)
+            self._state.hooks.notify_changed(None)  # The caches above would answer for ever.
+
+    def admit(self) -> None:
+        """Record that the cluster has accepted this reader."""
+        self._freshness.confirm(self._clock.monotonic())
+
     async def refresh(self, *inos: int) -> None:
-        """Do nothing, because later commits do not affect a restore point."""
+        """Only check the access, because later commits do not affect a restore point."""
+        await self.wait_fresh()
 
     def rights(self, *inos: int) -> InodeRights:
         """Every inode is current for ever, and none is writable."""
-        return _UNCHANGING
+        return _UNCHANGING if self._freshness.is_fresh else _REFUSED
 
     async def read(self, op: Callable[[Txn], T]) -> T:
         """See `Session.read`."""
@@ -71,6 +89,7 @@ class FixedSession(Session):
 
     async def read_tree(self, root: bytes, op: Callable[[Txn], T]) -> T:
         """Run a read-only operation on any tree of the volume."""
+        await self.wait_fresh()
         view = self.view
         if root != view.root:
             view = View(self.nodes, root, view.seq, view.salt)

@@ -33,7 +33,7 @@ class Freshness:
         """The view starts stale."""
         self._clock = clock
         self._own_leases = own_leases
-        self.permanent = False  # The view shows a restore point, so it is always fresh.
+        self.permanent = False  # The view shows a restore point, so it needs no confirmation.
         self.denied = ""  # why access is denied, until the next confirmed reply
         self.denied_errno = errno.EACCES
         self._confirmed = self._followed = float("-inf")
@@ -48,7 +48,9 @@ class Freshness:
         now = self._clock.monotonic()
         if now - self._confirmed <= FRESH_SECONDS:
             return True
-        return self.permanent or self._own_leases.excludes_others(now)
+        if self.permanent:
+            return not (self.denied or self._ended)
+        return self._own_leases.excludes_others(now)
 
     def covers(self, began: float) -> bool:
         """Whether the view may answer an operation that started at the monotonic time `began`."""

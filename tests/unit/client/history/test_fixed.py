@@ -59,7 +59,7 @@ async def test_writes_are_refused():
                 assert refused.value.errno == errno.EROFS
 
 
-async def test_the_leader_is_never_contacted():
+async def test_the_leader_is_contacted_only_to_report_the_reader():
     async with past() as p:
         async with p.open() as volume:
             await fill(volume)
@@ -79,7 +79,10 @@ async def test_the_leader_is_never_contacted():
             assert await volume.read_bytes("a/b/big") == BIG
             assert await volume.list("a") == ["b", "small"]
         assert "chunk.get" in asked
-        assert {method.partition(".")[0] for method in asked} <= {"blob", "chunk"}
+        assert {method.partition(".")[0] for method in {*asked} - {"vol.reader"}} <= {
+            "blob",
+            "chunk",
+        }
 
 
 @pytest.mark.full
