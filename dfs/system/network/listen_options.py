@@ -1,6 +1,7 @@
 """The options `--listen`, `--tls-cert` and `--tls-key` of the dashboard and the gateways."""
 
 import contextlib
+import datetime as dt
 import logging
 import os
 import re
@@ -78,9 +79,36 @@ def _load_context(certificate: Path, key: Path | None) -> ssl.SSLContext:
             chain = _bounded_copy(certificate, stack)
             private = None if key is None else _bounded_copy(key, stack)
             context.load_cert_chain(chain, private, password="")  # never prompt
+            _warn_unless_valid(certificate, Path(chain).read_bytes())
     except OSError as e:
         raise ConfigError(
             f"the certificate {certificate} cannot be used with the key in {key or certificate}"
             f" ({e}): give a PEM certificate and its unencrypted private key"
         ) from e
     return context
+
+
+def _warn_unless_valid(certificate: Path, chain: bytes) -> None:
+    """OpenSSL serves a certificate outside its dates, and only the clients refuse it."""
+    from cryptography import x509  # slow to import
+
+    try:
+        found = x509.load_pem_x509_certificates(chain)
+    except ValueError as e:
+        log.warning("the dates of the certificate %s cannot be checked: %s", certificate, e)
+        return
+    now = dt.datetime.now(dt.UTC)
+    for each in found:
+        if now > each.not_valid_after_utc:
+            cause = f"expired on {each.not_valid_after_utc:%Y-%m-%d %H:%M} UTC"
+        elif now < each.not_valid_before_utc:
+            cause = f"is not valid before {each.not_valid_before_utc:%Y-%m-%d %H:%M} UTC"
+        else:
+            continue
+        log.warning(
+            "the certificate of %r in %s %s, so clients may refuse it: replace the file, which"
+            " needs no restart",
+            each.subject.rfc4514_string(),
+            certificate,
+            cause,
+        )

@@ -1,5 +1,6 @@
 """The gateway and the dashboard serve a renewed certificate without a restart."""
 
+import datetime as dt
 import errno
 import ssl
 import subprocess
@@ -7,6 +8,8 @@ import subprocess
 import pytest
 import trio
 import trio.testing
+from cryptography import x509
+from cryptography.hazmat.primitives import serialization
 
 from dfs.system.network.listen_options import load_tls
 
@@ -50,3 +53,22 @@ async def test_a_passing_failure_does_not_pin_the_old_certificate(tmp_path, monk
         assert await served(context, None) == await served(context, None) == old
     assert await served(context, None) == new
     assert caplog.text.count("previous certificate") == 1
+
+
+@pytest.mark.parametrize(
+    ("years", "warning"),
+    [
+        ((2001, 2002), "expired on 2002-01-01"),
+        ((2201, 2202), "is not valid before 2201-01-01"),
+        ((2001, 2202), None),
+    ],
+)
+def test_a_certificate_outside_its_dates_gets_a_warning(tmp_path, caplog, years, warning):
+    certificate, key = tmp_path / "certificate", tmp_path / "key"
+    name = x509.load_der_x509_certificate(issue(certificate, key)).subject
+    private = serialization.load_pem_private_key(key.read_bytes(), None)
+    dates = [dt.datetime(year, 1, 1, tzinfo=dt.UTC) for year in years]
+    dated = x509.CertificateBuilder(name, name, private.public_key(), 1, *dates).sign(private, None)
+    certificate.write_bytes(dated.public_bytes(serialization.Encoding.PEM))
+    assert load_tls(certificate, key) is not None
+    assert [warning in message for message in caplog.messages] == [True] * bool(warning)
