@@ -364,17 +364,65 @@ class FileSync:
                 if (newest := await job.source.refresh(original)).kind == original.kind:
                     original = newest
             source = await self._attributes.as_listed(original)  # It may be removed meanwhile.
-            async with self.copying(original, slot, reached) as copy:
-                inherited = {} if job.options.xattrs else await job.target.xattrs(copy)
-                fresh = EntryState(copy.mode, copy.owner, inherited)
-                replaced = await self._replaced(place)
-                wanted = self._attributes.wanted(copy.kind, source, fresh, surroundings, replaced)
-                # The mtime is from before the read, so the next run notices a concurrent write.
-                await self._attributes.apply(original, copy, wanted)
+            overwritten = await self._overwrite(original, source, place, reached)
+            copy = overwritten or await self._copy(original, source, place, reached)
         if original.kind == stat.S_IFREG:
             job.totals.bytes += copy.size
         job.record("copy", slot.path)
         return copy._replace(path=slot.path)
+
+    async def _copy(
+        self, original: TreeEntry, source: EntryState, place: _Place, reached: Reached
+    ) -> TreeEntry:
+        job = self._job
+        async with self.copying(original, place.slot, reached) as copy:
+            inherited = {} if job.options.xattrs else await job.target.xattrs(copy)
+            fresh = EntryState(copy.mode, copy.owner, inherited)
+            replaced = await self._replaced(place)
+            wanted = self._attributes.wanted(copy.kind, source, fresh, place.surroundings, replaced)
+            # The mtime is from before the read, so the next run notices a concurrent write.
+            await self._attributes.apply(original, copy, wanted)
+        return copy
+
+    async def _overwrite(
+        self, original: TreeEntry, source: EntryState, place: _Place, reached: Reached
+    ) -> TreeEntry | None:
+        """Force a download into a file that no rename can replace. Returns None for other files."""
+        local = self._downloads_to
+        present = place.present
+        if (
+            local is None
+            or present is None
+            or self._job.options.existing != "replace"
+            or original.kind != stat.S_IFREG
+            or not local.must_overwrite(place.slot, present)
+        ):
+            return None
+        attributes = self._attributes
+        state = await attributes.of_copy(present)
+        replaced = await self._replaced(place)
+        wanted = attributes.wanted(present.kind, source, state, place.surroundings, replaced)
+        is_own = os.geteuid() in (0, present.owner.uid)
+        is_too_open = adds_readers(state.permissions, wanted.permissions)
+        if is_too_open and not is_own:
+            raise FsError(
+                "it can only be overwritten in place, and has readers that the original lacks: let"
+                " its owner narrow its permissions, or choose another target",
+                errno.EPERM,
+            )
+        async with contextlib.AsyncExitStack() as stack:
+            content = await self._open(stack, original)
+            if is_too_open:
+                private = state._replace(mode=stat.S_IRUSR | stat.S_IWUSR, xattrs={})
+                await attributes.apply(original, present, private)
+            async with contextlib.aclosing(self._pieces(original, content, reached)) as pieces:
+                size = await local.overwrite(present, pieces)
+        self._forget_replaced(place.slot)
+        self._job.totals.bytes_fetched += size
+        copy = await local.refresh(present)
+        if is_own:
+            await attributes.apply(original, copy, wanted)
+        return copy
 
     async def _looks_copied(
         self, original: TreeEntry, copy: TreeEntry, surroundings: Surroundings

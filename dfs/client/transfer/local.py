@@ -52,9 +52,11 @@ class LocalTree:
         self._spellings = {os.path.realpath(path): path.rstrip(b"/") for path in operands}
         self._tops = [os.path.join(os.path.realpath(top), b"")]
         self._new_links = ScratchSet[bytes](Scratch())  # the symbolic links made here
+        mounted = mounts()
+        self._mount_points = {os.fsencode(mount.point) for mount in mounted}
         self._mounts = {  # the names of volumes by device number
             os.makedev(*map(int, mount.device.split(":"))): _volume_name(mount.source)
-            for mount in mounts()
+            for mount in mounted
             if mount.kind == KIND
         }
         self._writers: Counter[bytes] = Counter()  # by read-only directory
@@ -174,6 +176,35 @@ class LocalTree:
             yield _ResumedDraft(partial, staged.path, sync), [partial.descriptor, *old]
             if not replace and os.path.lexists(path):
                 raise target_exists()
+
+    def must_overwrite(self, slot: TreeSlot, present: TreeEntry) -> bool:
+        """Whether a regular file can be changed only in place, because no rename can replace it.
+
+        A file in a volume is never overwritten, since it may be the source itself.
+        """
+        if present.kind != stat.S_IFREG or self.volume_of(present) is not None:
+            return False
+        if slot.path in self._mount_points:
+            return True
+        directory = slot.directory
+        is_foreign = directory.owner.uid != os.geteuid()  # `_changing` unlocks an own one.
+        return is_foreign and not os.access(reachable(directory.path), os.W_OK, effective_ids=True)
+
+    async def overwrite(self, file: TreeEntry, pieces: AsyncIterator[tuple[int, Buffer]]) -> int:
+        """Replace the content of a file in place, and return its size."""
+        with _opened(file.path, os.O_WRONLY | os.O_NONBLOCK) as descriptor:
+            if _entry(file.path, os.fstat(descriptor)).identity != file.identity:
+                raise FsError(
+                    "it was replaced during the copy: run the command again", errno.ESTALE
+                )
+            os.ftruncate(descriptor, 0)
+            size = 0
+            async for offset, data in pieces:
+                await write_at(descriptor, offset, data)
+                size = offset + len(data)
+            os.ftruncate(descriptor, size)
+            await make_durable(descriptor)
+        return size
 
     @contextlib.contextmanager
     def basis(self, entry: TreeEntry | None) -> Iterator[Sequence[int]]:

@@ -471,3 +471,54 @@ async def test_a_mask_does_not_outlive_an_acl_that_is_removed_during_the_copy(tm
     await sync(None, source, target, on_change=remove_acls)
     remove_acls()
     assert (modes, [os.listxattr(path) for path in target.iterdir()]) == ({0o700}, [[], []])
+
+
+async def test_a_growing_file_leaves_no_hidden_copy(tmp_path, monkeypatch):
+    async with filesystem(new_leader()) as fs:
+        await write_path(fs, b"/log", b"line\n" * 40_000)
+        real = fs.read
+
+        async def read_and_grow(*args):
+            monkeypatch.setattr(fs, "read", real)
+            await write_path(fs, b"/log", b"line\n" * 40_001)
+            return await real(*args)
+
+        monkeypatch.setattr(fs, "read", read_and_grow)
+        await sync(fs, b"/log", tmp_path, errors=[("v:/log", errno.EBUSY)])
+        assert files_in(tmp_path) == []
+
+
+@pytest.mark.mount
+@pytest.mark.realtime
+@pytest.mark.needs("root")
+async def test_a_forced_download_overwrites_a_mounted_file_and_keeps_it_private(tmp_path):
+    make(tmp_path, "the longer old content", "f")
+    behind, target = tmp_path / "the longer old content", tmp_path / "f"
+    await trio.run_process(["mount", "--bind", behind, target])
+    try:
+        async with filesystem(new_leader()) as fs:
+            await write_path(fs, b"/f", b"new")
+            await fs.setattr((await resolve(fs, b"/f")).ino, mode=0o600)
+            await sync(fs, b"/f", target, existing="replace", preserve=False, lenient=True)
+        assert (behind.read_bytes(), stat.S_IMODE(behind.stat().st_mode)) == (b"new", 0o600)
+    finally:
+        await trio.run_process(["umount", target])
+    assert files_in(tmp_path) == ["f", behind.name]
+
+
+@pytest.mark.needs("root")
+@pytest.mark.parametrize(("mode", "content"), [(0o644, b"new"), (0o600, b"f")])
+async def test_a_forced_download_overwrites_a_file_in_a_foreign_directory(mode, content):
+    """Unless the file's readers, which the user cannot change, would see a private original."""
+    with tempfile.TemporaryDirectory(dir="/tmp") as name:
+        target = make(Path(name), "f") / "f"
+        target.parent.chmod(0o755)
+        target.chmod(0o666)
+        async with filesystem(new_leader()) as fs:
+            await write_path(fs, b"/f", b"new")
+            await fs.setattr((await resolve(fs, b"/f")).ino, mode=mode)
+            errors = [] if content == b"new" else [(target, errno.EPERM)]
+            with as_nobody():
+                options = {"existing": "replace", "preserve": False, "lenient": True}
+                await sync(fs, b"/f", target, errors=errors, **options)
+        assert (target.read_bytes(), files_in(target.parent)) == (content, ["f"])
