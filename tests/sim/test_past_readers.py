@@ -1,6 +1,5 @@
 """Readers of past states are clients, on a simulated cluster."""
 
-import contextlib
 import errno
 from dataclasses import replace
 from functools import partial
@@ -129,7 +128,11 @@ async def test_a_reader_is_listed_until_it_ends_and_blocks_nothing(scene):
 @simulated
 async def test_a_reader_works_while_the_leader_does_not_answer(scene):
     alice = await prepare(scene)
-    with mock.patch.object(ClientService, "note_reader", lambda *_, **__: trio.sleep_forever()):
+
+    async def hang(*_, **__):
+        await trio.sleep_forever()
+
+    with mock.patch.object(ClientService, "note_reader", hang):
         async with snapshot_of(alice) as then:
             await trio.sleep(20)
             assert await then.read_bytes("f") == CONTENT
@@ -138,8 +141,7 @@ async def test_a_reader_works_while_the_leader_does_not_answer(scene):
 @simulated
 async def test_an_evicted_reader_stops_for_good(scene):
     alice = await prepare(scene)
-    async with contextlib.AsyncExitStack() as stack:
-        then = await stack.enter_async_context(snapshot_of(alice))
+    async with snapshot_of(alice) as then:
         assert await then.read_bytes("f") == CONTENT
         await trio.sleep(0.5)
         (reader,) = await listed(scene)
@@ -148,8 +150,6 @@ async def test_an_evicted_reader_stops_for_good(scene):
         await trio.sleep(SOON)
         assert await error_of(then.read_bytes, "f") == errno.EIO
         assert await listed(scene) == []
-        with pytest.raises(FsError, match="evicted"):
-            await stack.aclose()
 
 
 @simulated

@@ -63,6 +63,9 @@ class FixedSession(Session):
     async def close(self) -> None:
         """Do nothing, because the leader does not know this session."""
 
+    async def commit_pending(self) -> None:
+        """Do nothing, because even an evicted reader has no change to lose."""
+
     def deny(self, why: str) -> None:
         """Let all reads fail with EACCES until `admit`."""
         was_denied = bool(self._freshness.denied)
