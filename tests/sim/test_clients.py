@@ -2,6 +2,7 @@
 
 import os
 from functools import partial
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -12,6 +13,8 @@ from dfs.base.ids import ROOT_INO
 from dfs.client.check.clients import HeldLease, evict_client, list_clients, list_locks
 from dfs.client.check.lock_paths import paths_below
 from dfs.client.data.filelocks import LockSpec
+from dfs.client.opening import open_volume
+from dfs.client.paths import read_path, write_path
 from dfs.client.session.locking.lock_survey import LockSurvey
 from dfs.client.session.session import open_session
 from dfs.client.volumes.user_access import granted_history
@@ -21,6 +24,7 @@ from dfs.metadata.leader.clients.client_service import ClientService
 from dfs.volume.grants.evictions import client_of
 from tests.sim.client_scene import lease_whole_volume, locked_file, simulated
 from tests.sim.lease_stories import lease, mkdir
+from tests.unit.client.history.support import CHUNKS
 
 
 @simulated
@@ -164,3 +168,21 @@ async def test_a_client_that_returns_does_not_answer_each_survey_that_it_missed(
         await trio.sleep(10)
     assert 1 <= answers.call_count <= 2
     assert await scene.locks() == ([("absent", "held", os.getpid())], {})
+
+
+@simulated
+async def test_a_closed_file_arrives_when_its_user_may_write_again(scene):
+    user, volume = scene.world.connect("user"), scene.info.volume_id
+    user.rpc.grants = writer = Grants(b"1", volumes={volume: ("v", True)}, user="ann")
+    user.rpc.credential = SimpleNamespace(is_user=True)
+    async with open_volume(user, "v", chunks=CHUNKS, delegate=True) as opened:
+        fs = opened.fs
+        await lease_whole_volume(fs)
+        user.rpc.grants = Grants(b"1", volumes={volume: ("v", False)}, user="ann")
+        await write_path(fs, b"/closed", b"content")
+        await trio.sleep(30)
+        with pytest.raises(FsError, match="read-only grant"):
+            await read_path(fs, b"/closed")
+        user.rpc.grants = writer
+        await trio.sleep(10)
+    assert await read_path(await scene.mount("other"), b"/closed") == b"content"

@@ -72,6 +72,10 @@ _OpenReply = session_rpc.OpenReply | session_rpc.SucceedReply
 _JournalReply = (
     watch_rpc.WatchReply | watch_rpc.TailReply | watch_rpc.LookReply | watch_rpc.ClaimReply
 )
+_KEPT_CHANGES = (
+    "; reads fail too, and unsynced changes are kept until write access returns: to read meanwhile,"
+    " mount the volume elsewhere with --read-only"
+)
 _FLUSH_WHOLE = (ROOT_INO, 0, int(LeaseNeed.FLUSH))
 
 
@@ -259,9 +263,10 @@ class Watcher:
                     if state.eviction is not None:
                         continue
                     volume = state.volume.hex()
-                    log.warning("volume %s cannot be opened again: %s", volume, e)
-                    self._note_lasting_error(e)
                     denied = isinstance(e, Forbidden)  # An open has then asked every replica.
+                    waiting = _KEPT_CHANGES if denied and state.stranded is not None else ""
+                    log.warning("volume %s cannot be opened again: %s%s", volume, e, waiting)
+                    self._note_lasting_error(e)
                     if denied:
                         state.freshness.deny(str(e))
                     await trio.sleep(DENIED_PAUSE if denied else 1)
