@@ -136,7 +136,8 @@ class Admission:
                 auth_rpc.AuthVolumeGrant(name, volume=volume, writes=writes)
                 for volume, (name, writes) in ctx.grants.volumes.items()
             )
-            return auth_rpc.AuthVolumesReply(volumes=granted), b""
+            history = tuple(filter(ctx.grants.has_history, ctx.grants.volumes))
+            return auth_rpc.AuthVolumesReply(granted, history), b""
 
         async def join(
             _ctx: RequestContext, request: auth_rpc.AuthJoinRequest, _data: memoryview

@@ -4,6 +4,7 @@ from typing import NotRequired, TypedDict
 
 from dfs.base.formatting import human_duration, human_size
 from dfs.cli.files.fast_du import read_answer
+from dfs.client.cluster.own_grants import granted_volumes
 from dfs.client.connect import Cluster
 from dfs.client.filesystem import FileSystem
 from dfs.cluster.map import METADATA
@@ -50,6 +51,8 @@ async def read_space(fs: FileSystem, name: str) -> VolumeSpaceJson:
 
 async def _retained(cluster: Cluster, family: bytes) -> int | None:
     """The bytes of the chunks that the collector keeps for a volume and its clones."""
+    if await granted_volumes(cluster) is not None:  # Only operators may ask.
+        return None
 
     async def ask(address: str) -> int | None:
         request = gc_rpc.GcFamilyRequest(salt=family)

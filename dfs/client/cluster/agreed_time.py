@@ -10,6 +10,7 @@ from typing import NamedTuple
 import trio
 
 from dfs.base.ids import CLUSTER_SPACE
+from dfs.client.cluster.own_grants import granted_volumes
 from dfs.client.connect import Cluster
 from dfs.client.kv import KV
 from dfs.cluster import retention_clock
@@ -116,17 +117,22 @@ async def _clock_of(cluster: Cluster, address: str) -> int | None:
 
 async def read_time(cluster: Cluster) -> AgreedTime:
     """Ask the cluster for its time. What cannot be read is left out, so this raises nothing."""
-    registers = KV(cluster, space=CLUSTER_SPACE, timeout=TIMEOUT)
-    try:
-        entry = await registers.get_or_stale(retention_clock.KEY)
-    except DfsError as e:  # A user may not read it.
-        log.debug("cannot read the retention clock: %s", e)
-        reading = None
-    else:
-        reading = retention_clock.stored_reading(entry.values)
+    reading = await _read_retention_clock(cluster)
     median = await median_offsets(cluster)
     local = cluster.clock.time_ns()
     return AgreedTime.of(median, reading and median.advance(reading, local), local)
+
+
+async def _read_retention_clock(cluster: Cluster) -> Reading | None:
+    if await granted_volumes(cluster, timeout=TIMEOUT) is not None:  # A user may not read it.
+        return None
+    registers = KV(cluster, space=CLUSTER_SPACE, timeout=TIMEOUT)
+    try:
+        entry = await registers.get_or_stale(retention_clock.KEY)
+    except DfsError as e:
+        log.debug("cannot read the retention clock: %s", e)
+        return None
+    return retention_clock.stored_reading(entry.values)
 
 
 async def cluster_now(cluster: Cluster) -> int:

@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from functools import partial
 
+from dfs.client.cluster.own_grants import lacks_history
 from dfs.client.connect import Cluster
 from dfs.errors import DfsError, Forbidden, UnknownMethod
 from dfs.rpc import calls
@@ -55,6 +56,8 @@ async def read_summaries(
 
 async def find_summary(cluster: Cluster, volume_id: bytes) -> HistorySummary | str:
     """Return the summary of one volume, or the reason why it is unknown."""
+    if await lacks_history(cluster, volume_id):
+        return "the user's grant does not include the history: ask an operator for `+history`"
     addresses = [node.metadata_addr for node in cluster.get_map().nodes if node.metadata_addr]
     answers = await all_answers(addresses, partial(read_summaries, cluster, volume_id=volume_id))
     reason = "no GC cycle has counted it yet"

@@ -180,6 +180,7 @@ class AuthVolumeGrant(NamedTuple):
 
 class AuthVolumesReply(NamedTuple):
     volumes: tuple[AuthVolumeGrant, ...] | None
+    history: tuple[bytes, ...] | None = None
 
 
 VOLUMES = Method(
@@ -189,7 +190,8 @@ VOLUMES = Method(
     senders=ANYBODY,
     needs=Permission.NOTHING,
     repeatable=True,
-    about="Returns the grants of the calling user. None means unrestricted access.",
+    about="Returns the grants of the calling user. None means unrestricted access. `history` has"
+    " the volumes whose restore points the user may read.",
 )
 
 
