@@ -8,6 +8,7 @@ import logging
 
 import trio
 
+from dfs.auth.audit import AuditDecoder
 from dfs.auth.user_status import status_for
 from dfs.chunkserver.accounts import UserAccounts
 from dfs.chunkserver.boot import ChunkBoot
@@ -213,6 +214,10 @@ class ChunkNode:
             "out_after": self.settings.current.out_after,
             "corruptions": tuple(self.corruptions.recent()),
         }
+
+    def audit_decoders(self) -> dict[str, AuditDecoder]:
+        """None are needed: the declarations of its methods describe their changes."""
+        return {}
 
     def backlogs(self) -> dict[str, int]:
         """Return the number of chunks that each kind of background work has left."""

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import trio
 
+from dfs.auth.audit import AuditDecoder
 from dfs.auth.user_status import status_for
 from dfs.base.disk_limits import DiskLevel, DiskLimits, DiskWatch
 from dfs.base.ids import SYSTEM_VOLUME
@@ -481,6 +482,12 @@ class MetadataNode:
             measure_members(page, self._get_map(), self.presence.gossip.status)
         page.workers(self.workers)
         measure_disk_level(page, self._disk_watch.level().label)
+
+    def audit_decoders(self) -> dict[str, AuditDecoder]:
+        """The functions that describe this node's changes in the audit log, by RPC name."""
+        from dfs.metadata.audit.decoders import audit_decoders  # slow to import, and rarely needed
+
+        return audit_decoders(self._get_map, lambda: self.kv.keyspaces.ledger.catalog)
 
     def backlogs(self) -> dict[str, int]:
         """Return the number of partitions that this node has yet to send to new replicas."""

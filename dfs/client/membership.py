@@ -17,6 +17,7 @@ from dfs.client.cluster.handover_wait import await_handover
 from dfs.client.cluster.stranded_fragments import homes_without_copy
 from dfs.client.connect import Cluster
 from dfs.client.kv import KV
+from dfs.cluster import entry_keys
 from dfs.cluster.changes.cancellation import cancelled
 from dfs.cluster.changes.change_plan import ChangePlan
 from dfs.cluster.changes.change_plan import plan as make_plan
@@ -60,7 +61,7 @@ from dfs.rpc.hedging import all_answers
 from dfs.wire.methods import map_rpc, node_rpc
 from dfs.wire.reports.node_status import NodeStatus
 
-STAGED = b"map/staged"  # key of the KV entry
+STAGED = entry_keys.STAGED_CHANGES  # key of the KV entry
 FORMAT = 1
 _ELSEWHERE = (Unreachable, DeadlineExceeded, NotHome, NoQuorum, Busy)
 

@@ -24,7 +24,7 @@ from typing import NoReturn, Protocol
 
 import trio
 
-from dfs.auth.audit import AuditLog
+from dfs.auth.audit import AuditDecoder, AuditLog
 from dfs.auth.credentials import FILE as CREDENTIAL_FILE
 from dfs.auth.credentials import LENIENT, Credential, revocation_reason
 from dfs.auth.credentials import VARIABLE as CREDENTIAL
@@ -104,6 +104,10 @@ class DaemonService(Protocol):
 
     def measure(self, page: MetricsPage) -> None:
         """Add the current values to a page of metrics."""
+        ...
+
+    def audit_decoders(self) -> dict[str, AuditDecoder]:
+        """Return the functions that describe this service's changes, by RPC name."""
         ...
 
     health: Health
@@ -244,6 +248,8 @@ class _Daemon:
         async with WorkerProcesses() as processes:
             env = Env(clock, disk, endpoint, processes, random)
             service = self.make(env, self.number, keeper)
+            if self.audit is not None:
+                self.audit.add_decoders(service.audit_decoders())
             disk_watchdog = DiskWatchdog(
                 self.number, self.role, Path(disk.path()), service.health, keeper, make_endpoint
             )

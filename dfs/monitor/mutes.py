@@ -10,10 +10,11 @@ from dfs.base.codec import pack, unpack
 from dfs.base.ids import CLUSTER_SPACE
 from dfs.client.connect import Cluster
 from dfs.client.kv import KV
+from dfs.cluster import entry_keys
 from dfs.errors import Corrupt, RemoteProtocolError
 from dfs.monitor.health.codes import find_code
 
-KEY = b"health/mutes"
+KEY = entry_keys.MUTED_CHECKS
 FORMAT = 1
 TIMEOUT = 20.0  # seconds
 ALL = ""

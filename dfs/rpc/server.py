@@ -71,7 +71,7 @@ from dfs.wire.frame import ERROR, REPLY, REQUEST
 from dfs.wire.message_format import WireTuple
 
 if TYPE_CHECKING:
-    from dfs.auth.audit import AuditLog
+    from dfs.auth.audit import AuditLog, AuditOutcome
     from dfs.auth.grants import Grants
 
 log = logging.getLogger(__name__)
@@ -215,6 +215,7 @@ class _ServerConnection:
     """One accepted connection."""
 
     __slots__ = (
+        "_audited",
         "_channel", "_charge", "_closed", "_drained", "_grants", "_identity", "_is_node",
         "_lane", "_peer", "_permitted", "_release", "_revoked", "_senders", "_server", "_share",
         "_tasks", "_traffic", "_unwanted", "_workers",
@@ -239,6 +240,7 @@ class _ServerConnection:
         self._tasks = 0  # unfinished coroutine handlers and `Deferred` replies
         self._traffic = ClientTraffic()  # replaced once the peer has given its name
         self._unwanted: dict[int, None] = {}  # cancelled streams, oldest first
+        self._audited: dict[int, AuditOutcome] = {}  # of unanswered changes, by stream
         self._closed = False  # No further frame may be sent.
         self._lane: LaneResponder | None = None  # takes over after the current batch of requests
         self._drained: trio.Event | None = None  # what the reader awaits above `REPLY_LIMIT`
@@ -547,7 +549,9 @@ class _ServerConnection:
                 if grants is not None:
                     self._permit(grants, method, args)
                 if audit is not None and method in audit.methods:
-                    audit.note(self._identity, self._peer, method, args)
+                    noted = audit.note(self._identity, self._peer, method, args)
+                    if noted is not None and wants_reply:
+                        self._audited[stream] = noted
                 traffic.requests += 1
                 traffic.received += len(data)
                 if method in server.volume_methods and args:
@@ -651,6 +655,8 @@ class _ServerConnection:
 
     def _reply(self, stream: int, priority: int, method: str, reply: Reply, at_once: bool) -> None:
         """Queue a reply, or with `at_once` send it without waiting for others."""
+        if self._audited and stream in self._audited:
+            self._audited.pop(stream)(reply[0])
         if self._closed or stream in self._unwanted:
             return
         try:
@@ -674,6 +680,8 @@ class _ServerConnection:
         """Reply with an error, and log an unexpected one with its traceback."""
         if not isinstance(error, DfsError) or isinstance(error, LocalProtocolError):
             log.error("%s of %s failed", method, self._peer, exc_info=error)
+        if wants_reply and stream in self._audited:
+            self._audited.pop(stream)(error)
         if not wants_reply or self._closed:
             return
         try:

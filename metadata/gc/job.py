@@ -22,6 +22,7 @@ from dfs.rpc.blobs import BlobClient
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.volume.dates import MARGIN
+from dfs.volume.records.session_kinds import COLLECTOR_CONNECTION
 from dfs.wire.reports.gc_status import GcChunkStatus, GcCycleResult
 
 
@@ -43,7 +44,7 @@ async def collect(map_bytes: bytes, path: str, urgent: bool, dry: bool) -> GcCyc
     random = SystemRandom()
     endpoint = RpcEndpoint(
         cluster_id=first.cluster_id,
-        name="collector",
+        name=COLLECTOR_CONNECTION,
         clock=clock,
         random=random,
         epoch=lambda: keeper.current.epoch,

@@ -16,12 +16,13 @@ from dfs.admin.restore_marks import is_done, restore_once
 from dfs.base.ids import CLUSTER_SPACE
 from dfs.client.connect import Cluster
 from dfs.client.kv import KV
+from dfs.cluster import entry_keys
 from dfs.errors import Corrupt, InvalidArgument, NotFound, WrongVersion
 
 SECOND = 10**9
 MIN_GRACE = 15 * 60  # seconds: three periods of the timers in deploy/
 MAX_KEEP = 5000  # half of the snapshots that a volume can have
-PREFIX = b"backup/"
+PREFIX = entry_keys.BACKUP_POLICIES
 VERSION_KEY = b"backup-version"
 RESCAN = 300.0  # seconds; a writer may have died before it changed the version
 POLICY, RUN = "policy", "run"

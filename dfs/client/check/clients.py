@@ -89,9 +89,10 @@ async def list_clients(
     known = {(session.name, session.user) for session in sessions}
     for name, user, idle in (reply.readers or ()) if readers else ():
         if (name, user) not in known:  # A mount also reads its `.snapshots`.
-            sessions.append(
-                volume_rpc.ListedSession(NO_SESSION, name, user, "past", idle, (), False)
+            reader = volume_rpc.ListedSession(
+                NO_SESSION, name=name, user=user, mode="past", idle=idle, leases=(), evicted=False
             )
+            sessions.append(reader)
     return [_client(info.name, session) for session in sessions]
 
 

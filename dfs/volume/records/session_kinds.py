@@ -34,6 +34,7 @@ class WorkerName(StrEnum):
     YIELDING = "erasure conversion"
 
 
+COLLECTOR_CONNECTION = "collector"  # the name of its connections, and not of its sessions
 CREATION_NAME = "volume create"
 MOUNT_PREFIX = "mount "  # followed by the mount point
 RECONFIGURATION_PROGRAM = "dfs volume set"

@@ -10,7 +10,7 @@ from dfs.auth.audit import AuditLog
 from dfs.auth.credentials import NODE, OPERATOR
 from dfs.base.clock import SystemClock
 from dfs.base.ids import CLUSTER_SPACE, USER_SPACE
-from dfs.errors import ConfigError
+from dfs.errors import ConfigError, InUse
 from dfs.volume import entries
 from tests.unit.rpc.support import refusal, serving
 
@@ -89,3 +89,32 @@ async def test_local_callers_are_identified_by_the_kernel_and_a_rotated_log_is_r
 def test_audit_write_failure_is_reported(tmp_path):
     with pytest.raises(ConfigError, match=r"audit log .*absent.* cannot be written"):
         AuditLog(tmp_path / "absent" / "audit.log", SystemClock())
+
+
+async def test_a_client_cannot_pass_its_request_off_as_forwarded(
+    credential, elsewhere, log, tmp_path
+):
+    path = tmp_path / "audit.log"
+
+    def refuse(*_):
+        raise InUse("the text of an error may quote a secret")
+
+    answer = {"vol.delete": refuse}
+    async with serving(credential(NODE, "a1"), answer, audit=log(path)) as (_, address, client, _):
+        operator = await client(credential(OPERATOR, "x"))
+        with pytest.raises(InUse):
+            await operator.call(address, "vol.delete", (VOLUME, True, "me", 1), timeout=5)
+    subject = {"who": "operator x", "volume": VOLUME.hex()}
+    assert lines(path) == [
+        {**subject, "did": "vol.delete"},
+        {**subject, "failed": "vol.delete", "error": "InUse"},
+    ]
+
+
+def test_no_text_breaks_a_line_or_controls_a_terminal(log, tmp_path):
+    name = '한글"\n{"who": "x"}\u2028\x85\x9b\u202e\udc80%s'
+    log(tmp_path / "log").write("user a", "client@127.0.0.1:1", {"name": name, "key": b"\xff\n"})
+    text = (tmp_path / "log").read_text()
+    assert text[:-1].isprintable()
+    assert "한글" in text
+    assert lines(tmp_path / "log") == [{"who": "user a", "name": name, "key": "\\xff\n"}]
