@@ -12,16 +12,19 @@ from dfs.auth import access_keys, grants
 from dfs.auth.audit import AuditEntry, AuditFields
 from dfs.base.codec import unpack
 from dfs.base.ids import CLUSTER_SPACE
-from dfs.cluster import entry_keys, settings
+from dfs.cluster import entry_keys, retention_clock, settings
+from dfs.volume.records.session_kinds import COLLECTOR_CONNECTION
 from dfs.wire.methods.kv_rpc import PUT, KvPutRequest
 
 _POLICY_FIELDS = ("volume", "volume_id", "every", "keep", "target", "recipients")
 
 
-def describe(request: KvPutRequest, _worker: str) -> Iterator[AuditEntry]:
+def describe(request: KvPutRequest, worker: str) -> Iterator[AuditEntry]:
     """The fields give the entry's new value, because a write does not carry the old one."""
     key = request.key
-    if request.space == CLUSTER_SPACE and not key.startswith(access_keys.USE_PREFIX):
+    if request.space != CLUSTER_SPACE or key.startswith(access_keys.USE_PREFIX):
+        return
+    if (worker, key) != (COLLECTOR_CONNECTION, retention_clock.KEY):  # as in every GC cycle
         value = {"deleted": True} if request.value is None else _value(key, request.value)
         yield AuditEntry({"did": PUT.name, "key": key, **value})
 

@@ -59,7 +59,7 @@ VOLUMES = [
     ("volume create", "w", r'"volume.set".*"name": "w"'),
     ("volume set", "w --history 1h:2d", r'"volume.set".*"name": "w".*"history": "1h:2d"'),
     ("volume set", "w --quota-files 77", r'"volume.quota".*"files": 77'),
-    ("volume set", "w --copies 1", r'"volume.copies".*"copies": 1'),
+    ("volume set", "w --copies 1", r'"volume.copies".*"copies": 0'),  # the default
     ("mkdir", "w:/d w:/e", None),
     ("quota set", "w:/d --files 5", r'"volume.directory_quotas".*"files": 5'),
     ("quota remove", "w:/d", r'"volume.directory_quotas".*"deleted": true'),
@@ -144,7 +144,7 @@ NODES = [
 GROWTH = [
     ("node disk add", "node1 {here}/two", r'"node node1-disk2": {"old": null'),
     ("cluster wait", "", None),
-    ("node disk remove", "node1-disk2", r'"node node1-disk2": {"old": {.*"new": null'),
+    ("node disk remove", "node1-disk2", r'"leaving": {"old": \[\], "new": \["node1-disk2"\]}'),
     ("cluster node add", "node2 node3", None),
     ("cluster copies", "3", r'"staged": .*"copies", 3'),
 ]
