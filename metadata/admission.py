@@ -18,6 +18,7 @@ from dfs.env import Answer, Env, Handler, RequestContext
 from dfs.errors import ConfigError, Forbidden, InvalidArgument
 from dfs.rpc import calls
 from dfs.wire.methods import auth_rpc
+from dfs.wire.older_callers import knows_format_6
 
 log = logging.getLogger(__name__)
 
@@ -136,6 +137,8 @@ class Admission:
                 auth_rpc.AuthVolumeGrant(name, volume=volume, writes=writes)
                 for volume, (name, writes) in ctx.grants.volumes.items()
             )
+            if not knows_format_6(ctx.release):  # COMPAT(0.5): its clients expect one field.
+                return auth_rpc.AuthVolumesReply(granted), b""
             history = tuple(filter(ctx.grants.has_history, ctx.grants.volumes))
             return auth_rpc.AuthVolumesReply(granted, history), b""
 

@@ -10,7 +10,7 @@ from dfs.errors import ConfigError, DfsError, Forbidden, UnknownMethod
 from dfs.rpc import calls
 from dfs.rpc.hedging import all_answers
 from dfs.version import release_name
-from dfs.volume.records.session_kinds import WorkerName
+from dfs.volume.records.session_kinds import COLLECTOR_CONNECTION, WorkerName
 from dfs.wire.methods import node_rpc
 from dfs.wire.methods.node_rpc import ClientRelease
 from dfs.wire.older_callers import knows_format_6
@@ -19,7 +19,14 @@ TIMEOUT = 5.0  # seconds for a node to reply
 NAMED = 10  # programs that a message names
 # The jobs of a metadata node have its release. Mirrors and sites connect as `WorkerName.GEO` too,
 # but they open no session here, and their volumes keep a format that they can read.
-_JOBS = {"checkpoint", "collector", "directory sums", "health", "strict-expiry", *WorkerName}
+_JOBS = {
+    "checkpoint",
+    COLLECTOR_CONNECTION,
+    "directory sums",
+    "health",
+    "strict-expiry",
+    *WorkerName,
+}
 _S3_GATEWAY = "dfs s3 serve["  # It needs volumes, even if it has been idle since the nodes started.
 
 

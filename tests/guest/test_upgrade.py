@@ -1,6 +1,7 @@
 """A server that was set up by the manual of an earlier release is upgraded by today's manual."""
 
 import re
+import shlex
 
 import pytest
 
@@ -11,6 +12,7 @@ from tests.guest.server import FSTAB_MOUNTS, UNIT_MOUNT, Server
 from tests.guest.writers import Writers
 
 pytestmark = pytest.mark.slow
+LAST_GC_CYCLE = """dfs gc status --json | grep -o '"round": [0-9][0-9]*'"""
 COMMITS = {"0.3": "c120a5b", "0.4": "289427f", "0.5": "7cfa7bd", "0.6": "0f38d05"}
 
 
@@ -57,7 +59,10 @@ def server(guest, writers):
         for quote in quotes:
             server.follow(quote)
         guest.wait_for("dfs cluster status")
-        guest.run(f"dfs snapshot create --sync photos after-{name}; dfs gc run")
+        guest.run(f"dfs snapshot create --sync photos after-{name}")
+        before = guest.run(f"{LAST_GC_CYCLE} || true")
+        guest.run("dfs gc run")
+        guest.wait_for(f'cycle=$({LAST_GC_CYCLE}) && test "$cycle" != {shlex.quote(before)}')
 
     step("install", manual.UPGRADE_PACKAGE)
     step("metadata", manual.RESTART_METADATA)

@@ -13,6 +13,7 @@ from dfs.client.registry import VolumeInfo
 from dfs.client.session.naming import parse_session_name
 from dfs.client.session.requests.sessionless import ask_until_answered
 from dfs.client.session.router import VolumeRouter
+from dfs.errors import UnknownMethod
 from dfs.volume.grants.evictions import client_id, client_of
 from dfs.volume.grants.host_fences import session_host
 from dfs.volume.grants.lock_requests import SURVEY_WAIT
@@ -87,13 +88,25 @@ async def list_clients(
     )
     sessions = [*reply.sessions]
     known = {(session.name, session.user) for session in sessions}
-    for name, user, idle in (reply.readers or ()) if readers else ():
+    for name, user, idle in await _readers(router, request, timeout) if readers else ():
         if (name, user) not in known:  # A mount also reads its `.snapshots`.
             reader = volume_rpc.ListedSession(
                 NO_SESSION, name=name, user=user, mode="past", idle=idle, leases=(), evicted=False
             )
             sessions.append(reader)
     return [_client(info.name, session) for session in sessions]
+
+
+async def _readers(
+    router: VolumeRouter, request: VolumeRequest, timeout: float
+) -> tuple[volume_rpc.ListedReader, ...]:
+    try:
+        reply = await ask_until_answered(
+            router, volume_rpc.READERS, request, deadline=timeout, waits=0.0, added_in="0.7"
+        )
+    except UnknownMethod:  # COMPAT(0.6): its leader knows no readers.
+        return ()
+    return reply.readers
 
 
 def _client(volume: str, session: volume_rpc.ListedSession) -> VolumeClient:

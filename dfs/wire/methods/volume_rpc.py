@@ -316,15 +316,8 @@ class ListedSession(NamedTuple):
     evicted: bool
 
 
-class ListedReader(NamedTuple):
-    name: str
-    user: str
-    idle: float  # seconds
-
-
 class VolumeClientsReply(NamedTuple):
     sessions: tuple[ListedSession, ...]
-    readers: tuple[ListedReader, ...] | None = None
 
 
 CLIENTS = Method(
@@ -334,8 +327,28 @@ CLIENTS = Method(
     senders=PROGRAM,
     needs=Permission.READ,
     repeatable=True,
-    about="Lists the open sessions with their leases, and the callers of `vol.reader`. A majority"
-    " confirms the reply.",
+    about="Lists the open sessions with their leases. A majority confirms the reply.",
+)
+
+
+class ListedReader(NamedTuple):
+    name: str
+    user: str
+    idle: float  # seconds
+
+
+class VolumeReadersReply(NamedTuple):
+    readers: tuple[ListedReader, ...]
+
+
+READERS = Method(
+    "vol.readers",
+    VolumeRequest,
+    VolumeReadersReply,
+    senders=PROGRAM,
+    needs=Permission.READ,
+    repeatable=True,
+    about="Lists the recent callers of `vol.reader`. Older nodes reply with UnknownMethod.",
 )
 
 

@@ -20,7 +20,13 @@ from dfs.metadata.leader.term import LeaderTerm
 from dfs.volume.grants.evictions import client_of, host_of, refusal_of_open
 from dfs.volume.grants.lock_requests import SURVEY_WAIT, SurveyedLock, surveyed
 from dfs.wire.methods.lock_rpc import LocksReply, SurveyedSession
-from dfs.wire.methods.volume_rpc import ListedLease, ListedSession, SilenceReply, VolumeClientsReply
+from dfs.wire.methods.volume_rpc import (
+    ListedLease,
+    ListedSession,
+    SilenceReply,
+    VolumeClientsReply,
+    VolumeReadersReply,
+)
 from dfs.wire.volume_fields import LeaderReply
 
 Answer = tuple[tuple[SurveyedLock, ...], str]  # a session's locks, and why it may have more
@@ -59,7 +65,12 @@ class ClientService:
             )
             for session in client_sessions(core.sessions.values())
         )
-        return VolumeClientsReply(rows, self._readers.rows() or None)
+        return VolumeClientsReply(rows)
+
+    async def readers(self) -> VolumeReadersReply:
+        """Serve `vol.readers`."""
+        self._replica.current_term()  # Only the leader gets the reports.
+        return VolumeReadersReply(self._readers.rows())
 
     async def note_reader(self, label: str, *, leaves: bool) -> LeaderReply:
         """Serve `vol.reader`."""

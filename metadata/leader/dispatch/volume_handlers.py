@@ -68,6 +68,7 @@ class VolumeHandlers:
                 route(volume_rpc.WROTE, lambda s, _: s.recent_writers()),
                 route(volume_rpc.ROLLBACK, lambda s, r: s.roll_back(r.sid, r.root, force=r.force)),
                 route(volume_rpc.CLIENTS, lambda s, _: s.clients.sessions()),
+                route(volume_rpc.READERS, lambda s, _: s.clients.readers()),
                 route(
                     volume_rpc.EVICT,
                     lambda s, r: s.evict(r.client, force=r.force, forget_oldest=r.forget_oldest),

@@ -37,12 +37,14 @@ UNLOGGED = {
         mount-service, s3 serve""",
 }
 
-# They need a failure or another machine first. Each sends only this request, which has a line.
+# They need a failure, an older release or another machine first.
+# Each sends only this request, which has a line.
 BY_REQUEST = {
     "client unfence": "vol.fence",
     "cluster bootstrap": "jrnl.genesis",
     "cluster cancel": "map.propose",
     "cluster secure": "auth.adopt",
+    "cluster upgrade": "kv.upgrade",
     "hints discard": "hints.resolve",
     "hints drop": "hints.drop",
     "hints restore": "hints.resolve",

@@ -42,6 +42,20 @@ def unfinished(cluster):
     return next((x["details"] for x in checks if x["code"] == "UPGRADE_UNFINISHED"), {})
 
 
+def check_older_user(cluster, tree, place):
+    """Until the switch, an older client can decode the replies that have grown since."""
+    credential = place / "ann.dfs"
+    cluster.dfs("user", "add", "ann", "--grant", "v:ro+history", "--output", credential)
+    cluster.dfs("snapshot", "create", "v", "s")
+    past = cluster.mount("v", place / "past", "--at", "s")
+    wait_until(lambda: " past " in cluster.dfs("client", "list", "v").stdout, WAIT)
+    cluster.tree = tree
+    assert cluster.dfs("cat", "--cluster", credential, "v:/file").stdout == "kept"
+    assert "past" not in cluster.dfs("client", "list", "v").stdout
+    cluster.tree = ROOT
+    cluster.umount(past)
+
+
 def test_the_command_names_each_step_and_switches_last(cluster, released_with_fences, tmp_path):
     cluster.tree = released_with_fences
     cluster.init().up()
@@ -49,6 +63,7 @@ def test_the_command_names_each_step_and_switches_last(cluster, released_with_fe
     where = cluster.mount("v", tmp_path / "mount")
     (where / "file").write_text("kept")
     cluster.tree = ROOT
+    assert f"{where}" in cluster.dfs("client", "list").stdout
     shown = upgrade(cluster, "--force")
     assert [daemon["release"] for daemon in shown["daemons"]] == ["0.5.0", "0.5.0"]
     assert shown["next_step"].endswith("node1 (metadata), node1 (chunkserver)")
@@ -60,6 +75,7 @@ def test_the_command_names_each_step_and_switches_last(cluster, released_with_fe
     assert f"{where}" in shown["next_step"]
     assert f"{where}" in cluster.refused("kv", "upgrade")
     cluster.umount(where)
+    check_older_user(cluster, released_with_fences, tmp_path)
 
     wait_until(lambda: [*unfinished(cluster)] == ["cluster"], WAIT)
     assert upgrade(cluster, "--dry-run")["format"] == 3
